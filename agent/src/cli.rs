@@ -20,11 +20,11 @@ use crate::{client, error, help, trace};
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
 ///
-/// Most commands ask the agent of the host that they are typed on. Root may do that, and members of the group `blixard`.
-/// A user asks from any machine, with --host before the command.
+/// Most commands connect to the agent on the local host, which requires root or membership in the group `blixard`. To
+/// connect from another machine as a cluster user, put --host before the command.
 ///
-/// The exit status is 0 if the command did what it says, 1 if it failed or `status` found something wrong, and 2 if no
-/// agent answers or the command line is wrong.
+/// The exit status is 0 on success, 1 if the command failed or `status` found a problem, and 2 if the agent is
+/// unreachable or the command line is invalid.
 #[derive(Parser, Debug)]
 #[command(name = "blixard", version, max_term_width = 100)]
 pub struct Cli {
@@ -83,9 +83,9 @@ fn exit_with_usage(error: &clap::Error) -> ! {
 /// In the order of `help::GROUPS`.
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Show the cluster, its hosts and VMs, and what is wrong
+    /// Show the status of the cluster, its hosts and VMs
     ///
-    /// The exit status is 0 if all is well, 1 if something is wrong, and 2 if no agent answers.
+    /// The exit status is 0 if the cluster is healthy, 1 if there is a problem, and 2 if the agent is unreachable.
     #[command(after_long_help = "\
 Examples:
   blixard status
@@ -98,198 +98,201 @@ Examples:
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Say why a VM runs where it does, or why it doesn't run
+    /// Explain a VM's placement, or why it is not running
     #[command(after_long_help = "\
 Examples:
   blixard explain web
   blixard explain web-0")]
     Explain {
-        /// Name of a VM, or of one instance of it, such as web-0
+        /// Name of a VM or instance, such as web or web-0
         vm: String,
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// List what has happened to VMs and hosts, and why
+    /// List the events of VMs and hosts
     ///
-    /// The oldest event comes first. The cluster keeps the newest 10,000.
+    /// Events are listed oldest first. The cluster retains the latest 10,000.
     #[command(after_long_help = "\
 Examples:
   blixard events --follow
   blixard events --vm web
   blixard events --node alpha --json")]
     Events(events::EventsArgs),
-    /// Print what VMs have written to their consoles, on any host
+    /// Show the console logs of a VM on any host
     ///
-    /// The lines of all hosts come in the order of their time, with what systemd says about the units. A host whose
-    /// lines are missing is named on standard error.
+    /// Lines from all hosts are merged in time order, including systemd's messages about the units. Hosts whose logs
+    /// are unavailable are reported on standard error.
     #[command(after_long_help = "\
 Examples:
   blixard logs web
   blixard logs web-0 --follow
   blixard logs web --since 10m")]
     Logs(logs::LogsArgs),
-    /// Open the serial console of a VM, on any host
+    /// Attach to the serial console of a VM on any host
     ///
-    /// All that is typed goes to the guest; Ctrl-] leaves. Several people may have it open at once. The console goes on when
-    /// the VM starts again, also on another host.
+    /// All input is sent to the guest. Press Ctrl-] to detach. Several users can attach at the same time. The console
+    /// reconnects when the VM restarts, even on another host.
     #[command(after_long_help = "\
 Examples:
   blixard console web-0")]
     Console(console::ConsoleArgs),
-    /// Log in to a VM by SSH, on any host
+    /// Log in to a VM or run a command in it over SSH
     ///
-    /// A guest that imports Blixard's module for guests lets the cluster in. Any other has to run an SSH server that lets you in.
-    /// The connection goes through the cluster to the host of the VM, so this host needs no way to the guest.
+    /// A guest that imports Blixard's guest module accepts the cluster's login key. Other guests must run an SSH server
+    /// that accepts your credentials. The connection is tunnelled through the cluster to the VM's host, so this host
+    /// needs no route to the guest.
     #[command(after_long_help = "\
 Examples:
   blixard ssh web-0
   blixard ssh admin@web-0 systemctl --failed")]
     Ssh(ssh::SshArgs),
-    /// Show how much CPU, memory, disk and network is in use
+    /// Show CPU, memory, disk and network usage
     #[command(after_long_help = "\
 Examples:
   blixard top
   blixard top --json")]
     Top(top::TopArgs),
-    /// Print a link that opens the cluster's page in a browser
+    /// Serve the web UI locally and print a login link
     ///
-    /// The link works once, and leads to a port of this machine alone. The page has your rights, for as long as the command runs.
+    /// The link is valid once and points to a port on the loopback interface. The web UI has your permissions and is
+    /// available until the command exits.
     #[command(after_long_help = "\
 Examples:
   blixard web
-  ssh -t -L 7423:127.0.0.1:7423 root@alpha blixard web    # from your own machine")]
+  ssh -t -L 7423:127.0.0.1:7423 root@alpha blixard web    # from your workstation")]
     Web(web::WebArgs),
-    /// Examine all hosts, and say how to fix what is wrong
+    /// Diagnose problems on all hosts and suggest fixes
     ///
-    /// It checks clocks, watchdogs, KVM, bridges, MTUs, disks, ports, certificates, versions, leases, and units and volumes
-    /// that are left over. The exit status is 1 if there is a fault; warnings don't count.
+    /// Checks clocks, watchdogs, KVM, bridges, MTUs, disks, ports, certificates, versions, leases, and orphaned units
+    /// and volumes. The exit status is 1 if there is a fault. Warnings do not affect the exit status.
     #[command(after_long_help = "\
 Examples:
   blixard doctor
-  blixard doctor alpha    # with all that was measured there")]
+  blixard doctor alpha    # include the checks that passed")]
     Doctor(doctor::DoctorArgs),
     /// List, create, start, stop, restart, update, move or remove VMs
     #[command(subcommand)]
     Vm(vm::VmCommand),
-    /// Back up, restore or bring in the volumes of VMs
+    /// Back up, restore or import VM volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Run, list or cancel tasks: commands that run once, on one host
+    /// Run, list or cancel tasks (one-off commands on a host)
     #[command(subcommand)]
     Task(task::TaskCommand),
-    /// Show what applying a manifest would change, and why
+    /// Preview the changes that applying a manifest would make
     #[command(after_long_help = "\
 Examples:
   blixard plan manifest.json")]
     Plan {
-        /// A manifest in JSON, as the NixOS module writes it
+        /// Manifest file in JSON, as generated by the NixOS module
         file: PathBuf,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Make the cluster run what a manifest declares
+    /// Apply a manifest to the cluster
     ///
-    /// `nixos-rebuild switch` does the same with the manifest of a host.
+    /// `nixos-rebuild switch` applies a host's manifest in the same way.
     #[command(after_long_help = "\
 Examples:
-  blixard plan manifest.json    # shows what would change
+  blixard plan manifest.json    # preview the changes
   blixard apply manifest.json")]
     Apply {
-        /// A manifest in JSON, as the NixOS module writes it
+        /// Manifest file in JSON, as generated by the NixOS module
         file: PathBuf,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// List manifests, accept a held one, or roll back
+    /// List, accept or roll back manifests
     #[command(subcommand)]
     Manifest(manifest::ManifestCommand),
-    /// List, show, cordon, drain, remove or replace hosts
+    /// List, show, cordon, drain, reboot, remove or replace hosts
     ///
-    /// A node is a host as a member of the cluster.
+    /// A node is a host that is a member of the cluster.
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Reboot all hosts, one after the other
+    /// Start or cancel a rolling reboot of hosts
     #[command(subcommand)]
     Rollout(rollout::RolloutCommand),
-    /// Create, list or revoke the tokens by which hosts join
+    /// Create, list or revoke join tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
-    /// Add, list or remove the users of the page and of --host
+    /// Add, list or remove users of the web UI and remote API
     #[command(subcommand)]
     User(user::UserCommand),
-    /// Change the leader, rotate secrets, or recover the cluster
+    /// Transfer leadership, rotate secrets or recover the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Write the state of the cluster to a file
+    /// Back up the cluster state to a file
     ///
-    /// The cluster goes on meanwhile. The file is read back and checked before it gets its name. Its secrets are of no
-    /// use without the cluster secret, so keep that, too. The volumes of VMs are not in it.
+    /// The cluster keeps running during the backup. The file is verified before it is renamed to its final name.
+    /// Secrets in the backup cannot be decrypted without the cluster secret, so back that up as well. VM volumes are
+    /// not included.
     #[command(after_long_help = "\
 Examples:
   blixard backup /var/backup/blixard-$(date +%F)")]
     Backup(backup::BackupArgs),
-    /// Start the cluster of a backup anew, on this host alone
+    /// Restore a cluster from a backup, with only this host
     ///
-    /// Stop the agent first. This host must be in no cluster, and must have the cluster secret of the backup. The
-    /// command says what it is about to do, and asks.
+    /// Stop the agent first. This host must not be a member of a cluster, and must have the backup's cluster secret.
+    /// The command describes its effects and prompts for confirmation.
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard
   blixard restore /var/backup/blixard-2026-12-01 --secret-file /var/lib/secrets/blixard")]
     Restore(backup::RestoreArgs),
-    /// Check a configuration file, and say where it is wrong
+    /// Validate a configuration file
     #[command(after_long_help = "\
 Examples:
   blixard check-config /etc/blixard/config.toml")]
     CheckConfig {
-        /// A configuration in TOML, such as /etc/blixard/config.toml
+        /// Configuration file in TOML, such as /etc/blixard/config.toml
         file: PathBuf,
         #[command(flatten)]
         output: OutputFormat,
     },
-    /// Check a manifest file, and say where it is wrong
+    /// Validate a manifest file
     #[command(after_long_help = "\
 Examples:
   blixard check-manifest result/etc/blixard/manifest.json")]
     CheckManifest {
-        /// A manifest in JSON, as the NixOS module writes it
+        /// Manifest file in JSON, as generated by the NixOS module
         file: PathBuf,
         #[command(flatten)]
         output: OutputFormat,
     },
-    /// Run the agent of this host, as blixard.service does
+    /// Run this host's agent (used by blixard.service)
     ///
-    /// The exit status is 0 if the agent was told to end, 74 if its disk is full or broken, and 1 otherwise.
+    /// The exit status is 0 after a requested shutdown, 74 if the disk is full or has failed, and 1 otherwise.
     #[command(after_long_help = "\
 Examples:
   blixard agent --config /etc/blixard/config.toml")]
     Agent {
-        /// Configuration of this host
+        /// Configuration file of this host
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Start and stop VMs and tasks: for their units only
+    /// Start and stop VMs and tasks (internal, used by their units)
     #[command(hide = true)]
     Gate(LauncherArgs),
-    /// Run or end the fence of this host: for blixard-fence.service only
+    /// Run or stop this host's fence (internal, used by blixard-fence.service)
     #[command(hide = true, subcommand)]
     Fence(fence::FenceCommand),
-    /// Connect standard input and output with a port of a guest: for ssh only
+    /// Connect standard input and output to a guest's port (internal, used by ssh)
     #[command(hide = true)]
     Way(ssh::ProxyArgs),
-    /// Submit a scheduled task if it is due: for its timer only
+    /// Submit a scheduled task if it is due (internal, used by its timer)
     #[command(hide = true)]
     Due(scheduled_task::ScheduledTaskArgs),
-    /// Empty this host if its system is going down: for blixard-drain.service only
+    /// Drain this host if it is shutting down (internal, used by blixard-drain.service)
     #[command(hide = true)]
     GoingDown(shutdown_drain::ShutdownDrainArgs),
-    /// Say whether a switch changes the cluster's VMs: for the activation of a NixOS system only
+    /// Warn if a switch will not apply its manifest (internal, used by NixOS activation)
     #[command(hide = true)]
     Switching(activation::ActivationArgs),
-    /// Write the man pages and shell completions: for the Nix package only
+    /// Generate the man pages and shell completions (internal, used for packaging)
     #[command(hide = true)]
     Manual {
-        /// Directory that they are written to
+        /// Output directory
         directory: PathBuf,
     },
 }
@@ -324,7 +327,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Manual { directory } => finish(manual::write(&directory, &command())),
         subcommand => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.expect("a runtime of one thread needs nothing that could be missing");
+            let runtime = runtime.expect("a single-threaded runtime can always be built");
             finish(runtime.block_on(trace::run(&cli.name, async |trace| {
                 client::Route { remote, trace }.install();
                 dispatch(subcommand, cli.layout).await
@@ -366,7 +369,7 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         | Command::Restore(_)
         | Command::CheckConfig { .. }
         | Command::CheckManifest { .. }
-        | Command::Manual { .. } => unreachable!("these ask no agent"),
+        | Command::Manual { .. } => unreachable!("these commands do not connect to an agent"),
     }
 }
 
@@ -416,7 +419,7 @@ mod tests {
         assert_eq!(without(&|subcommand| subcommand.get_after_long_help().is_some()), [""; 0]);
         let has_json =
             |subcommand: &clap::Command| subcommand.get_arguments().any(|argument| argument.get_id() == "json");
-        assert_eq!(without(&has_json), ["console", "ssh", "agent"], "the guest's, or the agent's own log");
+        assert_eq!(without(&has_json), ["console", "ssh", "agent"], "these print guest output or the agent's log");
     }
 
     #[test]

@@ -7,11 +7,11 @@ use clap::error::{ContextKind, ContextValue};
 
 /// The commands, grouped by purpose. Hidden commands are in no group.
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("See what runs", &["status", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor"]),
-    ("Run VMs and tasks", &["vm", "volume", "task"]),
-    ("Change what is declared", &["plan", "apply", "manifest"]),
+    ("Inspect and troubleshoot", &["status", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor"]),
+    ("Manage VMs and tasks", &["vm", "volume", "task"]),
+    ("Manage manifests", &["plan", "apply", "manifest"]),
     ("Manage hosts and the cluster", &["node", "rollout", "token", "user", "cluster", "backup", "restore"]),
-    ("Check files, run the agent", &["check-config", "check-manifest", "agent"]),
+    ("Validate files and run the agent", &["check-config", "check-manifest", "agent"]),
 ];
 
 /// Adds the grouped overview to the root command. clap cannot group commands, so this uses a custom template.
@@ -26,7 +26,7 @@ pub fn with_overview(command: Command) -> Command {
         }
     }
     let _ = write!(help, "\n{header}Options:{header:#}\n{{options}}\n\n");
-    help += "`blixard COMMAND --help` explains a command, with examples.";
+    help += "Run `blixard COMMAND --help` for details and examples.";
     command.help_template(help)
 }
 

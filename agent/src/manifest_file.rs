@@ -18,6 +18,6 @@ pub fn read_manifest(path: &Path) -> Result<(Vec<u8>, Manifest), CliError> {
     let json = std::fs::read(path).map_err(failed)?;
     let manifest = Manifest::parse(&json).map_err(wrong)?;
     // The agent may be from an older release.
-    let unmarked = strip_bom(&json).expect("it was parsed").to_vec();
+    let unmarked = strip_bom(&json).expect("the manifest was parsed above").to_vec();
     Ok((unmarked, manifest))
 }

@@ -16,7 +16,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         _ => None,
     };
     let seconds = unit_seconds.and_then(|unit| Some(u64::from(number.parse::<u32>().ok()?) * unit));
-    seconds.map(Duration::from_secs).ok_or_else(|| "write a time as 90s, 10m, 2h or 3d".to_owned())
+    seconds.map(Duration::from_secs).ok_or_else(|| "expected a duration such as 90s, 10m, 2h or 3d".to_owned())
 }
 
 /// Parses a size such as `512M` or `1.5G` into MiB. A bare number is MiB.
@@ -29,12 +29,12 @@ pub fn size_mib(text: &str) -> Result<u64, String> {
         "g" | "gib" => Some(1 << 10),
         "t" | "tib" => Some(1 << 20),
         "mb" | "gb" | "tb" => {
-            return Err(format!("{unit} may be decimal: write {number}{}iB", unit[..1].to_uppercase()));
+            return Err(format!("{unit} is ambiguous: use {number}{}iB", unit[..1].to_uppercase()));
         }
         _ => None,
     };
     let size = unit_mib.and_then(|unit| multiply_exact(number, unit));
-    size.ok_or_else(|| "write a size in whole MiB, as 512M, 1.5G or 2T".to_owned())
+    size.ok_or_else(|| "expected a whole number of MiB, such as 512M, 1.5G or 2T".to_owned())
 }
 
 /// Returns a parser that accepts one of `names`, spelled as in a manifest.
@@ -61,7 +61,7 @@ fn multiply_exact(number: &str, unit: u128) -> Option<u64> {
 }
 
 pub fn label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("a label is KEY=VALUE, such as zone=a")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as zone=a")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_unit_that_may_be_decimal_is_refused_with_the_binary_one() {
-        assert_eq!(size_mib("64MB"), Err("MB may be decimal: write 64MiB".to_owned()));
-        assert_eq!(size_mib("1.5 gb"), Err("gb may be decimal: write 1.5GiB".to_owned()));
+        assert_eq!(size_mib("64MB"), Err("MB is ambiguous: use 64MiB".to_owned()));
+        assert_eq!(size_mib("1.5 gb"), Err("gb is ambiguous: use 1.5GiB".to_owned()));
     }
 }

@@ -24,14 +24,14 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args, Debug)]
 pub struct RemoteArgs {
-    /// Ask this host over the network
+    /// Connect to a remote host's agent
     ///
-    /// The port is 7421 by default. `BLIXARD_HOST` in the environment does the same.
+    /// The default port is 7421. The environment variable `BLIXARD_HOST` has the same effect.
     #[arg(long, env = "BLIXARD_HOST", hide_env = true, value_name = "HOST[:PORT]", value_parser = address)]
     host: Option<Address>,
-    /// Your file from `blixard user add`, for --host
+    /// Identity file from `blixard user add`, for --host
     ///
-    /// By default it is `BLIXARD_IDENTITY` of the environment, or else ~/.config/blixard/identity.pem.
+    /// Defaults to `BLIXARD_IDENTITY` if set, and otherwise to ~/.config/blixard/identity.pem.
     #[arg(long, requires = "host", value_name = "FILE")]
     identity: Option<PathBuf>,
 }
@@ -100,7 +100,7 @@ impl Remote {
         let refused = |source| RemoteError::Transport { address: self.address.clone(), source };
         let channel = channel.map_err(refused)?;
         // In TLS 1.3, a client learns only from the first response that its certificate was rejected.
-        let request = http::Request::get("/health").body(tonic::body::Body::empty()).expect("the path is one");
+        let request = http::Request::get("/health").body(tonic::body::Body::empty()).expect("the path is valid");
         channel.clone().oneshot(request).await.map_err(refused)?;
         Ok(channel)
     }
@@ -111,7 +111,7 @@ impl Remote {
             .await
             .and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp));
         let tcp = tcp.map_err(|source| RemoteError::Unreachable { address: address.clone(), source })?;
-        let name = ServerName::try_from(API_NAME).expect("it is a DNS name");
+        let name = ServerName::try_from(API_NAME).expect("API_NAME is a valid DNS name");
         with_timeout(tls.connect(name, tcp)).await.map_err(|source| match refusal(&source) {
             Some(PeerError::OtherCluster { .. }) => RemoteError::OtherCluster { address, identity },
             Some(PeerError::OtherAuthority) => RemoteError::OtherAuthority { address, identity },

@@ -23,7 +23,7 @@ use crate::output::text::current_style;
 
 #[derive(Args, Debug)]
 pub struct BackupArgs {
-    /// Name of the file; no file is overwritten
+    /// Backup file to create; must not exist
     file: PathBuf,
     #[command(flatten)]
     options: ReadOptions,
@@ -31,14 +31,14 @@ pub struct BackupArgs {
 
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// File that `blixard backup` has written
+    /// Backup file created by `blixard backup`
     file: PathBuf,
     #[command(flatten)]
     offline: OfflineArgs,
-    /// Take the place of the host of this name in the backup: it must be off, and its volumes are lost
+    /// Replace the host of the same name in the backup; that host must be powered off, and its volumes are lost
     #[arg(long)]
     replace: bool,
-    /// ID of the cluster, as `blixard status` shows it; without it, the command asks for the ID
+    /// Cluster ID, as shown by `blixard status`; skips the confirmation prompt
     #[arg(long, value_name = "CLUSTER")]
     confirm: Option<String>,
 }
@@ -62,7 +62,7 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     let bytes = unfinished.file.metadata().map_err(failed)?.len();
     unfinished.persist(file).map_err(failed)?;
     options.output.print_message(&format!(
-        "{}: all up to log entry {}, {bytes} bytes, read back and whole",
+        "{}: backup up to log entry {}, {bytes} bytes, verified",
         file.display(),
         head.position.index
     ))
@@ -112,16 +112,17 @@ pub fn restore(args: &RestoreArgs) -> CliResult {
     let epoch = restorable.restore(args.replace).map_err(CliError::Recovery)?;
     let (cluster, epoch) = (short_id(cluster), epoch.number);
     output.print_message(&format!(
-        "cluster {cluster} is in epoch {epoch}: start the agent, with `systemctl start blixard`"
+        "cluster {cluster} is in epoch {epoch}; start the agent with `systemctl start blixard`"
     ))
 }
 
 fn warning(restorable: &Restorable) -> String {
     let (state, head, name) = (restorable.state(), restorable.head(), restorable.name());
     let mut text = format!(
-        "This makes {name} a cluster alone, with the backup of cluster {} that {} made {} ago: all up to log entry {}, {}.\n\
-         Do it only if that cluster is lost for good: what it acknowledged since is lost with it, and where it isn't, there \
-         are two.\n",
+        "This restores cluster {} with {name} as its only server.\n\
+         The backup was created by {} {} ago (up to log entry {}, {}).\n\
+         Continue only if that cluster is permanently lost. Changes acknowledged after the backup will be lost.\n\
+         If that cluster is still running, there will be two clusters.\n",
         short_id(restorable.cluster()),
         head.by,
         age(current_style().now.saturating_sub(head.taken_at.0)),
@@ -132,7 +133,8 @@ fn warning(restorable: &Restorable) -> String {
     if state.node_named(name).is_some() {
         let _ = writeln!(
             text,
-            "\nThe {name} in the backup is removed as dead: make sure that it is off. Its volumes are lost."
+            "\nThe host {name} in the backup will be removed as dead, and its volumes will be lost. \
+             Make sure that it is powered off."
         );
     }
     text

@@ -24,81 +24,81 @@ const SHORT_ID_LEN: usize = 8;
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Make another server the leader, and wait until it leads
+    /// Transfer leadership to another server and wait for completion
     #[command(after_long_help = "\
 Examples:
   blixard cluster transfer-leader
   blixard cluster transfer-leader beta")]
     TransferLeader {
-        /// Name of the server; without it, the most up-to-date one
+        /// Server to transfer leadership to [default: the most up-to-date server]
         name: Option<NodeName>,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Resume failover that is frozen because many hosts fell silent
+    /// Resume failover after it was frozen because many hosts became unreachable
     ///
-    /// VMs of silent hosts start elsewhere again. No VM runs twice: a silent host stops its VMs when its lease ends.
-    /// The command holds until fewer hosts are silent.
+    /// VMs on unreachable hosts fail over again. No VM runs twice, because an unreachable host stops its VMs when its
+    /// lease expires. The override lasts until fewer hosts are unreachable.
     #[command(after_long_help = "\
 Examples:
   blixard cluster resume")]
     Resume(WriteOptions),
-    /// Print the fingerprint of the cluster for a host that joins by its own key
+    /// Print the cluster's CA fingerprint, for hosts that join with their own key
     ///
-    /// It is the value of `services.blixard.settings.cluster.authority` on that host.
+    /// Set `services.blixard.settings.cluster.authority` to this value on the joining host.
     #[command(after_long_help = "\
 Examples:
   blixard cluster authority
   blixard cluster authority --pem > ca.pem")]
     Authority {
-        /// Print the CA certificate instead, with which gRPC clients verify the API
+        /// Print the CA certificate instead, which gRPC clients use to verify the API
         #[arg(long)]
         pem: bool,
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Replace the cluster secret by the next one
+    /// Rotate the cluster secret
     ///
-    /// Put the next secret on every server first (`services.blixard.nextClusterSecretFile`). No host can join or sign
-    /// certificates by the old one afterwards.
+    /// Install the next secret on every server first (`services.blixard.nextClusterSecretFile`). After the rotation,
+    /// the old secret can no longer be used to join or to sign certificates.
     #[command(after_long_help = "\
 Examples:
   blixard cluster rotate-secret")]
     RotateSecret(WriteOptions),
-    /// Replace the certificate authority of the cluster
+    /// Rotate the cluster's certificate authority (CA)
     ///
-    /// Nothing is interrupted: all hosts trust both authorities until each has a certificate of the new one. The
-    /// rotation waits for silent hosts, and `blixard status` names them; remove those that never return. Afterwards
-    /// create join tokens anew, and set `cluster.authority` anew on hosts that are yet to join.
+    /// There is no downtime: hosts trust both CAs until every host has a certificate from the new CA. The rotation
+    /// waits for unreachable hosts, which `blixard status` lists; remove those that will not return. Afterwards,
+    /// recreate join tokens and update `cluster.authority` on hosts that have not joined yet.
     #[command(after_long_help = "\
 Examples:
   blixard cluster rotate-ca
   blixard cluster rotate-ca --certificate ca.pem --key ca.key")]
     RotateCa {
-        /// Certificate of your own authority, in PEM; without it, the cluster makes one
+        /// Certificate of your own CA, in PEM format; if omitted, the cluster generates a CA
         #[arg(long, value_name = "FILE", requires = "key")]
         certificate: Option<PathBuf>,
-        /// Private key of your own authority, in PEM; the cluster keeps it sealed with the cluster secret
+        /// Private key of your own CA, in PEM format; stored encrypted with the cluster secret
         #[arg(long, value_name = "FILE", requires = "certificate")]
         key: Option<PathBuf>,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Start the cluster anew on this host, after most servers are lost for good
+    /// Recover the cluster on this host after a permanent loss of quorum
     ///
-    /// Stop the agent first. This host becomes the only server, with the state that it has. Changes that only the lost
-    /// servers had are lost. VMs on this host run on. The command says what it is about to do, and asks.
-    /// docs/recovery.md has all steps.
+    /// Stop the agent first. This host becomes the only server, using its local state. Changes that only the lost
+    /// servers had are lost. VMs on this host keep running. The command describes its effects and prompts for
+    /// confirmation. See docs/recovery.md for the full procedure.
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard
   blixard cluster recover --secret-file /var/lib/secrets/blixard
   systemctl start blixard")]
     Recover(RecoverArgs),
-    /// Bring this host back into a cluster that was recovered or restored
+    /// Rejoin a cluster that was recovered or restored
     ///
-    /// Stop the agent first. The host's old state is set aside, and it joins again when the agent starts. Its VMs run
-    /// on, except those that the cluster runs elsewhere.
+    /// Stop the agent first. The host's old state is archived, and the host rejoins when the agent starts. Its VMs keep
+    /// running, except those that the cluster runs on other hosts.
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard
@@ -111,18 +111,18 @@ Examples:
 pub struct RecoverArgs {
     #[command(flatten)]
     offline: OfflineArgs,
-    /// ID of the cluster, as `blixard status` shows it; without it, the command asks for the ID
+    /// Cluster ID, as shown by `blixard status`; skips the confirmation prompt
     #[arg(long, value_name = "CLUSTER")]
     confirm: Option<String>,
 }
 
-/// The arguments of verbs that run while no agent does.
+/// The arguments of commands that run while the agent is stopped.
 #[derive(Args, Debug)]
 pub struct OfflineArgs {
-    /// Configuration of this host
+    /// Configuration file of this host
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
-    /// File with the cluster secret; needed where the configured one exists only while the agent runs
+    /// Cluster secret file; required if the configured file exists only while the agent is running
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     #[command(flatten)]
@@ -145,7 +145,7 @@ pub async fn run(command: &ClusterCommand) -> CliResult {
         ClusterCommand::Authority { pem: false, options } => {
             let authority = get_status(options).await?.cluster.unwrap_or_default().authority;
             if authority.is_empty() {
-                return Err(CliError::Rpc(Status::unavailable("the cluster is being founded: try again")));
+                return Err(CliError::Rpc(Status::unavailable("the cluster is still bootstrapping\nhint: try again")));
             }
             options.output.print_result(&authority, || serde_json::json!({ "authority": authority }))
         }
@@ -168,16 +168,15 @@ pub async fn run(command: &ClusterCommand) -> CliResult {
             let given = given.transpose()?;
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.rotate_authority(proto::RotateAuthorityRequest { given }).await.map_err(CliError::Rpc)?;
-            let message =
-                "the certificate authority is being rotated: `blixard status` names the hosts that it waits for";
+            let message = "the certificate authority is being rotated; `blixard status` lists the remaining hosts";
             options.output.print_message(message)
         }
         ClusterCommand::RotateSecret(options) => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.rotate_secret(proto::RotateSecretRequest {}).await.map_err(CliError::Rpc)?;
             options.output.print_message(
-                "the next secret is in force: name it in cluster.secret_file on every host, and leave cluster.next_secret_file \
-                 out; `blixard status` names the hosts that are left",
+                "the cluster secret is rotated; on every host, set cluster.secret_file to the new secret and remove \
+                 cluster.next_secret_file; `blixard status` lists the remaining hosts",
             )
         }
         ClusterCommand::Recover(args) => recover(args),
@@ -216,7 +215,7 @@ fn recover(args: &RecoverArgs) -> CliResult {
     confirm(cluster, args.confirm.as_deref(), output)?;
     let epoch = survivor.recover().map_err(CliError::Recovery)?;
     output.print_message(&format!(
-        "cluster {} is in epoch {}: start the agent, with `systemctl start blixard`",
+        "cluster {} is in epoch {}; start the agent with `systemctl start blixard`",
         short_id(cluster),
         epoch.number
     ))
@@ -225,7 +224,7 @@ fn recover(args: &RecoverArgs) -> CliResult {
 fn rejoin(offline: &OfflineArgs) -> CliResult {
     let kept = recovery::rejoin(&offline.config()?).map_err(CliError::Recovery)?;
     offline.output.print_message(&format!(
-        "what this host had of the cluster is in {}: start the agent, with `systemctl start blixard`, and it rejoins",
+        "this host's old cluster state is archived in {}; to rejoin, start the agent with `systemctl start blixard`",
         kept.display()
     ))
 }
@@ -235,17 +234,18 @@ fn warning(survivor: &Survivor) -> String {
     let name = state.nodes().get(&node).map_or_else(String::new, |member| member.name.to_string());
     let (last, uncommitted) = survivor.entries();
     let mut text = format!(
-        "This makes {name} a cluster alone, with what it has of cluster {}: all up to log entry {last}",
+        "This recovers cluster {} with {name} as its only server, using the local state up to log entry {last}",
         short_id(survivor.cluster()),
     );
     if uncommitted > 0 {
-        let _ = write!(text, ", of which a majority may never have had the last {uncommitted}");
+        let _ = write!(text, " (the last {uncommitted} may be uncommitted)");
     }
-    text += ".\nDo it only if a majority of the servers is lost for good: what they acknowledged since is lost with them.\n";
+    text += ".\nContinue only if a majority of the servers is permanently lost. \
+             Later changes that they acknowledged will be lost.\n";
     text += &absent_hosts_warning(state, |id, _| id != node);
     let _ = writeln!(
         text,
-        "\nWhat runs on {name} runs on. Its data as it is stays in {}.",
+        "\nVMs and tasks on {name} keep running. Its current data will be archived in {}.",
         survivor.archive_dir().display()
     );
     text
@@ -257,13 +257,13 @@ pub fn absent_hosts_warning(state: &State, is_other: impl Fn(NodeId, &Node) -> b
     if others.peek().is_none() {
         return String::new();
     }
-    let mut text = "\nThese hosts are refused afterwards, as it is unknown what they run:\n".to_owned();
+    let mut text = "\nThese hosts will be refused, because their workloads are unknown:\n".to_owned();
     for (_, member) in others {
         let _ = writeln!(text, "  {} at {}", member.name, member.address);
     }
-    text += "Nothing is started anywhere, until each of them has rejoined, or is removed as dead:\n  \
-             blixard cluster rejoin            on it; what it runs, and is to run, runs on\n  \
-             blixard node remove NAME --dead   here, once nothing runs on it any more\n";
+    text += "No VM or task will start until each of these hosts has rejoined or is removed as dead:\n  \
+             blixard cluster rejoin            on that host; VMs still assigned to it keep running\n  \
+             blixard node remove NAME --dead   on this host, once nothing is running on that host\n";
     text
 }
 
@@ -272,7 +272,7 @@ pub fn confirm(cluster: ClusterId, given: Option<&str>, output: OutputFormat) ->
     let short = short_id(cluster);
     let mut named = given.unwrap_or_default().to_owned();
     if given.is_none() {
-        output.print_progress(&format!("\nType {short}, the cluster's name, to go on: "))?;
+        output.print_progress(&format!("\nType the cluster ID ({short}) to continue: "))?;
         std::io::stdin().lock().read_line(&mut named).map_err(CliError::Confirm)?;
     }
     if named.trim().len() >= SHORT_ID_LEN && cluster.to_string().starts_with(named.trim()) {

@@ -29,7 +29,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct ConsoleArgs {
-    /// Name of an instance, such as web-0, or of a VM that has one instance
+    /// Name of an instance, such as web-0, or of a single-instance VM
     name: String,
     #[command(flatten)]
     socket: Socket,
@@ -68,7 +68,7 @@ async fn stay_attached(client: &mut Client, instance: &str, terminal: &mut Termi
                 terminal.print(&format!("the console of {instance} was closed"));
                 return Ok(ExitCode::SUCCESS);
             }
-            SessionEnd::Closed => format!("{instance} has ended; its console goes on when it starts again"),
+            SessionEnd::Closed => format!("{instance} has exited; the console will reconnect when it restarts"),
             SessionEnd::Refused(status) if terminal.saved.is_none() || is_revoked(&status) => {
                 return Err(CliError::Rpc(status));
             }
@@ -116,7 +116,7 @@ async fn attach(
                 Some(data) => {
                     let data = proto::AttachRequest { data, ..proto::AttachRequest::default() };
                     // If the send fails, the output stream has also ended.
-                    let _ = input.as_ref().expect("asked above").send(data).await;
+                    let _ = input.as_ref().expect("checked by the branch condition").send(data).await;
                 }
                 None => input = None,
             },
@@ -182,7 +182,7 @@ impl Terminal {
         raw.make_raw();
         if tcsetattr(io::stdin(), OptionalActions::Now, &raw).is_ok() {
             self.saved = Some(before);
-            self.print(&format!("This is the console of {instance}. Ctrl-] leaves it."));
+            self.print(&format!("Connected to the console of {instance}. Press Ctrl-] to detach."));
         }
     }
 

@@ -26,7 +26,7 @@ const MAX_NAMED_HOSTS: usize = 8;
 
 #[derive(Args, Debug)]
 pub struct DoctorArgs {
-    /// Hosts whose findings are shown, with those that are fine [default: all, and only what is wrong]
+    /// Hosts to report on, including passed checks [default: all hosts, problems only]
     #[arg(value_name = "HOST")]
     hosts: Vec<NodeName>,
     #[command(flatten)]
@@ -61,9 +61,7 @@ async fn examine(mut client: Client, node: proto::Node) -> Result<Host, (proto::
     match tokio::time::timeout(EXAMINE_TIMEOUT, response).await {
         Ok(Ok(Some(facts))) => Ok(Host::new(node, facts, requested_at, now())),
         Ok(Err(refusal)) => Err((node, refusal)),
-        Ok(Ok(None)) | Err(_) => {
-            Err((node, Status::deadline_exceeded("its agent has begun to look, and doesn't finish")))
-        }
+        Ok(Ok(None)) | Err(_) => Err((node, Status::deadline_exceeded("the checks started but timed out"))),
     }
 }
 

@@ -22,16 +22,16 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Args, Debug)]
 pub struct EventsArgs {
-    /// Go on with events as they happen; a restart of the agent loses none
+    /// Stream new events; no events are lost if the agent restarts
     #[arg(long, short)]
     follow: bool,
-    /// Print only events of this VM, or of one instance, such as web-0
+    /// Show only events of this VM or instance, such as web or web-0
     #[arg(long, value_name = "NAME")]
     vm: Option<String>,
-    /// Print only events of this host
+    /// Show only events of this host
     #[arg(long, value_name = "NAME")]
     node: Option<NodeName>,
-    /// Print only events after the one with this number
+    /// Show only events after this event number
     #[arg(long, value_name = "NUMBER", default_value_t = 0, hide_default_value = true)]
     after: u64,
     #[command(flatten)]
@@ -115,7 +115,7 @@ async fn read(args: &EventsArgs, after: &mut u64, last_contact: &mut Option<Inst
         }
     }
     if !follow && !is_any && (vm.is_some() || node.is_some()) {
-        eprintln!("no event is kept of that name: `blixard vm ls` and `blixard node ls` list those that there are");
+        eprintln!("no matching events found\nhint: check the name with `blixard vm ls` or `blixard node ls`");
     }
     if *follow { Err(CliError::AgentStopped { path: options.path().to_owned() }) } else { Ok(ExitCode::SUCCESS) }
 }
@@ -127,7 +127,7 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
         let (instance, vm, node, reason) = (some(instance), some(vm), some(node), some(reason));
         let event =
             Event { number: *number, index: *index, at: *at, kind, instance, vm, node, reason, person: some(person) };
-        return serde_json::to_string(&event).expect("an event has only text and numbers") + "\n";
+        return serde_json::to_string(&event).expect("strings and numbers always serialize") + "\n";
     }
     let about = match (&**instance, &**node) {
         ("", "") if vm.is_empty() => "the cluster".to_owned(),
@@ -178,7 +178,7 @@ mod tests {
             }
         };
         let lines = [
-            event("web-0", "", "beta", "it was nowhere"),
+            event("web-0", "", "beta", "first placement"),
             event("", "", "beta", ""),
             event("", "web", "", ""),
             event("", "", "", ""),
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(
             lines.each_ref().map(|event| line(event, false, false)),
             [
-                "2023-11-14 22:13:20Z  placed      web-0 on beta: it was nowhere\n",
+                "2023-11-14 22:13:20Z  placed      web-0 on beta: first placement\n",
                 "2023-11-14 22:13:20Z  placed      beta\n",
                 "2023-11-14 22:13:20Z  placed      web\n",
                 "2023-11-14 22:13:20Z  placed      the cluster\n",

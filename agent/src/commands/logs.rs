@@ -31,18 +31,18 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct LogsArgs {
-    /// Name of a VM, or of one instance of it, such as web-0
+    /// Name of a VM or instance, such as web or web-0
     vm: String,
-    /// Go on with lines as they are written, also when the VM gets to another host
+    /// Stream new lines, even if the VM moves to another host
     #[arg(long, short)]
     follow: bool,
-    /// Print only lines that aren't older than this, such as 10m or 2h
+    /// Show only lines newer than this duration, such as 10m or 2h
     #[arg(long, value_name = "TIME", value_parser = duration)]
     since: Option<Duration>,
-    /// Print so many lines at most, the newest [default: 100, or all with --since]
+    /// Number of most recent lines to show [default: 100, or all with --since]
     #[arg(long, short = 'n', value_name = "NUMBER")]
     lines: Option<u32>,
-    /// Print one JSON object a line, in the stable format that docs/formats.md describes
+    /// Print one JSON object per line, in the stable format described in docs/formats.md
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -185,7 +185,7 @@ async fn read_host(mut client: Client, mut request: proto::LogsRequest, updates:
     loop {
         let why = match read_once(&mut client, &mut request, &updates).await {
             Ok(()) if !request.follow => return,
-            Ok(()) => "its answer has ended".to_owned(),
+            Ok(()) => "the log stream was closed".to_owned(),
             Err(status) if is_revoked(&status) => return drop(updates.send(LogUpdate::Revoked(status)).await),
             Err(status) => status.message().to_owned(),
         };
@@ -264,7 +264,7 @@ async fn follow(
     loop {
         tokio::select! {
             removed = &mut removed, if quiet_since.is_none() => quiet_since = Some(removed.map(|()| Instant::now())?),
-            updates = receiver.recv() => match updates.expect("this has a sender, too") {
+            updates = receiver.recv() => match updates.expect("the reader holds a sender") {
                 LogUpdate::Lines(lines) => {
                     waiting.extend(lines);
                     quiet_since = quiet_since.map(|_| Instant::now());
@@ -315,7 +315,7 @@ async fn watch_placements(mut client: Client, vm: String, mut after: u64, update
 }
 
 fn warn(host: &str, why: &str) {
-    eprintln!("warning: lines of {host} are missing: {why}");
+    eprintln!("warning: logs from {host} are missing: {why}");
 }
 
 /// Strips escape sequences and control characters, so that a guest cannot control the user's terminal.
@@ -330,7 +330,7 @@ impl HostLine {
         let Self { at, host: node, instance, text } = self;
         if as_json {
             let line = Line { at: *at, instance, node, text };
-            return serde_json::to_string(&line).expect("a line has only text and a number") + "\n";
+            return serde_json::to_string(&line).expect("strings and numbers always serialize") + "\n";
         }
         let millis = at / 1000;
         let second = format_time(millis);

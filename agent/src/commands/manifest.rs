@@ -15,10 +15,10 @@ use crate::output::{json, text};
 
 #[derive(Subcommand, Debug)]
 pub enum ManifestCommand {
-    /// List the manifests that were applied, the newest last, and those that are held
+    /// List applied manifests, oldest first, and pending manifests
     ///
-    /// The cluster runs the newest one: the head. It holds back a manifest that was head before, if a host brings it
-    /// again, until a person accepts it.
+    /// The most recently applied manifest is the current manifest. If a host offers a manifest that was current
+    /// earlier, that manifest remains pending until an operator accepts it.
     #[command(after_long_help = "\
 Examples:
   blixard manifest ls
@@ -27,19 +27,19 @@ Examples:
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Apply a manifest that is held
+    /// Accept and apply a pending manifest
     #[command(after_long_help = "\
 Examples:
-  blixard manifest ls             # says which are held
+  blixard manifest ls             # list pending manifests
   blixard manifest accept gamma")]
     Accept {
-        /// Host that brought the manifest; needed if more than one is held
+        /// Host that offered the manifest; required if several manifests are pending
         #[arg(value_name = "HOST")]
         node: Option<String>,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Apply the manifest that was the head before this one
+    /// Roll back to the previous manifest
     #[command(after_long_help = "\
 Examples:
   blixard manifest rollback")]
@@ -91,7 +91,7 @@ pub async fn plan(options: &WriteOptions, file: &Path) -> CliResult {
 fn print_applied(output: OutputFormat, reply: &proto::ApplyReply) -> CliResult {
     let short = reply.hash.get(..12).unwrap_or(&reply.hash);
     let was_current = reply.result == "equal";
-    let text = format!("manifest {short} {}", if was_current { "was the head already" } else { "is the head now" });
+    let text = format!("manifest {short} {}", if was_current { "is already current" } else { "is now current" });
     output.print_result(&text, || serde_json::json!({ "hash": reply.hash, "changed": !was_current }))
 }
 

@@ -22,11 +22,11 @@ use crate::values::duration;
 /// Timeout for seeing a quorum. It leaves ample time for a leader election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-const NO_QUORUM: &str = "there is no quorum to move anything";
+const NO_QUORUM: &str = "cannot move VMs: the cluster has no quorum";
 
 #[derive(Subcommand, Debug)]
 pub enum NodeCommand {
-    /// List hosts, with what is free on each
+    /// List hosts and their free capacity
     #[command(after_long_help = "\
 Examples:
   blixard node ls
@@ -45,7 +45,7 @@ Examples:
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Place nothing more on a host; its VMs run on
+    /// Mark a host as unschedulable; its VMs keep running
     #[command(after_long_help = "\
 Examples:
   blixard node cordon alpha
@@ -56,9 +56,9 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Use a host again that was cordoned or drained
+    /// Mark a cordoned or drained host as schedulable
     ///
-    /// VMs with volumes on the host start there again. Others stay where they are.
+    /// VMs with volumes on the host restart there. Other VMs are not moved back.
     #[command(after_long_help = "\
 Examples:
   blixard node uncordon alpha")]
@@ -68,39 +68,39 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Take the VMs off a host, and wait until it is empty
+    /// Drain a host: evacuate its VMs and wait until it is empty
     ///
-    /// The VMs are stopped one after the other. Each starts on another host once it has stopped, or waits for room. At
-    /// least `minAvailable` replicas of a VM go on running, by default all but one. VMs with volumes on the host stay
-    /// stopped. Tasks run to their end. The host stays drained until `blixard node uncordon`.
+    /// VMs are stopped one at a time. Each then starts on another host, or waits for capacity. At least `minAvailable`
+    /// replicas of a VM keep running (by default all but one). VMs with volumes on the host remain stopped. Tasks run
+    /// to completion. The host remains drained until `blixard node uncordon`.
     #[command(after_long_help = "\
 Examples:
   blixard node drain alpha
   blixard node drain alpha --until-boot --timeout 10m
   blixard node uncordon alpha")]
     Drain(DrainArgs),
-    /// Confirm that a silent host is down, so that its VMs start elsewhere
+    /// Confirm that an unreachable host is down, so that its VMs fail over
     ///
-    /// VMs with automatic failover need no confirmation; those with manual failover do. Make sure that the host is off:
-    /// if it still runs them, they run twice. The command is refused while the host answers or may hold a lease. The
-    /// host stays in the cluster, and is used again once it is back.
+    /// Only VMs with manual failover require confirmation. Make sure that the host is powered off: if it is still
+    /// running its VMs, they will run twice. The command is refused while the host is reachable or may hold a lease.
+    /// The host remains a cluster member and becomes schedulable when it returns.
     #[command(after_long_help = "\
 Examples:
   blixard node confirm-dead gamma")]
     ConfirmDead(ConfirmDeadArgs),
-    /// Take a host out of the cluster, and wait until it is out
+    /// Remove a host from the cluster and wait for completion
     ///
-    /// Its VMs are moved to other hosts first, as by `blixard node drain`. Then it loses its vote, and its agent ends.
-    /// Another host may join under its name.
+    /// The host is drained first, as with `blixard node drain`. It then loses its vote, and its agent exits. Another
+    /// host can then join with the same name.
     #[command(after_long_help = "\
 Examples:
   blixard node remove delta
-  blixard node remove delta --dead    # delta is off, and never comes back")]
+  blixard node remove delta --dead    # delta is permanently powered off")]
     Remove(RemoveArgs),
-    /// Replace a lost host by a newly installed one of the same name
+    /// Replace a lost host with a newly installed host of the same name
     ///
-    /// The old host is removed as by `blixard node remove --dead`: make sure that it is off, or its VMs run twice. Then
-    /// the command waits until the new host has joined.
+    /// The old host is removed as with `blixard node remove --dead`. Make sure that it is powered off, or its VMs will
+    /// run twice. The command then waits for the new host to join.
     #[command(after_long_help = "\
 Examples:
   blixard node replace gamma")]
@@ -111,16 +111,16 @@ Examples:
 pub struct DrainArgs {
     /// Name of the host
     name: NodeName,
-    /// Start VMs with volumes elsewhere, too, without the data in them
+    /// Also start VMs with volumes on other hosts, without their data
     #[arg(long)]
     abandon_volumes: bool,
-    /// Use the host again once it has booted, unless it was cordoned or drained before
+    /// Uncordon the host after its next boot, unless it was already cordoned or drained
     #[arg(long)]
     until_boot: bool,
-    /// Wait this long at most, such as 90s or 10m; the drain goes on after that
+    /// Maximum time to wait, such as 90s or 10m; the drain continues after a timeout
     #[arg(long, value_name = "TIME", value_parser = duration, allow_hyphen_values = true)]
     timeout: Option<Duration>,
-    /// Return at once; the drain goes on
+    /// Return immediately; the drain continues in the background
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
     #[command(flatten)]
@@ -131,7 +131,7 @@ pub struct DrainArgs {
 pub struct ConfirmDeadArgs {
     /// Name of the host
     name: NodeName,
-    /// Start VMs with volumes elsewhere, too, without the data in them
+    /// Also start VMs with volumes on other hosts, without their data
     #[arg(long)]
     abandon_volumes: bool,
     #[command(flatten)]
@@ -142,15 +142,15 @@ pub struct ConfirmDeadArgs {
 pub struct RemoveArgs {
     /// Name of the host
     name: NodeName,
-    /// Remove a silent host that is off for good, and start its VMs elsewhere at once
+    /// Remove an unreachable host that is permanently down, and fail over its VMs immediately
     ///
-    /// Make sure that the host is off: if it still runs them, they run twice.
+    /// Make sure that the host is powered off: if it is still running its VMs, they will run twice.
     #[arg(long)]
     dead: bool,
-    /// Give up the volumes on the host: their VMs start elsewhere without the data in them
+    /// Abandon the volumes on the host: their VMs start on other hosts without their data
     #[arg(long)]
     abandon_volumes: bool,
-    /// Return at once; the removal goes on
+    /// Return immediately; the removal continues in the background
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -159,9 +159,9 @@ pub struct RemoveArgs {
 
 #[derive(Args, Debug)]
 pub struct ReplaceArgs {
-    /// Name of the host, the old and the new one
+    /// Name of the host to replace
     name: NodeName,
-    /// Give up the volumes on the old host: their VMs start without the data in them
+    /// Abandon the volumes on the old host: their VMs start without their data
     #[arg(long)]
     abandon_volumes: bool,
     #[command(flatten)]
@@ -179,11 +179,11 @@ pub async fn run(command: NodeCommand) -> CliResult {
             set_availability(&name, options.path(), proto::Availability::Cordoned, false).await?;
             options
                 .output
-                .print_message(&format!("{name} is cordoned: nothing more is placed there, and its VMs run on"))
+                .print_message(&format!("{name} is cordoned: it accepts no new VMs or tasks, and its VMs keep running"))
         }
         NodeCommand::Uncordon { name, options } => {
             set_availability(&name, options.path(), proto::Availability::Active, false).await?;
-            options.output.print_message(&format!("{name} is used again"))
+            options.output.print_message(&format!("{name} is uncordoned"))
         }
         NodeCommand::Drain(args) => drain(&args).await,
         NodeCommand::ConfirmDead(args) => confirm_dead(&args).await,
@@ -268,18 +268,18 @@ fn drain_summary(name: &NodeName, status: &proto::StatusReply) -> String {
         instance.state() == Some(InstanceState::Pending) && !instance.is_about_to_be_placed()
     };
     let waiting = status.instances.iter().filter(waits);
-    let lines = waiting.map(|instance| format!("{} runs nowhere: {}\n", instance.name, instance.reason));
+    let lines = waiting.map(|instance| format!("{} is pending: {}\n", instance.name, instance.reason));
     lines.chain([format!("{name} is empty")]).collect()
 }
 
 /// Returns the progress of a drain.
 fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
     let Some(member) = status.nodes.iter().find(|member| member.name == name.as_str()) else {
-        return WaitState::Failed(format!("{name} is not in the cluster any more"));
+        return WaitState::Failed(format!("{name} is no longer a cluster member"));
     };
     if !member.availability().is_some_and(Availability::is_draining) {
         return WaitState::Failed(format!(
-            "{name} isn't being drained any more: a person has made it {}",
+            "the drain of {name} was cancelled: the host is now {}",
             member.availability
         ));
     }
@@ -303,9 +303,8 @@ async fn confirm_dead(args: &ConfirmDeadArgs) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ConfirmDeadRequest { name: name.to_string(), abandon_volumes: *abandon_volumes };
     client.confirm_dead(request).await.map_err(CliError::Rpc)?;
-    let but =
-        if *abandon_volumes { "" } else { ", except those with volumes there and those that are to run there alone" };
-    options.output.print_message(&format!("{name} is confirmed dead: its VMs start elsewhere{but}"))
+    let but = if *abandon_volumes { "" } else { ", except those that have volumes on it or are pinned to it" };
+    options.output.print_message(&format!("{name} is confirmed dead: its VMs fail over to other hosts{but}"))
 }
 
 async fn remove(args: &RemoveArgs) -> CliResult {
@@ -319,7 +318,8 @@ async fn remove(args: &RemoveArgs) -> CliResult {
     let progress = |status: &proto::StatusReply| {
         let Some(member) = status.nodes.iter().find(|member| member.id == node) else { return WaitState::Done };
         WaitState::Pending(
-            remaining_workloads(member, status).unwrap_or_else(|| format!("{name} is empty, and is about to leave")),
+            remaining_workloads(member, status)
+                .unwrap_or_else(|| format!("{name} is empty and is leaving the cluster")),
         )
     };
     watch(progress, client, options.path(), options.output, |_| format!("{name} is removed")).await
@@ -333,8 +333,8 @@ async fn replace(args: &ReplaceArgs) -> CliResult {
     let progress = |status: &proto::StatusReply| {
         let new = status.nodes.iter().find(|member| member.name == name.as_str() && member.id != old);
         match new.map(|member| &member.worker) {
-            None => WaitState::Pending(format!("the old {name} is removed; waiting until the new one joins")),
-            Some(None) => WaitState::Pending(format!("the new {name} has joined; waiting until it says what it has")),
+            None => WaitState::Pending(format!("the old {name} is removed; waiting for the new host to join")),
+            Some(None) => WaitState::Pending(format!("the new {name} has joined; waiting for its inventory")),
             Some(Some(_)) => WaitState::Done,
         }
     };

@@ -9,25 +9,26 @@ use crate::options::WriteOptions;
 
 #[derive(Subcommand, Debug)]
 pub enum RolloutCommand {
-    /// Reboot all hosts, or those that are named, one after the other
+    /// Reboot all hosts, or the specified hosts, one at a time
     ///
-    /// Each host is emptied first, and the next one waits until it is back and the VMs run again. The command returns at
-    /// once: the cluster goes on by itself, also when the host that leads it reboots. `blixard status` shows how far it is.
+    /// Each host is drained first. The next host waits until the previous host is back and the VMs are running. The
+    /// command returns immediately, and the rolling reboot continues even when the leader reboots. `blixard status`
+    /// shows the progress.
     #[command(after_long_help = "\
 Examples:
   blixard rollout reboot
   blixard rollout reboot beta gamma
   blixard rollout end")]
     Reboot {
-        /// Names of hosts [default: all]
+        /// Hosts to reboot [default: all]
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Let no other host reboot
+    /// Cancel a rolling reboot
     ///
-    /// A host that is still being emptied is opened again, and doesn't reboot.
+    /// A host that is still draining is uncordoned and does not reboot.
     #[command(after_long_help = "\
 Examples:
   blixard rollout end")]
@@ -41,20 +42,16 @@ pub async fn run(command: RolloutCommand) -> CliResult {
     match command {
         RolloutCommand::Reboot { hosts, options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let which = if hosts.is_empty() {
-                "all hosts reboot".to_owned()
-            } else {
-                format!("to reboot: {}", hosts.join(", "))
-            };
+            let which = if hosts.is_empty() { "all hosts".to_owned() } else { hosts.join(", ") };
             client.begin_reboots(proto::BeginRebootsRequest { nodes: hosts }).await.map_err(CliError::Rpc)?;
             options
                 .output
-                .print_message(&format!("{which}, one after the other: `blixard status` shows how far they are"))
+                .print_message(&format!("rolling reboot of {which} started; run `blixard status` to see its progress"))
         }
         RolloutCommand::End { options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.end_reboots(proto::EndRebootsRequest {}).await.map_err(CliError::Rpc)?;
-            options.output.print_message("no other host reboots")
+            options.output.print_message("rolling reboot cancelled; no further hosts will reboot")
         }
     }
 }

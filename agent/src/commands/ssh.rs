@@ -26,14 +26,14 @@ const EXIT_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct SshArgs {
-    /// Name of an instance, such as web-0, or of a VM that has one instance; with another user than root: USER@web-0
+    /// Name of an instance, such as web-0, or of a single-instance VM; use USER@web-0 for a user other than root
     name: String,
     /// Port of the guest's SSH server
     #[arg(long, short, default_value_t = 22)]
     port: u16,
     #[command(flatten)]
     socket: Socket,
-    /// Command to run there, instead of a shell
+    /// Command to run in the guest instead of a login shell
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }

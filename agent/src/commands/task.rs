@@ -30,58 +30,57 @@ const DEFAULT_LIST_LIMIT: u32 = 1000;
 
 #[derive(Subcommand, Debug)]
 pub enum TaskCommand {
-    /// Run a command once, on one host with room for it
+    /// Run a command once on a host with free capacity
     ///
-    /// The command prints the ID of the task. With --wait it prints the task's output instead, once that has ended, and
-    /// ends with the same status.
+    /// Prints the task ID. With --wait, prints the task's output after the task exits, and exits with the same status.
     #[command(after_long_help = "\
 Examples:
   blixard task run --memory 64M -- df --human-readable
   blixard task run --memory 64M --wait -- df --human-readable
   blixard task run --memory 1G --name report --timeout 1h --retries 2 -- make-report")]
     Run {
-        /// Name by which the other commands find it, too
+        /// Name that other task commands accept in place of the ID
         #[arg(long, value_name = "NAME")]
         name: Option<TaskName>,
         #[command(flatten)]
         task: TaskArgs,
-        /// Wait until it has ended, print its output, and end with its status
+        /// Wait for the task to finish, print its output and exit with its status
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// List tasks, and how they ended
+    /// List tasks and their results
     #[command(after_long_help = "\
 Examples:
   blixard task ls
   blixard task ls --json | jq '.tasks[] | select(.state == \"failed\")'")]
     Ls {
-        /// List all, and not only the newest 1,000
+        /// List all tasks instead of the latest 1,000
         #[arg(long)]
         all: bool,
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Print what a task has written, whichever host runs it
+    /// Show the logs of a task on any host
     #[command(after_long_help = "\
 Examples:
   blixard task logs task-7")]
     Logs(OneTask),
-    /// Wait until a task has ended, and end with its status
+    /// Wait for a task to finish and exit with its status
     ///
-    /// A task that has failed and is run again is waited for, too. The status is 125 if the task has none: it was cancelled,
-    /// was killed, took too long, or couldn't be started.
+    /// Also waits for retries. The exit status is 125 if the task has no status because it was cancelled, was killed,
+    /// timed out or could not be started.
     #[command(after_long_help = "\
 Examples:
   blixard task wait task-7")]
     Wait(OneTask),
-    /// End a task, or have one that waits never run
+    /// Cancel a running or queued task
     #[command(after_long_help = "\
 Examples:
   blixard task cancel task-7")]
     Cancel(OneTask),
-    /// Forget a task that is over
+    /// Remove a finished task
     #[command(after_long_help = "\
 Examples:
   blixard task rm task-7")]
@@ -90,31 +89,31 @@ Examples:
 
 #[derive(Args, Debug)]
 pub struct OneTask {
-    /// ID of the task, such as task-7, or its name, for the newest of that name
+    /// Task ID, such as task-7, or a task name, which selects the latest task with that name
     task: String,
     #[command(flatten)]
     options: WriteOptions,
 }
 
-/// A task, and its terms.
+/// A task's command and requirements.
 #[derive(Args, Debug)]
 pub struct TaskArgs {
-    /// CPUs that the task takes
+    /// Number of CPUs to reserve
     #[arg(long, value_name = "N", default_value_t = 1)]
     cpu: u32,
-    /// Memory that the task takes, such as 256M or 1G; a bare number is MiB
+    /// Memory to reserve, such as 256M or 1G; the default unit is MiB
     #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
     memory: u64,
-    /// End it if it runs for longer than this, such as 10m or 2h
+    /// Maximum run time, such as 10m or 2h
     #[arg(long, value_name = "TIME", value_parser = duration)]
     timeout: Option<Duration>,
-    /// Run it again if it fails, up to so many times
+    /// Maximum number of retries if the task fails
     #[arg(long, value_name = "N", default_value_t = 0)]
     retries: u32,
-    /// Label that its host must have; may be repeated
+    /// Label that the host must have; can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
-    /// Program and its arguments; no shell reads them
+    /// Program and its arguments; not interpreted by a shell
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
@@ -208,7 +207,7 @@ async fn wait_for_exit(client: &mut Client, wanted: &str) -> Result<proto::Task,
     loop {
         let task = find(client, &name).await?;
         if !task.again.is_empty() {
-            eprintln!("{name} has failed ({}), and is run again as {}", task.exit, task.again);
+            eprintln!("{name} failed ({}); retrying as {}", task.exit, task.again);
             name = task.again;
             continue;
         }
@@ -217,7 +216,7 @@ async fn wait_for_exit(client: &mut Client, wanted: &str) -> Result<proto::Task,
         }
         let is_about_to_run = task.reason.is_empty() || task.is_about_to_be_placed();
         if !is_about_to_run && task.reason != last_reason {
-            eprintln!("{name} waits: {}", task.reason);
+            eprintln!("{name} is pending: {}", task.reason);
             last_reason = task.reason;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

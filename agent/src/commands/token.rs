@@ -16,25 +16,25 @@ use crate::values::{duration, one_of};
 
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
-    /// Create a token with which one host can join, and print it
+    /// Create and print a single-use join token
     ///
-    /// The host needs no cluster secret then. Put the token into the file that `services.blixard.clusterTokenFile`
-    /// names there. It works once, and can't be shown again.
+    /// A host with a token does not need the cluster secret. Save the token on that host, in the file specified by
+    /// `services.blixard.clusterTokenFile`. The token cannot be displayed again.
     #[command(after_long_help = "\
 Examples:
   blixard token create
   blixard token create --ttl 2d --role worker")]
     Create {
-        /// Time until it expires, such as 30m, 1h or 7d; 30 days at most
+        /// Time until the token expires, such as 30m, 1h or 7d; at most 30d
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration, allow_hyphen_values = true)]
         ttl: Duration,
-        /// Role of the host, whatever its configuration says
+        /// Role of the joining host; overrides its configuration
         #[arg(long, value_parser = one_of::<NodeRole>(["auto", "server", "worker"]))]
         role: Option<NodeRole>,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// List tokens, and which host has joined with each
+    /// List join tokens and the hosts that used them
     #[command(after_long_help = "\
 Examples:
   blixard token ls")]
@@ -42,13 +42,13 @@ Examples:
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Revoke a token, so that no host can join with it
+    /// Revoke a join token
     #[command(after_long_help = "\
 Examples:
-  blixard token ls            # shows the IDs
+  blixard token ls            # list the IDs
   blixard token revoke 3f9a1c2e7b40d865")]
     Revoke {
-        /// ID of the token, as `blixard token ls` shows it
+        /// Token ID, as shown by `blixard token ls`
         id: TokenId,
         #[command(flatten)]
         options: WriteOptions,

@@ -24,10 +24,10 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 
 #[derive(Args, Debug)]
 pub struct TopArgs {
-    /// Print it once, as where standard output is no terminal
+    /// Print one sample and exit; implied if standard output is not a terminal
     #[arg(long)]
     once: bool,
-    /// Print it once as JSON, in the stable format that docs/formats.md describes
+    /// Print one sample as JSON, in the stable format described in docs/formats.md
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -118,7 +118,7 @@ fn usage_between(before: &Sample, now: &Sample) -> (Vec<UsageRow>, Vec<UsageRow>
         let earlier = before.get(node).and_then(|earlier| earlier.as_ref().ok());
         // A host's counters reset if it rebooted between the samples.
         let time = earlier.and_then(|earlier| reply.at_ns.checked_sub(earlier.at_ns)).filter(|time| *time > 0);
-        #[expect(clippy::cast_precision_loss, reason = "a share of a processor needs no ten digits")]
+        #[expect(clippy::cast_precision_loss, reason = "CPU usage does not need full precision")]
         let cpus = |before: u64, now: u64| Some(now.checked_sub(before)? as f64 / time? as f64);
         let rate = |before: u64, now: u64| {
             u64::try_from(u128::from(now.checked_sub(before)?) * 1_000_000_000 / u128::from(time?)).ok()
@@ -265,6 +265,6 @@ mod tests {
             assert!(text.contains(words), "{words}: {text}");
         }
         let (hosts, _) = usage_between(&sample_at(100, 50, 0), &sample_at(5, 1, 0));
-        assert_eq!(hosts[0].cpus, None, "it has booted in between");
+        assert_eq!(hosts[0].cpus, None, "the host rebooted between the samples");
     }
 }

@@ -27,16 +27,17 @@ const MAX_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
 
 #[derive(Subcommand, Debug)]
 pub enum UserCommand {
-    /// Add a user, and write the file with the user's secrets
+    /// Add a user and write their identity file
     ///
-    /// The file has a certificate for `blixard --host`, and a password for the page. The cluster keeps only their hashes.
-    /// A viewer may look, an operator may also drain, move and restart, and an admin may do all that root may.
+    /// The file contains a certificate for `blixard --host` and a password for the web UI. The cluster stores only
+    /// their hashes. A viewer has read-only access, an operator can also drain, move and restart, and an admin has the
+    /// same permissions as root.
     #[command(after_long_help = "\
 Examples:
   blixard user add oncall --role operator
   blixard user add wall --role viewer --ttl 30d --out /tmp/wall.pem")]
     Add(AddArgs),
-    /// List users, with their roles
+    /// List users and their roles
     #[command(after_long_help = "\
 Examples:
   blixard user ls")]
@@ -44,7 +45,7 @@ Examples:
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Remove a user; open pages and consoles of the user end
+    /// Remove a user and close their web UI and console sessions
     #[command(after_long_help = "\
 Examples:
   blixard user rm oncall")]
@@ -58,15 +59,15 @@ Examples:
 
 #[derive(Args, Debug)]
 pub struct AddArgs {
-    /// Name of the user, as the events are to show it
+    /// Name of the user, as shown in events
     name: UserName,
     /// Role of the user
     #[arg(long, value_parser = one_of::<UserRole>(UserRole::ALL.map(UserRole::as_str)))]
     role: UserRole,
-    /// Time until the user expires, such as 12h or 90d; 3650 days at most
+    /// Time until the user expires, such as 12h or 90d; at most 3650d
     #[arg(long, value_name = "TIME", default_value = "365d", value_parser = ttl)]
     ttl: Duration,
-    /// File to write, which must not exist [default: NAME.pem]
+    /// Identity file to create; must not exist [default: NAME.pem]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
@@ -89,7 +90,8 @@ async fn add(AddArgs { name, role, ttl, out, options }: AddArgs) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let status = client.status(proto::StatusRequest::default()).await.map_err(CliError::Rpc)?.into_inner();
     let cluster = status.cluster.unwrap_or_default().authority.parse();
-    let cluster = cluster.map_err(|_| CliError::Rpc(Status::unavailable("the cluster is being founded: try again")))?;
+    let cluster = cluster
+        .map_err(|_| CliError::Rpc(Status::unavailable("the cluster is still bootstrapping\nhint: try again")))?;
     let UserSecrets { file, password, certificate } =
         UserSecrets::generate(&name, cluster, ttl).map_err(CliError::User)?;
 
@@ -115,10 +117,10 @@ async fn add(AddArgs { name, role, ttl, out, options }: AddArgs) -> CliResult {
     }
     let file = path.display().to_string();
     let text = format!(
-        "{name} is added as {role}, until {}. Give {file} to that person alone.\n\
-         It works on each host with services.blixard.web.enable:\n  \
+        "{name} is added as {role} and expires at {}. Give {file} only to that user.\n\
+         The file is valid on every host with services.blixard.web.enable:\n  \
          command line:  blixard --host HOST --identity {file} status\n  \
-         page:          https://HOST:7421, with the password in the file",
+         web UI:        https://HOST:7421, with the password in the file",
         format_time(expires)
     );
     options.output.print_result(&text, || json!({ "name": name, "role": role, "expires": expires, "file": file }))
@@ -144,5 +146,5 @@ fn ttl(text: &str) -> Result<Duration, String> {
     }
     Some(duration(text)?)
         .filter(|ttl| !ttl.is_zero() && *ttl <= MAX_TTL)
-        .ok_or_else(|| "it has to be from 1s to 3650d".to_owned())
+        .ok_or_else(|| "must be between 1s and 3650d".to_owned())
 }

@@ -31,7 +31,7 @@ const LINK_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Args, Debug)]
 pub struct WebArgs {
-    /// Port on 127.0.0.1 [default: 7423, or any if that is taken]
+    /// Port to listen on at 127.0.0.1 [default: 7423, or a free port if 7423 is in use]
     #[arg(long)]
     port: Option<u16>,
     #[command(flatten)]
@@ -67,7 +67,7 @@ pub async fn web(WebArgs { port, options }: &WebArgs) -> CliResult {
     let link = format!("http://{address}/#link={link_key}");
     options.output.print_result(&link, || serde_json::json!({ "link": link }))?;
     eprintln!(
-        "Open this link within 10 minutes; it works once. The page is served until you press Ctrl-C.\n\
+        "Open this link within 10 minutes; it is valid once. The web UI is served until you press Ctrl-C.\n\
          From another machine, forward the port first: ssh -L {}:{address} THIS-HOST",
         address.port()
     );
@@ -103,7 +103,7 @@ async fn authenticate(State(proxy): State<ProxyState>, request: Request) -> Resp
     let admits =
         |own| proxy.key.lock().expect("nothing panics while it holds this lock").admits(own, link, Instant::now());
     if !bearer(request.headers()).map(password_hash).is_some_and(admits) {
-        return (StatusCode::UNAUTHORIZED, "this link was used, or is too old: run `blixard web` again")
+        return (StatusCode::UNAUTHORIZED, "this link was already used or has expired; run `blixard web` again")
             .into_response();
     }
     (Extension(Authenticated), forward(proxy.agent, request).await).into_response()
@@ -117,7 +117,7 @@ async fn forward(agent: Connection, request: Request) -> Response {
     match agent.oneshot(http::Request::from_parts(head, Body::new(body))).await {
         Ok(response) => response.into_response(),
         Err(error) => {
-            (StatusCode::BAD_GATEWAY, format!("the agent doesn't answer: {}", blixard_sys::error_chain(&error)))
+            (StatusCode::BAD_GATEWAY, format!("the agent is unreachable: {}", blixard_sys::error_chain(&error)))
                 .into_response()
         }
     }

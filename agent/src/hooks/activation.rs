@@ -17,7 +17,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct ActivationArgs {
-    /// Configuration that this host switches to
+    /// Configuration file that this host is switching to
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
@@ -44,8 +44,8 @@ async fn pending_warning(args: &ActivationArgs) -> Option<String> {
     let is_taken = manifest.authority.unwrap_or_else(|| last_offered.trim() == head.hash);
     (was_head && !is_taken).then(|| {
         format!(
-            "this system's VMs are those of an earlier configuration, and the cluster goes on with its present one. If these \
-             are wanted: `blixard manifest accept {}`",
+            "this system declares the VMs of an earlier configuration, so the cluster keeps its current manifest; \
+             to apply this system's manifest, run `blixard manifest accept {}`",
             config.name()
         )
     })

@@ -13,15 +13,15 @@ use crate::error::CliError;
 
 #[derive(Subcommand, Debug)]
 pub enum FenceCommand {
-    /// Be this host's fence (`ExecStart=`)
+    /// Run this host's fence (`ExecStart=`)
     Run {
-        /// Configuration of this host
+        /// Configuration file of this host
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Have this host's fence stop everything, and end (`ExecStop=`)
+    /// Stop all VMs and tasks on this host, then stop the fence (`ExecStop=`)
     End {
-        /// Configuration of this host
+        /// Configuration file of this host
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },

@@ -19,10 +19,10 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 pub struct ScheduledTaskArgs {
     /// Name of the task
     name: TaskName,
-    /// Times at which it runs, as in `OnCalendar=` of its timer
+    /// Schedule, in the syntax of the timer's `OnCalendar=`
     #[arg(long, value_name = "TIMES")]
     calendar: String,
-    /// Have it wait for the run before it, instead of leaving it out
+    /// Wait for the previous run to finish instead of skipping this run
     #[arg(long)]
     waits: bool,
     #[command(flatten)]
@@ -42,7 +42,7 @@ pub async fn submit(args: &ScheduledTaskArgs) -> CliResult {
         None => Some(now),
     };
     let Some(occurrence) = occurrence else {
-        println!("{name} was submitted already, perhaps by another host");
+        println!("{name} was already submitted, possibly by another host");
         return Ok(ExitCode::SUCCESS);
     };
     // If several occurrences were missed, run only the newest.
@@ -126,7 +126,7 @@ mod tests {
     fn systemd_computes_the_next_occurrence_and_rejects_invalid_calendars() {
         let after = Duration::from_secs(1_766_372_400);
         let day = Duration::from_secs(24 * 3600);
-        assert_eq!(next("*-*-* 03:00 UTC", after).unwrap(), Some(after + day), "that time itself is over");
+        assert_eq!(next("*-*-* 03:00 UTC", after).unwrap(), Some(after + day), "the base time is excluded");
         assert_eq!(next("2020-01-01", after).unwrap(), None);
         assert!(next("every day", after).is_err());
     }

@@ -27,10 +27,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
 pub struct ShutdownDrainArgs {
-    /// Configuration of this host
+    /// Configuration file of this host
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Wait this long at most
+    /// Maximum time to wait
     #[arg(long, value_name = "TIME", value_parser = duration)]
     timeout: Duration,
 }
@@ -40,7 +40,7 @@ pub struct ShutdownDrainArgs {
 /// Gives up if there is no quorum. Remaining VMs then stop with the host.
 pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
     if !is_system_stopping()? {
-        return print("this host isn't going down: what it runs runs on\n");
+        return print("this host is not shutting down; its VMs keep running\n");
     }
     let begun = Instant::now();
     let config = Config::load(&args.config).map_err(CliError::Config)?;
@@ -68,7 +68,7 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
     }
     let left = args.timeout.saturating_sub(begun.elapsed());
     if is_rebooting() && tokio::time::timeout(left, await_turn(config.name(), &socket)).await.is_err() {
-        eprintln!("this host reboots though other servers are away: the time to wait for them is over");
+        eprintln!("timed out waiting for other servers to return; rebooting anyway");
     }
     drained?
 }
@@ -82,7 +82,7 @@ async fn await_turn(name: &NodeName, socket: &Path) {
     };
     // Without an agent, there is nothing to wait for.
     let Ok(client) = connect(socket).await else { return };
-    let done = |_: &proto::StatusReply| format!("{name} may go down");
+    let done = |_: &proto::StatusReply| format!("{name} can shut down");
     // Another rebooting server may already be shutting down. One that is still up after this time is also waiting.
     if tokio::time::timeout(
         SHUTDOWN_DETECTION_TIMEOUT,
@@ -108,7 +108,7 @@ fn blocking_servers(name: &str, by_id: bool, status: &proto::StatusReply) -> Opt
     let first: Vec<_> = servers.iter().filter(goes_first).map(|node| &*node.name).collect();
     let may_be_away = servers.len().saturating_sub(1) / 2;
     let has_turn = may_be_away == 0 || first.len() < may_be_away;
-    (!has_turn).then(|| format!("{name} waits until {} is back, or the cluster would stop", first.join(" or ")))
+    (!has_turn).then(|| format!("{name} is waiting for {} to return, to preserve quorum", first.join(" or ")))
 }
 
 /// Returns whether the system is rebooting. A host that powers off does not wait for its turn.

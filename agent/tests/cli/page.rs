@@ -15,15 +15,15 @@ const COMMON_OPTION_THRESHOLD: usize = 10;
 #[test]
 fn the_cli_reference_is_up_to_date() {
     let path: PathBuf = [env!("CARGO_MANIFEST_DIR"), "../docs/command-line.md"].iter().collect();
-    let page = std::fs::read_to_string(&path).expect("the page is there");
-    let (head, written) = page.split_once(MARKER).expect("the mark is in the page");
+    let page = std::fs::read_to_string(&path).expect("the page exists");
+    let (head, written) = page.split_once(MARKER).expect("the page contains the marker");
     let generated = reference();
     if std::env::var_os("BLIXARD_WRITE").is_some() {
         std::fs::write(&path, format!("{head}{MARKER}{generated}")).unwrap();
         return;
     }
     let differs = generated.lines().zip(written.lines()).find(|(generated, written)| generated != written);
-    let text = "docs/command-line.md is out of date: write it anew with `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`";
+    let text = "docs/command-line.md is out of date: regenerate it with `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`";
     assert!(generated == written, "{text}\n{differs:#?}");
 }
 
@@ -52,7 +52,7 @@ fn reference() -> String {
     text
 }
 
-const HEADER: &str = "| argument | default | meaning |\n| --- | --- | --- |\n";
+const HEADER: &str = "| argument | default | description |\n| --- | --- | --- |\n";
 
 fn section(command: &mut Command, is_common: &impl Fn(&Arg) -> bool, text: &mut String) {
     let level = if name(command).matches(' ').count() > 1 { "###" } else { "##" };
@@ -131,7 +131,7 @@ fn row(argument: &Arg) -> String {
     let known = argument.get_default_values().first().filter(|_| takes_values && !argument.is_hide_default_value_set());
     let default = match known.map(|value| value.to_string_lossy()) {
         _ if argument.is_required_set() => "required".to_owned(),
-        Some(value) if value == system() => "of this host".to_owned(),
+        Some(value) if value == system() => "this host's system".to_owned(),
         Some(value) => format!("`{value}`"),
         None => text.to_owned(),
     };
