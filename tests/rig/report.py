@@ -38,8 +38,8 @@ class Report:
 
     def _judge(self, number: float, gate: float, goal: float) -> str:
         self._holds &= number <= gate
-        verdict = "MISSES THE GATE" if number > gate else "holds" if number > goal else "reaches the goal"
-        return f"   gate ≤ {gate:g}, goal ≤ {goal:g}: {verdict}"
+        verdict = "MISSES THE THRESHOLD" if number > gate else "passes" if number > goal else "reaches the goal"
+        return f"   threshold ≤ {gate:g}, goal ≤ {goal:g}: {verdict}"
 
     def end(self) -> bool:
         """Whether each gate held."""

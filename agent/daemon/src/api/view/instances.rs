@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use blixard_core::command::InstancePhase;
-use blixard_core::schedule::{Capacity, PlacementChange};
+use blixard_core::schedule::{Capacity, PlacementChange, UnfitReason};
 use blixard_core::state::{Instance, Owner, Placement, State, Vm};
 use blixard_core::types::{Exit, InstanceId, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
@@ -234,7 +234,8 @@ fn outdated_problem(state: &State, capacity: &Capacity, id: &InstanceId, inner: 
         _ => return None,
     };
     let node = state.name_of(placement.node);
-    let volumes = if placement.request.disk_mib > 0 { ", where its volumes are" } else { "" };
+    let is_tied = placement.request.disk_mib > 0 && obstacle != UnfitReason::OldFence;
+    let volumes = if is_tied { " (has the instance's volumes)" } else { "" };
     Some(blocked(format!("{node}{volumes}: {obstacle}")))
 }
 
