@@ -92,10 +92,10 @@ def shape(text):
 def follow(prose):
     """Do by hand whatever the page asks for between two blocks."""
     global lost
-    if "Pull the plug of the host that runs `web-0`" in prose:
+    if "Cut the power to the host that runs `web-0`" in prose:
         lost = wait_for_vm(hosts, "web-0")
         lost.crash()
-    if "Switch it on again" in prose:
+    if "Power the host on again" in prose:
         lost.start()
         lost = None
 
