@@ -7,21 +7,21 @@ def say(text):
     print(f"\n==> {text}", flush=True)
 
 
-say("Three hosts boot, and agree on a leader")
+say("Booting three hosts and waiting for them to elect a leader")
 start_all()
 leader = named(hosts, wait_for_cluster(hosts)["leader"])
 
-say("The VM web is declared with two replicas; both are to answer HTTP")
+say("The VM web is declared with two replicas; waiting for both to respond to HTTP requests")
 for instance in ["web-0", "web-1"]:
     wait_for_vm(hosts, instance)
     print(f"http://{address(instance)}/: {answer(alpha, instance)}", end="", flush=True)
 print(alpha.execute("blixard status")[1])
 
-say(f"The plug of {leader.name} is pulled, which leads the cluster")
+say(f"Cutting the power to {leader.name}, the leader")
 leader.crash()
 
 others = [host for host in hosts if host is not leader]
-say(f"What {others[0].name} says of it")
+say(f"Cluster status as reported by {others[0].name}")
 wait_for(
     "another leader",
     lambda: cluster_of(others),
@@ -29,7 +29,7 @@ wait_for(
 )
 print(others[0].execute("blixard status")[1])
 
-say(f"Once the lease of {leader.name} is over for sure, another host runs what it ran")
+say(f"Waiting for the lease of {leader.name} to expire and its VMs to fail over")
 for instance in ["web-0", "web-1"]:
     wait_for_vm(others, instance)
     print(f"http://{address(instance)}/: {answer(others[0], instance)}", end="", flush=True)

@@ -7,7 +7,7 @@ VMS = 300
 SPAN = 300  # seconds: once, the agent looks at everything again
 MAX_CHANGE = 300  # seconds until all are started, replaced or stopped
 
-KNOWN = "the units of this host are known"
+KNOWN = "listed this host.s units"
 
 
 def processes():

@@ -1,9 +1,9 @@
-"""The show: three hosts, a VM with two replicas, the plug of one host pulled, and an update under load.
+"""Demo: three hosts, a VM with two replicas, a host power failure, and an update under load.
 
-    demo.py [--keep]                  run it; --keep leaves the hosts up, in the background
-    demo.py --shell HOST [COMMAND…]   a root shell in a host that was left up
-    demo.py --web HOST                a link to its page
-    demo.py --stop                    end it
+    demo.py [--keep]                  run the demo; --keep leaves the hosts running in the background
+    demo.py --shell HOST [COMMAND…]   open a root shell on a running host
+    demo.py --web HOST                print a link to the host's web UI
+    demo.py --stop                    stop the demo
 """
 
 import os
@@ -26,18 +26,18 @@ import prelude  # noqa: E402 (found through store's path)
 CLAIM = "a_declared_vm_answers_http"
 REPLICAS = ["web-0", "web-1"]
 OWN = "web-2"  # a guest whose runner is on the hosts, and that the manifest doesn't declare
-KEPT = "everything stays up"  # in the first line of LOOK_AROUND
-LOOK_AROUND = f"""done; {KEPT} except {{lost}}, which is off. To look around:
-    tests/demo --shell {{up}}                        a root shell on that host, where `blixard status` and the like work
-    tests/demo --web {{up}}                          a link to its page, for your browser
-    tests/demo --shell {{up}} curl -s {{web}}   ask the VM
-    tests/demo --shell {{up}} blixard console web-1  a shell in it; Ctrl-] leaves
-    tests/demo --shell {{up}} blixard node remove {{lost}} --dead   what to do if a host is gone for good
-    tests/demo --stop                               end all of it
-A VM of your own, from a guest that is on the hosts already and calls itself {OWN}:
+KEPT = "all hosts keep running"  # in the first line of LOOK_AROUND
+LOOK_AROUND = f"""done; {KEPT} except {{lost}}, which is powered off. To explore:
+    tests/demo --shell {{up}}                        open a root shell, to run commands such as `blixard status`
+    tests/demo --web {{up}}                          print a link to the web UI
+    tests/demo --shell {{up}} curl -s {{web}}   send a request to the VM
+    tests/demo --shell {{up}} blixard console web-1  open the VM's console; press Ctrl-] to exit
+    tests/demo --shell {{up}} blixard node remove {{lost}} --dead   remove a host that is permanently lost
+    tests/demo --stop                               stop the demo
+To create your own VM from a guest image that is already on the hosts (its hostname is {OWN}):
     tests/demo --shell {{up}} blixard vm create mine --runner {{runner}} --vcpus 1 --memory 96M --no-kvm
-    tests/demo --shell {{up}} curl -s {{own}}   ask it, some seconds later
-    tests/demo --shell {{up}} blixard logs mine      and blixard vm rm mine"""
+    tests/demo --shell {{up}} curl -s {{own}}   send it a request after a few seconds
+    tests/demo --shell {{up}} blixard logs mine      show its logs; remove it with `blixard vm rm mine`"""
 SUPERVISOR = Path("/run/blixard-demo.pid")
 _begun = time.monotonic()
 
@@ -51,10 +51,10 @@ def show_status(host: Machine) -> None:
 
 
 def show(rig: Rig) -> None:
-    say("starting alpha, beta and gamma: each a systemd of its own, on a private network")
+    say("starting alpha, beta and gamma: each runs its own systemd, on a private network")
     rig.start_all()
     cluster = prelude.wait_for_cluster(rig.machines)
-    say(f"they are a cluster: {cluster['leader']} leads in term {cluster['term']}")
+    say(f"the cluster has formed: {cluster['leader']} is the leader in term {cluster['term']}")
     web = prelude.manifest(rig.machines[0])["vms"]["web"]
     say(f"the manifest declares VM web: {len(web['runners'])} replicas, each with {web['vcpus']} vCPU, {web['memoryMiB']} MiB memory, "
         f"and {web['memoryOverheadMiB']} MiB for its hypervisor")
@@ -62,7 +62,7 @@ def show(rig: Rig) -> None:
     for instance in REPLICAS:
         where[instance] = prelude.wait_for_vm(rig.machines, instance)
         text = prelude.wait_for_answer(where[instance], instance).strip()
-        say(f"{instance} runs on {where[instance].name}; http://{prelude.address(instance)} says: {text}")
+        say(f"{instance} is running on {where[instance].name}; http://{prelude.address(instance)} responds: {text}")
     prelude.wait_for_health(rig.machines[0])
     lost, kept = where["web-0"], where["web-1"]
     if lost is kept:  # a new cluster waits only ten seconds for its other hosts before it places VMs
@@ -71,20 +71,20 @@ def show(rig: Rig) -> None:
         lost.succeed(f"blixard vm move web-1 --to {kept.name}", timeout=prelude.MAX_WAIT)
         prelude.wait_for_vm([kept], "web-1")
     show_status(kept)
-    say(f"pulling the plug of {lost.name}")
+    say(f"cutting the power to {lost.name}")
     lost.crash()
     prelude.wait_for(
-        f"{lost.name} to be noticed",
+        f"{lost.name} to be reported unreachable",
         lambda: prelude.status(kept),
         lambda seen: prelude.row(seen["nodes"], "name", lost.name).get("alive") is False and seen["cluster"].get("quorum"),
     )
     text = prelude.wait_for_answer(kept, "web-1").strip()
-    say(f"it is missed; web-1 goes on: {text}")
+    say(f"{lost.name} is unreachable; web-1 still responds: {text}")
     show_status(kept)
-    say(f"once the lease of {lost.name} is over for sure, another host may run what it ran")
+    say(f"waiting for the lease of {lost.name} to expire, so that its VMs can fail over safely")
     there = prelude.wait_for_vm([machine for machine in rig.machines if machine is not lost], "web-0")
     text = prelude.wait_for_answer(there, "web-0").strip()
-    say(f"web-0 runs on {there.name}; http://{prelude.address('web-0')} says: {text}")
+    say(f"web-0 runs on {there.name}; http://{prelude.address('web-0')} responds: {text}")
     update(rig, [machine for machine in rig.machines if machine is not lost])
 
 
@@ -93,7 +93,7 @@ def update(rig: Rig, hosts: list[Machine]) -> None:
     rig.network.attach_rig()
     client = Load(REPLICAS)
     client.start()
-    say("the declaration of web changes: another runner, and the address at which it answers; a client asks web all the while")
+    say("updating web with a new runner and a readiness check, while a client sends requests continuously")
     wanted = prelude.manifest(hosts[0])
     web = wanted["vms"]["web"]
     web["runners"] = [[prelude.add_changed_runner(host, runner) for host in hosts][0] for runner in web["runners"]]
@@ -107,9 +107,9 @@ def update(rig: Rig, hosts: list[Machine]) -> None:
     )
     client.end()
     show_status(hosts[0])
-    say(f"both replicas are updated, one after the other: {client.answered} requests were answered "
+    say(f"both replicas were updated, one at a time: {client.answered} requests succeeded "
         f"({client.failed_over.total()} of them after a failover to the other replica), {len(client.lost)} were lost")
-    assert client.answered and not client.lost, "an update must lose no request"
+    assert client.answered and not client.lost, "an update must not lose requests"
 
 
 def run(keep: bool) -> int:
@@ -125,7 +125,7 @@ def run(keep: bool) -> int:
     up = next(machine.name for machine in rig.machines if machine.is_running())
     lost = next(machine.name for machine in rig.machines if not machine.is_running())
     if not keep:
-        say(f"done. To look around: tests/demo --keep, then tests/demo --shell {up}")
+        say(f"done. To explore, run tests/demo --keep, then tests/demo --shell {up}")
         return 0
     say(LOOK_AROUND.format(up=up, lost=lost, web=prelude.address("web-1"), own=prelude.address(OWN), runner=rig.runners[OWN]))
     while True:
@@ -163,12 +163,12 @@ def kept_up() -> int | None:
 def stop() -> None:
     pid = kept_up()
     if pid is None:
-        sys.exit("demo: nothing is up")
+        sys.exit("demo: not running")
     os.kill(pid, signal.SIGTERM)
     deadline = time.monotonic() + 20
     while kept_up():
         if time.monotonic() > deadline:
-            sys.exit(f"demo: process {pid} does not end")
+            sys.exit(f"demo: process {pid} did not exit")
         time.sleep(0.1)
     SUPERVISOR.unlink()
 
@@ -178,21 +178,21 @@ def main(arguments: list[str]) -> int:
         case ["--shell" | "--web" as way, name, *command]:
             supervisor = kept_up()
             if supervisor is None:
-                sys.exit("demo: nothing is up: `tests/demo --keep` leaves two hosts up")
+                sys.exit("demo: not running; start it with `tests/demo --keep`")
             leader = find_host(name, str(supervisor))
             if leader is None:
-                sys.exit(f"demo: {name} is off, or there is no such host: see `blixard status` on another one")
+                sys.exit(f"demo: {name} is powered off or does not exist; run `blixard status` on another host")
             if way == "--web":
                 socket = f"/proc/{leader}/root/run/blixard/api.sock"
                 os.execv(agent_binary(os.environ.get("BLIXARD_BIN")), ["blixard", "web", "--socket", socket, *command])
             shell_in(leader, command)
         case ["--stop"]:
             stop()
-            print("demo: all hosts are gone")
+            print("demo: all hosts are stopped")
             return 0
         case [] | ["--keep"]:
             if kept_up():
-                sys.exit("demo: one is up already; `tests/demo --stop` ends it")
+                sys.exit("demo: already running; stop it with `tests/demo --stop`")
             if not is_isolated():
                 prepare()
             if arguments:

@@ -11,7 +11,7 @@ with subtest("three hosts with a VM each, and a backup that a follower makes whi
         wait_for_vm(hosts, instance)
     follower = next(host for host in hosts if host.name != founded["leader"])
     said = follower.succeed("blixard backup /root/backup")
-    assert "read back and whole" in said, said
+    assert "bytes, verified" in said, said
     said = follower.fail("blixard backup /root/backup 2>&1")
     assert "already exists" in said, said
     backup = follower.succeed("base64 -w 0 /root/backup").strip()
@@ -28,7 +28,7 @@ with subtest("a blank host waits alone, and refuses what isn't a whole backup"):
     alpha.succeed(f"echo {backup} | base64 -d > /root/backup", "head -c 1000 /root/backup > /root/half")
     alpha.succeed("systemctl stop blixard")
     said = alpha.fail(f"blixard restore /root/half --replace {SECRET} 2>&1")
-    assert "cut short" in said, said
+    assert "the backup is truncated" in said, said
     said = alpha.fail(f"blixard restore /root/backup {SECRET} 2>&1")
     assert "the name alpha is taken" in said and "--replace" in said, said
 

@@ -24,7 +24,7 @@ def wait_until_told(command="blixard status"):
         lambda seen: "agent has stopped" in seen[1],
     )
     assert code != 0, said
-    for word in [f"{DATA}/raft/", "No space left on device", "has room"]:
+    for word in [f"{DATA}/raft/", "No space left on device", "has free space"]:
         assert word in said, said
 
 
@@ -101,8 +101,8 @@ with subtest("the other two say who is missing, with exit status 1, and leave th
         lambda seen: row(seen["nodes"], "name", "alpha").get("alive") is False,
     )
     assert row(seen["vms"], "instance", "web-0")["node"] == "alpha", seen["vms"]
-    code, shown = beta.execute("blixard status")
-    assert code == 1 and "alpha does not answer" in shown, (code, shown)
+    code, shown = beta.execute("blixard status -o wide")
+    assert code == 1 and "host alpha is unreachable" in shown, (code, shown)
 
 with subtest("they go on"):
     wanted = manifest(beta)

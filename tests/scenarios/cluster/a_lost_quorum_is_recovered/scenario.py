@@ -25,7 +25,7 @@ with subtest("one is lost with its disk, and one can't be reached: the third say
         ),
     )
     said = gamma.fail("blixard cluster recover --confirm 00000000 " + SECRET + " 2>&1")
-    assert "stop that one first" in said, said
+    assert "stop the other agent first" in said, said
 
 with subtest("the third is a cluster alone, and its VM runs on"):
     gamma.succeed("systemctl stop blixard")

@@ -52,7 +52,7 @@ with subtest("a host that carried the earlier one all the time is held at a relo
     seen = wait_for_held([late.name])
     assert not seen["healthy"]
     assert any(late.name in problem for problem in seen["problems"]), seen["problems"]
-    code, text = alpha.execute("blixard status")
+    code, text = alpha.execute("blixard status -o wide")
     assert code == 1 and f"{late.name} declares an earlier manifest" in text, (code, text)
 
 with subtest("its diff is shown"):

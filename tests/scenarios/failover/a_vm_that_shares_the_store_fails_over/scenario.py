@@ -65,7 +65,7 @@ with subtest("the macvtap is recreated after a crash of the VM"):
 
 with subtest("a manifest alone cannot take a link away from its host"):
     declare("edge", changed_runner(WITH_MACVTAP.replace("MODE", "passthru")), needs=["link:uplink"])
-    wait_for("the refusal", lambda: alpha.succeed("blixard logs edge"), lambda text: "takes over uplink" in text)
+    wait_for("the refusal", lambda: alpha.succeed("blixard logs edge"), lambda text: "exclusive use of uplink" in text)
 
 with subtest("the guest reads the store through a daemon that sees nothing else"):
     runner = changed_runner(WITH_STORE_SHARE)

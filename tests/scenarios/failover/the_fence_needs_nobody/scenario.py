@@ -98,7 +98,7 @@ def assert_stays_down():
     """Nothing has come back by itself, and nothing starts without a lease."""
     for instance in instances:
         alpha.fail(f"systemctl start {auto(instance)}")
-        alpha.succeed(f"journalctl --unit {auto(instance)} | grep \"isn't armed\" > /dev/null")
+        alpha.succeed(f"journalctl --unit {auto(instance)} | grep \"fence is not armed\" > /dev/null")
     assert not running()
 
 
@@ -136,14 +136,14 @@ with subtest("what has a lease runs, and is started again when it dies"):
 with subtest("nobody starts one beside its unit, or by the unit of another policy"):
     renew()
     alpha.fail("blixard gate auto web-0 2> said")
-    alpha.succeed("grep -q 'unit may start it' said")
+    alpha.succeed("grep -q 'can be started only by its unit' said")
     alpha.fail("systemctl start blixard-vm@web-0.service")
     alpha.succeed("journalctl --unit blixard-vm@web-0.service | grep 'its unit is blixard-auto@web-0.service'")
 
 with subtest("only root is answered, even where another could call"):
     alpha.succeed(f"chmod 666 {SOCKET}", "chmod 755 /run/blixard", f"ask-fence {SOCKET} '\"Status\"'")
     alpha.fail(f"setpriv --reuid=blixard-vm --clear-groups ask-fence {SOCKET} '\"Status\"' 2> said")
-    alpha.succeed("grep Answer said")
+    alpha.succeed("grep NoResponse said")
     alpha.succeed(f"chmod 600 {SOCKET}", "chmod 750 /run/blixard")
 
 with subtest("a guest is asked to stop before its unit is stopped"):
@@ -161,7 +161,7 @@ with subtest("what is to stop isn't started again, and its stop is confirmed onc
         lambda: alpha.get_unit_property(auto("web-1"), "ActiveState"),
         lambda state: state == "failed",
     )
-    alpha.succeed(f"journalctl --unit {auto('web-1')} | grep 'stopped for good' > /dev/null")
+    alpha.succeed(f"journalctl --unit {auto('web-1')} | grep 'stopped permanently' > /dev/null")
     alpha.succeed(f"systemctl stop {auto('web-1')}")
     assert ask(stop) == "Done"
     alpha.fail(f"systemctl start {auto('web-1')}")

@@ -37,6 +37,6 @@ with subtest("it is powered off and on, and nothing is placed on it"):
 with subtest("it is used again, and takes what a person moves there"):
     first.succeed(f"blixard node uncordon {emptied.name}")
     said = first.succeed(f"blixard vm move web-0 --to {emptied.name}", timeout=MAX_WAIT)
-    assert said.endswith(f"web-0 runs on {emptied.name}\n"), said
+    assert said.endswith(f"web-0 is running on {emptied.name}\n"), said
     assert wait_for_vm(hosts, "web-0") is emptied
     wait_for_health(other)

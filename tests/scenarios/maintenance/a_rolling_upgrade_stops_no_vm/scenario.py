@@ -58,7 +58,7 @@ for host in [alpha, beta]:
 with subtest("a field that gamma doesn't understand is refused, and gamma is named"):
     alpha.succeed(f"cat > /run/next.json <<'END'\n{json.dumps(with_motto(alpha))}\nEND")
     refused = alpha.fail("blixard apply /run/next.json 2>&1", timeout=MAX_WAIT)
-    assert f"needs feature level {LEVEL + 1}" in refused and "upgrade Blixard on gamma" in refused, refused
+    assert f"requires feature level {LEVEL + 1}" in refused and "upgrade Blixard on gamma" in refused, refused
     check_all_goes_on(LEVEL)
 
 with subtest("beta goes back, and gamma is upgraded instead"):
@@ -106,8 +106,8 @@ with subtest("a host whose fence begins anew runs its VM as declared"):
 with subtest("there is no way back now: the older agent says so, and its VM runs where the fence is new enough"):
     [lost] = [instance for instance, host in where.items() if host is beta]
     downgrade(beta)
-    said = beta.succeed("journalctl --unit blixard.service --output=cat | grep 'the agent ends'")
-    assert "written by a newer agent; upgrade this one, and keep the data" in said, said
+    said = beta.succeed("journalctl --unit blixard.service --output=cat | grep 'the agent is exiting'")
+    assert "written by a newer agent; upgrade this agent and keep the data" in said, said
     assert wait_for_vm([alpha, gamma], lost) is gamma
     where[lost], before[lost] = gamma, process(gamma, lost)
 

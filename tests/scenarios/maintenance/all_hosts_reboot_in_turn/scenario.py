@@ -33,7 +33,7 @@ with subtest("all hosts reboot, one after the other, and the leader's comes last
         thread.start()
     leader = status(beta)["cluster"]["leader"]
     said = beta.succeed("blixard rollout reboot")
-    assert "all hosts reboot, one after the other" in said, said
+    assert "rolling reboot of all hosts started" in said, said
     for thread in threads:
         thread.join()
     assert len(gone) == 3 and gone[-1] == leader, (gone, leader)
@@ -59,7 +59,7 @@ with subtest("hosts that are told to reboot at once, by hand, take turns as well
         thread.start()
         host.succeed("systemctl reboot --no-block")
     [first] = wait_for("one to be off", lambda: [host.name for host in down], len)
-    waits = "journalctl --boot --unit blixard-drain --grep 'waits until .* is back'"
+    waits = "journalctl --boot --unit blixard-drain --grep 'is waiting for .* to return'"
     for host in hosts:
         if host.name != first:
             host.wait_until_succeeds(waits, timeout=MAX_WAIT)

@@ -78,8 +78,8 @@ with subtest("a server and a worker, whose certificate is on its disk, and anoth
 with subtest("a worker's certificate sends no server's messages, whoever they say that they are of"):
     steal(beta)
     for sender, raft, refused in [
-        (ids["beta"], 1, f"node {ids['beta']} is no server of this cluster"),
-        (ids["alpha"], 1, f"the certificate is node {ids['beta']}'s"),
+        (ids["beta"], 1, f"host {ids['beta']} is not a server of this cluster"),
+        (ids["alpha"], 1, f"the certificate belongs to host {ids['beta']}"),
     ]:
         said = say(cluster["id"], sender, raft)
         assert refused in said, said

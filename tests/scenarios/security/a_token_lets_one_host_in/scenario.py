@@ -35,9 +35,9 @@ with subtest("two clusters of a host each, and two hosts that have neither a sec
 with subtest("a token with an error in it, one of another cluster, and one that has expired are told apart"):
     good = token(alpha, "1h")
     give(beta, good[:40] + ("A" if good[40] != "A" else "B") + good[41:])
-    wait_until_told(beta, "holds no valid join token", "blixard token create")
+    wait_until_told(beta, "does not contain a valid join token", "blixard token create")
     give(gamma, token(delta, "1h"))
-    wait_until_told(gamma, *clusters, "use one of the cluster that this host is to join")
+    wait_until_told(gamma, *clusters, "use a value from the cluster that this host should join")
     old = token(alpha, "1m")
     alpha.skew(120)
     give(beta, old)

@@ -2,7 +2,7 @@
 
 AGENT = "blixard.service"
 DAY = 24 * 3600
-REMOVED = "the agent ends: .*was removed from the cluster"
+REMOVED = "the agent is exiting: .*was removed from the cluster"
 
 servers = [alpha, beta, gamma]
 hosts = [*servers, delta]
@@ -36,7 +36,7 @@ with subtest("all agents stop, and start again when all certificates have expire
     assert wait_for_cluster(servers)["id"] == founded["id"]
     for host in hosts:
         wait_for_health(host)
-        host.succeed(f"journalctl --boot --unit {AGENT} | grep 'this node shows another certificate'")
+        host.succeed(f"journalctl --boot --unit {AGENT} | grep 'certificate or trusted CAs changed'")
     for host in servers:
         renewed = wait_for("its certificate", lambda: expires(host), lambda seen: seen is not None)
         assert renewed > first[host.name] + 90 * DAY, (host.name, first, renewed)

@@ -37,14 +37,14 @@ with subtest("an occasion that all hosts have missed is made up for once"):
 with subtest("one that fails is run again, and whoever waits hears of it"):
     run = "blixard task run --name flaky --memory 32 --retries 1 --wait -- sh -c 'exit 3' 2>&1"
     code, said = beta.execute(run, timeout=MAX_WAIT)
-    assert code == 3 and "is run again as task-" in said, (code, said)
+    assert code == 3 and "retrying as task-" in said, (code, said)
     first, second = [task for task in tasks(gamma) if task["name"] == "flaky"]
     assert (first["state"], first["again"], second["again"]) == ("failed", second["id"], None), (first, second)
 
 with subtest("one that takes too long is ended"):
     run = "blixard task run --memory 32 --timeout 3s --wait -- tail -f /dev/null 2>&1"
     code, said = gamma.execute(run, timeout=MAX_WAIT)
-    assert code == 125 and "it took too long" in said, (code, said)
+    assert code == 125 and ": timed out" in said, (code, said)
 
 with subtest("one waits for a host with its label"):
     name = alpha.succeed("blixard task run --memory 32 --label zone=nowhere -- true").strip()
