@@ -8,7 +8,7 @@ def web():
 with subtest("a VM is starting for as long as its command fails, and the reason is said"):
     start_all()
     wait_for_cluster([alpha])
-    failed = "exec:test -e /run-here ends with exit status 1"
+    failed = "exec:test -e /run-here failed with exit status 1"
     seen = wait_for("the exit status", web, lambda vm: failed in (vm.get("reason") or ""))
     assert seen["state"] == "starting", seen
 

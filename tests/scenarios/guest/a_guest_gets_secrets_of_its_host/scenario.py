@@ -8,7 +8,7 @@ def db():
 
 
 def refusals():
-    counted = alpha.execute("journalctl --unit 'blixard-*@db-0.service' | grep -c 'may the user of its VMs read it'")
+    counted = alpha.execute("journalctl --unit 'blixard-*@db-0.service' | grep -c 'that the VM user can read it'")
     return int(counted[1])
 
 
@@ -21,7 +21,7 @@ with subtest("a VM whose host lacks a secret doesn't start, and the reason is sa
     size = "--vcpus 1 --memory 96M --memory-overhead 256M --no-kvm"
     alpha.succeed(f"blixard vm create db --runner {runner} {size}")
     wait_for("the reason", db, lambda vm: "see `blixard logs db-0`" in (vm.get("reason") or ""))
-    assert "may the user of its VMs read it" in alpha.succeed("blixard logs db-0")
+    assert "that the VM user can read it" in alpha.succeed("blixard logs db-0")
 
 with subtest("it starts once the host has it, and the guest sees it"):
     alpha.succeed(f"mkdir -m 751 /run/secrets && umask 077 && printf {SECRET} > /run/secrets/db-password")

@@ -27,7 +27,7 @@ with subtest("a guest saves its key, and the cluster has it"):
     before = wait_for_vm(hosts, "db-0")
     start_saving()
     inside("'mkdir /keys && echo hunter2 > /keys/host && sh /bin/saved-files save /keys /none'")
-    before.wait_until_succeeds("journalctl --unit blixard | grep 'a guest has saved files.*Done'", timeout=30)
+    before.wait_until_succeeds("journalctl --unit blixard | grep 'submitted the saved files of a guest.*Done'", timeout=30)
 
 with subtest("another host has it, too"):
     alpha.succeed(f"blixard node drain {before.name}", timeout=MAX_WAIT)

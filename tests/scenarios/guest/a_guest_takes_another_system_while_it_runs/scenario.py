@@ -57,10 +57,10 @@ with subtest("a VM whose guest has another system runs on"):
 
 with subtest("it restarts if its kernel has other parameters, too"):
     third = change_system(first, "echo third > /www/system", also="sed -i 's/panic=-1/panic=-1 debug/' bin/microvm-run")
-    update(third, "restart", "its kernel or their settings have changed")
+    update(third, "restart", "the kernel or their settings have changed")
     assert process(alpha, "web-0") != before
     assert page() == "", "it has booted"
-    alpha.succeed("journalctl --unit blixard | grep 'its kernel or their settings have changed'")
+    alpha.succeed("journalctl --unit blixard | grep 'the kernel or their settings have changed'")
 
 with subtest("it restarts for another DNS server, which a switch would not apply"):
     before = process(alpha, "web-0")

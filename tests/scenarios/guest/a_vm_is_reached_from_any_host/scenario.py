@@ -18,7 +18,7 @@ with subtest("a host where the VM doesn't run prints what the guest has written"
     assert {(line["instance"], line["node"]) for line in seen} == {("web-0", first.name)}, seen
     assert lines(reader, "web-0 -n 1") == lines(reader, "web-0 --since 1h -n 1") == lines(reader, "web-0 --since 1h")[-1:]
     assert f"web-0 on {first.name}  " in reader.succeed("blixard logs web-0")
-    assert "there is no VM" in reader.fail("blixard logs nobody 2>&1")
+    assert 'VM "nobody" not found' in reader.fail("blixard logs nobody 2>&1")
 
 with subtest("a console is open to several people at once, and what is typed goes to the guest"):
     for host in [reader, first]:
@@ -41,7 +41,7 @@ with subtest("consoles outlive the service that has them"):
 with subtest("a port of the guest is reached through the cluster, and its use is known"):
     asked = reader.succeed("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | blixard way web-0 80")
     assert "web-0 answers" in asked, asked
-    assert "doesn't answer at" in reader.fail("blixard way web-0 81 2>&1 < /dev/null")
+    assert "cannot connect to web-0 at" in reader.fail("blixard way web-0 81 2>&1 < /dev/null")
     uses = json.loads(reader.succeed("blixard top --json"))
     assert {host["name"] for host in uses["hosts"]} == {"alpha", "beta", "gamma"}
     [vm] = uses["vms"]
@@ -69,5 +69,5 @@ with subtest("a log that is followed goes on where the VM is moved to"):
 with subtest("a host that can't be asked is named, and the others' lines are printed"):
     first.succeed("systemctl stop blixard.service")
     status_of, said = reader.execute("blixard logs web --since 1h 2>&1", timeout=MAX_WAIT)
-    assert status_of == 1 and f"lines of {first.name} are missing" in said, said
+    assert status_of == 1 and f"logs from {first.name} are missing" in said, said
     assert f"web-0 on {other.name}  " in said, said

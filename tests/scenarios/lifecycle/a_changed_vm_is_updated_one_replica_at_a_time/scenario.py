@@ -55,7 +55,7 @@ with subtest("of a guest that fails, one replica is tried, and goes back"):
     wait_for_runners(second)
     wait_for_vm(hosts, "web-0")
     [problem] = status(alpha)["problems"]
-    assert "web-0 has ended 3 times" in problem and "blixard vm update web" in problem, problem
+    assert "web-0 exited 3 times" in problem and "blixard vm update web" in problem, problem
     assert events()[2:] == ["updating", "returning", "returned"]
 
 with subtest("a person takes the whole update back"):

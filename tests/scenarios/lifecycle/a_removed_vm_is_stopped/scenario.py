@@ -41,7 +41,7 @@ with subtest("one runs, and is stopped, even if its host's Nix store hangs"):
     apply(alpha, manifest(alpha))
     where = wait_for_vm(hosts, "web-0")
     where.wait_until_succeeds(
-        "journalctl --boot --unit=blixard.service | grep \"the Nix store doesn't confirm a runner\"", timeout=MAX_WAIT
+        "journalctl --boot --unit=blixard.service | grep \"cannot verify runner in the Nix store\"", timeout=MAX_WAIT
     )
     assert is_active(where, "web-0")
     apply(alpha, wanted)

@@ -83,5 +83,6 @@ with subtest("nor is it moved to a host that can't get it"):
     create(beta, "lone", build(beta, "lone"))
     beta.succeed("blixard node uncordon delta")
     code, said = beta.execute("blixard vm move lone-0 --to delta 2>&1")
-    assert code and "delta can't get the runner of lone-0" in said and "lists no such runner" in said, said
+    assert code and "cannot fetch the runner on delta, so lone-0 was not moved" in said, said
+    assert "does not list the runner" in said, said
     assert is_active(beta, "lone-0")

@@ -28,13 +28,13 @@ with subtest("the one that ends again and again waits, says so, and is tried on 
     seen = wait_for("a wait", lambda: shown("sick-0"), lambda vm: "times in a row" in (vm.get("reason") or ""))
     assert "exit status 3" in seen["reason"], seen
     wait_for("another host", lambda: shown("sick-0"), lambda vm: vm.get("node") not in [None, first])
-    assert "ends again and again" in alpha.succeed("blixard events --vm sick")
+    assert "crash loop; moving to another host" in alpha.succeed("blixard events --vm sick")
     assert "last words" in alpha.succeed("blixard logs sick")
     alpha.succeed("blixard vm rm sick")
 
 with subtest("the one whose guest was silent was restarted"):
     assert wait_for_answer(alpha, "web-1") != before["web-1"]
-    killed = "journalctl --unit blixard.service --grep \"its guest doesn't live any more\""
+    killed = "journalctl --unit blixard.service --grep \"restarting a VM that failed its liveness check\""
     assert "web-1" in where["web-1"].succeed(killed)
 
 with subtest("the paused one goes on where it was, though it was silent for longer"):

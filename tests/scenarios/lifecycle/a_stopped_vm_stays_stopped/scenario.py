@@ -11,7 +11,7 @@ with subtest("two VMs run"):
 with subtest("a restarted VM is another process on the same host, and the other one is untouched"):
     before, untouched = process(alpha, "web-0"), process(alpha, "db-0")
     said = alpha.succeed("blixard vm restart web", timeout=MAX_WAIT)
-    assert "web-0 runs again" in said, said
+    assert "web-0 was restarted" in said, said
     wait_for_vm(hosts, "web-0")
     assert (process(alpha, "web-0") != before, process(alpha, "db-0")) == (True, untouched)
     assert "there is no vm \"web-7\"" in alpha.fail("blixard vm restart web-7 2>&1")

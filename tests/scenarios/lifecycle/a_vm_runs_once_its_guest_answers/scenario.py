@@ -19,7 +19,7 @@ with subtest("it is starting until its guest answers, and the reason is said"):
 with subtest("one that ceases to answer is unready, and runs on"):
     alpha.succeed("ip route add unreachable 192.168.1.100/32")
     seen = wait_for_state(alpha, "web-0", "unready")
-    assert "doesn't answer" in seen["reason"], seen
+    assert "is unreachable: " in seen["reason"], seen
     assert f"web-0 is unready: {seen['reason']}; hint: see `blixard logs web-0`" in status(alpha)["problems"]
     alpha.succeed("ip route del unreachable 192.168.1.100/32")
     wait_for_health(alpha)

@@ -55,7 +55,7 @@ with subtest("a VM gets neither the network's address nor the host's, and leaves
 with subtest("doctor finds missing rules and a wrong MTU, and the service corrects both"):
     alpha.succeed("ip link set br0 mtu 8000", "ip link set br0 mtu 9000", "ip link set vm-web mtu 1500")
     assert "vm-web" in findings("antispoofing")
-    assert "its tap vm-web only 1500" in findings("mtu")
+    assert "its tap vm-web has only 1500" in findings("mtu")
     alpha.succeed("systemctl start blixard-taps")
     wait_for_rules()
     wait_for_mtus(9000)

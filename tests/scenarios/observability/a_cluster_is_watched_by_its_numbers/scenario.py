@@ -67,7 +67,7 @@ with subtest("the numbers of a VM are those of its control group and its tap"):
 
 with subtest("each panel of the dashboard has data"):
     # No backup is made here, and the rig's hosts have no controller that counts reads and writes.
-    without = ["VMs: age of the last backup", "VMs: disk traffic"]
+    without = ["VMs: age of the last backup", "VMs: disk I/O"]
     for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]:
         for target in panel["targets"]:
             # Grafana's rate window is four times this, or one minute without it: too short for the default scrape interval.
@@ -104,5 +104,5 @@ with subtest("alerts are raised for a VM that is down and for a lost server, and
     raised = {"BlixardVmDown huge", "BlixardHostDown gamma", "BlixardOneLossFromNoQuorum"}
     wait_for("alerts", lambda: query("count by (alertname, vm, host) (ALERTS)"), lambda seen: raised <= seen.keys())
     beta.crash()
-    wait_for("no health", lambda: health(alpha), lambda seen: "knows no leader" in seen and seen.endswith("503"))
+    wait_for("no health", lambda: health(alpha), lambda seen: "has no leader" in seen and seen.endswith("503"))
     wait_for("its alert", lambda: query('ALERTS{alertname="BlixardNoLeader"}'), bool)

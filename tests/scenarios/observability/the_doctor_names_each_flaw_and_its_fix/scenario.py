@@ -47,15 +47,16 @@ with subtest("a certificate for browsers that is missing or short is found, and 
     wait_for_problems("cannot load its web UI certificate", [])
 
 with subtest("a browser that comes without TLS is told so"):
-    assert "begin the address with https://" in one.fail("curl --silent --fail-with-body localhost:7421/health")
+    assert "an address that starts with https://" in one.fail("curl --silent --fail-with-body localhost:7421/health")
 
 with subtest("each check is made on each host"):
     seen = findings()
     assert len({(found["host"], found["check"]) for found in seen}) == 3 * 15, seen
-    assert "of the usual 8.0 s" in row(seen, "check", "lease")["found"], seen
+    assert "; 8.0 s is normal" in row(seen, "check", "lease")["found"], seen
     said = leader.execute("blixard doctor")[1]
-    assert "alpha, beta, gamma: it has no watchdog" in said and "fix: set services.blixard.settings.fence" in said, said
-    assert "a write to its disk takes" in leader.execute("blixard doctor beta")[1]
+    assert "alpha, beta, gamma: no watchdog is configured" in said, said
+    assert "fix: set services.blixard.settings.fence" in said, said
+    assert "disk write latency is" in leader.execute("blixard doctor beta")[1]
 
 with subtest("a clock that is wrong"):
     gamma.skew(-300)
@@ -64,7 +65,7 @@ with subtest("a clock that is wrong"):
 
 with subtest("another MTU"):
     one.succeed("ip link set br0 mtu 1400")
-    assert "br0 has MTU 1400, and 1500 on other hosts" in wait_for_findings((one, "mtu"))[0]["found"]
+    assert "br0 has MTU 1400, but 1500 on other hosts" in wait_for_findings((one, "mtu"))[0]["found"]
     leader.fail("blixard doctor")
     one.succeed("ip link set br0 mtu 1500")
 
@@ -80,7 +81,7 @@ with subtest("two followers that don't reach each other, which the status doesn'
 
 with subtest("a host whose agent is away; then a port that is taken, a bridge that is missing, and a later release"):
     one.succeed("systemctl stop blixard")
-    assert "wasn't examined" in wait_for_findings((one, "ports"))[0]["found"]
+    assert "not checked: " in wait_for_findings((one, "ports"))[0]["found"]
     one.succeed("systemd-run --unit taker nc -6lk 7421", "sed -i s/br0/br9/ /etc/blixard/config.toml")
     one.wait_until_succeeds("ss -tln | grep 7421")
     upgrade(one)

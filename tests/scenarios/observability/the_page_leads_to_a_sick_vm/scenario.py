@@ -51,7 +51,7 @@ with subtest("the page takes a user's password, and no other"):
     expect(stranger.get_by_role("alert")).to_contain_text("no user of this cluster has this password")
     stranger.close()
     viewer, operator = visit("wall", "viewer"), visit("oncall", "operator")
-    expect(viewer.locator("#verdict")).to_have_text("All is well")
+    expect(viewer.locator("#verdict")).to_have_text("Healthy")
 
 with subtest("a sick VM is on the first view, and one click leads to its reason and its log, which stays text"):
     [ends, *_] = [add_changed_runner(host, manifest(alpha)["vms"]["web"]["runners"][0], ENDS) for host in hosts]
@@ -98,7 +98,7 @@ with subtest("an operator restarts, moves and drains, and the events say who did
 with subtest("an operator types into the console of a VM on another host, until the user is removed"):
     wait_for_answer(alpha, "web-0")
     operator.get_by_role("button", name="Open console").click()
-    expect(operator.get_by_label("Keys for web-0")).to_be_focused()
+    expect(operator.get_by_label("Console input for web-0")).to_be_focused()
     operator.keyboard.type("echo \"<b>$((6 * 7))x")
     operator.keyboard.press("Backspace")
     operator.keyboard.type('</b>"\n')
@@ -122,18 +122,18 @@ with subtest("the loss of a host is foreseen, and seen as it happens"):
     photograph(viewer, "host")
     viewer.keyboard.press("o")
     beta.crash()
-    expect(card("beta")).to_contain_text(re.compile("silent.*web-0 · unknown"))
+    expect(card("beta")).to_contain_text(re.compile("unreachable.*web-0 · unknown"))
     photograph(viewer, "lost-host")
     expect(card("beta")).to_contain_text("No VMs")
     expect(viewer.get_by_role("main")).to_contain_text("3 of 3 VMs running")
     card("gamma").get_by_role("link", name="gamma").click()
-    expect(region(viewer, "If this host is lost")).to_contain_text("No majority of the servers is left")
+    expect(region(viewer, "If this host is lost")).to_contain_text("The cluster loses quorum")
 
 with subtest("a drain that would leave a VM without room is warned of"):
     operator = visit("night", "operator")
     operator.get_by_role("article", name="gamma").get_by_role("link", name="gamma").click()
     operator.get_by_role("button", name="Drain").click()
-    expect(operator.get_by_role("dialog")).to_contain_text("No other host will do for")
+    expect(operator.get_by_role("dialog")).to_contain_text("No other host can run")
     operator.close()
 
 with subtest("a page says that its agent is away, and comes back by itself, without a quorum too"):
@@ -141,5 +141,5 @@ with subtest("a page says that its agent is away, and comes back by itself, with
     expect(viewer.get_by_role("alert")).to_contain_text("Not connected")
     gamma.crash()
     alpha.succeed("systemctl start blixard")
-    expect(viewer.get_by_role("alert")).to_contain_text("alpha knows no leader")
+    expect(viewer.get_by_role("alert")).to_contain_text("alpha has no leader")
     assert browser.errors == []

@@ -27,19 +27,19 @@ with subtest("the first view has them all in 100 kB, also on a host that is no s
 with subtest("the link works once, and the port leads nowhere without it"):
     second = browser.page()
     second.goto(link)
-    expect(second.get_by_role("alert")).to_contain_text("this link was used")
+    expect(second.get_by_role("alert")).to_contain_text("this link was already used")
     for path, refused in [("page/live", 401), ("page/actions", 401), ("blixard.api.v1.Api/Status", 404)]:
         assert second.request.post(link.split("#")[0] + path).status == refused, path
     second.close()
     page.goto("about:blank")
     page.goto(link)
-    expect(page.locator("#verdict")).to_have_text("All is well")
+    expect(page.locator("#verdict")).to_have_text("Healthy")
 
 with subtest("a silent host, and the drain and the update that wait for it, stand out"):
     [stuck, *_] = [vm for vm in crowd.status()["vms"] if vm["node"] == "host-006"]
     [sibling, *_] = [vm for vm in crowd.status()["vms"] if vm["name"] == stuck["name"] and vm != stuck]
     crowd.processes[-1].kill()
-    expect(page.get_by_role("article", name="host-006")).to_contain_text("silent")
+    expect(page.get_by_role("article", name="host-006")).to_contain_text("unreachable")
     crowd.run("node", "drain", sibling["node"], "--no-wait")
     declared = json.loads((crowd.folder / "manifest.json").read_text())
     changed = declared["vms"][stuck["name"]]
@@ -47,7 +47,7 @@ with subtest("a silent host, and the drain and the update that wait for it, stan
     (scratch / "changed.json").write_text(json.dumps(declared))
     crowd.run("apply", str(scratch / "changed.json"))
     progress = page.get_by_role("region", name="In progress")
-    expect(progress).to_contain_text(re.compile(f"{sibling['node']} is being drained.*once {stuck['instance']} runs"))
+    expect(progress).to_contain_text(re.compile(f"{sibling['node']} is being drained.*once {stuck['instance']} is running"))
     expect(progress).to_contain_text(f"{stuck['name']} is being updated")
     photograph(page, "300-hosts", subject=".tiles")
 
@@ -56,7 +56,7 @@ with subtest("a VM that fits nowhere has a short reason, and the filter finds it
               "--no-kvm", "--label", "gpu=any")
     assert row(crowd.status()["vms"], "name", "huge")["reason"].endswith(" · and 290 more")
     page.keyboard.press("v")
-    expect(page.get_by_role("main")).to_contain_text("These are 500 of 1001")
+    expect(page.get_by_role("main")).to_contain_text("Showing 500 of 1001")
     photograph(page, "table")
     page.keyboard.type("/pending")
     expect(page.get_by_role("rowheader")).to_have_text(["huge-0"])

@@ -19,22 +19,23 @@ with subtest("a disk in another format is there, with one partition"):
     )
 
 with subtest("what is no volume is refused with the way on, and leaves nothing"):
-    assert "--partition N\n  1: 8 MiB" in refused("blixard volume import db /run/disk.qcow2")
+    said = refused("blixard volume import db /run/disk.qcow2")
+    assert "\n  1: 8 MiB\nhint: select the data partition with --partition N" in said, said
     beta.succeed("truncate --size 2M /run/plain")
-    assert "leave --partition out" in refused("blixard volume import db /run/plain --partition 1")
+    assert "omit --partition" in refused("blixard volume import db /run/plain --partition 1")
     backed = "qemu-img create -q -f qcow2 -F raw -b /etc/shadow /run/backed.qcow2"
-    assert 'needs another file, "/etc/shadow"' in refused(f"{backed} && blixard volume import db /run/backed.qcow2")
+    assert 'depends on another file, "/etc/shadow"' in refused(f"{backed} && blixard volume import db /run/backed.qcow2")
     assert "has no partition 2" in refused("blixard volume import db /run/disk.qcow2 --partition 2")
     assert "compressed" in refused("gzip --keep /run/disk && blixard volume import db /run/disk.gz")
     assert beta.succeed("find /var/lib/blixard/vms -type f") == ""
 
 with subtest("it becomes a volume, and its VM starts beside it"):
     said = beta.succeed("blixard volume import db /run/disk.qcow2 --partition 1", timeout=MAX_WAIT)
-    assert "db-0 has data.img of 8 MiB on beta" in said, said
+    assert "imported data.img (8 MiB) for db-0 on beta" in said, said
     assert beta.succeed(f"head --bytes 8 {IMAGE}; stat --format ' %s %U' {IMAGE}") == "the data 8388608 blixard-vm\n"
     beta.succeed("blixard volume import db /run/plain --image more.img", timeout=MAX_WAIT)
     runner = alpha.succeed("ls -d /nix/store/*-microvm-qemu-db-0").strip()
     size = "--vcpus 1 --memory 96M --memory-overhead 256M --disk 8M --no-kvm"
     alpha.succeed(f"blixard vm create db --runner {runner} {size}")
     assert wait_for_vm([alpha, beta], "db-0") == beta
-    assert "db-0 has run already, or has volumes on beta" in refused("blixard volume import db /run/disk --partition 1")
+    assert "db-0 has already run, or has volumes on beta" in refused("blixard volume import db /run/disk --partition 1")

@@ -81,7 +81,7 @@ with subtest("an agent restart does not evict a VM that has a secret"):
     before = process(alpha, "web-0")
     alpha.succeed("systemctl stop blixard-access.socket blixard-access.service && systemctl restart blixard")
     alpha.wait_until_succeeds("journalctl --unit blixard | grep -q 'cannot check access to secrets'")
-    alpha.wait_until_succeeds("test $(journalctl --unit blixard | grep -c 'the units of this host are known') -ge 2")
+    alpha.wait_until_succeeds("test $(journalctl --unit blixard | grep -c 'listed this host.s units') -ge 2")
     alpha.succeed("systemctl start blixard-access.socket")
     assert wait_for_state(alpha, "web-0", "running")["node"] == "alpha" and process(alpha, "web-0") == before
 

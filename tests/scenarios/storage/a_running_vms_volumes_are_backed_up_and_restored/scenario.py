@@ -8,7 +8,7 @@ def asked(name):
 
 
 def said_by_status():
-    return beta.execute("blixard status")[1]
+    return beta.execute("blixard status -o wide")[1]
 
 
 def backups():
@@ -26,7 +26,8 @@ with subtest("where no backup can be made, it is said"):
     assert wait_for_vm([alpha, beta], "disks-0") is alpha
     wait_for("the guest to count", lambda: asked("number"), lambda number: number > 0)
     assert alpha.execute("systemctl start blixard-backup")[0] != 0
-    assert "there is no directory /srv/backup: is its disk mounted?" in alpha.succeed("journalctl -u blixard-backup")
+    said = alpha.succeed("journalctl -u blixard-backup")
+    assert "directory /srv/backup does not exist" in said and "hint: check that its disk is mounted" in said, said
     status, said = beta.execute("blixard volume backup disks --to /tmp 2>&1")
     assert status == 1 and "the volumes of disks are on alpha" in said, said
 
@@ -52,10 +53,11 @@ with subtest("a backup that is late is a problem"):
 
 with subtest("a restored VM goes on from its backup"):
     refused = alpha.execute("blixard volume restore disks --from /srv/backup 2>&1")
-    assert refused[0] == 1 and "disks-0 is running: stop it first, by `blixard vm stop disks`" in refused[1], refused
+    expected = "disks-0 is running\nhint: stop the VM first with `blixard vm stop disks`"
+    assert refused[0] == 1 and expected in refused[1], refused
     alpha.succeed("blixard vm stop disks", timeout=MAX_WAIT)
     said = alpha.succeed("blixard volume restore disks --from /srv/backup", timeout=MAX_WAIT)
-    assert "the earlier ones are in /var/lib/blixard/vms/disks-0.given-up-1" in said, said
+    assert "the previous volumes are in /var/lib/blixard/vms/disks-0.given-up-1" in said, said
     last = numbers("/var/lib/blixard/vms/disks-0.given-up-1")[0]
     alpha.succeed("blixard vm start disks", timeout=MAX_WAIT)
     began = wait_for("the guest to begin", lambda: asked("began"), lambda number: number >= 0)

@@ -34,7 +34,7 @@ with subtest("a VM runs on a host, and the cluster doesn't know it"):
     wait_for("the guest to count", lambda: asked("number"), lambda number: number > 0)
 
 with subtest("it is shown what will be done, and nothing is done"):
-    assert "has no VM of microvm.nix" in beta.execute("blixard vm adopt web 2>&1")[1]
+    assert "no microvm.nix VM found in" in beta.execute("blixard vm adopt web 2>&1")[1]
     assert "--name old-disks" in beta.fail("blixard vm adopt Old_disks --yes 2>&1")
     said = beta.succeed("blixard vm adopt Old_disks --name disks")
     assert 'hostName = "mx1";' in said and "host =" not in said, said

@@ -21,7 +21,7 @@ with subtest("guest and host see the same files, also those of other users"):
 
 with subtest("it is said everywhere what ties the VM to its host"):
     said = beta.succeed("blixard explain files")
-    assert "since it uses things of one node (/srv/files)" in said, said
+    assert "because it uses resources of one host (/srv/files)" in said, said
 
 with subtest("a daemon that dies takes the VM with it, and both start anew"):
     before = process(alpha, "files-0")
