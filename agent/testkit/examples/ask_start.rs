@@ -104,7 +104,7 @@ async fn await_state(client: &mut Client, instance: &InstanceId, state: Instance
             return Ok(());
         }
     }
-    Err("the agent has ended".into())
+    Err("the agent has exited".into())
 }
 
 /// Subscribes to the unit's completed jobs. Both variants use systemd's signal, because a status stream would keep the
@@ -116,7 +116,7 @@ async fn ended_jobs(bus: &Connection, unit: &str) -> AnyResult<MessageStream> {
 }
 
 async fn await_start(jobs: &mut MessageStream) -> AnyResult {
-    let ended = jobs.next().await.ok_or("the system bus has gone away")??;
+    let ended = jobs.next().await.ok_or("the system bus connection was closed")??;
     let (_, _, unit, result): (u32, OwnedObjectPath, String, String) = ended.body().deserialize()?;
     if result == "done" { Ok(()) } else { Err(format!("{unit} does not start: {result}").into()) }
 }

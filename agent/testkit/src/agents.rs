@@ -159,7 +159,7 @@ pub struct Api {
 
 impl Agent {
     pub async fn send(&self, told: Control) {
-        self.send.send(told).await.expect("the agent runs");
+        self.send.send(told).await.expect("the agent is running");
     }
 
     /// Waits until the agent has exited and released its files, and returns its result.

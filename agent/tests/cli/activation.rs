@@ -20,11 +20,11 @@ async fn switching_to_an_earlier_manifest_warns_unless_it_rolls_the_cluster_back
         std::fs::write(&config, format!("{text}\n[manifest]\npath = \"{manifest}\"\n")).unwrap();
     };
     declare("one");
-    assert_eq!(switch(), (0, String::new(), String::new()), "nobody has seen it");
+    assert_eq!(switch(), (0, String::new(), String::new()), "the manifest is new");
     for vm in ["one", "two"] {
         fixture.ok(&["apply", &fixture.manifest(&[(vm, "")])]);
     }
-    assert_eq!(switch(), (0, String::new(), String::new()), "it is the head");
+    assert_eq!(switch(), (0, String::new(), String::new()), "the manifest is current");
     declare("one");
     let (code, out, err) = switch();
     assert_eq!((code, &*out), (0, ""));
@@ -33,5 +33,5 @@ async fn switching_to_an_earlier_manifest_warns_unless_it_rolls_the_cluster_back
     let current = Manifest::parse(&current).unwrap().hash().to_string();
     std::fs::write(fixture.host.dir.path().join("run/offered"), current).unwrap();
     declare("one");
-    assert_eq!(switch(), (0, String::new(), String::new()), "this host brings it back");
+    assert_eq!(switch(), (0, String::new(), String::new()), "this host rolls the cluster back");
 }

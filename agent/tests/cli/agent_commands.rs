@@ -51,7 +51,7 @@ impl Fixture {
     pub fn ok(&self, arguments: &[&str]) -> String {
         let (code, out, err) = self.run(arguments);
         assert_eq!((code, &*err), (0, ""), "{arguments:?}: {out}");
-        assert!(!out.contains('\u{1b}'), "no colours where no terminal is: {out}");
+        assert!(!out.contains('\u{1b}'), "colour codes without a terminal: {out}");
         assert!(out.lines().all(|line| line.trim_end() == line), "{out}");
         out
     }
@@ -135,7 +135,7 @@ async fn an_agent_that_has_not_joined_reports_what_it_is_waiting_for() {
     let agent = beta.start();
     let _ = agent.client().await;
     let socket = beta.dir.path().join("run/api.sock").display().to_string();
-    wait_for("what it waits for", async || {
+    wait_for("the reason why the host has not joined", async || {
         let message = expect_error(&["status", "--socket", &socket], 2);
         if message.contains("not a member yet") && message.contains("alpha") { Ok(()) } else { Err(message) }
     })
@@ -182,10 +182,10 @@ async fn status_exits_with_0_when_healthy_and_with_1_and_the_problem_otherwise()
     assert_eq!(row(&out, "alpha")[1..3], ["leader", "alive"]);
 
     fixture.ok(&["apply", &fixture.manifest(&[("big", r#", "memoryOverheadMiB": 8000"#), ("web", "")])]);
-    for subcommand in [&["status"] as &[_], &["status", "--json"]] {
+    for subcommand in [&["status", "-o", "wide"] as &[_], &["status", "--json"]] {
         let (code, out, err) = fixture.run(subcommand);
         assert_eq!((code, &*err), (1, ""), "{out}");
-        assert!(out.contains("big-0 is pending: no node will do: alpha: "), "{out}");
+        assert!(out.contains("big-0 is pending: no eligible host: alpha: "), "{out}");
         assert!(out.contains("8101 MiB"), "{out}");
     }
 }
@@ -212,7 +212,7 @@ async fn nodes_and_vms_are_listed_and_shown_and_unknown_ones_refused() {
         let message = fixture.fails(&subcommand);
         assert!(message.contains(hint), "{message}");
     }
-    assert!(fixture.fails(&["explain", "nope"]).contains("\"nope\": see `blixard vm ls`"));
+    assert!(fixture.fails(&["explain", "nope"]).contains("\"nope\" not found\nhint: run `blixard vm ls`"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +222,7 @@ async fn the_only_server_is_neither_removed_nor_replaced() {
         let message = fixture.fails(&["node", subcommand, "alpha"]);
         assert!(message.contains("alpha is the only server"), "{message}");
         let message = fixture.fails(&["node", subcommand, "beta"]);
-        assert!(message.contains("there is no node beta: see `blixard node ls`"), "{message}");
+        assert!(message.contains("host beta not found\nhint: run `blixard node ls`"), "{message}");
     }
 }
 
@@ -258,23 +258,25 @@ async fn plan_predicts_apply_and_explain_gives_the_reasons() {
     let next = fixture.manifest(&[("web", ""), ("wide", r#", "requires": { "zone": "b" }"#)]);
     let plan = fixture.ok(&["plan", &next]);
     assert_eq!((row(&plan, "stop")[1], row(&plan, "start")[1]), ("db-0", "wide-0"));
-    assert!(plan.ends_with("2 changed, 1 as they are\n"), "{plan}");
+    assert!(plan.ends_with("2 changed, 1 unchanged\n"), "{plan}");
     assert!(fixture.ok(&["vm", "ls"]).contains("db-0"), "a plan changes nothing");
 
     let out = fixture.ok(&["apply", &next]);
-    assert!(out.starts_with("manifest ") && out.ends_with(" is the head now\n"), "{out}");
-    assert!(fixture.ok(&["apply", &next]).ends_with("was the head already\n"));
-    assert!(fixture.ok(&["plan", &next]).ends_with("0 changed, 2 as they are\n"));
+    assert!(out.starts_with("manifest ") && out.ends_with(" is now current\n"), "{out}");
+    assert!(fixture.ok(&["apply", &next]).ends_with("is already current\n"));
+    assert!(fixture.ok(&["plan", &next]).ends_with("0 changed, 2 unchanged\n"));
     let key = "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=";
     let nodes = format!(r#"{{ "nodes": {{ "beta": {{ "publicKey": "{key}" }} }}, "#);
     let settings = std::fs::read_to_string(&next).unwrap().replacen('{', &nodes, 1);
     let settings = settings.replace(r#""cluster": {"#, r#""cluster": { "servers": 5"#);
     let settings = write(fixture.host.dir.path(), "settings.json", settings);
-    let lines = "change the cluster: servers 3 → 5\nadd the key of beta\n0 changed, 2 as they are\n";
+    let lines = "change the cluster: servers 3 → 5\nadd the key of beta\n0 changed, 2 unchanged\n";
     assert_eq!(fixture.ok(&["plan", &settings]), lines);
     let why = fixture.ok(&["explain", "web"]);
     assert!(why.starts_with("web-0 is running on alpha"), "{why}");
-    assert!(why.contains("\n  manual failover, since there are fewer than 3 servers (1): "), "{why}");
+    let failover = "\n  manual failover, because there are fewer than 3 servers (1), so the loss of one server would \
+                    stop it on every host: ";
+    assert!(why.contains(failover), "{why}");
     assert!(
         fixture.fails(&["node", "confirm-dead", "alpha"]).contains("alpha is reachable, so it cannot be declared dead")
     );
@@ -287,16 +289,19 @@ async fn plan_predicts_apply_and_explain_gives_the_reasons() {
 async fn manifests_are_listed_accepted_and_rolled_back() {
     let fixture = Fixture::start().await;
     assert!(fixture.fails(&["manifest", "rollback"]).contains("no earlier manifest"));
-    assert!(fixture.fails(&["manifest", "accept"]).contains("no manifest is held"));
+    assert!(fixture.fails(&["manifest", "accept"]).contains("no manifest is pending"));
     for vm in ["one", "two"] {
         fixture.ok(&["apply", &fixture.manifest(&[(vm, "")])]);
     }
     let list = fixture.ok(&["manifest", "ls"]);
-    let states: Vec<_> = list.lines().map(|line| line.contains("was head")).collect();
+    let states: Vec<_> = list.lines().map(|line| line.contains("previous")).collect();
     assert_eq!(states, [false, true, false], "{list}");
-    assert!(fixture.ok(&["manifest", "rollback"]).ends_with("is the head now\n"));
+    assert!(fixture.ok(&["manifest", "rollback"]).ends_with("is now current\n"));
     assert_eq!(fixture.ok(&["manifest", "ls"]).lines().count(), 4);
-    fixture.agent.wait_for_status("the first again", |status| status.instances.iter().any(|vm| vm.vm == "one")).await;
+    fixture
+        .agent
+        .wait_for_status("the first manifest's VM", |status| status.instances.iter().any(|vm| vm.vm == "one"))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -318,14 +323,14 @@ async fn a_task_is_submitted_verbatim_and_its_exit_status_is_listed() {
         let generation = blixard_core::types::Generation(0);
         task.last_exit = Some(blixard_core::unit::ExitRecord { generation, exit: Exit::Exited(7) });
     });
-    wait_for("its result", async || {
+    wait_for("the task's result", async || {
         let list = fixture.ok(&["task", "ls"]);
         let row = row(&list, name);
         if row[1] == "failed" && list.contains("exit status 7") { Ok(()) } else { Err(list) }
     })
     .await;
     for wrong in [&["task", "run", "--memory", "64"] as &[_], &["task", "run", "--memory", "lots", "--", "true"]] {
-        assert_eq!(run(wrong).0, 2, "clap refuses what is no command line");
+        assert_eq!(run(wrong).0, 2, "clap rejects invalid arguments");
     }
     assert!(fixture.fails(&["task", "run", "--memory", "0", "--", "true"]).contains("at least 1 CPU and 1 MiB"));
 }
@@ -363,7 +368,7 @@ async fn a_closed_pipe_causes_a_silent_exit() {
     wait_for("the end of the watch", async || {
         count += 1;
         fixture.ok(&["apply", &fixture.manifest(&[(&format!("vm-{count}"), "")])]);
-        child.try_wait().unwrap().map(|_| ()).ok_or_else(|| format!("it runs after {count} changes"))
+        child.try_wait().unwrap().map(|_| ()).ok_or_else(|| format!("still running after {count} changes"))
     })
     .await;
     assert_eq!(decode_output(&child.wait_with_output().unwrap()).2, "");
@@ -378,7 +383,7 @@ async fn watch_prints_each_change_and_exits_when_the_agent_stops() {
     assert!(lines.next().unwrap().unwrap().contains(r#""vms":[]"#));
     fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
     let running = lines.by_ref().map(Result::unwrap).find(|line| line.contains(r#""state":"running""#));
-    assert!(running.is_some(), "it ended before the VM ran");
+    assert!(running.is_some(), "the watch exited before the VM was running");
     fixture.agent.stop().await;
     let (code, _, err) = decode_output(&child.wait_with_output().unwrap());
     assert!(code == 2 && err.lines().count() == 1, "{code}: {err}");

@@ -26,10 +26,10 @@ fn an_invalid_config_is_rejected_with_its_line_and_key() {
         ("\"alpha\"", "\"../x\"", ["line 2", "../x"]),
         ("\"alpha\"", "\"\"", ["line 2", "name"]),
         ("\"alpha\"", "\"é\"", ["line 2", "é"]),
-        ("\"alpha\"", "\"beta\"", ["line 2", "not among cluster.servers"]),
+        ("\"alpha\"", "\"beta\"", ["line 2", "is not in cluster.servers"]),
         ("alpha@10.0.0.1:1", "alpha@10.0.0.1", ["line 4", "HOST:PORT"]),
-        ("[\"alpha@10.0.0.1:1\"]", "[\"alpha@a:1\", \"alpha@b:1\"]", ["line 4", "named twice"]),
-        ("[\"alpha@10.0.0.1:1\"]", "[]", ["line 2", "not among cluster.servers"]),
+        ("[\"alpha@10.0.0.1:1\"]", "[\"alpha@a:1\", \"alpha@b:1\"]", ["line 4", "listed twice"]),
+        ("[\"alpha@10.0.0.1:1\"]", "[]", ["line 2", "is not in cluster.servers"]),
         ("/secret", "secret", ["line 5", "secret is not an absolute path"]),
         ("[cluster]", "[clutser]", ["line 3", "clutser"]),
         ("[cluster]", "[resources]\ncpus = 99999999999\n[cluster]", ["line 4", "99999999999"]),
@@ -117,7 +117,7 @@ fn an_invalid_manifest_is_rejected_with_its_json_path() {
         let path = write(dir.path(), "manifest.json", &json);
         let message = expect_error(&["check-manifest", &path], 1);
         assert!(words.iter().all(|word| message.contains(word)) && message.contains(&path), "{words:?}: {message}");
-        assert!(message.len() < 1500, "it quotes too much: {} bytes", message.len());
+        assert!(message.len() < 1500, "the error is too long: {} bytes", message.len());
     }
 }
 

@@ -25,13 +25,13 @@ async fn recover_describes_its_effect_and_requires_the_cluster_id() {
     let cluster = &status.cluster.unwrap().id[..8];
     let config = host.dir.path().join("config.toml").display().to_string();
     let locked = expect_error(&["cluster", "recover", "--config", &config], 1);
-    assert!(locked.contains("another agent has it open; stop that one first"), "{locked}");
+    assert!(locked.contains("is in use by another agent\nhint: stop the other agent first"), "{locked}");
     agent.stop().await;
 
     for given in ["", "1", &cluster[..7], "00000000"] {
         let (code, out, err) = run(&["cluster", "recover", "--config", &config, "--confirm", given]);
         assert_eq!(code, 1, "{given}: {err}");
-        assert!(out.contains(&format!("This makes alpha a cluster alone, with what it has of cluster {cluster}")));
+        assert!(out.contains(&format!("This recovers cluster {cluster} with alpha as its only server")));
         assert!(out.contains("raft.epoch-1"), "{out}");
         assert!(err.contains("nothing was changed") && err.contains(cluster), "{err}");
     }
@@ -41,7 +41,10 @@ async fn recover_describes_its_effect_and_requires_the_cluster_id() {
     fixture.stdin.take().unwrap().write_all(format!("{cluster}\n").as_bytes()).unwrap();
     let (code, out, err) = decode_output(&fixture.wait_with_output().unwrap());
     assert_eq!((code, &*err), (0, ""), "{out}");
-    assert!(out.contains(&format!("Type {cluster}")) && out.contains("is in epoch 2: start the agent"), "{out}");
+    assert!(
+        out.contains(&format!("Type the cluster ID ({cluster})")) && out.contains("is in epoch 2; start the agent"),
+        "{out}"
+    );
     let agent = host.start();
     let status = agent.wait_until_healthy().await;
     assert_eq!(status.cluster.unwrap().epoch, 2);
@@ -56,9 +59,9 @@ async fn recover_describes_its_effect_and_requires_the_cluster_id() {
     assert_eq!(run(&named).0, 0);
     let (code, out, err) = run(&["cluster", "rejoin", "--config", &config]);
     assert_eq!((code, &*err), (0, ""));
-    assert!(out.contains("raft.epoch-3") && out.contains("it rejoins"), "{out}");
+    assert!(out.contains("raft.epoch-3") && out.contains("to rejoin, start the agent"), "{out}");
     let blank = expect_error(&["cluster", "rejoin", "--config", &config], 1);
-    assert!(blank.contains("there is no cluster's data in"), "{blank}");
+    assert!(blank.contains("no cluster data found in"), "{blank}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,7 +71,7 @@ async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_th
     let file = dir.path().join("backup").display().to_string();
     let output = fixture.ok(&["backup", &file]);
     assert!(
-        output.starts_with(&format!("{file}: all up to log entry ")) && output.contains("read back and whole"),
+        output.starts_with(&format!("{file}: backup up to log entry ")) && output.contains("bytes, verified"),
         "{output}"
     );
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file).unwrap().permissions());
@@ -77,7 +80,7 @@ async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_th
     assert!(taken.contains("already exists"), "{taken}");
     let nowhere = fixture.fails(&["backup", &dir.path().join("no/backup").display().to_string()]);
     assert!(nowhere.contains("check that its directory exists"), "{nowhere}");
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing unfinished is left");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "no partial file remains");
 
     let [host] = Host::uninitialised(["delta"]);
     host.config();
@@ -88,14 +91,14 @@ async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_th
     let (code, out, err) = restore("");
     assert_eq!(code, 1, "{out}");
     assert!(
-        out.contains(&format!("makes delta a cluster alone, with the backup of cluster {cluster} that alpha made")),
+        out.contains(&format!("cluster {cluster} with delta as its only server.\nThe backup was created by alpha ")),
         "{out}"
     );
     assert!(out.contains("alpha at ") && out.contains("blixard node remove NAME --dead"), "{out}");
     assert!(err.contains("nothing was changed"), "{err}");
     let (code, out, err) = restore(cluster);
     assert_eq!((code, &*err), (0, ""), "{out}");
-    assert!(out.contains("is in epoch 2: start the agent"), "{out}");
+    assert!(out.contains("is in epoch 2; start the agent"), "{out}");
     let again = expect_error(&["restore", &file, "--config", &config, "--confirm", cluster], 1);
-    assert!(again.contains("a backup is restored on a host that is in none"), "{again}");
+    assert!(again.contains("already contains cluster data"), "{again}");
 }

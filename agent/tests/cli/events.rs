@@ -36,7 +36,7 @@ async fn events_are_listed_oldest_first_and_filtered_by_vm_or_node() {
     assert_eq!(after_when[0], "joined      alpha");
     assert!(after_when.contains(&"started     web-0 on alpha") && after_when.contains(&"started     db-0 on alpha"));
     let placed =
-        after_when.iter().find(|line| line.starts_with("placed      web-0 on alpha: it was nowhere (generation 1, "));
+        after_when.iter().find(|line| line.starts_with("placed      web-0 on alpha: first placement (generation 1, "));
     assert!(placed.is_some(), "{all}");
     let json = events(&fixture.ok(&["events", "--json"]));
     assert_eq!(json.len(), all.lines().count());
@@ -55,7 +55,7 @@ async fn events_are_listed_oldest_first_and_filtered_by_vm_or_node() {
     assert_eq!(fixture.ok(&["events", "--node", "alpha", "--vm", "db"]).lines().count(), 2);
     for nobody in [&["--vm", "we"], &["--node", "beta"]] {
         let (code, out, err) = fixture.run(&[&["events"], &nobody[..]].concat());
-        assert!((code, &*out) == (0, "") && err.contains("no event is kept of that name"), "{err}");
+        assert!((code, &*out) == (0, "") && err.contains("no matching events found"), "{err}");
     }
     let rest = fixture.ok(&["events", "--json", "--stale", "--after", "3"]);
     assert_eq!(events(&rest), json[3..]);
@@ -73,7 +73,8 @@ async fn follow_delivers_each_event_exactly_once_across_an_agent_restart() {
     let mut read_until = |what: [&str; 2]| {
         let is_it = |event: &Value| event["kind"] == what[0] && event["instance"] == what[1];
         while !received.last().is_some_and(is_it) {
-            let line = lines.next().unwrap_or_else(|| panic!("it ended before it told of {what:?}: {received:?}"));
+            let line =
+                lines.next().unwrap_or_else(|| panic!("the stream ended before the event {what:?}: {received:?}"));
             received.extend(events(&line));
         }
     };

@@ -26,7 +26,9 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
     std::fs::write(alpha.manifest(), manifest(&[("web", "")])).unwrap();
     let agent = alpha.start();
     agent
-        .wait_for_status("the carried manifest", |status| status.instances.iter().any(|vm| vm.state == "running"))
+        .wait_for_status("the host's manifest to be applied", |status| {
+            status.instances.iter().any(|vm| vm.state == "running")
+        })
         .await;
     let dir = alpha.dir.path();
     let socket = dir.join("run/api.sock").display().to_string();
@@ -37,11 +39,11 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
     let idle = ["vm", "create", "idle", "--runner", &runner("idle-0"), "--vcpus", "1", "--memory", "100", "--stopped"];
     assert_eq!(run(&[&idle as &[_], &["--socket", &socket]].concat()).0, 0);
     agent.send(blixard_daemon::agent::Control::Reload).await;
-    agent.wait_for_status("a held manifest", |status| !status.held.is_empty()).await;
+    agent.wait_for_status("a pending manifest", |status| !status.held.is_empty()).await;
 
     let (code, out, err) = run(&["status", "--json", "--socket", &socket]);
     assert_eq!((code, &*err), (1, ""));
-    assert!(out.ends_with("}\n") && out.lines().count() == 1, "one line, for whoever reads many: {out}");
+    assert!(out.ends_with("}\n") && out.lines().count() == 1, "expected one line of JSON: {out}");
     let printed: Value = serde_json::from_str(&out).unwrap();
     let example: Value = serde_json::from_str(EXAMPLE).unwrap();
     assert_eq!(shape(&printed), shape(&example), "{printed:#}");
@@ -71,7 +73,9 @@ async fn other_commands_print_the_documented_fields() {
     std::fs::write(alpha.manifest(), manifest(&[("web", "")])).unwrap();
     let agent = alpha.start();
     agent
-        .wait_for_status("the carried manifest", |status| status.instances.iter().any(|vm| vm.state == "running"))
+        .wait_for_status("the host's manifest to be applied", |status| {
+            status.instances.iter().any(|vm| vm.state == "running")
+        })
         .await;
     let dir = alpha.dir.path();
     let socket = dir.join("run/api.sock").display().to_string();

@@ -35,8 +35,8 @@ fn run(arguments: &[&str]) -> (i32, String, String) {
 }
 
 fn decode_output(output: &Output) -> (i32, String, String) {
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("it prints text");
-    (output.status.code().expect("no signal ends it"), text(&output.stdout), text(&output.stderr))
+    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("the output is UTF-8");
+    (output.status.code().expect("the program is not killed by a signal"), text(&output.stdout), text(&output.stderr))
 }
 
 /// Asserts that the command exits with `status` and prints only an error. Returns standard error.

@@ -25,7 +25,7 @@ fn each_visible_command_has_a_man_page_and_completions() {
         let script = read(script);
         assert!(script.contains("confirm-dead") && !script.contains("going-down"), "{script}");
     }
-    assert!(!pages.join("blixard-gate.1").exists(), "people don't run it");
+    assert!(!pages.join("blixard-gate.1").exists(), "hidden commands have no man page");
 }
 
 /// Returns bash's completions for the last word of `typed`, which is the text after `blixard`.

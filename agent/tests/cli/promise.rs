@@ -54,20 +54,20 @@ fn assert_compatible(file: &str, current: &Interface) {
 }
 
 fn assert_no_breaking_changes(file: &str, broken: &[String]) {
-    assert!(broken.is_empty(), "promises of a release are broken ({file}):\n  {}\n", broken.join("\n  "));
+    assert!(broken.is_empty(), "breaking changes to a released interface ({file}):\n  {}\n", broken.join("\n  "));
 }
 
 fn breaking_changes(released: &Interface, current: &Interface) -> Vec<String> {
     let mut found = Vec::new();
     for (name, facts) in released {
         let Some(now) = current.get(name) else {
-            found.push(format!("{name} is gone, and a release had it"));
+            found.push(format!("{name} was released, but has been removed"));
             continue;
         };
         let lost = facts.iter().filter(|fact| !is_constraint(fact) && !now.contains(fact));
-        found.extend(lost.map(|fact| format!("{name} was {fact} in a release, and is {}", now.join(", "))));
+        found.extend(lost.map(|fact| format!("{name} was released as {fact}, but is now {}", now.join(", "))));
         let constraints = now.iter().filter(|fact| is_constraint(fact) && !facts.contains(fact));
-        found.extend(constraints.map(|demand| format!("{name} {demand}, and in a release it was not so")));
+        found.extend(constraints.map(|demand| format!("{name} {demand}, which is a new constraint")));
     }
     let is_newly_required = |(name, facts): &(&String, &Vec<String>)| {
         // A required argument of a new command is not a breaking change.
@@ -79,7 +79,7 @@ fn breaking_changes(released: &Interface, current: &Interface) -> Vec<String> {
     let newly_required = current
         .iter()
         .filter(is_newly_required)
-        .map(|(name, _)| format!("{name} {REQUIRED}, and a release did without it"));
+        .map(|(name, _)| format!("{name} {REQUIRED}, which is a new requirement"));
     found.into_iter().chain(newly_required).collect()
 }
 
@@ -101,7 +101,7 @@ fn only_compatible_additions_are_accepted() {
     assert_eq!(
         count(&[("vm add", &["command"]), ("vm add --at", &["value", REQUIRED])]),
         0,
-        "of a command that is new"
+        "a new command may have required arguments"
     );
     assert_eq!(count(&[("vm rm --new", &["value", REQUIRED])]), 1);
     assert_eq!(count(&[("vm rm --at", &["value", "default 2"])]), 1);

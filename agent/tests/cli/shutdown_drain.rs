@@ -26,19 +26,19 @@ async fn a_host_is_drained_only_when_it_shuts_down() {
     fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
     fixture.agent.wait_for_status("a VM", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
     let (code, out, err) = run_shutdown_hook(&fixture, "running", "reboot.target");
-    assert_eq!((code, &*out, &*err), (0, "this host isn't going down: what it runs runs on\n", ""));
+    assert_eq!((code, &*out, &*err), (0, "this host is not shutting down; its VMs keep running\n", ""));
     fixture.agent.wait_until_healthy().await;
 
     let (code, out, err) = run_shutdown_hook(&fixture, "stopping", "reboot.target");
     assert_eq!((code, &*err), (0, ""), "{out}");
     assert!(out.ends_with("alpha is empty\n"), "{out}");
     assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "rebooting");
-    let (code, out, _) = fixture.run(&["status"]);
+    let (code, out, _) = fixture.run(&["status", "-o", "wide"]);
     assert!(code == 1 && out.contains("host alpha was drained for a reboot and has not rebooted yet"), "{out}");
-    assert!(fixture.ok(&["explain", "web"]).contains("alpha: is drained until its host has booted"));
+    assert!(fixture.ok(&["explain", "web"]).contains("alpha: is drained for a reboot"));
 
     let fixture = fixture.restart(|_| {}).await;
-    assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "rebooting", "its agent alone has started again");
+    assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "rebooting", "only the agent has restarted");
     let fixture = fixture.restart(|host| std::fs::remove_file(host.dir.path().join("run/boot.json")).unwrap()).await;
     fixture.agent.wait_until_healthy().await;
 

@@ -142,9 +142,9 @@ async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
     beta.assert_fails(
         &viewer,
         "node cordon beta",
-        "viewer has the role viewer, and the call SetAvailability takes the role operator",
+        "the call SetAvailability requires the role operator, but viewer has the role viewer",
     );
-    beta.assert_fails(&operator, "node drain beta --abandon-volumes", "giving up volumes takes the role admin");
+    beta.assert_fails(&operator, "node drain beta --abandon-volumes", "abandoning volumes requires the role admin");
     beta.assert_fails(&operator, "volume backup --to /nowhere", "run it on the host");
     assert_eq!(beta.run_as(&operator, "node cordon beta").0, 0);
 
@@ -159,7 +159,11 @@ async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
             request.metadata_mut().insert(name, "admin".parse().unwrap());
         }
         let refused = client.set_availability(request).await.err().map(|status| status.code());
-        assert_eq!(refused, abandon_volumes.then_some(Code::PermissionDenied), "a user's own word doesn't count");
+        assert_eq!(
+            refused,
+            abandon_volumes.then_some(Code::PermissionDenied),
+            "identity headers from a user are ignored"
+        );
     }
     let actions = alpha.audited_actions();
     assert!(actions[0].ends_with("@beta: add the user viewer as viewer"), "{actions:?}");
@@ -175,12 +179,13 @@ async fn removing_a_user_closes_their_stream_and_an_expired_user_is_rejected() {
     let mut following = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     assert!(BufReader::new(following.stdout.as_mut().unwrap()).lines().next().is_some());
     alpha.run_local("user rm viewer");
-    wait_for("its end", async || following.try_wait().unwrap().ok_or("it runs".to_owned())).await;
+    wait_for("the command to exit", async || following.try_wait().unwrap().ok_or("the process is running".to_owned()))
+        .await;
     let (code, _, err) = decode_output(&following.wait_with_output().unwrap());
     assert!(code == 1 && err.contains("no user of this cluster has this certificate"), "{code}: {err}");
 
     alpha.run_local("user add brief --role viewer --ttl 1s");
-    wait_for("its expiry", async || {
+    wait_for("the user to expire", async || {
         Some(alpha.run_local("user ls")).filter(|list| list.contains("expired")).ok_or(String::new())
     })
     .await;
@@ -284,22 +289,21 @@ async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
     let admin = alpha.add_user("admin");
     alpha.assert_fails(&admin, &format!("user add second --role viewer --out {admin}"), "so no user was added");
-    alpha.assert_fails(
-        &admin,
-        &format!("user add admin --role viewer --out {admin}.2"),
-        "there is a user admin already",
-    );
+    alpha.assert_fails(&admin, &format!("user add admin --role viewer --out {admin}.2"), "user admin already exists");
     assert!(!Path::new(&format!("{admin}.2")).exists());
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&admin).unwrap()) & 0o777, 0o600);
     alpha.assert_fails(&admin, "status --socket /run/other.sock", "omit one of them");
     assert!(
         expect_error(&["--identity", &admin, "status"], 2).contains("--host"),
-        "root would ask in the user's place"
+        "the request would be sent as root instead of the user"
     );
     assert!(expect_error(&["status", "--host", "alpha"], 2).contains("before the command"));
     let closed = free_address().to_string();
     assert!(expect_error(&["--host", &closed, "--identity", &admin, "status"], 2).contains("services.blixard.web"));
-    assert!(expect_error(&["--host", &closed, "--identity", "/dev/zero", "status"], 2).contains("is no identity"));
+    assert!(
+        expect_error(&["--host", &closed, "--identity", "/dev/zero", "status"], 2)
+            .contains("is not a valid identity file")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -349,7 +353,7 @@ async fn the_limit_on_open_calls_is_per_user() {
     for _ in 0..32 {
         open.push(client.watch_status(proto::StatusRequest::default()).await.unwrap());
     }
-    alpha.assert_fails(&viewer, "status", "32 open calls of one user");
+    alpha.assert_fails(&viewer, "status", "too many open calls: this host allows 32 per user");
     assert_eq!(alpha.run_as(&operator, "status").0, 0);
     open.pop();
     assert_eq!(alpha.run_as(&viewer, "status").0, 0);

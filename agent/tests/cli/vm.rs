@@ -19,7 +19,7 @@ fn create<'a>(name: &'a str, runner: &'a str, more: &[&'a str]) -> Vec<&'a str> 
 async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner() {
     let fixture = Fixture::start().await;
     fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
-    assert_eq!(fixture.ok(&create("scratch", &runner("scratch-0"), &[])), "scratch is created\n");
+    assert_eq!(fixture.ok(&create("scratch", &runner("scratch-0"), &[])), "scratch was created\n");
     fixture.agent.wait_until_healthy().await;
     let listed = |state: &str| {
         let list = fixture.ok(&["vm", "ls"]);
@@ -33,7 +33,7 @@ async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner()
     assert_eq!(fixture.ok(&["vm", "stop", "scratch"]), "scratch is being stopped\n");
     fixture.agent.wait_for_status("a stopped VM", stopped).await;
     listed("stopped");
-    assert!(fixture.ok(&["status"]).contains("healthy"), "one that is stopped is no problem");
+    assert!(fixture.ok(&["status"]).contains("healthy"), "a stopped VM is not a problem");
     let message = fixture.ok(&["explain", "scratch"]);
     assert!(
         message.starts_with("scratch-0 is stopped\n") && message.contains("`blixard vm start scratch`"),
@@ -44,7 +44,7 @@ async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner()
     assert_eq!(fixture.ok(&["vm", "start", "scratch"]), "scratch is being started\n");
     fixture.agent.wait_until_healthy().await;
     listed("running");
-    assert_eq!(fixture.ok(&["vm", "rm", "scratch"]), "scratch is removed; what runs of it is being stopped\n");
+    assert_eq!(fixture.ok(&["vm", "rm", "scratch"]), "scratch was removed; its instances are being stopped\n");
     fixture.agent.wait_for_status("one VM", |status| status.instances.len() == 1).await;
 }
 
@@ -113,19 +113,19 @@ async fn vm_show_prints_resource_usage_or_why_it_is_unknown() {
     let uses = |vm: &Value| ["memoryUsedBytes", "processorTimeMs", "noUsage"].map(|field| vm[field].clone());
 
     let shown = ok(&["vm", "show", "web"]);
-    assert!(shown.contains("\n  uses        300 MiB memory, 1m 1s processor time since its start\n"), "{shown}");
+    assert!(shown.contains("\n  usage       300 MiB memory, 1m 1s CPU time since start\n"), "{shown}");
     assert_eq!(uses(&json("web-0")), [json!(300 << 20), json!(61_000), Value::Null]);
     assert_eq!((&json("web")["instance"], &json("web")["state"]), (&json!("web-0"), &json!("running")));
     for unasked in [&["vm", "show", "idle"] as &[_], &["vm", "show", "web", "--stale"]] {
-        assert!(!ok(unasked).contains("uses"));
+        assert!(!ok(unasked).contains("usage"));
     }
     assert_eq!(uses(&json("idle")), [Value::Null, Value::Null, Value::Null]);
     beta.units.state().usage = Usage::default();
-    assert!(ok(&["vm", "show", "web"]).contains("memory not measured, processor time not measured\n"));
+    assert!(ok(&["vm", "show", "web"]).contains("memory not measured, CPU time not measured\n"));
 
     other.stop().await;
     let shown = ok(&["vm", "show", "web"]);
-    let message = "\n  uses        not known: web-0 is on beta, which can't be asked: ";
+    let message = "\n  usage       unknown: web-0 is on beta, which is unreachable: ";
     assert!(shown.contains(message) && shown.contains(&runner("web-0")), "{shown}");
     assert!(json("web")["noUsage"].as_str().unwrap().starts_with("web-0 is on beta"));
 }
@@ -134,8 +134,8 @@ async fn vm_show_prints_resource_usage_or_why_it_is_unknown() {
 async fn a_vm_stays_pending_if_no_host_has_its_label() {
     let fixture = Fixture::start().await;
     fixture.ok(&create("far", &runner("far-0"), &["--label", "zone=b", "--label", "rack=1"]));
-    let (code, out, _) = fixture.run(&["status"]);
-    assert!(code == 1 && out.contains("far-0 is pending: no node will do: alpha: has no label rack"), "{out}");
+    let (code, out, _) = fixture.run(&["status", "-o", "wide"]);
+    assert!(code == 1 && out.contains("far-0 is pending: no eligible host: alpha: has no label rack"), "{out}");
     let twice = create("twice", "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-t", &["--label", "a=1", "--label", "a=2"]);
     assert!(fixture.fails(&twice).contains("--label a is given twice"));
 }
@@ -148,15 +148,17 @@ async fn invalid_operations_on_declared_or_unknown_vms_fail_with_a_hint() {
     assert!(fixture.fails(&["vm", "rm", "web"]).contains("only the manifest can change it"));
     for subcommand in ["start", "stop", "rm"] {
         assert!(
-            fixture.fails(&["vm", subcommand, "nope"]).contains("there is no VM nope: see `blixard vm ls`"),
+            fixture
+                .fails(&["vm", subcommand, "nope"])
+                .contains("there is no VM nope\nhint: list the VMs with `blixard vm ls`"),
             "{subcommand}"
         );
         let message = fixture.fails(&["vm", subcommand, "web-0"]);
-        assert!(message.contains("web-0 is an instance of the VM web: name the VM"), "{message}");
+        assert!(message.contains("web-0 is an instance, not a VM\nhint: specify the VM web"), "{message}");
     }
     for (name, runner, message) in [
         ("web", runner("web-1"), "only the manifest can change it"),
-        ("scratch", runner("scratch-1"), "there is a VM scratch already"),
+        ("scratch", runner("scratch-1"), "VM scratch already exists"),
         ("other", runner("web-0"), "is the runner of web"),
     ] {
         assert!(fixture.fails(&create(name, &runner, &[])).contains(message), "{message}");
@@ -176,7 +178,7 @@ async fn invalid_operations_on_declared_or_unknown_vms_fail_with_a_hint() {
     }
     let other = fixture.manifest(&[("web", r#", "diskMiB": 1"#)]);
     let plan = fixture.ok(&["plan", &other]);
-    assert!(!plan.contains("scratch") && plan.ends_with("1 changed, 0 as they are\n"), "{plan}");
+    assert!(!plan.contains("scratch") && plan.ends_with("1 changed, 0 unchanged\n"), "{plan}");
     assert_eq!(fixture.ok(&["vm", "stop", "web"]), "web is being stopped\n");
 }
 
@@ -236,19 +238,19 @@ async fn cordon_drain_and_uncordon_report_the_resulting_state() {
     fixture.ok(&["apply", &fixture.manifest(&[("web", ""), ("db", r#", "diskMiB": 1"#)])]);
     fixture.agent.wait_for_status("two VMs", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
     let message = fixture.ok(&["node", "cordon", "alpha"]);
-    assert_eq!(message, "alpha is cordoned: nothing more is placed there, and its VMs run on\n");
+    assert_eq!(message, "alpha is cordoned: it accepts no new VMs or tasks, and its VMs keep running\n");
     assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "cordoned");
-    assert!(fixture.ok(&["status"]).contains("healthy"), "a person wants it so");
+    assert!(fixture.ok(&["status"]).contains("healthy"), "a cordoned host is not a problem");
     let message = fixture.fails(&["vm", "move", "web-0", "--to", "alpha"]);
     assert!(message.contains("web-0 is already on host alpha"), "{message}");
 
     let message = fixture.ok(&["node", "drain", "alpha"]);
-    let waits = "\nweb-0 runs nowhere: no node will do: alpha: is drained\nalpha is empty\n";
+    let waits = "\nweb-0 is pending: no eligible host: alpha: is drained\nalpha is empty\n";
     assert!(message.ends_with(waits), "{message}");
     assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "drained");
     let message = fixture.ok(&["explain", "web"]);
     assert!(message.contains("alpha: is drained"), "{message}");
-    assert_eq!(fixture.ok(&["node", "uncordon", "alpha"]), "alpha is used again\n");
+    assert_eq!(fixture.ok(&["node", "uncordon", "alpha"]), "alpha is uncordoned\n");
     fixture.agent.wait_until_healthy().await;
 
     // A drain waits for running tasks, up to its timeout.

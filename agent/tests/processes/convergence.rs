@@ -26,11 +26,11 @@ pub async fn wait_for_convergence(members: &[Member], expected: &BTreeSet<String
         }
         let is_healthy = |status: &StatusReply| status.problems.is_empty() && status.nodes.len() == members.len();
         if shown[0].as_ref().is_ok_and(is_healthy) && shown.iter().all(|other| *other == shown[0]) {
-            let status = shown.swap_remove(0).expect("it was looked at just now");
+            let status = shown.swap_remove(0).expect("checked above");
             let found: BTreeSet<_> = names(&status).map(str::to_owned).collect();
-            assert_eq!(found, *expected, "what all servers have isn't what was acknowledged");
+            assert_eq!(found, *expected, "the servers' state differs from the acknowledged writes");
             return status;
         }
-        assert!(started.elapsed() < MAX_WAIT, "the servers don't agree; last seen: {shown:#?}");
+        assert!(started.elapsed() < MAX_WAIT, "the servers have not converged; last seen: {shown:#?}");
     }
 }

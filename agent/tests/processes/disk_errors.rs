@@ -37,15 +37,15 @@ fn start_limitable(member: &mut Member) {
 
 /// Limits the size of the files that the running server writes to `bytes`.
 fn limit_file_size(member: &Member, bytes: u64) {
-    let pid = member.process.as_ref().expect("it runs").pid();
+    let pid = member.process.as_ref().expect("the process is running").pid();
     let limit = Rlimit { current: Some(bytes), maximum: None };
-    prlimit(Some(pid), Resource::Fsize, limit).expect("a child may be limited");
+    prlimit(Some(pid), Resource::Fsize, limit).expect("a child's limits can be set");
 }
 
 /// Returns the path of the newest segment of the server's WAL.
 fn newest_segment(member: &Member) -> PathBuf {
-    let files = fs::read_dir(member.dir.join("data/raft/log")).expect("it has a log");
-    let segments = files.map(|file| file.expect("it is there").path());
+    let files = fs::read_dir(member.dir.join("data/raft/log")).expect("the log directory exists");
+    let segments = files.map(|file| file.expect("the file exists").path());
     let newest = segments.filter(|path| path.extension().is_some_and(|end| end == "log")).max();
     newest.expect("the log has a segment")
 }
@@ -61,7 +61,7 @@ async fn wait_until_degraded(member: &Member) -> String {
                 started.elapsed() < MAX_WAIT,
                 "{} has not stopped for its disk; last seen: {seen:?}; its journal:\n{}",
                 member.name,
-                fs::read_to_string(member.log()).expect("it writes a log")
+                fs::read_to_string(member.log()).expect("the agent's log is readable")
             ),
         }
     }
@@ -72,29 +72,30 @@ async fn wait_for_disk_error(member: &Member, why: &str) -> String {
     let message = wait_until_degraded(member).await;
     let data = member.dir.join("data");
     assert!(message.contains(why) && message.contains(&data.display().to_string()), "{message}");
-    assert!(message.contains("works") && message.contains("has room"), "{message}");
+    assert!(message.contains("is healthy") && message.contains("has free space"), "{message}");
     let Output { status, stdout, stderr } = Command::new(env!("CARGO_BIN_EXE_blixard"))
         .args(["status", "--socket"])
         .arg(member.dir.join("run/api.sock"))
         .output()
         .expect("the program can be started");
     let stderr = String::from_utf8_lossy(&stderr);
-    assert_eq!((status.code(), &*stdout, stderr.lines().count()), (Some(2), &b""[..], 1), "{stderr}");
-    assert!(stderr.contains(&message), "{stderr}");
-    let journal = fs::read_to_string(member.log()).expect("it writes a log");
-    let logged =
-        journal.lines().rfind(|line| line.contains("ERROR") && line.contains("the agent ends: ") && line.contains(why));
-    assert!(logged.is_some_and(|line| line.contains("has room")), "{journal}");
+    assert_eq!((status.code(), &*stdout, stderr.lines().count()), (Some(2), &b""[..], 2), "{stderr}");
+    assert!(stderr.contains(&message.replace("; hint: ", "\nhint: ")), "{stderr}");
+    let journal = fs::read_to_string(member.log()).expect("the agent's log is readable");
+    let logged = journal
+        .lines()
+        .rfind(|line| line.contains("ERROR") && line.contains("the agent is exiting: ") && line.contains(why));
+    assert!(logged.is_some_and(|line| line.contains("has free space")), "{journal}");
     message
 }
 
 /// Waits until the agent exits on its own, well before `DEGRADED_TIMEOUT`.
 async fn wait_for_exit(member: &mut Member) {
     let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
-    let pid = member.process.as_ref().expect("it says why it has stopped").pid();
+    let pid = member.process.as_ref().expect("the degraded agent is still running").pid();
     let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-    while waitid(WaitId::Pid(pid), look).expect("a child can be looked at").is_none() {
-        assert!(started.elapsed() < DEGRADED_TIMEOUT / 2, "{} still only says why it has stopped", member.name);
+    while waitid(WaitId::Pid(pid), look).expect("a child can be polled").is_none() {
+        assert!(started.elapsed() < DEGRADED_TIMEOUT / 2, "{} is still degraded", member.name);
         polls.tick().await;
     }
     terminate(member);
@@ -102,7 +103,7 @@ async fn wait_for_exit(member: &mut Member) {
 
 /// Terminates a degraded agent and asserts that it exits with `EXIT_DISK`.
 fn terminate(member: &mut Member) {
-    let exit_status = member.process.take().expect("it says why it has stopped").stop();
+    let exit_status = member.process.take().expect("the degraded agent is still running").stop();
     assert_eq!(exit_status.code(), Some(EXIT_DISK), "{}: {exit_status}", member.name);
 }
 
@@ -114,9 +115,8 @@ async fn a_leader_that_cannot_write_reports_it_and_stops_while_the_others_contin
     let mut writers = Writers::start(CLIENTS, &members, &identity);
     writers.wait_for_writes(100).await;
     let has_leader = |status: &StatusReply| status.cluster.as_ref().is_some_and(|cluster| !cluster.leader.is_empty());
-    let leader =
-        members[0].wait_for_status("a leader", has_leader).await.cluster.expect("it was looked at just now").leader;
-    let full = members.iter().position(|member| member.name == leader).expect("it is one of them");
+    let leader = members[0].wait_for_status("a leader", has_leader).await.cluster.expect("checked above").leader;
+    let full = members.iter().position(|member| member.name == leader).expect("the leader is one of the members");
 
     let len = fs::metadata(newest_segment(&members[full])).unwrap().len();
     limit_file_size(&members[full], len + 10_000);
@@ -202,7 +202,7 @@ async fn a_full_or_read_only_disk_stops_an_agent_until_it_is_fixed_and_the_agent
     }
     writers.wait_for_writes(100).await;
     let (expected, _) = writers.stop().await;
-    let stopped_well = alpha.process.take().expect("it runs").stop();
+    let stopped_well = alpha.process.take().expect("the process is running").stop();
     assert!(stopped_well.success(), "{stopped_well}");
 
     disk.remount("ro");
@@ -258,7 +258,7 @@ async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is
             .await
             .unwrap();
         tasks += 1;
-        assert!(tasks < 1_000, "the log is never cut");
+        assert!(tasks < 1_000, "the log was never compacted");
     }
     let incoming = members[2].dir.join("data/raft/state.redb.incoming");
     for _ in 0..2 {
@@ -267,7 +267,7 @@ async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is
         limit_file_size(&members[2], len + 100_000);
         let message = wait_for_disk_error(&members[2], "File too large").await;
         assert!(message.contains("snapshot"), "{message}");
-        assert!(incoming.exists(), "there is what it could keep of it");
+        assert!(incoming.exists(), "the partial snapshot exists");
         terminate(&mut members[2]);
     }
     // With a higher limit the snapshot is received, but writing its rows to the tables fails.
@@ -286,8 +286,8 @@ async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is
     let mut client = client::connect(&members[2].dir.join("run/api.sock")).await.unwrap();
     let found = client.list_tasks(ListTasksRequest::default()).await.unwrap().into_inner().tasks.len();
     assert_eq!((found, incoming.exists()), (tasks, false));
-    members[2].process.take().expect("it runs").stop();
-    assert!(!snapshot.exists(), "an agent that ends well leaves one store");
+    members[2].process.take().expect("the process is running").stop();
+    assert!(!snapshot.exists(), "a clean exit merges the snapshot into the store");
 
     // The agent removes a leftover partial snapshot when it opens its data.
     fs::write(&incoming, "half of a snapshot").unwrap();
@@ -311,10 +311,10 @@ async fn an_agent_with_a_corrupt_wal_or_store_names_the_file_and_leaves_it_uncha
         fs::write(&path, &damaged).unwrap();
         start(alpha);
         let message = wait_until_degraded(alpha).await;
-        assert!(message.contains(&path.display().to_string()) && message.contains("damaged"), "{message}");
-        assert!(message.contains("move raft/ in the data directory away"), "{message}");
+        assert!(message.contains(&path.display().to_string()) && message.contains("corrupt"), "{message}");
+        assert!(message.contains("move raft/ out of the data directory"), "{message}");
         terminate(alpha);
-        assert_eq!(fs::read(&path).unwrap(), damaged, "{} is left as it is", path.display());
+        assert_eq!(fs::read(&path).unwrap(), damaged, "{} must not be modified", path.display());
         fs::write(&path, &original).unwrap();
     }
     start(alpha);

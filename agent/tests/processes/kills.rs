@@ -86,20 +86,20 @@ impl Cluster {
 async fn wait_until_opened(member: &Member) {
     let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
     while let Err(seen) = client::connect(&member.dir.join("run/api.sock")).await {
-        assert!(started.elapsed() < MAX_WAIT, "{} doesn't open its data; last seen: {seen}", member.name);
+        assert!(started.elapsed() < MAX_WAIT, "{} has not opened its data; last seen: {seen}", member.name);
         polls.tick().await;
     }
 }
 
 /// Returns the cluster id and the node ids by name.
 fn ids(status: &StatusReply) -> (&str, BTreeMap<&str, u64>) {
-    let cluster = status.cluster.as_ref().expect("a status is of a cluster");
+    let cluster = status.cluster.as_ref().expect("the status includes the cluster");
     (&cluster.id, status.nodes.iter().map(|node| (node.name.as_str(), node.id)).collect())
 }
 
 fn from_environment(variable: &str, otherwise: impl FnOnce() -> u64) -> u64 {
     match std::env::var(variable) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number")),
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")),
         Err(_) => otherwise(),
     }
 }
@@ -151,10 +151,10 @@ async fn kill(dir: &Path, kills: u64, seed: u64) {
     }
     cluster.members.iter_mut().for_each(start);
     let after = wait_for_convergence(&cluster.members, &expected).await;
-    assert_eq!(ids(&after), ids(&before), "they aren't the same servers any more");
+    assert_eq!(ids(&after), ids(&before), "the server IDs have changed");
     println!("seed {seed}: {killed} kills, {acknowledged} writes acknowledged, {counts:?}, {:?}", started.elapsed());
     for member in &mut cluster.members {
-        let exit_status = member.process.take().expect("all run").stop();
+        let exit_status = member.process.take().expect("all agents are running").stop();
         assert!(exit_status.success(), "{}: {exit_status}", member.name);
     }
 }

@@ -23,8 +23,8 @@ fn the_relay_forwards_only_readiness_and_keeps_running() {
     let length = systemd.recv(&mut notification).unwrap();
     // The relay clears its own status text.
     let notification = String::from_utf8_lossy(&notification[..length]);
-    assert_eq!(notification.trim_end(), "STATUS=\nREADY=1", "and nothing else that a guest says");
-    assert!(relay.try_wait().unwrap().is_none(), "systemd looks up who has sent it once it has read it");
+    assert_eq!(notification.trim_end(), "STATUS=\nREADY=1", "other notifications from the guest are dropped");
+    assert!(relay.try_wait().unwrap().is_none(), "the relay must keep running until systemd has identified the sender");
     relay.kill().unwrap();
     relay.wait().unwrap();
 }

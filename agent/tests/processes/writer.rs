@@ -101,7 +101,7 @@ impl Writers {
                 let seen = self.acknowledged();
                 assert_eq!(reached, Ok(true), "waited {MAX_WAIT:?} for {wanted} writes; last seen: {seen}");
             }
-            Some(ended) = self.tasks.join_next() => panic!("a client has ended: {:?}", ended.err()),
+            Some(ended) = self.tasks.join_next() => panic!("a client has exited: {:?}", ended.err()),
         }
     }
 
@@ -110,7 +110,7 @@ impl Writers {
         self.stopping.send_replace(true);
         let mut expected = BTreeSet::new();
         while let Some(writer) = self.tasks.join_next().await {
-            expected.extend(writer.expect("a client ends well").names());
+            expected.extend(writer.expect("a client exits cleanly").names());
         }
         let counts = *self.shared.counts.lock().unwrap();
         (expected, counts)
@@ -151,7 +151,7 @@ impl Writer {
                 Ok(answer) => return answer.unwrap_or_else(|why| panic!("a write was refused: {why}")),
                 Err(seen) => seen,
             };
-            assert!(started.elapsed() < MAX_WAIT, "{command:?} has no answer; last seen: {seen}");
+            assert!(started.elapsed() < MAX_WAIT, "no response to {command:?}; last seen: {seen}");
             self.shared.counts.lock().unwrap().retries += 1;
             self.server = (self.server + 1) % self.channels.len();
             if self.server == 0 {
@@ -179,7 +179,7 @@ impl Writer {
                 Ok(status) => break status,
                 Err(seen) => seen,
             };
-            assert!(started.elapsed() < MAX_WAIT, "nobody confirms a read; last seen: {seen}");
+            assert!(started.elapsed() < MAX_WAIT, "no read was confirmed; last seen: {seen}");
             self.server = (self.server + 1) % self.sockets.len();
             polls.tick().await;
         };
@@ -204,7 +204,7 @@ async fn linearizable_status(socket: &Path) -> Result<StatusReply, String> {
     let request = StatusRequest { freshness: Freshness::Linearizable.into() };
     let status = client.status(request).await.map_err(|status| status.message().to_owned())?.into_inner();
     let is_confirmed = status.cluster.as_ref().is_some_and(|cluster| cluster.confirmed);
-    if is_confirmed { Ok(status) } else { Err("no quorum confirms it".to_owned()) }
+    if is_confirmed { Ok(status) } else { Err("no quorum confirmed the status".to_owned()) }
 }
 
 /// Returns the names of the VMs in `status`, asserting that each has the runner it was created with.

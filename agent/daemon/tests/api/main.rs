@@ -34,7 +34,7 @@ async fn an_invalid_manifest_is_an_invalid_argument_with_its_json_path() {
         }
     }
     let heads = client.list_manifests(proto::ListManifestsRequest::default()).await.unwrap().into_inner().heads;
-    assert_eq!(heads, [], "nothing of it was applied");
+    assert_eq!(heads, [], "no manifest was applied");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -63,12 +63,12 @@ async fn a_status_watch_streams_changes_until_the_agent_stops() {
     agent.wait_until_healthy().await;
     let mut client = agent.client().await;
     let mut watched = client.watch_status(proto::StatusRequest::default()).await.unwrap().into_inner();
-    let first = watched.next().await.expect("one at once").unwrap();
+    let first = watched.next().await.expect("the first reply arrives immediately").unwrap();
     assert_eq!((first.instances, first.cluster.unwrap().confirmed), (Vec::new(), true));
     client.apply(request(manifest(&[("web", "")]))).await.unwrap();
     for restarts in [0, 1] {
         wait_for("a reply in which web-0 runs", async || {
-            let reply = watched.next().await.expect("the agent runs").unwrap();
+            let reply = watched.next().await.expect("the agent is running").unwrap();
             let runs = |vm: &proto::Instance| (&*vm.state, vm.restarts) == ("running", restarts);
             if reply.instances.iter().any(runs) { Ok(()) } else { Err(format!("{:?}", reply.instances)) }
         })
@@ -137,7 +137,7 @@ async fn missing_objects_are_not_found_and_failed_preconditions_give_a_reason() 
         let accept = proto::AcceptManifestRequest { node: node.to_owned() };
         let refused = client.accept_manifest(accept).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);
-        assert!(refused.message().contains("held"), "{refused}");
+        assert!(refused.message().contains("pending"), "{refused}");
     }
     let back = proto::RollBackManifestRequest { from: "a test".to_owned() };
     let refused = client.roll_back_manifest(back).await.unwrap_err();

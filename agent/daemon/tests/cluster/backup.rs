@@ -68,7 +68,7 @@ async fn a_backup_from_any_server_has_all_acknowledged_writes_in_order() {
         assert_eq!(restorable.head().by.as_str(), hosts[at].name);
         let names: Vec<String> = restorable.state().instances().keys().map(ToString::to_string).collect();
         let expected: Vec<String> = (0..names.len()).map(|count| format!("vm-{count:04}x-0")).collect();
-        assert_eq!(names, expected, "one after the other was acknowledged");
+        assert_eq!(names, expected, "the writes were acknowledged in order");
         // One more write may have been in flight.
         assert!((begun..=ended + 1).contains(&names.len()), "{begun} {} {ended}", names.len());
     }
@@ -95,7 +95,7 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
     let mut new = Host::uninitialised(["alpha", "delta"]);
     new[1].role = "worker";
     let refused = restore(&new[1], &file, false).unwrap_err();
-    assert!(refused.contains("configured as a worker") && refused.contains("node.role"), "{refused}");
+    assert!(refused.contains("cannot restore a backup on a worker") && refused.contains("node.role"), "{refused}");
     new[1].role = "auto";
     let refused = restore(&new[0], &file, false).unwrap_err();
     assert!(refused.contains("alpha is taken by a member") && refused.contains("--replace"), "{refused}");
@@ -117,7 +117,7 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
     // A restore never overwrites existing cluster data.
     delta.stop().await;
     let refused = restore(&new[1], &file, true).unwrap_err();
-    assert!(refused.contains("a backup is restored on a host that is in none"), "{refused}");
+    assert!(refused.contains("already contains cluster data"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -134,17 +134,18 @@ async fn a_truncated_or_incompatible_backup_is_refused_and_leaves_no_data() {
     let half = dir.path().join("half");
     std::fs::write(&half, &bytes[..bytes.len() / 2]).unwrap();
     let refused = restore(&beta, &half, false).unwrap_err();
-    assert!(refused.contains("half") && refused.contains("cut short"), "{refused}");
+    assert!(refused.contains("half") && refused.contains("is truncated"), "{refused}");
     let missing = restore(&beta, &dir.path().join("missing"), false).unwrap_err();
     assert!(missing.contains("missing"), "{missing}");
-    let newer = recovery::load_backup(&file, beta.config(), Level(0)).err().expect("it is refused").to_string();
+    let newer =
+        recovery::load_backup(&file, beta.config(), Level(0)).err().expect("the backup is rejected").to_string();
     assert!(
-        newer.contains(&format!("feature level {}, and this agent understands 0 at most", Level::NEWEST)),
+        newer.contains(&format!("feature level {}, but this agent supports at most level 0", Level::NEWEST)),
         "{newer}"
     );
     beta.secret = "another secret of thirty-two bytes or more";
     let foreign = restore(&beta, &file, false).unwrap_err();
-    assert!(foreign.contains("sealed with another cluster secret"), "{foreign}");
+    assert!(foreign.contains("encrypted with a different cluster secret"), "{foreign}");
     beta.secret = alpha.secret;
 
     // A host whose agent has only waited to join still counts as uninitialised.

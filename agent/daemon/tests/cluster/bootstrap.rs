@@ -30,11 +30,11 @@ async fn three_uninitialised_hosts_form_one_cluster_in_any_start_order() {
                 let worker = shown.worker.as_ref().unwrap();
                 assert_eq!(shown.address, host.address.to_string());
                 assert_eq!(worker.cpus, Some(proto::Amount { free: 4, total: 4 }));
-                assert_eq!(worker.memory_mib.unwrap().total, 4000, "what is reserved is not offered");
+                assert_eq!(worker.memory_mib.unwrap().total, 4000, "reserved memory is not allocatable");
                 assert_eq!(worker.system, blixard_host::inventory::system());
                 assert_eq!(worker.hypervisors, ["qemu"]);
                 assert_eq!(worker.labels["zone"], "a");
-                assert!(worker.no_fence.contains("does blixard-fence.service run?"), "{}", worker.no_fence);
+                assert!(worker.no_fence.contains("check that blixard-fence.service is running"), "{}", worker.no_fence);
             }
         }
         assert!(ids.iter().all(|id| id.len() == 32 && *id == ids[0]), "{ids:?}");
@@ -129,6 +129,6 @@ async fn a_server_follows_a_leader_that_joined_while_it_was_down() {
         agents[leader].take().unwrap().stop().await;
         agents[leader] = Some(hosts[leader_index].start());
     }
-    assert!(leader_index >= 3, "one of the new ones leads sooner or later");
+    assert!(leader_index >= 3, "a new server eventually becomes the leader");
     wait_for_all_servers(&hosts[2].start(), 5).await;
 }

@@ -68,12 +68,9 @@ async fn a_failed_renewal_is_reported_with_its_reason_until_it_succeeds() {
     let other = beta.start();
     let is_reported = |status: &proto::StatusReply| {
         let is_of_it = |problem: &String| problem.contains("the certificate of beta expires in 9 days");
-        status.problems.iter().any(|problem| is_of_it(problem) && problem.contains("no cluster secret"))
+        status.problems.iter().any(|problem| is_of_it(problem) && problem.contains("without the cluster secret"))
     };
-    assert_eq!(
-        cluster(&other.wait_for_status("why it can't be renewed", is_reported).await).certificate_expires,
-        first
-    );
+    assert_eq!(cluster(&other.wait_for_status("the renewal failure", is_reported).await).certificate_expires, first);
     let agent = alpha.start();
     let renewed = cluster(&wait_for_servers(&other, 1, 2).await).certificate_expires;
     assert!(renewed > first + 70 * 24 * 3600 * 1000, "{renewed} {first}");
@@ -128,9 +125,13 @@ async fn wait_for_single_authority(host: &Host, except: &[Vec<u8>]) -> Vec<Vec<u
         let bytes = std::fs::read(certificate_path(host)).map_err(|error| error.to_string())?;
         let kept: NodeIdentity = postcard::from_bytes(&bytes).map_err(|error| error.to_string())?;
         let trusted = kept.issued.authorities;
-        if trusted.len() == 1 && trusted != except { Ok(trusted) } else { Err(format!("{} of them", trusted.len())) }
+        if trusted.len() == 1 && trusted != except {
+            Ok(trusted)
+        } else {
+            Err(format!("{} trusted CAs", trusted.len()))
+        }
     };
-    wait_for("one other authority", read).await
+    wait_for("a single new CA", read).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -154,7 +155,7 @@ async fn the_authority_is_rotated_without_disruption() {
     rotate(&alpha, None).await.unwrap();
     let waits = "waiting for beta to trust the new CA";
     let is_reported = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
-    gamma.wait_for_status("for whom it waits", is_reported).await;
+    gamma.wait_for_status("the list of remaining hosts", is_reported).await;
     let error = rotate(&alpha, None).await.unwrap_err();
     assert!(error.message().contains("being rotated"), "{error}");
     let beta = hosts[1].start();
@@ -174,7 +175,7 @@ async fn the_authority_is_rotated_without_disruption() {
         wait_for_servers(agent, 3, 4).await;
     }
     let [late] = with_token(["late"], &hosts[0], &old_token);
-    wait_for_join_error(&late.start(), &["authority", "blixard token create"]).await;
+    wait_for_join_error(&late.start(), &["not issued by the expected CA", "blixard token create"]).await;
     let [late] = with_token(["late"], &hosts[0], &create_token(&delta).await.token);
     wait_for_servers(&late.start(), 3, 5).await;
 }
@@ -188,7 +189,7 @@ async fn a_certificate_that_expired_while_the_authority_was_being_rotated_is_ren
     let waits = "waiting for gamma to trust the new CA";
     let is_reported = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
     for agent in [&alpha, &beta] {
-        agent.wait_for_status("that only gamma is waited for", is_reported).await;
+        agent.wait_for_status("gamma as the only remaining host", is_reported).await;
     }
     stop([alpha, beta]).await;
     // beta's state says to trust both authorities, but it has only its original certificate.
@@ -215,7 +216,7 @@ async fn a_user_supplied_authority_issues_the_certificates() {
     let given =
         |key: &rcgen::KeyPair| Some(proto::GivenAuthority { certificate: certificate.pem(), key: key.serialize_pem() });
     let error = rotate(&alpha, given(&other)).await.unwrap_err();
-    assert!(error.message().contains("belong together"), "{error}");
+    assert!(error.message().contains("the CA certificate matches the key"), "{error}");
     rotate(&alpha, given(&key)).await.unwrap();
     assert_eq!(wait_for_single_authority(&host, &[]).await, [certificate.der().to_vec()]);
     let error = rotate(&alpha, given(&key)).await.unwrap_err();

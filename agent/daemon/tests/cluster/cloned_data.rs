@@ -85,9 +85,9 @@ async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_choose
         let copy = copied.start();
         let error = original.wait_for_exit().await.unwrap_err();
         for word in [
-            &format!("node {id}"),
+            &format!("(ID {id})"),
             "copy of the data of this host",
-            "move raft/ in one of the two data directories away",
+            "on one of the two hosts, move raft/ out of the data directory",
         ] {
             assert!(error.contains(word), "{word}: {error}");
         }
@@ -131,13 +131,15 @@ async fn a_server_with_rolled_back_data_exits_and_a_reinstalled_host_replaces_it
     let actions = hosts[back].units.state().requests.clone();
     // After the first detection, the server refuses to start on its own, without contacting the leader.
     let dir = now.join("raft").display().to_string();
-    for from in ["this server has acknowledged its log", &*dir, &*dir] {
+    let first = ("this server acknowledged log entries up to", "its disk was replaced or rolled back");
+    let later = (&*dir, "its disk was replaced or restored to an earlier time");
+    for (from, cause) in [first, later, later] {
         let error = hosts[back].start().wait_for_exit().await.unwrap_err();
-        for word in [from, "put back to an earlier time", "blixard node replace"] {
+        for word in [from, cause, "blixard node replace"] {
             assert!(error.contains(word), "{word}: {error}");
         }
     }
-    assert_eq!(hosts[back].units.state().requests, actions, "what runs there was left alone");
+    assert_eq!(hosts[back].units.state().requests, actions, "the host's units are unchanged");
 
     let leader_agent = agents[at].as_ref().unwrap();
     apply(leader_agent, manifest(&[("a", ""), ("b", ""), ("c", ""), ("d", "")])).await.unwrap();

@@ -19,7 +19,7 @@ fn corrupt_state(host: &Host) {
     let transaction = database.begin_write().unwrap();
     {
         let mut table = transaction.open_table(counters).unwrap();
-        let mut row = table.get([].as_slice()).unwrap().expect("there is one").value().to_vec();
+        let mut row = table.get([].as_slice()).unwrap().expect("the row exists").value().to_vec();
         row[2] = 7;
         table.insert([].as_slice(), row.as_slice()).unwrap();
     }
@@ -35,7 +35,7 @@ async fn servers_with_the_same_log_have_the_same_state() {
         apply(&agents[1], manifest(&[(name, "")])).await.unwrap();
         wait_for_running(&agents[0], 1).await;
         let equal = |status: &_| cluster(status).checked_at > checked_at && cluster(status).checked_equal == 3;
-        checked_at = cluster(&agents[2].wait_for_status("another comparison", equal).await).checked_at;
+        checked_at = cluster(&agents[2].wait_for_status("the next consistency check", equal).await).checked_at;
     }
 }
 
@@ -50,16 +50,16 @@ async fn a_diverged_server_exits_and_the_others_continue() {
     for _ in 0..2 {
         // After a restart it exits again immediately, because the failed check is in its log.
         let stopped = hosts[2].start().wait_for_exit().await.unwrap_err();
-        for part in ["that of 2 other server(s)", "move raft/ in the data directory away, start the agent"] {
+        for part in ["2 other server(s) have", "move raft/ out of the data directory, start the agent"] {
             assert!(stopped.contains(part), "{stopped}");
         }
     }
     let is_reported = |status: &blixard_proto::api::StatusReply| {
         status.problems.iter().any(|problem| problem.contains("gamma has stopped: its state after log entry"))
     };
-    beta.wait_for_status("what is wrong with gamma", is_reported).await;
+    beta.wait_for_status("gamma's divergence to be reported", is_reported).await;
     // Until gamma is known to be down, the scheduler may still place instances on it.
-    alpha.wait_for_status("that gamma is down", |status| !super::node(status, "gamma").alive).await;
+    alpha.wait_for_status("gamma to be unreachable", |status| !super::node(status, "gamma").alive).await;
     apply(&alpha, manifest(&[("other", "")])).await.unwrap();
     beta.wait_for_status("the next VM", |status| {
         super::instance(status, "other-0").is_some_and(|vm| vm.state == "running")

@@ -64,7 +64,7 @@ async fn a_corrupt_store_or_wal_is_reported_with_the_fix_and_left_unchanged() {
         let named = refused.contains(&path.display().to_string())
             || refused.contains(&path.parent().unwrap().parent().unwrap().display().to_string());
         assert!(named, "{} {damage}: {refused}", path.display());
-        let fix = ["move raft/ in the data directory away", "cluster"].iter().any(|word| refused.contains(word));
+        let fix = ["move raft/ out of the data directory", "cluster"].iter().any(|word| refused.contains(word));
         assert!(fix, "{} {damage}: {refused}", path.display());
         std::fs::write(path, &original).unwrap();
     }
@@ -88,7 +88,7 @@ async fn a_missing_store_or_wal_is_reported_and_no_second_cluster_is_bootstrappe
         std::fs::rename(&path, &away).unwrap();
         let refused = alpha.start().wait_for_exit().await.expect_err("half of its data is missing");
         assert!(refused.contains(&alpha.dir.path().join("data/raft").display().to_string()), "{refused}");
-        assert!(refused.contains("put the store back") || refused.contains("put back the one"), "{refused}");
+        assert!(refused.contains("move it back") || refused.contains("put back whichever was moved"), "{refused}");
         std::fs::rename(&away, &path).unwrap();
     }
     assert_eq!(cluster(&alpha.start().wait_until_healthy().await).id, id);
@@ -100,7 +100,7 @@ async fn a_second_agent_on_the_same_data_is_refused_and_the_first_continues() {
     let agent = alpha.start();
     let id = cluster(&agent.wait_until_healthy().await).id.clone();
     let refused = alpha.start().wait_for_exit().await.unwrap_err();
-    assert!(refused.contains("another agent has it open"), "{refused}");
+    assert!(refused.contains("is in use by another agent"), "{refused}");
     assert!(refused.contains(&alpha.dir.path().join("data/raft").display().to_string()), "{refused}");
     // The second agent has not removed the first agent's socket.
     assert_eq!(cluster(&agent.wait_until_healthy().await).id, id);
@@ -117,6 +117,9 @@ async fn a_data_or_run_directory_that_cannot_be_created_is_named() {
         let path = alpha.dir.path().join(directory);
         std::fs::write(&path, "a file in its place").unwrap();
         let refused = alpha.start().wait_for_exit().await.unwrap_err();
-        assert!(refused.contains(&path.display().to_string()) && refused.contains("configuration"), "{refused}");
+        assert!(
+            refused.contains(&path.display().to_string()) && refused.contains("configure another directory"),
+            "{refused}"
+        );
     }
 }

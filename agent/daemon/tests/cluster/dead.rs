@@ -39,7 +39,7 @@ async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_
     hosts[lost].units = FakeUnits::default();
     wait_until_unreachable(&api, name).await;
     let unknown = |status: &StatusReply| status.instances.iter().filter(|vm| vm.state == "unknown").count() == 1;
-    let status = api.wait_for_status("an instance that may run", unknown).await;
+    let status = api.wait_for_status("an instance in the unknown state", unknown).await;
     let instance_name = status.instances.iter().find(|vm| vm.node == name).unwrap().name.clone();
     assert!(instance(&status, &instance_name).unwrap().reason.contains(&format!("`blixard node confirm-dead {name}`")));
     confirm_dead(&api, name).await.unwrap();
@@ -53,6 +53,6 @@ async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_
     let back = hosts[lost].start();
     let status = back.wait_until_healthy().await;
     assert_ne!(instance(&status, &instance_name).unwrap().node, name);
-    assert_eq!(hosts[lost].units.state().requests, [""; 0], "what it ran is others' now");
+    assert_eq!(hosts[lost].units.state().requests, [""; 0], "its instances have failed over");
     assert_no_vm_runs_twice(&hosts);
 }

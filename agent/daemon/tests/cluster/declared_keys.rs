@@ -128,14 +128,14 @@ async fn a_host_with_the_wrong_authority_or_an_invalid_key_reports_it() {
     let other = format!("{id}:{}", "0".repeat(hash.len()));
     let foreign = format!("{}:{hash}", "0".repeat(id.len()));
     for (authority, words) in
-        [(other, ["alpha@", "blixard cluster authority"]), (foreign, [id, "cluster.authority is of"])]
+        [(other, ["alpha@", "blixard cluster authority"]), (foreign, [id, "cluster.authority belongs to cluster"])]
     {
         wait_for_join_error(&beta(&bootstrap_host, &key, &authority).start(), &words).await;
     }
     let without = Key { pem: key.public.clone(), ..key };
     wait_for_join_error(
         &beta(&bootstrap_host, &without, &authority).start(),
-        &["/key holds no Ed25519", "openssl genpkey"],
+        &["/key does not contain an Ed25519", "openssl genpkey"],
     )
     .await;
     assert_eq!(node_names(&alpha).await, ["alpha"]);
@@ -147,13 +147,13 @@ async fn a_host_configured_with_a_replaced_authority_needs_the_new_one() {
     let key = Key::generate();
     rotate(&alpha, None).await.unwrap();
     let is_over = |status: &proto::StatusReply| cluster(status).authority != old && status.problems.is_empty();
-    let new = cluster(&alpha.wait_for_status("another authority", is_over).await).authority.clone();
+    let new = cluster(&alpha.wait_for_status("a new CA", is_over).await).authority.clone();
     declare(&alpha, Some(&key)).await;
     wait_for_join_error(&beta(&bootstrap_host, &key, &old).start(), &["alpha@", "blixard cluster authority"]).await;
     wait_for_running(&beta(&bootstrap_host, &key, &new).start(), 1).await;
 }
 
 async fn node_names(agent: &Api) -> Vec<String> {
-    let status = agent.wait_for_status("all of its nodes", |status| !status.nodes.is_empty()).await;
+    let status = agent.wait_for_status("the list of hosts", |status| !status.nodes.is_empty()).await;
     status.nodes.into_iter().map(|node| node.name).collect()
 }

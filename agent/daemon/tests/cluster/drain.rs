@@ -37,9 +37,13 @@ async fn a_drained_node_is_emptied_and_stays_empty_until_it_is_reactivated() {
     assert_eq!(node(&status, "beta").held, 0);
     set_availability(&agents[0], "beta", proto::Availability::Active).await.unwrap();
     apply(&agents[0], manifest(&[("a", ""), ("g", ""), ("h", ""), ("i", "")])).await.unwrap();
-    assert_eq!(instance(&wait_for_running(&agents[0], 4).await, "i-0").unwrap().node, "beta", "the emptiest again");
+    assert_eq!(
+        instance(&wait_for_running(&agents[0], 4).await, "i-0").unwrap().node,
+        "beta",
+        "beta is the least loaded host"
+    );
     let unknown = set_availability(&agents[0], "delta", proto::Availability::Cordoned).await.unwrap_err();
-    assert!(unknown.message().contains("there is no node delta"), "{unknown}");
+    assert!(unknown.message().contains("host delta not found"), "{unknown}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,12 +62,12 @@ async fn an_instance_is_moved_to_the_requested_node() {
     let is_there = |status: &proto::StatusReply| {
         instance(status, "web-0").is_some_and(|vm| vm.node == to && vm.state == "running" && vm.generation == 2)
     };
-    agents[1].wait_for_status("it to run there", is_there).await;
+    agents[1].wait_for_status("the instance to run on the target host", is_there).await;
     assert_no_vm_runs_twice(&hosts);
     for (to, instance, expected) in [
         (to, "web-0", "already"),
-        ("delta", "web-0", "no node delta"),
-        (other, "db-0", "no instance db-0"),
+        ("delta", "web-0", "host delta not found"),
+        (other, "db-0", "instance db-0 not found"),
         (other, "web", "web"),
     ] {
         let error = move_to(to, instance).await.unwrap_err();
@@ -82,6 +86,6 @@ async fn volumes_are_not_abandoned_for_a_move_to_an_unfit_node() {
     wait_for_running(&agents[0], 1).await;
     let request = proto::MoveRequest { instance: "db-0".to_owned(), to: "beta".to_owned(), abandon_volumes: true };
     let error = agents[0].client().await.r#move(request).await.unwrap_err();
-    assert!(error.message().contains("beta can't run db-0") && error.message().contains("label zone"), "{error}");
+    assert!(error.message().contains("beta cannot run db-0") && error.message().contains("label zone"), "{error}");
     assert_eq!(instance(&wait_for_running(&agents[0], 1).await, "db-0").unwrap().generation, 1);
 }

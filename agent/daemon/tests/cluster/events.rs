@@ -46,8 +46,8 @@ async fn every_host_serves_the_same_history_and_a_worker_resumes_it_from_another
     apply(&delta, manifest(&[("web", ""), ("more", "")])).await.unwrap();
     let (mut events, mut until) = (Vec::new(), after);
     while instance_events(&events, "more-0").len() < 2 {
-        let reply = followed.message().await.unwrap().expect("it goes on");
-        assert!(reply.until > until, "it is told how far it was looked");
+        let reply = followed.message().await.unwrap().expect("the stream continues");
+        assert!(reply.until > until, "the reply advances the cursor");
         until = reply.until;
         events.extend(reply.events);
     }
@@ -57,9 +57,9 @@ async fn every_host_serves_the_same_history_and_a_worker_resumes_it_from_another
     let stopped = leader(&status, &hosts);
     agents[stopped].take().unwrap().stop().await;
     drop(followed);
-    delta.wait_for_status("its silence", |status| status.nodes.iter().any(|node| !node.alive)).await;
+    delta.wait_for_status("an unreachable host", |status| status.nodes.iter().any(|node| !node.alive)).await;
     let rest = history(&delta, until).await;
     assert_eq!(rest.first().map(|event| event.number), Some(until + 1));
-    let silent = rest.iter().find(|event| event.kind == "silent").expect("it is silent");
+    let silent = rest.iter().find(|event| event.kind == "silent").expect("an event reports the unreachable host");
     assert_eq!(silent.node, hosts[stopped].name);
 }

@@ -38,9 +38,9 @@ async fn wait_for_level(agent: &Agent, level: u64) {
 
 async fn assert_upgrade_required(host: &Host) {
     let refused = host.start().wait_for_exit().await.unwrap_err();
-    let why = format!("the cluster is at feature level {NEWEST}, and this agent understands 0 at most");
+    let why = format!("the cluster is at feature level {NEWEST}, but this agent supports at most level 0");
     assert!(refused.contains(&why), "{refused}");
-    assert!(refused.contains("upgrade this one"), "{refused}");
+    assert!(refused.contains("upgrade this agent"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,11 +60,15 @@ async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit()
     gamma.wait_for_status("the newer gamma", |status| status.nodes.iter().any(is_registered)).await;
     for agent in [&beta, &gamma] {
         let waits = |upgrade: &Upgrade| (upgrade.level, &*upgrade.waits_for) == (NEWEST.0, &["alpha".to_owned()]);
-        agent.wait_for_status("for whom it waits", |status| cluster(status).upgrade.as_ref().is_some_and(waits)).await;
+        agent
+            .wait_for_status("the list of remaining hosts", |status| {
+                cluster(status).upgrade.as_ref().is_some_and(waits)
+            })
+            .await;
         assert_eq!(
             cluster(&wait_for_all_servers(agent, 3).await).feature_level,
             0,
-            "alpha would not understand the next one"
+            "alpha does not support the next level"
         );
     }
     alpha.stop().await;
@@ -103,7 +107,7 @@ async fn hosts_can_downgrade_until_the_level_rises_and_status_shows_the_deadline
             };
             let is_reported =
                 |status: &StatusReply| cluster(status).upgrade.as_ref().map(in_an_hour) == rises.then_some(true);
-            let status = agent.wait_for_status("until when there is a way back", is_reported).await;
+            let status = agent.wait_for_status("the downgrade deadline", is_reported).await;
             assert_eq!(cluster(&status).feature_level, 0);
         }
         for agent in agents {
@@ -154,11 +158,11 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
     let readable = Entry { at: Timestamp(0), decided_in: None, request: None, command }.encode();
     let mut newer = readable.clone();
     newer[0] = u8::try_from(NEWEST.0 + 1).unwrap();
-    let last = open_wal(&alpha).1.entries.last().expect("it is not cut yet").index;
+    let last = open_wal(&alpha).1.entries.last().expect("the log is not compacted yet").index;
     commit(&alpha, last, [newer, readable.clone()]);
     for _ in 0..2 {
         let stopped = alpha.start().wait_for_exit().await.unwrap_err();
-        assert!(stopped.contains(&format!("cannot go on at log entry {}", last + 1)), "{stopped}");
+        assert!(stopped.contains(&format!("cannot decode log entry {}", last + 1)), "{stopped}");
         assert!(stopped.contains(blixard_core::NEWER_AGENT_HINT), "{stopped}");
     }
     assert_eq!(alpha.units.state().requests, Vec::<String>::new());

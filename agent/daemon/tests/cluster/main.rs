@@ -58,14 +58,14 @@ async fn wait_for_servers(agent: &Api, servers: usize, nodes: usize) -> proto::S
         let is_known = |problem: &String| servers == 2 && problem.contains("the loss of either of the 2 servers");
         voters && status.nodes.len() == nodes && status.problems.iter().all(is_known)
     };
-    agent.wait_for_status("a whole and healthy cluster", is_healthy).await
+    agent.wait_for_status("a complete and healthy cluster", is_healthy).await
 }
 
 /// Waits until the reason why a host has not joined contains all of `words`, and returns the reason.
 async fn wait_for_join_error(api: &Api, words: &[&str]) -> String {
     let mut client = api.client().await;
     wait_for(&format!("{words:?}"), async || match client.status(proto::StatusRequest::default()).await {
-        Ok(reply) => panic!("it became a member: {:?}", reply.into_inner()),
+        Ok(reply) => panic!("the host joined unexpectedly: {:?}", reply.into_inner()),
         Err(status) if status.code() != Code::Unavailable => panic!("{status}"),
         Err(status) if words.iter().all(|word| status.message().contains(word)) => Ok(status.message().to_owned()),
         Err(status) => Err(status.message().to_owned()),
@@ -88,11 +88,11 @@ async fn wait_for_running(agent: &Api, count: usize) -> proto::StatusReply {
 }
 
 fn cluster(status: &proto::StatusReply) -> &proto::Cluster {
-    status.cluster.as_ref().expect("a status is of a cluster")
+    status.cluster.as_ref().expect("the status includes the cluster")
 }
 
 fn node<'a>(status: &'a proto::StatusReply, name: &str) -> &'a proto::Node {
-    status.nodes.iter().find(|node| node.name == name).expect("the node is shown")
+    status.nodes.iter().find(|node| node.name == name).expect("the status lists the host")
 }
 
 fn instance<'a>(status: &'a proto::StatusReply, name: &str) -> Option<&'a proto::Instance> {
@@ -102,7 +102,7 @@ fn instance<'a>(status: &'a proto::StatusReply, name: &str) -> Option<&'a proto:
 /// Returns the leader's index in `hosts`.
 fn leader<const N: usize>(status: &proto::StatusReply, hosts: &[Host; N]) -> usize {
     let leader = &cluster(status).leader;
-    hosts.iter().position(|host| host.name == *leader).expect("the leader is one of them")
+    hosts.iter().position(|host| host.name == *leader).expect("the leader is one of the hosts")
 }
 
 /// Asserts that no instance is active on more than one host.

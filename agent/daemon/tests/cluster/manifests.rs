@@ -72,7 +72,8 @@ async fn an_authoritative_host_reapplies_an_old_manifest_on_reload_but_not_at_bo
     agent.stop().await;
     for boots in [false, true] {
         if boots {
-            std::fs::remove_file(alpha.dir.path().join("run/offered")).expect("the mark of what was offered");
+            std::fs::remove_file(alpha.dir.path().join("run/offered"))
+                .expect("the record of the submitted manifest exists");
         }
         let agent = alpha.start();
         wait_for_vms(&agent, &["b"], 1).await;

@@ -75,7 +75,7 @@ async fn data_of_a_newer_agent_is_reported_as_such_and_not_as_corrupt() {
         let copied = copy_of(&alpha);
         change(&copied.dir.path().join("data/raft"));
         let refused = copied.start().wait_for_exit().await.expect_err(newer);
-        assert!(refused.contains("written by a newer agent; upgrade this one"), "{newer}: {refused}");
-        assert!(!refused.contains("away") && !refused.contains("damaged"), "{newer}: {refused}");
+        assert!(refused.contains("written by a newer agent; upgrade this agent"), "{newer}: {refused}");
+        assert!(!["away", "move raft/", "corrupt"].iter().any(|word| refused.contains(word)), "{newer}: {refused}");
     }
 }

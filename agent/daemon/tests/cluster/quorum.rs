@@ -40,11 +40,11 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
         lost && text.contains("3 servers is reachable; connected: alpha;") && text.contains("`blixard cluster recover`")
     };
     alpha
-        .wait_for_status("the way out", |status| status.problems.iter().any(|problem| has_recovery_hint(problem)))
+        .wait_for_status("the recovery hint", |status| status.problems.iter().any(|problem| has_recovery_hint(problem)))
         .await;
     let refused = apply(&alpha, manifest(&[("web", "")])).await.unwrap_err();
     assert!(has_recovery_hint(refused.message()), "{refused}");
-    assert!(!cluster(&status).confirmed, "nobody could confirm it");
+    assert!(!cluster(&status).confirmed, "no quorum confirmed the status");
 
     // Stale reads are still served from this node's local state.
     let (mut client, freshness) = (alpha.client().await, proto::Freshness::Stale.into());
@@ -173,18 +173,22 @@ async fn leadership_is_transferred_to_the_named_server_from_any_host() {
     let (leader_index, stays, stops) = ((at + 1) % 3, at, (at + 2) % 3);
     let agent = agents[leader_index].as_ref().unwrap();
     let refused = transfer(agent, hosts[leader_index].name).await.unwrap_err();
-    assert!(refused.message().contains("leads already"), "{refused}");
+    assert!(refused.message().contains("is already the leader"), "{refused}");
     assert_eq!(transfer(agent, "delta").await.unwrap_err().code(), Code::NotFound);
     agents[stops].take().unwrap().stop().await;
     let agent = agents[leader_index].as_ref().unwrap();
     agent
-        .wait_for_status("its silence", |status| {
+        .wait_for_status("an unreachable host", |status| {
             status.nodes.iter().any(|node| node.name == hosts[stops].name && !node.alive)
         })
         .await;
     let refused = transfer(agent, hosts[stops].name).await.unwrap_err();
-    assert!(refused.message().contains("does not answer"), "{refused}");
-    assert_eq!(transfer(agents[stays].as_ref().unwrap(), "").await.unwrap(), hosts[stays].name, "the one that is left");
+    assert!(refused.message().contains("it is unreachable"), "{refused}");
+    assert_eq!(
+        transfer(agents[stays].as_ref().unwrap(), "").await.unwrap(),
+        hosts[stays].name,
+        "the only remaining candidate"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -212,12 +216,12 @@ async fn after_a_restart_no_unit_changes_before_the_cluster_confirms_the_state()
     for _ in 0..2 {
         // Each response takes as long as the read timeout.
         let status = gamma.wait_for_status("no quorum", |status| !cluster(status).quorum).await;
-        assert!(instance(&status, &own).is_some(), "it knows no better");
+        assert!(instance(&status, &own).is_some(), "the local state is stale");
         assert_eq!(units().requests, Vec::<String>::new());
     }
     let _alpha = hosts[0].start();
     gamma.wait_for_status("the decision", |status| instance(status, &own).is_none() && cluster(status).quorum).await;
-    wait_for("the stray to be stopped", async || {
+    wait_for("the undeclared instance to be stopped", async || {
         if units().observed.vms.is_empty() { Ok(()) } else { Err(format!("{:?}", units().observed.vms)) }
     })
     .await;

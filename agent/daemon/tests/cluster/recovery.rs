@@ -22,7 +22,7 @@ fn units(host: &Host) -> Vec<String> {
 
 async fn wait_until_absent(agent: &Api, names: &[&str]) {
     agent
-        .wait_for_status("who is absent", |status| {
+        .wait_for_status("the absent hosts", |status| {
             let is_absent = |name: &&str| node(status, name).role == "absent";
             let report =
                 status.problems.iter().any(|problem| problem.contains("recovered") && problem.contains(names[0]));
@@ -57,8 +57,9 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     let declared = manifest(&[("a", ""), ("b", ""), ("c", ""), ("d", "")]);
     apply(&beta, declared).await.unwrap();
     let reason = |status: &blixard_proto::api::StatusReply| instance(status, "d-0").map(|d| d.reason.clone());
-    let held = |status: &_| reason(status).is_some_and(|reason| reason.contains("may still run on alpha, gamma"));
-    beta.wait_for_status("why it waits", held).await;
+    let held =
+        |status: &_| reason(status).is_some_and(|reason| reason.contains("may still be running on alpha, gamma"));
+    beta.wait_for_status("the pending reason", held).await;
 
     // A member of the old epoch is refused, and its VMs keep running.
     let old = units(&hosts[2]);
@@ -66,7 +67,7 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     let is_reported = |status: &blixard_proto::api::StatusReply| {
         status.problems.iter().any(|problem| problem.contains("epoch 2-") && problem.contains("blixard cluster rejoin"))
     };
-    let id = node(&gamma.wait_for_status("how to rejoin", is_reported).await, "gamma").id;
+    let id = node(&gamma.wait_for_status("the rejoin hint", is_reported).await, "gamma").id;
     wait_until_absent(&beta, &["gamma"]).await;
     gamma.stop().await;
     assert_eq!(units(&hosts[2]), old);
@@ -74,7 +75,7 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     remove(&beta, "alpha", true).await.unwrap();
     hosts[0].units.change(|held| held.observed.vms.clear());
     wait_until_absent(&beta, &["gamma"]).await;
-    assert_eq!(hosts[1].units.state().requests, Vec::<String>::new(), "gamma may run it");
+    assert_eq!(hosts[1].units.state().requests, Vec::<String>::new(), "the instance may still be running on gamma");
 
     // gamma runs a VM that the survivor does not know. That VM is stopped, and the VMs placed on gamma keep running.
     let stray = || "stray-0".parse().unwrap();
@@ -94,7 +95,7 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     assert_no_vm_runs_twice(&hosts);
     let status = wait_for_servers(&beta, 1, 2).await;
     assert_eq!((cluster(&status).epoch, &*cluster(&status).renewal), (2, "recovered"));
-    assert_eq!(node(&status, "gamma").id, id, "it is the node that it was");
+    assert_eq!(node(&status, "gamma").id, id, "the host keeps its ID");
 
     // A reinstalled host joins under its old name as usual.
     let mut hosts = hosts;
@@ -160,33 +161,33 @@ async fn an_impossible_recovery_is_refused_and_changes_nothing() {
     let [mut alpha, beta] = Host::uninitialised(["alpha", "beta"]);
     alpha.servers.pop();
     let refused = |host: &Host, understands| match recovery::load_survivor(host.config(), understands) {
-        Ok(_) => panic!("it was not refused"),
+        Ok(_) => panic!("recovery was not refused"),
         Err(error) => blixard_sys::error_chain(&error),
     };
     let raft = |host: &Host| host.dir.path().join("data/raft");
-    assert!(refused(&alpha, Level::NEWEST).contains("there is no cluster's data in"));
+    assert!(refused(&alpha, Level::NEWEST).contains("no cluster data found in"));
     assert!(!raft(&alpha).exists());
     let agent = alpha.start();
     agent.wait_until_healthy().await;
     let locked = refused(&alpha, Level::NEWEST);
-    assert!(locked.contains("another agent has it open; stop that one first"), "{locked}");
+    assert!(locked.contains("is in use by another agent; hint: stop the other agent first"), "{locked}");
     agent.stop().await;
     assert!(refused(&alpha, Level(0)).contains(&format!("the cluster is at feature level {}", Level::NEWEST)));
     alpha.secret = "another secret of thirty-two bytes or more";
     let foreign = refused(&alpha, Level::NEWEST);
-    assert!(foreign.contains("sealed with another cluster secret"), "{foreign}");
+    assert!(foreign.contains("encrypted with a different cluster secret"), "{foreign}");
     alpha.secret = beta.secret;
     std::fs::create_dir(alpha.dir.path().join("data/raft.epoch-1")).unwrap();
     let kept = recovery::load_survivor(alpha.config(), Level::NEWEST).unwrap().recover();
     assert!(
-        matches!(&kept, Err(error @ RecoveryError::ArchiveExists { .. }) if error.to_string().contains("cut short")),
+        matches!(&kept, Err(error @ RecoveryError::ArchiveExists { .. }) if error.to_string().contains("interrupted")),
         "{kept:?}"
     );
     // A host that has not joined yet has nothing to recover.
     let waiting = beta.start();
     waiting.client().await;
     waiting.stop().await;
-    assert!(refused(&beta, Level::NEWEST).contains("there is no cluster's data in"));
+    assert!(refused(&beta, Level::NEWEST).contains("no cluster data found in"));
     let agent = alpha.start();
     assert_eq!(cluster(&agent.wait_until_healthy().await).epoch, 1);
 }

@@ -98,7 +98,7 @@ async fn a_mismatched_server_list_is_reported() {
     hosts[1].servers.swap(0, 1);
     let (alpha, beta) = (hosts[0].start(), hosts[1].start());
     for agent in [&alpha, &beta] {
-        wait_for_join_error(agent, &["lists other servers", "same order"]).await;
+        wait_for_join_error(agent, &["has a different server list", "same order"]).await;
     }
 }
 

@@ -61,7 +61,7 @@ fn open_wal(host: &Host) -> (Wal, Replay) {
 }
 
 fn open_store(host: &Host) -> Store {
-    Store::open(&host.dir.path().join("data/raft/state.redb")).unwrap().expect("it is there")
+    Store::open(&host.dir.path().join("data/raft/state.redb")).unwrap().expect("the file exists")
 }
 
 /// Raw table rows, as stored.
@@ -76,7 +76,7 @@ impl<'a> Extend<(Table, &'a [u8], &'a [u8])> for Rows {
 
 impl Rows {
     fn of(state: &State) -> Self {
-        let row = |RowChange { table, key, value }| ((table, key), value.expect("it is a row that there is").to_vec());
+        let row = |RowChange { table, key, value }| ((table, key), value.expect("the row has a value").to_vec());
         Self(state.all_rows().into_iter().map(row).collect())
     }
 
@@ -157,7 +157,7 @@ fn assert_first_release_state(state: &State) {
 
     let events: Vec<_> = state.events_after(0).map(|(_, event)| (event.kind(), event.reason())).collect();
     assert_eq!(events.iter().filter(|(kind, _)| *kind == "joined").count(), 3, "{events:?}");
-    assert!(events.contains(&("fenced", "its lease of epoch 1 has ended".to_owned())), "{events:?}");
+    assert!(events.contains(&("fenced", "lease expired (epoch 1)".to_owned())), "{events:?}");
 }
 
 /// Asserts that the state has everything that was created in the release with feature level 6.
@@ -251,7 +251,8 @@ impl Server {
     fn start(host: Host) -> Self {
         let (log, Replay { base, entries, hard_state }) = open_wal(&host);
         let Loaded { rows, checkpoint, identity, .. } = open_store(&host).load::<StateLoader>().unwrap();
-        let id = Enrollment::decode_unchecked(&identity.unwrap()).and_then(|seat| seat.raft).expect("it was a server");
+        let id =
+            Enrollment::decode_unchecked(&identity.unwrap()).and_then(|seat| seat.raft).expect("the host was a server");
         let (membership, applied) = (checkpoint.membership, checkpoint.position.index);
         let recovered = Recovered { base, entries, hard_state, membership, applied };
         let driver = Driver::new(Settings::new(id, 7), recovered).unwrap();

@@ -17,13 +17,13 @@ pub async fn remove(api: &Api, name: &str, dead: bool) -> Result<RemoveNodeReply
 pub async fn assert_exits_as_removed(agent: Agent) {
     let error = agent.wait_for_exit().await.unwrap_err();
     assert!(
-        error.contains("was removed from the cluster") && error.contains("move raft/ in its data directory away"),
+        error.contains("was removed from the cluster") && error.contains("move raft/ out of the data directory"),
         "{error}"
     );
 }
 
 pub async fn wait_until_unreachable(api: &Api, name: &str) {
-    api.wait_for_status("that it is silent", |status| !node(status, name).alive).await;
+    api.wait_for_status("the host to be unreachable", |status| !node(status, name).alive).await;
 }
 
 /// Starts three hosts with one VM each. Also returns the leader's index.
@@ -65,7 +65,7 @@ async fn removing_a_dead_node_starts_its_vms_elsewhere() {
     let result = remove(api, name, true).await;
     // The node may already count as unreachable.
     if let Err(refused) = result {
-        assert!(refused.message().contains("is reachable, so it cannot be declared dead"), "{refused}");
+        assert!(refused.message().contains("is reachable, so it cannot be removed as dead"), "{refused}");
         wait_until_unreachable(api, name).await;
         let refused = remove(api, name, false).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
@@ -74,7 +74,10 @@ async fn removing_a_dead_node_starts_its_vms_elsewhere() {
     }
     wait_for_all_servers(api, 2).await;
     wait_for_running(api, 3).await;
-    assert!(!hosts[dead].units.state().observed.vms.is_empty(), "it ran on, whatever that person thought");
+    assert!(
+        !hosts[dead].units.state().observed.vms.is_empty(),
+        "the VMs kept running although the host was removed as dead"
+    );
     assert_exits_as_removed(hosts[dead].start()).await;
     assert_no_vm_runs_twice(&hosts);
 
@@ -82,7 +85,7 @@ async fn removing_a_dead_node_starts_its_vms_elsewhere() {
     hosts[dead].dir = tempfile::tempdir().unwrap();
     let again = hosts[dead].start();
     let status = wait_for_all_servers(&again, 3).await;
-    assert_eq!(node(&status, name).id, 4, "ids are fresh");
+    assert_eq!(node(&status, name).id, 4, "IDs are not reused");
     assert_no_vm_runs_twice(&hosts);
 }
 
@@ -97,7 +100,7 @@ async fn a_removal_that_would_break_the_quorum_is_refused() {
         let refused = remove(api, name, false).await.unwrap_err();
         let mentions = |part: &str| refused.message().contains(part);
         assert!(
-            mentions(&format!("without {name} only 1 of 2 servers")) && mentions(hosts[unreachable].name),
+            mentions(&format!("without {name}, only 1 of 2 servers")) && mentions(hosts[unreachable].name),
             "{refused}"
         );
     }
@@ -105,5 +108,5 @@ async fn a_removal_that_would_break_the_quorum_is_refused() {
     assert!(nobody.code() == Code::NotFound && nobody.message().contains("blixard node ls"), "{nobody}");
     let _silent = hosts[unreachable].start();
     let all = |status: &StatusReply| cluster(status).servers == 3 && instance(status, "a-0").is_some();
-    api.wait_for_status("that all are there still", all).await;
+    api.wait_for_status("all hosts to remain members", all).await;
 }

@@ -48,16 +48,16 @@ async fn a_host_that_lags_behind_the_compacted_log_gets_a_snapshot() {
     while has_its_first_segment(&hosts[0]) || has_its_first_segment(&hosts[1]) {
         client.run_task(large_task()).await.unwrap();
         tasks += 1;
-        assert!(tasks < 1_000, "the log is never cut");
+        assert!(tasks < 1_000, "the log was never compacted");
     }
     let head = apply(&alpha, manifest(&[("web", "")])).await.unwrap().hash;
     let gamma = hosts[2].start();
     wait_for_running(&gamma, 1).await;
     let all_alive = |status: &StatusReply| status.nodes.iter().filter(|node| node.alive).count() == 3;
-    gamma.wait_for_status("that all are alive", all_alive).await;
+    gamma.wait_for_status("all hosts to be reachable", all_alive).await;
     let heads = gamma.client().await.list_manifests(super::proto::ListManifestsRequest::default()).await.unwrap();
     assert_eq!(heads.into_inner().heads.last().unwrap().hash, head);
-    assert!(!has_its_first_segment(&hosts[2]), "it was brought there entry by entry");
+    assert!(!has_its_first_segment(&hosts[2]), "the server caught up from the log instead of a snapshot");
 
     // gamma is a full server: it forms a quorum with one other server, and restarts from its own data.
     beta.stop().await;
@@ -74,7 +74,7 @@ async fn changed_capacity_and_labels_take_effect_after_a_restart() {
     let [agent] = start(&hosts).await;
     apply(&agent, manifest(&[("web", r#", "requires": { "zone": "b" }, "diskMiB": 1000"#)])).await.unwrap();
     let lacks_label = |status: &StatusReply| status.problems.iter().any(|problem| problem.contains("zone"));
-    agent.wait_for_status("that no node has the label", lacks_label).await;
+    agent.wait_for_status("the missing label to be reported", lacks_label).await;
     agent.stop().await;
 
     hosts[0].zone = "b";
@@ -100,7 +100,7 @@ async fn a_restarted_server_rejoins_without_an_election() {
         let again = hosts[back].start();
         wait_for_all_servers(&again, 3).await;
         let status = wait_for_running(&again, 1).await;
-        assert!(instance(&status, &format!("{name}-0")).is_some(), "it has what it missed");
+        assert!(instance(&status, &format!("{name}-0")).is_some(), "the server has caught up");
         assert_eq!((leader(&status, &hosts), cluster(&status).term), (at, term));
         agents[back] = Some(again);
     }

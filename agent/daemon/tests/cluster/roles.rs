@@ -86,7 +86,7 @@ async fn a_fourth_host_is_a_worker_that_has_no_wal_runs_vms_and_serves_requests(
     delta.wait_for_status("one VM", |status| status.instances.len() == 1).await;
     assert_eq!(unit_actions(&hosts[3]), ["start own-0", "start more-0", "stop own-0"]);
     let second = hosts[3].start().wait_for_exit().await.unwrap_err();
-    assert!(second.contains("another agent has it open"), "{second}");
+    assert!(second.contains("is in use by another agent"), "{second}");
     assert_no_vm_runs_twice(&hosts);
 }
 
@@ -98,7 +98,7 @@ async fn a_worker_replaces_a_lost_server_which_returns_as_a_worker() {
     let (alpha, delta) = (alpha.unwrap(), delta.unwrap());
     wait_for_role(alpha, "delta", "follower").await;
     let replaced = |status: &StatusReply| cluster(status).servers == 3 && node(status, "gamma").role == "worker";
-    let status = alpha.wait_for_status("gamma's vote gone", replaced).await;
+    let status = alpha.wait_for_status("gamma to be demoted", replaced).await;
     assert!(!node(&status, "gamma").alive);
     assert!(has_wal(&hosts[3]));
     // The promotion did not affect delta's VM.
@@ -111,8 +111,11 @@ async fn a_worker_replaces_a_lost_server_which_returns_as_a_worker() {
     let gamma = hosts[2].start();
     let status = wait_for_servers(&gamma, 3, 4).await;
     assert_eq!(node(&status, "gamma").role, "worker");
-    wait_for("its log to be gone", async || if has_wal(&hosts[2]) { Err("it is there".to_owned()) } else { Ok(()) })
-        .await;
+    wait_for(
+        "its log to be gone",
+        async || if has_wal(&hosts[2]) { Err("the file exists".to_owned()) } else { Ok(()) },
+    )
+    .await;
     apply(&gamma, declared("", &[vm_in_zone("own", "delta"), vm_in_zone("third", "gamma")])).await.unwrap();
     wait_for_running(&gamma, 2).await;
     assert_no_vm_runs_twice(&hosts);
@@ -178,7 +181,7 @@ async fn no_write_is_lost_while_scaling_from_one_host_to_five_servers_and_back()
         }
     };
     tokio::select! {
-        () = writes => unreachable!("it goes on for ever"),
+        () = writes => unreachable!("the write loop never returns"),
         () = changes => {}
     }
     let tasks = alpha.client().await.list_tasks(proto::ListTasksRequest::default()).await.unwrap().into_inner().tasks;
@@ -226,7 +229,7 @@ async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers()
     asked.client().await.remove_node(request).await.unwrap();
     let gone =
         |status: &StatusReply| cluster(status).servers == 3 && status.nodes.iter().all(|node| node.name != "alpha");
-    asked.wait_for_status("alpha gone", gone).await;
+    asked.wait_for_status("alpha to be removed", gone).await;
 
     let eta = hosts[6].start();
     wait_for_servers(&eta, 3, 6).await;
@@ -268,7 +271,7 @@ async fn without_gamma() -> ([Host; 6], [Agent; 5]) {
 /// Waits until the cluster has `nodes` nodes, three of which are servers.
 async fn wait_for_node_count(asked: &Api, nodes: usize) {
     let is_left = |status: &StatusReply| cluster(status).servers == 3 && status.nodes.len() == nodes;
-    asked.wait_for_status("those that are left", is_left).await;
+    asked.wait_for_status("the remaining hosts", is_left).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -329,7 +332,7 @@ async fn without_a_quorum_a_worker_keeps_its_units_and_reports_the_cause() {
     let request = proto::ExplainRequest { vm: "own".to_owned(), ..Default::default() };
     let refused = delta.client().await.explain(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-    assert!(refused.message().contains("no server has answered") && refused.message().contains("node 1"), "{refused}");
+    assert!(refused.message().contains("no server responded") && refused.message().contains("host 1"), "{refused}");
     assert!(begin.elapsed() < Duration::from_secs(60), "{:?}", begin.elapsed());
     // A worker that starts without a quorum has no state, and changes no units.
     delta.stop().await;

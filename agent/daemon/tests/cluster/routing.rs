@@ -35,7 +35,7 @@ async fn an_instance_request_is_routed_to_its_host_or_fails_with_the_reason() {
             assert_eq!(measure(api, instance).await.unwrap(), Some(memory), "{instance}");
         }
         let nowhere = measure(api, "d-0").await.unwrap_err();
-        let expected = "d-0 is on no host: see why with `blixard explain d-0`";
+        let expected = "d-0 is not placed on any host; hint: run `blixard explain d-0` to see why";
         assert_eq!((nowhere.code(), nowhere.message()), (Code::FailedPrecondition, expected));
         assert_eq!(measure(api, "../d").await.unwrap_err().code(), Code::InvalidArgument);
     }
@@ -44,16 +44,16 @@ async fn an_instance_request_is_routed_to_its_host_or_fails_with_the_reason() {
         for api in [&alpha, &beta] {
             let begun = Instant::now();
             let refused = measure(api, "c-0").await.unwrap_err();
-            assert!(refused.message().starts_with("c-0 is on gamma, which can't be asked: "), "{refused}");
+            assert!(refused.message().starts_with("c-0 is on gamma, which is unreachable: "), "{refused}");
             assert!(
-                refused.message().ends_with(&format!("{why}; see `systemctl status blixard` on gamma")),
+                refused.message().ends_with(&format!("{why}; hint: see `systemctl status blixard` on gamma")),
                 "{refused}"
             );
             assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
         }
     };
     hosts[2].units.state().usage_hangs = true;
-    is_refused("nothing came within 1 s").await;
+    is_refused("timed out after 1 s").await;
     gamma.stop().await;
     is_refused("").await;
     assert_eq!(measure(&beta, "a-0").await.unwrap(), Some(1));

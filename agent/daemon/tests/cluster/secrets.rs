@@ -85,7 +85,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
         [&["delta cannot sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]],
     )
     .await;
-    assert_rotation_refused(alpha(), &["that is done", "make it the current one"]).await;
+    assert_rotation_refused(alpha(), &["was already rotated", "move the next secret to cluster.secret_file"]).await;
     // A new authority's key is sealed with the secret that opens the existing one, not with this host's current secret.
     let request = proto::RotateAuthorityRequest { given: None };
     alpha().client().await.rotate_authority(request).await.unwrap();
@@ -117,7 +117,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
         }
     }
     let refused = joiner("eta", old, &hosts);
-    wait_for_join_error(&refused.start(), &["did not prove the cluster secret", "after it was rotated"]).await;
+    wait_for_join_error(&refused.start(), &["did not prove knowledge of the cluster secret", "after a rotation"]).await;
 
     // A host that missed the whole rotation only needs the new secret.
     delta.secret = NEW;
@@ -141,19 +141,18 @@ async fn recovery_and_restore_require_the_secret_that_sealed_the_data() {
         Ok(_) => String::new(),
         Err(error) => blixard_sys::error_chain(&error),
     };
-    assert_eq!(examine(&alpha), "", "it has both");
+    assert_eq!(examine(&alpha), "", "the host has both secrets");
     alpha.next_secret = None;
-    assert!(examine(&alpha).contains("sealed with another cluster secret"), "it has the old one alone");
+    assert!(examine(&alpha).contains("encrypted with a different cluster secret"), "the host has only the old secret");
     alpha.secret = NEW;
     assert_eq!(examine(&alpha), "");
 
     let [mut beta] = Host::uninitialised(["beta"]);
     beta.secret = NEW;
     let refused = restore(&beta, &file, false).unwrap_err();
-    assert!(refused.contains("sealed with another cluster secret"), "{refused}");
+    assert!(refused.contains("encrypted with a different cluster secret"), "{refused}");
     (beta.secret, beta.next_secret) = (old, Some(NEW));
     restore(&beta, &file, false).unwrap();
     let agent = beta.start();
-    wait_for_problems(&agent, [&["host alpha does not answer"], &["may still run on alpha"], &["can be rotated"]])
-        .await;
+    wait_for_problems(&agent, [&["host alpha is unreachable"], &["may still run on alpha"], &["can be rotated"]]).await;
 }

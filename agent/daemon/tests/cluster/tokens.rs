@@ -88,7 +88,7 @@ async fn an_invalid_token_is_refused_with_the_reason() {
         (revoked.token, [&revoked.id, "was revoked"]),
         (expired.to_string(), ["has expired", "blixard token create"]),
         (guessed.to_string(), ["is unknown to this cluster", "blixard token create"]),
-        (good[..good.len() - 1].to_owned(), ["/token", "no valid join token"]),
+        (good[..good.len() - 1].to_owned(), ["/token", "does not contain a valid join token"]),
         (foreign, [&id, "cluster.token_file"]),
     ] {
         let [host] = with_token(["beta"], &bootstrap_host, &token);
@@ -108,7 +108,7 @@ async fn a_host_that_joined_with_a_token_cannot_admit_others() {
     late.servers[0] = format!("beta@{}", host.address);
     let gamma = late.start();
     wait_for_join_error(&gamma, &["beta", "has no cluster secret"]).await;
-    assert_eq!(states(&alpha).await.last().unwrap().0, "unused", "it is not used up by that");
+    assert_eq!(states(&alpha).await.last().unwrap().0, "unused", "the failed join does not consume the token");
     gamma.stop().await;
     late.servers.insert(0, bootstrap_host.servers[0].clone());
     wait_for_all_servers(&late.start(), 3).await;
@@ -128,6 +128,6 @@ async fn a_host_with_a_worker_token_is_a_worker_regardless_of_its_configured_rol
     let beta = host.start();
     let registered =
         |status: &proto::StatusReply| status.nodes.iter().any(|node| node.name == "beta" && node.worker.is_some());
-    let status = beta.wait_for_status("it to register", registered).await;
+    let status = beta.wait_for_status("the host to register", registered).await;
     assert_eq!(status.nodes.iter().map(|node| node.role.as_str()).collect::<Vec<_>>(), ["leader", "worker"]);
 }

@@ -37,19 +37,19 @@ async fn a_vm_that_exits_without_a_restart_policy_shows_its_exit_and_stays_stopp
         let state = |name| instance(status, name).map(|vm| vm.state.as_str());
         (state("bad-0"), state("good-0")) == (Some("failed"), Some("stopped"))
     };
-    let status = agent.wait_for_status("both ended", ended).await;
+    let status = agent.wait_for_status("both VMs to exit", ended).await;
     assert_eq!(instance(&status, "bad-0").unwrap().reason, "exit status 3");
-    assert_eq!(instance(&status, "good-0").unwrap().reason, "it ended by itself");
+    assert_eq!(instance(&status, "good-0").unwrap().reason, "exited on its own");
     assert_eq!(
         status.problems,
         ["bad-0 is failed: exit status 3; hint: see `blixard logs bad-0`"],
-        "one that ended well is no problem"
+        "a clean exit is not a problem"
     );
 
     // An agent restart does not start them either.
     agent.stop().await;
     let agent = hosts[0].start();
-    agent.wait_for_status("both ended", ended).await;
+    agent.wait_for_status("both VMs to exit", ended).await;
     apply(&agent, manifest(&[("bad", r#", "restart": "never""#)])).await.unwrap();
     agent.wait_for_status("one VM", |status| status.instances.len() == 1).await;
     let mut actions = hosts[0].units.state().requests.clone();

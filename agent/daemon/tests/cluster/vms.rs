@@ -30,7 +30,7 @@ async fn wait_until_unit_removed<const N: usize>(hosts: &[Host; N]) {
     wait_for("its unit to be gone", async || {
         let name = "scratch-0".parse().unwrap();
         let where_it_is = hosts.iter().find(|host| host.units.state().observed.vms.contains_key(&name));
-        where_it_is.map_or(Ok(()), |host| Err(format!("it is on {}", host.name)))
+        where_it_is.map_or(Ok(()), |host| Err(format!("the unit is on {}", host.name)))
     })
     .await;
 }
@@ -44,7 +44,7 @@ async fn a_cli_owned_vm_starts_stops_and_is_removed_independently_of_manifests()
     for vms in [&[("web", "")] as &[_], &[("db", "")]] {
         apply(&agents[2], manifest(vms)).await.unwrap();
         let status = wait_for_running(&agents[0], 2).await;
-        let scratch = instance(&status, "scratch-0").expect("no manifest touches it");
+        let scratch = instance(&status, "scratch-0").expect("manifests do not affect the VM");
         assert_eq!((&*scratch.owner, scratch.generation), ("cli", 1));
     }
     assert_eq!(unit_actions(&hosts), ["start scratch-0"]);
@@ -102,7 +102,7 @@ async fn an_invalid_vm_is_an_invalid_argument_that_names_the_field() {
         let json = text.replacen(from, to, 1).into_bytes();
         let refused = client.put_vm(PutVmRequest { json, ..good.clone() }).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-        assert!(refused.message().contains("the VM is wrong at") && refused.message().contains(expected), "{refused}");
+        assert!(refused.message().contains("invalid VM: ") && refused.message().contains(expected), "{refused}");
     }
     let refused = client.put_vm(PutVmRequest { name: "../x".to_owned(), ..good }).await.unwrap_err();
     assert!(refused.code() == Code::InvalidArgument && refused.message().contains("../x"), "{refused}");

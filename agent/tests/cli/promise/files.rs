@@ -46,11 +46,14 @@ fn assert_still_parses(file: &str, first: &str, read: Parser) {
         // Ignore source positions.
         Ok::<_, String>(read.lines().filter(|line| !line.trim_start().starts_with("span: ")).collect::<String>())
     };
-    let without = with("").unwrap_or_else(|error| panic!("{file}: a release took the lines with `# always`: {error}"));
+    let without =
+        with("").unwrap_or_else(|error| panic!("{file}: the released `# always` lines are rejected: {error}"));
     assert!(!without.is_empty(), "{file}: a host joins by the lines with `# always`");
     let broken = lines.lines().filter_map(|line| match with(line) {
-        Err(error) => Some(format!("`{line}` was read by a release, and is refused: {error}")),
-        Ok(read) if line.ends_with("# default") && read != without => Some(format!("`{line}` of a release is another")),
+        Err(error) => Some(format!("the released line `{line}` is rejected: {error}")),
+        Ok(read) if line.ends_with("# default") && read != without => {
+            Some(format!("the released default `{line}` has changed"))
+        }
         Ok(_) => None,
     });
     assert_no_breaking_changes(file, &broken.collect::<Vec<_>>());
@@ -61,8 +64,8 @@ fn assert_still_parses(file: &str, first: &str, read: Parser) {
     discover_keys(&|line| read(&format!("{first}\n{line}")).err().unwrap_or_default(), "", &mut known);
     let is_new = |key: &&String| !released_keys.iter().any(|line| line.starts_with(*key));
     let fresh: Vec<_> = known.iter().filter(is_new).map(String::as_str).collect();
-    assert!(fresh.len() < known.len(), "a refusal doesn't name the keys any more: {known:?}");
-    assert!(fresh.is_empty() || !is_release(), "{file} wants a line for each of these:\n  {}\n", fresh.join("\n  "));
+    assert!(fresh.len() < known.len(), "the error no longer lists the valid keys: {known:?}");
+    assert!(fresh.is_empty() || !is_release(), "{file} lacks a line for each of these:\n  {}\n", fresh.join("\n  "));
 }
 
 /// Appends a line with the full key for each leaf value, such as `vms.web.vcpus = 1`.

@@ -147,10 +147,10 @@ async fn serve_samples(listener: UnixListener, is_full: bool) {
             let rpc_name = request.uri().path().trim_start_matches('/').replace('/', ".");
             let protocols = protocols();
             let mut methods = protocols.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-            let method = methods.find(|method| method.full_name() == rpc_name).expect("it is in api.proto");
+            let method = methods.find(|method| method.full_name() == rpc_name).expect("api.proto defines the item");
             let message = sample(&method.output(), is_full).encode_to_vec();
             // A gRPC message is prefixed with a compression flag and its length.
-            let length = u32::try_from(message.len()).expect("it is short").to_be_bytes();
+            let length = u32::try_from(message.len()).expect("the length fits in the prefix").to_be_bytes();
             let trailers =
                 http::HeaderMap::from_iter([(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"))]);
             let body = Full::new(Bytes::from([&[0], &length[..], &message].concat()));
