@@ -1,5 +1,5 @@
-# Blixard for a configuration without flakes, which docs/existing-flake.md shows. microvm.nix is the version in flake.lock, as
-# for a flake.
+# Entry point for configurations without flakes; see docs/existing-flake.md. microvm.nix is pinned to the version in
+# flake.lock.
 let
   locked = (builtins.fromJSON (builtins.readFile ./flake.lock)).nodes.microvm.locked;
   microvm = fetchTarball {

@@ -73,10 +73,10 @@
             package = self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
           };
 
-      # { pkgs, hosts } → a check that fails if two NixOS configurations carry different manifests.
+      # { pkgs, hosts } → a check that fails if two NixOS configurations declare different manifests.
       lib.oneManifest = { pkgs, hosts }: pkgs.callPackage ./modules/one-manifest.nix { inherit hosts; };
 
-      # Files for services.prometheus.ruleFiles, and for a provider of Grafana's dashboards.
+      # Files for services.prometheus.ruleFiles and for a Grafana dashboard provider.
       lib.alerts = ./modules/monitoring/alerts.yml;
       lib.dashboard = ./modules/monitoring/dashboard.json;
 
@@ -88,14 +88,14 @@
 
           1. Fill in `site.nix`: your SSH key, the network, and each host's address and interface.
           2. For each host: `ssh root@ADDRESS nixos-generate-config --show-hardware-config > hardware-NAME.nix`
-          3. `git add .`, since a flake has only the files that git knows. Keep the cluster secret out of this folder.
-          4. Put the same secret on each host, and switch them.
+          3. `git add .`, because a flake contains only files that Git tracks. Keep the cluster secret out of this directory.
+          4. Copy the same secret to each host, and run `nixos-rebuild switch` for each.
 
-          The commands, and what to expect: <https://github.com/blixard/blixard/blob/main/docs/getting-started.md>
+          Full instructions: <https://github.com/blixard/blixard/blob/main/docs/getting-started.md>
         '';
       };
 
-      # The template as it is when a person has filled it in.
+      # The template, filled in with example values.
       nixosConfigurations = import ./hosts/cluster.nix {
         inherit lib;
         blixard = self;
@@ -160,7 +160,7 @@
         demo = {
           type = "app";
           program = lib.getExe (tests pkgs).demo;
-          meta.description = "Three hosts as VMs, two replicas of a microVM on them, and the plug pulled on one host";
+          meta.description = "Failover demo: three virtual hosts run two replicas of a microVM, and one host loses power";
         };
       });
     };

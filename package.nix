@@ -21,10 +21,10 @@ rustPlatform.buildRustPackage {
 
   nativeBuildInputs = [ installShellFiles ];
 
-  # The tests want the whole repository; tests/all runs them.
+  # The tests need the whole repository; tests/all runs them.
   doCheck = false;
 
-  # The program writes them itself, so a cross-compiled one that can't run here comes without.
+  # The binary generates the man pages and completions, so a cross-compiled package has none.
   postInstall = lib.optionalString (stdenv.buildPlatform.canExecute stdenv.hostPlatform) ''
     $out/bin/blixard manual manual
     installManPage manual/*.1

@@ -1,18 +1,18 @@
-# The part that all hosts have: an address on a bridge that its VMs are on, too, SSH for you, and Blixard's agent.
+# Configuration shared by all hosts: an address on the bridge that the VMs also use, SSH access, and the Blixard agent.
 { site, name }:
 { lib, ... }:
 let
   inherit (site.hosts.${name}) address interface;
 in
 {
-  # The module of a host may set both differently (see site.nix).
+  # A per-host module can override these two options (see site.nix).
   boot.loader.systemd-boot.enable = lib.mkDefault true;
-  # The release that the host was installed with; it stays when the host is upgraded.
+  # The NixOS release that the host was installed with. Do not change it when you upgrade.
   system.stateVersion = lib.mkDefault "26.05";
 
   networking = {
     hostName = name;
-    # It leaves the bridge as it is at a switch. NixOS's own scripts may make it anew, without the VMs.
+    # networkd keeps the bridge during a switch. Scripted networking may recreate it, which detaches the VMs.
     useNetworkd = true;
     useDHCP = false;
     bridges.br0.interfaces = [ interface ];
@@ -35,7 +35,7 @@ in
   services.blixard = {
     enable = true;
     openFirewall = true;
-    # On every host the same, and never in this folder: what is in a flake is copied to the Nix store, which all can read.
+    # Must be identical on every host. Keep it out of this directory: a flake is copied to the world-readable Nix store.
     clusterSecretFile = "/var/lib/secrets/blixard";
     settings = {
       cluster.servers = lib.mapAttrsToList (name: host: "${name}@${host.address}:7420") site.hosts;

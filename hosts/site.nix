@@ -1,15 +1,15 @@
-# Yours: fill in every "". The other files work as they are.
+# Your site's settings: fill in every "". The other files work unchanged.
 {
-  # Logs in as root, to update the hosts: the line in ~/.ssh/id_ed25519.pub.
+  # Public key for logging in as root to update the hosts: the line in ~/.ssh/id_ed25519.pub.
   sshKey = "";
 
-  # The network that the hosts are in.
+  # The hosts' network.
   prefixLength = 24;
   gateway = "";
   nameserver = "";
 
-  # For each host the address that it keeps, and the interface that its network cable is in. A host with things of its own,
-  # such as users, services or another boot loader, also has a list `modules` of the files that declare them.
+  # The static address and wired interface of each host. For host-specific configuration, such as users, services or
+  # another boot loader, add a list of files as `modules`.
   hosts = {
     alpha = {
       address = "";
@@ -25,7 +25,7 @@
     };
   };
 
-  # For each instance of a VM a free address of the same network.
+  # A free address in the same network for each VM instance.
   vms = {
     web-0 = "";
     web-1 = "";

@@ -1,7 +1,7 @@
-# The VMs that the cluster runs, whichever of its hosts they are on.
+# The VMs that the cluster runs.
 { site, blixard }:
 let
-  # The network of one instance: replicas have their configuration in common, but for what is matched by their names.
+  # The network of one instance. Replicas share one configuration, so each network is matched by host name.
   network = instance: {
     matchConfig = {
       Host = instance;
@@ -16,19 +16,19 @@ in
   services.blixard.vms.web = {
     replicas = 2;
     config = {
-      # Lets `blixard ssh` in, and tells when the guest is ready.
+      # Enables `blixard ssh` and the default readiness check.
       imports = [ blixard.nixosModules.guest ];
       system.stateVersion = "26.05";
       microvm = {
         hypervisor = "qemu";
         mem = 512;
-        # Lets `blixard ssh` reach the guest without a network. The second replica has 101, so the next VM's may be 110.
+        # Lets `blixard ssh` reach the guest without a network. The second replica gets 101, so use 110 for the next VM.
         vsock.cid = 100;
         interfaces = [
           {
             type = "tap";
             id = "vm-web";
-            # The second replica has …:11, so the next VM's may be …:20.
+            # The second replica gets …:11, so use …:20 for the next VM.
             mac = "02:00:00:00:00:10";
           }
         ];

@@ -1,4 +1,4 @@
-# The NixOS module `services.blixard`. Every file holds one noun; this one only lists them.
+# The NixOS module `services.blixard`. This file only imports its parts.
 {
   # Sorted by file name, not by directory. The order determines how list options are merged.
   imports = [

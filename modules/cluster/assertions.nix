@@ -1,5 +1,4 @@
-# Checks that refuse, when the system is built, a VM that would go wrong on some host, or two VMs that would disturb
-# each other.
+# Build-time assertions that reject a VM that would fail on some host, and VMs that would conflict with each other.
 { config, lib, ... }:
 let
   inherit (lib)
@@ -26,7 +25,7 @@ let
 
   isLabel = name: builtins.match "[a-z0-9]([a-z0-9-]{0,55}[a-z0-9])?" name != null;
 
-  # Faults of one VM that only a host would find, or suffer from, later.
+  # Errors in a single VM that would otherwise appear only at run time.
   ofVm =
     name: vm:
     let
@@ -41,15 +40,15 @@ let
       {
         assertion = isLabel name;
         message = ''
-          ${option}: "${name}" isn't a DNS label of at most 57 characters.
-          Rename the VM to lower-case letters, digits and inner hyphens.
+          ${option}: "${name}" is not a DNS label of at most 57 characters.
+          Rename the VM, using only lower-case letters, digits and inner hyphens.
         '';
       }
       {
         assertion = given == 1;
         message = ''
           ${option} has ${if given == 0 then "neither config nor runners" else "both config and runners"}.
-          Set exactly one of them: config for a microvm.nix guest, runners for ready ones.
+          Set exactly one of them: config for a microvm.nix guest, runners for prebuilt runners.
         '';
       }
     ]
@@ -67,36 +66,36 @@ let
           && vm.unbridgedInterfaces == [ ]
           && !(vm.stated.clusterAddresses && vm.clusterAddresses);
         message = ''
-          ${option} has finished runners, which scratchVolumes, unbridgedInterfaces and clusterAddresses cannot change.
+          ${option} has prebuilt runners, which scratchVolumes, unbridgedInterfaces and clusterAddresses cannot change.
           Use config, or remove these options.
         '';
       }
       {
         assertion = vm.credentials == { };
         message = ''
-          ${option} has ready runners, which can't be given credentials any more.
+          ${option} has prebuilt runners, which cannot be given credentials.
           Use config, or build the runners from a configuration with blixard.credentials.
         '';
       }
       {
         assertion = vm.savedFiles == [ ];
         message = ''
-          ${option} has ready runners, whose guests can't be told any more which files to save.
-          Use config, or leave savedFiles out.
+          ${option} has prebuilt runners, to which savedFiles cannot be added.
+          Use config, or remove savedFiles.
         '';
       }
       {
         assertion = vm.runners != [ ] && replicas == vm.replicas;
         message = ''
           ${option} has ${toString replicas} runners for ${toString vm.replicas} replicas.
-          List one runner for each replica, or leave replicas out.
+          List one runner for each replica, or remove the option replicas.
         '';
       }
       {
         assertion = vm.stated.vcpus && vm.stated.memoryMiB;
         message = ''
-          ${option} has ready runners, which don't say how large the guest is.
-          State ${option}.vcpus and ${option}.memoryMiB.
+          ${option} has prebuilt runners, from which the size of the guest cannot be read.
+          Set ${option}.vcpus and ${option}.memoryMiB.
         '';
       }
     ]
@@ -105,23 +104,23 @@ let
       {
         assertion = vm.hostName == null || vm.replicas == 1;
         message = ''
-          ${option}: its ${toString vm.replicas} replicas can't all have the host name "${toString vm.hostName}".
-          Leave hostName out: replica K is ${name}-K.
+          ${option}: its ${toString vm.replicas} replicas cannot all have the host name "${toString vm.hostName}".
+          Remove hostName: replica K is named ${name}-K.
         '';
       }
     ]
     ++ map (name: {
       assertion = builtins.match "[A-Za-z0-9_.-]+" name != null;
       message = ''
-        ${option}.credentials: "${name}" is no name of a credential.
+        ${option}.credentials: "${name}" is not a valid credential name.
         Use letters, digits, hyphens, underscores and dots, for example "db-password".
       '';
     }) (lib.attrNames vm.credentials)
     ++ lib.mapAttrsToList (credential: path: {
       assertion = !hasPrefix "${builtins.storeDir}/" path;
       message = ''
-        ${option}.credentials.${credential} (${path}) is in the Nix store, which everybody on a host can read.
-        Give the path of a file outside of it as a string, for example "/run/secrets/${credential}".
+        ${option}.credentials.${credential} (${path}) is in the Nix store, which is world-readable.
+        Use the path of a file outside the store, written as a string, for example "/run/secrets/${credential}".
       '';
     }) vm.credentials;
 
@@ -131,7 +130,7 @@ let
       inherit (vm.evaluated.config) microvm;
       inherit (vm.pkgs.stdenv.hostPlatform) system;
       platform = vm.evaluated.options.nixpkgs.hostPlatform;
-      # The platform that the guest sets has no effect, since it gets its packages.
+      # The guest's own platform setting has no effect, because its package set is passed in.
       others = lib.filter (other: other != system) (
         [ vm.system ] ++ lib.optional platform.isDefined platform.value.system
       );
@@ -151,7 +150,7 @@ let
       )) vm.unbridgedInterfaces;
       uses = import ../lib/uses.nix { inherit lib; } vm microvm;
       ofHost = uses.words ++ map (share: share.source) uses.shares;
-      # Addresses that no replica can be told apart by.
+      # Static addresses that all replicas would share.
       common = concatMap (network: lib.optionals (!(network.matchConfig ? Host)) network.address) (
         lib.attrValues vm.evaluated.config.systemd.network.networks
       );
@@ -174,49 +173,49 @@ let
       {
         assertion = others == [ ];
         message = ''
-          ${option}: its guest is built for ${system}, and not for ${head others}.
-          Set ${option}.pkgs to the packages of ${head others}, and neither system nor, in its config, nixpkgs.hostPlatform.
+          ${option}: the guest is built for ${system}, not for ${head others}.
+          Set ${option}.pkgs to the packages for ${head others}. Do not set system, or nixpkgs.hostPlatform in the VM's config.
         '';
       }
       {
         assertion = vm.memoryMiB >= microvm.mem;
         message = ''
-          ${option}: memoryMiB (${toString vm.memoryMiB}) is less than the guest has (${toString microvm.mem}).
-          Leave it out, or lower microvm.mem in ${option}.config.
+          ${option}: memoryMiB (${toString vm.memoryMiB}) is less than the guest's memory (${toString microvm.mem}).
+          Remove memoryMiB, or lower microvm.mem in ${option}.config.
         '';
       }
       {
         assertion = elem microvm.hypervisor hypervisors;
         message = ''
-          ${option}: the hypervisor "${microvm.hypervisor}" doesn't run on Linux hosts.
+          ${option}: the hypervisor "${microvm.hypervisor}" does not run on Linux hosts.
           Set microvm.hypervisor in ${option}.config to one of ${toString hypervisors}.
         '';
       }
       {
         assertion = badBridges == [ ];
         message = ''
-          ${option}: "${(head badBridges).bridge}" isn't a bridge's name.
-          Write the bridge of the interface "${(head badBridges).id}" as hosts have it: 1 to 15 characters without spaces and slashes.
+          ${option}: "${(head badBridges).bridge}" is not a valid bridge name.
+          Set the bridge of the interface "${(head badBridges).id}" to its name on the hosts: 1 to 15 characters, without spaces or slashes.
         '';
       }
       {
         assertion = vm.replicas == 1 || common == [ ];
         message = ''
           ${option}: each of its ${toString vm.replicas} replicas would have the address ${head common}.
-          Give every replica a network of its own in systemd.network.networks, chosen by matchConfig.Host.
+          Give every replica its own network in systemd.network.networks, selected by matchConfig.Host.
         '';
       }
       {
         assertion = badMacs == [ ];
         message = ''
-          ${option}: "${(head badMacs).mac}" isn't a MAC address.
+          ${option}: "${(head badMacs).mac}" is not a MAC address.
           Write the mac of the interface "${(head badMacs).id}" as six bytes, for example "02:00:00:00:00:10".
         '';
       }
       {
         assertion = vm.host != null || ofHost == [ ];
         message = ''
-          ${option}: it uses ${head ofHost} of its host, and could run on any.
+          ${option}: the VM uses ${head ofHost} on its host, but is not pinned to a host.
           Set ${option}.host to the name of that host. A VM can run on any host if its volumes have plain file names, it shares only ${builtins.storeDir}, and it has no passthrough devices.
         '';
       }
@@ -224,7 +223,7 @@ let
         assertion = vm.replicas == 1 || ofHost == [ ];
         message = ''
           ${option}: each of its ${toString vm.replicas} replicas would use ${head ofHost}.
-          Declare a VM with one replica for each, or leave that out.
+          Declare a separate VM for each replica, or remove that host resource.
         '';
       }
       {
@@ -236,21 +235,21 @@ let
               builtins.match "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}" microvm.machineId
               != null;
         message = ''
-          ${option}: microvm.machineId is "${toString microvm.machineId}", and has to be a UUID in small letters, of a VM with one replica.
-          Leave it out: each replica has a machine id of its own.
+          ${option}: microvm.machineId is "${toString microvm.machineId}", but it must be a lower-case UUID, and the VM must have a single replica.
+          Remove microvm.machineId: each replica gets its own machine ID.
         '';
       }
       {
         assertion = unmade == [ ];
         message = ''
-          ${option}: the volume "${(head unmade).image}" is in a directory of its host, where the VM can't make it.
-          Make the file with its file system, and set autoCreate = false for it. A plain file name needs neither.
+          ${option}: the volume "${(head unmade).image}" is in a host directory, where the VM cannot create it.
+          Create the image and its file system, and set autoCreate = false for the volume. Alternatively, use a plain file name.
         '';
       }
       {
         assertion = relativeShares == [ ];
         message = ''
-          ${option}: the share "${(head relativeShares).tag}" has the relative source "${(head relativeShares).source}", and a VM has no directory of its own to resolve that in.
+          ${option}: the share "${(head relativeShares).tag}" has the relative source "${(head relativeShares).source}", but a VM has no directory against which to resolve it.
           Use an absolute path and set ${option}.host, or keep the data in a volume. Under microvm.nix the directory was /var/lib/microvms/NAME/${(head relativeShares).source}.
         '';
       }
@@ -293,19 +292,19 @@ let
         assertion = strayVolumes == [ ];
         message = ''
           ${option}: the volume "${(head strayVolumes).image}" has ".." in its path.
-          Give its image as a plain file name, for example "data.img", or as the whole path of a disk of the VM's host.
+          Set the image to a plain file name, such as "data.img", or to the absolute path of a disk on the VM's host.
         '';
       }
       {
         assertion = microvm.user == null;
         message = ''
-          ${option}: microvm.user is "${toString microvm.user}", but the hypervisor already runs as an ordinary user and can't become another.
+          ${option}: microvm.user is "${toString microvm.user}", but the hypervisor already runs as an unprivileged user and cannot switch users.
           Remove microvm.user from ${option}.config.
         '';
       }
     ];
 
-  # Two VMs of this manifest may meet on one host, and all of them on one network.
+  # Any two VMs may share a host, and all VMs may share a network.
   identities = concatLists (
     mapAttrsToList (
       name: vm: genList (k: replica name vm k // { inherit (vm) host; }) vm.replicas
@@ -324,7 +323,7 @@ let
   ) identities;
   links = lib.filter (interface: interface.type != "user") interfaces;
   linksByName = groupBy (interface: interface.id) links;
-  # VMs that are pinned to different hosts never meet.
+  # VMs that are pinned to different hosts cannot collide.
   mayCollide =
     interface:
     interface.host == null
@@ -350,7 +349,7 @@ let
 
   apart = concatLists [
     (taken "MAC address"
-      "Replica K adds K to the guest's mac: leave as many addresses free after each mac as its VM has replicas."
+      "Replica K adds K to the guest's mac: reserve one consecutive address for each replica."
       (interface: lib.toLower interface.mac)
       interfaces
     )
@@ -365,8 +364,8 @@ let
         )
       ) identities
     ))
-    (taken "vsock id"
-      "Replica K adds K to the guest's microvm.vsock.cid: leave as many ids free after each as its VM has replicas."
+    (taken "vsock CID"
+      "Replica K adds K to the guest's microvm.vsock.cid: reserve one consecutive CID for each replica."
       (identity: identity.vsock.cid)
       (lib.filter (identity: identity.vsock.cid != null) identities)
     )
@@ -386,7 +385,7 @@ let
   each = concatLists (mapAttrsToList ofVm vms);
 in
 {
-  # Identities are only compared once every VM can have some.
+  # Identities are compared only if every VM is valid on its own.
   config = lib.mkIf (cfg.enable or true) {
     assertions = each ++ lib.optionals (sound each) apart;
   };

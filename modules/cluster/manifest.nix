@@ -1,4 +1,4 @@
-# The manifest: what services.blixard.vms becomes, and where the agent finds it.
+# Cluster-wide options, and the manifest that is generated from services.blixard.vms.
 {
   config,
   lib,
@@ -53,13 +53,13 @@ let
       description = "${what}, in milliseconds.";
     };
   leaseTimes = {
-    leaseMs = milliseconds 600000 "Time for which a host may run VMs after it sent the last renewal that was granted";
-    renewMs = milliseconds 150000 "Time between two renewals of a lease, at most a quarter of {option}`leaseMs`";
-    killMs = milliseconds 600000 "Time that the fence has to stop the VMs once the lease is over";
-    waitMs = milliseconds 4294967295 "Time after which other hosts start the VMs of a host that isn't heard: a little more than {option}`leaseMs` and {option}`killMs` together";
+    leaseMs = milliseconds 600000 "Lease duration, counted from when the host sent its last granted renewal";
+    renewMs = milliseconds 150000 "Interval between lease renewals, at most a quarter of {option}`leaseMs`";
+    killMs = milliseconds 600000 "Time that the fence has to stop the VMs after the lease expires";
+    waitMs = milliseconds 4294967295 "Time after which other hosts start the VMs of an unreachable host, slightly more than {option}`leaseMs` plus {option}`killMs`";
   };
-  # Left out, the agent takes its own figure. Each option that came with a later feature level belongs here, null by default: a
-  # manifest that doesn't use it stays what it was, also to agents that don't know it.
+  # The agent uses its own default for an omitted field. Every option added by a later feature level belongs here, null
+  # by default, so that a manifest that does not use it is unchanged and older agents still accept it.
   optional =
     vm:
     filterAttrs (_: value: value != null) {
@@ -95,9 +95,9 @@ in
         ];
         default = 3;
         description = ''
-          Number of servers: the hosts that keep the cluster's state and vote. Three go on without one of them, five
-          without two; each more makes every change slower. A cluster of fewer hosts has fewer servers. The number is
-          part of the manifest, so it changes for all hosts at once.
+          Number of servers, the hosts that replicate the cluster state and vote. Three servers tolerate one failure,
+          and five tolerate two. More servers make every change slower. A cluster with fewer hosts has fewer servers.
+          The number is part of the manifest, so it changes for all hosts at once.
         '';
       };
       lease = mkOption {
@@ -108,11 +108,11 @@ in
         ]) (types.submodule { options = leaseTimes; });
         default = "default";
         description = ''
-          Times by which VMs with automatic failover leave a host that the cluster doesn't hear: the host stops them, and
-          other hosts start them. That takes 16 seconds with "default", 9 with "fast", which suits a wired local network,
-          and 50 with "relaxed", which suits networks and hosts that stall. A host that stalls for longer than its lease
-          loses these VMs. Instead of a name, four times can be set; the build of the system fails if they don't fit
-          together. A host goes by changed times from its next boot on.
+          Lease timing for automatic failover. An unreachable host fences its VMs, and other hosts then start them.
+          Failover takes 16 seconds with "default", 9 with "fast" (for wired local networks), and 50 with "relaxed" (for
+          networks and hosts that stall). A host that stalls for longer than its lease loses these VMs. Instead of a
+          preset, you can set the four durations; the system build fails if they are inconsistent. A change takes effect
+          on each host at its next boot.
         '';
       };
       adopt = mkOption {
@@ -125,9 +125,10 @@ in
         default = null;
         example = "most-hosts";
         description = ''
-          Hosts that have to carry a new manifest before the cluster runs it. With null or "first-host" the first host that
-          is switched brings it. With "most-hosts" it waits until more than half of all hosts carry it, or until
-          {command}`blixard manifest accept`: then a wrong configuration on one host changes nothing.
+          Which hosts must declare a new manifest before the cluster applies it. With null or "first-host", it is
+          applied when the first host is switched. With "most-hosts", it stays pending until more than half of all hosts
+          declare it, or until you run {command}`blixard manifest accept`, so a misconfiguration on one host has no
+          effect.
         '';
       };
       updatePolicy = mkOption {
@@ -135,8 +136,8 @@ in
         default = null;
         example = "manual";
         description = ''
-          Way in which running VMs take a change, unless their own {option}`services.blixard.vms.<name>.updatePolicy` says
-          otherwise. With null it is "rolling". With "live", VMs whose guests can't change while they run are restarted.
+          Default update policy for VMs that do not set {option}`services.blixard.vms.<name>.updatePolicy`. If null, it
+          is "rolling". With "live", VMs that do not support live updates are restarted.
         '';
       };
       updatesPerHost = mkOption {
@@ -144,22 +145,22 @@ in
         default = null;
         example = 1;
         description = ''
-          Number of changed VMs that are restarted at a time on each host. With null it is 4. A lower number spares the hosts
-          when an update of nixpkgs changes all VMs, which then takes longer.
+          Maximum number of VMs that an update restarts concurrently on each host. If null, it is 4. A lower number
+          reduces host load when a nixpkgs update changes all VMs, but the rollout takes longer.
         '';
       };
       keepTasksSeconds = mkOption {
         type = types.nullOr (types.ints.between 1 4294967295);
         default = null;
         example = 86400;
-        description = "Time in seconds after which a task that is over is forgotten. With null it is a week.";
+        description = "Retention time of finished tasks, in seconds. If null, it is one week.";
       };
       replaceServersAfterSeconds = mkOption {
         type = types.ints.between 10 4294967295;
         default = 300;
         description = ''
-          Time in seconds after which a server that doesn't answer loses its place to another host, if there is one.
-          The old server is a worker when it returns. With less than a reboot takes, every reboot moves a server.
+          Time in seconds after which an unreachable server is replaced by another host, if one is available. The old
+          server returns as a worker. If this is shorter than a reboot, every reboot replaces a server.
         '';
       };
     };
@@ -168,21 +169,22 @@ in
       type = types.attrsOf (
         types.submodule {
           options.publicKey = mkOption {
-            # An Ed25519 key, as RFC 8410 has it written.
+            # An Ed25519 key, encoded as in RFC 8410.
             type = types.strMatching "MCowBQYDK2VwAyEA[A-Za-z0-9+/]{43}=";
             example = "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=";
             description = ''
-              Public key of this host, as {command}`openssl pkey -pubout` prints it between BEGIN and END for the key
-              in the host's {option}`services.blixard.nodeKeyFile`. A host of this name with another key is refused.
+              Public key of the host: the text between the BEGIN and END lines that {command}`openssl pkey -pubout`
+              prints for the host's {option}`services.blixard.nodeKeyFile`. A host with this name and a different key is
+              rejected.
             '';
           };
         }
       );
       default = { };
       description = ''
-        Hosts that join by a key of their own, by host name. Such a host can't join by the cluster secret or a token.
-        The keys are part of the manifest, so declare them beside {option}`services.blixard.vms`. A key is asked for
-        only when a host joins: changing or removing it here removes no member.
+        Hosts that join with a node key, by host name. These hosts cannot join with the cluster secret or a token. The
+        keys are part of the manifest, so declare them alongside {option}`services.blixard.vms`. A key is checked only
+        when a host joins: changing or removing it here does not remove a member.
       '';
     };
 
@@ -195,12 +197,12 @@ in
           cfg.check "check-manifest" (
             (pkgs.formats.json { }).generate "blixard-manifest.json" cfg.rendered.manifest
           );
-      defaultText = literalMD "the manifest of {option}`services.blixard.vms`, or null where that is null";
+      defaultText = literalMD "the manifest of {option}`services.blixard.vms`, or null if that is null";
       description = ''
-        File with the manifest that this host offers to the cluster, as {file}`/etc/blixard/manifest.json`. The build
-        of the system fails if {command}`blixard check-manifest` refuses it. Set this to the result of
-        `lib.mkManifest` to evaluate the VMs once for all hosts. With null this host offers none, and runs what the
-        cluster's manifest says.
+        Manifest that this host submits to the cluster, installed as {file}`/etc/blixard/manifest.json`. The system
+        build fails if {command}`blixard check-manifest` rejects it. Set this to the result of `lib.mkManifest` to
+        evaluate the VMs once for all hosts. If null, this host submits no manifest and follows the cluster's current
+        manifest.
       '';
     };
 
@@ -215,7 +217,7 @@ in
           mapAttrs (_: vm: vm.uses // { inherit (vm) host; }) (
             filterAttrs (_: vm: vm.host != null && vm.uses != { }) cfg.vms
           );
-      description = "VMs that may use things of their host, by name: that host, and the things.";
+      description = "The host and the host resources of each pinned VM, by VM name.";
     };
 
     rendered.renamedInterfaces = mkOption {
@@ -245,7 +247,9 @@ in
             in
             runners // { ${host} = runners.${host} or [ ] ++ vm.runners; }
           ) { } cfg.vms;
-      description = "The runners of VMs by the host that they are pinned to; those of all others have no name.";
+      description = ''
+        Runners by the host that their VM is pinned to. Runners of unpinned VMs are under the empty name.
+      '';
     };
 
     rendered.manifest = mkOption {

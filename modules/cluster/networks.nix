@@ -1,4 +1,4 @@
-# Networks in which the cluster gives addresses to VMs.
+# Networks in which the cluster assigns addresses to VMs.
 { config, lib, ... }:
 let
   inherit (lib) literalMD mkOption types;
@@ -8,7 +8,7 @@ let
       type = types.listOf types.str;
       default = [ ];
       inherit example;
-      description = "${what}, for the VMs that get an address here.";
+      description = "${what} for the VMs that get an address in this network.";
     };
 
   cfg = config.services.blixard;
@@ -17,7 +17,7 @@ let
   # The manifest has one range for each IP version and knows no gateways, so a range is narrowed to leave them out. The lowest part
   # is kept, because the cluster assigns the lowest addresses first.
   gateways = lib.unique (lib.concatMap (network: network.gateway) (lib.attrValues cfg.networks));
-  # A DNS server may be one of the VMs, which must keep its address. So it is only warned about.
+  # A DNS server may be one of the VMs, which must keep its address. It therefore causes only a warning.
   dnsServers = lib.unique (lib.concatMap (network: network.dns) (lib.attrValues cfg.networks));
   dnsWarnings = lib.concatLists (
     lib.mapAttrsToList (
@@ -28,7 +28,7 @@ let
           result = split dnsServers range;
         in
         lib.optional (result != null)
-          "services.blixard.networks.${name}.addresses: the range ${range} contains a DNS server (${toString result.servers}), whose address a VM may get. Unless that server is one of the VMs, declare a range without it."
+          "services.blixard.networks.${name}.addresses: the range ${range} contains a DNS server (${toString result.servers}), whose address may be assigned to a VM. Unless that server is one of the VMs, declare a range without it."
       )
     ) cfg.rendered.networks
   );
@@ -67,10 +67,10 @@ in
   options.services.blixard.names = mkOption {
     type = types.bool;
     default = config.services.blixard.networks != { };
-    defaultText = literalMD "whether {option}`services.blixard.networks` has any";
+    defaultText = literalMD "whether {option}`services.blixard.networks` is non-empty";
     description = ''
-      Whether this host tells others in the networks of its bridges the names of its VMs, such as `web-0.local`, by multicast DNS.
-      VMs have names where the cluster gives them addresses, and this host has an address itself.
+      Whether this host publishes the names of its VMs, such as `web-0.local`, by multicast DNS on its bridges. A name
+      is published in networks where the cluster assigns the VM an address and this host also has an address.
     '';
   };
   options.services.blixard.networks = mkOption {
@@ -84,9 +84,9 @@ in
               "fd00::100-fd00::1ff/64"
             ];
             description = ''
-              Range of IPv4 addresses, of IPv6 addresses, or one of each, with the length of the network's prefix. No other
-              machine may have one of them, so take them out of your DHCP server's range. VMs never get the network's own
-              address, its broadcast address, or the address of a host or a gateway.
+              An IPv4 address range, an IPv6 address range, or one of each, with the network's prefix length. No other
+              machine may use these addresses, so exclude them from DHCP. VMs are never assigned the network address,
+              the broadcast address, or the address of a host or gateway.
             '';
           };
           gateway = servers "Gateways" [ "10.0.0.254" ];
@@ -103,10 +103,10 @@ in
       };
     };
     description = ''
-      Networks in which the cluster gives addresses to VMs, by the names of their bridges; `default` is that of
-      {option}`services.blixard.settings.vms.bridge`. A VM with {option}`services.blixard.vms.<name>.clusterAddresses` gets an address for
-      each of its interfaces there, and keeps it on every host until it is removed. The option is a part of the manifest, as
-      {option}`services.blixard.vms` is.
+      Networks in which the cluster assigns addresses to VMs, by bridge name. `default` refers to
+      {option}`services.blixard.settings.vms.bridge`. A VM with {option}`services.blixard.vms.<name>.clusterAddresses`
+      gets an address for each of its interfaces in these networks, and keeps it on any host until the VM is removed.
+      Like {option}`services.blixard.vms`, this option is part of the manifest.
     '';
   };
   options.services.blixard.rendered.networks = mkOption {
@@ -114,7 +114,7 @@ in
     internal = true;
     readOnly = true;
     default = lib.mapAttrs (_: network: map assignable network.addresses) cfg.networks;
-    description = "The ranges of each network as the manifest has them, without gateways.";
+    description = "The ranges of each network as written to the manifest, without gateways.";
   };
 
   config.assertions = map (

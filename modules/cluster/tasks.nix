@@ -1,4 +1,4 @@
-# Scheduled tasks: a timer on every host, of which the first to elapse has the cluster run the task.
+# Scheduled tasks. Every host has a timer, and the first timer to elapse submits the task to the cluster.
 {
   config,
   lib,
@@ -24,15 +24,15 @@ let
     command = mkOption {
       type = types.nonEmptyListOf types.str;
       example = literalExpression ''[ "''${pkgs.restic}/bin/restic" "backup" "/srv" ]'';
-      description = "Program and its arguments. No shell reads them.";
+      description = "Program and its arguments. They are not interpreted by a shell.";
     };
     schedule = mkOption {
       type = types.str;
       example = "*-*-* 03:00";
       description = ''
-        Times at which the task runs, once in the whole cluster, as {manpage}`systemd.time(7)` writes them. If all hosts were
-        off at such a time, it runs once they are up. Give all hosts the same time zone, or name one here, as in
-        "*-*-* 03:00 Europe/Berlin".
+        When the task runs, as a {manpage}`systemd.time(7)` calendar event. It runs once in the whole cluster. If all
+        hosts were off at that time, it runs when they are back. Use the same time zone on all hosts, or specify one
+        here, as in "*-*-* 03:00 Europe/Berlin".
       '';
     };
     overlap = mkOption {
@@ -42,30 +42,30 @@ let
       ];
       default = "skip";
       description = ''
-        What happens if the task is due while the run before it still goes on: with "skip" it is left out this time, with
-        "wait" it runs afterwards.
+        What happens if the task is due while its previous run is still active. "skip" skips the new run, and "wait"
+        queues it.
       '';
     };
     cpus = mkOption {
       type = types.ints.positive;
       default = 1;
-      description = "CPUs that the task takes.";
+      description = "Number of CPUs allocated to the task.";
     };
     memoryMiB = mkOption {
       type = types.ints.positive;
       example = 256;
-      description = "Memory that the task takes, in MiB.";
+      description = "Memory allocated to the task, in MiB.";
     };
     timeoutSeconds = mkOption {
       type = types.nullOr types.ints.positive;
       default = null;
       example = 3600;
-      description = "Time in seconds after which a task that still runs is ended. With null it may run for any time.";
+      description = "Time in seconds after which a running task is terminated. If null, there is no timeout.";
     };
     retries = mkOption {
       type = types.ints.unsigned;
       default = 0;
-      description = "Number of times that the task is run again if it fails.";
+      description = "Number of times that a failed task is retried.";
     };
     requires = mkOption {
       type = types.attrsOf types.str;
@@ -75,7 +75,7 @@ let
     };
   };
 
-  # An argument of ExecStart=, which systemd takes as it is.
+  # Quotes an argument of ExecStart= so that systemd does not expand it.
   quote = argument: replaceStrings [ "%" "$" ] [ "%%" "$$" ] (builtins.toJSON argument);
 
   submission =
@@ -102,8 +102,9 @@ in
     type = types.attrsOf (types.submodule task);
     default = { };
     description = ''
-      Tasks that run at certain times, each once in the whole cluster, on whichever host has room. Declare them on all hosts
-      alike: any of them may run one, and needs its programs. A name has up to 57 of a-z, 0-9 and "-".
+      Scheduled tasks. Each runs once in the whole cluster, on any host with free capacity. Declare the same tasks on
+      all hosts, because any host may run a task and needs its programs. A name has up to 57 characters from a-z, 0-9
+      and "-".
     '';
   };
 
@@ -113,13 +114,13 @@ in
       nameValuePair "blixard-due-${name}" {
         description = "Submission of the Blixard task ${name}";
         after = [ "blixard.service" ];
-        # It reads the schedule as its timer does.
+        # systemd-analyze parses the schedule in the same way as the timer.
         path = [ config.systemd.package ];
         startLimitIntervalSec = 0;
         serviceConfig = {
           Type = "oneshot";
           ExecStart = submission name task;
-          # Until the cluster has a leader.
+          # Retries until the cluster has a leader.
           Restart = "on-failure";
           RestartSec = "30s";
           DynamicUser = true;

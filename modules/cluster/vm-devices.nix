@@ -1,4 +1,4 @@
-# Options of one VM that say how the cluster treats its guest's interfaces, volumes and shares.
+# Per-VM options that control how the cluster treats its guest's interfaces, volumes and shares.
 { config, lib, ... }:
 let
   inherit (lib)
@@ -40,7 +40,7 @@ in
       example = true;
       description = ''
         Whether taps and macvtaps have exactly their declared `id` on the host, which requires a single replica. Otherwise the
-        replica's number is appended: `tap7` becomes `tap7-0`. With null they are renamed, and the build warns if the host's
+        replica's number is appended: `tap7` becomes `tap7-0`. If null, they are renamed, and the build warns if the host's
         network configuration refers to the declared name.
       '';
     };

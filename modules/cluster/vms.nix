@@ -1,4 +1,4 @@
-# The VMs: declared by a microvm.nix guest configuration, or by ready runners.
+# The VM options. A VM is declared with a microvm.nix guest configuration or with prebuilt runners.
 {
   config,
   lib,
@@ -36,7 +36,7 @@ let
       fromRunner =
         attribute: default:
         if config.runners == [ ] then default else (head config.runners).${attribute} or default;
-      # A volume that microvm.nix does not create may have no size, and counts all the same.
+      # A volume that microvm.nix does not create may have no size, but still counts.
       sizeOf = volume: lib.max 1 (if (builtins.tryEval volume.size).success then volume.size else 0);
       # A read-only image that preStart provides, such as a seed disk, exists on any host.
       isLocal =
@@ -72,11 +72,11 @@ let
             }
           '';
           description = ''
-            Configuration of the VM as a microvm.nix guest, which is a NixOS configuration with options below
-            `microvm`. All replicas are built from it. Replica K of the VM `web` has the host name `web-K`, unless {option}`hostName` is
-            set, and a machine id of its own. K is added to the MAC address of each interface and to the vsock id, and appended
-            to the name of each tap. Settings that must differ between replicas, such as static addresses, can be
-            chosen in the guest by `matchConfig.Host` of systemd-networkd.
+            Configuration of the VM as a microvm.nix guest: a NixOS configuration with the `microvm` options. All
+            replicas are built from it. Replica K of the VM `web` has its own machine ID and the host name `web-K`,
+            unless {option}`hostName` is set. K is added to the MAC address of each interface and to the vsock CID, and
+            appended to the name of each tap. For settings that must differ between replicas, such as static addresses,
+            use systemd-networkd's `matchConfig.Host` in the guest.
           '';
         };
         pkgs = mkOption {
@@ -85,23 +85,23 @@ let
           defaultText = literalExpression "pkgs";
           example = literalExpression "inputs.nixpkgs.legacyPackages.aarch64-linux";
           description = ''
-            Packages that {option}`config` is built with. In a cluster with hosts of several systems they say which of
-            these the VM is for.
+            Package set that {option}`config` is built with. In a cluster with hosts of several architectures, it
+            determines the VM's architecture.
           '';
         };
         specialArgs = mkOption {
           type = types.lazyAttrsOf types.raw;
           default = { };
           example = literalExpression "{ inherit inputs; }";
-          description = "Arguments for the modules in {option}`config`, also where these import others.";
+          description = "Extra arguments for the modules in {option}`config`. They can also be used in `imports`.";
         };
         runners = mkOption {
           type = types.listOf types.pathInStore;
           default = if fromGuest then buildRunners name config else [ ];
           defaultText = literalMD "one for each replica, built from {option}`config`";
           description = ''
-            Finished runners, as microvm.nix builds them, one for each replica; set instead of {option}`config`. Each
-            needs its own tap names, MAC addresses and vsock id: a VM whose tap another VM has doesn't start.
+            Prebuilt microvm.nix runners, one per replica, as an alternative to {option}`config`. Each runner needs
+            unique tap names, MAC addresses and vsock CID. A VM does not start if another VM uses its tap.
           '';
         };
         replicas = mkOption {
@@ -109,8 +109,8 @@ let
           default = if fromGuest then 1 else lib.max 1 (length config.runners);
           defaultText = literalMD "1, or the number of {option}`runners`";
           description = ''
-            Number of instances of this VM in the cluster. They run on different hosts as far as there are enough.
-            Instances that fit on no host wait, and {command}`blixard explain` says why.
+            Number of instances of this VM in the cluster. Replicas are spread across hosts where possible. An instance
+            that fits on no host waits, and {command}`blixard explain` shows why.
           '';
         };
         hostName = mkOption {
@@ -118,8 +118,8 @@ let
           default = null;
           example = "mail";
           description = ''
-            Host name of a VM with one replica; with null it is that of the instance, such as `mail-0`. Networks that the
-            guest chooses by `matchConfig.Host` have to name it, too.
+            Host name of a VM with a single replica. If null, the instance name is used, such as `mail-0`. Guest
+            networks that use `matchConfig.Host` must match this name.
           '';
         };
         hypervisor = mkOption {
@@ -136,8 +136,8 @@ let
           default = config.pkgs.stdenv.hostPlatform.system;
           defaultText = literalExpression "config.pkgs.stdenv.hostPlatform.system";
           description = ''
-            System that the runners are built for. The VM is placed only on hosts of this system. Set it for
-            {option}`runners`; with {option}`config`, set {option}`pkgs` instead.
+            System that the runners are built for. The VM is placed only on hosts of this system. Set it when using
+            {option}`runners`. With {option}`config`, set {option}`pkgs` instead.
           '';
         };
         vcpus = mkOption {
@@ -146,12 +146,12 @@ let
             if fromGuest then
               guest.microvm.vcpu
             else
-              throw "services.blixard.vms.${name}: state vcpus, which can't be read from ready runners.";
+              throw "services.blixard.vms.${name}: set vcpus, which cannot be read from prebuilt runners.";
           defaultText = literalExpression "config.microvm.vcpu";
           description = ''
-            Number of virtual processors of each replica. It is read from {option}`config`, and must be set with
-            {option}`runners`. Each takes one processor of a host, and the VM can't use more than this: with too few
-            it is slow.
+            Number of vCPUs of each replica. It is read from {option}`config`, and must be set when using
+            {option}`runners`. Each vCPU counts against the host's CPU capacity. The VM's CPU time is limited to this
+            number, so too low a value slows it down.
           '';
         };
         memoryMiB = mkOption {
@@ -160,19 +160,21 @@ let
             if fromGuest then
               guest.microvm.mem + guest.microvm.hotplugMem
             else
-              throw "services.blixard.vms.${name}: state memoryMiB, which can't be read from ready runners.";
+              throw "services.blixard.vms.${name}: set memoryMiB, which cannot be read from prebuilt runners.";
           defaultText = literalExpression "config.microvm.mem + config.microvm.hotplugMem";
           description = ''
-            Memory of the guest, in MiB. It is read from {option}`config`, and must be set with {option}`runners`. The
-            VM may use this much and {option}`memoryOverheadMiB`; with too little the kernel kills it.
+            Guest memory in MiB. It is read from {option}`config`, and must be set when using {option}`runners`. The VM
+            is limited to this amount plus {option}`memoryOverheadMiB`. If the value is too low, the kernel's OOM killer
+            kills the VM.
           '';
         };
         memoryOverheadMiB = mkOption {
           type = types.nullOr types.ints.unsigned;
           default = null;
           description = ''
-            Memory that the hypervisor needs beside the guest's, in MiB, without the page tables for that. With null the
-            agent uses its own figure for the hypervisor. With too little the kernel kills the VM when it is busy.
+            Memory in MiB that the hypervisor needs in addition to guest memory and its page tables. If null, the agent
+            uses its default for the hypervisor. If the value is too low, the kernel's OOM killer kills the VM under
+            load.
           '';
         };
         hotplugMiB = mkOption {
@@ -182,10 +184,10 @@ let
               guest.microvm.hotplugMem
             else
               null;
-          defaultText = literalMD "`config.microvm.hotplugMem` for cloud-hypervisor, which can plug in as much again";
+          defaultText = literalMD "`config.microvm.hotplugMem` for cloud-hypervisor, which can hotplug that amount in addition";
           description = ''
-            Memory in MiB that the guest can be given while it runs, beside {option}`memoryMiB`. A host keeps it free for
-            the VM.
+            Memory in MiB that can be hotplugged into the running guest, in addition to {option}`memoryMiB`. The host
+            reserves it for the VM.
           '';
         };
         diskMiB = mkOption {
@@ -195,18 +197,18 @@ let
           );
           defaultText = literalMD "the sizes of the `config.microvm.volumes` in the VM's own directory, without {option}`scratchVolumes`";
           description = ''
-            Disk space in MiB that the volumes of a replica take on its host. With more than 0 the VM stays on the
-            host where its volumes are, and its failover is manual. With 0 it starts on other hosts without its data,
-            so set this for {option}`runners` with volumes.
+            Disk space in MiB that a replica's volumes use on its host. If greater than 0, the VM stays on the host that
+            has its volumes, and its failover is manual. If 0, the VM can start on other hosts without its data, so set
+            this option for {option}`runners` that have volumes.
           '';
         };
         kvm = mkOption {
           type = types.bool;
           default = if fromGuest then guest.microvm.cpu == null || config.hypervisor != "qemu" else true;
-          defaultText = literalMD "true, unless `config.microvm.cpu` has QEMU emulate a processor";
+          defaultText = literalMD "true, unless `config.microvm.cpu` makes QEMU emulate a CPU";
           description = ''
-            Whether the VM needs {file}`/dev/kvm`, and is placed only on hosts that have it. With false, a VM that
-            does need it fails on hosts without.
+            Whether the VM requires {file}`/dev/kvm`. If true, it is placed only on hosts with KVM. If false, a VM that
+            does need KVM fails on hosts without it.
           '';
         };
         requires = mkOption {
@@ -216,8 +218,8 @@ let
             zone = "a";
           };
           description = ''
-            Labels that a host must have for this VM ({option}`services.blixard.settings.node.labels`). While no host
-            has all of them, the VM waits.
+            Labels that a host must have to run this VM ({option}`services.blixard.settings.node.labels`). The VM waits
+            until a host has all of them.
           '';
         };
         host = mkOption {
@@ -225,22 +227,23 @@ let
           default = null;
           example = "alpha";
           description = ''
-            Host on which alone the VM runs ({option}`services.blixard.settings.node.name`). It may then use directories, disks,
-            interfaces and devices of that host: shares other than the Nix store, volumes whose image is a path such as
-            {file}`/dev/zvol/tank/web`, macvtaps in `passthru` mode, and `microvm.devices`. The VM waits while the host is
-            drained or lost.
+            Host that the VM is pinned to ({option}`services.blixard.settings.node.name`). A pinned VM can use that
+            host's directories, disks, interfaces and devices: shares other than the Nix store, volumes whose image is a
+            path such as {file}`/dev/zvol/tank/web`, macvtaps in `passthru` mode, and `microvm.devices`. The VM waits
+            while the host is drained or lost.
           '';
         };
         credentials = mkOption {
-          # A path in Nix would be copied to the store, which everybody can read.
+          # A Nix path would be copied to the world-readable store.
           type = types.attrsOf (types.strMatching "/[^[:space:]]+");
           default = { };
           example = {
             db-password = "/run/secrets/db-password";
           };
           description = ''
-            Secrets of the guest, each in a file of the host that the user `blixard-vm` may read. A service of the guest gets one by `serviceConfig.LoadCredential = "db-password";`. Every host that may run the VM needs the
-            files. A change of a file holds once the VM is started anew.
+            Secrets for the guest. Each is a file on the host that the user `blixard-vm` can read. A guest service loads
+            a secret with `serviceConfig.LoadCredential = "db-password";`. The files must exist on every host that may
+            run the VM. A changed file takes effect when the VM next starts.
           '';
         };
         savedFiles = mkOption {
@@ -251,9 +254,10 @@ let
             "/var/lib/acme"
           ];
           description = ''
-            Files and directories of the guest that it has again wherever it starts next, without a volume: host keys,
-            certificates. Each replica has its own. They are saved every minute and when the guest stops, and may have 28 KiB
-            together when packed. The cluster's servers keep them, readable for root.
+            Guest files and directories, such as host keys and certificates, that are restored wherever the VM next
+            starts, without a volume. Each replica has its own copy. They are saved every minute and when the guest
+            stops, and are limited to 28 KiB in total after compression. The cluster's servers store them, readable by
+            root.
           '';
         };
         restart = mkOption {
@@ -264,19 +268,19 @@ let
           ];
           default = "always";
           description = ''
-            Rule for a VM that has ended by itself: "always" starts it again, "on-failure" only after a failure
-            such as a kernel panic, "never" leaves it stopped. A guest that reboots ends its VM without a failure, so it comes
-            back only with "always".
+            Restart policy for a VM that exits on its own. "always" restarts it, "on-failure" restarts it only after a
+            failure such as a kernel panic, and "never" leaves it stopped. A guest reboot counts as a successful exit,
+            so the VM comes back only with "always".
           '';
         };
         notifies = mkOption {
           type = types.bool;
           # cloud-hypervisor passes the socket's address to the guest by SMBIOS, which it has only on x86_64.
           default = fromRunner "supportsNotifySocket" false && config.system == "x86_64-linux";
-          defaultText = literalMD "as the runner says on x86_64, otherwise false";
+          defaultText = literalMD "the runner's `supportsNotifySocket` on x86_64, otherwise false";
           description = ''
-            Whether the runner itself tells systemd that the guest has booted. With true for a runner that doesn't,
-            the VM is killed after {option}`startTimeoutSeconds`, unless it passes its check.
+            Whether the runner notifies systemd when the guest has booted. If this is true and the runner sends no
+            notification, the VM is killed after {option}`startTimeoutSeconds`, unless it passes its health check.
           '';
         };
         failover = mkOption {
@@ -286,19 +290,19 @@ let
           ];
           default = "automatic";
           description = ''
-            Rule for the case that the VM's host is cut off or lost. "automatic": the host stops the VM in time, and
-            another host starts it. "manual": the VM runs on where it is, and starts on another host only after
-            {command}`blixard node confirm-dead`. VMs with {option}`diskMiB`, and all VMs of a cluster with fewer than
-            three servers, are always manual.
+            Failover policy for when the VM's host is partitioned or lost. With "automatic", the host fences the VM and
+            another host then starts it. With "manual", the VM keeps running where it is, and starts on another host
+            only after {command}`blixard node confirm-dead`. Failover is always manual for VMs with {option}`diskMiB`,
+            and in clusters with fewer than three servers.
           '';
         };
         priority = mkOption {
           type = types.ints.between 0 1000;
           default = 500;
           description = ''
-            Priority from 0 to 1000 among VMs that wait for a host: the highest is placed first. If the hosts that are
-            left don't have room for all, the VMs with the lowest priority wait. No VM is stopped to make room for
-            another.
+            Scheduling priority, from 0 to 1000. Among waiting VMs, the highest priority is placed first. If the
+            remaining hosts lack capacity for all VMs, those with the lowest priority wait. Running VMs are never
+            preempted.
           '';
         };
         minAvailable = mkOption {
@@ -306,9 +310,9 @@ let
           default = null;
           example = 3;
           description = ''
-            Number of replicas that keep running while hosts are drained or shut down, or a changed VM is updated; less than
-            {option}`replicas`. The next replica is stopped only when this many others run, so a lower number makes both
-            faster. With null it is all but one.
+            Number of replicas that keep running during a drain, a host shutdown or an update. It must be less than
+            {option}`replicas`. A replica is stopped only while this many others are running, so a lower number speeds
+            up drains and updates. If null, all replicas but one keep running.
           '';
         };
         updatePolicy = mkOption {
@@ -316,24 +320,24 @@ let
           default = null;
           example = "manual";
           description = ''
-            Way in which running replicas take a change that needs a restart. "rolling" replaces one after the other, each
-            ready before the next, and goes back if one doesn't get ready. "live" does the same, but a guest that uses its
-            host's store goes on running where only its system has changed. "onRestart" waits until a replica is started anew
-            for another reason, and "manual" until {command}`blixard vm update`. With null it is
-            {option}`services.blixard.cluster.updatePolicy`.
+            How a change that requires a restart is applied to running replicas. "rolling" replaces them one at a time,
+            waits for each to become ready, and rolls back if one does not. "live" does the same, but a guest that
+            shares its host's store is updated without a restart if only its system has changed. "onRestart" waits until
+            a replica restarts for another reason. "manual" waits for {command}`blixard vm update`. If null,
+            {option}`services.blixard.cluster.updatePolicy` applies.
           '';
         };
         ready = mkOption {
           type = types.nullOr check;
           default = if fromGuest then guest.blixard.ready or null else null;
-          defaultText = literalMD "null, or as the module for guests says if {option}`config` imports it";
+          defaultText = literalMD "null, or the guest module's default check if {option}`config` imports that module";
           example = "http://192.168.1.21/health";
           description = ''
-            Question that the guest answers once it is ready: `tcp://ADDRESS:PORT`, where a connection is enough,
-            `http://ADDRESS:PORT/PATH`, where a status from 200 to 399 is the answer, or `exec:COMMAND`, which a shell in the
-            guest runs and which ends with 0; for that {option}`config` imports the flake's `nixosModules.guest`. Its host
-            asks it. Replica K has the K-th address after this one. Without ADDRESS, as in `tcp://:22`, the host finds it. With
-            null a replica counts as running as soon as its hypervisor does.
+            Readiness check, run by the VM's host. `tcp://ADDRESS:PORT` passes if a connection succeeds.
+            `http://ADDRESS:PORT/PATH` passes on a status from 200 to 399. `exec:COMMAND` runs in a shell in the guest
+            and passes on exit status 0; it requires {option}`config` to import the flake's `nixosModules.guest`. For
+            replica K, K is added to the address. If ADDRESS is omitted, as in `tcp://:22`, the host discovers it. If
+            null, a replica counts as running as soon as its hypervisor is running.
           '';
         };
         live = mkOption {
@@ -341,9 +345,9 @@ let
           default = null;
           example = "tcp://192.168.1.21:22";
           description = ''
-            Question that the guest answers for as long as it lives, written as for {option}`ready`. Once it has answered, and
-            then hasn't for 30 seconds, it is restarted. That doesn't happen while all such guests of a host are silent: then
-            the network is at fault. With null a guest is restarted only if its hypervisor ends.
+            Liveness check, in the same format as {option}`ready`. After the check has passed once, the VM is restarted
+            if it fails for 30 seconds. No VM is restarted while the checks of all such guests on a host fail, because
+            that indicates a network fault. If null, a guest is restarted only when its hypervisor exits.
           '';
         };
         minHealthySeconds = mkOption {
@@ -351,8 +355,9 @@ let
           default = null;
           example = 120;
           description = ''
-            Time in seconds for which an updated replica has to run until the next one is replaced. With null it is 30, or 0
-            if the VM {option}`notifies` or has a {option}`ready` check other than the guest module's default. With less than the guest takes to boot, an update can interrupt the service.
+            Time in seconds that an updated replica must run before the next replica is replaced. If null, it is 30, or
+            0 if the VM sets {option}`notifies` or has a {option}`ready` check other than the guest module's default. If
+            it is shorter than the guest's boot time, an update can interrupt the service.
           '';
         };
         startTimeoutSeconds = mkOption {
@@ -360,9 +365,9 @@ let
           default = null;
           example = 3600;
           description = ''
-            Time in seconds that the guest may take to become ready before it is killed. A guest that passes its check is
-            never killed for it. With null, a guest that {option}`notifies` has 900 seconds for that, and none is killed for
-            failing its check. Changing it does not restart the VM. Requires feature level 7.
+            Time in seconds that the guest may take to become ready before it is killed. A guest that passes its check
+            is never killed by this timeout. If null, a guest with {option}`notifies` has 900 seconds to notify, and no
+            guest is killed for failing its check. Changing it does not restart the VM. Requires feature level 7.
           '';
         };
         stopTimeoutSeconds = mkOption {
@@ -370,7 +375,7 @@ let
           default = null;
           example = 600;
           description = ''
-            Time in seconds that the guest may take to shut down before it is killed. With null it is 150. Changing it does
+            Time in seconds that the guest may take to shut down before it is killed. If null, it is 150. Changing it does
             not restart the VM. Requires feature level 7.
           '';
         };
@@ -383,7 +388,7 @@ let
               option: isStated options.${option}
             )
             // lib.mapAttrs (option: _: options.${option}.isDefined) microvmHostOptions;
-          description = "Which of the options that config fills in were set by a person.";
+          description = "Which of the options that config fills in were set by the user.";
         };
         uses = mkOption {
           type = types.attrs;
@@ -393,7 +398,7 @@ let
               import ../lib/uses.nix { inherit lib; } config (replica name config 0)
             else
               { };
-          description = "The things of its host that the VM uses, as uses.nix lists them.";
+          description = "The host resources that the VM uses, as uses.nix lists them.";
         };
         needs = mkOption {
           type = types.listOf types.str;
@@ -415,7 +420,7 @@ let
           type = types.listOf types.str;
           internal = true;
           default = if fromGuest then networksOf config else [ ];
-          description = "The networks of the interfaces to which the cluster gives addresses.";
+          description = "The networks of the interfaces to which the cluster assigns addresses.";
         };
         evaluated = mkOption {
           type = types.raw;
@@ -435,8 +440,8 @@ in
       default = null;
       example = literalExpression "inputs.microvm";
       description = ''
-        Source of microvm.nix, which evaluates and builds VMs that have {option}`config`. The flake's module sets it;
-        without it such VMs can't be declared.
+        Source of microvm.nix, used to evaluate and build VMs that are declared with {option}`config`. The flake's
+        module sets it. Such VMs cannot be declared without it.
       '';
     };
 
@@ -456,10 +461,10 @@ in
         }
       '';
       description = ''
-        VMs that the cluster runs, by name. The option is for the whole cluster, so every host that sets it must set
-        the same VMs: a host that declares others replaces the VMs of all. Hosts may leave it out if a substituter has
-        the runners. A VM that is removed here is stopped and forgotten. With null this host offers no manifest, which
-        changes nothing; to remove the last VM, set `{ }`.
+        VMs that the cluster runs, by name. The option is cluster-wide, so every host that sets it must declare the same
+        VMs: a host that declares different VMs replaces them for the whole cluster. A host may omit it if a substituter
+        has the runners. A VM that is removed here is stopped and removed from the cluster. If null, this host submits
+        no manifest and the cluster is unchanged. To remove the last VM, set `{ }`.
       '';
     };
   };

@@ -30,12 +30,12 @@ let
         ];
     in
     optional statesHostName ''
-      its guest sets networking.hostName = "${declared}", but boots as "${actual}".
+      the guest sets networking.hostName = "${declared}", but boots as "${actual}".
       ${
         if vm.replicas == 1 then
           ''Set the VM's option hostName = "${declared}", or remove networking.hostName from its config.''
         else
-          "Remove networking.hostName from its config: each replica has a host name of its own."
+          "Remove networking.hostName from its config: each replica has its own host name."
       }
     ''
     ++ optional (hasParameter "hostname") ''
@@ -49,7 +49,7 @@ let
           || guest.microvm.machineId == null && guest.environment.etc.machine-id.enable or false
         )
         ''
-          its guest sets a machine id in /etc/machine-id or on the kernel command line, which the cluster's machine id overrides.
+          the guest sets a machine ID in /etc/machine-id or on the kernel command line, which the cluster's machine ID overrides.
           Set microvm.machineId in its config instead, written as a UUID. That requires a single replica.
         '';
 
@@ -71,11 +71,11 @@ let
       ) guest.microvm.interfaces;
     in
     optional (vm.addresses != [ ] && !guest.systemd.network.enable) ''
-      it gets an address from the cluster, but its guest does not run systemd-networkd, so nothing configures that address.
+      the VM gets an address from the cluster, but its guest does not run systemd-networkd, so nothing configures that address.
       Set networking.useNetworkd = true in its config, or the VM's option clusterAddresses = false.
     ''
     ++ optional (isInferred && vm.addresses != [ ]) ''
-      its address from the cluster takes precedence over ${first} in its guest.
+      the address from the cluster takes precedence over ${first} in the guest.
       Set the VM's option clusterAddresses to false to use that network, or to true to confirm the cluster's address.
     ''
     ++
@@ -87,11 +87,11 @@ let
           && lib.all (networks.isDoubtful guest) (lib.attrValues own)
         )
         ''
-          it gets no address from the cluster, because ${first} in its guest might apply to its network interface.
+          the VM gets no address from the cluster, because ${first} in the guest might apply to its network interface.
           Set the VM's option clusterAddresses to true if that network is for another device, or to false to confirm.
         ''
     ++ optional (vm.replicas > 1 && any (port: port.from == "host") guest.microvm.forwardPorts) ''
-      all its replicas forward the same host ports, so a second replica on one host fails to start.
+      all replicas forward the same host ports, so a second replica on one host fails to start.
       Use an interface of type "tap" instead of microvm.forwardPorts.
     '';
 
@@ -128,19 +128,19 @@ let
       ownSockets = filter (share: share.socket != null && hasPrefix "/" share.socket) microvm.shares;
     in
     lib.mapAttrsToList (script: fix: ''
-      its guest defines microvm.binScripts.${script}, which is never run: hosts do not run a runner's scripts as root.
+      the guest defines microvm.binScripts.${script}, which is never run: hosts do not run a runner's scripts as root.
       ${fix}
     '') (lib.filterAttrs isCustom hostScripts)
     ++ optional (isStated options.declaredRunner || byUser options.runner != [ ]) ''
-      its guest overrides microvm.declaredRunner or microvm.runner, but each replica's runner is built from microvm.hypervisor.
-      Use microvm.hypervisor and microvm.preStart, or list finished runners in the VM's option runners.
+      the guest overrides microvm.declaredRunner or microvm.runner, but each replica's runner is built from microvm.hypervisor.
+      Use microvm.hypervisor and microvm.preStart, or list prebuilt runners in the VM's option runners.
     ''
     ++ optional (isStated options.socket && microvm.socket != null) ''
       microvm.socket = "${microvm.socket}" is ignored: the control socket is INSTANCE.sock in the VM's working directory.
       Remove microvm.socket from its config.
     ''
     ++ map (share: ''
-      the socket ${share.socket} of the share "${share.tag}" is ignored: the host starts virtiofsd on a socket of its own.
+      the socket ${share.socket} of the share "${share.tag}" is ignored: the host starts virtiofsd on its own socket.
       Remove the share's socket, and any daemon that you start for it.
     '') ownSockets
     ++ optional microvm.registerWithMachined ''
@@ -156,7 +156,7 @@ let
     vm:
     let
       inherit (vm.evaluated.config) microvm;
-      # Labels are how an operator says which hosts have something.
+      # With labels, the operator has already selected suitable hosts.
       runsAnywhere = vm.host == null && vm.requires == { };
       directories = filter (
         share:
@@ -166,7 +166,7 @@ let
     in
     lib.optionals runsAnywhere (
       map (share: ''
-        it reads ${share.source} from whichever host it runs on, and nothing checks that a host has that directory.
+        the VM reads ${share.source} from whichever host it runs on, and nothing checks that a host has that directory.
         Set the VM's option host, or its option requires to a label of the hosts that have the directory.
       '') directories
       ++ lib.mapAttrsToList (credential: path: ''
@@ -196,15 +196,15 @@ let
       Use a plain file name such as "data.img", and move the existing image there while the VM is stopped.
     '') (filter isOverlooked local)
     ++ optional (vm.host == null && vm.diskMiB == 0 && withData != [ ]) ''
-      diskMiB is 0, so it may start on another host without its volume "${(lib.head withData).image}".
+      diskMiB is 0, so the VM may start on another host without its volume "${(lib.head withData).image}".
       Remove diskMiB to keep the VM with its data, or list the image in the VM's option scratchVolumes.
     ''
     ++ optional (isPortable && vm.diskMiB > 0 && local != [ ] && lib.all isOverlay local) ''
-      only its writable store overlay keeps it from failing over.
+      only the writable store overlay prevents the VM from failing over.
       Set the VM's option scratchVolumes = [ "${(lib.head local).image}" ], or failover = "manual" to keep the overlay's contents.
     '';
 
-  # What the hypervisor lacks; docs/hypervisors.md has the table.
+  # Hypervisor limitations; see docs/hypervisors.md.
   ofHypervisor =
     vm:
     let
@@ -222,14 +222,14 @@ let
         drive: !(drive.is_read_only or false) && drive.cache_type or null != "Writeback"
       ) (microvm.firecracker.extraConfig.drives or [ ]);
       disks = lib.length microvm.volumes + lib.count lib.id [ microvm.storeOnDisk ];
-      cutOff = "so every stop, update and drain cuts its power, and unsynced writes and saved files are lost";
+      cutOff = "so every stop, update and drain forcibly powers the VM off, and unsynced writes and saved files are lost";
     in
     optional neverStops ''
       ${vm.hypervisor} cannot ask a guest to shut down, ${cutOff}.
       ${use}
     ''
     ++ optional (!neverStops && hasNoSocket) ''
-      its hypervisor has no control socket to ask the guest to shut down, ${cutOff}.
+      the hypervisor has no control socket to ask the guest to shut down, ${cutOff}.
       Remove microvm.socket = null from the guest.
     ''
     ++ optional (vm.hypervisor == "firecracker" && hasPrefix "aarch64" vm.system) ''
@@ -257,7 +257,7 @@ let
           Remove microvm.shares. ${use}
         ''
       ++ optional (vm.hypervisor == "stratovirt" && disks > 4) ''
-        it has ${toString disks} disks, including those for its store, login key, credentials and saved files, and some releases of stratovirt support only four.
+        the VM has ${toString disks} disks, including those for its store, login key, credentials and saved files, and some versions of stratovirt support only four.
         ${use}
       ''
     );
@@ -269,7 +269,7 @@ let
       canSwitch = vm.config == null || (!guest.microvm.storeOnDisk && guest.blixard ? ready);
     in
     optional (vm.updatePolicy == "live" && !canSwitch) ''
-      updatePolicy = "live" restarts it, as "rolling" does: its guest has its own store, or does not let its host log in.
+      updatePolicy = "live" restarts the VM, as "rolling" does: the guest has its own store, or does not allow its host to log in.
       Share the host's store, and import blixard.nixosModules.guest in its config.
     '';
 

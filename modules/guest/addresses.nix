@@ -1,4 +1,4 @@
-# For every guest: the addresses that the cluster gives to it, which come with the credentials.
+# Imported by every guest: configures the cluster-assigned addresses, which arrive on the credentials disk.
 { config, lib, ... }:
 let
   cfg = config.blixard.networks;
@@ -8,12 +8,12 @@ in
     type = lib.types.listOf lib.types.raw;
     default = [ ];
     internal = true;
-    description = "The networks of the interfaces that get an address, as services.blixard.networks has them.";
+    description = "The networks of the interfaces that get an address, as declared in services.blixard.networks.";
   };
 
-  # Answers come from others' port.
+  # mDNS responses come from other addresses than the query's, so connection tracking does not admit them.
   config.networking.firewall.allowedUDPPorts = lib.optional (cfg != [ ]) 5353;
-  # The service for credentials puts the address before them.
+  # The credentials service prepends the address to these settings.
   config.environment.etc = lib.listToAttrs (
     lib.imap0 (
       k: network:

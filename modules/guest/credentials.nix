@@ -1,11 +1,11 @@
-# For every guest: the credentials that its VM has, where the services of the guest find them, and its addresses.
+# Imported by every guest: installs the VM's credentials for the guest's services, and its addresses.
 #
-# The gate gives them to the guest as a small disk, since every hypervisor has those. It finds their names and paths in a script of
-# comments beside the runner.
+# The launcher passes them on a small disk, because every hypervisor supports disks. It reads their names and paths from
+# a comment-only script in the runner.
 { config, lib, ... }:
 let
   cfg = config.blixard.credentials;
-  # Its first line, by which the guest knows it.
+  # The disk's first line, which identifies it to the guest.
   first = "blixard-credentials";
 in
 {
@@ -20,7 +20,7 @@ in
       binScripts.blixard-credentials = lib.concatLines (
         lib.mapAttrsToList (name: path: "#: ${name} ${path}") cfg
       );
-      # Behind the others, so that these keep their letters.
+      # After the other volumes, so that they keep their drive letters.
       volumes = lib.mkAfter [
         {
           image = "credentials.disk";
@@ -30,7 +30,8 @@ in
           size = 0;
         }
       ];
-      # A runner that is started by hand has none, and its hypervisor wants a disk. An older release of Blixard gives none either.
+      # A manually started runner has no such disk, but the hypervisor requires one. Older versions of Blixard do not
+      # provide it either.
       preStart = ''
         if ! [ -e credentials.disk ]; then
           if [ -n "''${INVOCATION_ID-}" ]; then

@@ -1,7 +1,7 @@
-# For guests: an SSH server that lets in the cluster that runs the VM, and a check by which that knows when the guest is ready.
+# The guest module: an SSH server that the cluster can log in to, and a default readiness check.
 #
-# Each start of a VM has a key of its own. The gate writes the public half to login.pub in the working directory, which the guest
-# sees as a small disk: every hypervisor has those.
+# Each start of a VM uses a new key. The launcher writes the public key to login.pub in the working directory. The guest
+# sees that file as a small disk, because every hypervisor supports disks.
 {
   config,
   lib,
@@ -18,7 +18,7 @@ let
       "bridge"
       "tap"
     ];
-  # Whether the VM's host gets in, as a check by a command needs it.
+  # Whether the host can log in, which an `exec:` check requires.
   letsIn =
     openssh.enable
     && lib.elem 22 openssh.ports
@@ -41,9 +41,9 @@ in
     ready = lib.mkOption {
       type = lib.types.nullOr lib.types.str;
       default = if letsIn then "exec:blixard-ready" else null;
-      defaultText = lib.literalMD "`\"exec:blixard-ready\"`, if the VM's host can log in as root at port 22";
+      defaultText = lib.literalMD "`\"exec:blixard-ready\"`, if the VM's host can log in as root on port 22";
       description = ''
-        Default of the VM's `ready`. {command}`blixard-ready` passes once `default.target` is reached, unless a unit that the
+        Default for the VM's `ready` option. {command}`blixard-ready` passes once `default.target` is reached, unless a unit that the
         target depends on has failed or is in a crash loop.
       '';
     };
@@ -65,11 +65,11 @@ in
     services.openssh = {
       enable = lib.mkDefault true;
       settings.PermitRootLogin = lib.mkDefault "prohibit-password";
-      # Root's alone: nobody else can read it.
+      # Only root can read the file, so the key applies only to root.
       authorizedKeysFiles = [ file ];
     };
     microvm = {
-      # The last one, so that the others keep their letters.
+      # After the other volumes, so that they keep their drive letters.
       volumes = lib.mkAfter [
         {
           image = "login.pub";
@@ -79,13 +79,13 @@ in
           size = 0;
         }
       ];
-      # A runner that is started by hand has no key, and its hypervisor wants a disk.
+      # A manually started runner has no key, but the hypervisor requires the disk.
       preStart = "[ -e login.pub ] || printf '%4095s\\n' > login.pub";
     };
     systemd.services.blixard-login = {
       description = "Key with which the cluster logs in";
       wantedBy = [ "multi-user.target" ];
-      # Early enough for a server that systemd starts with the first connection.
+      # Early enough for a socket-activated SSH server.
       unitConfig.DefaultDependencies = false;
       after = [ "local-fs.target" ];
       before = [
@@ -100,7 +100,7 @@ in
         RuntimeDirectoryMode = "0700";
         UMask = "0077";
       };
-      # No other disk is as small: 8 sectors.
+      # The disk is identified by its size of 8 sectors.
       script = ''
         for size in /sys/block/vd*/size; do
           disk=''${size%/size}

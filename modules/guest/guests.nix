@@ -1,4 +1,4 @@
-# Guests: microvm.nix configurations that are evaluated, and the runners that are built of them.
+# Evaluates microvm.nix guest configurations and builds their runners.
 { cfg, lib }:
 let
   inherit (lib) genList mkOption;
@@ -28,7 +28,7 @@ let
       }
     ) vm.replicas;
 
-  # The network in which the cluster gives an address to an interface, or null.
+  # The network in which the cluster assigns an address to an interface, or null.
   networkOf =
     interface:
     let
@@ -65,13 +65,13 @@ let
     in
     if cfg.microvm == null then
       throw ''
-        services.blixard.vms.${name}.config is a microvm.nix guest, but services.blixard.microvm isn't set.
+        services.blixard.vms.${name}.config is a microvm.nix guest, but services.blixard.microvm is not set.
         Import the flake's nixosModules.default, or set services.blixard.microvm to microvm.nix's source.
       ''
     else if !declaresOptions guest && !declaresOptions unchecked then
       throw ''
-        services.blixard.vms.${name}.config imports another version of microvm.nix than the one that Blixard adds to every VM.
-        Leave that import out, or set services.blixard.microvm to the source that it is from.
+        services.blixard.vms.${name}.config imports a different version of microvm.nix than the one that Blixard adds to every VM.
+        Remove that import, or set services.blixard.microvm to the source of that version.
       ''
     else
       guest;
@@ -98,9 +98,9 @@ let
           microvm.machineId = lib.mkDefault null;
         }
         {
-          # The unit confines the hypervisor, and lets it make no namespaces of its own.
+          # The unit already sandboxes the hypervisor, and does not allow it to create namespaces.
           microvm.crosvm.extraArgs = [ "--disable-sandbox" ];
-          # A guest is asked to stop by keys, and this machine has no keyboard by itself.
+          # Shutdown is requested with a key press, and this machine type has no keyboard by default.
           microvm.qemu.extraArgs = lib.optionals vm.pkgs.stdenv.hostPlatform.isAarch64 [
             "-device"
             "virtio-keyboard-pci"
@@ -108,7 +108,7 @@ let
           boot.kernelModules = lib.optional vm.pkgs.stdenv.hostPlatform.isAarch64 "virtio_input";
         }
         {
-          # They are printed among those of the host that is built.
+          # These are printed with the host's own messages, so they must name the VM.
           options.warnings = mkOption { apply = map (text: "services.blixard.vms.${name}: ${text}"); };
           options.assertions = mkOption {
             apply = map (each: each // { message = "services.blixard.vms.${name}: ${each.message}"; });

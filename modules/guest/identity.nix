@@ -1,8 +1,8 @@
 # The identity of a replica: names and addresses that two VMs on one network or one host may not share.
 #
-# It is put over the finished config.microvm of one evaluated guest, and microvm.nix's runner builder makes a runner of
-# it. So the guest is evaluated once and its disk built once: 30 replicas take 1.4 s longer to evaluate than one, where
-# extendModules takes about 1 s for each. Host name and machine id reach the guest on the kernel's command line.
+# The identity is overlaid on the guest's evaluated config.microvm and passed to microvm.nix's runner builder. The guest
+# is therefore evaluated once and its disk is built once: 30 replicas take 1.4 s longer to evaluate than one, whereas
+# extendModules takes about 1 s each. The host name and machine ID are passed on the kernel command line.
 { lib }:
 let
   inherit (lib)
@@ -20,7 +20,7 @@ let
     toLower
     ;
 
-  # Linux takes 15 characters; what is longer is cut and told apart by a hash.
+  # Linux allows 15 characters. A longer name is truncated and made unique with a hash.
   interfaceName =
     id: k:
     let
@@ -68,13 +68,13 @@ name: vm: k:
 let
   inherit (vm.evaluated.config) microvm;
   instance = "${name}-${toString k}";
-  # A person has given it one, such as that of the machine from which it was moved.
+  # The user may set a machine ID, for example to keep that of a migrated machine.
   ownId =
     if microvm.machineId == null then
       machineId instance
     else
       lib.replaceStrings [ "-" ] [ "" ] microvm.machineId;
-  # QEMU would attach an interface of the type "bridge" itself, by a program that is root.
+  # QEMU would attach an interface of type "bridge" itself, using a setuid helper.
   interfaces = map (
     interface:
     interface
@@ -82,7 +82,7 @@ let
       type = if interface.type == "bridge" then "tap" else interface.type;
       id = if vm.keepInterfaceNames == true then interface.id else interfaceName interface.id k;
       declaredId = interface.id;
-      # The gate attaches a tap with this in place of a bridge to none.
+      # "/none" makes the launcher leave the tap unbridged.
       bridge = if lib.elem interface.id vm.unbridgedInterfaces then "/none" else interface.bridge;
       mac = macAddress interface.mac k;
     }
@@ -101,7 +101,7 @@ in
     "systemd.hostname=${if vm.hostName == null then instance else vm.hostName}"
     "systemd.machine_id=${ownId}"
   ];
-  # systemd listens there, and starts the daemon of a share once a hypervisor connects.
+  # The share's daemon is socket-activated when the hypervisor connects.
   shares = map (
     share:
     share
@@ -109,7 +109,8 @@ in
       socket = shareSocket instance share.tag;
     }
   ) microvm.shares;
-  # They name the guest's interfaces, not the replica's, and another user; Blixard makes all of that itself.
+  # These scripts use the declared interface names instead of the replica's, and a different user. Blixard does their
+  # work itself.
   binScripts =
     removeAttrs microvm.binScripts [
       "macvtap-down"

@@ -1,7 +1,7 @@
 # For a microVM that runs as a task: runs one job, records its exit status, and stops the guest.
 #
 # The status is written to a small disk, because every hypervisor has disks and the job's output cannot be mistaken for it. The
-# gate reads the disk when the hypervisor has exited.
+# launcher reads the disk when the hypervisor has exited.
 {
   config,
   lib,

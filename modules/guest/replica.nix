@@ -27,7 +27,7 @@ let
       };
     };
 
-  # The agent takes nothing in .scratch for a volume. microvm.nix creates the images that are missing.
+  # The agent does not treat files in .scratch as volumes. microvm.nix creates the images that are missing.
   withScratchVolumes =
     vm: microvm:
     optionalAttrs (vm.scratchVolumes != [ ]) {

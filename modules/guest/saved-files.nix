@@ -1,4 +1,4 @@
-# For every guest: small files that it has wherever it starts next, without a volume.
+# Imported by every guest: saves small files and restores them wherever the VM next starts, without a volume.
 {
   config,
   lib,
@@ -23,9 +23,9 @@ in
 
   config = lib.mkIf (cfg != [ ]) {
     microvm = {
-      # The gate makes the disk of a runner that has this.
+      # The launcher creates the disk if the runner has this script.
       binScripts.blixard-saved-files = "# ${lib.concatStringsSep " " (map lib.strings.escapeNixString cfg)}";
-      # Behind the others, so that these keep their letters.
+      # After the other volumes, so that they keep their drive letters.
       volumes = lib.mkAfter [
         {
           image = ".saved-files";
@@ -34,7 +34,7 @@ in
           size = 0;
         }
       ];
-      # A runner that is started by hand, or by an older release of Blixard, saves nothing.
+      # A runner that is started manually, or by an older version of Blixard, saves nothing.
       preStart = ''
         [ -e .saved-files ] || truncate -s 32K .saved-files
       '';

@@ -1,4 +1,4 @@
-# The agent: how it joins, and the users, devices and ports that it needs. Its settings are in settings.nix.
+# The agent's join credentials, users, devices and ports. Its settings are in settings.nix.
 {
   config,
   lib,
@@ -22,7 +22,7 @@ let
   cfg = config.services.blixard;
   inherit (cfg) settings;
 
-  # The credential by which this node joins.
+  # The credential with which this host joins.
   credentials = lib.filter (file: file != null) [
     settings.cluster.secret_file
     settings.cluster.token_file
@@ -30,7 +30,7 @@ let
   ];
   serverNames = map (server: head (splitString "@" server)) settings.cluster.servers;
 
-  # The fence can't open a watchdog device that systemd itself has open.
+  # The fence cannot open a watchdog device that systemd itself has open.
   pid1 = config.systemd.settings.Manager or { };
 
   # Decided by the options and not by the manifest itself, so that a faulty VM is reported by its own assertion.
@@ -50,7 +50,7 @@ let
     (config.boot.kernelParams or [ ]) ++ [ (config.boot.extraModprobeConfig or "") ]
   );
 
-  # Options of the manifest's content that a person has set, and those that this host would ignore.
+  # The manifest options that the user has set, and those that this host would ignore.
   isStated = import ../lib/is-stated.nix { inherit lib; };
   ofManifest = {
     inherit (options.services.blixard) networks nodes;
@@ -63,28 +63,28 @@ let
 in
 {
   options.services.blixard = {
-    enable = mkEnableOption "the Blixard agent, by which this host joins a cluster and runs its microVMs";
+    enable = mkEnableOption "the Blixard agent, which joins this host to a cluster and runs microVMs";
 
     openFirewall = mkOption {
       type = types.bool;
       default = false;
       description = ''
-        Whether to open the TCP port of {option}`services.blixard.settings.node.listen` in this host's firewall. The
-        agents of all hosts talk to each other on it. While it is closed, the hosts can't found a cluster, and this
-        host never becomes a server.
+        Whether to open the TCP port of {option}`services.blixard.settings.node.listen` in this host's firewall. Agents
+        communicate over this port. While it is closed, the hosts cannot bootstrap a cluster, and this host cannot
+        become a server.
       '';
     };
 
     drainSeconds = mkOption {
-      # systemd itself reboots by force after half an hour.
+      # systemd forces the reboot after 30 minutes.
       type = types.ints.between 0 1500;
       default = 300;
       description = ''
-        Time in seconds that a shutdown or reboot of this host waits at most until its VMs run on other hosts.
-        `blixard-drain.service` moves them; `blixard.service` lets the host be used again after the boot. VMs that are
-        still here when the time is over are stopped with the host. With 0, or while there is no quorum, nothing is
-        moved, and all VMs are stopped at once. Servers that are told to reboot at the same time wait for each other within
-        this time, so that the cluster goes on.
+        Maximum time in seconds that a shutdown or reboot waits for this host's VMs to move to other hosts.
+        `blixard-drain.service` drains the host, and `blixard.service` uncordons it after the next boot. VMs that remain
+        after the timeout are stopped with the host. If the value is 0, or the cluster has no quorum, no VM is moved and
+        all are stopped immediately. Servers that reboot at the same time wait for each other, up to this timeout, to
+        preserve quorum.
       '';
     };
 
@@ -93,12 +93,12 @@ in
       default = null;
       example = literalExpression "config.age.secrets.blixard.path";
       description = ''
-        Path of a file with the cluster secret: 32 bytes or more, the same on every host that has it, for example from
-        {command}`openssl rand -hex 32`. The file is on the host and outside the Nix store; `blixard.service` gets it
-        as a credential, and doesn't start without it. A host with another secret is refused by the cluster. Only
-        hosts with the secret can let others in. Where {option}`services.blixard.settings.cluster.servers` names this
-        host alone, `blixard-secret.service` makes the secret in {file}`/var/lib/blixard/cluster-secret`: copy it to the
-        hosts that are to join.
+        Path to the cluster secret: at least 32 bytes, for example from {command}`openssl rand -hex 32`, and identical
+        on every host that has it. The file must be on the host, outside the Nix store. `blixard.service` loads it as a
+        credential and does not start without it. The cluster rejects a host with a different secret. Only hosts with
+        the secret can admit new hosts. If {option}`services.blixard.settings.cluster.servers` lists only this host,
+        `blixard-secret.service` generates the secret in {file}`/var/lib/blixard/cluster-secret`; copy it to the hosts
+        that you add.
       '';
     };
 
@@ -107,9 +107,9 @@ in
       default = null;
       example = literalExpression "config.age.secrets.blixard-next.path";
       description = ''
-        Path of a file with the next cluster secret, while the secret is being rotated. Once all hosts that have
-        {option}`services.blixard.clusterSecretFile` have this file, too, {command}`blixard cluster rotate-secret`
-        puts the next secret in force. `blixard.service` gets the file as a credential, and doesn't start without it.
+        Path to the next cluster secret, during secret rotation. Once every host with
+        {option}`services.blixard.clusterSecretFile` also has this file, {command}`blixard cluster rotate-secret`
+        activates the new secret. `blixard.service` loads the file as a credential and does not start without it.
       '';
     };
 
@@ -118,10 +118,10 @@ in
       default = null;
       example = literalExpression "config.age.secrets.blixard-token.path";
       description = ''
-        Path of a file with a token from {command}`blixard token create`, by which this host joins instead of by
-        {option}`services.blixard.clusterSecretFile`. The file is on the host and outside the Nix store.
-        `blixard.service` gets it as a credential, and doesn't start without it. The token is used once: after this
-        host has joined, the file has to be there, but its contents don't matter.
+        Path to a join token from {command}`blixard token create`, as an alternative to
+        {option}`services.blixard.clusterSecretFile`. The file must be on the host, outside the Nix store.
+        `blixard.service` loads it as a credential and does not start without it. The token is used once: after the host
+        has joined, the file must still exist, but its contents are ignored.
       '';
     };
 
@@ -130,10 +130,10 @@ in
       default = null;
       example = literalExpression "config.age.secrets.blixard-node.path";
       description = ''
-        Path of a file with a private key of this host alone, from {command}`openssl genpkey -algorithm ed25519`, by
-        which it joins instead of by {option}`services.blixard.clusterSecretFile`. The file is on the host and outside
-        the Nix store. `blixard.service` gets it as a credential, and doesn't start without it. The cluster refuses
-        the host until {option}`services.blixard.nodes` declares the public key that belongs to it.
+        Path to this host's private node key, from {command}`openssl genpkey -algorithm ed25519`, as an alternative to
+        {option}`services.blixard.clusterSecretFile`. The file must be on the host, outside the Nix store.
+        `blixard.service` loads it as a credential and does not start without it. The cluster rejects the host until
+        {option}`services.blixard.nodes` declares the matching public key.
       '';
     };
   };
@@ -143,74 +143,71 @@ in
       {
         assertion = lib.elem settings.node.name serverNames || settings.node.address != null;
         message = ''
-          services.blixard on ${config.networking.hostName}: the node "${settings.node.name}" is none of cluster.servers (${toString serverNames}), so the others don't know where it is.
+          services.blixard on ${config.networking.hostName}: the host "${settings.node.name}" is not listed in cluster.servers (${toString serverNames}), so the other hosts do not know its address.
           Set services.blixard.settings.node.address, or add "${settings.node.name}@ADDRESS:PORT" to services.blixard.settings.cluster.servers on every host.
         '';
       }
       {
         assertion = ignored == [ ];
         message = ''
-          services.blixard on ${config.networking.hostName}: ${lib.concatStringsSep ", " ignored} would be ignored, as this host ${
-            if hasFile then
-              "carries a manifest that is made elsewhere"
-            else
-              "declares no VMs, and so carries no manifest"
+          services.blixard on ${config.networking.hostName}: ${lib.concatStringsSep ", " ignored} would be ignored, because this host ${
+            if hasFile then "uses a prebuilt manifest" else "declares no VMs and therefore no manifest"
           }.
           ${
             if hasFile then
-              "Set them in the modules that manifestFile is made of (lib.mkManifest), or leave manifestFile out."
+              "Set them in the modules that manifestFile is built from (lib.mkManifest), or remove manifestFile."
             else
-              "Set services.blixard.vms, too, if only to { }, or set them on the hosts that declare the VMs."
+              "Also set services.blixard.vms ({ } is enough), or set these options on the hosts that declare the VMs."
           }
         '';
       }
       {
         assertion = settings.node.role != "worker" || head serverNames != settings.node.name;
         message = ''
-          services.blixard on ${config.networking.hostName}: the node "${settings.node.name}" is first in cluster.servers, and so founds the cluster: it can't be a worker.
+          services.blixard on ${config.networking.hostName}: the host "${settings.node.name}" is first in cluster.servers and bootstraps the cluster, so it cannot be a worker.
           Set services.blixard.settings.node.role to "auto", or put another host first in services.blixard.settings.cluster.servers on every host.
         '';
       }
       {
         assertion = unique serverNames == serverNames;
         message = ''
-          services.blixard on ${config.networking.hostName}: cluster.servers names a node twice (${toString serverNames}).
-          Give every server one entry in services.blixard.settings.cluster.servers.
+          services.blixard on ${config.networking.hostName}: cluster.servers lists a host twice (${toString serverNames}).
+          List each server once in services.blixard.settings.cluster.servers.
         '';
       }
       {
         assertion = credentials != [ ];
         message = ''
-          services.blixard on ${config.networking.hostName}: there is neither a cluster secret nor a join token nor a key of the node's own.
+          services.blixard on ${config.networking.hostName}: no cluster secret, join token or node key is set.
           Set services.blixard.clusterSecretFile, clusterTokenFile or nodeKeyFile to a file on the host, for example a path from agenix or sops-nix.
         '';
       }
       {
         assertion = length credentials <= 1;
         message = ''
-          services.blixard on ${config.networking.hostName}: there is more than one of a cluster secret, a join token and a key of the node's own, and a node joins by one.
-          Set one of services.blixard.clusterSecretFile, clusterTokenFile and nodeKeyFile, and leave the others out.
+          services.blixard on ${config.networking.hostName}: more than one join credential is set (cluster secret, join token, node key), but a host joins with exactly one.
+          Set only one of services.blixard.clusterSecretFile, clusterTokenFile and nodeKeyFile.
         '';
       }
       {
         assertion = (settings.node.key_file != null) == (settings.cluster.authority != null);
         message = ''
-          services.blixard on ${config.networking.hostName}: a node with a key of its own, and no other, knows the cluster by settings.cluster.authority.
-          Set services.blixard.nodeKeyFile, and services.blixard.settings.cluster.authority to what `blixard cluster authority` prints on a member, or neither.
+          services.blixard on ${config.networking.hostName}: nodeKeyFile and settings.cluster.authority must be set together.
+          Set both services.blixard.nodeKeyFile and services.blixard.settings.cluster.authority, or neither. To get the authority, run `blixard cluster authority` on a member.
         '';
       }
       {
         assertion = cfg.nodes ? ${settings.node.name} -> settings.node.key_file != null;
         message = ''
-          services.blixard on ${config.networking.hostName}: services.blixard.nodes declares a key for "${settings.node.name}", which joins by that alone.
-          Set services.blixard.nodeKeyFile to the key's file, or remove services.blixard.nodes.${settings.node.name}.
+          services.blixard on ${config.networking.hostName}: services.blixard.nodes declares a key for "${settings.node.name}", so this host can join only with that key.
+          Set services.blixard.nodeKeyFile to the private key file, or remove services.blixard.nodes.${settings.node.name}.
         '';
       }
       {
         assertion = settings.cluster.next_secret_file == null || settings.cluster.secret_file != null;
         message = ''
-          services.blixard on ${config.networking.hostName}: there is a next cluster secret and no current one.
-          Set services.blixard.clusterSecretFile, too, or, where that was rotated, to the next one alone.
+          services.blixard on ${config.networking.hostName}: a next cluster secret is set without a current secret.
+          Also set services.blixard.clusterSecretFile. If the rotation is complete, set it to the new secret and remove nextClusterSecretFile.
         '';
       }
       {
@@ -223,7 +220,7 @@ in
             0
           ];
         message = ''
-          services.blixard on ${config.networking.hostName}: systemd has ${settings.fence.watchdog} open, so the fence can't, and no VM here would start elsewhere by itself.
+          services.blixard on ${config.networking.hostName}: systemd has ${settings.fence.watchdog} open, so the fence cannot open it. No VM on this host would fail over automatically.
           Set systemd.settings.Manager.RuntimeWatchdogSec to "off", or services.blixard.settings.fence.watchdog to another device or "none".
         '';
       }
@@ -234,8 +231,8 @@ in
           assertion =
             file == null || !(builtins.isPath file || lib.hasPrefix "${builtins.storeDir}/" (toString file));
           message = ''
-            services.blixard on ${config.networking.hostName}: ${option} (${toString file}) is in the Nix store, which everybody on the host can read, or would be copied there.
-            Give the path of a file outside of it as a string, for example "/run/secrets/blixard".
+            services.blixard on ${config.networking.hostName}: ${option} (${toString file}) is in the Nix store, or would be copied there. The store is world-readable.
+            Use the path of a file outside the store, written as a string, for example "/run/secrets/blixard".
           '';
         })
         {
@@ -251,7 +248,7 @@ in
           "settings.node.key_file" = settings.node.key_file;
         };
 
-    # Settings that may be meant: a port can be forwarded, and another program can make the bridge.
+    # These settings may be intentional: a port can be forwarded, and another program can create the bridge.
     warnings =
       let
         warn =
@@ -259,23 +256,23 @@ in
           lib.optional condition "services.blixard on ${config.networking.hostName}: ${text}";
       in
       warn (own != [ ] && port (head own) != port settings.node.listen) ''
-        the other hosts reach this one at port ${port (head own)} (settings.cluster.servers), and it listens on port ${port settings.node.listen}.
+        the other hosts reach this host at port ${port (head own)} (settings.cluster.servers), but the agent listens on port ${port settings.node.listen}.
         Set settings.node.listen to "[::]:${port (head own)}", unless the port is forwarded.
       ''
       ++ warn (bridge != null && !lib.elem bridge bridges) ''
-        neither networking.bridges nor systemd.network.netdevs declares the bridge "${bridge}", and no VM with a tap starts without it.
-        Declare it, or make sure that something else makes it at boot.
+        neither networking.bridges nor systemd.network.netdevs declares the bridge "${bridge}". VMs with a tap cannot start without it.
+        Declare the bridge, or make sure that something else creates it at boot.
       ''
       ++ warn (usesZfs && !limitsZfs && settings.resources.memory_mib == null) ''
-        it has ZFS, whose cache may take memory that VMs are promised: then the host stands still.
-        Limit the cache, and it counts as taken, for example to 4 GiB: boot.kernelParams = [ "zfs.zfs_arc_max=4294967296" ];
+        the ZFS cache (ARC) has no limit. It can use memory that is allocated to VMs, which stalls the host.
+        Limit the cache so that Blixard can account for it. For 4 GiB, set boot.kernelParams = [ "zfs.zfs_arc_max=4294967296" ];
       ''
       ++ warn ((config.services.watchdogd.enable or false) && settings.fence.watchdog != "none") ''
-        services.watchdogd may have ${settings.fence.watchdog} open, which only one program can. Then no VM here starts elsewhere by itself.
+        services.watchdogd may have ${settings.fence.watchdog} open, and only one program can open it. In that case no VM on this host fails over automatically.
         Disable services.watchdogd, or set settings.fence.watchdog to another device.
       '';
 
-    # A switch to an earlier configuration may change nothing in the cluster, and its person is told.
+    # Warns during activation if this host's manifest will not be applied, as after a rollback.
     system.activationScripts.blixard = mkIf carriesManifest {
       deps = [ "etc" ];
       text = "${lib.getExe cfg.package} switching --config /etc/blixard/config.toml || true";
@@ -289,7 +286,8 @@ in
       path = lib.mkDefault "/etc/blixard/manifest.json";
     };
 
-    # Multicast DNS: to tell names, and to find them on this host. systemd-resolved doesn't hear its own host.
+    # Multicast DNS, to publish VM names and to resolve them on this host. systemd-resolved ignores responses from its
+    # own host.
     networking.firewall.allowedUDPPorts = lib.optional cfg.names 5353;
     services.avahi = mkIf cfg.names {
       enable = lib.mkDefault true;
@@ -299,7 +297,7 @@ in
       (toInt (port settings.node.listen))
     ];
 
-    # Members of the group blixard may talk to the agent. The user blixard-vm runs the hypervisors, and blixard-task the
+    # Members of the group blixard may connect to the agent. The user blixard-vm runs the hypervisors, and blixard-task the
     # tasks.
     users.groups.blixard = { };
     users.users.blixard-vm = mkIf (settings.vms.user == "blixard-vm") {
@@ -315,7 +313,7 @@ in
     };
     users.groups.blixard-task = mkIf (settings.tasks.group == "blixard-task") { };
 
-    # The default is made by the units themselves.
+    # The units create the default directory themselves.
     systemd.tmpfiles.settings."10-blixard" = mkIf (settings.node.data_dir != "/var/lib/blixard") (
       lib.genAttrs
         [

@@ -1,4 +1,4 @@
-# Backups of the volumes on this host, which a timer makes.
+# Scheduled backups of the volumes on this host.
 {
   config,
   lib,
@@ -26,22 +26,24 @@ in
       default = null;
       example = "/mnt/backup";
       description = ''
-        Directory that gets backups of all volumes on this host, or null for none. It has to be there; where its path is
-        below a mount point, that is mounted first. Root writes to it.
+        Directory to which all volumes on this host are backed up, or null to disable backups. It must exist. If it is
+        below a mount point, that file system is mounted first. Backups are written as root.
       '';
     };
     schedule = mkOption {
       type = types.str;
       default = "*-*-* 02:00";
       description = ''
-        Times at which `blixard-backup.service` runs, as {manpage}`systemd.time(7)` writes them. It runs after the next boot if the
-        host was off.
+        When `blixard-backup.service` runs, as a {manpage}`systemd.time(7)` calendar event. If the host was off at that
+        time, the backup runs after the next boot.
       '';
     };
     keep = mkOption {
       type = types.ints.positive;
       default = 7;
-      description = "Number of backups of each instance that stay. Earlier ones are removed once a new one is whole.";
+      description = ''
+        Number of backups to keep per instance. Older backups are removed once a new backup is complete.
+      '';
     };
     nextWithinHours = mkOption {
       type = types.ints.positive;
@@ -55,7 +57,7 @@ in
       description = "Backup of the volumes of Blixard VMs";
       after = [ "blixard.service" ];
       startAt = backups.schedule;
-      # A switch doesn't end one that is being made.
+      # A switch must not interrupt a running backup.
       restartIfChanged = false;
       unitConfig.RequiresMountsFor = path backups.directory;
       serviceConfig = import ../lib/confined.nix // {
@@ -71,12 +73,12 @@ in
           "--next-within"
           "${toString backups.nextWithinHours}h"
         ];
-        # Where the directory is missing, the program says so better than systemd.
+        # The "-" prefix lets blixard report a missing directory, which it does more clearly than systemd.
         ReadWritePaths = map path [
           "-${backups.directory}"
           cfg.settings.node.data_dir
         ];
-        # Volumes belong to the user of VMs.
+        # Volumes belong to the VM user.
         CapabilityBoundingSet = "CAP_DAC_OVERRIDE";
         IOSchedulingClass = "idle";
         Nice = 10;

@@ -1,11 +1,11 @@
-# Bridges for networks of VMs, made by NixOS' own options.
+# Bridges for VM networks, created with the standard NixOS options.
 { config, lib, ... }:
 let
   inherit (lib) mkOption types;
   cfg = config.services.blixard;
 
   isTagged = bridge: bridge.vlan != null;
-  # Linux takes 15 characters.
+  # Linux allows 15 characters.
   port =
     { interface, vlan, ... }:
     let
@@ -26,15 +26,15 @@ in
           interface = mkOption {
             type = types.str;
             example = "eno1";
-            description = "Network interface of this host through which the bridge reaches its network.";
+            description = "Host interface that connects the bridge to its network.";
           };
           vlan = mkOption {
             type = types.nullOr (types.ints.between 1 4094);
             default = null;
             example = 20;
             description = ''
-              VLAN of the network: what VMs send leaves the interface with this tag. The interface may be a port of another
-              bridge, too, whose network is the untagged one. With null the whole interface belongs to this bridge.
+              VLAN ID with which VM traffic is tagged on the interface. The interface may also be a port of another
+              bridge, which then carries the untagged traffic. If null, the whole interface belongs to this bridge.
             '';
           };
         };
@@ -48,9 +48,9 @@ in
       };
     };
     description = ''
-      Bridges that this host makes for networks of VMs, by name. VMs get there by `bridge` of their interfaces, and run only on
-      hosts that have the bridge. This host itself has no address in these networks unless
-      {option}`networking.interfaces` gives it one. Bridges that are made in another way serve VMs as well.
+      Bridges that this host creates for VM networks, by name. A VM selects a bridge with the `bridge` attribute of an
+      interface, and runs only on hosts that have it. The host has no address on these bridges unless
+      {option}`networking.interfaces` assigns one. VMs can also use bridges that are created by other means.
     '';
   };
 
@@ -63,7 +63,7 @@ in
         inherit (bridge) interface;
       }
     ) (lib.filterAttrs (_: isTagged) cfg.bridges);
-    # Without an address it never gets as far as network-online.target waits for.
+    # A bridge without an address never reaches the state that network-online.target waits for.
     systemd.network.networks = lib.mapAttrs' (
       name: _:
       lib.nameValuePair "40-${name}" {

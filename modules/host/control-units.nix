@@ -22,7 +22,7 @@ let
       # A stop extends this by the VM's stop timeout.
       TimeoutStartSec = "60s";
       NotifyAccess = "main";
-      # The gate finds the VM's processes, and becomes their user.
+      # The launcher finds the VM's processes and switches to their user.
       ProtectProc = "default";
       UMask = "0077";
       CapabilityBoundingSet = [
@@ -44,8 +44,8 @@ in
 {
   config.systemd.services = lib.mkIf cfg.enable {
     # Shuts down the guest of a blixard-auto@, or of a blixard-vm@ that is still starting. The agent then stops that unit.
-    "blixard-stop@" = control "ask" "Stop of Blixard VM %i";
-    "blixard-pause@" = control "pause" "Pause of Blixard VM %i";
-    "blixard-resume@" = control "resume" "Resume of Blixard VM %i";
+    "blixard-stop@" = control "ask" "Stop Blixard VM %i";
+    "blixard-pause@" = control "pause" "Pause Blixard VM %i";
+    "blixard-resume@" = control "resume" "Resume Blixard VM %i";
   };
 }

@@ -1,4 +1,4 @@
-# A host on which Blixard was switched off: nothing keeps the runners of its last VMs any more.
+# When Blixard is disabled, removes the GC roots of the runners that this host last used.
 { config, lib, ... }:
 {
   config = lib.mkIf (!config.services.blixard.enable) {

@@ -1,4 +1,4 @@
-# What the gate requires to create the macvtap interfaces of a VM.
+# Permissions that the launcher requires to create a VM's macvtap interfaces.
 {
   config,
   lib,
@@ -14,7 +14,7 @@
       path = [ pkgs.iproute2 ];
       serviceConfig = {
         DeviceAllow = [ "char-macvtap rw" ];
-        # Changing links and sysctls requires CAP_NET_ADMIN, which the gate drops before it executes the runner.
+        # Changing links and sysctls requires CAP_NET_ADMIN, which the launcher drops before it executes the runner.
         RestrictAddressFamilies = [ "AF_NETLINK" ];
         ReadWritePaths = [ "-/proc/sys/net/ipv6/conf" ];
       };

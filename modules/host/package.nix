@@ -1,4 +1,4 @@
-# The program, and what it says about the files that are written for it.
+# The package, and build-time validation of the generated files.
 {
   config,
   lib,
@@ -23,8 +23,8 @@ in
       internal = true;
       readOnly = true;
       description = ''
-        A function from a subcommand (`check-config`, `check-manifest`) and a file to the same file, which builds only
-        if the package accepts it. A package for another machine than the builder can't be asked.
+        Takes a subcommand (`check-config`, `check-manifest`) and a file, and returns a copy that builds only if the
+        package accepts the file. The check is skipped if the builder cannot execute the package.
       '';
       default =
         command: file:

@@ -1,5 +1,5 @@
-# VMs that stay on this host, and the directories, disks, interfaces and devices of it that they use. This host's own
-# configuration opens these to them: a manifest that another host brings opens nothing.
+# VMs that are pinned to this host, and the directories, disks, interfaces and devices that they use. Only this host's
+# own configuration grants access to them; a manifest from another host grants nothing.
 {
   config,
   lib,
@@ -31,7 +31,7 @@ let
     pci = [ ];
     usb = [ ];
   };
-  # name → what it uses
+  # VM name → its host resources
   here = lib.mapAttrs (_: uses: none // uses) (
     lib.filterAttrs (_: uses: uses.host == node.name) cfg.rendered.uses
   );
@@ -40,7 +40,7 @@ let
 
   path = import ../lib/unit-path.nix { inherit lib; };
   isDevice = hasPrefix "/dev/";
-  # As ProtectHome= has it.
+  # The paths that ProtectHome= hides.
   isAtHome =
     path:
     any (home: hasPrefix "/${home}/" "${path}/") [
@@ -60,7 +60,7 @@ let
         ExecStart = shell "exec ${share.command} --fd=3 --sandbox=chroot";
         ReadWritePaths = optional (!share.readOnly) (path share.source);
         ProtectHome = !isAtHome share.source;
-        # A guest sets any owner and mode.
+        # A guest may set any owner and mode.
         RestrictSUIDSGID = false;
         CapabilityBoundingSet = [
           "CAP_CHOWN"
@@ -75,20 +75,20 @@ let
           "CAP_SETUID"
           "CAP_SYS_CHROOT"
         ];
-        # Not PrivateDevices, which takes CAP_MKNOD away.
+        # No PrivateDevices, because it removes CAP_MKNOD.
         DevicePolicy = "closed";
       };
     };
   };
   shares = concatMap ({ name, value }: map (share name) value.shares) (lib.attrsToList here);
 
-  # Root's part before the gate: it fails with the name of what isn't there.
+  # Runs as root before the launcher. If a resource is missing, it fails and names the resource.
   prepare =
     name: uses:
     let
       own = "${pkgs.coreutils}/bin/chown ${vms.user}:${vms.group}";
       need = used: ''
-        [ -e ${escapeShellArg used} ] || { echo ${escapeShellArg "blixard: ${name}-0 doesn't start: ${node.name} has no ${used}"} >&2; exit 1; }
+        [ -e ${escapeShellArg used} ] || { echo ${escapeShellArg "blixard: cannot start ${name}-0: ${node.name} has no ${used}"} >&2; exit 1; }
       '';
     in
     ''
@@ -105,7 +105,7 @@ let
     + concatMapStrings (disk: ''
       ${own} ${escapeShellArg disk.image}
     '') uses.disks
-    # They may have been plugged in before the host had the rules below.
+    # USB devices may have been plugged in before the udev rules below were installed.
     + lib.optionalString (uses.usb != [ ]) ''
       ${config.systemd.package}/bin/udevadm trigger --settle --subsystem-match=usb
     ''
@@ -131,7 +131,7 @@ let
       overrideStrategy = "asDropin";
       restartIfChanged = false;
       stopIfChanged = false;
-      # So systemd stops the VM before the daemons of its shares.
+      # Makes systemd stop the VM before the daemons of its shares.
       after = map (share: "blixard-share-${name}-0-${share.tag}.service") uses.shares;
       unitConfig.RequiresMountsFor = map path visible;
       environment = lib.optionalAttrs (passthru != [ ]) {
@@ -174,7 +174,7 @@ in
       ) shares
     );
 
-    # A device may be plugged in anew while the VM runs.
+    # A device may be reconnected while the VM runs.
     services.udev.extraRules = concatMapStrings (
       device:
       let
@@ -184,7 +184,7 @@ in
             let
               parts = lib.splitString "=" pair;
             in
-            # As sysfs writes them.
+            # Normalised to the format of sysfs.
             lib.nameValuePair (lib.head parts) (lib.toLower (lib.removePrefix "0x" (lib.last parts)))
           ) (lib.splitString "," device)
         );

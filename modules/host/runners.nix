@@ -1,5 +1,5 @@
-# The runners that are in this host's system. The agent takes others from other hosts, and checks them by a list of their
-# hashes, which this host's own system has.
+# Selects the runners in this host's system closure. The agent fetches other runners from other hosts, and verifies them
+# against a list of hashes in this host's system.
 {
   config,
   lib,
@@ -18,7 +18,8 @@ let
   keepsAll = cfg.runners == "all" || cfg.manifestFile == null;
   of = cfg.rendered.runners;
 
-  # The same text, so that all hosts carry one manifest. Nix would take each path in it for one that the system needs.
+  # An identical copy, so that all hosts declare the same manifest, but without references: Nix would otherwise add
+  # every runner to the closure.
   detached =
     pkgs.runCommand "blixard-manifest"
       {
@@ -41,11 +42,12 @@ in
       ];
       default = "all";
       description = ''
-        VMs whose runners are part of this host's system, and so on its disk: "all"; "startable" leaves out those that are
-        pinned to other hosts; "pinned" has only those that are pinned to this one. A VM whose runner isn't here can run here
-        all the same: the agent first copies the runner from another host, or else from a substituter. Let two hosts or more
-        have each runner, so that VMs can leave a lost host while no substituter answers. The build of the system still needs
-        all runners, so build it elsewhere where this host has no room for them. The Nix that builds it has to be 2.18 or newer.
+        Which runners are part of this host's system closure, and therefore on its disk. "all" includes every runner,
+        "startable" omits those of VMs pinned to other hosts, and "pinned" includes only those of VMs pinned to this
+        host. A VM whose runner is omitted can still run here: the agent first copies the runner from another host or,
+        failing that, from a substituter. Keep each runner on at least two hosts, so that failover works while no
+        substituter is reachable. Building the system still requires all runners, so build it elsewhere if this host
+        lacks the disk space. The build requires Nix 2.18 or later.
       '';
     };
 
@@ -55,7 +57,7 @@ in
       readOnly = true;
       default = if keepsAll then cfg.manifestFile else "${detached}/manifest.json";
       defaultText = literalMD "{option}`services.blixard.manifestFile`, without runners that this host leaves out";
-      description = "The manifest as this host's system has it.";
+      description = "The manifest as installed in this host's system.";
     };
   };
 
@@ -64,8 +66,8 @@ in
       {
         assertion = cfg.vms != null || cfg.manifestFile ? runners;
         message = ''
-          services.blixard on ${config.networking.hostName}: it isn't known which VMs there are, and which are pinned, so runners can't be "${cfg.runners}".
-          Set manifestFile to what lib.mkManifest returns, or runners to "all".
+          services.blixard on ${config.networking.hostName}: the VMs and their pinning are unknown, so runners cannot be "${cfg.runners}".
+          Set manifestFile to the result of lib.mkManifest, or runners to "all".
         '';
       }
     ];

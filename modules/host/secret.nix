@@ -1,4 +1,4 @@
-# The cluster secret of a host that is a cluster by itself: it shares that with nobody yet, so nobody has to bring one.
+# Generates the cluster secret of a single-host cluster, so that the user does not have to provide one.
 {
   config,
   lib,
@@ -16,17 +16,17 @@ let
 in
 {
   config = lib.mkIf cfg.enable {
-    # Anything that a person sets goes before it, mkDefault included.
+    # Any user definition takes precedence, even with mkDefault.
     services.blixard.clusterSecretFile = lib.mkIf isAlone (lib.mkOverride 1400 secret);
 
     systemd.services.blixard-secret = lib.mkIf (cfg.clusterSecretFile == secret) {
-      description = "Blixard cluster secret, made once";
+      description = "Blixard cluster secret generation";
       requiredBy = [ "blixard.service" ];
       before = [ "blixard.service" ];
       unitConfig.ConditionFileNotEmpty = "!${secret}";
       serviceConfig = {
         Type = "oneshot";
-        # 32 bytes are enough, but newlines at the end don't count.
+        # 32 bytes are enough, but trailing newlines are ignored.
         ExecStart = "${pkgs.coreutils}/bin/dd if=/dev/urandom of=${secret} bs=48 count=1 conv=fsync status=none";
         UMask = "0077";
         StateDirectory = "blixard";

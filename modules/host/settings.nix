@@ -17,10 +17,10 @@ let
   format = pkgs.formats.toml { };
 
   label = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?";
-  # The path at which the service reads a file that is loaded as its credential.
+  # The path at which the service reads a loaded credential.
   credential = file: name: if file == null then null else "/run/credentials/blixard.service/${name}";
 
-  # An amount of this machine; null means that the agent reads it from the machine.
+  # A resource capacity of this host. If null, the agent detects it.
   amount =
     what: shortage:
     mkOption {
@@ -28,7 +28,7 @@ let
       default = null;
       description = ''
         ${what} that this host offers to the cluster, before {option}`services.blixard.settings.resources.reserve` is
-        taken off. With null it is what the machine has. With more than that, ${shortage}.
+        subtracted. If null, the agent detects it. If it exceeds the actual amount, ${shortage}.
       '';
     };
   reserved =
@@ -37,8 +37,8 @@ let
       type = types.ints.unsigned;
       inherit default;
       description = ''
-        ${what} that the host keeps for itself and its agent. With too little, the agent of a full host can fail, and
-        the host's VMs move to other hosts.
+        ${what} reserved for the host and its agent. If this is too low, the agent can fail on a full host, and
+        the host's VMs then fail over.
       '';
     };
 in
@@ -47,8 +47,8 @@ in
     settings = mkOption {
       default = { };
       description = ''
-        Configuration of the agent, {file}`/etc/blixard/config.toml`. The build of the system fails if
-        {command}`blixard check-config` refuses it, for example because of an unknown key.
+        Agent configuration, written to {file}`/etc/blixard/config.toml`. The system build fails if {command}`blixard
+        check-config` rejects it, for example because of an unknown key.
       '';
       example = literalExpression ''
         {
@@ -66,7 +66,8 @@ in
               default = lib.toLower config.networking.hostName;
               defaultText = literalExpression "lib.toLower config.networking.hostName";
               description = ''
-                Name of this host in the cluster, a DNS label in lower case. A host whose name a member already has is refused.
+                Name of this host in the cluster, a lower-case DNS label. A host is rejected if a member already has its
+                name.
               '';
             };
             address = mkOption {
@@ -74,18 +75,18 @@ in
               default = null;
               example = "10.0.0.4:7420";
               description = ''
-                Address and port at which the other hosts reach this one, as `host:port`. It is needed where this host
-                isn't listed in {option}`services.blixard.settings.cluster.servers`. A host that the others can't
-                reach there never becomes a server.
+                Address at which other hosts reach this host, as `host:port`. Required if this host is not listed in
+                {option}`services.blixard.settings.cluster.servers`. A host that is unreachable at this address cannot
+                become a server.
               '';
             };
             key_file = mkOption {
               type = types.nullOr (types.strMatching "/.+");
               default = credential cfg.nodeKeyFile "node-key";
-              defaultText = literalMD "the credential made of {option}`services.blixard.nodeKeyFile`";
+              defaultText = literalMD "the credential loaded from {option}`services.blixard.nodeKeyFile`";
               description = ''
-                Path at which the agent reads this host's own private key. Until the manifest declares the public key
-                that belongs to it, the agent waits and asks again.
+                Path from which the agent reads this host's private node key. The agent retries joining until the
+                manifest declares the matching public key.
               '';
             };
             role = mkOption {
@@ -96,28 +97,27 @@ in
               ];
               default = "auto";
               description = ''
-                Role that this host may have. Servers keep the cluster's state and vote; workers only run VMs. "auto":
-                a server where the cluster needs one. "server": preferred as a server, with a copy of the state even
-                while it has no vote. "worker": never a server. A cluster survives the loss of a server only if three
-                hosts may be servers.
+                Role of this host. Servers replicate the cluster state and vote; workers only run VMs. With "auto", the
+                host becomes a server when the cluster needs one. With "server", it is preferred as a server, and
+                replicates the state even while it is not a voter. With "worker", it never becomes a server. A cluster
+                survives the loss of a server only if at least three hosts can be servers.
               '';
             };
             listen = mkOption {
               type = types.strMatching ".+:[0-9]{1,5}";
               default = "[::]:7420";
               description = ''
-                Address and port on which the agent listens for other hosts. They connect to the address that
-                {option}`services.blixard.settings.cluster.servers` or
-                {option}`services.blixard.settings.node.address` gives for this host, so the two have to fit.
+                Address and port on which the agent listens for other hosts. It must be consistent with this host's
+                address in {option}`services.blixard.settings.cluster.servers` or
+                {option}`services.blixard.settings.node.address`, to which other hosts connect.
               '';
             };
             data_dir = mkOption {
               type = types.strMatching "/.+";
               default = "/var/lib/blixard";
               description = ''
-                Directory with the cluster's state, this host's identity and the volumes of its VMs. If it is lost,
-                the VMs have lost their data, and the host can only return as a new one, with {command}`blixard node
-                replace`.
+                Directory for the cluster state, this host's identity and the volumes of its VMs. If it is lost, the
+                VMs' data is lost, and the host can rejoin only as a new member, with {command}`blixard node replace`.
               '';
             };
             labels = mkOption {
@@ -128,7 +128,7 @@ in
               };
               description = ''
                 Labels of this host. A VM with {option}`services.blixard.vms.<name>.requires` runs only on hosts that
-                have the labels named there.
+                have all required labels.
               '';
             };
           };
@@ -141,44 +141,42 @@ in
                 "gamma@10.0.0.3:7420"
               ];
               description = ''
-                Hosts through which a new host finds the cluster, each as `name@address:port`. The list must be the
-                same, in the same order, on every host: the first host in it founds the cluster, once more than half
-                of the list is up. Hosts whose lists differ don't found one together. Hosts that aren't listed set
+                Hosts through which a new host discovers the cluster, each as `name@address:port`. The list must be
+                identical, including its order, on every host. The first host bootstraps the cluster once more than half
+                of the listed hosts are up. Hosts with different lists do not form a cluster. Unlisted hosts must set
                 {option}`services.blixard.settings.node.address`.
               '';
             };
             secret_file = mkOption {
               type = types.nullOr (types.strMatching "/.+");
               default = credential cfg.clusterSecretFile "cluster-secret";
-              defaultText = literalMD "the credential made of {option}`services.blixard.clusterSecretFile`";
+              defaultText = literalMD "the credential loaded from {option}`services.blixard.clusterSecretFile`";
               description = ''
-                Path at which the agent reads the cluster secret. The agent doesn't start if the file is missing.
+                Path from which the agent reads the cluster secret. The agent does not start if the file is missing.
               '';
             };
             next_secret_file = mkOption {
               type = types.nullOr (types.strMatching "/.+");
               default = credential cfg.nextClusterSecretFile "next-cluster-secret";
-              defaultText = literalMD "the credential made of {option}`services.blixard.nextClusterSecretFile`";
-              description = ''
-                Path at which the agent reads the next cluster secret, while the secret is being rotated.
-              '';
+              defaultText = literalMD "the credential loaded from {option}`services.blixard.nextClusterSecretFile`";
+              description = "Path from which the agent reads the next cluster secret during secret rotation.";
             };
             token_file = mkOption {
               type = types.nullOr (types.strMatching "/.+");
               default = credential cfg.clusterTokenFile "join-token";
-              defaultText = literalMD "the credential made of {option}`services.blixard.clusterTokenFile`";
+              defaultText = literalMD "the credential loaded from {option}`services.blixard.clusterTokenFile`";
               description = ''
-                Path at which the agent reads its join token. With a token that was used or has expired, the agent
-                waits, and reads the file again.
+                Path from which the agent reads its join token. If the token is already used or has expired, the agent
+                waits and rereads the file.
               '';
             };
             authority = mkOption {
               type = types.nullOr (types.strMatching "[0-9a-f]{32}:[0-9a-f]{64}");
               default = null;
               description = ''
-                Certificate authority of the cluster, as {command}`blixard cluster authority` prints it on a member.
-                Hosts with {option}`services.blixard.nodeKeyFile` need it to recognise the cluster. With a wrong
-                value, or an old one after {command}`blixard cluster rotate-ca`, the host never joins.
+                The cluster's certificate authority, as printed by {command}`blixard cluster authority` on a member.
+                Hosts with {option}`services.blixard.nodeKeyFile` need it to authenticate the cluster. The host cannot
+                join if the value is wrong, or outdated after {command}`blixard cluster rotate-ca`.
               '';
             };
           };
@@ -187,13 +185,13 @@ in
               type = types.either (types.enum [ "none" ]) (types.strMatching "/dev/.+");
               default = "/dev/watchdog";
               description = ''
-                Watchdog device that resets this host if `blixard-fence.service` hangs, so that no VM runs here after
-                it has started on another host. By default it is the first device that resets hosts and can count as
-                few seconds as the cluster's lease demands. Hardware often can't with the lease "fast"; then the host
-                has the kernel's software watchdog, which doesn't help where the kernel itself hangs. While another
-                program has the device open, such as {option}`services.watchdogd.enable`, this host runs no VMs with
-                automatic failover. With "none" the host runs them, but nothing stops them if systemd and the fence
-                both hang. A device that can't be stopped (`nowayout`) resets the host whenever
+                Watchdog device that resets this host if `blixard-fence.service` hangs, so that no VM keeps running here
+                after failover. The default selects the first device that can reset the host and supports a timeout
+                short enough for the cluster's lease. Hardware often cannot support the "fast" lease; the host then uses
+                the kernel's software watchdog, which does not protect against kernel hangs. While another program, such
+                as watchdogd ({option}`services.watchdogd.enable`), has the device open, this host runs no VMs with
+                automatic failover. With "none", the host runs such VMs, but nothing stops them if both systemd and the
+                fence hang. A device that cannot be disarmed (`nowayout`) resets the host whenever
                 `blixard-fence.service` is stopped.
               '';
             };
@@ -201,9 +199,9 @@ in
               type = types.bool;
               default = false;
               description = ''
-                Whether VMs with automatic failover may run on this host although it is itself a virtual machine. A
-                virtual machine that is paused doesn't notice it: when it goes on, it runs for a moment VMs that have
-                started elsewhere. Set this only where the host is never paused or migrated.
+                Whether to run VMs with automatic failover on this host even though it is itself a virtual machine. A
+                virtual machine cannot detect that it was paused, so after resuming it briefly runs VMs that have
+                already started elsewhere. Enable this only if the host is never paused or migrated.
               '';
             };
           };
@@ -212,7 +210,7 @@ in
               type = types.nullOr types.ints.positive;
               default = null;
               description = ''
-                CPUs of this host, before {option}`services.blixard.settings.resources.reserve` is subtracted. With null
+                CPUs of this host, before {option}`services.blixard.settings.resources.reserve` is subtracted. If null,
                 the agent counts the machine's CPUs. An explicit number is the host's whole capacity in vCPUs, unless
                 {option}`services.blixard.settings.resources.cpu_overcommit` is set as well.
               '';
@@ -222,15 +220,15 @@ in
               default = null;
               example = 1.5;
               description = ''
-                Number of vCPUs that this host offers for each CPU that is not reserved; 1 disables overcommit. With null
+                Number of vCPUs that this host offers for each CPU that is not reserved; 1 disables overcommit. If null,
                 the ratio is 4, or 1 if {option}`services.blixard.settings.resources.cpus` is set. A single VM never gets
                 more vCPUs than the host has unreserved CPUs. Takes effect once the cluster is at feature level 7.
               '';
             };
-            memory_mib = amount "Memory in MiB" "VMs end when the memory runs out";
-            disk_mib = amount "Disk space in MiB" "VMs can't write when the disk is full";
+            memory_mib = amount "Memory in MiB" "VMs are killed when memory runs out";
+            disk_mib = amount "Disk space in MiB" "VMs cannot write when the disk is full";
             reserve = {
-              cpus = reserved "Processors" 0;
+              cpus = reserved "CPUs" 0;
               memory_mib = reserved "Memory in MiB" 512;
               disk_mib = reserved "Disk space in MiB" 1024;
             };
@@ -240,15 +238,15 @@ in
               type = types.str;
               default = "blixard-task";
               description = ''
-                User that runs tasks, in `blixard-task@.service`. It can't be the user of the VMs, whose processes a task
-                could then end. Declare any other user than the default yourself, or no task starts.
+                User that runs tasks in `blixard-task@.service`. It must differ from the VM user, or a task could kill
+                VMs. If you change it, you must create the user yourself, or no task starts.
               '';
             };
             group = mkOption {
               type = types.str;
               default = "blixard-task";
               description = ''
-                Group that runs tasks. Declare any other group than the default yourself, or no task starts.
+                Group that runs tasks. If you change it, you must create the group yourself, or no task starts.
               '';
             };
           };
@@ -257,15 +255,16 @@ in
               type = types.str;
               default = "blixard-vm";
               description = ''
-                User that runs the hypervisors of all VMs. Declare any other user than the default yourself, or no VM starts.
+                User that runs the hypervisors of all VMs. If you change it, you must create the user yourself, or no VM
+                starts.
               '';
             };
             group = mkOption {
               type = types.str;
               default = "kvm";
               description = ''
-                Group that runs the hypervisors; the group `kvm` is added to it. Declare any other group than the default
-                yourself, or no VM starts.
+                Group that runs the hypervisors, with `kvm` as a supplementary group. If you change it, you must create
+                the group yourself, or no VM starts.
               '';
             };
             bridge = mkOption {
@@ -273,9 +272,9 @@ in
               default = null;
               example = "br0";
               description = ''
-                Bridge on this host to which the VMs' network interfaces are attached. VMs with an interface of type
-                "tap" don't start while the bridge doesn't exist. With null the interfaces are attached to no bridge,
-                and the host has to route their traffic itself.
+                Bridge on this host to which VM interfaces are attached. VMs with an interface of type "tap" do not
+                start until the bridge exists. If null, the interfaces are not bridged, and the host must route their
+                traffic.
               '';
             };
           };
@@ -287,7 +286,9 @@ in
       type = format.type;
       internal = true;
       readOnly = true;
-      description = "The settings as they are written: those that are null are left to the agent.";
+      description = ''
+        The settings as written to config.toml. Null values are omitted, so that the agent uses its defaults.
+      '';
       default = filterAttrsRecursive (_: value: value != null) cfg.settings;
     };
   };

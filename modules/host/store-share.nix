@@ -1,4 +1,4 @@
-# The virtiofs share of the Nix store, which this host serves to any VM that requests it. The gate starts and stops the socket.
+# The virtiofs share of the Nix store, which this host serves to any VM that requests it. The launcher starts and stops the socket.
 #
 # The command comes from the VM's runner, and so from whoever may create VMs. It therefore runs without privileges or network, in
 # a root directory that contains only the store.

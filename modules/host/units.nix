@@ -1,4 +1,5 @@
-# The units. `systemd-analyze security` scores the agent and the templates; what each is still allowed is said beside it.
+# The systemd units. `systemd-analyze security` scores the agent and the templates. Comments explain each remaining
+# permission.
 {
   config,
   lib,
@@ -13,7 +14,7 @@ let
 
   confined = import ../lib/confined.nix;
 
-  # Calls by which a hypervisor confines itself.
+  # System calls that a hypervisor uses to sandbox itself.
   sandboxing = [
     "seccomp"
     "landlock_add_rule"
@@ -21,15 +22,15 @@ let
     "landlock_restrict_self"
   ];
 
-  # Calls by which a hypervisor pins itself to CPUs and NUMA nodes.
+  # System calls that a hypervisor uses to pin itself to CPUs and NUMA nodes.
   pinning = [
     "mbind"
     "sched_setaffinity"
     "set_mempolicy"
   ];
 
-  # Settings that the agent and the fence share: each is root without capabilities, and makes their directory if it
-  # starts first.
+  # Settings shared by the agent and the fence. Both run as root without capabilities, and whichever starts first
+  # creates the run directory.
   inRunDirectory = {
     Group = "blixard";
     CapabilityBoundingSet = "";
@@ -39,17 +40,17 @@ let
     RuntimeDirectoryPreserve = "yes";
   };
 
-  # Only the agent starts an instance, and a switch touches neither instances nor the fence: a VM outlives the agent.
-  # Changes in these units apply from the next start on, which for the fence is the host's.
+  # Only the agent starts instances, and a switch restarts neither instances nor the fence, so VMs outlive the agent.
+  # Changes to these units apply at their next start, which for the fence is the next boot.
   template = {
     restartIfChanged = false;
     stopIfChanged = false;
   };
 
-  # These units are stopped with the host only once it has been drained.
+  # At shutdown, these units stop only after the host has been drained.
   drained.before = [ "blixard-drain.service" ];
 
-  # Each is reached when the host has woken.
+  # These targets are reached when the host resumes.
   sleepTargets = [
     "hibernate.target"
     "hybrid-sleep.target"
@@ -57,7 +58,7 @@ let
     "suspend.target"
   ];
 
-  # A VM: the gate, and in its place the runner.
+  # A VM's unit. It starts the launcher, which then executes the runner.
   instance =
     template
     // drained
@@ -74,12 +75,12 @@ let
         ExecStopPost = "${blixard} gate clean %i";
         Restart = "always";
         RestartSec = "2s";
-        # 79: the gate says that this instance isn't to be started here, or not again.
+        # The launcher exits with 79 if the instance must not be started or restarted on this host.
         RestartPreventExitStatus = 79;
         SuccessExitStatus = 79;
         # The agent enforces the start timeout, because it knows whether the guest passes its check.
         TimeoutStartSec = "infinity";
-        # For the metrics of its disks.
+        # For disk metrics.
         IOAccounting = true;
         LimitNOFILE = 1048576;
         LimitMEMLOCK = "infinity";
@@ -90,8 +91,8 @@ let
           "-/run/blixard/vms"
         ]
         ++ optional (cfg.settings.node.data_dir != "/var/lib/blixard") "-${cfg.settings.node.data_dir}/vms";
-        # Capabilities of the gate, before it becomes an ordinary user and the runner: to make taps, to give away the
-        # working directory.
+        # The launcher needs these to create taps and chown the working directory, before it drops privileges and
+        # executes the runner.
         CapabilityBoundingSet = [
           "CAP_CHOWN"
           "CAP_NET_ADMIN"
@@ -105,7 +106,8 @@ let
           "/dev/vhost-net rw"
           "/dev/vhost-vsock rw"
         ];
-        # Not MemoryDenyWriteExecute: QEMU without KVM compiles. Hypervisors sandbox themselves (seccomp, landlock).
+        # No MemoryDenyWriteExecute, because QEMU without KVM uses a JIT. Hypervisors sandbox themselves (seccomp,
+        # landlock).
         SystemCallFilter = [
           "@system-service"
           "~@resources"
@@ -135,19 +137,20 @@ in
         "dbus.service"
         "nix-daemon.socket"
       ];
-      # ssh, for checks by a command in the guest.
+      # ssh is for `exec:` checks.
       path = [
         config.nix.package
         config.programs.ssh.package
       ];
-      # nix-store looks into it, and /root is hidden.
+      # nix-store reads $HOME, and /root is inaccessible.
       environment.HOME = "/run/blixard";
-      # VMs don't notice a restart of the agent, so a switch restarts it at once; a new manifest is only read anew.
+      # An agent restart does not affect VMs, so a switch restarts the agent in one step. A new manifest causes only a
+      # reload.
       stopIfChanged = false;
       restartTriggers = [ config.environment.etc."blixard/config.toml".source ];
       reloadTriggers = optional (cfg.manifestFile != null) cfg.rendered.manifestFile;
       startLimitIntervalSec = 0;
-      # root, for the units and the GC roots; it gives its socket to the group by being in it.
+      # Runs as root to manage units and GC roots. Its group membership lets it assign the socket to that group.
       serviceConfig =
         confined
         // inRunDirectory
@@ -159,11 +162,11 @@ in
           Restart = "always";
           RestartSec = "1s";
           TimeoutStopSec = "30s";
-          # Only the agent is told to stop, and it ends nix-store itself. If systemd ended nix-store, the agent would take
-          # the store for faulty.
+          # Only the agent receives SIGTERM, and it terminates nix-store itself. If systemd killed nix-store, the agent
+          # would treat that as a store failure.
           KillMode = "mixed";
           OOMScoreAdjust = -900;
-          # A connection or two for every host of the cluster.
+          # One or two connections per host in the cluster.
           LimitNOFILE = 65536;
           LoadCredential =
             optional (cfg.clusterSecretFile != null) "cluster-secret:${toString cfg.clusterSecretFile}"
@@ -172,21 +175,21 @@ in
             ) "next-cluster-secret:${toString cfg.nextClusterSecretFile}"
             ++ optional (cfg.clusterTokenFile != null) "join-token:${toString cfg.clusterTokenFile}"
             ++ optional (cfg.nodeKeyFile != null) "node-key:${toString cfg.nodeKeyFile}";
-          # The hypervisors' user passes through to the working directories; the cluster's state below is 0700.
+          # The VM user must traverse it to reach the working directories. The cluster state inside has mode 0700.
           StateDirectory = "blixard";
           StateDirectoryMode = "0711";
-          # It looks which volumes there are.
+          # To list volumes.
           SupplementaryGroups = [ cfg.settings.vms.group ];
-          # nix-store asks the daemon, so that of the store only the roots are written. /run/systemd: the limits that were
-          # set on an instance are removed with it (system.control).
+          # nix-store uses the Nix daemon, so only the GC roots must be writable. /run/systemd is for removing an
+          # instance's resource limits (system.control) with the instance.
           ReadWritePaths = [
             "-/nix/var/nix/gcroots"
             "/run/systemd"
           ]
           ++ optional (cfg.settings.node.data_dir != "/var/lib/blixard") cfg.settings.node.data_dir;
-          # The way to guests that needs no network.
+          # vsock reaches guests without a network.
           RestrictAddressFamilies = confined.RestrictAddressFamilies ++ [ "AF_VSOCK" ];
-          # Opened once, to know whether this host has it.
+          # Opened once, to detect KVM.
           DevicePolicy = "closed";
           DeviceAllow = [ "/dev/kvm rw" ];
           MemoryDenyWriteExecute = true;
@@ -199,11 +202,11 @@ in
         };
     };
 
-    # Its ExecStop does the work: at a shutdown systemd stops this unit before those that it starts after.
+    # ExecStop does the work: at shutdown, systemd stops this unit before the units that it is ordered after.
     systemd.services.blixard-drain = mkIf (cfg.drainSeconds > 0) (
       template
       // {
-        description = "Drain of this host before it goes down";
+        description = "Blixard drain before shutdown";
         wantedBy = [ "multi-user.target" ];
         after = [ "blixard.service" ];
         serviceConfig = confined // {
@@ -221,9 +224,9 @@ in
       }
     );
 
-    # Stops every blixard-auto@ when this node has no lease any more. If the fence dies, systemd stops those units, and
-    # starts the fence again. It then kills all that is left before it answers anybody, and lets nothing start until the
-    # cluster has armed it anew.
+    # Stops every blixard-auto@ when this host's lease expires. If the fence dies, systemd stops those units and
+    # restarts the fence. It then kills any remaining processes before it serves requests, and allows no starts until
+    # the cluster re-arms it.
     systemd.services.blixard-fence = template // {
       description = "Blixard fence";
       documentation = [ "https://github.com/blixard/blixard" ];
@@ -242,24 +245,24 @@ in
           ExecStop = "${blixard} fence end --config /etc/blixard/config.toml";
           Restart = "always";
           RestartSec = "100ms";
-          # Until it is armed; the terms of its lease say how long from then on.
+          # Applies until the fence is armed. The lease terms then determine the timeout.
           WatchdogSec = "2s";
           WatchdogSignal = "SIGKILL";
-          # Processes that the fence found at its start may take any time to die.
+          # Leftover processes that the fence kills at startup may take arbitrarily long to exit.
           TimeoutStartSec = "infinity";
           TimeoutStopSec = "30s";
           OOMScoreAdjust = -1000;
           LimitMEMLOCK = "infinity";
           LimitRTPRIO = 1;
           RestrictRealtime = false;
-          # It kills by the control group of blixard-fenced.slice.
+          # The fence kills VMs through the cgroup of blixard-fenced.slice.
           ProtectControlGroups = false;
           PrivateNetwork = true;
           RestrictAddressFamilies = [ "AF_UNIX" ];
-          # A directory of its own below /tmp would take a disk that may be full.
+          # A private /tmp needs disk space, and the disk may be full.
           PrivateTmp = false;
           DevicePolicy = "closed";
-          # Where none is named, any that resets the host will do.
+          # With the default setting, the fence may use any watchdog that can reset the host.
           DeviceAllow =
             optional (fence.watchdog != "none") "${fence.watchdog} rw"
             ++ optional (fence.watchdog == "/dev/watchdog") "char-watchdog rw";
@@ -273,10 +276,10 @@ in
         };
     };
 
-    # Starts the fence after a sleep. It stops before the sleep, with all automatic VMs, since they start elsewhere
-    # meanwhile; no watchdog counts until it is back.
+    # Restarts the fence after resume. Before suspend, the fence stops with all automatic VMs, because they fail over in
+    # the meantime. The watchdog is disarmed until the fence is back.
     systemd.services.blixard-fence-resume = template // {
-      description = "Blixard fence, after a sleep";
+      description = "Blixard fence restart after resume";
       wantedBy = sleepTargets;
       after = sleepTargets;
       serviceConfig = {
@@ -285,11 +288,11 @@ in
       };
     };
 
-    # A watchdog in the kernel, where the hardware has none that suits. Without that module the fence says so.
+    # The software watchdog, for hosts without suitable hardware. The fence reports it if the module is missing.
     systemd.services.blixard-softdog = mkIf (fence.watchdog == "/dev/watchdog") (
       template
       // {
-        description = "Watchdog of the kernel's own, for the Blixard fence";
+        description = "Software watchdog for the Blixard fence";
         serviceConfig = {
           Type = "oneshot";
           RemainAfterExit = true;
@@ -298,9 +301,9 @@ in
       }
     );
 
-    # Automatic VMs, which start elsewhere when their node isn't heard any more. The fence alone lets one start, and it
-    # dies with the fence. There is no ExecStop, as nothing may keep the VM alive; a guest that is to stop in order is
-    # asked by blixard-stop@ before.
+    # VMs with automatic failover, which start elsewhere when their host is unreachable. They start only with the
+    # fence's permission, and die with the fence. There is no ExecStop, because nothing may delay the kill. For a
+    # graceful stop, blixard-stop@ shuts the guest down first.
     systemd.services."blixard-auto@" = instance // {
       description = "Blixard VM %i (automatic)";
       bindsTo = [ "blixard-fence.service" ];
@@ -313,9 +316,9 @@ in
       };
     };
 
-    # Attaches the taps of running VMs again whenever a bridge was made anew.
+    # Reattaches the taps of running VMs when a bridge is recreated.
     systemd.services.blixard-taps = {
-      description = "Ports of the bridges for Blixard VMs";
+      description = "Blixard tap service";
       stopIfChanged = false;
       wantedBy = [ "multi-user.target" ];
       path = [ pkgs.nftables ];
@@ -328,12 +331,12 @@ in
           ExecStart = "${blixard} gate taps${lib.optionalString cfg.names " --names"}";
           Restart = "always";
           RestartSec = "1s";
-          # It announces VMs to their neighbours.
+          # CAP_NET_RAW is for announcing VMs' addresses to their neighbours.
           CapabilityBoundingSet = [
             "CAP_NET_ADMIN"
             "CAP_NET_RAW"
           ];
-          # The kernel tells of links by netlink.
+          # Link changes arrive over netlink.
           RestrictAddressFamilies = [
             "AF_INET"
             "AF_INET6"
@@ -349,7 +352,8 @@ in
         };
     };
 
-    # Has the serial consoles of all VMs. systemd keeps them while it restarts, but not while it is stopped.
+    # Holds the serial consoles of all VMs. systemd's file descriptor store keeps them across a restart, but not across
+    # a stop.
     systemd.services.blixard-consoles = drained // {
       stopIfChanged = false;
       description = "Serial consoles of Blixard VMs";
@@ -381,7 +385,7 @@ in
         };
     };
 
-    # Manual VMs, which no fence stops.
+    # VMs with manual failover, which are never fenced.
     systemd.services."blixard-vm@" = instance // {
       description = "Blixard VM %i (manual)";
       serviceConfig = instance.serviceConfig // {
@@ -389,7 +393,7 @@ in
         ExecStart = "${blixard} gate vm %i";
         ExecStop = "${blixard} gate stop %i";
         KillMode = "mixed";
-        # The gate extends this by the VM's stop timeout, which it enforces itself.
+        # The launcher extends this by the VM's stop timeout, which it enforces itself.
         TimeoutStopSec = "150s";
       };
     };
@@ -403,7 +407,7 @@ in
           "blixard-consoles.service"
           "network.target"
         ];
-        # A task finds the same programs as a person who logs in.
+        # A task has the same programs as a login shell.
         path = [ "/run/current-system/sw" ];
         serviceConfig = confined // {
           Type = "exec";
@@ -421,8 +425,8 @@ in
           ++ optional (
             cfg.settings.node.data_dir != "/var/lib/blixard"
           ) "-${cfg.settings.node.data_dir}/tasks";
-          # Capabilities of the gate, before it becomes an ordinary user and after: to give away the scratch directory, to
-          # remove it.
+          # The launcher needs these to chown the scratch directory before it drops privileges, and to remove it
+          # afterwards.
           CapabilityBoundingSet = [
             "CAP_CHOWN"
             "CAP_DAC_OVERRIDE"
@@ -436,8 +440,8 @@ in
         };
       };
 
-    systemd.slices.blixard-fenced.description = "Blixard VMs that the fence stops";
-    systemd.slices.blixard-vms.description = "Blixard VMs that no fence stops";
+    systemd.slices.blixard-fenced.description = "Blixard VMs with automatic failover";
+    systemd.slices.blixard-vms.description = "Blixard VMs with manual failover";
     systemd.slices.blixard-tasks.description = "Blixard tasks";
   };
 }

@@ -32,7 +32,7 @@ in
     startLimitIntervalSec = 0;
     serviceConfig = import ../lib/confined.nix // {
       # A VM that outlives its daemon is killed, and so restarted. virtiofsd also exits with status 0 after some errors, so the
-      # status does not tell. The PID is noted first, because the VM may already have started again when the daemon is gone.
+      # status is unreliable. The PID is saved first, because the VM may already have started again when the daemon is gone.
       ExecStartPre = privileged instance ''${hypervisorPid} > "$2"'';
       ExecStopPost = privileged instance ''
         pid=0

@@ -1,4 +1,4 @@
-# Confinement of every service: neither the agent nor a gate nor a hypervisor needs more.
+# Sandbox settings shared by all services. The agent, the launcher and the hypervisors all work within them.
 {
   KeyringMode = "private";
   LockPersonality = true;
@@ -15,7 +15,7 @@
   ProtectProc = "invisible";
   ProtectSystem = "strict";
   RemoveIPC = true;
-  # INET for the traffic between nodes, for taps, for a guest's user network and for downloads of a task.
+  # INET is for traffic between hosts, taps, user-mode guest networking and downloads by tasks.
   RestrictAddressFamilies = [
     "AF_INET"
     "AF_INET6"

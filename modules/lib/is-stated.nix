@@ -1,2 +1,2 @@
-# Whether a person has set an option, if only to its default.
+# Whether the user has set an option, even to its default.
 { lib }: option: option.highestPrio < (lib.mkOptionDefault null).priority

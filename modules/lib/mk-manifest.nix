@@ -1,4 +1,4 @@
-# A manifest without a host: evaluates `services.blixard.vms` of some modules once, for all hosts to carry.
+# Builds a manifest independently of any host: evaluates `services.blixard.vms` once, for all hosts to share.
 {
   lib,
   # microvm.nix's source
@@ -37,7 +37,7 @@ let
   failed = lib.filter (assertion: !assertion.assertion) config.assertions;
 in
 if failed == [ ] then
-  # Each host lets its VMs use what they declare, and may leave out runners.
+  # Hosts need these attributes to grant host resources to their VMs and to omit runners.
   lib.showWarnings config.warnings (
     config.services.blixard.manifestFile
     // {

@@ -1,4 +1,4 @@
-# Fails if two hosts carry different manifests: the cluster would hold one of them back at every switch.
+# Fails if two hosts declare different manifests, which would leave one manifest pending after every switch.
 {
   lib,
   runCommand,
@@ -17,8 +17,8 @@ if lib.length (lib.attrNames byManifest) <= 1 then
   runCommand "one-manifest" { } "touch $out"
 else
   throw ''
-    Hosts carry different manifests: ${
+    Hosts declare different manifests: ${
       lib.concatMapStringsSep "; " (lib.concatStringsSep ", ") (lib.attrValues byManifest)
     }.
-    Give all of them what one lib.mkManifest returns, or the same services.blixard.vms.
+    Set manifestFile on all hosts to the result of one lib.mkManifest call, or give them the same services.blixard.vms.
   ''

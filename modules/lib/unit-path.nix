@@ -1,2 +1,2 @@
-# A path as a list in a unit takes it: quoted, and without specifiers.
+# Quotes a path and escapes specifiers, for use in a list setting of a unit.
 { lib }: path: lib.replaceStrings [ "%" ] [ "%%" ] (builtins.toJSON path)

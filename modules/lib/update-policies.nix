@@ -1,4 +1,4 @@
-# The ways in which running VMs take a change.
+# The update policies for running VMs.
 [
   "rolling"
   "live"

@@ -1,5 +1,5 @@
-# The things of one host that a VM uses: directories, disks, interfaces and devices. `microvm` is the configuration of its first
-# replica.
+# The host resources that a VM uses: directories, disks, interfaces and devices. `microvm` is the configuration of its
+# first replica.
 { lib }:
 let
   inherit (lib) filter hasPrefix unique;
@@ -18,7 +18,7 @@ let
   ofBus = bus: map (device: device.path) (filter (device: device.bus == bus) microvm.devices);
   sources = map (share: share.source);
   uses = {
-    # Served by a virtiofs daemon each, which is root. A guest never writes to its host's store.
+    # Each is served by a virtiofsd that runs as root. A guest never writes to its host's store.
     shares = map (
       declared:
       let
@@ -49,7 +49,7 @@ let
 in
 uses
 // {
-  # For people.
+  # Human-readable descriptions. They are part of the manifest, so do not reword them.
   words = unique (
     filter (source: source != builtins.storeDir) (sources uses.shares ++ uses.directories)
     ++ map (disk: disk.image) uses.disks

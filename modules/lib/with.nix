@@ -1,11 +1,11 @@
-# The module with what a host doesn't have to set: the package, and microvm.nix's source.
+# The module, with defaults for the package and for microvm.nix's source.
 {
   # pkgs → the package
   package,
   microvm,
 }:
 {
-  # Two modules that import this one import it once.
+  # Deduplicates repeated imports.
   key = "blixard.nixosModules.blixard";
   imports = [
     ../.

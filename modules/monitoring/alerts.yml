@@ -11,16 +11,16 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.vm }}-{{ $labels.replica }} is down, or ends again and again"
-          description: "See: blixard explain {{ $labels.vm }}"
+          summary: "{{ $labels.vm }}-{{ $labels.replica }} is down or in a crash loop"
+          description: "Run `blixard explain {{ $labels.vm }}`."
 
       - alert: BlixardHostDown
         expr: min by (job, host) (last_over_time(blixard_host_up[150s])) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.host }} doesn't answer"
-          description: "See: blixard node show {{ $labels.host }}"
+          summary: "{{ $labels.host }} is unreachable"
+          description: "Run `blixard node show {{ $labels.host }}`."
 
       - alert: BlixardNoLeader
         expr: >-
@@ -29,8 +29,8 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "The cluster has no leader, or Prometheus doesn't reach it"
-          description: "See: blixard status"
+          summary: "The cluster has no leader, or Prometheus cannot reach the leader"
+          description: "Run `blixard status`."
 
       - alert: BlixardCopyOutOfSync
         expr: >-
@@ -39,24 +39,24 @@ groups:
         for: 3m
         labels: { severity: warning }
         annotations:
-          summary: "The copy of the cluster's state on {{ $labels.host }} is wrong, or stays behind"
-          description: "See: blixard status"
+          summary: "The cluster state on {{ $labels.host }} has diverged or is lagging"
+          description: "Run `blixard status`."
 
       - alert: BlixardBackupTooOld
         expr: max by (job, vm, replica, host) (last_over_time(blixard_vm_backup_due_timestamp_seconds[150s])) < time()
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The backup of {{ $labels.vm }}-{{ $labels.replica }} is late"
-          description: "See: journalctl -u blixard-backup, on {{ $labels.host }}"
+          summary: "The backup of {{ $labels.vm }}-{{ $labels.replica }} is overdue"
+          description: "Run `journalctl -u blixard-backup` on {{ $labels.host }}."
 
       - alert: BlixardDiskNearlyFull
         expr: min by (job, host) (blixard_machine_disk_free_bytes / blixard_machine_disk_bytes) < 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.host }} is more than 90 % full"
-          description: "See: blixard doctor {{ $labels.host }}"
+          summary: "The disk of {{ $labels.host }} is more than 90% full"
+          description: "Run `blixard doctor {{ $labels.host }}`."
 
       - alert: BlixardOneLossFromNoQuorum
         expr: >-
@@ -65,16 +65,16 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The loss of one more server would stop the cluster"
-          description: "See: blixard node ls"
+          summary: "The loss of one more server would cost the cluster its quorum"
+          description: "Run `blixard node ls`."
 
       - alert: BlixardOneLossFromNoRoom
         expr: count by (job) (last_over_time(blixard_host_loss_stranded_vms[150s]) > 0)
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The loss of one host would leave VMs without room"
-          description: "See: blixard node ls; add a host, or stop VMs"
+          summary: "The cluster lacks the capacity to run all VMs after the loss of one host"
+          description: "Run `blixard node ls`. Add a host or stop VMs."
 
       - alert: BlixardMetricsMissing
         expr: >-
@@ -83,5 +83,5 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.host }} isn't scraped, or leaves out a part of its metrics"
-          description: "See: journalctl -u blixard, on {{ $labels.host }}"
+          summary: "{{ $labels.host }} is not scraped, or its metrics are incomplete"
+          description: "Run `journalctl -u blixard` on {{ $labels.host }}."

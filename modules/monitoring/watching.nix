@@ -1,4 +1,4 @@
-# The ways by which people and their programs watch a host: the page, metrics and traces. All are off by default.
+# Monitoring: the web UI, metrics and traces. All are disabled by default.
 { config, lib, ... }:
 let
   inherit (lib)
@@ -16,14 +16,14 @@ let
     listenAddress = mkOption {
       type = types.strMatching "[0-9a-fA-F.:]+";
       default = "::";
-      description = "IP address on which the agent serves ${use}; `::` is every address of the host.";
+      description = "IP address on which the agent serves ${use}; `::` means all addresses.";
     };
     port = mkOption {
       type = types.port;
       default = port;
       description = ''
-        TCP port for ${use}, from 1024 on. While it is taken, the agent runs on without it, and
-        {command}`blixard doctor` says so.
+        TCP port for ${use}, 1024 or higher. If the port is in use, the agent runs without this listener, and
+        {command}`blixard doctor` reports it.
       '';
     };
     openFirewall = mkOption {
@@ -50,15 +50,15 @@ let
 in
 {
   options.services.blixard = {
-    web = listening "the page and the API" 7421 // {
-      enable = mkEnableOption "the page and {command}`blixard --host` on the network, with TLS, for the users of {command}`blixard user add`";
+    web = listening "the web UI and the API" 7421 // {
+      enable = mkEnableOption "the web UI and remote access with {command}`blixard --host`, over TLS, for users created with {command}`blixard user add`";
       certificateFile = mkOption {
         type = types.nullOr types.path;
         default = null;
         example = "/run/secrets/blixard-web.crt";
         description = ''
-          Path of a file with the certificate that browsers are shown, and its chain, as PEM. A renewed one is used
-          within seconds. With null they are shown the host's certificate of the cluster, and warn about it.
+          Path to the web UI's TLS certificate and chain, in PEM format. A renewed certificate is reloaded within
+          seconds. If null, the host's cluster certificate is used, and browsers show a warning.
         '';
       };
       keyFile = mkOption {
@@ -66,8 +66,8 @@ in
         default = null;
         example = "/run/secrets/blixard-web.key";
         description = ''
-          Path of a file with the key of {option}`services.blixard.web.certificateFile`, outside the Nix store. It has
-          to belong to root, or the agent can't read it.
+          Path to the private key for {option}`services.blixard.web.certificateFile`, outside the Nix store. The file
+          must be owned by root, or the agent cannot read it.
         '';
       };
       useACMEHost = mkOption {
@@ -75,14 +75,14 @@ in
         default = null;
         example = "alpha.example.org";
         description = ''
-          Name of a certificate of `security.acme.certs` that browsers are shown, instead of
-          {option}`services.blixard.web.certificateFile`. The agent joins its group.
+          Name of a certificate in `security.acme.certs` to use instead of
+          {option}`services.blixard.web.certificateFile`. The agent is added to the certificate's group.
         '';
       };
     };
 
     metrics = listening "metrics" 7422 // {
-      enable = mkEnableOption "`/metrics` for Prometheus and `/health`, by plain HTTP and without a password";
+      enable = mkEnableOption "`/metrics` for Prometheus and `/health`, over plain HTTP without authentication";
     };
 
     traces.endpoint = mkOption {
@@ -90,8 +90,8 @@ in
       default = null;
       example = "http://127.0.0.1:4317";
       description = ''
-        Collector of OpenTelemetry to which the agent and the command line send traces, by OTLP over gRPC without TLS.
-        While it is away, spans are dropped. With null nothing is traced.
+        OpenTelemetry collector to which the agent and the CLI send traces, using OTLP over gRPC without TLS. Spans are
+        dropped while it is unreachable. If null, tracing is disabled.
       '';
     };
   };
@@ -99,23 +99,23 @@ in
   config = mkIf cfg.enable {
     assertions = [
       (refuse ((web.certificateFile == null) != (web.keyFile == null)) ''
-        the page has only one of a certificate and its key.
-        Set both of services.blixard.web.certificateFile and keyFile, or neither.
+        only one of web.certificateFile and web.keyFile is set.
+        Set both services.blixard.web.certificateFile and keyFile, or neither.
       '')
       (refuse (web.useACMEHost != null && (acme == null || web.certificateFile != null)) ''
-        web.useACMEHost names no certificate of security.acme.certs, or web.certificateFile is set, too.
-        Declare security.acme.certs."${toString web.useACMEHost}", and leave services.blixard.web.certificateFile out.
+        web.useACMEHost names no certificate in security.acme.certs, or web.certificateFile is also set.
+        Declare security.acme.certs."${toString web.useACMEHost}", and remove services.blixard.web.certificateFile.
       '')
       (refuse (builtins.isPath web.keyFile || lib.hasPrefix builtins.storeDir (toString web.keyFile)) ''
-        web.keyFile is in the Nix store, which everybody on the host can read, or would be copied there.
-        Give the path of a file outside of it as a string, for example "/run/secrets/blixard-web.key".
+        web.keyFile is in the Nix store, or would be copied there. The store is world-readable.
+        Use the path of a file outside the store, written as a string, for example "/run/secrets/blixard-web.key".
       '')
     ]
     ++ lib.mapAttrsToList (
       name: of:
       refuse (of.port < 1024) ''
-        the agent has no capabilities, so it can't listen on port ${toString of.port}.
-        Set services.blixard.${name}.port to 1024 or more.
+        the agent has no capabilities, so it cannot listen on port ${toString of.port}.
+        Set services.blixard.${name}.port to 1024 or higher.
       ''
     ) enabled;
 
@@ -131,7 +131,8 @@ in
       traces = mkIf (traces.endpoint != null) { inherit (traces) endpoint; };
     };
 
-    # Not a credential: without its file the agent wouldn't start, and the fence would stop this host's VMs.
+    # Not loaded as a credential: a missing file would prevent the agent from starting, and this host's VMs would be
+    # fenced.
     systemd.services.blixard.serviceConfig.SupplementaryGroups = optional (acme != null) acme.group;
 
     environment.variables = mkIf (traces.endpoint != null) { BLIXARD_TRACES = traces.endpoint; };

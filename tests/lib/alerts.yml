@@ -1,7 +1,7 @@
 # For `promtool test rules`: each alert fires for its cause, in time, and for nothing else.
 rule_files: [../../modules/monitoring/alerts.yml]
 tests:
-  - name: a VM stays down under two leaders, and another one only boots
+  - name: a VM stays down under two leaders, and another VM is only booting
     interval: 1m
     input_series:
       - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
@@ -17,7 +17,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="BlixardVmDown", vm="db"}', value: 1 }
 
-  - name: a server of three is lost, and another one isn't scraped
+  - name: a server of three is lost, and another server is not scraped
     interval: 1m
     input_series:
       - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
@@ -55,7 +55,7 @@ tests:
           - { labels: '{alertname="BlixardOneLossFromNoRoom"}', value: 1 }
           - { labels: '{alertname="BlixardVmDown", vm="db"}', value: 1 }
 
-  - name: a cluster of one host is as it is meant
+  - name: a healthy single-host cluster fires no alert
     interval: 1m
     input_series:
       - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
@@ -67,7 +67,7 @@ tests:
         eval_time: 15m
         exp_samples: []
 
-  - name: nobody leads in one of two clusters, and then nobody answers
+  - name: one of two clusters has no leader, and then becomes unreachable
     interval: 1m
     input_series:
       - { series: 'blixard_agent_is_leader{job="one"}', values: 1 0x5 stale }
@@ -87,7 +87,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="BlixardNoLeader"}', value: 1 }
 
-  - name: one copy is a little behind, one is stuck and one is wrong
+  - name: one state replica lags slightly, one is stuck and one has diverged
     interval: 1m
     input_series:
       - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
@@ -103,7 +103,7 @@ tests:
           - { labels: '{alertname="BlixardCopyOutOfSync", host="c"}', value: 1 }
           - { labels: '{alertname="BlixardCopyOutOfSync", host="d"}', value: 1 }
 
-  - name: a backup gets late, a disk fills up and metrics go missing
+  - name: a backup becomes overdue, a disk fills up and metrics go missing
     interval: 1m
     input_series:
       - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }

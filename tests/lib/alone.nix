@@ -1,4 +1,4 @@
-# The module's options without the rest of NixOS, which is far quicker: what else it sets goes nowhere.
+# Evaluates the module without the rest of NixOS, which is much faster. Definitions of other options are ignored.
 {
   lib,
   pkgs,
@@ -12,7 +12,7 @@ module:
     {
       config._module.args = { inherit pkgs; };
       config._module.freeformType = lib.types.lazyAttrsOf lib.types.anything;
-      # Below `services` nothing may be free: the module's own options are there.
+      # `services` cannot be freeform, because the module's own options are declared there.
       options.services.avahi = lib.mkOption { type = lib.types.attrs; };
       options.services.udev.extraRules = lib.mkOption { type = lib.types.lines; };
     }

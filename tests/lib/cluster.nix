@@ -1,20 +1,20 @@
-# A claim's hosts: names and what is special about each → NixOS modules with `services.blixard` on one test network.
+# Turns a scenario's host declarations into NixOS modules with `services.blixard` on one test network.
 #
-# The same description serves NixOS VMs, where a VM is a microvm.nix guest, and the rendered files, where its runners
-# are stand-ins: `carry` says how.
+# The same declaration is used for NixOS tests, where VMs are microvm.nix guests, and for the rendered files, where
+# runners are placeholders. `carry` implements the difference.
 {
   lib,
-  # cluster's `vms` and `settings` → what of services.blixard makes a host carry them
+  # cluster's `vms` and `settings` → the services.blixard options that declare them on a host
   carry,
 }:
 {
   # <name> = module, which is merged into that host's.
   hosts,
-  # <name> = { replicas ? 1; … }: what else is in it goes to services.blixard.vms.
+  # <name> = { replicas ? 1; … }: other attributes are passed to services.blixard.vms.
   vms ? { },
   # services.blixard.cluster
   settings ? { },
-  # Those of the hosts that are in cluster.servers.
+  # The hosts in cluster.servers.
   servers ? lib.attrNames hosts,
 }:
 let
@@ -25,7 +25,7 @@ in
 lib.mapAttrs (name: host: {
   imports = [ host ];
   networking.hostName = name;
-  # Readable by all, and in the store: only a test may do that.
+  # World-readable in the store, which is acceptable only in a test.
   environment.etc."blixard/cluster-secret".text = "a secret that every host of this test knows\n";
   services.blixard = carry { inherit vms settings; } // {
     enable = true;
@@ -39,7 +39,7 @@ lib.mapAttrs (name: host: {
         memory_mib = lib.mkDefault 2048;
         disk_mib = lib.mkDefault 4096;
       };
-      # Hosts of a test are virtual, and are paused only by tests that say so; there is no device to reset them.
+      # Test hosts are virtual, have no watchdog device, and are paused only by tests that do so explicitly.
       fence.allow_virtual_hosts = true;
       fence.watchdog = "none";
       vms.bridge = "br0";

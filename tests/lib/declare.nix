@@ -1,4 +1,4 @@
-# A claim's words about its VMs → services.blixard.vms, as real microvm.nix guests.
+# A scenario's VM declarations → services.blixard.vms, as real microvm.nix guests.
 { lib }:
 lib.mapAttrs (
   name: spec:

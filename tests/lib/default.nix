@@ -1,4 +1,4 @@
-# The NixOS tests: `checks` has one for each scenario that is to run there; `demo` is a program.
+# The NixOS tests: `checks` has one for each scenario that runs on NixOS; `demo` is a program.
 {
   lib,
   pkgs,
@@ -9,13 +9,13 @@
 }:
 let
   inherit (builtins) readFile;
-  # The scenarios that also run in NixOS VMs: all run on the rig, with the same units. A host takes a third of a gigabyte
-  # to evaluate, so these have few between them, and none uses what only the rig has.
+  # The scenarios that also run in NixOS VMs. All scenarios run on the rig, with the same units. Evaluating a host takes
+  # a third of a gigabyte, so these scenarios use few distinct hosts. None uses rig-only features.
   claims = lib.importJSON ./on-nixos.json;
   scenarios = import ./scenarios.nix { inherit lib; };
   describe = claim: cluster: import (scenarios.${claim} + "/nodes.nix") { inherit cluster; };
 
-  # A manifest's guests are what takes long to evaluate: claims with the same VMs share theirs.
+  # Guests are slow to evaluate, so scenarios with the same VMs share a manifest.
   key =
     {
       vms ? { },
@@ -56,7 +56,7 @@ let
         ./host.nix
       ];
     };
-  # Hosts are what takes memory to evaluate: claims about the same ones share a driver.
+  # Hosts take much memory to evaluate, so scenarios with the same hosts share a driver.
   drivers = lib.mapAttrs (_: sharing: (test "blixard" (lib.head sharing) "").driver) (
     lib.groupBy hostsOf claims
   );

@@ -1,4 +1,4 @@
-# Fails if a Nix example of these pages doesn't evaluate on a host, or is refused there.
+# Fails if a Nix example of these pages fails to evaluate on a host, or fails an assertion.
 {
   lib,
   pkgs,
@@ -21,7 +21,7 @@ let
       behindFences = lib.tail (lib.splitString "```nix\n" (lib.readFile page));
     in
     map (text: lib.head (lib.splitString "\n```" text)) behindFences;
-  # One that begins with an option is the inside of a module.
+  # An example that begins with an option is the body of a module.
   whole = text: if lib.hasPrefix "{" text then text else "{\n${text}\n}";
   module = text: import (builtins.toFile "example.nix" (whole text));
   # An example of one option of the VM `web`, or of an option of a host that has VMs.

@@ -1,15 +1,15 @@
-# The guest of the tests: answers HTTP on an address of its own with a line that holds the instance's name.
+# The test guest. It serves a line with the instance name over HTTP on its own address.
 {
-  # of the VM
+  # the VM's name
   name,
-  # how many there are to have an address
+  # the number of replicas that need an address
   replicas,
   # whether it uses the host's store
   sharesStore ? false,
 }:
 { lib, pkgs, ... }:
 let
-  # 192.168.1.N of replica 0; replica K has K more. The same as in ../prelude.py.
+  # 192.168.1.N of replica 0; replica K adds K. The same as in ../prelude.py.
   first =
     {
       web = 100;
@@ -38,7 +38,8 @@ in
       mountPoint = "/nix/.ro-store";
       readOnly = true;
     };
-    # A guest in a guest: emulated whether there is KVM or not. The machine "microvm" hangs now and then without it.
+    # A nested guest, always emulated, even if KVM is available. The "microvm" machine type occasionally hangs without
+    # KVM.
     cpu = "max";
     qemu = {
       package = pkgs.qemu_test;
@@ -67,7 +68,7 @@ in
       };
     }) replicas
   );
-  # With the boot's id, to tell one run of the guest from the next.
+  # Includes the boot ID, to distinguish runs of the guest.
   systemd.services.http = {
     description = "Answer with the host's name";
     wantedBy = [ "multi-user.target" ];

@@ -1,4 +1,4 @@
-# Guests as people write them: each is either honoured, or the build names the problem and its fix. Fails with the cases that differ.
+# Realistic guests: each is either honoured, or the build names the problem and its fix. Fails with the cases that differ.
 {
   lib,
   pkgs,
@@ -98,6 +98,6 @@ let
     ++ lib.optional (!lib.any (hasInfix "mx1") manifestFile.warnings) "lib.mkManifest drops warnings"
     ++ lib.optional (
       !lib.any (hasInfix "tap7-0") carrier.warnings
-    ) "a host that carries lib.mkManifest's result misses a renamed tap";
+    ) "a host that uses lib.mkManifest's result misses a renamed tap";
 in
 if failures == [ ] then runCommand "guests" { } "touch $out" else throw (lib.concatLines failures)

@@ -1,4 +1,4 @@
-# The needs of a host that is a NixOS VM: its address on a bridge that the guests' taps join.
+# Configuration of a host that is a NixOS VM: an address on a bridge that the guests' taps join.
 { config, pkgs, ... }:
 let
   inherit (config.networking) primaryIPAddress;

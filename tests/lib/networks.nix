@@ -1,4 +1,4 @@
-# What the module makes of address ranges and of br_netfilter. Fails with the cases whose result differs.
+# Tests the module's handling of address ranges and br_netfilter. Fails with the cases whose result differs.
 {
   lib,
   pkgs,

@@ -1,4 +1,4 @@
-# The configurations that the module must refuse, each with the words that it must say: fails with the cases that it lets through.
+# Configurations that the module must reject, each with its expected message. Fails with the cases that are accepted.
 {
   lib,
   pkgs,
@@ -26,7 +26,7 @@ let
   };
   guest = vm: { vms.web.config.microvm = vm; };
 
-  # A host that joins by a key of its own.
+  # A host that joins with a node key.
   declared = {
     clusterSecretFile = lib.mkForce null;
     nodeKeyFile = "/run/secrets/blixard-node";
@@ -35,9 +35,9 @@ let
     settings.cluster.authority = authority;
   };
 
-  # says → what of services.blixard must be refused so
+  # expected message → the services.blixard configuration that must be rejected
   cases = {
-    "the page has only one of a certificate and its key" = {
+    "only one of web.certificateFile and web.keyFile is set" = {
       web.keyFile = "/run/secrets/key";
     };
     "web.keyFile is in the Nix store" = {
@@ -47,24 +47,24 @@ let
     "web.useACMEHost names no certificate" = {
       web.useACMEHost = "alpha.example.org";
     };
-    "can't listen on port 443" = {
+    "cannot listen on port 443" = {
       web.enable = true;
       web.port = 443;
     };
-    "can't all have the host name \"mail\"" = {
+    "cannot all have the host name \"mail\"" = {
       vms.web = {
         replicas = 2;
         hostName = "mail";
         config = { };
       };
     };
-    "\"a key\" is no name of a credential" = {
+    "\"a key\" is not a valid credential name" = {
       vms.web = {
         credentials."a key" = "/run/secrets/key";
         config = { };
       };
     };
-    "can't be told any more which files to save" = {
+    "has prebuilt runners, to which savedFiles cannot be added" = {
       vms.web = ready // {
         savedFiles = [ "/var/lib/acme" ];
       };
@@ -75,49 +75,51 @@ let
         config = { };
       };
     };
-    "has ready runners, which can't be given credentials" = {
+    "has prebuilt runners, which cannot be given credentials" = {
       vms.web = ready // {
         credentials.key = "/run/secrets/key";
       };
     };
-    "is none of cluster.servers (beta)" = {
+    "is not listed in cluster.servers (beta)" = {
       settings.cluster.servers = lib.mkForce [ "beta@10.0.0.2:7420" ];
     };
-    "is first in cluster.servers, and so founds the cluster" = {
+    "is first in cluster.servers and bootstraps the cluster" = {
       settings.node.role = "worker";
     };
-    "vms would be ignored, as this host carries a manifest that is made elsewhere" = {
+    "vms would be ignored, because this host uses a prebuilt manifest" = {
       vms = { };
       manifestFile = runner "manifest";
     };
-    "it isn't known which VMs there are, and which are pinned" = {
+    "the VMs and their pinning are unknown" = {
       runners = "pinned";
       manifestFile = runner "manifest";
     };
-    "cluster.lease, nodes would be ignored, as this host declares no VMs" = {
+    "cluster.lease, nodes would be ignored, because this host declares no VMs" = {
       cluster.lease = "fast";
       nodes = { };
     };
-    "names a node twice" = {
+    "lists a host twice" = {
       settings.cluster.servers = [ "alpha@10.0.0.2:7420" ];
     };
-    "there is neither a cluster secret nor a join token nor a key" = {
+    "no cluster secret, join token or node key is set" = {
       clusterSecretFile = lib.mkForce null;
     };
-    "there is more than one of a cluster secret, a join token" = {
+    "more than one join credential is set" = {
       clusterTokenFile = "/run/secrets/blixard-token";
     };
-    "and a key of the node's own, and a node joins by one" = declared // {
+    "(cluster secret, join token, node key), but a host joins with exactly one" = declared // {
       clusterSecretFile = "/run/secrets/blixard";
     };
-    "knows the cluster by settings.cluster.authority" = removeAttrs declared [ "settings" ];
-    "a node with a key of its own, and no other" = {
+    "nodeKeyFile and settings.cluster.authority must be set together" = removeAttrs declared [
+      "settings"
+    ];
+    "settings.cluster.authority must be set together" = {
       settings.cluster.authority = authority;
     };
-    "declares a key for \"alpha\", which joins by that alone" = {
+    "declares a key for \"alpha\", so this host can join only with that key" = {
       inherit (declared) nodes;
     };
-    "there is a next cluster secret and no current one" = {
+    "a next cluster secret is set without a current secret" = {
       clusterSecretFile = lib.mkForce null;
       nextClusterSecretFile = "/run/secrets/blixard-next";
       clusterTokenFile = "/run/secrets/blixard-token";
@@ -141,10 +143,10 @@ let
     "systemd has /dev/watchdog open" = {
       settings.fence.watchdog = "/dev/watchdog";
     };
-    "\"Web_1\" isn't a DNS label" = {
+    "\"Web_1\" is not a DNS label" = {
       vms.Web_1 = ready;
     };
-    "isn't a DNS label of at most 57" = {
+    "is not a DNS label of at most 57" = {
       vms.${lib.concatStrings (lib.genList (_: "a") 58)} = ready;
     };
     "vms.web has neither config nor runners" = {
@@ -165,20 +167,20 @@ let
         runners = [ ];
       };
     };
-    "State services.blixard.vms.web.vcpus" = {
+    "Set services.blixard.vms.web.vcpus" = {
       vms.web.runners = ready.runners;
     };
     "db-0 and web-0 have the same runner" = {
       vms.web = ready;
       vms.db = ready;
     };
-    "its guest is built for ${system}, and not for ${otherSystem}" = {
+    "the guest is built for ${system}, not for ${otherSystem}" = {
       vms.web = {
         config = { };
         system = otherSystem;
       };
     };
-    "${system}, and not for riscv64-linux" = {
+    "${system}, not for riscv64-linux" = {
       vms.web.config.nixpkgs.hostPlatform = "riscv64-linux";
     };
     "Set microvm.vcpu" = {
@@ -187,13 +189,13 @@ let
         vcpus = 2;
       };
     };
-    "memoryMiB (96) is less than the guest has (512)" = {
+    "memoryMiB (96) is less than the guest's memory (512)" = {
       vms.web = {
         config.microvm.mem = 512;
         memoryMiB = 96;
       };
     };
-    "the hypervisor \"vfkit\" doesn't run on Linux" = guest { hypervisor = "vfkit"; };
+    "the hypervisor \"vfkit\" does not run on Linux" = guest { hypervisor = "vfkit"; };
     "each of its 2 replicas would have the address 10.0.0.9/24" = {
       vms.web = {
         replicas = 2;
@@ -203,7 +205,7 @@ let
         };
       };
     };
-    "\"br/0\" isn't a bridge's name" = guest {
+    "\"br/0\" is not a valid bridge name" = guest {
       interfaces = [
         {
           type = "bridge";
@@ -213,10 +215,10 @@ let
         }
       ];
     };
-    "\"02:00:00:00:00:1g\" isn't a MAC address" = {
+    "\"02:00:00:00:00:1g\" is not a MAC address" = {
       vms.web.config = tap "vm-web" "02:00:00:00:00:1g";
     };
-    "it uses /srv of its host, and could run on any" = guest {
+    "the VM uses /srv on its host, but is not pinned to a host" = guest {
       shares = [
         {
           tag = "data";
@@ -225,7 +227,7 @@ let
         }
       ];
     };
-    "the volume \"/var/x.img\" is in a directory of its host" = guest {
+    "the volume \"/var/x.img\" is in a host directory" = guest {
       volumes = [
         {
           image = "/var/x.img";
@@ -234,7 +236,7 @@ let
         }
       ];
     };
-    "it uses /var/x.img of its host" = guest {
+    "the VM uses /var/x.img on its host" = guest {
       volumes = [
         {
           image = "/var/x.img";
@@ -244,7 +246,7 @@ let
         }
       ];
     };
-    "it uses the PCI device 0000:01:00.0 of its host" = guest {
+    "the VM uses the PCI device 0000:01:00.0 on its host" = guest {
       devices = [
         {
           bus = "pci";
@@ -291,7 +293,7 @@ let
       vms.web.config = tap "vm" "02:00:00:00:00:10";
       vms.db.config = tap "vm" "02:00:00:00:00:11";
     };
-    "db-0 and web-1 have the same vsock id, 11" = {
+    "db-0 and web-1 have the same vsock CID, 11" = {
       vms.web = {
         config.microvm.vsock.cid = 10;
         replicas = 2;
@@ -300,8 +302,8 @@ let
     };
   };
 
-  # Values that no option takes; the module system says which one, in words that can't be caught here. What fits no other, as
-  # times of a lease or more replicas at least than there are, `blixard check-manifest` refuses when the system is built.
+  # Values of the wrong type. The module system's message cannot be captured here. `blixard check-manifest` rejects
+  # inconsistent values, such as lease durations or a minAvailable above replicas, at build time.
   unfit = {
     "vms.web.failover" = {
       vms.web = ready // {
@@ -339,7 +341,7 @@ let
     host: blixard:
     import ./alone.nix { inherit lib pkgs; } {
       imports = [ host ];
-      # People write it so. The cluster knows names in lower case.
+      # Users write host names like this. The cluster uses lower case.
       networking.hostName = "Alpha";
       systemd.settings.Manager.RuntimeWatchdogSec = "30s";
       services.blixard = lib.mkMerge [
@@ -365,11 +367,11 @@ let
     in
     (builtins.tryEval (builtins.deepSeq [ rendered.manifest rendered.config ] true)).success;
   wrong = lib.filterAttrs (says: blixard: !lib.hasInfix says (refused blixard)) cases;
-  # Right configurations.
+  # Valid configurations.
   needless = lib.concatMapStrings refused [
     { }
     declared
-    # A runner as people have it: the output of a derivation.
+    # A realistic runner: the output of a derivation.
     {
       vms.web = ready // {
         runners = [ (pkgs.writeText "runner" "") ];
@@ -378,9 +380,9 @@ let
   ];
   taken = lib.attrNames (lib.filterAttrs (_: fits) unfit);
 
-  # says → what of services.blixard is warned of so
+  # expected warning → the services.blixard configuration that must cause it
   doubtful = {
-    "at port 7421 (settings.cluster.servers), and it listens on port 7420" = {
+    "at port 7421 (settings.cluster.servers), but the agent listens on port 7420" = {
       settings.cluster.servers = lib.mkForce [ "alpha@10.0.0.1:7421" ];
     };
     "declares the bridge \"br7\"" = {
@@ -394,10 +396,10 @@ let
   zfs.zfs.enabled = true;
   unsaid = lib.attrNames (
     lib.filterAttrs (says: blixard: !lib.hasInfix says (warned blixard)) doubtful
-    // lib.optionalAttrs (warned { } != "") { "nothing, where all is right" = { }; }
+    // lib.optionalAttrs (warned { } != "") { "none for a valid configuration" = { }; }
   );
 
-  # A guest's own assertions and warnings are among its host's.
+  # A guest's own assertions and warnings are reported with its host's.
   withModule = module: {
     vms.web.config = {
       imports = [ module ];
@@ -430,22 +432,22 @@ let
 in
 assert lib.assertMsg (builtins.tryEval withTypo).success
   "A mistyped option is blamed on microvm.nix's version";
-assert lib.assertMsg isNamed "A guest's warnings and assertions don't name its VM";
+assert lib.assertMsg isNamed "A guest's warnings and assertions do not name its VM";
 assert lib.assertMsg (
   isWarnedOfZfs zfs && !isWarnedOfZfs (zfs // { kernelParams = [ "zfs.zfs_arc_max=1" ]; })
-) "A cache of ZFS without a limit is to be said, and one with a limit isn't";
-assert lib.assertMsg (!isMixed) "A guest with another microvm.nix is taken";
+) "The module must warn about an unlimited ZFS cache, and not about a limited cache";
+assert lib.assertMsg (!isMixed) "A guest with another microvm.nix is accepted";
 if wrong == { } && needless == "" && taken == [ ] && unsaid == [ ] && fits { vms.web = ready; } then
   runCommand "refusals" { } "touch $out"
 else
   throw (
-    lib.optionalString (taken != [ ]) "Taken as it is: ${toString taken}\n"
-    + lib.optionalString (unsaid != [ ]) "Not said as a warning: ${lib.concatStringsSep "; " unsaid}\n"
-    + lib.optionalString (needless != "") "What is right is refused: ${needless}\n"
-    + lib.optionalString (!fits { vms.web = ready; }) "What is right is not taken\n"
+    lib.optionalString (taken != [ ]) "Invalid values accepted: ${toString taken}\n"
+    + lib.optionalString (unsaid != [ ]) "Missing warnings: ${lib.concatStringsSep "; " unsaid}\n"
+    + lib.optionalString (needless != "") "Valid configuration rejected: ${needless}\n"
+    + lib.optionalString (!fits { vms.web = ready; }) "Valid values rejected\n"
     + lib.concatStrings (
       lib.mapAttrsToList (
-        says: blixard: "Not refused with '${says}' but with '${refused blixard}'\n"
+        says: blixard: "Expected a rejection with '${says}', got '${refused blixard}'\n"
       ) wrong
     )
   )

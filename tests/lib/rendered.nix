@@ -1,5 +1,5 @@
-# The files that tests/render writes down, as data: the module's units once, each claim's config and manifest, a host's defaults, and the
-# page of the module's options.
+# The data that tests/render writes: the module's units, each scenario's config and manifest, a host's defaults, and the
+# options page.
 {
   nixpkgs ? <nixpkgs>,
 }:
@@ -16,7 +16,7 @@ let
     meta.mainProgram = "blixard";
   };
 
-  # A store path as real ones are written (their alphabet lacks e), of a runner that isn't there.
+  # A well-formed store path (the hash alphabet has no e) for a runner that does not exist.
   runner =
     instance:
     let
@@ -44,7 +44,7 @@ let
   standIn = {
     services.blixard = { inherit package; };
   };
-  # Units take all of NixOS; what a claim's host says of Blixard doesn't.
+  # Units require a full NixOS evaluation. A scenario host's Blixard options do not.
   nixos =
     module:
     (import (nixpkgs + "/nixos/lib/eval-config.nix") {
@@ -84,7 +84,7 @@ let
     }
   ) directories;
 
-  # No more settings than it must have. It has a watchdog device, as no claim's host has.
+  # A host with only the required settings. Unlike scenario hosts, it has a watchdog device.
   byDefault = {
     networking.hostName = "alpha";
     services.blixard = {
@@ -101,7 +101,7 @@ let
 
   common = units hosts.one_host_runs_a_vm.alpha;
 
-  # The units that few hosts have, by their paths.
+  # Optional units, by path.
   own =
     host:
     let

@@ -40,7 +40,7 @@ let
       vm.config.microvm.registerWithMachined = true;
       warned = "systemd-machined";
     };
-    "a runner of the guest's own" = {
+    "a custom runner" = {
       vm.config.microvm.declaredRunner = pkgs.hello;
       warned = "declaredRunner";
     };

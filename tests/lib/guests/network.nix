@@ -32,7 +32,7 @@ let
     };
     "a macvtap that takes over its link" = {
       vm.config.microvm.interfaces = [ (macvtap "passthru") ];
-      refused = "it uses the interface eno1";
+      refused = "the VM uses the interface eno1";
     };
     "the host refers to a tap that is renamed" = {
       host = routedTap;

@@ -65,7 +65,7 @@ let
             }
           )
         ];
-        refused = "it uses /srv of its host";
+        refused = "the VM uses /srv on its host";
       };
       "a relative virtiofs source" = {
         vm = {
