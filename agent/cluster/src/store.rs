@@ -94,8 +94,8 @@ pub enum StoreError {
     Locked { path: PathBuf },
     #[error(
         "{} is not a Blixard store, or its header is corrupt\nhint: check node.data_dir; if the setting is correct, \
-         {anew}",
-        path.display(), anew = REPLACE_NODE_HINT
+         {hint}",
+        path.display(), hint = REPLACE_NODE_HINT
     )]
     ForeignFile { path: PathBuf },
     #[error(
@@ -104,9 +104,9 @@ pub enum StoreError {
     )]
     OtherFormat { path: PathBuf, version: u32 },
     #[error(
-        "the store {} is corrupt\nhint: {anew}; do not replace the store with an old copy, which lacks votes and \
+        "the store {} is corrupt\nhint: {hint}; do not replace the store with an old copy, which lacks votes and \
          writes that this host has acknowledged",
-        path.display(), anew = REPLACE_NODE_HINT
+        path.display(), hint = REPLACE_NODE_HINT
     )]
     Damaged {
         path: PathBuf,
@@ -114,7 +114,7 @@ pub enum StoreError {
         source: Box<redb::Error>,
     },
     #[error(
-        "the store {} is corrupt: row {row:?} is missing\nhint: {anew}", path.display(), anew = REPLACE_NODE_HINT
+        "the store {} is corrupt: row {row:?} is missing\nhint: {hint}", path.display(), hint = REPLACE_NODE_HINT
     )]
     DamagedRow { path: PathBuf, row: &'static str },
     #[error("cannot read the store {}", path.display())]
@@ -145,8 +145,8 @@ pub enum StoreError {
     #[error("cannot read {}: the file was {NEWER_AGENT_HINT}", path.display())]
     Newer { path: PathBuf },
     #[error(
-        "the snapshot {} exists, but its store is missing\nhint: put the store back if it was moved, or {anew}",
-        path.display(), anew = REPLACE_NODE_HINT
+        "the snapshot {} exists, but its store is missing\nhint: put the store back if it was moved, or {hint}",
+        path.display(), hint = REPLACE_NODE_HINT
     )]
     SnapshotAlone { path: PathBuf },
     #[error(

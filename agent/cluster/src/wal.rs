@@ -98,8 +98,8 @@ pub enum WalError {
     WriteAfterFailure,
     #[error(
         "{} is not a Blixard Raft log file, or its header is corrupt\nhint: check node.data_dir; if the setting is \
-         correct, {anew}",
-        path.display(), anew = REPLACE_NODE_HINT
+         correct, {hint}",
+        path.display(), hint = REPLACE_NODE_HINT
     )]
     ForeignFile { path: PathBuf },
     #[error(
@@ -109,14 +109,14 @@ pub enum WalError {
     NewerFormat { path: PathBuf, version: u32 },
     #[error(
         "the Raft log file {} is corrupt at byte {offset}, and the cause is not an interrupted final write\nhint: \
-         {anew}; do not replace the file with an old copy, which lacks votes and writes that this host has \
+         {hint}; do not replace the file with an old copy, which lacks votes and writes that this host has \
          acknowledged",
-        path.display(), anew = REPLACE_NODE_HINT
+        path.display(), hint = REPLACE_NODE_HINT
     )]
     Damaged { path: PathBuf, offset: u64 },
     #[error(
-        "the Raft log file {} is missing, but later files exist\nhint: put the file back if it was moved, or {anew}",
-        path.display(), anew = REPLACE_NODE_HINT
+        "the Raft log file {} is missing, but later files exist\nhint: put the file back if it was moved, or {hint}",
+        path.display(), hint = REPLACE_NODE_HINT
     )]
     MissingSegment { path: PathBuf },
     #[error("cannot read the record at byte {offset} of {}: the file was {NEWER_AGENT_HINT}", path.display())]

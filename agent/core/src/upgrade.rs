@@ -146,13 +146,13 @@ mod tests {
         let (state, mut agents) = with_agents([Some(agent(1, None)), Some(agent(2, None)), Some(agent(1, None))]);
         assert_eq!(agents.next_level(&state, DAY, 5 + DAY - 1), None);
         assert_eq!(agents.next_level(&state, DAY, 5 + DAY), Some(NEXT));
-        assert_eq!(agents.next_level(&state, 0, 5), Some(NEXT), "without patience, at once");
+        assert_eq!(agents.next_level(&state, 0, 5), Some(NEXT), "immediately without a delay");
         agents.reported(NodeId(3), AgentInfo::default());
         agents.refresh(&state, 9);
         assert_eq!(agents.next_level(&state, DAY, 2 * DAY), None, "one went back");
         agents.reported(NodeId(3), agent(1, None));
         agents.refresh(&state, DAY);
-        assert_eq!(agents.next_level(&state, DAY, DAY + 5), None, "and its time begins anew");
+        assert_eq!(agents.next_level(&state, DAY, DAY + 5), None, "and its delay restarts");
     }
 
     #[test]

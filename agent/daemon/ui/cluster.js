@@ -15,7 +15,7 @@ export const cluster = {
   hosts: /** @type {Map<string, Host>} */ (new Map()),
   instances: /** @type {Map<string, Instance>} */ (new Map()),
   /** Ordered from oldest to newest. */
-  events: /** @type {Happening[]} */ ([]),
+  events: /** @type {ClusterEvent[]} */ ([]),
 };
 
 /** @param {Status} status @param {boolean} isWhole */
@@ -41,7 +41,7 @@ function merged(rows, { changed, gone }) {
   return new Map(keyed.sort((one, other) => (one.key < other.key ? -1 : 1)).map(({ row }) => [row.name, row]));
 }
 
-/** Appends events, replacing those that a reconnect repeats. @param {Happening[]} events */
+/** Appends events, replacing those that a reconnect repeats. @param {ClusterEvent[]} events */
 export function takeEvents(events) {
   const earlier = cluster.events.filter((event) => event.number < (events[0]?.number ?? Infinity));
   cluster.events = [...earlier, ...events].slice(-MAX_EVENTS);
@@ -163,7 +163,7 @@ export function linked(text) {
   return sentence;
 }
 
-/** @param {Happening} event */
+/** @param {ClusterEvent} event */
 export function subject({ instance, vm, node }) {
   return h(
     "span",
@@ -172,9 +172,9 @@ export function subject({ instance, vm, node }) {
   );
 }
 
-/** Renders events as a list, newest first. @param {Happening[]} events */
+/** Renders events as a list, newest first. @param {ClusterEvent[]} events */
 export function story(events) {
-  /** @param {Happening} event */
+  /** @param {ClusterEvent} event */
   const told = (event) => [
     h(
       "div",

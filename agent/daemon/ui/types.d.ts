@@ -40,7 +40,7 @@ interface Instance {
   disk_mib: number;
 }
 
-type Happening = {
+type ClusterEvent = {
   number: number;
   at: number;
   kind: string;
@@ -75,13 +75,13 @@ interface Status {
 }
 
 interface InstanceDetails {
-  history: Happening[];
+  history: ClusterEvent[];
   explained: { instance: Instance; failover: string; verdicts: { node: string; obstacle: string }[] } | null;
   uses: { memory_bytes: number | null; processor_ns: number | null } | null;
 }
 
 interface HostDetails {
-  history: Happening[];
+  history: ClusterEvent[];
   loss: { moved: string[]; stranded: string[]; waiting: string[]; ends_quorum: boolean } | null;
 }
 

@@ -100,7 +100,7 @@ fn generated_code_matches_the_proto_files() {
         }
         assert!(
             std::fs::read_to_string(&committed).is_ok_and(|has| has == text),
-            "{} is not what proto/*.proto says: BLIXARD_WRITE=1 cargo test -p blixard-proto --test generated makes it anew",
+            "{} is out of date; regenerate it with BLIXARD_WRITE=1 cargo test -p blixard-proto --test generated",
             committed.display(),
         );
     }

@@ -181,7 +181,7 @@ impl Member {
             .identity()
             .expect("the identity can be read")
             .expect("the store has an identity");
-        Enrollment::decode_unchecked(&kept).map(|seat| seat.identity).expect("the identity can be decoded")
+        Enrollment::decode_unchecked(&kept).map(|enrollment| enrollment.identity).expect("the identity can be decoded")
     }
 }
 

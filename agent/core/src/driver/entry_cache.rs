@@ -244,7 +244,7 @@ mod tests {
         let mut cache = sample_cache();
         cache.checkpointed(checkpoint(6));
         cache.compact(0, 6);
-        assert!(cache.snapshot(0, 1).is_ok(), "the log goes on right behind it");
+        assert!(cache.snapshot(0, 1).is_ok(), "the log continues after the snapshot");
         cache.compact(0, 7);
         assert!(cache.snapshot(0, 1).is_err() && cache.wants_checkpoint(), "the seventh would be lacking");
     }

@@ -288,7 +288,7 @@ mod tests {
         let (mut fixture, mut grants) = armed_nodes(1);
         fixture.decide(Command::SetFailoverFrozen { is_frozen: true });
         assert_eq!(grants.expired(&fixture.state, at(90)), []);
-        assert_eq!(grant(&mut grants, &fixture, 1, 90), Ok(()), "who returns goes on");
+        assert_eq!(grant(&mut grants, &fixture, 1, 90), Ok(()), "a returning node keeps its lease");
         fixture.propose(Command::ResumeFailover);
         assert_eq!(grants.expired(&fixture.state, at(90)), []);
         assert_eq!(grants.expired(&fixture.state, at(90 + WAIT)), [fence(1, 1)]);
@@ -372,7 +372,7 @@ mod tests {
         assert_eq!(decided(&fixture, 4), None, "it is frozen already");
         assert_eq!(decided(&fixture, 2), Some(Command::SetFailoverFrozen { is_frozen: false }));
         fixture.propose(Command::ResumeFailover);
-        assert_eq!(decided(&fixture, 3), None, "a person has decided otherwise");
+        assert_eq!(decided(&fixture, 3), None, "an operator has overridden it");
         for node in 2..=3 {
             fixture.decide(fence(node, 1));
         }
@@ -407,7 +407,7 @@ mod tests {
             declared.cluster.lease = terms;
             fixture.propose(Command::OfferManifest {
                 manifest: declared,
-                from: ManifestOrigin::User("a person".to_owned()),
+                from: ManifestOrigin::User("an operator".to_owned()),
             });
             (1..=6).for_each(|node| _ = fixture.arm(node));
             let mut now = at(10);
@@ -429,7 +429,7 @@ mod tests {
                 assert_eq!(
                     grants.grant(&fixture.state, NodeId(node), NodeEpoch(2), now),
                     Ok(()),
-                    "who returns goes on"
+                    "a returning node keeps its lease"
                 );
             }
             let later = now.after(CHECK_INTERVAL);

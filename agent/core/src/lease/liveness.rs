@@ -106,7 +106,7 @@ mod tests {
         liveness.record_contact(NodeId(2), 1600);
         assert!(!is_unreachable(&liveness, 2099) && is_unreachable(&liveness, 2100));
         liveness.restart(3000);
-        assert!(!is_unreachable(&liveness, 3499), "a new leader counts anew");
+        assert!(!is_unreachable(&liveness, 3499), "a new leader restarts the count");
     }
 
     #[test]

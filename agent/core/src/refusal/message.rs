@@ -66,7 +66,7 @@ impl Refusal {
                 format!("{node} has not rejoined since the cluster was recovered, and may still run VMs")
             }
             Self::RemoveUnreachable { node, instances } => {
-                format!("{node} does not answer, and may still run {instances}")
+                format!("{node} is unreachable, and may still run {instances}")
             }
             Self::RemovalLosesVolumes { node, instances } => {
                 format!("the volumes of {instances} are on {node} and would be lost")
@@ -134,7 +134,7 @@ impl Refusal {
             Self::NodeUnschedulable { node, availability } => format!("host {node} is {availability}"),
             Self::NodeNotRegistered { node } => format!("host {node} has not registered"),
             Self::NodeLeaving { node } => format!("host {node} is being removed"),
-            Self::NodeUnreachable { node } => format!("host {node} does not answer"),
+            Self::NodeUnreachable { node } => format!("host {node} is unreachable"),
             Self::NodeNotArmed { node } => format!("the fence of {node} is not armed"),
             Self::NodeEpochMismatch { node, epoch, expected } => {
                 format!("{node} is armed at epoch {epoch}, but the placement is from epoch {expected}")
@@ -283,7 +283,7 @@ impl Refusal {
     pub fn one_line(&self) -> String {
         let message = self.message();
         match self.hint() {
-            Some(hint) => format!("{message}; {hint}"),
+            Some(hint) => format!("{message}; hint: {hint}"),
             None => message,
         }
     }

@@ -102,7 +102,7 @@ fn is_about_to_be_placed(state: &State, verdicts: &[(NodeId, Option<UnfitReason>
 /// Summarises why no node was chosen, with a short reason per node.
 fn pending_reason(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> String {
     if let Some(names) = absent_names(state) {
-        return format!("may still be running on {names}; see `blixard status` for what to do");
+        return format!("VMs may still be running on {names}; see `blixard status` for what to do");
     }
     if is_about_to_be_placed(state, verdicts) {
         return ABOUT_TO_BE_PLACED.to_owned();

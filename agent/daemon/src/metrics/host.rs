@@ -45,7 +45,7 @@ pub fn usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
     scrape
         .rows([usage], |_| host_labels(host))
         .add("blixard_machine_cpus", "Number of CPUs of the machine.", |usage| number(usage.cpus))
-        .add("blixard_machine_cpu_seconds_total", "CPU time used by the instance.", |usage| number(usage.busy_ns) / 1e9)
+        .add("blixard_machine_cpu_seconds_total", "CPU time used by the machine.", |usage| number(usage.busy_ns) / 1e9)
         .add("blixard_machine_memory_bytes", "Total memory of the machine.", |usage| number(usage.memory_bytes))
         .add("blixard_machine_memory_free_bytes", "Available memory of the machine.", |usage| {
             number(usage.free_memory_bytes)

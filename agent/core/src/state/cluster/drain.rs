@@ -232,7 +232,7 @@ mod tests {
         assert_eq!(move_to(&mut fixture, "web-0", 1, false), Reply::Done);
         set(&mut fixture, 1, Availability::Rebooting);
         set(&mut fixture, 1, Availability::Active);
-        assert!(!fixture.state.is_evacuating(NodeId(1)), "a person has said otherwise");
+        assert!(!fixture.state.is_evacuating(NodeId(1)), "an operator has overridden it");
     }
 
     #[test]
@@ -408,7 +408,7 @@ mod tests {
         );
         set(&mut fixture, 1, Availability::Active);
         fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: false });
-        assert_refused(&move_to(&mut fixture, "web-0", 1, false), &["does not answer"]);
+        assert_refused(&move_to(&mut fixture, "web-0", 1, false), &["is unreachable"]);
         fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: true });
         let other = 2;
         assert_eq!(move_to(&mut fixture, "db-0", other, true), Reply::Done);

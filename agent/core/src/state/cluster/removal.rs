@@ -214,7 +214,7 @@ mod tests {
         fixture.decide(Command::PlaceTask { task: TaskId(1), node: NodeId(1) });
         assert_refused(&fixture.propose(remove_dead(1)), &["node1 is reachable", "--dead"]);
         mark_unreachable(&mut fixture, 1);
-        assert_refused(&fixture.propose(remove(1)), &["node1 does not answer", "web-0", "--dead"]);
+        assert_refused(&fixture.propose(remove(1)), &["node1 is unreachable", "web-0", "--dead"]);
         fixture.settle();
         assert_eq!(fixture.node_of("web-0"), Some(1), "nothing is placed elsewhere before");
         assert_eq!(fixture.propose(remove_dead(1)), Reply::Done);

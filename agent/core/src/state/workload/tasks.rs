@@ -375,7 +375,7 @@ mod tests {
         run(&mut fixture, TaskOptions { retries: 1, ..TaskOptions::default() });
         fixture.settle();
         fixture.propose(Command::CancelTask { task: TaskId(3) });
-        assert_eq!(fixture.state.tasks().len(), 3, "nobody tries again what a person has cancelled");
+        assert_eq!(fixture.state.tasks().len(), 3, "a cancelled task is not retried");
     }
 
     #[test]
