@@ -40,21 +40,21 @@ Examples:
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Show a VM, and how much memory and processor time it uses
+    /// Show the details of a VM, including its memory and CPU usage
     #[command(after_long_help = "\
 Examples:
   blixard vm show web
   blixard vm show web-0 --json")]
     Show {
-        /// Name of a VM, or of one instance of it, such as web-0
+        /// Name of a VM or an instance, such as web or web-0
         name: String,
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// List the volumes of VMs, and the host that has each
+    /// List the volumes of VMs and their hosts
     ///
-    /// The volumes of a VM that isn't declared any more are kept for it. Volumes that were given up are set aside on their
-    /// host: delete the directory there to free the room.
+    /// Volumes are kept when their VM is no longer declared. Abandoned volumes are set aside on their host; delete the
+    /// directory there to free the space.
     #[command(after_long_help = "\
 Examples:
   blixard vm volumes
@@ -63,18 +63,19 @@ Examples:
         #[command(flatten)]
         options: ReadOptions,
     },
-    /// Take a VM of microvm.nix' host module over, with its volumes
+    /// Adopt a VM and its volumes from the microvm.nix host module
     ///
-    /// Run this on its host. Nothing is changed without --yes, and the VM's directory stays as it is in any case.
+    /// Run this command on the VM's host. Without --yes, it only prints the plan. The VM's original directory is never
+    /// modified.
     #[command(after_long_help = "\
 Examples:
-  blixard vm adopt web          # shows the steps, and the VM's new declaration
+  blixard vm adopt web          # print the plan and the VM's new configuration
   blixard vm adopt web --yes")]
     Adopt(AdoptArgs),
-    /// Create a VM that no manifest declares
+    /// Create a VM without a manifest
     ///
-    /// No manifest changes or removes the VM: `blixard vm start`, `stop` and `rm` do. Its host needs the runner in its
-    /// Nix store, or a substituter that has it.
+    /// Manifests never change or remove this VM. Manage it with `blixard vm start`, `stop` and `rm`. The runner must be
+    /// in the host's Nix store or available from a substituter.
     #[command(after_long_help = "\
 Examples:
   nix build .#nixosConfigurations.scratch.config.microvm.declaredRunner
@@ -91,9 +92,9 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Stop a VM until `blixard vm start`
+    /// Stop a VM
     ///
-    /// It stays stopped when a manifest changes it.
+    /// The VM stays stopped until `blixard vm start`, even if a manifest changes its configuration.
     #[command(after_long_help = "\
 Examples:
   blixard vm stop web
@@ -104,42 +105,43 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Stop an instance and start it again on the same host, and wait until it runs
+    /// Restart a VM or an instance on the same host
     ///
-    /// With the name of a VM, all its instances are restarted, one after the other.
+    /// The instances of a VM are restarted one at a time. The command waits until each instance is running.
     #[command(after_long_help = "\
 Examples:
   blixard vm restart web-0
   blixard vm restart web")]
     Restart(restart::RestartArgs),
-    /// Halt a VM where it runs
+    /// Pause a running VM
     ///
-    /// It keeps its memory and uses no CPU time. It runs again after `blixard vm resume`, or when it is restarted, for example on
-    /// another host. On resume, the host sets the guest's wall clock if the guest has the login module.
+    /// A paused VM keeps its memory and uses no CPU time. It stays paused until `blixard vm resume` or until it is
+    /// restarted, for example on another host. On resume, the host sets the guest's wall clock if the guest has the
+    /// login module.
     #[command(after_long_help = "\
 Examples:
   blixard vm pause web-0
   blixard vm resume web-0")]
     Pause {
-        /// Name of a VM, or of one instance of it, such as web-0
+        /// Name of a VM or an instance, such as web or web-0
         name: String,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Have a paused VM go on
+    /// Resume a paused VM
     #[command(after_long_help = "\
 Examples:
   blixard vm resume web-0")]
     Resume {
-        /// Name of a VM, or of one instance of it, such as web-0
+        /// Name of a VM or an instance, such as web or web-0
         name: String,
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Have a VM take its newest declaration
+    /// Update a VM to its latest configuration
     ///
-    /// VMs do that by themselves, one instance after the other, unless their updatePolicy is another one. A declaration
-    /// that has failed is tried again.
+    /// By default, VMs are updated automatically, one instance at a time. Use this command if the VM's updatePolicy
+    /// disables that, or to retry a failed update.
     #[command(after_long_help = "\
 Examples:
   blixard vm update web")]
@@ -149,10 +151,10 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Have a VM go back to its earlier declaration
+    /// Roll back a VM to its previous configuration
     ///
-    /// Its instances are restarted one after the other. The VM stays there until its declaration changes, or until
-    /// `blixard vm update`.
+    /// The instances are restarted one at a time. The rollback stays in effect until the VM's configuration changes or
+    /// you run `blixard vm update`.
     #[command(after_long_help = "\
 Examples:
   blixard vm rollback web")]
@@ -162,16 +164,18 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Move an instance to another host, and wait until it runs there
+    /// Move an instance to another host by restarting it there
     ///
-    /// The instance is stopped once the other host has its runner, and then boots there. It may be moved on later, as when that host is drained.
+    /// This is not a live migration. The target host fetches the runner, and then the instance is shut down and boots
+    /// on the target host. The command waits until the instance is running. The instance is not pinned, so it can move
+    /// again, for example when that host is drained.
     #[command(after_long_help = "\
 Examples:
   blixard vm move web-0 --to beta")]
     Move(MoveArgs),
-    /// Stop a VM and remove it
+    /// Remove a VM, stopping it first
     ///
-    /// This works for VMs of `blixard vm create`. Remove the others from the manifest.
+    /// This applies to VMs created with `blixard vm create`. To remove any other VM, delete it from the manifest.
     #[command(after_long_help = "\
 Examples:
   blixard vm rm scratch")]
@@ -183,7 +187,7 @@ Examples:
     },
 }
 
-/// A VM in the words of the manifest, which docs/formats.md explains.
+/// The fields of a VM in a manifest; see docs/formats.md.
 #[derive(Args, Debug)]
 #[command(override_usage = "blixard vm create <NAME> --runner <PATH>... --vcpus <N> --memory <SIZE> [OPTIONS]")]
 pub struct CreateArgs {
@@ -192,48 +196,48 @@ pub struct CreateArgs {
     /// Store path of a microvm.nix runner; one for each replica
     #[arg(long = "runner", value_name = "PATH", required = true, num_args = 1..)]
     runners: Vec<StorePath>,
-    /// Virtual CPUs; at most as many as the host has CPUs
+    /// Number of virtual CPUs, up to the host's CPU count
     #[arg(long, value_name = "N")]
     vcpus: u32,
-    /// Memory of the guest, such as 512M or 1.5G; a bare number is MiB, and 1G is 1024M
+    /// Guest memory, such as 512M or 1.5G; a bare number is MiB, and 1G is 1024M
     #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
     memory: u64,
-    /// Memory that the hypervisor takes on top, such as 64M [default: by hypervisor]
+    /// Additional memory for the hypervisor, such as 64M [default: depends on the hypervisor]
     #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
     memory_overhead: Option<u64>,
-    /// Memory that the guest can be given while it runs, such as 512M
+    /// Memory that can be hotplugged into the running guest, such as 512M
     #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
     hotplug: u64,
-    /// Disk space that the volumes take, such as 10G; a bare number is MiB
+    /// Disk space for the volumes, such as 10G; a bare number is MiB
     #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
     disk: u64,
     /// Hypervisor that the runner starts
     #[arg(long, value_name = "NAME", default_value = "qemu")]
     #[arg(value_parser = one_of::<Hypervisor>(Hypervisor::ALL.map(Hypervisor::as_str)))]
     hypervisor: Hypervisor,
-    /// Machine type of the host, as Nix names it
+    /// Nix system type of the host, such as `x86_64-linux`
     #[arg(long, value_name = "NAME", default_value_t = blixard_host::inventory::system())]
     system: String,
-    /// Run it also on hosts without /dev/kvm
+    /// Allow hosts without /dev/kvm
     #[arg(long)]
     no_kvm: bool,
     /// Label that a host must have; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
-    /// Host on which alone it is to run
+    /// Pin the VM to this host
     #[arg(long, value_name = "HOST")]
     host: Option<NodeName>,
-    /// When to start it again after it has ended
-    #[arg(long, value_name = "WHEN", default_value = "always")]
+    /// Restart policy for when the VM exits
+    #[arg(long, value_name = "POLICY", default_value = "always")]
     #[arg(value_parser = one_of::<RestartPolicy>(["always", "on-failure", "never"]))]
     restart: RestartPolicy,
-    /// Wait for the runner to tell systemd that the guest is up
+    /// Wait for the runner to notify systemd that the guest has booted
     #[arg(long)]
     notifies: bool,
-    /// Address at which it answers once it is ready, such as `tcp://192.168.1.21:5432` or `http://192.168.1.21/health`
+    /// Readiness check, such as `tcp://192.168.1.21:5432` or `http://192.168.1.21/health`
     #[arg(long, value_name = "CHECK")]
     ready: Option<HealthCheck>,
-    /// Address at which it answers for as long as it lives, such as `tcp://192.168.1.21:22`: else it is restarted
+    /// Liveness check, such as `tcp://192.168.1.21:22`; the VM is restarted if the check fails
     #[arg(long, value_name = "CHECK")]
     live: Option<HealthCheck>,
     /// Kill a guest that is not ready after this time [default: 15m for --notifies, unlimited for --ready]
@@ -242,17 +246,17 @@ pub struct CreateArgs {
     /// Kill a guest that has not shut down after this time [default: 150s]
     #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
     stop_timeout: Option<NonZeroU16>,
-    /// Start it elsewhere when its host is lost, or wait until a person confirms that the host is dead
+    /// Failover policy; with manual, an operator must first confirm that the lost host is dead
     #[arg(long, value_name = "POLICY", default_value = "automatic")]
     #[arg(value_parser = one_of::<Failover>(["automatic", "manual"]))]
     failover: Failover,
-    /// Priority from 0 to 1000: VMs with the highest get a host first
+    /// Priority from 0 to 1000; VMs with a higher priority are placed first
     #[arg(long, value_name = "N", default_value_t)]
     priority: Priority,
-    /// Replicas that keep running while hosts are drained [default: all but one]
+    /// Minimum number of replicas that keep running during a drain [default: all but one]
     #[arg(long, value_name = "N")]
     min_available: Option<u16>,
-    /// Create it stopped, until `blixard vm start`
+    /// Create the VM without starting it
     #[arg(long)]
     stopped: bool,
     #[command(flatten)]
@@ -335,7 +339,7 @@ async fn measure(options: &ReadOptions, named: &[proto::Instance]) -> Result<Vec
     let mut usage = Vec::new();
     for pending in pending {
         usage.push(match pending {
-            Some(task) => Some(task.await.expect("asking doesn't panic")),
+            Some(task) => Some(task.await.expect("the usage query does not panic")),
             None => None,
         });
     }
@@ -346,10 +350,10 @@ async fn measure_one(mut client: Client, instance: String) -> Result<proto::Meas
     match tokio::time::timeout(MEASURE_TIMEOUT, client.measure(proto::MeasureRequest { instance })).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-            Err("this host's agent is older than this command: restart it with `systemctl restart blixard`".to_owned())
+            Err("this host's agent is older than the CLI; run `systemctl restart blixard`".to_owned())
         }
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {} s", MEASURE_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("timed out after {} s", MEASURE_TIMEOUT.as_secs())),
     }
 }
 
@@ -361,13 +365,13 @@ async fn volumes(options: &ReadOptions) -> CliResult {
 }
 
 async fn create(args: &CreateArgs) -> CliResult {
-    let json = serde_json::to_vec(&args.spec()?).expect("a VM has only text and numbers");
+    let json = serde_json::to_vec(&args.spec()?).expect("a VM spec contains only strings and numbers");
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let must = proto::Presence::Absent.into();
     let request = proto::PutVmRequest { name: args.name.to_string(), json, running: !args.stopped, must };
     client.put_vm(request).await.map_err(CliError::Rpc)?;
-    let but = if args.stopped { ", and is stopped" } else { "" };
-    args.options.output.print_message(&format!("{} is created{but}", args.name))
+    let suffix = if args.stopped { " but not started" } else { "" };
+    args.options.output.print_message(&format!("{} was created{suffix}", args.name))
 }
 
 async fn set_running(options: &WriteOptions, name: &VmName, running: bool) -> CliResult {
@@ -383,7 +387,7 @@ async fn pause(options: &WriteOptions, name: &str, paused: bool) -> CliResult {
     for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {
         let request = proto::SetInstancePausedRequest { instance: instance.clone(), paused };
         client.set_instance_paused(request).await.map_err(CliError::Rpc)?;
-        options.output.print_message(&format!("{instance} {}", if paused { "is paused" } else { "goes on" }))?;
+        options.output.print_message(&format!("{instance} {}", if paused { "is paused" } else { "was resumed" }))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -391,14 +395,14 @@ async fn pause(options: &WriteOptions, name: &str, paused: bool) -> CliResult {
 async fn update_or_roll_back(options: &WriteOptions, vm: &VmName, back: bool) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     client.steer_rollout(proto::SteerRolloutRequest { vm: vm.to_string(), back }).await.map_err(CliError::Rpc)?;
-    let to = if back { "goes back to its earlier declaration" } else { "takes its newest declaration" };
+    let to = if back { "rolled back to its previous" } else { "updated to its latest" };
     options
         .output
-        .print_message(&format!("{vm} {to}, one instance after the other: `blixard status` shows how far it is"))
+        .print_message(&format!("{vm} is being {to} configuration, one instance at a time; see `blixard status`"))
 }
 
 async fn remove(options: &WriteOptions, name: &VmName) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     client.remove_vm(proto::RemoveVmRequest { name: name.to_string() }).await.map_err(CliError::Rpc)?;
-    options.output.print_message(&format!("{name} is removed; what runs of it is being stopped"))
+    options.output.print_message(&format!("{name} was removed; its instances are being stopped"))
 }

@@ -24,28 +24,30 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
-    /// Bring in the disk of another machine, for a VM that isn't declared yet
+    /// Import a disk image or block device as a volume of a new VM
     ///
-    /// It becomes a volume on this host. Declare the VM afterwards, with a volume of that name: it starts on this host, with the
-    /// data. The source isn't changed; nothing may write to it meanwhile.
+    /// The disk is copied to this host. Afterwards, declare the VM with a volume of the same image name. The VM then
+    /// starts on this host with the imported data. The source is not modified, and must not be written to during the
+    /// import.
     #[command(after_long_help = "\
 Examples:
   blixard volume import db /dev/pve/vm-101-disk-0
   blixard volume import db db.qcow2 --partition 1
   blixard volume import db logs.img --image logs.img    # a second disk")]
     Import(import::ImportArgs),
-    /// Back the volumes of VMs up, also while they run
+    /// Back up the volumes of running or stopped VMs
     ///
-    /// All volumes of an instance are copied as they are at one moment. Run this on the host that has them; `blixard vm volumes` lists
-    /// the hosts. A VM that runs under another hypervisor than QEMU has to be paused or stopped meanwhile.
+    /// All volumes of an instance are copied from the same point in time. Run this command on the host that stores
+    /// them; `blixard vm volumes` lists the hosts. With a hypervisor other than QEMU, the VM must be paused or stopped
+    /// during the backup.
     #[command(after_long_help = "\
 Examples:
   blixard volume backup --to /mnt/backup             # all VMs with volumes on this host
   blixard volume backup db --to /mnt/backup --keep 7")]
     Backup(backup::VolumeBackupArgs),
-    /// Give a stopped VM the volumes of a backup
+    /// Restore the volumes of a stopped VM from a backup
     ///
-    /// The present volumes are set aside, and stay on the disk. Run this on the host that has them.
+    /// The current volumes are set aside and remain on disk. Run this command on the host that stores them.
     #[command(after_long_help = "\
 Examples:
   blixard vm stop db && blixard volume restore db --from /mnt/backup && blixard vm start db
@@ -119,7 +121,7 @@ async fn local_instances(
 
 /// Waits for the agent to report an instance's volumes on this host. Returns `false` after `REPORT_TIMEOUT`.
 async fn wait_until_reported(options: &WriteOptions, instance: &InstanceId, own: &NodeName) -> Result<bool, CliError> {
-    options.output.print_progress("waiting until the cluster knows the volume\n")?;
+    options.output.print_progress("waiting for the agent to report the volume\n")?;
     let begun = Instant::now();
     while !volumes_of(options, instance).await?.iter().any(|volumes| volumes.node == own.as_str()) {
         if begun.elapsed() > REPORT_TIMEOUT {

@@ -20,13 +20,13 @@ const NOTICE_DELAY: Duration = Duration::from_secs(2);
 pub struct MoveArgs {
     /// Name of an instance, such as web-0, or of a VM that has one instance
     instance: String,
-    /// Name of the host
+    /// Name of the target host
     #[arg(long, value_name = "HOST")]
     to: NodeName,
-    /// Move it though it has volumes, without the data in them
+    /// Move the instance even if it has volumes, leaving their data behind
     #[arg(long)]
     abandon_volumes: bool,
-    /// Return at once; the move goes on, and the other host gets the runner only once the instance is stopped
+    /// Do not wait for the move; the target host then fetches the runner only after the instance has stopped
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -47,7 +47,7 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
         return options.output.print_message(&format!("{name} is being moved to {to}"));
     }
     let progress = |status: &proto::StatusReply| move_progress(&name, to.as_str(), generation, status);
-    watch(progress, client, options.path(), options.output, |_| format!("{name} runs on {to}")).await
+    watch(progress, client, options.path(), options.output, |_| format!("{name} is running on {to}")).await
 }
 
 /// Prefetches the runner on the target host, because the instance is down from the move until it has booted there.
@@ -65,11 +65,11 @@ async fn prefetch_runner(client: &mut Client, moved: proto::Instance, to: &NodeN
     let fetched = if let Ok(fetched) = tokio::time::timeout(NOTICE_DELAY, &mut fetched).await {
         fetched
     } else {
-        eprintln!("{to} gets the runner of {instance}, which runs on meanwhile");
+        eprintln!("{to} is fetching the runner of {instance}; the instance keeps running");
         fetched.await
     };
     let why = |status: tonic::Status| {
-        let why = format!("{to} can't get the runner of {instance}, which runs on: {}", status.message());
+        let why = format!("cannot fetch the runner on {to}, so {instance} was not moved: {}", status.message());
         CliError::Rpc(tonic::Status::new(status.code(), why))
     };
     fetched.map(drop).map_err(why)
@@ -80,7 +80,7 @@ pub(super) fn move_progress(name: &str, to: &str, generation: u64, status: &prot
     let shown = status.instances.iter().find(|shown| shown.name == name);
     let Some(shown) = shown.filter(|shown| shown.state() != Some(InstanceState::Stopped) || !shown.node.is_empty())
     else {
-        return WaitState::Failed(format!("{name} is not to run any more"));
+        return WaitState::Failed(format!("{name} was stopped or removed"));
     };
     let proto::Instance { node, state, reason, .. } = shown;
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
@@ -89,10 +89,10 @@ pub(super) fn move_progress(name: &str, to: &str, generation: u64, status: &prot
         // The generation also changes if the instance is placed again before the move takes effect.
         Some(InstanceState::Stopping | InstanceState::Pending) => still,
         _ if shown.generation <= generation => still,
-        _ if node != to => WaitState::Failed(format!("{to} won't do any more for {name}, which is on {node} now")),
+        _ if node != to => WaitState::Failed(format!("{name} was placed on {node}: {to} can no longer run it")),
         Some(InstanceState::Running) => WaitState::Done,
         Some(InstanceState::Stopped | InstanceState::Failed) => {
-            WaitState::Failed(format!("{name} is on {to}, and is {state} there{why}"))
+            WaitState::Failed(format!("{name} is {state} on {to}{why}"))
         }
         Some(InstanceState::Starting | InstanceState::Unready | InstanceState::Paused | InstanceState::Unknown)
         | None => still,
@@ -116,12 +116,12 @@ mod tests {
             }
         };
         assert_eq!(progress(3, "alpha", "stopping"), "web-0 is stopping");
-        assert_eq!(progress(4, "alpha", "stopping"), "web-0 is stopping", "it was placed anew before it was stopped");
+        assert_eq!(progress(4, "alpha", "stopping"), "web-0 is stopping", "placed again before the stop");
         assert_eq!(progress(3, "", "pending"), "web-0 is pending");
         assert_eq!(progress(4, "beta", "starting"), "web-0 is starting");
         assert_eq!(progress(4, "beta", "running"), "done");
-        assert_eq!(progress(4, "gamma", "starting"), "never: beta won't do any more for web-0, which is on gamma now");
-        assert_eq!(progress(3, "", "stopped"), "never: web-0 is not to run any more");
-        assert_eq!(progress(4, "beta", "failed"), "never: web-0 is on beta, and is failed there");
+        assert_eq!(progress(4, "gamma", "starting"), "never: web-0 was placed on gamma: beta can no longer run it");
+        assert_eq!(progress(3, "", "stopped"), "never: web-0 was stopped or removed");
+        assert_eq!(progress(4, "beta", "failed"), "never: web-0 is failed on beta");
     }
 }

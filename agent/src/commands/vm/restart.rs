@@ -20,7 +20,7 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Args, Debug)]
 pub struct RestartArgs {
-    /// Name of a VM, or of one instance of it, such as web-0
+    /// Name of a VM or an instance, such as web or web-0
     name: String,
     #[command(flatten)]
     options: WriteOptions,
@@ -33,7 +33,7 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
         named.iter().find(|instance| instance.state() == Some(InstanceState::Stopped) && instance.node.is_empty())
     {
         return Err(CliError::Aborted(format!(
-            "{} is stopped: `blixard vm start {}` starts it",
+            "{} is stopped\nhint: run `blixard vm start {}`",
             stopped.name, stopped.vm
         )));
     }
@@ -41,7 +41,7 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
         if place > 0 {
             args.options
                 .output
-                .print_progress(&format!("{instance} is next, in {} s\n", RESTART_INTERVAL.as_secs()))?;
+                .print_progress(&format!("restarting {instance} in {} s\n", RESTART_INTERVAL.as_secs()))?;
             tokio::time::sleep(RESTART_INTERVAL).await;
         }
         restart_one(client.clone(), args, instance).await?;
@@ -56,5 +56,5 @@ async fn restart_one(mut client: Client, args: &RestartArgs, instance: &str) -> 
         let node = status.instances.iter().find(|shown| shown.name == instance).map(|shown| shown.node.clone());
         move_progress(instance, &node.unwrap_or_default(), generation, status)
     };
-    watch(progress, client, args.options.path(), args.options.output, |_| format!("{instance} runs again")).await
+    watch(progress, client, args.options.path(), args.options.output, |_| format!("{instance} was restarted")).await
 }

@@ -24,13 +24,13 @@ pub struct AdoptArgs {
     /// Name of the VM in the cluster, if it differs
     #[arg(long, value_name = "NAME")]
     name: Option<VmName>,
-    /// Do it. Without this it is only shown.
+    /// Adopt the VM instead of only printing the plan
     #[arg(long)]
     yes: bool,
-    /// Directory of microvm.nix, as in `microvm.stateDir`
+    /// State directory of microvm.nix, as in `microvm.stateDir`
     #[arg(long, value_name = "DIR", default_value = "/var/lib/microvms")]
     from: PathBuf,
-    /// Configuration of this host
+    /// Configuration file of this host
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
@@ -54,16 +54,16 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
     change_unit("stop", &unit).map_err(CliError::Adopt)?;
     let adopted = copy_images(args, &config, &instance).await;
     if adopted.is_err() && was_active {
-        options.output.print_progress(&format!("{unit} is started again\n"))?;
+        options.output.print_progress(&format!("restarting {unit}\n"))?;
         change_unit("start", &unit).map_err(CliError::Adopt)?;
     }
     let copied = match adopted?.as_slice() {
-        [] => "it has no images to copy".to_owned(),
-        images => format!("its volumes are copied ({})", images.join(", ").escape_debug()),
+        [] => "has no images to copy".to_owned(),
+        images => format!("its volumes were copied ({})", images.join(", ").escape_debug()),
     };
     let (old, declaration) = (old.as_str(), declaration.trim_end());
     options.output.print_message(&format!(
-        "{old} has stopped, and {copied}. Declare it now, and switch this host:\n\n{declaration}"
+        "{old} has stopped, and {copied}. Declare the VM as follows, then run `nixos-rebuild switch`:\n\n{declaration}"
     ))
 }
 
@@ -95,7 +95,7 @@ async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -
 fn plan(source: &Source, name: Option<&VmName>, to: &Path, declaration: &str) -> String {
     let (old, unit) = (source.name.as_str(), source.unit());
     let renamed = name.map_or_else(String::new, |name| format!(" --name {name}"));
-    let mut text = format!("`blixard vm adopt {old}{renamed} --yes` does this:\n  stop {unit}\n");
+    let mut text = format!("`blixard vm adopt {old}{renamed} --yes` will:\n  stop {unit}\n");
     for (name, image) in &source.images {
         let (mib, from) = (image.bytes.div_ceil(1 << 20), image.path.to_string_lossy());
         let _ = writeln!(
@@ -106,7 +106,7 @@ fn plan(source: &Source, name: Option<&VmName>, to: &Path, declaration: &str) ->
             to.display()
         );
     }
-    let _ = write!(text, "\nThen declare the VM, and switch this host:\n\n{declaration}");
+    let _ = write!(text, "\nThen declare the VM as follows, and run `nixos-rebuild switch`:\n\n{declaration}");
     let directory = source.directory.display();
-    text + &format!("\n{directory} stays as it is: `systemctl start {unit}` goes back, until the switch.")
+    text + &format!("\n{directory} is not modified. To revert before the switch, run `systemctl start {unit}`.")
 }

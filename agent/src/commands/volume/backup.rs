@@ -25,18 +25,18 @@ use crate::values::duration;
 
 #[derive(Args, Debug)]
 pub struct VolumeBackupArgs {
-    /// VMs or instances; all that have volumes on this host, if none is named
+    /// VMs or instances to back up [default: all with volumes on this host]
     names: Vec<String>,
-    /// Directory that gets the backups, such as a mounted network share
+    /// Destination directory, such as a mounted network share
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    /// Number of backups of each instance that stay there; earlier ones are removed
+    /// Number of backups to keep for each instance; older backups are removed
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
-    /// Have `blixard status` report a problem if there is no newer backup after this time
+    /// Report a problem in `blixard status` if no newer backup is made within this time
     #[arg(long, value_name = "TIME", value_parser = duration)]
     next_within: Option<Duration>,
-    /// Configuration of this host
+    /// Configuration file of this host
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
@@ -62,7 +62,7 @@ pub async fn back_up(args: VolumeBackupArgs) -> CliResult {
     for instance in instances {
         match host.run(&instance).await {
             Ok(path) => {
-                output.print_progress(&format!("{instance} is backed up in {}\n", path.display()))?;
+                output.print_progress(&format!("{instance} was backed up to {}\n", path.display()))?;
                 made.push(path);
             }
             // Continue with the other instances.
@@ -74,7 +74,7 @@ pub async fn back_up(args: VolumeBackupArgs) -> CliResult {
             }
         }
     }
-    let sentence = format!("{} of {} instances are backed up", made.len(), made.len() + failed.len());
+    let sentence = format!("{} of {} instances were backed up", made.len(), made.len() + failed.len());
     let is_complete = failed.is_empty();
     output.print_result(&sentence, || serde_json::json!({ "backups": made, "failed": failed }))?;
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })

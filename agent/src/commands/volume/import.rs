@@ -18,20 +18,20 @@ use crate::options::WriteOptions;
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
-    /// Name that the VM will have
+    /// Name of the new VM
     vm: VmName,
-    /// File or block device with the disk: raw, or a file in the format qcow2 or vhdx
+    /// Block device or disk image in raw, qcow2 or vhdx format
     source: PathBuf,
-    /// Name that the VM's declaration gives to the volume's image
+    /// Image name of the volume in the VM's configuration
     #[arg(long, value_name = "NAME", default_value = "data.img")]
     image: String,
-    /// Partition to bring in: a volume has a file system, and no partitions
+    /// Partition to import; a volume contains a file system, not a partition table
     #[arg(long, value_name = "N")]
     partition: Option<usize>,
-    /// Replica that gets it
+    /// Replica that receives the volume
     #[arg(long, value_name = "N", default_value_t = 0)]
     replica: u16,
-    /// Configuration of this host
+    /// Configuration file of this host
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
@@ -58,9 +58,9 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     }
     ensure_unused(options, &instance, &own).await?;
     let size = bytes.div_ceil(1 << 20);
-    options
-        .output
-        .print_message(&format!("{instance} has {image} of {size} MiB on {own}: declare {vm} now, and it starts there"))
+    options.output.print_message(&format!(
+        "imported {image} ({size} MiB) for {instance} on {own}; declare {vm} to start it there"
+    ))
 }
 
 /// Checks that an instance has never run and has no volumes on another host.

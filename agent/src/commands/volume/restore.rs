@@ -23,15 +23,15 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Args, Debug)]
 pub struct VolumeRestoreArgs {
-    /// VM, or one instance of it
+    /// Name of a VM or an instance, such as db or db-0
     name: String,
-    /// Directory with the backups
+    /// Directory that contains the backups
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
-    /// Name of the backup, which is the time of it; the newest, if none is named
+    /// Timestamp that names the backup [default: the latest backup]
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
-    /// Configuration of this host
+    /// Configuration file of this host
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
@@ -59,9 +59,10 @@ pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
     if !wait_until_reported(options, &instance, config.name()).await? {
         return Err(CliError::Restore(RestoreError::NotReported { instance }));
     }
-    let before = aside
-        .map_or(String::new(), |aside| format!("; the earlier ones are in {}", host.volumes.path(&aside).display()));
-    options.output.print_message(&format!("{instance} has the volumes of {backup}{before}"))
+    let before = aside.map_or(String::new(), |aside| {
+        format!("; the previous volumes are in {}", host.volumes.path(&aside).display())
+    });
+    options.output.print_message(&format!("{instance} was restored from backup {backup}{before}"))
 }
 
 /// Resolves `name` to exactly one instance, whose volumes are on this host or on no host.
