@@ -304,7 +304,11 @@ impl Command {
         matches!(
             self,
             Self::Restore(_)
-                | Self::Volume(_)
+                | Self::Volume(
+                    volume::VolumeCommand::Import(_)
+                        | volume::VolumeCommand::Backup(_)
+                        | volume::VolumeCommand::Restore(_)
+                )
                 | Self::Vm(vm::VmCommand::Adopt(_))
                 | Self::Cluster(Recover(_) | Rejoin(_))
         )

@@ -16,6 +16,8 @@ use clap::{Args, Subcommand};
 use move_instance::{MoveArgs, move_one};
 
 use super::volume::adopt::{AdoptArgs, adopt};
+use super::{logs, ssh, volume};
+use crate::client::follow::run_until_stdout_closed;
 use crate::client::lookup::{find, get_status, named};
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
@@ -32,6 +34,7 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Subcommand, Debug)]
 pub enum VmCommand {
     /// List the instances of all VMs
+    #[command(visible_alias = "list")]
     #[command(after_long_help = "\
 Examples:
   blixard vm ls
@@ -41,6 +44,7 @@ Examples:
         options: ReadOptions,
     },
     /// Show the details of a VM, including its memory and CPU usage
+    #[command(visible_alias = "info")]
     #[command(after_long_help = "\
 Examples:
   blixard vm show web
@@ -51,6 +55,22 @@ Examples:
         #[command(flatten)]
         options: ReadOptions,
     },
+    /// Print the console logs of a VM
+    ///
+    /// This is the same as `blixard logs`.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm logs web
+  blixard vm logs web-0 --follow")]
+    Logs(logs::LogsArgs),
+    /// Execute a command or open a shell in a VM, over SSH
+    ///
+    /// This is the same as `blixard ssh`.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm exec web-0
+  blixard vm exec web-0 -- uptime")]
+    Exec(ssh::SshArgs),
     /// List the volumes of VMs and their hosts
     ///
     /// Volumes are kept when their VM is no longer declared. Abandoned volumes are set aside on their host; delete the
@@ -108,6 +128,7 @@ Examples:
     /// Restart a VM or an instance on the same host
     ///
     /// The instances of a VM are restarted one at a time. The command waits until each instance is running.
+    #[command(visible_alias = "reboot")]
     #[command(after_long_help = "\
 Examples:
   blixard vm restart web-0
@@ -169,6 +190,7 @@ Examples:
     /// This is not a live migration. The target host fetches the runner, and then the instance is shut down and boots
     /// on the target host. The command waits until the instance is running. The instance is not pinned, so it can move
     /// again, for example when that host is drained.
+    #[command(visible_alias = "migrate")]
     #[command(after_long_help = "\
 Examples:
   blixard vm move web-0 --to beta")]
@@ -176,6 +198,7 @@ Examples:
     /// Remove a VM, stopping it first
     ///
     /// This applies to VMs created with `blixard vm create`. To remove any other VM, delete it from the manifest.
+    #[command(visible_aliases = ["delete", "remove"])]
     #[command(after_long_help = "\
 Examples:
   blixard vm rm scratch")]
@@ -301,7 +324,9 @@ pub async fn run(command: VmCommand) -> CliResult {
     match command {
         VmCommand::Ls { options } => list(&options).await,
         VmCommand::Show { name, options } => show(&options, &name).await,
-        VmCommand::Volumes { options } => volumes(&options).await,
+        VmCommand::Logs(args) => run_until_stdout_closed(logs::logs(&args)).await,
+        VmCommand::Exec(args) => ssh::ssh(&args).await,
+        VmCommand::Volumes { options } => volume::list(&options).await,
         VmCommand::Adopt(args) => adopt(&args).await,
         VmCommand::Create(args) => create(&args).await,
         VmCommand::Start { name, options } => set_running(&options, &name, true).await,
@@ -355,13 +380,6 @@ async fn measure_one(mut client: Client, instance: String) -> Result<proto::Meas
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_) => Err(format!("timed out after {} s", MEASURE_TIMEOUT.as_secs())),
     }
-}
-
-async fn volumes(options: &ReadOptions) -> CliResult {
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ListVolumesRequest { freshness: options.freshness().into() };
-    let volumes = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
-    print(&if options.output.json { json::volumes(volumes) } else { text::volumes(&volumes, current_style()) })
 }
 
 async fn create(args: &CreateArgs) -> CliResult {

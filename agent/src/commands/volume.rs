@@ -1,4 +1,4 @@
-//! `blixard volume`. These commands run on the host that has the volumes.
+//! `blixard volume`. Except for `ls`, these commands run on the host that has the volumes.
 
 pub mod adopt;
 mod backup;
@@ -16,7 +16,10 @@ use clap::Subcommand;
 
 use crate::client::connect;
 use crate::error::{CliError, CliResult, NotLocal};
-use crate::options::WriteOptions;
+use crate::options::{ReadOptions, WriteOptions};
+use crate::output::stdout::print;
+use crate::output::text::current_style;
+use crate::output::{json, text};
 
 /// Interval between polls of the cluster, and the timeout for the agent to report a volume.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,6 +27,17 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
+    /// List the volumes of VMs and their hosts
+    ///
+    /// This is the same as `blixard vm volumes`. Unlike the other volume commands, it works on any host and with --host.
+    #[command(visible_alias = "list")]
+    #[command(after_long_help = "\
+Examples:
+  blixard volume ls")]
+    Ls {
+        #[command(flatten)]
+        options: ReadOptions,
+    },
     /// Import a disk image or block device as a volume of a new VM
     ///
     /// The disk is copied to this host. Afterwards, declare the VM with a volume of the same image name. The VM then
@@ -38,7 +52,7 @@ Examples:
     /// Back up the volumes of running or stopped VMs
     ///
     /// All volumes of an instance are copied from the same point in time. Run this command on the host that stores
-    /// them; `blixard vm volumes` lists the hosts. With a hypervisor other than QEMU, the VM must be paused or stopped
+    /// them; `blixard volume ls` lists the hosts. With a hypervisor other than QEMU, the VM must be paused or stopped
     /// during the backup.
     #[command(after_long_help = "\
 Examples:
@@ -57,10 +71,18 @@ Examples:
 
 pub async fn run(command: VolumeCommand) -> CliResult {
     match command {
+        VolumeCommand::Ls { options } => list(&options).await,
         VolumeCommand::Import(args) => import::import(&args).await,
         VolumeCommand::Backup(args) => backup::back_up(args).await,
         VolumeCommand::Restore(args) => restore::restore(&args).await,
     }
+}
+
+pub async fn list(options: &ReadOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ListVolumesRequest { freshness: options.freshness().into() };
+    let volumes = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
+    print(&if options.output.json { json::volumes(volumes) } else { text::volumes(&volumes, current_style()) })
 }
 
 /// Returns the cluster's volumes, except abandoned ones.

@@ -16,6 +16,7 @@ mod promise;
 mod shutdown_drain;
 mod users;
 mod vm;
+mod vm_aliases;
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
