@@ -109,7 +109,10 @@ async fn local_instances(
     names: &[String],
     freshness: proto::Freshness,
 ) -> Result<Vec<InstanceId>, CliError> {
-    let known = list_volumes(options, freshness).await?;
+    select_local(&list_volumes(options, freshness).await?, own, names).map_err(CliError::NotLocal)
+}
+
+fn select_local(known: &[proto::Volumes], own: &NodeName, names: &[String]) -> Result<Vec<InstanceId>, NotLocal> {
     let is_here = |volumes: &&proto::Volumes| volumes.node == own.as_str();
     let id = |volumes: &proto::Volumes| volumes.instance.parse::<InstanceId>().ok();
     if names.is_empty() {
@@ -128,15 +131,15 @@ async fn local_instances(
                 volumes.instance == *name || id(volumes).is_some_and(|instance| instance.vm.as_str() == name);
             is_named && volumes.state() != Some(VolumeState::Unused)
         };
-        let before = found.len();
-        found.extend(known.iter().filter(is_meant).filter(is_here).filter_map(id));
-        if found.len() == before {
+        let local: Vec<_> = known.iter().filter(is_meant).filter(is_here).filter_map(id).collect();
+        if local.is_empty() {
             let elsewhere = known.iter().find(is_meant).map(|volumes| volumes.node.clone());
             let name = name.clone();
             let why =
                 elsewhere.map_or(NotLocal::NotFound { name: name.clone() }, |node| NotLocal::Elsewhere { name, node });
-            return Err(CliError::NotLocal(why));
+            return Err(why);
         }
+        found.extend(local);
     }
     Ok(found.into_iter().collect())
 }
@@ -164,4 +167,25 @@ fn progress_reporter(done: &'static str, bytes: u64) -> Box<dyn FnMut(u64)> {
             last = percent;
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_names_select_an_instance_once() {
+        let known = [("db-0", "alpha"), ("db-1", "beta")].map(|(instance, node)| proto::Volumes {
+            instance: instance.to_owned(),
+            node: node.to_owned(),
+            state: VolumeState::Used.to_string(),
+            ..proto::Volumes::default()
+        });
+        let select = |names: [&str; 2]| select_local(&known, &"alpha".parse().unwrap(), &names.map(str::to_owned));
+        for names in [["db", "db-0"], ["db-0", "db"], ["db", "db"]] {
+            assert_eq!(select(names).unwrap(), ["db-0".parse().unwrap()], "{names:?}");
+        }
+        assert!(matches!(select(["db", "db-1"]), Err(NotLocal::Elsewhere { node, .. }) if node == "beta"));
+        assert!(matches!(select(["db", "web"]), Err(NotLocal::NotFound { name }) if name == "web"));
+    }
 }
