@@ -37,6 +37,7 @@ mod logs;
 mod manifests;
 pub mod permissions;
 mod plan;
+mod power_off;
 mod routing;
 mod service;
 mod status;

@@ -11,6 +11,7 @@ mod interface;
 pub mod journal;
 mod observe;
 mod pause;
+mod power_off;
 mod recent_exits;
 mod runners;
 mod services;
@@ -396,6 +397,10 @@ impl<N: NixStore> Units for Systemd<N> {
         let written = run_dir::write(&path, &cause).map_err(file_error(&vm.instance.to_string()));
         // If the kill fails, a later exit must not get this cause.
         self.kill(vm).await.inspect_err(|_| drop(run_dir::remove(&path))).and(written)
+    }
+
+    async fn power_off(&self, vm: &VmUnit) -> Result<(), UnitsError> {
+        self.power_off_vm(&vm.instance, vm.generation).await
     }
 
     async fn directories(&self) -> Result<Vec<VolumeDirectory>, UnitsError> {

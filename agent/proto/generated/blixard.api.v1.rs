@@ -1027,6 +1027,25 @@ pub struct SetInstancePausedRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetInstancePausedReply {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PowerOffInstanceRequest {
+    /// The name of the instance's host.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// Such as web-0.
+    #[prost(string, tag = "2")]
+    pub instance: ::prost::alloc::string::String,
+    /// The instance's generation when it was stopped. A later generation is never killed.
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PowerOffInstanceReply {
+    /// False if the host is not stopping this generation, and so killed nothing. Either the host has not received the stop
+    /// yet, or the stop is complete.
+    #[prost(bool, tag = "1")]
+    pub accepted: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadStoreRequest {
     /// The name of the host whose store is read.
     #[prost(string, tag = "1")]
@@ -2554,6 +2573,31 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "Examine"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Kills an instance that is being stopped, without waiting for its guest to shut down. Routed to the named host.
+        pub async fn power_off_instance(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PowerOffInstanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PowerOffInstanceReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/PowerOffInstance",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "PowerOffInstance"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2900,6 +2944,14 @@ pub mod api_server {
             &self,
             request: tonic::Request<super::ExamineRequest>,
         ) -> std::result::Result<tonic::Response<Self::ExamineStream>, tonic::Status>;
+        /// Kills an instance that is being stopped, without waiting for its guest to shut down. Routed to the named host.
+        async fn power_off_instance(
+            &self,
+            request: tonic::Request<super::PowerOffInstanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PowerOffInstanceReply>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct ApiServer<T> {
@@ -5034,6 +5086,51 @@ pub mod api_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/PowerOffInstance" => {
+                    #[allow(non_camel_case_types)]
+                    struct PowerOffInstanceSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::PowerOffInstanceRequest>
+                    for PowerOffInstanceSvc<T> {
+                        type Response = super::PowerOffInstanceReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PowerOffInstanceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::power_off_instance(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PowerOffInstanceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -50,6 +50,7 @@ pub enum Rpc {
     Identify,
     ForeseeLoss,
     Examine,
+    PowerOffInstance,
 }
 
 impl Rpc {
@@ -102,6 +103,7 @@ impl Rpc {
         Self::Identify,
         Self::ForeseeLoss,
         Self::Examine,
+        Self::PowerOffInstance,
     ];
 
     /// Returns the RPC's name in `api.proto`.
@@ -154,6 +156,7 @@ impl Rpc {
             Self::Identify => "Identify",
             Self::ForeseeLoss => "ForeseeLoss",
             Self::Examine => "Examine",
+            Self::PowerOffInstance => "PowerOffInstance",
         }
     }
 

@@ -136,6 +136,7 @@ impl Rpc {
             Self::Identify => (None, Server, Safe, NotAudited),
             Self::ForeseeLoss => (Some(Viewer), Server, Safe, NotAudited),
             Self::Examine => (Some(Viewer), NamedHost, Safe, NotAudited),
+            Self::PowerOffInstance => (Some(Operator), NamedHost, Safe, Text("power off")),
         };
         Policy { role, routing, retry, audit }
     }

@@ -1,7 +1,10 @@
 //! `blixard vm`, including the creation of VMs that no manifest declares.
 
 mod move_instance;
+mod power_off;
 mod restart;
+mod start_stop;
+
 use std::num::NonZeroU16;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -105,26 +108,19 @@ Examples:
     /// Start a stopped VM
     #[command(after_long_help = "\
 Examples:
-  blixard vm start web")]
-    Start {
-        /// Name of the VM
-        name: VmName,
-        #[command(flatten)]
-        options: WriteOptions,
-    },
+  blixard vm start web
+  blixard vm start web --wait --timeout 5m")]
+    Start(start_stop::StartArgs),
     /// Stop a VM
     ///
-    /// The VM stays stopped until `blixard vm start`, even if a manifest changes its configuration.
+    /// The guest is shut down, and is killed if it exceeds its stop timeout. The VM stays stopped until
+    /// `blixard vm start`, even if a manifest changes its configuration.
     #[command(after_long_help = "\
 Examples:
   blixard vm stop web
-  blixard vm start web")]
-    Stop {
-        /// Name of the VM
-        name: VmName,
-        #[command(flatten)]
-        options: WriteOptions,
-    },
+  blixard vm stop web --wait --timeout 5m
+  blixard vm stop web --force    # also if an earlier stop is hanging")]
+    Stop(start_stop::StopArgs),
     /// Restart a VM or an instance on the same host
     ///
     /// The instances of a VM are restarted one at a time. The command waits until each instance is running.
@@ -329,8 +325,8 @@ pub async fn run(command: VmCommand) -> CliResult {
         VmCommand::Volumes { options } => volume::list(&options).await,
         VmCommand::Adopt(args) => adopt(&args).await,
         VmCommand::Create(args) => create(&args).await,
-        VmCommand::Start { name, options } => set_running(&options, &name, true).await,
-        VmCommand::Stop { name, options } => set_running(&options, &name, false).await,
+        VmCommand::Start(args) => start_stop::start(&args).await,
+        VmCommand::Stop(args) => start_stop::stop(&args).await,
         VmCommand::Restart(args) => restart::restart(&args).await,
         VmCommand::Pause { name, options } => pause(&options, &name, true).await,
         VmCommand::Resume { name, options } => pause(&options, &name, false).await,
@@ -390,13 +386,6 @@ async fn create(args: &CreateArgs) -> CliResult {
     client.put_vm(request).await.map_err(CliError::Rpc)?;
     let suffix = if args.stopped { " but not started" } else { "" };
     args.options.output.print_message(&format!("{} was created{suffix}", args.name))
-}
-
-async fn set_running(options: &WriteOptions, name: &VmName, running: bool) -> CliResult {
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::SetVmRunningRequest { name: name.to_string(), running };
-    client.set_vm_running(request).await.map_err(CliError::Rpc)?;
-    options.output.print_message(&format!("{name} is being {}", if running { "started" } else { "stopped" }))
 }
 
 /// Sends one request per instance, because each host handles only its own instances.

@@ -29,6 +29,8 @@ pub struct FakeUnitsState {
     pub usage: Usage,
     /// Whether usage queries hang.
     pub usage_hangs: bool,
+    /// Whether guests ignore shutdown requests, so that a stop hangs until the VM is powered off.
+    pub ignores_shutdown: bool,
 }
 
 impl FakeUnits {
@@ -57,6 +59,16 @@ impl Units for FakeUnits {
     }
 
     async fn perform(&self, change: &UnitChange) -> Result<(), UnitsError> {
+        if let UnitChange::StopVm(instance) = change {
+            let hangs = |state: &FakeUnitsState| {
+                state.ignores_shutdown
+                    && state.observed.vms.get(instance).is_some_and(|vm| vm.phase == UnitPhase::Running)
+            };
+            let mut changes = self.changes();
+            while hangs(&self.state()) {
+                changes.changed().await.expect("self holds the sender");
+            }
+        }
         let mut state = self.state();
         let (verb, broken) = (change.verb(), state.broken.clone());
         let name = match change {
@@ -95,6 +107,16 @@ impl Units for FakeUnits {
         }
         let state = self.state();
         Ok(if state.observed.vms.contains_key(&vm.instance) { state.usage } else { Usage::default() })
+    }
+
+    async fn power_off(&self, vm: &VmUnit) -> Result<(), UnitsError> {
+        self.change(|state| {
+            state.requests.push(format!("power off {}", vm.instance));
+            if let Some(observed) = state.observed.vms.get_mut(&vm.instance) {
+                observed.phase = UnitPhase::Inactive;
+            }
+        });
+        Ok(())
     }
 
     fn changes(&self) -> watch::Receiver<u64> {

@@ -17,6 +17,7 @@ mod shutdown_drain;
 mod users;
 mod vm;
 mod vm_aliases;
+mod vm_start_stop;
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};

@@ -35,6 +35,11 @@ impl<U: Units> Instances for LocalInstances<U> {
         Box::pin(async move { units.pause(&vm, paused).await.map_err(|error| error_chain(&error)) })
     }
 
+    fn power_off(&self, vm: VmUnit) -> HostFuture<()> {
+        let units = self.units.clone();
+        Box::pin(async move { units.power_off(&vm).await.map_err(|error| error_chain(&error)) })
+    }
+
     fn console(&self, instance: InstanceId) -> HostFuture<GuestStream> {
         let units = self.units.clone();
         Box::pin(async move {

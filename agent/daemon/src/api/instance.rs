@@ -44,6 +44,8 @@ pub trait Instances: Send + Sync {
     fn measure(&self, vm: VmUnit) -> HostFuture<Usage>;
     /// Pauses or resumes an instance.
     fn pause(&self, vm: VmUnit, paused: bool) -> HostFuture<()>;
+    /// Kills an instance that is being stopped.
+    fn power_off(&self, vm: VmUnit) -> HostFuture<()>;
     /// Opens an instance's serial console.
     fn console(&self, instance: InstanceId) -> HostFuture<GuestStream>;
     /// Connects to a TCP port of an instance's guest.

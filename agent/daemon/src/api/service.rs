@@ -430,6 +430,13 @@ impl proto::api_server::Api for Api {
     async fn examine(&self, _: Request<proto::ExamineRequest>) -> Result<Response<Self::ExamineStream>, Status> {
         Ok(Response::new(Box::pin(self.examination()?)))
     }
+
+    async fn power_off_instance(
+        &self,
+        request: Request<proto::PowerOffInstanceRequest>,
+    ) -> Result<Response<proto::PowerOffInstanceReply>, Status> {
+        self.power_off(request.get_ref()).await.map(Response::new)
+    }
 }
 
 impl Api {

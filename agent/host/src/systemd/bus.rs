@@ -66,6 +66,13 @@ impl BusError {
             _ => false,
         }
     }
+
+    /// Returns whether systemd replied that the unit has no process to signal.
+    pub fn is_no_such_process(&self) -> bool {
+        let Self::Call { source, .. } = self else { return false };
+        let zbus::Error::MethodError(name, ..) = &**source else { return false };
+        name.as_str() == "org.freedesktop.systemd1.NoSuchProcess"
+    }
 }
 
 /// An event for callers that are waiting for a job.

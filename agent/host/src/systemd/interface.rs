@@ -95,6 +95,16 @@ pub trait Units: Send + Sync + 'static {
         self.kill(vm)
     }
 
+    /// Kills a VM that is being stopped, without a restart. A later generation of the VM is left running.
+    ///
+    /// This only ends the wait for the guest. [`UnitChange::StopVm`] still completes and confirms the stop.
+    ///
+    /// # Errors
+    /// Fails if the VM's file cannot be read or systemd cannot be reached.
+    fn power_off(&self, vm: &VmUnit) -> impl Future<Output = Result<(), UnitsError>> + Send {
+        self.kill(vm)
+    }
+
     /// Returns whether the saved files staged for a guest's next start have this number. `None` means no files.
     fn has_files(&self, _: &InstanceId, _number: Option<u64>) -> bool {
         true

@@ -32,3 +32,13 @@ with subtest("a stopped VM stays so when the agent starts again, and when anothe
 with subtest("it starts when a person says so"):
     alpha.succeed("blixard vm start web")
     wait_for_vm(hosts, "web-0")
+
+with subtest("a forced stop leaves no tap behind, spares the other VM, and the VM starts again"):
+    runner, untouched = manifest(alpha)["vms"]["web"]["runners"][0], process(alpha, "db-0")
+    tap = alpha.succeed(f"cat {runner}/share/microvm/tap-interfaces").split()[0]
+    alpha.succeed(f"ip link show {tap}")
+    assert "web is stopped" in alpha.succeed("blixard vm stop web --force", timeout=MAX_WAIT)
+    assert not is_active(alpha, "web-0") and process(alpha, "db-0") == untouched
+    alpha.fail(f"ip link show {tap}")
+    assert "web is running" in alpha.succeed("blixard vm start web --wait", timeout=MAX_WAIT)
+    assert is_active(alpha, "web-0")

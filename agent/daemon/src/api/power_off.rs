@@ -1,0 +1,32 @@
+//! The host's part of `blixard vm stop --force`.
+//!
+//! The replicated state records an ordinary stop, which the reconciler carries out and confirms. This RPC only ends the
+//! wait for the guest, so a lost request leaves an ordinary stop.
+
+use blixard_core::types::InstanceId;
+use blixard_proto::api as proto;
+use blixard_proto::rpc::Rpc;
+use tonic::Status;
+
+use super::{Api, audit, parse};
+
+impl Api {
+    /// Kills an instance if this host's own state says that the requested generation is being stopped here.
+    pub(super) async fn power_off(
+        &self,
+        request: &proto::PowerOffInstanceRequest,
+    ) -> Result<proto::PowerOffInstanceReply, Status> {
+        let instance: InstanceId = parse(&request.instance)?;
+        let stopping = self.read(|state, raft_status| {
+            let known = state.instances().get(&instance).filter(|known| known.generation.0 == request.generation)?;
+            let placement = known.placement.as_ref()?;
+            (placement.node == raft_status.node && placement.stopping).then(|| placement.unit.clone())
+        })?;
+        let Some(unit) = stopping else { return Ok(proto::PowerOffInstanceReply { accepted: false }) };
+        let instances = self.instances()?;
+        // Record first: the kill takes effect even if the caller disconnects before systemd replies.
+        self.record_action(audit::instance_action(const { Rpc::PowerOffInstance.audit_text() }, &instance));
+        instances.power_off(unit).await.map_err(Status::failed_precondition)?;
+        Ok(proto::PowerOffInstanceReply { accepted: true })
+    }
+}

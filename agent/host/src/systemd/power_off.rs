@@ -1,0 +1,37 @@
+//! Forced stops: killing a VM without waiting for its guest to shut down.
+
+use blixard_core::types::{Exit, Failover, Generation, InstanceId};
+use blixard_core::unit::ExitRecord;
+
+use super::{BusError, SIGKILL, Systemd, UnitsError, file_error, vm_unit};
+use crate::nix::NixStore;
+use crate::run_dir::{self, InstalledVm};
+
+impl<N: NixStore> Systemd<N> {
+    /// Kills the hypervisor of `instance`, unless a generation after `stopped` is installed.
+    pub(super) async fn power_off_vm(&self, instance: &InstanceId, stopped: Generation) -> Result<(), UnitsError> {
+        let installed =
+            run_dir::read::<InstalledVm>(&self.run_dir.vm(instance)).map_err(file_error(&instance.to_string()))?;
+        let Some(vm) = installed.map(|file| file.unit).filter(|vm| vm.generation <= stopped) else { return Ok(()) };
+        if vm.failover == Failover::Automatic {
+            // The launcher attributes SIGKILL to the fence, and records no exit.
+            let record = ExitRecord { generation: vm.generation, exit: Exit::Killed(SIGKILL) };
+            if let Err(error) = run_dir::write(&self.run_dir.vm_exit(instance), &record) {
+                tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot record a forced stop");
+            }
+        }
+        let (unit, bus) = (vm_unit(instance, vm.failover), &self.services.bus);
+        // The stop job keeps systemd from restarting the unit. Only the main process is killed, because `ExecStopPost=`
+        // may already be cleaning up; systemd kills the other processes.
+        let (stop, kill) = ((&*unit, "ignore-dependencies"), (&*unit, "main", SIGKILL));
+        // Both calls are queued right after the generation check. A later start installs its file before it calls
+        // systemd, so its calls come after these.
+        let (queued, killed) =
+            tokio::join!(biased; bus.begin_job("StopUnit", &stop), bus.manager::<_, ()>("KillUnit", &kill));
+        let has_exited = |error: &BusError| error.is_no_such_unit() || error.is_no_such_process();
+        match queued.and(killed) {
+            Err(source) if !has_exited(&source) => Err(UnitsError::Stop { unit, source }),
+            _ => Ok(()),
+        }
+    }
+}

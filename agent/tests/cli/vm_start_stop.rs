@@ -1,0 +1,103 @@
+//! `vm start --wait`, `vm stop --wait` and `vm stop --force`.
+
+use blixard_proto::api as proto;
+use blixard_testkit::agents::{Host, runner, wait_for};
+
+use super::agent_commands::Fixture;
+use super::run;
+
+/// Returns the arguments that create the stopped VM `web` with one replica for each of `runners`.
+fn create<'a>(zone: &'a str, runners: &[&'a str]) -> Vec<&'a str> {
+    let fixed = ["vm", "create", "web", "--vcpus", "1", "--memory", "100", "--no-kvm", "--stopped"];
+    [&fixed as &[_], &["--label", zone, "--runner"], runners].concat()
+}
+
+fn powered_off(host: &Host) -> usize {
+    host.units.state().requests.iter().filter(|request| request.starts_with("power off")).count()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn start_and_stop_wait_for_every_instance() {
+    let fixture = Fixture::start().await;
+    fixture.ok(&create("zone=a", &[&runner("web-0"), &runner("web-1")]));
+    assert!(fixture.ok(&["vm", "start", "web", "--wait"]).ends_with("web is running\n"));
+    assert_eq!(fixture.host.units.state().observed.vms.len(), 2);
+    assert!(fixture.ok(&["vm", "stop", "web", "--wait", "--timeout", "10m"]).ends_with("web is stopped\n"));
+    assert!(fixture.host.units.state().observed.vms.is_empty());
+    assert_eq!(fixture.ok(&["vm", "stop", "web", "--force"]), "web is stopped\n");
+    assert_eq!(powered_off(&fixture.host), 0);
+    for command in ["start", "stop"] {
+        assert_eq!(fixture.run(&["vm", command, "web", "--timeout", "1s"]).0, 2, "--timeout requires --wait");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_that_cannot_succeed_fails_with_the_reason() {
+    for (zone, reason) in [("zone=b", "web-0 is pending: "), ("zone=a", "no-such-luck")] {
+        let fixture = Fixture::start().await;
+        fixture.host.units.state().broken = Some("no-such-luck".to_owned());
+        fixture.ok(&create(zone, &[&runner("web-0")]));
+        let (code, _, err) = fixture.run(&["vm", "start", "web", "--wait", "--timeout", "1m"]);
+        assert!(code == 1 && err.contains(reason), "{err}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_ends_a_hanging_stop_and_kills_only_the_stopped_generation() {
+    let fixture = Fixture::start().await;
+    fixture.host.units.state().ignores_shutdown = true;
+    fixture.ok(&create("zone=a", &[&runner("web-0")]));
+    let accepts = async |generation| {
+        let request = proto::PowerOffInstanceRequest { host: "alpha".into(), instance: "web-0".into(), generation };
+        fixture.agent.client().await.power_off_instance(request).await.unwrap().into_inner().accepted
+    };
+    fixture.ok(&["vm", "start", "web", "--wait"]);
+    let first = fixture.agent.wait_until_healthy().await.instances[0].generation;
+    assert!(!accepts(first).await, "the instance is not being stopped");
+    assert!(fixture.ok(&["vm", "stop", "web", "--force"]).ends_with("web is stopped\n"));
+
+    fixture.ok(&["vm", "start", "web", "--wait"]);
+    let (code, _, err) = fixture.run(&["vm", "stop", "web", "--wait", "--timeout", "1s", "--json"]);
+    assert!(code == 1 && err.contains("\"timeout\"") && err.contains("web is not stopped yet"), "{err}");
+    assert!(!accepts(first).await, "the request is for an earlier run");
+    assert_eq!(powered_off(&fixture.host), 1);
+    assert!(fixture.ok(&["vm", "stop", "web", "--force", "--timeout", "1m"]).ends_with("web is stopped\n"));
+    assert!(fixture.host.units.state().observed.vms.is_empty());
+    wait_for("two audit events", async || {
+        let events = fixture.ok(&["events"]);
+        if events.matches("power off web-0").count() == 2 { Ok(()) } else { Err(events) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_reaches_a_worker_or_says_that_the_ordinary_stop_remains() {
+    let [mut alpha, mut beta] = Host::uninitialised(["alpha", "beta"]);
+    (beta.role, beta.zone) = ("worker", "b");
+    alpha.servers.truncate(1);
+    beta.servers.truncate(1);
+    beta.units.state().ignores_shutdown = true;
+    let (server, worker) = (alpha.start(), beta.start());
+    server.wait_for_status("two hosts", |status| status.nodes.len() == 2 && status.problems.is_empty()).await;
+    let socket = alpha.dir.path().join("run/api.sock").display().to_string();
+    let cli = |arguments: &[&str], expected| {
+        let (code, out, err) = run(&[arguments, &["--socket", &socket]].concat());
+        assert_eq!(code, expected, "{arguments:?}: {out}{err}");
+        err
+    };
+    cli(&create("zone=b", &[&runner("web-0")]), 0);
+    cli(&["vm", "start", "web", "--wait"], 0);
+    cli(&["vm", "stop", "web", "--force"], 0);
+    assert_eq!((powered_off(&alpha), powered_off(&beta)), (0, 1));
+
+    cli(&["vm", "start", "web", "--wait"], 0);
+    worker.stop().await;
+    let err = cli(&["vm", "stop", "web", "--force"], 1);
+    assert!(
+        err.contains("cannot power off web-0 on beta") && err.contains("ordinary stop is still in effect"),
+        "{err}"
+    );
+    beta.units.state().ignores_shutdown = false;
+    let _worker = beta.start();
+    server.wait_for_status("the stop", |status| status.instances[0].state == "stopped").await;
+}
