@@ -183,7 +183,7 @@ mod tests {
         });
         let select = |names: [&str; 2]| select_local(&known, &"alpha".parse().unwrap(), &names.map(str::to_owned));
         for names in [["db", "db-0"], ["db-0", "db"], ["db", "db"]] {
-            assert_eq!(select(names).unwrap(), ["db-0".parse().unwrap()], "{names:?}");
+            assert_eq!(select(names).unwrap(), ["db-0".parse::<InstanceId>().unwrap()], "{names:?}");
         }
         assert!(matches!(select(["db", "db-1"]), Err(NotLocal::Elsewhere { node, .. }) if node == "beta"));
         assert!(matches!(select(["db", "web"]), Err(NotLocal::NotFound { name }) if name == "web"));

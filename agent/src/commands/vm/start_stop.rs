@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_start_fails_on_a_new_exit_or_a_removal() {
-        let (vm, mut restarts) = ("web".parse().unwrap(), InitialRestarts::new());
+        let (vm, mut restarts) = ("web".parse::<VmName>().unwrap(), InitialRestarts::new());
         let mut progress = |state, count| start_progress(&vm, &[&instance(state, "alpha", count)], &mut restarts);
         assert!(matches!(progress("starting", 2), WaitState::Pending(_)));
         assert!(matches!(progress("unknown", 2), WaitState::Pending(_)));
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_stop_waits_for_an_unreachable_host_and_fails_on_a_new_start() {
-        let vm = "web".parse().unwrap();
+        let vm = "web".parse::<VmName>().unwrap();
         let progress = |state, node| stop_progress(&vm, &[&instance(state, node, 0)]);
         assert!(matches!(progress("unknown", "alpha"), WaitState::Pending(_)));
         assert!(matches!(progress("pending", ""), WaitState::Failed(_)));
