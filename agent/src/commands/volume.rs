@@ -29,7 +29,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 pub enum VolumeCommand {
     /// List the volumes of VMs and their hosts
     ///
-    /// This is the same as `blixard vm volumes`. Unlike the other volume commands, it works on any host and with --host.
+    /// This is the same as `blixard vm volumes`. Unlike the other volume commands, it works on any host and with
+    /// --host.
     #[command(visible_alias = "list")]
     #[command(after_long_help = "\
 Examples:

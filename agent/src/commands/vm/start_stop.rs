@@ -99,7 +99,8 @@ async fn wait_until(
     let Some(limit) = timeout else { return watched.await };
     tokio::time::timeout(limit, watched).await.map_err(|_| {
         CliError::Rpc(tonic::Status::deadline_exceeded(format!(
-            "timed out after {} s: {vm} is not {goal} yet\nhint: the request is still in effect; see `blixard explain {vm}`",
+            "timed out after {} s: {vm} is not {goal} yet\n\
+             hint: the request is still in effect; see `blixard explain {vm}`",
             limit.as_secs()
         )))
     })?

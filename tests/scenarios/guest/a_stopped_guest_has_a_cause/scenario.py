@@ -92,7 +92,8 @@ with subtest("root without capabilities, as the agent is, can connect to cloud-h
 
 with subtest("--force powers off a guest that ignores the shutdown request, with either failover policy"):
     for name, failover, template in [("hung", "automatic", "auto"), ("stuck", "manual", "vm")]:
-        runner, service = stand_in(name, "qemu", f"{IDLE_QEMU} # {name}", "true"), f"blixard-{template}@{name}-0.service"
+        runner = stand_in(name, "qemu", IDLE_QEMU, "true")
+        service = f"blixard-{template}@{name}-0.service"
         options = f"--memory 32M --memory-overhead 32M --no-kvm --failover {failover} --stop-timeout 1h --stopped"
         alpha.succeed(f"blixard vm create {name} --runner {runner} --vcpus 1 {options}")
         for is_hanging in [False, True]:
