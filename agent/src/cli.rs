@@ -16,7 +16,8 @@ use crate::hooks::{activation, fence, scheduled_task, shutdown_drain};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::error::ErrorReport;
 use crate::output::format::{self, Layout};
-use crate::{client, error, help, trace};
+use crate::output::stdout::print;
+use crate::{client, completion, error, help, suggest, trace};
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
 ///
@@ -50,29 +51,30 @@ pub fn command() -> clap::Command {
 impl Cli {
     /// Parses this process's arguments. Exits on a usage error or a request for help.
     pub fn read() -> Self {
-        let matches = command().try_get_matches().unwrap_or_else(|error| exit_with_usage(&error));
+        let matches = command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
         let subcommands = std::iter::successors(Some(("blixard", &matches)), |(_, matches)| matches.subcommand());
         let json = subcommands.clone().any(|(_, matches)| matches!(matches.try_get_one("json"), Ok(Some(&true))));
         let layout = subcommands.clone().last().map(|(_, matches)| Layout::of(matches)).unwrap_or_default();
         let name = subcommands.map(|(subcommand, _)| subcommand).collect::<Vec<_>>().join(" ");
-        Self { name, json, layout, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(&error)) }
+        Self { name, json, layout, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(error)) }
     }
 }
 
 /// Prints a usage error, or the help or version that was requested, and exits.
-fn exit_with_usage(error: &clap::Error) -> ! {
+fn exit_with_usage(mut error: clap::Error) -> ! {
     // Parsing has failed, so `--json` is found in the raw arguments.
     let json = format::requests_json(std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()));
-    let report = if let Some(name) = help::ungrouped_command(&Cli::command(), error) {
-        let commands = help::full_commands(&Cli::command(), &name).join(" or ");
-        ErrorReport::usage(format!("unknown command `{name}`"), format!("did you mean {commands}?"))
-    } else if let Some(option) = help::misplaced_option(error) {
+    let arguments: Vec<_> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    suggest::remove_destructive_option(&mut error);
+    let report = if let Some((message, hint)) = suggest::unknown_command(&Cli::command(), &error, &arguments) {
+        ErrorReport::usage(message, hint)
+    } else if let Some(option) = help::misplaced_option(&error) {
         ErrorReport::usage(
             format!("{option} must come before the command"),
             format!("write blixard {option} … COMMAND"),
         )
     } else if json && error.use_stderr() {
-        ErrorReport::from(error)
+        ErrorReport::from(&error)
     } else {
         error.exit()
     };
@@ -95,6 +97,18 @@ Examples:
         /// Print the status again whenever it changes
         #[arg(long)]
         watch: bool,
+        #[command(flatten)]
+        options: ReadOptions,
+    },
+    /// List VMs (same as `blixard vm ls`)
+    #[command(
+        visible_alias = "ls",
+        after_long_help = "\
+Examples:
+  blixard list
+  blixard ls --json"
+    )]
+    List {
         #[command(flatten)]
         options: ReadOptions,
     },
@@ -144,7 +158,9 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard ssh web-0
-  blixard ssh admin@web-0 systemctl --failed")]
+  blixard ssh admin@web-0 systemctl --failed
+  blixard exec web-0 -- uptime")]
+    #[command(visible_alias = "exec")]
     Ssh(ssh::SshArgs),
     /// Show CPU, memory, disk and network usage
     #[command(after_long_help = "\
@@ -176,7 +192,7 @@ Examples:
     /// Back up, restore or import VM volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Run, list or cancel tasks (one-off commands on a host)
+    /// Run, list, show or cancel tasks (one-off commands on a host)
     #[command(subcommand)]
     Task(task::TaskCommand),
     /// Preview the changes that applying a manifest would make
@@ -208,7 +224,7 @@ Examples:
     /// List, show, cordon, drain, reboot, remove or replace hosts
     ///
     /// A node is a host that is a member of the cluster.
-    #[command(subcommand)]
+    #[command(subcommand, visible_alias = "host")]
     Node(node::NodeCommand),
     /// Start or cancel a rolling reboot of hosts
     #[command(subcommand)]
@@ -219,7 +235,7 @@ Examples:
     /// Add, list or remove users of the web UI and remote API
     #[command(subcommand)]
     User(user::UserCommand),
-    /// Transfer leadership, rotate secrets or recover the cluster
+    /// Back up or recover the cluster, change leader, rotate secrets
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Back up the cluster state to a file
@@ -271,6 +287,21 @@ Examples:
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
+    /// Show the version of this program
+    #[command(after_long_help = "\
+Examples:
+  blixard version")]
+    Version {
+        #[command(flatten)]
+        output: OutputFormat,
+    },
+    /// Print the names that complete a command line (internal, used by shell completion)
+    #[command(hide = true)]
+    CompleteNames {
+        /// Words after `blixard`, up to and including the word to complete
+        #[arg(last = true)]
+        words: Vec<String>,
+    },
     /// Start and stop VMs and tasks (internal, used by their units)
     #[command(hide = true)]
     Gate(LauncherArgs),
@@ -300,7 +331,7 @@ Examples:
 impl Command {
     /// Returns whether the command changes local files or units, and so cannot be used with `--host`.
     fn is_local_only(&self) -> bool {
-        use crate::commands::cluster::ClusterCommand::{Recover, Rejoin};
+        use crate::commands::cluster::ClusterCommand::{Recover, Rejoin, Restore};
         matches!(
             self,
             Self::Restore(_)
@@ -310,7 +341,7 @@ impl Command {
                         | volume::VolumeCommand::Restore(_)
                 )
                 | Self::Vm(vm::VmCommand::Adopt(_))
-                | Self::Cluster(Recover(_) | Rejoin(_))
+                | Self::Cluster(Recover(_) | Rejoin(_) | Restore(_))
         )
     }
 }
@@ -328,6 +359,11 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Restore(args) => finish(backup::restore(&args)),
         Command::CheckConfig { file, output } => finish(check::check_config(&file, output)),
         Command::CheckManifest { file, output } => finish(check::check_manifest(&file, output)),
+        Command::Version { output } => {
+            let version = env!("CARGO_PKG_VERSION");
+            finish(output.print_result(&format!("blixard {version}"), || serde_json::json!({ "version": version })))
+        }
+        Command::CompleteNames { words } => finish(print(&completion::names(&command(), &words))),
         Command::Manual { directory } => finish(manual::write(&directory, &command())),
         subcommand => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -350,6 +386,7 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         Command::Token(subcommand) => token::run(subcommand).await,
         Command::Cluster(subcommand) => cluster::run(&subcommand).await,
         Command::Vm(subcommand) => vm::run(subcommand).await,
+        Command::List { options } => vm::run(vm::VmCommand::Ls { options }).await,
         Command::Volume(subcommand) => volume::run(subcommand).await,
         Command::Apply { file, options } => manifest::apply(&options, &file).await,
         Command::Plan { file, options } => manifest::plan(&options, &file).await,
@@ -373,6 +410,8 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         | Command::Restore(_)
         | Command::CheckConfig { .. }
         | Command::CheckManifest { .. }
+        | Command::Version { .. }
+        | Command::CompleteNames { .. }
         | Command::Manual { .. } => unreachable!("these commands do not connect to an agent"),
     }
 }
@@ -423,7 +462,11 @@ mod tests {
         assert_eq!(without(&|subcommand| subcommand.get_after_long_help().is_some()), [""; 0]);
         let has_json =
             |subcommand: &clap::Command| subcommand.get_arguments().any(|argument| argument.get_id() == "json");
-        assert_eq!(without(&has_json), ["console", "ssh", "agent"], "these print guest output or the agent's log");
+        assert_eq!(
+            without(&has_json),
+            ["console", "ssh", "exec", "agent"],
+            "these print guest output or the agent's log"
+        );
     }
 
     #[test]

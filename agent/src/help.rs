@@ -7,11 +7,14 @@ use clap::error::{ContextKind, ContextValue};
 
 /// The commands, grouped by purpose. Hidden commands are in no group.
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Inspect and troubleshoot", &["status", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor"]),
+    (
+        "Inspect and troubleshoot",
+        &["status", "list", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor"],
+    ),
     ("Manage VMs and tasks", &["vm", "volume", "task"]),
     ("Manage manifests", &["plan", "apply", "manifest"]),
     ("Manage hosts and the cluster", &["node", "rollout", "token", "user", "cluster", "backup", "restore"]),
-    ("Validate files and run the agent", &["check-config", "check-manifest", "agent"]),
+    ("Validate files and run the agent", &["check-config", "check-manifest", "agent", "version"]),
 ];
 
 /// Adds the grouped overview to the root command. clap cannot group commands, so this uses a custom template.
@@ -21,7 +24,9 @@ pub fn with_overview(command: Command) -> Command {
     for (purpose, names) in GROUPS {
         let _ = writeln!(help, "\n{header}{purpose}:{header:#}");
         for name in names {
-            let about = command.find_subcommand(name).and_then(Command::get_about).map(ToString::to_string);
+            let subcommand = command.find_subcommand(name).expect("GROUPS lists existing commands");
+            let name = subcommand.get_name_and_visible_aliases().join(", ");
+            let about = subcommand.get_about().map(ToString::to_string);
             let _ = writeln!(help, "  {literal}{name:<14}{literal:#}  {}", about.unwrap_or_default());
         }
     }
@@ -30,40 +35,16 @@ pub fn with_overview(command: Command) -> Command {
     command.help_template(help)
 }
 
-/// Returns the unknown command in `error`, if some group has a subcommand with that name.
-pub fn ungrouped_command(command: &Command, error: &clap::Error) -> Option<String> {
-    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return None };
-    (!full_commands(command, name).is_empty()).then(|| name.clone())
-}
-
 /// Returns the global option in `error`, if it was given after the command.
 pub fn misplaced_option(error: &clap::Error) -> Option<&str> {
     let Some(ContextValue::String(option)) = error.get(ContextKind::InvalidArg) else { return None };
     matches!(option.as_str(), "--host" | "--identity").then_some(option)
 }
 
-/// Returns the full commands whose last word is `name`.
-pub fn full_commands(command: &Command, name: &str) -> Vec<String> {
-    let groups =
-        command.get_subcommands().filter(|group| !group.is_hide_set() && group.find_subcommand(name).is_some());
-    groups.map(|group| format!("`blixard {} {name}`", group.get_name())).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cli::command;
-
-    #[test]
-    fn a_subcommand_without_its_group_is_suggested() {
-        let error = command().try_get_matches_from(["blixard", "restart", "web"]).unwrap_err();
-        assert_eq!(
-            ungrouped_command(&command(), &error).map(|name| full_commands(&command(), &name)),
-            Some(vec!["`blixard vm restart`".to_owned()])
-        );
-        let error = command().try_get_matches_from(["blixard", "statsu"]).unwrap_err();
-        assert_eq!(ungrouped_command(&command(), &error), None);
-    }
 
     #[test]
     fn every_visible_command_is_in_one_group_in_order_and_on_one_line() {

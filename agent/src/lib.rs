@@ -3,11 +3,13 @@
 pub mod cli;
 mod client;
 mod commands;
+mod completion;
 mod error;
 mod help;
 mod hooks;
 mod manifest_file;
 mod options;
 mod output;
+mod suggest;
 mod trace;
 mod values;

@@ -14,6 +14,7 @@ use clap::{Args, Subcommand};
 use tonic::Status;
 use tower::ServiceExt as _;
 
+use super::backup::{BackupArgs, RestoreArgs, backup, restore};
 use crate::client::lookup::get_status;
 use crate::client::{connect, connection};
 use crate::error::{CliError, CliResult};
@@ -84,6 +85,21 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
+    /// Back up the cluster state to a file
+    ///
+    /// This is the same command as `blixard backup`. VM volumes are not included.
+    #[command(after_long_help = "\
+Examples:
+  blixard cluster backup /var/backup/blixard-$(date +%F)")]
+    Backup(BackupArgs),
+    /// Restore a cluster from a backup, with only this host
+    ///
+    /// This is the same command as `blixard restore`. Stop the agent first.
+    #[command(after_long_help = "\
+Examples:
+  systemctl stop blixard
+  blixard cluster restore /var/backup/blixard-2026-12-01 --secret-file /var/lib/secrets/blixard")]
+    Restore(RestoreArgs),
     /// Recover the cluster on this host after a permanent loss of quorum
     ///
     /// Stop the agent first. This host becomes the only server, using its local state. Changes that only the lost
@@ -179,6 +195,8 @@ pub async fn run(command: &ClusterCommand) -> CliResult {
                  cluster.next_secret_file; `blixard status` lists the remaining hosts",
             )
         }
+        ClusterCommand::Backup(args) => backup(args).await,
+        ClusterCommand::Restore(args) => restore(args),
         ClusterCommand::Recover(args) => recover(args),
         ClusterCommand::Rejoin(offline) => rejoin(offline),
     }

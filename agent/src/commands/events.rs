@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::types::NodeName;
 use blixard_proto::api as proto;
+use blixard_sys::wall_clock::now;
 use clap::Args;
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -15,6 +16,7 @@ use crate::error::{CliError, CliResult};
 use crate::options::ReadOptions;
 use crate::output::stdout::write_out;
 use crate::output::table::{Colour, paint, wants_colour};
+use crate::values::duration;
 
 /// How long `--follow` tries to reconnect to an agent that has exited, for example during an upgrade.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,6 +33,9 @@ pub struct EventsArgs {
     /// Show only events of this host
     #[arg(long, value_name = "NAME")]
     node: Option<NodeName>,
+    /// Show only events newer than this duration, such as 10m or 2h
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    since: Option<Duration>,
     /// Show only events after this event number
     #[arg(long, value_name = "NUMBER", default_value_t = 0, hide_default_value = true)]
     after: u64,
@@ -72,9 +77,10 @@ pub async fn events(args: &EventsArgs) -> CliResult {
 /// With `--follow`, this reconnects and continues after the last event.
 async fn print(args: &EventsArgs) -> CliResult {
     let mut after = args.after;
+    let since = args.since.map_or(0, |age| now().saturating_sub(age.as_secs() * 1000));
     let mut last_contact: Option<Instant> = None;
     loop {
-        let error = match read(args, &mut after, &mut last_contact).await {
+        let error = match read(args, since, &mut after, &mut last_contact).await {
             Err(error) if args.follow && error.is_unreachable() => error,
             ended => return ended,
         };
@@ -87,8 +93,9 @@ async fn print(args: &EventsArgs) -> CliResult {
     }
 }
 
-/// Prints the events after number `after` until the stream ends, and advances `after`.
-async fn read(args: &EventsArgs, after: &mut u64, last_contact: &mut Option<Instant>) -> CliResult {
+/// Prints the events after number `after` until the stream ends, and advances `after`. Skips events before
+/// `since`, a Unix time in milliseconds.
+async fn read(args: &EventsArgs, since: u64, after: &mut u64, last_contact: &mut Option<Instant>) -> CliResult {
     let EventsArgs { follow, vm, node, options, .. } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::EventsRequest {
@@ -107,9 +114,9 @@ async fn read(args: &EventsArgs, after: &mut u64, last_contact: &mut Option<Inst
         // Update this even if the stream broke: the reconnect timeout starts now, however old the last event is.
         *last_contact = Some(Instant::now());
         let Some(reply) = reply.map_err(CliError::Rpc)? else { break };
-        let lines: String =
-            reply.events.iter().map(|event| line(event, args.options.output.json, wants_colour())).collect();
-        (*after, is_any) = (reply.until, is_any || !lines.is_empty());
+        let recent = reply.events.iter().filter(|event| event.at >= since);
+        let lines: String = recent.map(|event| line(event, args.options.output.json, wants_colour())).collect();
+        (*after, is_any) = (reply.until, is_any || !reply.events.is_empty());
         if write_out(&lines)?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }

@@ -40,7 +40,7 @@ pub struct LogsArgs {
     #[arg(long, value_name = "TIME", value_parser = duration)]
     since: Option<Duration>,
     /// Number of most recent lines to show [default: 100, or all with --since]
-    #[arg(long, short = 'n', value_name = "NUMBER")]
+    #[arg(long, short = 'n', visible_alias = "tail", value_name = "NUMBER")]
     lines: Option<u32>,
     /// Print one JSON object per line, in the stable format described in docs/formats.md
     #[arg(long)]

@@ -23,6 +23,7 @@ pub enum ManifestCommand {
 Examples:
   blixard manifest ls
   blixard manifest ls --json | jq '.held'")]
+    #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         options: ReadOptions,

@@ -9,6 +9,7 @@ use clap_complete::Shell;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
 
+use crate::completion;
 use crate::error::{CliError, CliResult};
 
 const NAME: &str = "blixard";
@@ -19,7 +20,9 @@ pub fn write(directory: &Path, all: &Command) -> CliResult {
     fs::create_dir_all(directory).map_err(failed)?;
     let mut command = without_hidden(all);
     for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
-        clap_complete::generate_to(shell, &mut command, NAME, directory).map_err(failed)?;
+        let path = clap_complete::generate_to(shell, &mut command, NAME, directory).map_err(failed)?;
+        let script = fs::read_to_string(&path).map_err(failed)?;
+        fs::write(&path, completion::extend_script(shell, &script)).map_err(failed)?;
     }
     write_pages(&command, directory).map_err(failed)?;
     Ok(ExitCode::SUCCESS)
@@ -31,7 +34,11 @@ fn without_hidden(all: &Command) -> Command {
     let about = all.get_about().cloned().unwrap_or_default();
     let long_about = all.get_long_about().cloned().unwrap_or_default();
     let command = Command::new(NAME).version(env!("CARGO_PKG_VERSION")).about(about).long_about(long_about);
-    command.subcommands(shown).subcommand_required(true).disable_help_subcommand(true)
+    command
+        .args(all.get_arguments().cloned())
+        .subcommands(shown)
+        .subcommand_required(true)
+        .disable_help_subcommand(true)
 }
 
 fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {

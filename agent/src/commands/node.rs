@@ -9,6 +9,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::{Availability, InstanceState};
 use clap::{Args, Subcommand};
 
+use super::rollout;
 use crate::client::lookup::get_status;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
@@ -31,6 +32,7 @@ pub enum NodeCommand {
 Examples:
   blixard node ls
   blixard node ls --json | jq -r '.nodes[].address'")]
+    #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         options: ReadOptions,
@@ -39,6 +41,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard node show alpha")]
+    #[command(visible_alias = "info")]
     Show {
         /// Name of the host
         name: String,
@@ -79,6 +82,21 @@ Examples:
   blixard node drain alpha --until-boot --timeout 10m
   blixard node uncordon alpha")]
     Drain(DrainArgs),
+    /// Drain and reboot the specified hosts, one at a time
+    ///
+    /// Starts a rolling reboot, like `blixard rollout reboot`, and returns immediately. `blixard status` shows the
+    /// progress, and `blixard rollout end` cancels the rolling reboot. To restart a VM, use `blixard vm restart`.
+    #[command(after_long_help = "\
+Examples:
+  blixard node reboot alpha
+  blixard node reboot beta gamma")]
+    Reboot {
+        /// Hosts to reboot
+        #[arg(value_name = "HOST", required = true)]
+        hosts: Vec<NodeName>,
+        #[command(flatten)]
+        options: WriteOptions,
+    },
     /// Confirm that an unreachable host is down, so that its VMs fail over
     ///
     /// Only VMs with manual failover require confirmation. Make sure that the host is powered off: if it is still
@@ -96,6 +114,7 @@ Examples:
 Examples:
   blixard node remove delta
   blixard node remove delta --dead    # delta is permanently powered off")]
+    #[command(visible_aliases = ["rm", "delete"])]
     Remove(RemoveArgs),
     /// Replace a lost host with a newly installed host of the same name
     ///
@@ -186,6 +205,9 @@ pub async fn run(command: NodeCommand) -> CliResult {
             options.output.print_message(&format!("{name} is uncordoned"))
         }
         NodeCommand::Drain(args) => drain(&args).await,
+        NodeCommand::Reboot { hosts, options } => {
+            rollout::reboot(hosts.iter().map(ToString::to_string).collect(), &options).await
+        }
         NodeCommand::ConfirmDead(args) => confirm_dead(&args).await,
         NodeCommand::Remove(args) => remove(&args).await,
         NodeCommand::Replace(args) => replace(&args).await,

@@ -32,6 +32,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard rollout end")]
+    #[command(visible_alias = "cancel")]
     End {
         #[command(flatten)]
         options: WriteOptions,
@@ -40,18 +41,21 @@ Examples:
 
 pub async fn run(command: RolloutCommand) -> CliResult {
     match command {
-        RolloutCommand::Reboot { hosts, options } => {
-            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-            let which = if hosts.is_empty() { "all hosts".to_owned() } else { hosts.join(", ") };
-            client.begin_reboots(proto::BeginRebootsRequest { nodes: hosts }).await.map_err(CliError::Rpc)?;
-            options
-                .output
-                .print_message(&format!("rolling reboot of {which} started; run `blixard status` to see its progress"))
-        }
+        RolloutCommand::Reboot { hosts, options } => reboot(hosts, &options).await,
         RolloutCommand::End { options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.end_reboots(proto::EndRebootsRequest {}).await.map_err(CliError::Rpc)?;
             options.output.print_message("rolling reboot cancelled; no further hosts will reboot")
         }
     }
+}
+
+/// Starts a rolling reboot of `hosts`, or of all hosts if `hosts` is empty.
+pub async fn reboot(hosts: Vec<String>, options: &WriteOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let which = if hosts.is_empty() { "all hosts".to_owned() } else { hosts.join(", ") };
+    client.begin_reboots(proto::BeginRebootsRequest { nodes: hosts }).await.map_err(CliError::Rpc)?;
+    options
+        .output
+        .print_message(&format!("rolling reboot of {which} started; run `blixard status` to see its progress"))
 }

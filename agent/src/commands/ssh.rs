@@ -33,7 +33,7 @@ pub struct SshArgs {
     port: u16,
     #[command(flatten)]
     socket: Socket,
-    /// Command to run in the guest instead of a login shell
+    /// Command to run in the guest instead of a login shell; as with ssh, the guest's shell interprets it
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }

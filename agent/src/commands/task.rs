@@ -55,10 +55,25 @@ Examples:
 Examples:
   blixard task ls
   blixard task ls --json | jq '.tasks[] | select(.state == \"failed\")'")]
+    #[command(visible_alias = "list")]
     Ls {
         /// List all tasks instead of the latest 1,000
         #[arg(long)]
         all: bool,
+        #[command(flatten)]
+        options: ReadOptions,
+    },
+    /// Show a task's state, result and resources
+    #[command(
+        visible_alias = "info",
+        after_long_help = "\
+Examples:
+  blixard task show task-7
+  blixard task show report --json"
+    )]
+    Show {
+        /// Task ID, such as task-7, or a task name, which selects the latest task with that name
+        task: String,
         #[command(flatten)]
         options: ReadOptions,
     },
@@ -84,6 +99,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard task rm task-7")]
+    #[command(visible_aliases = ["remove", "delete"])]
     Rm(OneTask),
 }
 
@@ -137,7 +153,7 @@ impl TaskArgs {
 pub async fn run(command: TaskCommand) -> CliResult {
     let socket = match &command {
         TaskCommand::Run { options, .. } => options.path().to_owned(),
-        TaskCommand::Ls { options, .. } => options.path().to_owned(),
+        TaskCommand::Ls { options, .. } | TaskCommand::Show { options, .. } => options.path().to_owned(),
         TaskCommand::Logs(one) | TaskCommand::Wait(one) | TaskCommand::Cancel(one) | TaskCommand::Rm(one) => {
             one.options.path().to_owned()
         }
@@ -167,6 +183,10 @@ pub async fn run(command: TaskCommand) -> CliResult {
             let reply = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner();
             print(&if options.output.json { json::tasks(reply.tasks) } else { text::tasks(&reply, current_style()) })
         }
+        TaskCommand::Show { task, options } => {
+            let task = find_with(&mut client, &task, options.freshness()).await?;
+            print(&if options.output.json { json::tasks(vec![task]) } else { details(task) })
+        }
         TaskCommand::Logs(OneTask { task, options }) => {
             let known = find(&mut client, &task).await?;
             run_until_stdout_closed(print_output(&mut client, &known, options.output)).await
@@ -190,11 +210,22 @@ pub async fn run(command: TaskCommand) -> CliResult {
     }
 }
 
+/// Renders a task's row of `task ls`, followed by its resources.
+fn details(task: proto::Task) -> String {
+    let (cpus, memory_mib) = (task.cpus, task.memory_mib);
+    let mut reply = proto::ListTasksReply::default();
+    reply.tasks.push(task);
+    format!("{}\ncpus    {cpus}\nmemory  {memory_mib} MiB\n", text::tasks(&reply, current_style()))
+}
+
 /// Returns the task with this ID, or the newest task with this name.
 async fn find(client: &mut Client, wanted: &str) -> Result<proto::Task, CliError> {
+    find_with(client, wanted, proto::Freshness::Linearizable).await
+}
+
+async fn find_with(client: &mut Client, wanted: &str, freshness: proto::Freshness) -> Result<proto::Task, CliError> {
     let id = wanted.parse::<TaskId>().map_or_else(|_| wanted.to_owned(), |id| id.to_string());
-    let freshness = proto::Freshness::Linearizable.into();
-    let request = proto::ListTasksRequest { freshness, task: id.clone(), newest: 1 };
+    let request = proto::ListTasksRequest { freshness: freshness.into(), task: id.clone(), newest: 1 };
     let tasks = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner().tasks;
     // An older agent ignores the filter and returns all tasks.
     let known = tasks.into_iter().rfind(|task| task.name == id || task.title == id);

@@ -38,6 +38,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard token ls")]
+    #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         options: ReadOptions,
@@ -47,6 +48,7 @@ Examples:
 Examples:
   blixard token ls            # list the IDs
   blixard token revoke 3f9a1c2e7b40d865")]
+    #[command(aliases = ["rm", "remove", "delete"])]
     Revoke {
         /// Token ID, as shown by `blixard token ls`
         id: TokenId,

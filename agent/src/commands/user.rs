@@ -41,6 +41,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard user ls")]
+    #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         options: ReadOptions,
@@ -49,6 +50,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard user rm oncall")]
+    #[command(visible_aliases = ["remove", "delete"])]
     Rm {
         /// Name of the user
         name: UserName,

@@ -150,7 +150,7 @@ mod tests {
         let nodes: Vec<_> = (1..).zip(servers.chars()).map(node).collect();
         let status = proto::StatusReply { nodes: nodes.clone(), ..proto::StatusReply::default() };
         let waits = nodes.iter().map(|node| blocking_servers(&node.name, by_id, &status));
-        waits.map(|why| Some(why?.split(' ').nth(3).unwrap().to_owned())).collect()
+        waits.map(|why| Some(why?.split(' ').nth(4).unwrap().to_owned())).collect()
     }
 
     #[test]

@@ -53,7 +53,7 @@ fn an_invalid_example_is_detected_in_every_context() {
         ("```console\n$ blixard node remove\nblixard is the program\n```", &[false]),
         ("```sh\nssh alpha journalctl -u blixard -n 20\n```\n```text\nblixard says\n```", &[]),
         ("`blixard node remove` and `blixard node remove HOST\n--dead`", &[true, true]),
-        ("`blixard node delete`, `blixard vm ls --yaml`, `blixard task run ls`", &[false, false, false]),
+        ("`blixard node erase`, `blixard vm ls --yaml`, `blixard task run ls`", &[false, false, false]),
         ("`blixard --host HOST[:PORT] COMMAND`, `blixard agent --config <FILE>`", &[]),
     ] {
         assert_eq!(results(page), expected, "{page}");

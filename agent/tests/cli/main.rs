@@ -2,9 +2,11 @@
 
 mod activation;
 mod agent_commands;
+mod aliases;
 mod check;
 mod cluster;
 mod codes;
+mod completion;
 mod events;
 mod examples;
 mod follow;
@@ -14,6 +16,7 @@ mod output_format;
 mod page;
 mod promise;
 mod shutdown_drain;
+mod suggestions;
 mod users;
 mod vm;
 mod vm_aliases;

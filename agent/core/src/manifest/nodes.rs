@@ -72,7 +72,7 @@ mod tests {
             (
                 format!(r#"{{ "b": {{ "publicKey": "{KEY}" }}, "b": {{ "publicKey": "{OTHER}" }} }}"#),
                 "nodes",
-                "b is named twice",
+                "duplicate key b",
             ),
             (
                 format!(r#"{{ "b": {{ "publicKey": "{KEY}" }}, "c": {{ "publicKey": "{KEY}" }} }}"#),

@@ -138,7 +138,8 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
 
 async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), ExecError> {
     let mut child = ssh.spawn().map_err(ExecError::NoSsh)?;
-    let (stdout, stderr) = (child.stdout.take().expect("stdout is piped"), child.stderr.take().expect("stderr is piped"));
+    let (stdout, stderr) =
+        (child.stdout.take().expect("stdout is piped"), child.stderr.take().expect("stderr is piped"));
     let (status, stdout, stderr) =
         tokio::try_join!(child.wait(), tail(stdout), tail(stderr)).map_err(ExecError::NoSsh)?;
     let (has_started, line) = (!stdout.is_empty(), last_line(&stderr));

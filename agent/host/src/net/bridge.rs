@@ -59,16 +59,23 @@ pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
     loop {
         let (faults, units, attached) = attach_all(run_dir)?;
         if let Err(error) = mtus.sync(&attached) {
-            eprintln!("blixard gate: cannot synchronize MTUs, so large packets may be lost: {}", blixard_sys::error_chain(&error));
+            eprintln!(
+                "blixard gate: cannot synchronize MTUs, so large packets may be lost: {}",
+                blixard_sys::error_chain(&error)
+            );
         }
         if let Err(error) = host_addresses::publish(run_dir) {
             eprintln!("blixard gate: cannot publish the host's addresses: {}", blixard_sys::error_chain(&error));
         }
         if let Err(error) = antispoof.sync(&units) {
-            eprintln!("blixard gate: cannot apply the anti-spoofing rules, so VMs can use each other's addresses: {error}");
+            eprintln!(
+                "blixard gate: cannot apply the anti-spoofing rules, so VMs can use each other's addresses: {error}"
+            );
         }
         if let Err(error) = announcer.sync(&units) {
-            eprintln!("blixard gate: cannot announce VM addresses, so peers may use stale entries for a few minutes: {error}");
+            eprintln!(
+                "blixard gate: cannot announce VM addresses, so peers may use stale entries for a few minutes: {error}"
+            );
         }
         if let Some(Err(error)) = mdns.as_mut().map(|mdns| mdns.sync(&units)) {
             eprintln!("blixard gate: cannot publish VM names over mDNS, so some may not resolve: {error}");

@@ -85,6 +85,7 @@ impl Drop for Cache {
 
 async fn next(archives: &mut Archives) -> Result<Option<Vec<u8>>, FetchError> {
     let next = tokio::time::timeout(IDLE_TIMEOUT, archives.next()).await;
-    let next = next.map_err(|_| FetchError::Transient(format!("timed out: no data for {} s", IDLE_TIMEOUT.as_secs())))?;
+    let next =
+        next.map_err(|_| FetchError::Transient(format!("timed out: no data for {} s", IDLE_TIMEOUT.as_secs())))?;
     next.transpose().map_err(FetchError::Transient)
 }

@@ -89,10 +89,10 @@ impl PeerFetcher {
         let list = self.list.display();
         let text = fs::read_to_string(&self.list).await.map_err(|error| format!("cannot read {list}: {error}"))?;
         let contents = Contents::parse(&text).map_err(|wrong| format!("cannot use {list}: {wrong}"))?;
-        let closure = contents
-            .closure(runner)
-            .ok_or("this host's configuration does not list the runner; switch this host to the same configuration \
-                 as the other hosts")?;
+        let closure = contents.closure(runner).ok_or(
+            "this host's configuration does not list the runner; switch this host to the same configuration \
+                 as the other hosts",
+        )?;
         let history = self.lock_history(&text).await;
         // Paths that are already present need a root too.
         let kept = TempRoots::create(roots, closure.iter().map(|listed| listed.path.as_str()));

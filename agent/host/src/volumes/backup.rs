@@ -78,8 +78,8 @@ impl Backup {
     pub async fn run(self: &Arc<Self>, instance: &InstanceId) -> Result<PathBuf, VolumeBackupError> {
         let (host, of) = (Arc::clone(self), instance.clone());
         let mut copying = tokio::task::spawn_blocking(move || host.back_up(&of));
-        let [mut interrupted, mut terminated] =
-            [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("SIGINT and SIGTERM can be handled"));
+        let [mut interrupted, mut terminated] = [SignalKind::interrupt(), SignalKind::terminate()]
+            .map(|kind| signal(kind).expect("SIGINT and SIGTERM can be handled"));
         let done = tokio::select! {
             done = &mut copying => done,
             _ = interrupted.recv() => self.cancel(copying).await,

@@ -101,7 +101,8 @@ pub fn persist(copied: &File, target: &Path, ids: &AccountIds) -> Result<(), Imp
         ids.chown(target)?;
         File::open(directory)?.sync_all()?;
         // The agent watches only this mtime, which is unchanged if the instance's directory already existed.
-        File::open(directory.parent().expect("the directory is inside the volumes directory"))?.set_modified(SystemTime::now())
+        File::open(directory.parent().expect("the directory is inside the volumes directory"))?
+            .set_modified(SystemTime::now())
     };
     keep().map_err(|source| ImportError::Write { path: target.to_owned(), source })
 }

@@ -176,8 +176,11 @@ fn byte_range(path: &Path, file: &File, size: u64, wanted: Option<usize>) -> Res
         None => Err(DiskError::Partitions { path: path.to_owned(), list }),
         Some(number) => {
             let found = partitions.iter().find(|one| one.number(&disk) == Some(number));
-            let list =
-                if list.is_empty() { "the disk is not partitioned\nhint: omit --partition".to_owned() } else { format!("\n{list}") };
+            let list = if list.is_empty() {
+                "the disk is not partitioned\nhint: omit --partition".to_owned()
+            } else {
+                format!("\n{list}")
+            };
             let none = || DiskError::NoPartition { path: path.to_owned(), number, list };
             let one = found.ok_or_else(none)?;
             Ok((one.start.saturating_mul(sector), one.size.saturating_mul(sector)))

@@ -55,7 +55,8 @@ impl Export {
         self.stream.write_all(&request)?;
         let mut reply = [0; 16];
         self.stream.read_exact(&mut reply)?;
-        let [magic, error] = [0, 4].map(|at| u32::from_be_bytes(reply[at..at + 4].try_into().expect("the slice has four bytes")));
+        let [magic, error] =
+            [0, 4].map(|at| u32::from_be_bytes(reply[at..at + 4].try_into().expect("the slice has four bytes")));
         match error.cast_signed() {
             _ if magic != REPLY => Err(io::ErrorKind::InvalidData.into()),
             0 => self.stream.read_exact(chunk),

@@ -25,7 +25,10 @@ fn server_with_pending_writes_wins_no_election() {
     driver.step(Message { index: 9, log_term: 5, entries: vec![entry(10, 5)], ..append() }).unwrap();
     let writes = drain_writes(&mut driver);
     let handover = message(MessageType::MsgTimeoutNow);
-    assert_eq!(inconsistent(&mut driver, handover.clone()), "this server cannot become leader before its log is persisted");
+    assert_eq!(
+        inconsistent(&mut driver, handover.clone()),
+        "this server cannot become leader before its log is persisted"
+    );
     assert!(driver.step(handover).unwrap_err().may_be_stale(), "its sender gave the handover up, and went on");
     (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
     assert_eq!(driver.soft_state().role, Role::Candidate);
