@@ -290,7 +290,7 @@ fn an_unsupported_watchdog_timeout_is_reported_and_arming_is_not_retried() {
     host.process.step(at(1_000));
     host.process.step(at(2_000));
     assert!(matches!(host.stage(2_000), Stage::Unable(_)));
-    assert!(host.notifications().contains("can't be armed"));
+    assert!(host.notifications().contains("cannot be armed"));
 }
 
 #[test]
