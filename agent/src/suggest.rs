@@ -78,7 +78,7 @@ impl Candidate<'_> {
     /// Returns the distance of `word` from this command, if the command may be suggested for `word` in `group`.
     fn distance(&self, group: &str, word: &str) -> Option<usize> {
         let names = || self.command.get_all_aliases().chain([self.command.get_name()]);
-        let distance = names().map(|name| edit_distance(word, name)).min()?;
+        let distance = names().map(|name| strsim::osa_distance(word, name)).min()?;
         let is_own_group = self.group == group;
         let is_allowed = match self.impact() {
             Impact::ReadOnly if is_own_group => {
@@ -153,24 +153,6 @@ fn candidates<'a>(parent: &'a Command, group: &'a str) -> impl Iterator<Item = C
 
 fn join(group: &str, word: &str) -> String {
     if group.is_empty() { word.to_owned() } else { format!("{group} {word}") }
-}
-
-/// Counts the insertions, deletions, substitutions and adjacent transpositions that turn `from` into `to`.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let (from, to) = (from.as_bytes(), to.as_bytes());
-    let mut rows = vec![(0..=to.len()).collect::<Vec<_>>()];
-    for i in 0..from.len() {
-        let mut row = vec![i + 1];
-        for j in 0..to.len() {
-            let mut cost = (rows[i][j] + usize::from(from[i] != to[j])).min(rows[i][j + 1] + 1).min(row[j] + 1);
-            if i > 0 && j > 0 && from[i] == to[j - 1] && from[i - 1] == to[j] {
-                cost = cost.min(rows[i - 1][j - 1] + 1);
-            }
-            row.push(cost);
-        }
-        rows.push(row);
-    }
-    rows[from.len()][to.len()]
 }
 
 #[cfg(test)]

@@ -232,7 +232,7 @@ impl Commands<'_> {
                     return reply;
                 }
                 Err(error) => {
-                    assert!(started.elapsed() < MAX_WAIT, "the leader accepts no command from a host: {error}")
+                    assert!(started.elapsed() < MAX_WAIT, "the leader accepts no command from a host: {error}");
                 }
             }
             pause(POLL).await;
