@@ -19,7 +19,7 @@ pub async fn run(name: &str, command: impl AsyncFnOnce(Option<TraceParent>) -> C
     if let Some((span, error)) = span.zip(done.as_ref().err()) {
         span.fail(&error_chain(error));
     }
-    traces::flush().await.unwrap_or_else(|error| warn(error.to_string()));
+    traces::flush().await.unwrap_or_else(|error| warn(error_chain(&error)));
     done
 }
 

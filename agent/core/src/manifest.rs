@@ -374,6 +374,8 @@ impl VmSpec {
 
     /// Returns a short description of each difference between this declaration and `after`. If `replica` is given, the
     /// runners of other replicas are ignored.
+    ///
+    /// Without `replica`, the result is stored with each manifest, so servers of all releases must produce the same text.
     pub fn differences(&self, after: &Self, replica: Option<u16>) -> Vec<String> {
         let mut parts = Vec::new();
         match replica.map(usize::from) {
@@ -396,7 +398,6 @@ impl VmSpec {
         if self.disk_mib != after.disk_mib {
             parts.push(format!("disk {} → {} MiB", self.disk_mib, after.disk_mib));
         }
-        // These strings are stored with each manifest, so servers of all releases must produce the same text.
         if (self.restart, self.notifies, &self.ready, &self.live)
             != (after.restart, after.notifies, &after.ready, &after.live)
         {

@@ -18,7 +18,7 @@ const STORED: &[&str] = &["validate", "differences", "legacy_text"];
 /// Code that `apply` never runs, although it returns a refusal or has a function that is named in [`STORED`].
 const OUTSIDE_APPLY: &[&str] = &["agent/core/src/plan.rs", "agent/core/src/driver/"];
 /// Text in those functions that only `blixard plan` shows.
-const NOT_STORED: &[&str] = &["another runner"];
+const NOT_STORED: &[&str] = &["new runner"];
 /// The text of a panic is not stored.
 const PANICS: &[&str] = &["expect(", "unreachable!(", "panic!("];
 

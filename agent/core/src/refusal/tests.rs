@@ -62,7 +62,7 @@ fn a_refused_raise_of_the_level_is_stored_as_text() {
 
 #[test]
 fn an_agent_below_level_7_gets_text() {
-    let text = "there is no VM web; list the VMs with `blixard vm ls`";
+    let text = "there is no VM web; hint: list the VMs with `blixard vm ls`";
     assert_eq!(not_found().readable_at(Level(6)), Reply::Refused(text.to_owned()));
     assert_eq!(not_found().readable_at(Level(7)), not_found());
 }

@@ -65,7 +65,8 @@ async fn removing_a_dead_node_starts_its_vms_elsewhere() {
     let result = remove(api, name, true).await;
     // The node may already count as unreachable.
     if let Err(refused) = result {
-        assert!(refused.message().contains("is reachable, so it cannot be removed as dead"), "{refused}");
+        // Either the leader or `apply` refuses, in different words.
+        assert!(refused.message().contains("is reachable, so it cannot be"), "{refused}");
         wait_until_unreachable(api, name).await;
         let refused = remove(api, name, false).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");

@@ -107,7 +107,7 @@ async fn a_host_that_joined_with_a_token_cannot_admit_others() {
     let [mut late] = with_token(["gamma"], &bootstrap_host, &unused);
     late.servers[0] = format!("beta@{}", host.address);
     let gamma = late.start();
-    wait_for_join_error(&gamma, &["beta", "has no cluster secret"]).await;
+    wait_for_join_error(&gamma, &["beta", "without the cluster secret"]).await;
     assert_eq!(states(&alpha).await.last().unwrap().0, "unused", "the failed join does not consume the token");
     gamma.stop().await;
     late.servers.insert(0, bootstrap_host.servers[0].clone());

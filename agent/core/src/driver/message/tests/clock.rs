@@ -34,7 +34,7 @@ fn server_with_pending_writes_wins_no_election() {
     assert_eq!(driver.soft_state().role, Role::Candidate);
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
         let granted = Message { term: 6, ..message(kind) };
-        assert_eq!(inconsistent(&mut driver, granted.clone()), "this server has not asked for a vote yet");
+        assert_eq!(inconsistent(&mut driver, granted.clone()), "this server has not requested votes yet");
         assert!(driver.step(granted).unwrap_err().may_be_stale(), "it stood before it followed");
     }
     driver.persisted(Write::write_all(writes, &mut Disk).unwrap().unwrap());
