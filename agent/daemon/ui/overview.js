@@ -60,10 +60,10 @@ export function allProblems({ root }) {
   return (matches) => {
     const { status } = cluster;
     if (!status) return;
-    const shown = status.problems.filter(({ code, severity, subject, message }) =>
+    const shown = status.problem_details.filter(({ code, severity, subject, message }) =>
       matches(code, severity, subject?.name ?? "", message),
     );
-    const [unsent, work] = [status.problem_count - status.problems.filter(isError).length, progress(status)];
+    const [unsent, work] = [status.problem_count - status.problem_details.filter(isError).length, progress(status)];
     update(
       root,
       h("h1", "", "Problems and progress"),
@@ -82,7 +82,7 @@ export function allProblems({ root }) {
 function news(status) {
   /** @param {number} all */
   const more = (all) => all > FEW && h("a", { href: "#/problems" }, `${all - FEW} more`);
-  const [{ problems, problem_count }, work] = [status, progress(status)];
+  const [{ problem_details: problems, problem_count }, work] = [status, progress(status)];
   const [errors, notices] = [problems.filter(isError), problems.filter((problem) => !isError(problem))];
   // Always render the container, so that the hosts after it keep their DOM elements.
   return h(

@@ -65,7 +65,7 @@ interface Status {
   next_ms: number;
   cluster: { leader: string; quorum: boolean; servers: number; answered_by: string };
   /** The first problems, errors before notices. */
-  problems: Problem[];
+  problem_details: Problem[];
   /** The number of errors, including those that are not sent. */
   problem_count: number;
   rollouts: { vm: string; state: string; replicas: number; ready: number; reason: string }[];

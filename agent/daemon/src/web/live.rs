@@ -41,8 +41,10 @@ struct StatusUpdate<'a> {
     /// The maximum time until the next status read. The web UI warns if no update arrives.
     next_ms: u128,
     cluster: &'a Option<proto::Cluster>,
+    /// The first errors as lines, for a tab that an older agent has served.
+    problems: &'a [String],
     /// The first problems, errors before notices.
-    problems: &'a [proto::Problem],
+    problem_details: &'a [proto::Problem],
     /// The number of errors, including those that are not sent.
     problem_count: usize,
     rollouts: &'a [proto::Rollout],
@@ -97,6 +99,7 @@ async fn next(
     for problem in &mut problems {
         shorten(&mut problem.message);
     }
+    status.problems.iter_mut().for_each(shorten);
     for instance in &mut status.instances {
         shorten(&mut instance.reason);
         // Store hashes compress badly, and only the detail view shows them.
@@ -106,7 +109,8 @@ async fn next(
         now: now().0,
         next_ms: (poll_delay(&status) + IDLE_INTERVAL).as_millis(),
         cluster: &status.cluster,
-        problems: &problems,
+        problems: &status.problems[..status.problems.len().min(MAX_PROBLEMS)],
+        problem_details: &problems,
         problem_count: status.problems.len(),
         rollouts: &status.rollouts,
         reboots: &status.reboots,
