@@ -21,16 +21,16 @@ use crate::state::{Instance, Placement, State};
 use crate::types::{Failover, Generation, InstanceId, NodeId, Priority, StorePath, TaskId, Timestamp, VmName};
 
 mod capacity;
+mod host_selection;
 mod loss;
 pub mod reboots;
 mod rollouts;
-mod search;
 mod unfit;
 
 pub use capacity::{Capacity, PlacementChange};
+use host_selection::{InfeasibleCache, Search};
 pub use loss::{LossEstimate, LossEstimator};
 use rollouts::Rollouts;
-use search::{InfeasibleCache, Search};
 pub use unfit::UnfitReason;
 use unfit::unschedulable_reason;
 

@@ -60,47 +60,9 @@ macro_rules! states {
     };
 }
 
-states! {
-    /// The state of a VM instance.
-    InstanceState {
-        /// The instance is waiting for a host.
-        Pending => "pending",
-        Starting => "starting",
-        /// The instance is running, but its readiness check fails.
-        Unready => "unready",
-        Running => "running",
-        Paused => "paused",
-        Stopping => "stopping",
-        Stopped => "stopped",
-        Failed => "failed",
-        /// The instance's host is unreachable.
-        Unknown => "unknown",
-    }
-}
-
-impl InstanceState {
-    /// Returns whether an instance in this state should be running but is not.
-    pub fn is_down(self) -> bool {
-        match self {
-            Self::Pending | Self::Starting | Self::Unready | Self::Stopping | Self::Failed | Self::Unknown => true,
-            Self::Running | Self::Paused | Self::Stopped => false,
-        }
-    }
-
-    /// Returns whether an instance in this state has exited and is not being restarted.
-    pub fn has_exited(self) -> bool {
-        match self {
-            Self::Stopped | Self::Failed => true,
-            Self::Pending
-            | Self::Starting
-            | Self::Unready
-            | Self::Running
-            | Self::Paused
-            | Self::Stopping
-            | Self::Unknown => false,
-        }
-    }
-}
+// Declared after the macros, which it uses.
+mod instance_state;
+pub use instance_state::InstanceState;
 
 states! {
     /// A node's current role in the cluster, as opposed to the `NodeRole` that its configuration requests.
