@@ -102,8 +102,8 @@ Examples:
     Restore(RestoreArgs),
     /// Recover the cluster on this host after a permanent loss of quorum
     ///
-    /// Stop the agent first. This host becomes the only server, using its local state. Changes that only the lost
-    /// servers had are lost. VMs on this host keep running. The command describes its effects and prompts for
+    /// Stop the agent first. This host becomes the only server, using its local state. Changes that were not replicated
+    /// to this host are lost. VMs on this host keep running. The command describes its effects and prompts for
     /// confirmation. See docs/recovery.md for the full procedure.
     #[command(after_long_help = "\
 Examples:

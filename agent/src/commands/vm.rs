@@ -133,8 +133,8 @@ Examples:
     /// Pause a running VM
     ///
     /// A paused VM keeps its memory and uses no CPU time. It stays paused until `blixard vm resume` or until it is
-    /// restarted, for example on another host. On resume, the host sets the guest's wall clock if the guest has the
-    /// login module.
+    /// restarted, for example on another host. On resume, the host sets the guest's clock if the VM imports the
+    /// guest module.
     #[command(after_long_help = "\
 Examples:
   blixard vm pause web-0

@@ -8,7 +8,7 @@ use blixard_host::inventory::system;
 use clap::{Arg, ArgAction, Command};
 
 const MARKER: &str =
-    "<!-- Written by `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`: change agent/src/cli instead. -->\n";
+    "<!-- Written by `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`: change agent/src instead. -->\n";
 /// An option shared by at least this many commands is documented once, under "Common options".
 const COMMON_OPTION_THRESHOLD: usize = 10;
 
@@ -57,6 +57,10 @@ const HEADER: &str = "| argument | default | description |\n| --- | --- | --- |\
 fn section(command: &mut Command, is_common: &impl Fn(&Arg) -> bool, text: &mut String) {
     let level = if name(command).matches(' ').count() > 1 { "###" } else { "##" };
     let _ = write!(text, "\n{level} `{}`\n\n{}\n", name(command), paragraphs(command));
+    let aliases: Vec<_> = command.get_visible_aliases().map(|alias| format!("`{alias}`")).collect();
+    if !aliases.is_empty() {
+        let _ = write!(text, "\nAliases: {}.\n", aliases.join(", "));
+    }
     if command.has_subcommands() {
         return;
     }
