@@ -1,6 +1,6 @@
 # Sourced by tests/demo and tests/all: what they need from the machine. Runs in any POSIX shell.
 
-# Incremental builds write a lot, which costs a first build a sixth of its time. Whoever has them goes on with them.
+# Incremental compilation slows a first build by a sixth, so it is used only if the target directory already has its cache.
 [ -e "${CARGO_TARGET_DIR:-$here/../target}/debug/incremental" ] || export CARGO_INCREMENTAL=0
 
 say() { printf '%s\n' "$*" >&2; }

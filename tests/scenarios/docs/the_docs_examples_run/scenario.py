@@ -25,11 +25,13 @@ COVERED_ELSEWHERE = {
     "blixard ssh": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
     "cluster resume": ("a fifth host", "tests/scenarios/failover/many_hosts_lost_at_once_wait_for_a_person/scenario.py"),
     "manifest accept": ("a host with an older manifest", "tests/scenarios/cluster/an_old_manifest_is_held/scenario.py"),
+    "node reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "node remove": ("a host to spare", "tests/scenarios/cluster/a_lost_quorum_is_recovered/scenario.py"),
     "rollout end": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "rollout reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "rotate-secret": ("a next secret", "agent/daemon/tests/cluster/secrets.rs"),
     "vm adopt": ("a VM of microvm.nix", "tests/scenarios/storage/a_vm_of_microvm_nix_moves_in/scenario.py"),
+    "vm exec": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
 }
 HINT = f"Fix the example. If it is right and needs more than this cluster has, see {HERE.relative_to(REPOSITORY)}."
 
@@ -243,7 +245,7 @@ def _(block):
     beta.succeed("test -s /var/lib/blixard/vms/db-0/data.img")
 
 
-@prepares("blixard restore")
+@prepares("blixard restore", "blixard cluster restore")
 def _(block):
     backup = "/var/backup/blixard-2026-12-01"
     alpha.succeed(f"test -e {HOME}/for-delta || blixard backup {HOME}/for-delta")

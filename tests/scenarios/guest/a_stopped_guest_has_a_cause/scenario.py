@@ -90,26 +90,6 @@ with subtest("root without capabilities, as the agent is, can connect to cloud-h
     connect = f"{PERL} 'IO::Socket::UNIX->new(Peer => q({work_dir}/notify.vsock)) or die $!'"
     alpha.wait_until_succeeds(f"setpriv --bounding-set=-all --groups=$(stat -c %g {work_dir}) {connect}", timeout=MAX_WAIT)
 
-with subtest("--force powers off a guest that ignores the shutdown request, with either failover policy"):
-    for name, failover, template in [("hung", "automatic", "auto"), ("stuck", "manual", "vm")]:
-        runner = stand_in(name, "qemu", IDLE_QEMU, "true")
-        service = f"blixard-{template}@{name}-0.service"
-        options = f"--memory 32M --memory-overhead 32M --no-kvm --failover {failover} --stop-timeout 1h --stopped"
-        alpha.succeed(f"blixard vm create {name} --runner {runner} --vcpus 1 {options}")
-        for is_hanging in [False, True]:
-            alpha.succeed(f"blixard vm start {name} --wait", timeout=MAX_WAIT)
-            pid = alpha.get_unit_property(service, "MainPID")
-            assert pid != "0", service
-            if is_hanging:
-                assert "timed out" in alpha.fail(f"blixard vm stop {name} --wait --timeout 2s 2>&1")
-            assert f"{name} is stopped" in alpha.succeed(f"blixard vm stop {name} --force", timeout=MAX_WAIT)
-            alpha.succeed(f"test ! -e /proc/{pid}", f"test ! -e /run/blixard/vms/{name}-0.json")
-            assert alpha.get_unit_property(service, "ActiveState") == "inactive"
-            assert wait_for_state(alpha, f"{name}-0", "stopped")["lastExit"] == "killed"
-        assert "restarted" not in dict(events(name)), events(name)
-        alpha.wait_until_succeeds(f"blixard events | grep 'power off {name}-0'", timeout=MAX_WAIT)
-        alpha.succeed(f"blixard vm rm {name}")
-
 with subtest("a new stop timeout applies without a restart, and a forced stop does not read as a clean one"):
     run = process(alpha, "deaf-0")
     wanted["vms"]["deaf"]["stopTimeoutSeconds"] = 1

@@ -49,6 +49,7 @@ with subtest("a port of the guest is reached through the cluster, and its use is
 
 with subtest("the cluster logs in to its guests, with a key for each start"):
     assert reader.succeed("blixard ssh web-0 hostname", timeout=MAX_WAIT) == "web-0\n"
+    assert reader.succeed("blixard vm exec web-0 -- hostname", timeout=MAX_WAIT) == "web-0\n"
     assert reader.execute("blixard ssh web-0 'exit 7'", timeout=MAX_WAIT)[0] == 7
     assert first.succeed("blixard ssh root@web -- cat /etc/passwd", timeout=MAX_WAIT).startswith("root:")
     assert reader.fail("ls /run/blixard/vms/*.login 2>&1")

@@ -23,7 +23,7 @@ with subtest("three hosts with a replica each, and a client"):
     clients = Clients(instances)
 
 with subtest("reboots that are ended leave the host alone"):
-    beta.succeed("blixard rollout reboot gamma", "blixard rollout end")
+    beta.succeed("blixard node reboot gamma", "blixard rollout end")
     wait_for_health(beta)
     assert status(beta)["reboots"] is None
 
