@@ -1,7 +1,6 @@
 //! Forced stops: killing a VM without waiting for its guest to shut down.
 
-use blixard_core::types::{Exit, Failover, Generation, InstanceId};
-use blixard_core::unit::ExitRecord;
+use blixard_core::types::{Generation, InstanceId};
 
 use super::{BusError, SIGKILL, Systemd, UnitsError, file_error, vm_unit};
 use crate::nix::NixStore;
@@ -13,13 +12,7 @@ impl<N: NixStore> Systemd<N> {
         let installed =
             run_dir::read::<InstalledVm>(&self.run_dir.vm(instance)).map_err(file_error(&instance.to_string()))?;
         let Some(vm) = installed.map(|file| file.unit).filter(|vm| vm.generation <= stopped) else { return Ok(()) };
-        if vm.failover == Failover::Automatic {
-            // The launcher attributes SIGKILL to the fence, and records no exit.
-            let record = ExitRecord { generation: vm.generation, exit: Exit::Killed(SIGKILL) };
-            if let Err(error) = run_dir::write(&self.run_dir.vm_exit(instance), &record) {
-                tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot record a forced stop");
-            }
-        }
+        self.stopped.record_kill(instance, vm.generation);
         let (unit, bus) = (vm_unit(instance, vm.failover), &self.services.bus);
         // The stop job keeps systemd from restarting the unit. Only the main process is killed, because `ExecStopPost=`
         // may already be cleaning up; systemd kills the other processes.

@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_core::types::InstanceId;
+use blixard_core::types::{Exit, Generation, InstanceId};
 use blixard_core::unit::ExitRecord;
+
+use super::SIGKILL;
 
 /// How long an exit is retained while the cluster is unreachable.
 const RETENTION: Duration = Duration::from_secs(3600);
@@ -23,6 +25,15 @@ impl RecentExits {
         if cause.is_forced_stop() {
             tracing::warn!(%instance, %cause, "a VM did not shut down cleanly");
         }
+        self.insert(instance, last);
+    }
+
+    /// Records that the agent is about to kill an instance. The launcher finds no cause for such an exit.
+    pub fn record_kill(&self, instance: &InstanceId, generation: Generation) {
+        self.insert(instance, ExitRecord { generation, exit: Exit::Killed(SIGKILL) });
+    }
+
+    fn insert(&self, instance: &InstanceId, last: ExitRecord) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(instance.clone(), (Instant::now(), last));
     }
 
