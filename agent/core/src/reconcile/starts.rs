@@ -102,5 +102,5 @@ fn last_exit_message(
         Exit::NotStarted => "last start failed".to_owned(),
         exit => format!("last exit: {exit}"),
     };
-    Some(format!("{ended}; see `blixard logs {id}`"))
+    Some(format!("{ended}; hint: see `blixard logs {id}`"))
 }

@@ -193,7 +193,7 @@ fn a_restarting_vm_reports_its_last_exit() {
         let (vms, _) = report(HERE, &fixture.state, &units, &KnownAttempts::default());
         vms.into_iter().map(|report| report.message).collect::<String>()
     };
-    let there = "; see `blixard logs web-0`";
+    let there = "; hint: see `blixard logs web-0`";
     let exit = Exit::Exited(1);
     assert_eq!(told(UnitPhase::Starting, generation, exit), format!("last exit: exit status 1{there}"));
     assert_eq!(told(UnitPhase::Starting, generation, Exit::NotStarted), format!("last start failed{there}"));
