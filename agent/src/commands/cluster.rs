@@ -90,7 +90,7 @@ Examples:
     /// This is the same command as `blixard backup`. VM volumes are not included.
     #[command(after_long_help = "\
 Examples:
-  blixard cluster backup /var/backup/blixard-$(date +%F)")]
+  blixard cluster backup /var/backup/cluster-$(date +%F)")]
     Backup(BackupArgs),
     /// Restore a cluster from a backup, with only this host
     ///

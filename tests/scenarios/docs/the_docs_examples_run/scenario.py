@@ -124,6 +124,15 @@ def leave_cluster(host):
     host.succeed("systemctl stop blixard", "rm -rf /var/lib/blixard/raft*")
 
 
+@prepares("cluster transfer-leader")
+def _(block):
+    """A transfer to the current leader is refused, and the first line may choose beta."""
+    for line in block.lines():
+        if wait_for_cluster(hosts)["leader"] == "beta":
+            alpha.succeed("blixard cluster transfer-leader alpha")
+        run(line)
+
+
 @prepares("task-7")
 def _(block):
     name = run_task(alpha, "tail --follow /dev/null" if "task cancel" in block.text else "true")
