@@ -18,7 +18,8 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::options::SOCKET;
+/// The default path of the local agent's socket.
+pub const SOCKET: &str = "/run/blixard/api.sock";
 
 /// An error while connecting to an agent.
 #[derive(Debug, thiserror::Error)]

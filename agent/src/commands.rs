@@ -10,6 +10,7 @@ pub mod logs;
 pub mod manifest;
 pub mod manual;
 pub mod node;
+mod offline;
 pub mod rollout;
 pub mod ssh;
 pub mod status;

@@ -15,8 +15,7 @@ use clap::{Arg, ArgAction, Args as _, Command, FromArgMatches as _};
 use clap_complete::Shell;
 
 use crate::client::remote::RemoteArgs;
-use crate::client::{Route, connect};
-use crate::options::SOCKET;
+use crate::client::{Route, SOCKET, connect};
 
 /// Maximum time for which a completion blocks the shell.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,10 +6,9 @@ use blixard_proto::api::Freshness;
 use clap::Args;
 use serde_json::Value;
 
+use crate::client::SOCKET;
 use crate::error::{CliError, CliResult};
 use crate::output::stdout::{print, write_out};
-
-pub const SOCKET: &str = "/run/blixard/api.sock";
 
 /// The socket of the local agent.
 #[derive(Args, Debug, Clone)]

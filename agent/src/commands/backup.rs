@@ -14,7 +14,7 @@ use blixard_sys::duration::age;
 use clap::Args;
 use rustix::fs::{CWD, RenameFlags};
 
-use super::cluster::{OfflineArgs, absent_hosts_warning, confirm, short_id};
+use super::offline::{OfflineArgs, absent_hosts_warning, confirm, short_id};
 use crate::client::connect;
 use crate::error::{BackupError, CliError, CliResult};
 use crate::options::ReadOptions;

@@ -1,13 +1,10 @@
 //! `blixard cluster`.
 
 use std::fmt::Write as _;
-use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::state::{Node, State};
-use blixard_core::types::{ClusterId, Level, NodeId, NodeName};
+use blixard_core::types::{Level, NodeName};
 use blixard_daemon::agent::recovery::{self, Survivor};
-use blixard_daemon::config::Config;
 use blixard_daemon::web::CA_PATH;
 use blixard_proto::api as proto;
 use clap::{Args, Subcommand};
@@ -15,13 +12,11 @@ use tonic::Status;
 use tower::ServiceExt as _;
 
 use super::backup::{BackupArgs, RestoreArgs, backup, restore};
+use super::offline::{OfflineArgs, absent_hosts_warning, confirm, short_id};
 use crate::client::lookup::get_status;
 use crate::client::{connect, connection};
 use crate::error::{CliError, CliResult};
-use crate::options::{OutputFormat, ReadOptions, WriteOptions};
-
-/// Length of the abbreviated cluster id, as `status` shows it.
-const SHORT_ID_LEN: usize = 8;
+use crate::options::{ReadOptions, WriteOptions};
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
@@ -130,29 +125,6 @@ pub struct RecoverArgs {
     /// Cluster ID, as shown by `blixard status`; skips the confirmation prompt
     #[arg(long, value_name = "CLUSTER")]
     confirm: Option<String>,
-}
-
-/// The arguments of commands that run while the agent is stopped.
-#[derive(Args, Debug)]
-pub struct OfflineArgs {
-    /// Configuration file of this host
-    #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
-    config: PathBuf,
-    /// Cluster secret file; required if the configured file exists only while the agent is running
-    #[arg(long, value_name = "FILE")]
-    secret_file: Option<PathBuf>,
-    #[command(flatten)]
-    pub output: OutputFormat,
-}
-
-impl OfflineArgs {
-    pub fn config(&self) -> Result<Config, CliError> {
-        let mut config = Config::load(&self.config).map_err(CliError::Config)?;
-        if let Some(file) = &self.secret_file {
-            (config.cluster.secret_file, config.cluster.next_secret_file) = (Some(file.clone()), None);
-        }
-        Ok(config)
-    }
 }
 
 pub async fn run(command: &ClusterCommand) -> CliResult {
@@ -267,38 +239,4 @@ fn warning(survivor: &Survivor) -> String {
         survivor.archive_dir().display()
     );
     text
-}
-
-/// Lists the hosts that will be marked absent, and the consequences. Returns an empty string if there are none.
-pub fn absent_hosts_warning(state: &State, is_other: impl Fn(NodeId, &Node) -> bool) -> String {
-    let mut others = state.nodes().iter().filter(|(id, member)| is_other(**id, member)).peekable();
-    if others.peek().is_none() {
-        return String::new();
-    }
-    let mut text = "\nThese hosts will be refused, because their workloads are unknown:\n".to_owned();
-    for (_, member) in others {
-        let _ = writeln!(text, "  {} at {}", member.name, member.address);
-    }
-    text += "No VM or task will start until each of these hosts has rejoined or is removed as dead:\n  \
-             blixard cluster rejoin            on that host; VMs still assigned to it keep running\n  \
-             blixard node remove NAME --dead   on this host, once nothing is running on that host\n";
-    text
-}
-
-/// Requires the user to confirm by giving the cluster id.
-pub fn confirm(cluster: ClusterId, given: Option<&str>, output: OutputFormat) -> Result<(), CliError> {
-    let short = short_id(cluster);
-    let mut named = given.unwrap_or_default().to_owned();
-    if given.is_none() {
-        output.print_progress(&format!("\nType the cluster ID ({short}) to continue: "))?;
-        std::io::stdin().lock().read_line(&mut named).map_err(CliError::Confirm)?;
-    }
-    if named.trim().len() >= SHORT_ID_LEN && cluster.to_string().starts_with(named.trim()) {
-        return Ok(());
-    }
-    Err(CliError::NotConfirmed { cluster: short })
-}
-
-pub fn short_id(cluster: ClusterId) -> String {
-    cluster.to_string().chars().take(SHORT_ID_LEN).collect()
 }
