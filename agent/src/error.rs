@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use blixard_cluster::pki::user::UserError;
 use blixard_core::manifest::ManifestError;
+use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_daemon::agent::recovery::RecoveryError;
 use blixard_daemon::config::ConfigError;
 use blixard_host::fence::{self, FenceError};
@@ -38,6 +39,8 @@ pub enum CliError {
     AgentStopped { path: PathBuf },
     #[error("there is no {kind} {name:?}\nhint: see `blixard {kind} ls`")]
     Unknown { kind: &'static str, name: String },
+    #[error("{}\nhint: {LIST_VMS_HINT}", vm_not_found(name))]
+    UnknownVm { name: String },
     #[error("{name} was removed")]
     Removed { name: String },
     #[error("cannot start ssh\nhint: check that ssh is in PATH")]

@@ -40,6 +40,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::NEWER_AGENT_HINT;
 use crate::types::{HealthCheck, Level, Need};
 
+/// The level from which `apply` stores refusals, manifest differences and task abort reasons as values instead of text.
+pub(crate) const VALUES_SINCE: Level = Level(7);
+
 /// Set in the first byte of a row above level 1.
 const LEVEL_MARKER: u8 = 0x80;
 const _: () = assert!(Level::NEWEST.0 < LEVEL_MARKER as u64, "a level has seven bits");

@@ -14,17 +14,23 @@ use crate::types::{
 use crate::unit::{MAX_STOP_TIMEOUT_SECONDS, VmUnit};
 
 mod cluster;
+mod difference;
 mod encoding;
 mod json;
+mod legacy;
 pub mod networks;
 pub mod nodes;
+mod violation;
 
 pub use cluster::{AdoptionPolicy, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
+use difference::changed;
+pub use difference::{Difference, VmDifference};
 pub use encoding::strip_bom;
 pub use json::with_upgrade_hint;
 use json::{ROOT_PATH, from_json, unique_keys};
 pub use networks::Networks;
 pub use nodes::DeclaredNode;
+pub use violation::{InvalidField, Violation};
 
 /// The only manifest version that this agent reads.
 pub const VERSION: u32 = 1;
@@ -34,6 +40,9 @@ pub const MAX_BYTES: usize = 4 << 20;
 pub const MAX_REPLICAS: usize = 10_000;
 /// Maximum number of entries in a VM's `uses`, and in its `needs`.
 const MAX_USES: usize = 64;
+/// Maximum size of one entry in `uses`.
+const MAX_USE_BYTES: usize = 1024;
+const MAX_LABEL_KEY_BYTES: usize = 253;
 
 /// The feature level from which a resource request includes page tables and hotplug memory.
 const PAGE_TABLES_SINCE: Level = Level(2);
@@ -182,11 +191,11 @@ impl ManifestError {
             _ => self.to_string(),
         }
     }
+}
 
-    /// Returns the path and the reason of an error from [`Manifest::validate`].
-    pub(crate) fn into_violation(self) -> (String, String) {
-        let Self::Invalid { path, reason } = self else { unreachable!("only parsing checks the size and the version") };
-        (path, reason)
+impl From<InvalidField> for ManifestError {
+    fn from(InvalidField { path, reason }: InvalidField) -> Self {
+        Self::Invalid { path, reason: reason.to_string() }
     }
 }
 
@@ -216,8 +225,8 @@ impl Manifest {
     /// Creates and validates a manifest of these VMs.
     ///
     /// # Errors
-    /// As [`Manifest::parse`].
-    pub fn new(vms: BTreeMap<VmName, VmSpec>) -> Result<Self, ManifestError> {
+    /// As [`Manifest::validate`].
+    pub fn new(vms: BTreeMap<VmName, VmSpec>) -> Result<Self, InvalidField> {
         let manifest = Self { version: VERSION, vms, ..Self::default() };
         manifest.validate()?;
         Ok(manifest)
@@ -235,8 +244,8 @@ impl Manifest {
     /// Checks the rules that the types cannot express. `apply` also calls this, because commands are untrusted.
     ///
     /// # Errors
-    /// [`ManifestError::Invalid`] with the path of the first invalid value.
-    pub fn validate(&self) -> Result<(), ManifestError> {
+    /// Returns the first invalid field.
+    pub fn validate(&self) -> Result<(), InvalidField> {
         self.cluster.validate()?;
         nodes::validate(&self.nodes)?;
         networks::validate(&self.networks, &self.vms)?;
@@ -247,15 +256,10 @@ impl Manifest {
             spec.validate(vm)?;
             for (replica, runner) in spec.runners.iter().enumerate() {
                 let sum = total.checked_add(spec.request(STORED_SIZING));
-                total = sum.ok_or_else(|| invalid(&path(vm, replica), "the resources of all VMs together overflow"))?;
+                total = sum.ok_or_else(|| InvalidField::new(path(vm, replica), Violation::TotalOverflow))?;
                 if let Some((first, of)) = owners.insert(runner, (vm, replica)) {
-                    let first = path(first, of);
-                    return Err(invalid(
-                        &path(vm, replica),
-                        format!(
-                            "{runner} is also {first}: a runner has one name, tap and socket, so each replica needs its own"
-                        ),
-                    ));
+                    let reason = Violation::SharedRunner(runner.clone(), path(first, of));
+                    return Err(InvalidField::new(path(vm, replica), reason));
                 }
             }
         }
@@ -372,115 +376,91 @@ impl VmSpec {
         })
     }
 
-    /// Returns a short description of each difference between this declaration and `after`. If `replica` is given, the
-    /// runners of other replicas are ignored.
+    /// Returns the differences between this declaration and `after`. If `replica` is given, the runners of other
+    /// replicas are ignored.
     ///
-    /// Without `replica`, the result is stored with each manifest, so servers of all releases must produce the same text.
-    pub fn differences(&self, after: &Self, replica: Option<u16>) -> Vec<String> {
-        let mut parts = Vec::new();
-        match replica.map(usize::from) {
-            Some(replica) if self.runners.get(replica) != after.runners.get(replica) => {
-                parts.push("new runner".to_owned());
-            }
-            None if self.runners.len() != after.runners.len() => {
-                parts.push(format!("replicas {} → {}", self.runners.len(), after.runners.len()));
-            }
-            None if self.runners != after.runners => parts.push("other runners".to_owned()),
-            _ => {}
-        }
-        if self.vcpus != after.vcpus {
-            parts.push(format!("vCPUs {} → {}", self.vcpus, after.vcpus));
-        }
-        let (memory, memory_after) = (self.request(STORED_SIZING).memory_mib, after.request(STORED_SIZING).memory_mib);
-        if memory != memory_after {
-            parts.push(format!("memory {memory} → {memory_after} MiB"));
-        }
-        if self.disk_mib != after.disk_mib {
-            parts.push(format!("disk {} → {} MiB", self.disk_mib, after.disk_mib));
-        }
-        if (self.restart, self.notifies, &self.ready, &self.live)
-            != (after.restart, after.notifies, &after.ready, &after.live)
-        {
-            parts.push("another policy".to_owned());
-        }
-        if self.constraints() != after.constraints() {
-            parts.push("other requirements".to_owned());
-        }
-        if self.failover != after.failover {
-            parts.push(format!("failover {} → {}", self.failover, after.failover));
-        }
-        if self.priority != after.priority {
-            parts.push(format!("priority {} → {}", self.priority, after.priority));
-        }
-        if (self.update_policy, self.min_healthy_seconds) != (after.update_policy, after.min_healthy_seconds) {
-            parts.push("another way to update".to_owned());
-        }
-        if self.min_available != after.min_available {
-            let least = |spec: &Self| spec.runners.len() - spec.max_unavailable();
-            parts.push(format!("minimum available {} → {}", least(self), least(after)));
-        }
+    /// Without `replica`, the result is stored with each manifest, so servers of all releases must compute the same.
+    pub fn differences(&self, after: &Self, replica: Option<u16>) -> Vec<VmDifference> {
+        let runners = match replica.map(usize::from) {
+            Some(replica) => (self.runners.get(replica) != after.runners.get(replica)).then_some(VmDifference::Runner),
+            None => changed(self.runners.len(), after.runners.len())
+                .map(VmDifference::Replicas)
+                .or_else(|| (self.runners != after.runners).then_some(VmDifference::Runners)),
+        };
+        let memory = |spec: &Self| spec.request(STORED_SIZING).memory_mib;
+        let is_supervision_changed = (self.restart, self.notifies, &self.ready, &self.live)
+            != (after.restart, after.notifies, &after.ready, &after.live);
+        let updates = |spec: &Self| (spec.update_policy, spec.min_healthy_seconds);
+        let least = |spec: &Self| spec.runners.len() - spec.max_unavailable();
         let timeouts = |spec: &Self| (spec.start_timeout_seconds, spec.stop_timeout_seconds);
-        if timeouts(self) != timeouts(after) {
-            parts.push("timeouts".to_owned());
-        }
-        parts
+        let parts = [
+            runners,
+            changed(self.vcpus, after.vcpus).map(VmDifference::Vcpus),
+            changed(memory(self), memory(after)).map(VmDifference::MemoryMib),
+            changed(self.disk_mib, after.disk_mib).map(VmDifference::DiskMib),
+            is_supervision_changed.then_some(VmDifference::Supervision),
+            (self.constraints() != after.constraints()).then_some(VmDifference::Constraints),
+            changed(self.failover, after.failover).map(VmDifference::Failover),
+            changed(self.priority, after.priority).map(VmDifference::Priority),
+            (updates(self) != updates(after)).then_some(VmDifference::UpdateSettings),
+            (self.min_available != after.min_available)
+                .then(|| VmDifference::MinAvailable([least(self), least(after)])),
+            (timeouts(self) != timeouts(after)).then_some(VmDifference::Timeouts),
+        ];
+        parts.into_iter().flatten().collect()
     }
 
-    fn validate(&self, vm: &VmName) -> Result<(), ManifestError> {
-        let wrong = |field: &str, reason: &str| Err(invalid(&format!("vms.{vm}.{field}"), reason));
+    fn validate(&self, vm: &VmName) -> Result<(), InvalidField> {
+        let wrong = |field: &str, reason| Err(InvalidField::new(format!("vms.{vm}.{field}"), reason));
         if self.runners.is_empty() {
-            return wrong("runners", "there is no runner: name one store path per replica");
+            return wrong("runners", Violation::NoRunner);
         }
         if self.runners.len() > MAX_REPLICAS {
-            return wrong("runners", &format!("{} runners; at most {MAX_REPLICAS}", self.runners.len()));
+            return wrong("runners", Violation::TooManyRunners(self.runners.len()));
         }
         let machine = self.system.strip_suffix("-linux").unwrap_or_default();
         if machine.is_empty() || !machine.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
-            return wrong("system", &format!("{:?} is not a Linux system such as x86_64-linux", self.system));
+            return wrong("system", Violation::System(self.system.clone()));
         }
         if self.vcpus == 0 {
-            return wrong("vcpus", "0 vCPUs: a VM needs at least 1");
+            return wrong("vcpus", Violation::NoVcpu);
         }
         if self.memory_mib == 0 {
-            return wrong("memoryMiB", "0 MiB: a VM needs memory");
+            return wrong("memoryMiB", Violation::NoMemory);
         }
         let overhead = self.memory_overhead_mib.unwrap_or(self.hypervisor.memory_overhead_mib());
         if self.memory_mib.checked_add(overhead).is_none() {
-            return wrong("memoryMiB", "the guest's memory and the hypervisor's overhead overflow together");
+            return wrong("memoryMiB", Violation::MemoryOverflow);
         }
         if let Some(least) = self.min_available.filter(|least| usize::from(*least) >= self.runners.len()) {
-            let most = self.runners.len() - 1;
-            return wrong(
-                "minAvailable",
-                &format!("{least} of {} replicas: at most {most}, or no host of theirs could be drained", most + 1),
-            );
+            return wrong("minAvailable", Violation::MinAvailable(least, self.runners.len()));
         }
-        if let Some(key) = self.requires.keys().find(|key| key.is_empty() || key.len() > 253) {
-            return wrong("requires", &format!("{key:?} is not a label's key: 1 to 253 bytes"));
+        if let Some(key) = self.requires.keys().find(|key| key.is_empty() || key.len() > MAX_LABEL_KEY_BYTES) {
+            return wrong("requires", Violation::LabelKey(key.clone()));
         }
-        if self.uses.len() > MAX_USES || self.uses.iter().any(|used| used.len() > 1024) {
-            return wrong("uses", &format!("more than {MAX_USES} entries, or one of more than 1,024 bytes"));
+        if self.uses.len() > MAX_USES || self.uses.iter().any(|used| used.len() > MAX_USE_BYTES) {
+            return wrong("uses", Violation::UsesTooLarge);
         }
         if self.stop_timeout_seconds.is_some_and(|seconds| seconds.get() > MAX_STOP_TIMEOUT_SECONDS) {
-            return wrong("stopTimeoutSeconds", &format!("the maximum is {MAX_STOP_TIMEOUT_SECONDS}"));
+            return wrong("stopTimeoutSeconds", Violation::StopTimeout);
         }
         if self.needs.len() > MAX_USES {
-            return wrong("needs", &format!("more than {MAX_USES} entries"));
+            return wrong("needs", Violation::TooManyNeeds);
         }
         Ok(())
     }
 }
 
-/// Returns one line for each VM that differs between `before` and `after`.
+/// Returns one difference for each VM that differs between `before` and `after`.
 pub fn differences(
     before: &BTreeMap<VmName, VmSpec>,
     after: &BTreeMap<VmName, VmSpec>,
-) -> impl Iterator<Item = String> {
-    let added = after.iter().filter(|(name, _)| !before.contains_key(name)).map(|(name, _)| format!("add {name}"));
-    let removed = before.keys().filter(|name| !after.contains_key(*name)).map(|name| format!("remove {name}"));
+) -> impl Iterator<Item = Difference> {
+    let added = after.keys().filter(|name| !before.contains_key(*name)).cloned().map(Difference::VmAdded);
+    let removed = before.keys().filter(|name| !after.contains_key(*name)).cloned().map(Difference::VmRemoved);
     let changed = before.iter().filter_map(|(name, spec)| {
         let parts = spec.differences(after.get(name)?, None);
-        (!parts.is_empty()).then(|| format!("change {name}: {}", parts.join(", ")))
+        (!parts.is_empty()).then(|| Difference::VmChanged(name.clone(), parts))
     });
     added.chain(removed).chain(changed)
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::command::InstancePhase;
-use crate::manifest::{Manifest, Networks, UpdatePolicy, VmSpec};
+use crate::manifest::{Manifest, Networks, UpdatePolicy, VmDifference, VmSpec};
 use crate::refusal::Refusal;
 use crate::schedule::{Capacity, PlacementChange, UnfitReason};
 use crate::state::{Owner, Placement, State};
@@ -89,7 +89,7 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
         let differences = || match state.desired_spec(&id).map(|before| before.differences(spec, Some(id.replica))) {
             None => "declared again".to_owned(),
             Some(parts) if parts.is_empty() => "an earlier change has not been applied yet".to_owned(),
-            Some(parts) => parts.join(", "),
+            Some(parts) => VmDifference::list(&parts),
         };
         match capacity.change(state, &id, placement, spec) {
             None => {}
@@ -156,8 +156,8 @@ fn keeps_addresses(state: &State, manifest: &Manifest, id: &InstanceId, spec: &V
 pub fn lines(state: &State, manifest: &Manifest) -> Vec<String> {
     match plan(state, manifest) {
         Ok(planned) => {
-            let settings = state.settings_diff(manifest).into_iter();
-            settings.chain(planned.iter().map(ToString::to_string)).collect()
+            let settings = state.settings_diff(manifest);
+            settings.iter().map(ToString::to_string).chain(planned.iter().map(ToString::to_string)).collect()
         }
         Err(conflict) => vec![conflict.one_line()],
     }

@@ -13,7 +13,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{MAX_MESSAGE_CHARS, Reply};
-use crate::format::MinLevel;
+use crate::format::{MinLevel, VALUES_SINCE};
+use crate::manifest::Violation;
 use crate::types::{
     Address, Availability, ClusterEpoch, ClusterId, Exit, Generation, InstanceId, Level, NodeEpoch, NodeId, NodeName,
     PublicKey, StorePath, TaskId, TaskName, Term, TokenId, UserName, VmName,
@@ -23,13 +24,14 @@ mod code;
 mod legacy;
 mod message;
 
+pub use message::{LIST_VMS_HINT, vm_not_found};
+
 /// Maximum number of instances named in a refusal.
 const MAX_LISTED_INSTANCES: usize = 3;
 
 /// The reason why a command was refused. Append new variants at the end: the position is part of the encoding.
 ///
-/// Variants contain values and no prose, except for the `reason` of `InvalidManifest` and `InvalidVm`. That text comes
-/// from [`Manifest::validate`](crate::manifest::Manifest::validate), is frozen, and is pinned by `core/tests/texts`.
+/// Variants contain values and no prose.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Refusal {
     // Entries and the cluster
@@ -103,8 +105,8 @@ pub enum Refusal {
     UserNotFound { user: UserName },
 
     // Manifests and VMs
-    InvalidManifest { path: String, reason: String },
-    InvalidVm { path: String, reason: String },
+    InvalidManifest { path: String, reason: Violation },
+    InvalidVm { path: String, reason: Violation },
     NoPendingManifest { node: NodeRef },
     NoEarlierManifest,
     ManifestNameConflict { vm: VmName },
@@ -199,7 +201,9 @@ impl Refusal {
         match &mut self {
             Self::InvalidManifest { path, reason } | Self::InvalidVm { path, reason } => {
                 truncate(path);
-                truncate(reason);
+                if let Some(input) = reason.unbounded_input() {
+                    truncate(input);
+                }
             }
             Self::NoFreeAddress { network, .. } => truncate(network),
             _ => {}
@@ -211,7 +215,7 @@ impl Refusal {
 impl MinLevel for Refusal {
     /// A variant that is added after the release of level 7 must return its own level here.
     fn since(&self) -> Level {
-        Level(7)
+        VALUES_SINCE
     }
 }
 

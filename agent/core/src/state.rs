@@ -52,7 +52,7 @@ pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHisto
 pub use workload::manifests::{ManifestRecord, PendingManifest};
 pub use workload::placement::Placement;
 pub use workload::rollouts::{ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
-pub use workload::tasks::{MAX_TASKS, Task, TaskOrdering};
+pub use workload::tasks::{AbortReason, MAX_TASKS, Task, TaskOrdering};
 pub use workload::vms::MAX_VMS;
 
 /// The cluster state, identical on all servers.

@@ -16,7 +16,7 @@ pub async fn get_status(options: &ReadOptions) -> Result<proto::StatusReply, Cli
 /// Returns the instance called `name`, or all instances of the VM called `name`.
 pub fn named(instances: Vec<proto::Instance>, name: &str) -> Result<Vec<proto::Instance>, CliError> {
     let named: Vec<_> = instances.into_iter().filter(|vm| vm.vm == name || vm.name == name).collect();
-    if named.is_empty() { Err(CliError::Unknown { kind: "vm", name: name.to_owned() }) } else { Ok(named) }
+    if named.is_empty() { Err(CliError::UnknownVm { name: name.to_owned() }) } else { Ok(named) }
 }
 
 /// Like [`named`], but fetches the instances from the cluster.

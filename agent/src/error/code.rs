@@ -72,9 +72,10 @@ impl CliError {
             Self::AgentStopped { .. } => ErrorCode::ConnectionLost,
             Self::Config(_) => ErrorCode::InvalidConfig,
             Self::Manifest { .. } => ErrorCode::InvalidManifest,
-            Self::Unknown { .. } | Self::Removed { .. } | Self::NotLocal(NotLocal::NotFound { .. }) => {
-                ErrorCode::NotFound
-            }
+            Self::Unknown { .. }
+            | Self::UnknownVm { .. }
+            | Self::Removed { .. }
+            | Self::NotLocal(NotLocal::NotFound { .. }) => ErrorCode::NotFound,
             Self::AmbiguousInstance { .. } | Self::DuplicateLabel { .. } => ErrorCode::InvalidArgument,
             Self::LocalOnly | Self::NotLocal(NotLocal::Elsewhere { .. }) => ErrorCode::WrongHost,
             Self::Backup(BackupError::Exists { .. }) => ErrorCode::AlreadyExists,

@@ -207,12 +207,14 @@ async fn nodes_and_vms_are_listed_and_shown_and_unknown_ones_refused() {
     }
     for (subcommand, hint) in [
         (["node", "show", "beta"], "there is no node \"beta\"\nhint: see `blixard node ls`"),
-        (["vm", "show", "web-1"], "there is no vm \"web-1\"\nhint: see `blixard vm ls`"),
+        (["vm", "show", "web-1"], "there is no VM web-1\nhint: list the VMs with `blixard vm ls`"),
     ] {
         let message = fixture.fails(&subcommand);
         assert!(message.contains(hint), "{message}");
     }
-    assert!(fixture.fails(&["explain", "nope"]).contains("\"nope\" not found\nhint: run `blixard vm ls`"));
+    assert!(
+        fixture.fails(&["explain", "nope"]).contains("there is no VM nope\nhint: list the VMs with `blixard vm ls`")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -270,7 +272,7 @@ async fn plan_predicts_apply_and_explain_gives_the_reasons() {
     let settings = std::fs::read_to_string(&next).unwrap().replacen('{', &nodes, 1);
     let settings = settings.replace(r#""cluster": {"#, r#""cluster": { "servers": 5"#);
     let settings = write(fixture.host.dir.path(), "settings.json", settings);
-    let lines = "change the cluster: servers 3 → 5\nadd the key of beta\n0 changed, 2 unchanged\n";
+    let lines = "change cluster.servers: 3 → 5\nadd the key of beta\n0 changed, 2 unchanged\n";
     assert_eq!(fixture.ok(&["plan", &settings]), lines);
     let why = fixture.ok(&["explain", "web"]);
     assert!(why.starts_with("web-0 is running on alpha"), "{why}");

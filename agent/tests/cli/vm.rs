@@ -164,9 +164,9 @@ async fn invalid_operations_on_declared_or_unknown_vms_fail_with_a_hint() {
         assert!(fixture.fails(&create(name, &runner, &[])).contains(message), "{message}");
     }
     let none = fixture.fails(&["vm", "create", "none", "--runner", &runner("n"), "--vcpus", "0", "--memory", "1"]);
-    assert!(none.contains("invalid VM: vms.none.vcpus: 0 vCPUs"), "{none}");
+    assert!(none.contains("invalid VM: vms.none.vcpus: must be at least 1"), "{none}");
     let stuck = fixture.fails(&create("stuck", &runner("stuck-0"), &["--min-available", "1"]));
-    assert!(stuck.contains("vms.stuck.minAvailable: 1 of 1 replicas: at most 0"), "{stuck}");
+    assert!(stuck.contains("vms.stuck.minAvailable: must be less than the number of replicas (1), not 1"), "{stuck}");
 
     let mine = fixture.manifest(&[("scratch", ""), ("web", "")]);
     for subcommand in ["apply", "plan"] {

@@ -17,8 +17,6 @@ const STATE: &str = "impl State {";
 const STORED: &[&str] = &["validate", "differences", "legacy_text"];
 /// Code that `apply` never runs, although it returns a refusal or has a function that is named in [`STORED`].
 const OUTSIDE_APPLY: &[&str] = &["agent/core/src/plan.rs", "agent/core/src/driver/"];
-/// Text in those functions that only `blixard plan` shows.
-const NOT_STORED: &[&str] = &["new runner"];
 /// The text of a panic is not stored.
 const PANICS: &[&str] = &["expect(", "unreachable!(", "panic!("];
 
@@ -60,8 +58,7 @@ pub fn without_golden_line(sources: &[Source]) -> Vec<String> {
     for Item { source, lines, .. } in &items {
         for (line, before, literal) in source.literals() {
             let is_panic = PANICS.iter().any(|call| before.trim_end().ends_with(call));
-            let is_sentence =
-                lines.contains(&line) && literal.contains(' ') && !is_panic && !NOT_STORED.contains(&literal);
+            let is_sentence = lines.contains(&line) && literal.contains(' ') && !is_panic;
             if is_sentence && !golden.iter().any(|text| fills(text, literal)) {
                 let hint = "add a case and a golden line to the core's `texts` test";
                 found.push(source.at(line, format_args!("`apply` stores \"{literal}\" in hashed rows: {hint}")));

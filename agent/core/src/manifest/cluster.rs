@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ManifestError, invalid};
+use super::{Difference, InvalidField, Violation, changed};
 use crate::format::{self, MinLevel};
 use crate::types::{LeaseTerms, Level};
 
 /// Maximum number of voters. Each voter adds cost to every write, and five survive the loss of two.
 pub const MAX_SERVERS: usize = 5;
 /// Lower bound of `replace_servers_after_seconds`. Restarting or upgrading a server takes less than this.
-const MIN_REPLACE_AFTER_SECONDS: u32 = 10;
+pub(super) const MIN_REPLACE_AFTER_SECONDS: u32 = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
@@ -104,68 +104,33 @@ impl Default for ClusterSettings {
 }
 
 impl ClusterSettings {
-    pub(super) fn validate(self) -> Result<(), ManifestError> {
+    pub(super) fn validate(self) -> Result<(), InvalidField> {
         let Self { servers, replace_servers_after_seconds: seconds, updates_per_host, .. } = self;
         if servers % 2 == 0 || servers > MAX_SERVERS {
-            let why = "it is 1, 3 or 5: an even number survives the loss of no more servers than the odd one below it";
-            return Err(invalid("cluster.servers", format!("{servers} servers: {why}")));
+            return Err(InvalidField::new("cluster.servers", Violation::ServerCount(servers)));
         }
         if updates_per_host.0 == 0 {
-            return Err(invalid(
-                "cluster.updatesPerHost",
-                "0: nothing would ever be updated; set updatePolicy to manual",
-            ));
+            return Err(InvalidField::new("cluster.updatesPerHost", Violation::NoUpdatesPerHost));
         }
         if seconds < MIN_REPLACE_AFTER_SECONDS {
-            return Err(invalid(
-                "cluster.replaceServersAfterSeconds",
-                format!("{seconds} s: a restart may take that long; at least {MIN_REPLACE_AFTER_SECONDS}"),
-            ));
+            return Err(InvalidField::new("cluster.replaceServersAfterSeconds", Violation::EarlyReplacement(seconds)));
         }
         Ok(())
     }
 
-    /// Returns one line for each setting that `after` changes.
-    pub fn differences(self, after: &Self) -> Vec<String> {
-        let mut lines = Vec::new();
-        if self.servers != after.servers {
-            lines.push(format!("change the cluster: servers {} → {}", self.servers, after.servers));
-        }
-        let (seconds, seconds_after) = (self.replace_servers_after_seconds, after.replace_servers_after_seconds);
-        if seconds != seconds_after {
-            lines.push(format!("change the cluster: a silent server is replaced after {seconds} → {seconds_after} s"));
-        }
-        if self.lease != after.lease {
-            lines.push(format!("change the cluster: lease {} → {}", self.lease, after.lease));
-        }
-        if self.adopt != after.adopt {
-            lines.push(match after.adopt {
-                AdoptionPolicy::FirstHost => {
-                    "change the cluster: the first host that carries a new manifest brings it".to_owned()
-                }
-                AdoptionPolicy::MostHosts => "change the cluster: most hosts have to carry a new manifest".to_owned(),
-            });
-        }
-        if self.update_policy != after.update_policy {
-            lines.push(
-                match after.update_policy {
-                    UpdatePolicy::Rolling => "change the cluster: changed VMs are updated one replica after the other",
-                    UpdatePolicy::OnRestart => "change the cluster: changed VMs are updated when they are started anew",
-                    UpdatePolicy::Manual => "change the cluster: changed VMs are updated once a person says so",
-                    UpdatePolicy::Live => "change the cluster: changed VMs take their new systems while they run",
-                }
-                .to_owned(),
-            );
-        }
-        let (updates, updates_after) = (self.updates_per_host.0, after.updates_per_host.0);
-        if updates != updates_after {
-            lines.push(format!("change the cluster: updates at a time on a host {updates} → {updates_after}"));
-        }
-        let (keep, keep_after) = (self.keep_tasks_seconds.0, after.keep_tasks_seconds.0);
-        if keep != keep_after {
-            lines.push(format!("change the cluster: tasks that are over are kept for {keep} → {keep_after} s"));
-        }
-        lines
+    /// Returns one difference for each setting that `after` changes.
+    pub fn differences(self, after: &Self) -> Vec<Difference> {
+        let settings = [
+            changed(self.servers, after.servers).map(Difference::Servers),
+            changed(self.replace_servers_after_seconds, after.replace_servers_after_seconds)
+                .map(Difference::ReplaceServersAfterSeconds),
+            changed(self.lease, after.lease).map(Difference::Lease),
+            changed(self.adopt, after.adopt).map(Difference::Adopt),
+            changed(self.update_policy, after.update_policy).map(Difference::UpdatePolicy),
+            changed(self.updates_per_host.0, after.updates_per_host.0).map(Difference::UpdatesPerHost),
+            changed(self.keep_tasks_seconds.0, after.keep_tasks_seconds.0).map(Difference::KeepTasksSeconds),
+        ];
+        settings.into_iter().flatten().collect()
     }
 }
 
@@ -196,6 +161,27 @@ mod tests {
         );
         assert_eq!(parse("{}").unwrap(), without.cluster);
         assert_eq!(parse(r#"{ "servers": 5 }"#).unwrap().servers, 5);
+    }
+
+    #[test]
+    fn a_changed_setting_is_shown_as_the_manifest_spells_it() {
+        let after = parse(
+            r#"{ "servers": 5, "replaceServersAfterSeconds": 60, "lease": "fast", "adopt": "most-hosts",
+                 "updatePolicy": "onRestart", "updatesPerHost": 2, "keepTasksSeconds": 3600 }"#,
+        );
+        let differences = ClusterSettings::default().differences(&after.unwrap());
+        assert_eq!(
+            differences.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            [
+                "change cluster.servers: 3 → 5",
+                "change cluster.replaceServersAfterSeconds: 300 → 60",
+                "change cluster.lease: default → fast",
+                "change cluster.adopt: first-host → most-hosts",
+                "change cluster.updatePolicy: rolling → onRestart",
+                "change cluster.updatesPerHost: 4 → 2",
+                "change cluster.keepTasksSeconds: 604800 → 3600",
+            ]
+        );
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ManifestError, VmSpec, invalid};
+use super::{InvalidField, Violation, VmSpec};
 use crate::types::{AddressRange, VmName};
 
 /// The address ranges of each network, keyed by bridge name: at most one IPv4 and one IPv6 range. The network of the
@@ -13,24 +13,23 @@ pub type Networks = BTreeMap<String, Vec<AddressRange>>;
 pub const DEFAULT_NETWORK: &str = "default";
 
 /// Maximum number of interfaces per VM that get addresses from the cluster.
-const MAX_INTERFACES: usize = 16;
+pub(super) const MAX_INTERFACES: usize = 16;
 
-pub(super) fn validate(networks: &Networks, vms: &BTreeMap<VmName, VmSpec>) -> Result<(), ManifestError> {
+pub(super) fn validate(networks: &Networks, vms: &BTreeMap<VmName, VmSpec>) -> Result<(), InvalidField> {
     for (name, ranges) in networks {
-        let wrong = |reason: &str| Err(invalid(&format!("networks.{name}"), reason));
         let ipv4_count = ranges.iter().filter(|range| range.first.is_ipv4()).count();
         if ranges.is_empty() || ipv4_count > 1 || ranges.len() - ipv4_count > 1 {
-            return wrong("it needs one range of IPv4 addresses, one of IPv6, or one of each");
+            return Err(InvalidField::new(format!("networks.{name}"), Violation::AddressRanges));
         }
     }
     for (vm, spec) in vms {
         let unknown = spec.addresses.iter().find(|name| !networks.contains_key(*name));
         let path = format!("vms.{vm}.addresses");
         if let Some(name) = unknown {
-            return Err(invalid(&path, format!("there is no range of addresses for the network {name:?}")));
+            return Err(InvalidField::new(path, Violation::UnknownNetwork(name.clone())));
         }
         if spec.addresses.len() > MAX_INTERFACES {
-            return Err(invalid(&path, format!("more than {MAX_INTERFACES} interfaces")));
+            return Err(InvalidField::new(path, Violation::TooManyInterfaces));
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ManifestError, invalid};
+use super::{Difference, InvalidField, Violation};
 use crate::types::{NodeName, PublicKey};
 
 /// One declared host.
@@ -15,25 +15,26 @@ pub struct DeclaredNode {
     pub public_key: PublicKey,
 }
 
-pub(super) fn validate(nodes: &BTreeMap<NodeName, DeclaredNode>) -> Result<(), ManifestError> {
+pub(super) fn validate(nodes: &BTreeMap<NodeName, DeclaredNode>) -> Result<(), InvalidField> {
     let mut owners: BTreeMap<PublicKey, &NodeName> = BTreeMap::new();
     for (name, node) in nodes {
         if let Some(first) = owners.insert(node.public_key, name) {
-            let why = format!("it is also {first}'s: with one key, either of the two could take the other's name");
-            return Err(invalid(&format!("nodes.{name}.publicKey"), why));
+            return Err(InvalidField::new(format!("nodes.{name}.publicKey"), Violation::SharedKey(first.clone())));
         }
     }
     Ok(())
 }
 
-/// Returns one line for each host that differs between `before` and `after`.
-pub fn differences(before: &BTreeMap<NodeName, DeclaredNode>, after: &BTreeMap<NodeName, DeclaredNode>) -> Vec<String> {
-    let added = after.keys().filter(|name| !before.contains_key(*name)).map(|name| format!("add the key of {name}"));
-    let removed =
-        before.keys().filter(|name| !after.contains_key(*name)).map(|name| format!("remove the key of {name}"));
+/// Returns one difference for each host that differs between `before` and `after`.
+pub fn differences(
+    before: &BTreeMap<NodeName, DeclaredNode>,
+    after: &BTreeMap<NodeName, DeclaredNode>,
+) -> Vec<Difference> {
+    let added = after.keys().filter(|name| !before.contains_key(*name)).cloned().map(Difference::KeyAdded);
+    let removed = before.keys().filter(|name| !after.contains_key(*name)).cloned().map(Difference::KeyRemoved);
     let is_changed =
         |name: &&NodeName| after.get(*name).is_some_and(|node| node.public_key != before[*name].public_key);
-    let changed = before.keys().filter(is_changed).map(|name| format!("change the key of {name}"));
+    let changed = before.keys().filter(is_changed).cloned().map(Difference::KeyChanged);
     added.chain(removed).chain(changed).collect()
 }
 
@@ -77,7 +78,7 @@ mod tests {
             (
                 format!(r#"{{ "b": {{ "publicKey": "{KEY}" }}, "c": {{ "publicKey": "{KEY}" }} }}"#),
                 "nodes.c.publicKey",
-                "also b's",
+                "host b has the same key",
             ),
         ] {
             let error = parse(&nodes).expect_err(&nodes);
@@ -89,7 +90,7 @@ mod tests {
     fn differences_have_one_line_per_host() {
         let (before, after) = (of(&[("a", KEY), ("b", OTHER)]), of(&[("b", KEY), ("c", OTHER)]));
         let lines = ["add the key of c", "remove the key of a", "change the key of b"];
-        assert_eq!(differences(&before, &after), lines);
+        assert_eq!(differences(&before, &after).iter().map(ToString::to_string).collect::<Vec<_>>(), lines);
         assert!(differences(&before, &before).is_empty());
     }
 }

@@ -108,12 +108,12 @@ fn differences_have_one_line_per_vm() {
     use crate::state::tests::{manifest, vm};
     let before = manifest(&[("web", vm("web", 2)), ("db", vm("db", 1)), ("old", vm("old", 1))]);
     let after = manifest(&[("web", VmSpec { vcpus: 2, ..vm("web", 1) }), ("db", vm("db", 1)), ("new", vm("new", 1))]);
-    let lines: Vec<_> = differences(&before.vms, &after.vms).collect();
+    let lines: Vec<_> = differences(&before.vms, &after.vms).map(|line| line.to_string()).collect();
     assert_eq!(lines, ["add new", "remove old", "change web: replicas 2 → 1, vCPUs 1 → 2"]);
     assert_eq!(differences(&before.vms, &before.vms).count(), 0);
     let spec = VmSpec { failover: Failover::Manual, priority: Priority::MAX, min_available: Some(0), ..vm("web", 2) };
     let after = manifest(&[("web", spec), ("db", vm("db", 1)), ("old", vm("old", 1))]);
-    let lines: Vec<_> = differences(&before.vms, &after.vms).collect();
+    let lines: Vec<_> = differences(&before.vms, &after.vms).map(|line| line.to_string()).collect();
     assert_eq!(lines, ["change web: failover automatic → manual, priority 500 → 1000, minimum available 1 → 0"]);
 }
 

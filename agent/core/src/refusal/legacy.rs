@@ -1,7 +1,8 @@
 //! The sentences that `apply` stores for refusals at feature levels 1 to 6.
 //!
 //! **Never reword anything here.** Released servers store exactly these bytes, and a server that stores others diverges
-//! and stops. For the same reason this module takes no prose from other modules. `core/tests/texts` pins every sentence.
+//! and stops. For the same reason this module takes prose only from other `legacy` modules. `core/tests/texts` pins
+//! every sentence.
 
 use super::{InstanceList, NodeRef, Refusal};
 use crate::types::{Availability, Exit, NodeName};
@@ -136,8 +137,10 @@ impl Refusal {
             Self::TooManyUsers { max } => format!("a cluster has {max} users at most: remove one by `blixard user rm`"),
             Self::CredentialInUse { user } => format!("{user} has the same certificate or password"),
             Self::UserNotFound { user } => format!("there is no user {user}: see `blixard user ls`"),
-            Self::InvalidManifest { path, reason } => format!("the manifest is wrong at {path}: {reason}"),
-            Self::InvalidVm { path, reason } => format!("the VM is wrong at {path}: {reason}"),
+            Self::InvalidManifest { path, reason } => {
+                format!("the manifest is wrong at {path}: {}", reason.legacy_text())
+            }
+            Self::InvalidVm { path, reason } => format!("the VM is wrong at {path}: {}", reason.legacy_text()),
             Self::NoPendingManifest { node } => format!("nothing is held for node {}", node.id),
             Self::NoEarlierManifest => "there is no earlier manifest to go back to".to_owned(),
             Self::ManifestNameConflict { vm } => format!(

@@ -5,6 +5,14 @@ use std::fmt;
 use super::{InstanceList, NodeRef, Refusal};
 use crate::types::NodeName;
 
+/// The hint that follows [`vm_not_found`].
+pub const LIST_VMS_HINT: &str = "list the VMs with `blixard vm ls`";
+
+/// Returns the message for an unknown VM, which the CLI and the API also use. `name` may be unvalidated input.
+pub fn vm_not_found(name: &str) -> String {
+    format!("there is no VM {}", name.escape_debug())
+}
+
 impl Refusal {
     /// Returns what was refused and why.
     #[expect(clippy::too_many_lines, reason = "one arm for each variant")]
@@ -108,7 +116,7 @@ impl Refusal {
                 "the manifest declares {vm} with {runner}, which is the runner of {owner}, a VM created on \
                  the command line"
             ),
-            Self::VmNotFound { vm } => format!("there is no VM {vm}"),
+            Self::VmNotFound { vm } => vm_not_found(vm.as_str()),
             Self::VmExists { vm } => format!("VM {vm} already exists"),
             Self::VmOwnedByManifest { vm } => format!("the manifest declares {vm}, so only the manifest can change it"),
             Self::TooManyVms { max } => format!("the cluster has reached the limit of {max} VMs"),
@@ -254,7 +262,7 @@ impl Refusal {
                 format!("run `blixard vm rm {owner}`, or give {vm} its own runner")
             }
             Self::VmNotFound { .. } | Self::InstanceNotDesired { .. } | Self::RestartNotDesired { .. } => {
-                "list the VMs with `blixard vm ls`".to_owned()
+                LIST_VMS_HINT.to_owned()
             }
             Self::VmExists { vm } => format!(
                 "choose another name, or inspect the VM with `blixard vm show {vm}` and remove it with \

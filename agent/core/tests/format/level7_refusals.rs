@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use blixard_core::command::Reply;
 use blixard_core::format;
+use blixard_core::manifest::Violation;
 use blixard_core::refusal::{InstanceList, NodeRef, Refusal};
 use blixard_core::types::{Availability, ClusterId, Exit, Generation, Level, NodeEpoch, NodeId, TaskId, Term, TokenId};
 
@@ -13,9 +14,9 @@ use super::{bytes, golden_fields, hex};
 
 const GOLDEN: &str = include_str!("golden/7-refusals.txt");
 const KEY: &str = "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=";
-const RUNNER: &str = "/nix/store/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-web";
+pub const RUNNER: &str = "/nix/store/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-web";
 
-fn parse<T: FromStr<Err: Debug>>(text: &str) -> T {
+pub fn parse<T: FromStr<Err: Debug>>(text: &str) -> T {
     text.parse().expect("the sample is valid")
 }
 
@@ -81,8 +82,8 @@ fn samples() -> Vec<Refusal> {
         Refusal::TooManyUsers { max: 300 },
         Refusal::CredentialInUse { user: parse("ada") },
         Refusal::UserNotFound { user: parse("ada") },
-        Refusal::InvalidManifest { path: "a".to_owned(), reason: "b".to_owned() },
-        Refusal::InvalidVm { path: "a".to_owned(), reason: "b".to_owned() },
+        Refusal::InvalidManifest { path: "a".to_owned(), reason: Violation::NoRunner },
+        Refusal::InvalidVm { path: "a".to_owned(), reason: Violation::NoRunner },
         Refusal::NoPendingManifest { node: beta() },
         Refusal::NoEarlierManifest,
         Refusal::ManifestNameConflict { vm: parse("web") },

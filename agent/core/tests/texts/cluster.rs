@@ -77,11 +77,7 @@ impl Cluster {
         let reply = state.apply(self.index + 1, TERM, &Entry { request, ..entry }).answer.reply;
         match reply.refusal() {
             Some(RefusalReason::Text(text)) => self.record(case, text, &[state.sessions_row()]),
-            Some(RefusalReason::Typed(refusal)) => {
-                let encoded = postcard::to_extend(refusal, Vec::new()).expect("a refusal is plain data");
-                assert!(is_stored(&encoded, &[state.sessions_row()]), "{case}: no row has {refusal:?}");
-                self.texts.push((case.to_owned(), format!("{refusal:?}")));
-            }
+            Some(RefusalReason::Typed(refusal)) => self.record_value(case, refusal, &[state.sessions_row()]),
             None => {}
         }
     }
@@ -89,6 +85,17 @@ impl Cluster {
     /// Records a text that must be in a row.
     pub fn text(&mut self, case: &str, text: &str) {
         self.record(case, text, &self.state.all_rows());
+    }
+
+    /// Records a value that must be in a row.
+    pub fn value(&mut self, case: &str, value: &(impl serde::Serialize + std::fmt::Debug)) {
+        self.record_value(case, value, &self.state.all_rows());
+    }
+
+    fn record_value(&mut self, case: &str, value: &(impl serde::Serialize + std::fmt::Debug), rows: &[RowChange]) {
+        let encoded = postcard::to_extend(value, Vec::new()).expect("a stored value is plain data");
+        assert!(is_stored(&encoded, rows), "{case}: no row has {value:?}");
+        self.texts.push((case.to_owned(), format!("{value:?}")));
     }
 
     fn record(&mut self, case: &str, text: &str, rows: &[RowChange]) {

@@ -6,8 +6,8 @@
 //! Every case runs at each level from [`FIRST`] to the newest. `golden/6.txt` has all text of level 6; the file of a later
 //! level has only the lines that are new or different from that level on.
 //!
-//! From level 7 on, `apply` stores a refusal as a value. Its golden line shows the variant and its fields, and
-//! `core/tests/format` pins its encoding.
+//! From level 7 on, `apply` stores refusals, manifest differences and task abort reasons as values. The golden line of
+//! a value shows the variant and its fields, and `core/tests/format` pins its encoding.
 //!
 //! To add a text, gate it on the unreleased level in `apply`, add a case, and copy the line that the failing test prints
 //! into that level's file. The tidy test reports string literals in `apply` that no file has.

@@ -67,9 +67,12 @@ pub fn history(cluster: &mut Cluster) {
 fn difference(cluster: &mut Cluster, case: &str, before: Value, after: Value) {
     cluster.apply(offer(before));
     cluster.apply(offer(after));
-    let lines = cluster.state.current_manifest().expect("a manifest was applied").diff.clone();
-    for (number, line) in (1..).zip(lines) {
-        cluster.text(&format!("difference, {case}, line {number}"), &line);
+    let record = cluster.state.current_manifest().expect("a manifest was applied").clone();
+    for (number, line) in (1..).zip(&record.legacy_diff) {
+        cluster.text(&format!("difference, {case}, line {number}"), line);
+    }
+    for (number, difference) in (1..).zip(&record.differences) {
+        cluster.value(&format!("difference, {case}, line {number}"), difference);
     }
 }
 

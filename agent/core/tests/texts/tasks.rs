@@ -32,8 +32,11 @@ fn report(cluster: &mut Cluster, task: TaskId, phase: TaskPhase) {
 }
 
 fn reason(cluster: &mut Cluster, case: &str, task: TaskId) {
-    let message = cluster.state.tasks()[&task].message.clone();
-    cluster.text(case, &message);
+    let task = cluster.state.tasks()[&task].clone();
+    match task.aborted {
+        Some(reason) => cluster.value(case, &reason),
+        None => cluster.text(case, &task.message),
+    }
 }
 
 pub fn submission(cluster: &mut Cluster) {

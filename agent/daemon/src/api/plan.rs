@@ -15,6 +15,7 @@ impl Api {
     pub(super) async fn plan_manifest(&self, manifest: &Manifest) -> Result<proto::PlanReply, Status> {
         self.await_fresh(proto::Freshness::Linearizable).await?;
         let (planned, settings) = self.read(|state, _| (plan::plan(state, manifest), state.settings_diff(manifest)))?;
+        let settings = settings.iter().map(ToString::to_string).collect();
         let planned = planned.map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
         let stopped = planned.iter().filter(|planned| planned.action == PlannedAction::Stop).count();
         let unchanged = u32::try_from(manifest.instances().count() + stopped - planned.len()).unwrap_or(u32::MAX);

@@ -5,6 +5,7 @@ use std::pin::Pin;
 
 use blixard_core::command::{Command, CommandResponse, ManifestOrigin, Presence, Reply};
 use blixard_core::manifest::{Manifest, VmSpec};
+use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_core::types::{InstanceId, VmName};
 use blixard_core::unit::Usage;
 use blixard_proto::api as proto;
@@ -88,7 +89,7 @@ impl proto::api_server::Api for Api {
             tokio::task::yield_now().await;
         }
         if instances.is_empty() {
-            return Err(Status::not_found(format!("VM {name:?} not found; hint: run `blixard vm ls` to list the VMs")));
+            return Err(Status::not_found(format!("{}; hint: {LIST_VMS_HINT}", vm_not_found(&name))));
         }
         Ok(Response::new(proto::ExplainReply { instances }))
     }

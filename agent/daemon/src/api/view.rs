@@ -132,7 +132,7 @@ pub fn manifest_history(state: &State) -> Vec<proto::Head> {
         hash: record.hash.to_string(),
         at: record.at.0,
         from: state.describe_origin(&record.from),
-        diff: record.diff.clone(),
+        diff: record.diff_lines(),
     });
     heads.collect()
 }

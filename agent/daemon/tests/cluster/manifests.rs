@@ -45,7 +45,7 @@ async fn a_previously_current_manifest_stays_pending_until_a_user_accepts_it() {
     let status = wait_for_vms(&agent, &["b"], 1).await;
     let pending = &status.held[0];
     assert_eq!(pending.node, "alpha");
-    for expected in ["servers 1 → 3", "a-0"] {
+    for expected in ["cluster.servers: 1 → 3", "a-0"] {
         assert!(pending.diff.iter().any(|line| line.contains(expected)), "{:?}", pending.diff);
     }
     assert!(status.problems.iter().any(|problem| problem.contains("manifest accept")));

@@ -18,7 +18,7 @@ with subtest("a host where the VM doesn't run prints what the guest has written"
     assert {(line["instance"], line["node"]) for line in seen} == {("web-0", first.name)}, seen
     assert lines(reader, "web-0 -n 1") == lines(reader, "web-0 --since 1h -n 1") == lines(reader, "web-0 --since 1h")[-1:]
     assert f"web-0 on {first.name}  " in reader.succeed("blixard logs web-0")
-    assert 'VM "nobody" not found' in reader.fail("blixard logs nobody 2>&1")
+    assert "there is no VM nobody" in reader.fail("blixard logs nobody 2>&1")
 
 with subtest("a console is open to several people at once, and what is typed goes to the guest"):
     for host in [reader, first]:

@@ -14,7 +14,7 @@ with subtest("a restarted VM is another process on the same host, and the other 
     assert "web-0 was restarted" in said, said
     wait_for_vm(hosts, "web-0")
     assert (process(alpha, "web-0") != before, process(alpha, "db-0")) == (True, untouched)
-    assert "there is no vm \"web-7\"" in alpha.fail("blixard vm restart web-7 2>&1")
+    assert "there is no VM web-7" in alpha.fail("blixard vm restart web-7 2>&1")
 
 with subtest("a stopped VM stays so when the agent starts again, and when another manifest is applied"):
     alpha.succeed("blixard vm stop web")

@@ -176,7 +176,7 @@ mod tests {
         fixture.propose(Command::RollBackManifest { from: "test".to_owned() });
         assert_refused(&fixture.propose(by_key(OTHER, new_node(2))), &["a different key for node2"]);
         let head = fixture.state.current_manifest().unwrap();
-        assert_eq!(head.diff, ["remove the key of node3", "change the key of node2"]);
+        assert_eq!(head.diff_lines(), ["remove the key of node3", "change the key of node2"]);
     }
 
     #[test]

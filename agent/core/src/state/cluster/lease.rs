@@ -30,7 +30,7 @@ use crate::command::{InstancePhase, Reply};
 use crate::manifest::VmSpec;
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State};
+use crate::state::{AbortReason, ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State};
 use crate::types::{Failover, Hash, InstanceId, LeaseTerms, NodeEpoch, NodeId, Nonce, Timestamp};
 
 #[cfg(test)]
@@ -210,7 +210,7 @@ impl State {
             self.abandon_volumes(node);
         }
         self.release_placements(node, LostReason::ConfirmedDead, |_| true);
-        self.end_tasks(node, "a person has said that its node is dead", at);
+        self.end_tasks(node, AbortReason::NodeConfirmedDead, at);
         Ok(Reply::Done)
     }
 

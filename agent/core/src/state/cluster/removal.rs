@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use crate::command::Reply;
 use crate::refusal::{InstanceList, Refusal};
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{InstanceEvent, LostReason, NodeEvent, State};
+use crate::state::{AbortReason, InstanceEvent, LostReason, NodeEvent, State};
 use crate::types::{Exit, InstanceId, NodeId, Timestamp};
 
 impl State {
@@ -116,15 +116,15 @@ impl State {
         for id in &placed {
             self.release_placement(id, InstanceEvent::Lost(LostReason::Removed));
         }
-        self.end_tasks(node, "its node was removed as dead", at);
+        self.end_tasks(node, AbortReason::NodeRemoved, at);
         self.drop_node(node);
     }
 
     /// Ends all tasks placed on `node`.
-    pub(in crate::state) fn end_tasks(&mut self, node: NodeId, reason: &str, at: Timestamp) {
+    pub(in crate::state) fn end_tasks(&mut self, node: NodeId, reason: AbortReason, at: Timestamp) {
         let tasks: Vec<_> = self.tasks_on(node).collect();
         for id in tasks {
-            self.end_task(id, Exit::HostRestarted, reason, at);
+            self.abort_task(id, Exit::HostRestarted, reason, at);
         }
     }
 
@@ -222,7 +222,7 @@ mod tests {
         let moved = fixture.placement("web-0").unwrap();
         assert_eq!((moved.node, moved.unit.generation.0), (NodeId(2), 2));
         let task = &fixture.state.tasks()[&TaskId(1)];
-        assert!(task.is_finished() && task.message.contains("removed"), "{task:?}");
+        assert!(task.is_finished() && task.status_message().contains("removed"), "{task:?}");
     }
 
     #[test]

@@ -94,7 +94,7 @@ fn a_cli_owned_vm_runs_and_is_unaffected_by_manifests() {
         fixture.settle();
         assert_eq!((fixture.placement("web-0").unwrap(), fixture.placement("web-1").unwrap()), before);
     }
-    let diffs: Vec<_> = fixture.state.manifests().values().map(|head| head.diff.clone()).collect();
+    let diffs: Vec<_> = fixture.state.manifests().values().map(crate::state::ManifestRecord::diff_lines).collect();
     assert_eq!(diffs, [["add db"], ["remove db"]], "it is in no head's diff");
 }
 
@@ -167,7 +167,7 @@ fn an_invalid_spec_is_refused_with_the_field_name() {
     let mut fixture = Fixture::of_nodes(1);
     let twice = [vm("web", 1).runners, vm("web", 1).runners].concat();
     for (spec, expected) in [
-        (VmSpec { vcpus: 0, ..vm("web", 1) }, "invalid VM: vms.web.vcpus: 0 vCPUs"),
+        (VmSpec { vcpus: 0, ..vm("web", 1) }, "invalid VM: vms.web.vcpus: must be at least 1"),
         (vm("web", 0), "invalid VM: vms.web.runners"),
         (VmSpec { runners: twice, ..vm("web", 1) }, "invalid VM: vms.web.runners[1]"),
         (VmSpec { memory_mib: u64::MAX, ..vm("web", 1) }, "invalid VM: vms.web.memoryMiB"),

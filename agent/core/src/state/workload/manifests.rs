@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{ManifestOrigin, ManifestReply, Reply};
-use crate::manifest::{AdoptionPolicy, Manifest, ManifestError, differences, nodes};
+use crate::format::{self, VALUES_SINCE};
+use crate::manifest::{AdoptionPolicy, Difference, InvalidField, Manifest, differences, nodes};
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
@@ -26,10 +27,20 @@ pub struct ManifestRecord {
     pub hash: Hash,
     pub at: Timestamp,
     pub from: ManifestOrigin,
-    /// The changes that the manifest made, one per line.
-    pub diff: Vec<String>,
+    /// The changes that the manifest made, one per line, if it was applied below feature level 7.
+    pub legacy_diff: Vec<String>,
     /// The full manifest, kept only for the newest records, for rollback.
     pub manifest: Option<Manifest>,
+    /// The changes that the manifest made, if it was applied at feature level 7 or later.
+    #[serde(default, with = "format::since_7")]
+    pub differences: Vec<Difference>,
+}
+
+impl ManifestRecord {
+    /// Returns the changes that the manifest made, one per line.
+    pub fn diff_lines(&self) -> Vec<String> {
+        self.legacy_diff.iter().cloned().chain(self.differences.iter().map(ToString::to_string)).collect()
+    }
 }
 
 /// A manifest that a host offered but that was not applied, because it was superseded earlier or too few hosts declare
@@ -48,10 +59,7 @@ impl State {
         from: &ManifestOrigin,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        manifest
-            .validate()
-            .map_err(ManifestError::into_violation)
-            .map_err(|(path, reason)| Refusal::InvalidManifest { path, reason })?;
+        manifest.validate().map_err(|InvalidField { path, reason }| Refusal::InvalidManifest { path, reason })?;
         let hash = manifest.hash();
         let host = match from {
             ManifestOrigin::Host { node, .. } if !self.nodes.contains_key(node) => return Err(not_a_member(*node)),
@@ -136,14 +144,16 @@ impl State {
         self.set_current_manifest(index, (&manifest, hash), ManifestOrigin::User(from.to_owned()), at)
     }
 
-    /// Returns the cluster and host settings in which `manifest` differs from the current manifest, one per line.
-    pub fn settings_diff(&self, manifest: &Manifest) -> Vec<String> {
+    /// Returns the cluster and host settings in which `manifest` differs from the current manifest.
+    pub fn settings_diff(&self, manifest: &Manifest) -> Vec<Difference> {
         let mut lines = self.settings().differences(&manifest.cluster);
         lines.extend(nodes::differences(self.declared_nodes(), &manifest.nodes));
         lines
     }
 
     /// Returns the name of the user or host that offered a manifest, noting if the offer was made at boot.
+    ///
+    /// `apply` stores this text in an event at every feature level, so it is frozen.
     pub fn describe_origin(&self, from: &ManifestOrigin) -> String {
         match from {
             ManifestOrigin::Host { node, activated: false, .. } => format!("{}, at boot", self.name_of(*node)),
@@ -163,9 +173,14 @@ impl State {
         self.check_owners(manifest)?;
         let before = self.manifest_vms().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
         let settings = self.settings_diff(manifest).into_iter();
-        let diff = settings.chain(differences(&before, &manifest.vms)).take(MAX_DIFF_LINES).collect();
+        let changes = settings.chain(differences(&before, &manifest.vms)).take(MAX_DIFF_LINES);
+        let (legacy_diff, differences) = if self.level() < Some(VALUES_SINCE) {
+            (changes.map(|change| change.legacy_text()).collect(), Vec::new())
+        } else {
+            (Vec::new(), changes.collect())
+        };
         let who = self.describe_origin(&from).chars().take(MAX_ORIGIN_CHARS).collect();
-        let record = ManifestRecord { hash, at, from, diff, manifest: Some(manifest.clone()) };
+        let record = ManifestRecord { hash, at, from, legacy_diff, manifest: Some(manifest.clone()), differences };
         // Insert the record first: its settings determine how the VMs are updated.
         self.manifests.insert(index, record);
         self.dirty.manifests.insert(index);

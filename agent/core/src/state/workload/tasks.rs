@@ -12,10 +12,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::{MAX_MESSAGE_CHARS, Reply, ScheduledRun, TaskPhase, TaskReport, TaskSpec};
-use crate::format;
+use crate::format::{self, VALUES_SINCE};
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::types::{Exit, Level, NodeId, TaskId, TaskName, Timestamp};
+
+mod legacy;
 
 /// Maximum number of stored tasks, including finished ones. The oldest finished task is evicted first.
 pub const MAX_TASKS: usize = 100_000;
@@ -44,9 +46,21 @@ pub struct Task {
     /// `None` until the node reports on the task or the task is ended.
     pub phase: Option<TaskPhase>,
     pub phase_since: Timestamp,
+    /// The message that the node reported or, below feature level 7, the reason for an abort. See [`Task::status_message`].
     pub message: String,
     #[serde(default, with = "format::since_4")]
     pub ordering: TaskOrdering,
+    #[serde(default, with = "format::since_7")]
+    pub aborted: Option<AbortReason>,
+}
+
+/// Why the cluster ended a task. Append new variants at the end: the position is part of the encoding.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AbortReason {
+    /// The task exceeded its timeout of this many seconds.
+    Timeout(u32),
+    NodeConfirmedDead,
+    NodeRemoved,
 }
 
 /// A task's ordering constraints and its link to its retry.
@@ -63,6 +77,16 @@ pub struct TaskOrdering {
 impl Task {
     pub fn is_finished(&self) -> bool {
         matches!(self.phase, Some(TaskPhase::Ended(_)))
+    }
+
+    /// Returns the reason for an abort, or else the message that the node reported. The result is never stored.
+    pub fn status_message(&self) -> String {
+        match self.aborted {
+            Some(AbortReason::Timeout(seconds)) => format!("the task exceeded its timeout of {seconds} s"),
+            Some(AbortReason::NodeConfirmedDead) => "an operator confirmed that the host is dead".to_owned(),
+            Some(AbortReason::NodeRemoved) => "the host was removed as dead".to_owned(),
+            None => self.message.clone(),
+        }
     }
 
     /// Returns whether the task's processes are presumed to have exited.
@@ -178,10 +202,20 @@ impl State {
         self.dirty.counters = true;
         let id = TaskId(self.counters.task);
         let message = String::new();
-        let task = Task { spec, submitted_at: at, node: None, phase: None, phase_since: at, message, ordering };
+        let task =
+            Task { spec, submitted_at: at, node: None, phase: None, phase_since: at, message, ordering, aborted: None };
         self.tasks.insert(id, task);
         self.dirty.tasks.insert(id);
         id
+    }
+
+    /// Ends a task without a report from its node.
+    pub(in crate::state) fn abort_task(&mut self, id: TaskId, exit: Exit, reason: AbortReason, at: Timestamp) {
+        if self.level() < Some(VALUES_SINCE) {
+            return self.end_task(id, exit, &reason.legacy_text(), at);
+        }
+        self.tasks.get_mut(&id).expect("the caller checked that the task exists").aborted = Some(reason);
+        self.end_task(id, exit, "", at);
     }
 
     /// Records the end of a task, and queues a retry if it failed and has retries left.
@@ -249,8 +283,8 @@ impl State {
         if task.phase != Some(TaskPhase::Running) || task.due_at().is_none_or(|due| due > at) {
             return Err(Refusal::TaskNotTimedOut { task: id });
         }
-        let reason = format!("it ran for more than {} s", task.spec.terms.timeout_seconds);
-        self.end_task(id, Exit::TimedOut, &reason, at);
+        let reason = AbortReason::Timeout(task.spec.terms.timeout_seconds);
+        self.abort_task(id, Exit::TimedOut, reason, at);
         Ok(Reply::Done)
     }
 
@@ -389,6 +423,7 @@ mod tests {
         assert_refused(&fixture.decide(Command::ExpireTask { task: TaskId(1) }), &["has not exceeded its timeout"]);
         fixture.run_after(90);
         assert_eq!(fixture.state.tasks()[&TaskId(1)].phase, Some(TaskPhase::Ended(Exit::TimedOut)));
+        assert_eq!(fixture.state.tasks()[&TaskId(1)].status_message(), "the task exceeded its timeout of 60 s");
         fixture.run_after(6 * 24 * 3600);
         assert_eq!(fixture.state.tasks().len(), 1);
         fixture.run_after(8 * 24 * 3600);

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use crate::command::{Presence, Reply};
-use crate::manifest::{Manifest, ManifestError, VmSpec};
+use crate::manifest::{InvalidField, Manifest, VmSpec};
 use crate::refusal::Refusal;
 use crate::state::packed::Packed;
 use crate::state::{Instance, Owner, State, Vm};
@@ -85,8 +85,7 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         Manifest::new([(name.clone(), spec.clone())].into())
-            .map_err(ManifestError::into_violation)
-            .map_err(|(path, reason)| Refusal::InvalidVm { path, reason })?;
+            .map_err(|InvalidField { path, reason }| Refusal::InvalidVm { path, reason })?;
         match (self.vm_header(name), must) {
             (Some(vm), _) if vm.owner == Owner::Manifest => return Err(manifest_owned_refusal(name)),
             (Some(_), Some(Presence::Absent)) => {

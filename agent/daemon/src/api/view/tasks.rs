@@ -76,7 +76,7 @@ fn task(state: &State, capacity: &Capacity, reasons: &mut Reasons, id: TaskId, t
     let again = turn.retry.map(|again| again.to_string()).unwrap_or_default();
     let before = turn.after.filter(|before| state.tasks().get(before).is_some_and(|before| !before.is_finished()));
     let (reason, is_imminent) = if shown != TaskState::Pending {
-        (task.message.clone(), false)
+        (task.status_message(), false)
     } else if let Some(before) = before {
         (format!("waiting for the previous run, {before}"), false)
     } else {

@@ -1,0 +1,124 @@
+//! The differences between two manifests. `apply` stores the values in the manifest history; the text here is never
+//! stored.
+//!
+//! Append new variants at the end: the position is part of the encoding. A pair is the value before and after. The
+//! variants have no named fields, for which serde would generate much more code.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{AdoptionPolicy, UpdatePolicy};
+use crate::types::{Failover, LeaseTerms, NodeName, Priority, VmName};
+
+/// A changed setting, host key or VM. It is displayed as one line.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Difference {
+    Servers([usize; 2]),
+    ReplaceServersAfterSeconds([u32; 2]),
+    Lease([LeaseTerms; 2]),
+    Adopt([AdoptionPolicy; 2]),
+    UpdatePolicy([UpdatePolicy; 2]),
+    UpdatesPerHost([u16; 2]),
+    KeepTasksSeconds([u32; 2]),
+    KeyAdded(NodeName),
+    KeyRemoved(NodeName),
+    KeyChanged(NodeName),
+    VmAdded(VmName),
+    VmRemoved(VmName),
+    VmChanged(VmName, Vec<VmDifference>),
+}
+
+/// A changed part of a VM's declaration.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VmDifference {
+    /// The runner of the one replica that was compared.
+    Runner,
+    Runners,
+    Replicas([usize; 2]),
+    Vcpus([u32; 2]),
+    MemoryMib([u64; 2]),
+    DiskMib([u64; 2]),
+    /// `restart`, `notifies`, `ready` or `live`.
+    Supervision,
+    Constraints,
+    Failover([Failover; 2]),
+    Priority([Priority; 2]),
+    /// `updatePolicy` or `minHealthySeconds`.
+    UpdateSettings,
+    MinAvailable([usize; 2]),
+    Timeouts,
+}
+
+impl VmDifference {
+    /// Returns the differences as a comma-separated list.
+    pub fn list(differences: &[Self]) -> String {
+        differences.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// Returns both values if they differ.
+pub(super) fn changed<T: PartialEq>(before: T, after: T) -> Option<[T; 2]> {
+    (before != after).then_some([before, after])
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut setting = |name: &str, before: &dyn fmt::Display, after: &dyn fmt::Display| {
+            write!(f, "change cluster.{name}: {before} → {after}")
+        };
+        match self {
+            Self::Servers([before, after]) => setting("servers", before, after),
+            Self::ReplaceServersAfterSeconds([before, after]) => setting("replaceServersAfterSeconds", before, after),
+            Self::Lease([before, after]) => setting("lease", before, after),
+            Self::Adopt([before, after]) => setting("adopt", &adoption_name(*before), &adoption_name(*after)),
+            Self::UpdatePolicy([before, after]) => setting("updatePolicy", &update_name(*before), &update_name(*after)),
+            Self::UpdatesPerHost([before, after]) => setting("updatesPerHost", before, after),
+            Self::KeepTasksSeconds([before, after]) => setting("keepTasksSeconds", before, after),
+            Self::KeyAdded(node) => write!(f, "add the key of {node}"),
+            Self::KeyRemoved(node) => write!(f, "remove the key of {node}"),
+            Self::KeyChanged(node) => write!(f, "change the key of {node}"),
+            Self::VmAdded(vm) => write!(f, "add {vm}"),
+            Self::VmRemoved(vm) => write!(f, "remove {vm}"),
+            Self::VmChanged(vm, parts) => write!(f, "change {vm}: {}", VmDifference::list(parts)),
+        }
+    }
+}
+
+impl fmt::Display for VmDifference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Runner => f.write_str("new runner"),
+            Self::Runners => f.write_str("new runners"),
+            Self::Replicas([before, after]) => write!(f, "replicas {before} → {after}"),
+            Self::Vcpus([before, after]) => write!(f, "vCPUs {before} → {after}"),
+            Self::MemoryMib([before, after]) => write!(f, "memory {before} → {after} MiB"),
+            Self::DiskMib([before, after]) => write!(f, "disk {before} → {after} MiB"),
+            Self::Supervision => f.write_str("new restart policy or health checks"),
+            Self::Constraints => f.write_str("new host requirements"),
+            Self::Failover([before, after]) => write!(f, "failover {before} → {after}"),
+            Self::Priority([before, after]) => write!(f, "priority {before} → {after}"),
+            Self::UpdateSettings => f.write_str("new update settings"),
+            Self::MinAvailable([before, after]) => write!(f, "minimum available {before} → {after}"),
+            Self::Timeouts => f.write_str("new timeouts"),
+        }
+    }
+}
+
+/// Returns the policy as a manifest spells it.
+fn adoption_name(policy: AdoptionPolicy) -> &'static str {
+    match policy {
+        AdoptionPolicy::FirstHost => "first-host",
+        AdoptionPolicy::MostHosts => "most-hosts",
+    }
+}
+
+/// Returns the policy as a manifest spells it.
+fn update_name(policy: UpdatePolicy) -> &'static str {
+    match policy {
+        UpdatePolicy::Rolling => "rolling",
+        UpdatePolicy::OnRestart => "onRestart",
+        UpdatePolicy::Manual => "manual",
+        UpdatePolicy::Live => "live",
+    }
+}

@@ -1,0 +1,105 @@
+//! The encoding of the violations, manifest differences and task abort reasons that `apply` stores from level 7 on.
+
+use std::fmt::Debug;
+
+use blixard_core::format;
+use blixard_core::manifest::{AdoptionPolicy, Difference, UpdatePolicy, Violation, VmDifference};
+use blixard_core::state::AbortReason;
+use blixard_core::types::{Failover, LeaseTerms, Priority};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::hex;
+use super::level7_refusals::{RUNNER, parse};
+
+const GOLDEN: &str = include_str!("golden/7-values.txt");
+
+/// Returns one golden line per sample. Asserts that there is a sample of each variant, in order, and that it decodes.
+fn lines<T: Serialize + DeserializeOwned + PartialEq + Debug>(word: &str, samples: &[T]) -> Vec<String> {
+    let next = postcard::from_bytes::<T>(&[u8::try_from(samples.len()).unwrap()]);
+    assert_eq!(next, Err(postcard::Error::SerdeDeCustom), "the last {word} has no sample");
+    let line = |(index, sample): (u8, &T)| {
+        let bytes = format::encode_row(sample);
+        assert_eq!((bytes[0], format::decode_row::<T>(&bytes).as_ref()), (index, Ok(sample)));
+        let name: String = format!("{sample:?}").chars().take_while(char::is_ascii_alphanumeric).collect();
+        format!("{word} {} {name}", hex(&bytes))
+    };
+    (0..).zip(samples).map(line).collect()
+}
+
+fn violations() -> Vec<Violation> {
+    vec![
+        Violation::ServerCount(2),
+        Violation::NoUpdatesPerHost,
+        Violation::EarlyReplacement(9),
+        Violation::SharedKey(parse("beta")),
+        Violation::AddressRanges,
+        Violation::UnknownNetwork("a".to_owned()),
+        Violation::TooManyInterfaces,
+        Violation::TotalOverflow,
+        Violation::SharedRunner(parse(RUNNER), "a".to_owned()),
+        Violation::NoRunner,
+        Violation::TooManyRunners(10_001),
+        Violation::System("a".to_owned()),
+        Violation::NoVcpu,
+        Violation::NoMemory,
+        Violation::MemoryOverflow,
+        Violation::MinAvailable(5, 2),
+        Violation::LabelKey("a".to_owned()),
+        Violation::UsesTooLarge,
+        Violation::TooManyNeeds,
+        Violation::StopTimeout,
+    ]
+}
+
+fn differences() -> Vec<Difference> {
+    vec![
+        Difference::Servers([3, 5]),
+        Difference::ReplaceServersAfterSeconds([300, 60]),
+        Difference::Lease([LeaseTerms::DEFAULT, serde_json::from_str(r#""fast""#).unwrap()]),
+        Difference::Adopt([AdoptionPolicy::FirstHost, AdoptionPolicy::MostHosts]),
+        Difference::UpdatePolicy([UpdatePolicy::Rolling, UpdatePolicy::Live]),
+        Difference::UpdatesPerHost([4, 2]),
+        Difference::KeepTasksSeconds([1, 2]),
+        Difference::KeyAdded(parse("beta")),
+        Difference::KeyRemoved(parse("beta")),
+        Difference::KeyChanged(parse("beta")),
+        Difference::VmAdded(parse("web")),
+        Difference::VmRemoved(parse("web")),
+        Difference::VmChanged(parse("web"), vec![VmDifference::Runners]),
+    ]
+}
+
+fn vm_differences() -> Vec<VmDifference> {
+    vec![
+        VmDifference::Runner,
+        VmDifference::Runners,
+        VmDifference::Replicas([1, 2]),
+        VmDifference::Vcpus([1, 2]),
+        VmDifference::MemoryMib([1, 2]),
+        VmDifference::DiskMib([1, 2]),
+        VmDifference::Supervision,
+        VmDifference::Constraints,
+        VmDifference::Failover([Failover::Automatic, Failover::Manual]),
+        VmDifference::Priority([Priority::default(), Priority::MAX]),
+        VmDifference::UpdateSettings,
+        VmDifference::MinAvailable([1, 2]),
+        VmDifference::Timeouts,
+    ]
+}
+
+#[test]
+fn the_encoding_of_each_stored_value_is_stable() {
+    let now = [
+        lines("violation", &violations()),
+        lines("difference", &differences()),
+        lines("vm-difference", &vm_differences()),
+        lines("abort", &[AbortReason::Timeout(60), AbortReason::NodeConfirmedDead, AbortReason::NodeRemoved]),
+    ]
+    .concat();
+    assert!(
+        GOLDEN.lines().eq(&now),
+        "stored values have changed. Once their level is released, lines may only be added. They are now:\n{}\n",
+        now.join("\n")
+    );
+}
