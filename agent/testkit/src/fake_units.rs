@@ -29,6 +29,8 @@ pub struct FakeUnitsState {
     pub usage: Usage,
     /// Whether usage queries hang.
     pub usage_hangs: bool,
+    /// How long pausing or resuming takes.
+    pub pause_duration: std::time::Duration,
     /// Whether guests ignore shutdown requests, so that a stop hangs until the VM is powered off.
     pub ignores_shutdown: bool,
 }
@@ -98,6 +100,12 @@ impl Units for FakeUnits {
         }
         drop(state);
         self.changes.send_modify(|count| *count += 1);
+        Ok(())
+    }
+
+    async fn pause(&self, _: &VmUnit, _: bool) -> Result<(), UnitsError> {
+        let duration = self.state().pause_duration;
+        tokio::time::sleep(duration).await;
         Ok(())
     }
 

@@ -22,8 +22,8 @@ impl Api {
         let proto::AttachRequest { instance, data, port } = request.message().await?.ok_or_else(none)?;
         let unit = self.local_unit(&instance)?;
         let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("invalid port {port}")))?;
-        let verb = if port == 0 { "open the console of".to_owned() } else { format!("connect to port {port} of") };
-        let record = audit::instance_action(&verb, &unit.instance);
+        let action = if port == 0 { "open the console of".to_owned() } else { format!("connect to port {port} of") };
+        let record = audit::instance_action(&action, &unit.instance);
         let guest_stream = match port {
             0 => self.instances()?.console(unit.instance).await,
             port => self.instances()?.port(unit, port).await,

@@ -2,11 +2,11 @@
 //! and is handled or rejected there, so requests cannot loop.
 //!
 //! ```text
-//!  worker ── at most 1.5 s ──▶ server, which resolves the target ── at most 1 s ──▶ target host
+//!  worker ──▶ server, which resolves the target ──▶ target host
 //! ```
 //!
-//! A host handles requests about itself directly. The timeouts cover only the start of the response, which may be a
-//! stream.
+//! A host handles requests about itself directly. Each hop has a timeout, which covers only the start of the response,
+//! because the response may be a stream. The transport's keepalive detects a dead host independently of it.
 
 use std::time::Duration;
 
@@ -18,19 +18,22 @@ use blixard_core::unit::{HostUsage, Usage, VmUnit};
 pub use blixard_host::guest::exec::GuestStream;
 use blixard_proto::api as proto;
 use blixard_proto::compat::{RUNS_OLDER_AGENT, mark_outdated_agent};
-use blixard_proto::rpc::Routing;
+use blixard_proto::rpc::{Routing, Rpc};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use tonic::Status;
 
-use super::routing::{forward_to_server, routing_of};
+use super::routing::{forward_to_server, method, routing_of};
 use super::{Api, Service, parse, to_status};
 
-/// Timeouts for the start of a response: from a server, and from the target host.
-pub const SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
-const HOST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a usage query. Displays poll all hosts, and omit a slow one instead of waiting for it.
+const USAGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for every other request. The host may have to wait for systemd or a guest before it responds.
+const ACTION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much longer a worker waits than the server, so that the server's more specific error arrives first.
+const SERVER_HOP_MARGIN: Duration = Duration::from_millis(500);
 
 /// The future result of a host operation.
 pub type HostFuture<T> = BoxFuture<'static, Result<T, String>>;
@@ -68,6 +71,19 @@ pub trait Instances: Send + Sync {
     /// # Errors
     /// Fails if the runner is not on this host.
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<ChunkStream, String>;
+}
+
+/// Returns how long a server waits for the target host to start its response to `request`.
+fn host_response_timeout(request: &ReplayRequest) -> Duration {
+    match Rpc::from_name(method(request)) {
+        Some(Rpc::Measure | Rpc::MeasureHost) => USAGE_RESPONSE_TIMEOUT,
+        _ => ACTION_RESPONSE_TIMEOUT,
+    }
+}
+
+/// Returns how long a worker waits for a server to start its response to `request`.
+pub fn server_response_timeout(request: &ReplayRequest) -> Duration {
+    host_response_timeout(request) + SERVER_HOP_MARGIN
 }
 
 /// Forwards a request to `to`, and fails if the response does not start within `limit`.
@@ -144,7 +160,8 @@ impl Service {
         };
         mark_for_host(&mut request);
         let prefix = target.prefix(&name);
-        forward_with_timeout(handle, node, request, HOST_RESPONSE_TIMEOUT).await.map_err(|error| match error {
+        let timeout = host_response_timeout(&request);
+        forward_with_timeout(handle, node, request, timeout).await.map_err(|error| match error {
             // Not `Unimplemented`: a host that forwarded the request would conclude that this host is outdated.
             ProxyError::Unimplemented { .. } => mark_outdated_agent(Status::failed_precondition(format!(
                 "{prefix} {RUNS_OLDER_AGENT} that does not support this request; hint: upgrade {name}"

@@ -17,11 +17,11 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::server::NamedService;
 
-use super::instance::{SERVER_RESPONSE_TIMEOUT, forward_with_timeout};
+use super::instance::{forward_with_timeout, server_response_timeout};
 use super::{Api, MAX_REQUEST_BYTES, Service, Stage};
 
 /// Returns the last segment of the path, which is the RPC's name whether or not the request is marked for a host.
-fn method<B>(request: &http::Request<B>) -> &str {
+pub fn method<B>(request: &http::Request<B>) -> &str {
     request.uri().path().rsplit('/').next().unwrap_or_default()
 }
 
@@ -120,7 +120,7 @@ pub async fn forward_to_server(handle: &Handle, request: ReplayRequest) -> Resul
     let mut errors = Vec::new();
     for server in handle.servers() {
         let response = if policy.routing.is_host_scoped() {
-            forward_with_timeout(handle, server, request.clone(), SERVER_RESPONSE_TIMEOUT).await
+            forward_with_timeout(handle, server, request.clone(), server_response_timeout(&request)).await
         } else {
             handle.proxy(server, request.clone()).await
         };

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_core::unit::Usage;
-use blixard_proto::api::{MeasureReply, MeasureRequest};
+use blixard_proto::api::{MeasureReply, MeasureRequest, SetInstancePausedRequest};
 use blixard_testkit::agents::{Api, Host, manifest};
 use tonic::{Code, Status};
 
@@ -39,6 +39,11 @@ async fn an_instance_request_is_routed_to_its_host_or_fails_with_the_reason() {
         assert_eq!((nowhere.code(), nowhere.message()), (Code::FailedPrecondition, expected));
         assert_eq!(measure(api, "../d").await.unwrap_err().code(), Code::InvalidArgument);
     }
+
+    // An action may take longer than a usage query is allowed to, also through a worker.
+    hosts[2].units.state().pause_duration = Duration::from_secs(2);
+    let resume = SetInstancePausedRequest { instance: "c-0".to_owned(), paused: false };
+    beta.client().await.set_instance_paused(resume).await.unwrap();
 
     let is_refused = async |why: &str| {
         for api in [&alpha, &beta] {

@@ -1,5 +1,6 @@
 //! Access to a guest over the host's network: address discovery, TCP connections and traffic counters.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::Path;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::{fs, io};
 
 use blixard_core::types::InstanceId;
 use blixard_core::unit::{GuestAccess, VmUnit};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::TcpStream;
 
 use crate::guest::exec::GuestStream;
@@ -14,8 +16,11 @@ use crate::net::bridge;
 use crate::run_dir::{self, InstalledVm, RunDir};
 use crate::systemd::UnitsError;
 
-/// Timeout for a TCP connection to one of a guest's addresses.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
+/// Timeout for a TCP connection to one of a guest's addresses. Linux repeats a lost SYN or ARP request after one second,
+/// so this allows for several losses.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a pending connection attempt delays the attempt on the next address.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(800);
 const SYS_CLASS_NET: &str = "/sys/class/net";
 /// The size of an entry in a bridge's forwarding database (`struct __fdb_entry` in `linux/if_bridge.h`).
 const FDB_ENTRY_BYTES: usize = 16;
@@ -40,21 +45,42 @@ pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
     assigned.chain(discover_addresses(&bridge::taps(vm), Path::new(SYS_CLASS_NET))).collect()
 }
 
+/// Connects to a TCP port of a guest.
+///
+/// # Errors
+/// Fails if the guest has no known address, or none accepts the connection.
 pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, UnitsError> {
-    let instance = || vm.instance.clone();
-    let mut first = None;
-    for mut at in addresses(vm) {
-        at.set_port(port);
-        let timed_out = |_| Err(io::ErrorKind::TimedOut.into());
-        match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await.unwrap_or_else(timed_out) {
-            Ok(connected) => return Ok(Box::new(connected)),
-            Err(source) => first = first.or(Some(UnitsError::NoPort { instance: instance(), at, source })),
+    let mut addresses = addresses(vm);
+    for address in &mut addresses {
+        address.set_port(port);
+    }
+    let instance = vm.instance.clone();
+    match connect_any(addresses).await {
+        Some((_, Ok(connected))) => Ok(Box::new(connected)),
+        Some((at, Err(source))) => Err(UnitsError::NoPort { instance, at, source }),
+        None if bridge::taps(vm).is_empty() => Err(UnitsError::NoTap { instance }),
+        None => Err(UnitsError::NoAddress { instance }),
+    }
+}
+
+/// Tries `addresses` in order, with overlapping attempts as in RFC 8305. Returns the first connection, or else the
+/// failure of the most preferred address.
+async fn connect_any(addresses: Vec<SocketAddr>) -> Option<(SocketAddr, io::Result<TcpStream>)> {
+    let attempt = |(rank, address): (usize, SocketAddr)| async move {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+        (rank, address, connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
+    };
+    let mut untried = addresses.into_iter().enumerate();
+    let (mut pending, mut failures) = (FuturesUnordered::new(), BTreeMap::new());
+    loop {
+        pending.extend(untried.next().map(attempt));
+        match tokio::time::timeout(NEXT_ADDRESS_DELAY, pending.next()).await {
+            Ok(Some((_, address, Ok(connected)))) => return Some((address, Ok(connected))),
+            Ok(Some((rank, address, failure))) => drop(failures.insert(rank, (address, failure))),
+            Ok(None) => return failures.into_values().next(),
+            Err(_still_pending) => {}
         }
     }
-    Err(first.unwrap_or_else(|| {
-        let instance = instance();
-        if bridge::taps(vm).is_empty() { UnitsError::NoTap { instance } } else { UnitsError::NoAddress { instance } }
-    }))
 }
 
 /// Returns the bytes that a guest has received and sent, or `None` if it has no tap.
@@ -128,6 +154,35 @@ mod tests {
         let runner = format!("/nix/store/{}-web", "a".repeat(32)).parse().unwrap();
         let error = connect(&VmUnit::new("web-0".parse().unwrap(), runner), 22).await.err().unwrap();
         assert!(matches!(error, UnitsError::NoTap { .. }), "{error}");
+    }
+
+    /// Returns a listener whose queue is full, so that the kernel drops further SYNs, and the connection that fills it.
+    async fn congested_listener() -> (tokio::net::TcpListener, TcpStream) {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let queued = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        (listener, queued)
+    }
+
+    #[tokio::test]
+    async fn a_connection_survives_a_lost_syn() {
+        let (listener, _queued) = congested_listener().await;
+        let mut connecting = Box::pin(connect_any(vec![listener.local_addr().unwrap()]));
+        assert!(futures_util::FutureExt::now_or_never(&mut connecting).is_none());
+        listener.accept().await.unwrap();
+        connecting.await.unwrap().1.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_unresponsive_address_does_not_hide_the_next_one() {
+        let (unresponsive, _queued) = congested_listener().await;
+        let working = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = [&unresponsive, &working].map(|listener| listener.local_addr().unwrap());
+        let began = std::time::Instant::now();
+        let (address, connected) = connect_any(addresses.into()).await.unwrap();
+        assert_eq!((address, connected.is_ok()), (addresses[1], true));
+        assert!(began.elapsed() < CONNECT_TIMEOUT);
     }
 
     #[test]
