@@ -1,6 +1,6 @@
 // Action buttons. Each requires confirmation, and is shown only if the user's role allows its RPC.
 
-import { Refusal, ask } from "./agent.js";
+import { AgentError, request } from "./agent.js";
 import { cluster, linked } from "./cluster.js";
 import { h, update } from "./dom.js";
 
@@ -68,11 +68,11 @@ function confirm(action, name) {
   /** @param {unknown} error */
   const refuse = (error) => {
     const unknown = "The agent is unreachable. Check the events before you try again.";
-    update(refusal, linked(error instanceof Refusal ? error.message : unknown));
+    update(refusal, linked(error instanceof AgentError ? error.message : unknown));
     proceed.disabled = cancel.disabled = false;
   };
   if (action === "move") targets(name).then((options) => to.append(...options), refuse);
-  if (action === "drain") checkRoom(name).catch(refuse);
+  if (action === "drain") checkCapacity(name).catch(refuse);
   addEventListener("hashchange", () => dialog.close(), { once: true });
   cancel.onclick = () => dialog.close();
   dialog.onclose = () => dialog.remove();
@@ -80,7 +80,7 @@ function confirm(action, name) {
     event.preventDefault();
     proceed.disabled = cancel.disabled = true;
     const body = JSON.stringify({ action, [of]: name, to: to.value });
-    ask("actions", { method: "POST", headers: { "content-type": "application/json" }, body }).then(
+    request("actions", { method: "POST", headers: { "content-type": "application/json" }, body }).then(
       () => dialog.close(),
       refuse,
     );
@@ -92,13 +92,13 @@ function confirm(action, name) {
 /** Returns an option for each other host. Ineligible hosts come last, with the reason. @param {string} instance */
 async function targets(instance) {
   /** @type {InstanceDetails} */
-  const { explained } = await (await ask(`instances/${instance}`)).json();
+  const { explained } = await (await request(`instances/${instance}`)).json();
   const verdicts = (explained?.verdicts ?? []).toSorted(
     (one, other) => Number(!!one.obstacle) - Number(!!other.obstacle),
   );
   if (verdicts.every(({ obstacle }) => obstacle)) {
     const reasons = verdicts.slice(0, 5).map(({ node, obstacle }) => `${node}: ${obstacle}.`);
-    throw new Refusal(0, ["No other host is eligible.", ...reasons].join(" "));
+    throw new AgentError(0, ["No other host is eligible.", ...reasons].join(" "));
   }
   return verdicts.map(({ node, obstacle }) =>
     h("option", { value: node, disabled: obstacle && "disabled" }, node, obstacle && `: ${obstacle}`),
@@ -106,9 +106,9 @@ async function targets(instance) {
 }
 
 /** Throws a warning if some VMs of a host do not fit on other hosts. @param {string} host */
-async function checkRoom(host) {
+async function checkCapacity(host) {
   /** @type {HostDetails} */
-  const { loss } = await (await ask(`hosts/${host}`)).json();
+  const { loss } = await (await request(`hosts/${host}`)).json();
   if (loss?.stranded.length)
-    throw new Refusal(0, `No other host can run ${loss.stranded.join(", ")}. Draining may leave VMs stopped.`);
+    throw new AgentError(0, `No other host can run ${loss.stranded.join(", ")}. Draining may leave VMs stopped.`);
 }

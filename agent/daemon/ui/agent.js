@@ -1,13 +1,13 @@
 // Requests to the agent, and their bearer key: a user's password, or a key exchanged for a `blixard web` link.
 
 const KEY = "blixard-key";
-const ASK_AGAIN_MS = 1000;
+const RETRY_DELAY_MS = 1000;
 
-/** @type {{shown: string, drawn: string} | null} */
+/** @type {{linkKey: string, newKey: string} | null} */
 let redeeming = null;
 
 /** An error response from the agent. */
-export class Refusal extends Error {
+export class AgentError extends Error {
   /** @param {number} status @param {string} message */
   constructor(status, message) {
     super(message);
@@ -23,39 +23,39 @@ export function forgetKey() {
 }
 
 /** @param {string} typed @param {boolean} outlivesTab */
-export function keepKey(typed, outlivesTab) {
+export function storeKey(typed, outlivesTab) {
   forgetKey();
   (outlivesTab ? localStorage : sessionStorage).setItem(KEY, typed.replace(/[^a-z0-9]/gi, ""));
 }
 
 /** @param {unknown} error */
-export const explain = (error) => (error instanceof Refusal ? error.message : "the agent is unreachable");
+export const explain = (error) => (error instanceof AgentError ? error.message : "the agent is unreachable");
 
-/** Makes the next request exchange a link's key for a new random key. @param {string} shown */
-export function redeem(shown) {
-  const drawn = [...crypto.getRandomValues(new Uint32Array(6))].map((number) => number.toString(16)).join("");
-  redeeming = { shown, drawn };
+/** Makes the next request exchange a link's key for a new random key. @param {string} linkKey */
+export function redeem(linkKey) {
+  const newKey = [...crypto.getRandomValues(new Uint32Array(6))].map((number) => number.toString(16)).join("");
+  redeeming = { linkKey, newKey };
 }
 
 /** @param {string} path @param {RequestInit} options @returns {Promise<Response>} */
-export async function ask(path, options = {}) {
+export async function request(path, options = {}) {
   const link = redeeming;
-  const own = { authorization: `Bearer ${link?.drawn ?? key()}`, ...(link && { "blixard-link": link.shown }) };
-  const answer = await fetch(`page/${path}`, { ...options, headers: { ...own, ...options.headers } });
+  const own = { authorization: `Bearer ${link?.newKey ?? key()}`, ...(link && { "blixard-link": link.linkKey }) };
+  const response = await fetch(`page/${path}`, { ...options, headers: { ...own, ...options.headers } });
   if (link) {
     redeeming = null;
-    if (answer.status !== 401) keepKey(link.drawn, true);
+    if (response.status !== 401) storeKey(link.newKey, true);
     // This browser may have redeemed the link already.
-    else if (key() !== null) return ask(path, options);
+    else if (key() !== null) return request(path, options);
   }
-  if (!answer.ok) throw new Refusal(answer.status, await answer.text());
-  return answer;
+  if (!response.ok) throw new AgentError(response.status, await response.text());
+  return response;
 }
 
-/** Streams the text of a response. @param {Response} answer */
-export async function* pieces(answer) {
-  const reader = answer.body?.pipeThrough(new TextDecoderStream()).getReader();
-  for (let piece = await reader?.read(); piece && !piece.done; piece = await reader?.read()) yield piece.value;
+/** Streams the text of a response. @param {Response} response */
+export async function* textChunks(response) {
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) yield chunk.value;
 }
 
 /**
@@ -64,18 +64,18 @@ export async function* pieces(answer) {
  */
 export async function* objects(path, signal) {
   let rest = "";
-  for await (const piece of pieces(await ask(path, { signal }))) {
-    const whole = (rest + piece).split("\n");
+  for await (const chunk of textChunks(await request(path, { signal }))) {
+    const whole = (rest + chunk).split("\n");
     rest = whole.pop() ?? "";
     for (const object of whole.map((line) => JSON.parse(line))) {
-      if (object.error !== undefined) throw new Refusal(0, object.error);
+      if (object.error !== undefined) throw new AgentError(0, object.error);
       yield object;
     }
   }
 }
 
 /** @param {number} ms */
-export const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));
+export const sleep = (ms) => new Promise((resume) => setTimeout(resume, ms));
 
 /**
  * Restarts `work` whenever it finishes, until `signal` aborts. Pauses while the tab is hidden, because over HTTP/1.1 a
@@ -83,15 +83,15 @@ export const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));
  * @param {AbortSignal} signal @param {(signal: AbortSignal) => Promise<unknown>} work
  * @param {(error: unknown) => void} failed
  */
-export async function again(signal, work, failed) {
+export async function repeat(signal, work, failed) {
   while (!signal.aborted) {
     if (document.hidden)
-      await new Promise((shown) => document.addEventListener("visibilitychange", shown, { once: true }));
-    const turn = new AbortController();
-    const either = AbortSignal.any([signal, turn.signal]);
-    document.addEventListener("visibilitychange", () => turn.abort(), { signal: either });
+      await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+    const attempt = new AbortController();
+    const either = AbortSignal.any([signal, attempt.signal]);
+    document.addEventListener("visibilitychange", () => attempt.abort(), { signal: either });
     await work(either).catch((error) => either.aborted || failed(error));
-    if (!either.aborted) await pause(ASK_AGAIN_MS);
-    turn.abort();
+    if (!either.aborted) await sleep(RETRY_DELAY_MS);
+    attempt.abort();
   }
 }

@@ -1,6 +1,6 @@
 // The latest cluster state from the agent, and the components that all views share.
 
-import { ask, explain } from "./agent.js";
+import { explain, request } from "./agent.js";
 import { badge, bar, duration, h, lines, moment, size } from "./dom.js";
 
 const MAX_EVENTS = 500;
@@ -18,11 +18,11 @@ export const cluster = {
   events: /** @type {ClusterEvent[]} */ ([]),
 };
 
-/** @param {Status} status @param {boolean} isWhole */
-export function takeStatus(status, isWhole) {
+/** @param {Status} status @param {boolean} isSnapshot */
+export function applyStatus(status, isSnapshot) {
   cluster.status = status;
-  cluster.hosts = merged(isWhole ? new Map() : cluster.hosts, status.hosts);
-  cluster.instances = merged(isWhole ? new Map() : cluster.instances, status.instances);
+  cluster.hosts = merged(isSnapshot ? new Map() : cluster.hosts, status.hosts);
+  cluster.instances = merged(isSnapshot ? new Map() : cluster.instances, status.instances);
 }
 
 /**
@@ -31,9 +31,9 @@ export function takeStatus(status, isWhole) {
  */
 function merged(rows, { changed, gone }) {
   gone.forEach((name) => rows.delete(name));
-  const known = rows.size;
+  const previousSize = rows.size;
   changed.forEach((row) => rows.set(row.name, row));
-  if (rows.size === known) return rows;
+  if (rows.size === previousSize) return rows;
   const keyed = [...rows.values()].map((row) => ({
     row,
     key: row.name.replace(/\d+/g, (number) => number.padStart(6, "0")),
@@ -42,32 +42,32 @@ function merged(rows, { changed, gone }) {
 }
 
 /** Appends events, replacing those that a reconnect repeats. @param {ClusterEvent[]} events */
-export function takeEvents(events) {
+export function applyEvents(events) {
   const earlier = cluster.events.filter((event) => event.number < (events[0]?.number ?? Infinity));
   cluster.events = [...earlier, ...events].slice(-MAX_EVENTS);
 }
 
 /**
  * Returns a getter for the details at `path`, which refetches them when they may be stale.
- * @template Details @param {string} path @param {Place} place
+ * @template Details @param {string} path @param {ViewContext} place
  * @returns {(subject: unknown) => {details: Details | null, fault: string}}
  */
 export function detailsAt(path, { name, signal, redraw }) {
-  const known = { details: null, fault: "" };
+  const cached = { details: null, fault: "" };
   let [readFor, isReading] = ["", false];
   return (subject) => {
     const event = cluster.events.findLast((event) => event.instance === name || event.node === name);
     const wanted = JSON.stringify([subject, event?.number, Math.floor(performance.now() / DETAILS_EVERY_MS)]);
-    if (wanted === readFor || isReading) return known;
+    if (wanted === readFor || isReading) return cached;
     [readFor, isReading] = [wanted, true];
-    ask(path, { signal })
-      .then(async (answer) => Object.assign(known, { details: await answer.json(), fault: "" }))
-      .catch((error) => (known.fault = `Cannot load the latest details: ${explain(error)}`))
+    request(path, { signal })
+      .then(async (response) => Object.assign(cached, { details: await response.json(), fault: "" }))
+      .catch((error) => (cached.fault = `Cannot load the latest details: ${explain(error)}`))
       .finally(() => {
         isReading = false;
         redraw();
       });
-    return known;
+    return cached;
   };
 }
 
@@ -91,11 +91,11 @@ export const hasCrashed = (instance) => instance.state === "starting" && instanc
 export const instanceTone = (instance) => (hasCrashed(instance) ? "bad" : toneOf(instance.state));
 
 /** @param {Instance} instance */
-export const isUnwell = (instance) => ["bad", "busy"].includes(toneOf(instance.state));
+export const isUnhealthy = (instance) => ["bad", "busy"].includes(toneOf(instance.state));
 
 /** @param {Instance[]} instances */
-export const unwellFirst = (instances) =>
-  instances.toSorted((one, other) => Number(isUnwell(other)) - Number(isUnwell(one)));
+export const unhealthyFirst = (instances) =>
+  instances.toSorted((one, other) => Number(isUnhealthy(other)) - Number(isUnhealthy(one)));
 
 /** @param {Amount} amount */
 const taken = ({ free, total }) => (total ? 1 - free / total : 0);
@@ -121,7 +121,7 @@ export function condition(host) {
 export const hostBadge = (host) => badge(condition(host).tone, condition(host).word);
 
 /** Returns the resources of a host that are allocated to VMs. @param {Host} host */
-export function promised({ worker }) {
+export function allocations({ worker }) {
   /** @param {string} name @param {Amount} amount @param {(number: number) => string} unit */
   const of = (name, amount, unit) => ({
     name,
@@ -138,7 +138,7 @@ export const meters = (host) =>
   h(
     "div",
     "meters",
-    promised(host).map(({ name, part, text }) => [h("span", "", name), fillBar(part), h("span", "", text)]),
+    allocations(host).map(({ name, part, text }) => [h("span", "", name), fillBar(part), h("span", "", text)]),
   );
 
 /** @param {number} at */
@@ -173,9 +173,9 @@ export function subject({ instance, vm, node }) {
 }
 
 /** Renders events as a list, newest first. @param {ClusterEvent[]} events */
-export function story(events) {
+export function eventList(events) {
   /** @param {ClusterEvent} event */
-  const told = (event) => [
+  const eventRow = (event) => [
     h(
       "div",
       "",
@@ -187,5 +187,5 @@ export function story(events) {
     ),
     !event.person && h("div", "faint", event.reason),
   ];
-  return events.length ? h("div", "events", lines(events.toReversed().map(told))) : h("p", "faint", "No events.");
+  return events.length ? h("div", "events", lines(events.toReversed().map(eventRow))) : h("p", "faint", "No events.");
 }

@@ -1,11 +1,11 @@
 // The serial console of an instance. It opens only on request, because opening it records an audit event.
 
-import { ask, explain, pieces } from "./agent.js";
+import { explain, request, textChunks } from "./agent.js";
 import { h, keepingEnd, panel, update } from "./dom.js";
 import { Terminal } from "./terminal.js";
 
 /** Maximum number of characters per request. */
-const AT_ONCE = 4096;
+const MAX_INPUT_CHARS = 4096;
 
 /** @type {Record<string, string>} */
 const KEYS = {
@@ -42,9 +42,9 @@ export function consolePanel(instance, signal) {
 
   /** @param {AbortSignal} open */
   async function show(open) {
-    const answer = await ask(`instances/${instance}/console`, { signal: open });
+    const response = await request(`instances/${instance}/console`, { signal: open });
     const failed = (/** @type {unknown} */ error) => (remark.textContent = `Cannot send input: ${explain(error)}`);
-    takeKeys(input, inOrder(`consoles/${answer.headers.get("blixard-console")}`, failed), open);
+    captureKeys(input, inOrder(`consoles/${response.headers.get("blixard-console")}`, failed), open);
     remark.textContent = "Keyboard input is sent to the guest. Press Shift-Tab to leave.";
     box.hidden = false;
     box.scrollIntoView({ block: "nearest" });
@@ -55,8 +55,8 @@ export function consolePanel(instance, signal) {
       keepingEnd(box, () => update(screen, before, h("mark", "", cursor), behind));
     };
     let frame = 0;
-    for await (const piece of pieces(answer)) {
-      terminal.write(piece);
+    for await (const chunk of textChunks(response)) {
+      terminal.write(chunk);
       cancelAnimationFrame(frame);
       frame = requestAnimationFrame(draw);
     }
@@ -79,7 +79,7 @@ export function consolePanel(instance, signal) {
 }
 
 /** @param {HTMLTextAreaElement} input @param {(keys: string) => void} send @param {AbortSignal} signal */
-function takeKeys(input, send, signal) {
+function captureKeys(input, send, signal) {
   /** @param {KeyboardEvent} event */
   const pressed = (event) => {
     if (event.shiftKey || event.altKey || event.metaKey || event.isComposing) return;
@@ -113,7 +113,7 @@ function inOrder(path, failed) {
     if (isSending) return;
     isSending = true;
     try {
-      while (waiting.length) await ask(path, { method: "POST", body: waiting.splice(0, AT_ONCE).join("") });
+      while (waiting.length) await request(path, { method: "POST", body: waiting.splice(0, MAX_INPUT_CHARS).join("") });
     } catch (error) {
       // Drop the queued input: without its beginning, it could form a different command.
       waiting = [];

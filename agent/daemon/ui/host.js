@@ -1,7 +1,7 @@
 // The host view: its VMs, the impact of losing it, and its history.
 
 import { buttons } from "./actions.js";
-import { cluster, detailsAt, hostBadge, linked, meters, since, story } from "./cluster.js";
+import { cluster, detailsAt, eventList, hostBadge, linked, meters, since } from "./cluster.js";
 import { facts, h, panel, update } from "./dom.js";
 import { instanceTable, labels } from "./tables.js";
 
@@ -13,7 +13,7 @@ export function oneHost(place) {
   return () => {
     const shown = cluster.hosts.get(name);
     const { details, fault } = read(shown);
-    const history = details && panel("History", "", story(details.history));
+    const history = details && panel("History", "", eventList(details.history));
     if (!shown) return update(root, h("h1", "", name), h("p", "", "Host not found."), history);
     const offered = { active: ["cordon", "drain"], cordoned: ["uncordon", "drain"] }[shown.availability] ?? [
       "uncordon",
@@ -38,7 +38,7 @@ export function oneHost(place) {
   };
 }
 
-/** @param {Host} shown @param {NonNullable<HostDetails["loss"]>} foreseen */
+/** @param {Host} shown @param {NonNullable<HostDetails["loss"]>} impact */
 function loss(shown, { moved, stranded, waiting, ends_quorum }) {
   const title = shown.alive ? "If this host is lost" : "If this host stays unreachable";
   if (ends_quorum) {

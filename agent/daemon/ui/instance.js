@@ -1,7 +1,7 @@
 // The instance view: its state and the reason for it, its log, its console and its history.
 
 import { buttons } from "./actions.js";
-import { cluster, detailsAt, hasCrashed, hostLink, instanceTone, linked, since, story } from "./cluster.js";
+import { cluster, detailsAt, eventList, hasCrashed, hostLink, instanceTone, linked, since } from "./cluster.js";
 import { consolePanel } from "./console.js";
 import { badge, count, duration, facts, h, lines, panel, size, update } from "./dom.js";
 import { Log } from "./log.js";
@@ -49,7 +49,7 @@ export function oneInstance(place) {
       side,
       shown && about(shown, details),
       fault && h("p", "bad words", fault),
-      details && panel("History", "", story(details.history)),
+      details && panel("History", "", eventList(details.history)),
     );
     log.read(shown?.node ?? "", details?.history.map((event) => event.node) ?? []);
   };
@@ -62,15 +62,15 @@ export function oneInstance(place) {
 function obstacles(details) {
   const hosts = Map.groupBy(details?.explained?.verdicts ?? [], (verdict) => verdict.obstacle);
   if (!hosts.size || hosts.has("")) return null;
-  const told = [...hosts]
+  const reasons = [...hosts]
     .sort(([, one], [, other]) => other.length - one.length)
     .map(([obstacle, all]) => {
       const more = all.length > MAX_NAMED ? ` and ${all.length - MAX_NAMED} more` : "";
       const names = all.map(({ node }) => node).sort();
       return `${names.slice(0, MAX_NAMED).join(", ")}${more}: ${obstacle}`;
     });
-  const rest = told.length > MAX_NAMED ? ["Run `blixard explain` to see the other hosts."] : [];
-  return lines(["No eligible host.", ...told.slice(0, MAX_NAMED), ...rest].map(linked));
+  const rest = reasons.length > MAX_NAMED ? ["Run `blixard explain` to see the other hosts."] : [];
+  return lines(["No eligible host.", ...reasons.slice(0, MAX_NAMED), ...rest].map(linked));
 }
 
 /** @param {Instance} shown @param {InstanceDetails | null} details */

@@ -1,6 +1,6 @@
 // The log of an instance: streamed from its current host, and fetched from its previous hosts.
 
-import { again, explain, objects } from "./agent.js";
+import { explain, objects, repeat } from "./agent.js";
 import { h, keepingEnd, moment, panel, update } from "./dom.js";
 
 const MAX_LINES = 1000;
@@ -34,9 +34,9 @@ export class Log {
       this.#followed = { host, end: new AbortController() };
       const signal = AbortSignal.any([this.signal, this.#followed.end.signal]);
       if (host)
-        again(
+        repeat(
           signal,
-          (turn) => this.#ask(host, true, turn),
+          (attempt) => this.#load(host, true, attempt),
           (error) => this.#failed(host, error),
         );
     }
@@ -49,26 +49,26 @@ export class Log {
 
   /** @param {string} host */
   #readOnce(host) {
-    this.#ask(host, false, this.signal).catch((error) => this.#failed(host, error));
+    this.#load(host, false, this.signal).catch((error) => this.#failed(host, error));
   }
 
   /** @param {string} host @param {boolean} follow @param {AbortSignal} signal */
-  async #ask(host, follow, signal) {
-    const known = this.#hosts.get(host) ?? { last: 0, fault: "" };
-    this.#hosts.set(host, known);
-    const shownUntil = known.last;
+  async #load(host, follow, signal) {
+    const progress = this.#hosts.get(host) ?? { last: 0, fault: "" };
+    this.#hosts.set(host, progress);
+    const shownUntil = progress.last;
     let mayHaveGap = shownUntil > 0;
-    for await (const news of objects(`instances/${this.instance}/log?host=${host}&follow=${follow}`, signal)) {
-      const lines = /** @type {LogLine[]} */ (news.lines).filter((line) => line.at > shownUntil);
-      if (mayHaveGap && lines.length && lines.length === news.lines.length) {
+    for await (const batch of objects(`instances/${this.instance}/log?host=${host}&follow=${follow}`, signal)) {
+      const lines = /** @type {LogLine[]} */ (batch.lines).filter((line) => line.at > shownUntil);
+      if (mayHaveGap && lines.length && lines.length === batch.lines.length) {
         lines.unshift({
           at: lines[0].at,
           text: "[lines left out; run `blixard logs` for the full log]",
           by_systemd: true,
         });
       }
-      mayHaveGap &&= !news.lines.length;
-      Object.assign(known, { last: lines.at(-1)?.at ?? known.last, fault: "" });
+      mayHaveGap &&= !batch.lines.length;
+      Object.assign(progress, { last: lines.at(-1)?.at ?? progress.last, fault: "" });
       keepingEnd(this.#box, () => lines.forEach((line) => this.#add(host, line)));
       this.#remark();
     }

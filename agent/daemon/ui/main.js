@@ -1,7 +1,7 @@
 // The web UI's entry point: sign-in, the connection to the agent, and routing.
 
-import { Refusal, again, explain, forgetKey, keepKey, key, objects, redeem } from "./agent.js";
-import { cluster, linked, takeEvents, takeStatus } from "./cluster.js";
+import { AgentError, explain, forgetKey, key, objects, redeem, repeat, storeKey } from "./agent.js";
+import { applyEvents, applyStatus, cluster, linked } from "./cluster.js";
 import { count, h, moment, update } from "./dom.js";
 import { oneHost } from "./host.js";
 import { oneInstance } from "./instance.js";
@@ -9,7 +9,7 @@ import { allProblems, overview } from "./overview.js";
 import { allEvents, allHosts, allInstances } from "./tables.js";
 
 /** The connection is considered dead when a status is overdue by this much. */
-const LATE_MS = 5000;
+const STATUS_TIMEOUT_MS = 5000;
 const THEME = "blixard-theme";
 
 /** The views, keyed by path. @type {Record<string, View>} */
@@ -26,7 +26,7 @@ const VIEWS = {
 /** @param {string} id */
 const part = (id) => /** @type {HTMLInputElement} */ (document.getElementById(id));
 /** The user port serves TLS; `blixard web` does not. */
-const takesPassword = location.protocol === "https:";
+const usesPassword = location.protocol === "https:";
 
 /** @type {{draw: ReturnType<View>, end: AbortController} | null} */
 let view = null;
@@ -51,7 +51,7 @@ function drawFrame() {
     ? [
         `Not connected: ${fault}. `,
         status && ["Showing the cluster as of ", moment(status.now).textContent, ". "],
-        takesPassword
+        usesPassword
           ? "Retrying. Other hosts may also serve the web UI."
           : "Retrying. Check that blixard web is still running.",
       ]
@@ -92,14 +92,14 @@ async function follow(signal) {
     fault ||= "updates were paused while the tab was hidden";
     redraw();
   }
-  let [timer, isWhole] = [setTimeout(() => late.abort(), 3 * LATE_MS), true];
-  for await (const news of objects("live", AbortSignal.any([signal, late.signal]))) {
-    if (news.visitor) cluster.visitor = news.visitor;
-    else if (news.events) takeEvents(news.events);
+  let [timer, isSnapshot] = [setTimeout(() => late.abort(), 3 * STATUS_TIMEOUT_MS), true];
+  for await (const message of objects("live", AbortSignal.any([signal, late.signal]))) {
+    if (message.visitor) cluster.visitor = message.visitor;
+    else if (message.events) applyEvents(message.events);
     else {
-      takeStatus(news, isWhole);
+      applyStatus(message, isSnapshot);
       clearTimeout(timer);
-      [timer, isWhole, fault] = [setTimeout(() => late.abort(), news.next_ms + LATE_MS), false, ""];
+      [timer, isSnapshot, fault] = [setTimeout(() => late.abort(), message.next_ms + STATUS_TIMEOUT_MS), false, ""];
       if (!view) route();
     }
     redraw();
@@ -109,9 +109,9 @@ async function follow(signal) {
 function connect() {
   const end = new AbortController();
   showSignIn(null);
-  again(end.signal, follow, (error) => {
+  repeat(end.signal, follow, (error) => {
     fault = explain(error);
-    if (error instanceof Refusal && error.status === 401) {
+    if (error instanceof AgentError && error.status === 401) {
       end.abort();
       view?.end.abort();
       forgetKey();
@@ -126,8 +126,8 @@ function connect() {
 function showSignIn(why) {
   document.body.classList.toggle("signed-out", why !== null);
   part("sign-in").hidden = why === null;
-  part("by-password").hidden = !takesPassword;
-  part("sign-out").hidden = why !== null || !takesPassword;
+  part("by-password").hidden = !usesPassword;
+  part("sign-out").hidden = why !== null || !usesPassword;
   update(part("refusal"), why && linked(why));
   ["view", "visitor"].forEach((id) => update(part(id)));
   if (why !== null) part("password").focus();
@@ -155,7 +155,7 @@ function start() {
   const [, link] = /^#link=([\w-]+)/.exec(location.hash) ?? [];
   if (link) redeem(link);
   if (link || key() !== null) connect();
-  else showSignIn(takesPassword ? "" : "open the link that `blixard web` printed");
+  else showSignIn(usesPassword ? "" : "open the link that `blixard web` printed");
   if (location.hash.startsWith("#link=")) history.replaceState(null, "", "#/");
 }
 
@@ -169,7 +169,7 @@ part("sign-out").onclick = () => {
 };
 part("sign-in").onsubmit = (event) => {
   event.preventDefault();
-  keepKey(part("password").value, part("remember").checked);
+  storeKey(part("password").value, part("remember").checked);
   part("password").value = "";
   connect();
 };

@@ -1,6 +1,6 @@
 // The host map: each host with the VMs that run on it.
 
-import { condition, fullness, hostBadge, hostLink, instanceTone, isUnwell, meters, since } from "./cluster.js";
+import { condition, fullness, hostBadge, hostLink, instanceTone, isUnhealthy, meters, since } from "./cluster.js";
 import { h } from "./dom.js";
 
 /** Above this number, hosts are shown as tiles, and only a few that need attention also get a card. */
@@ -14,16 +14,20 @@ const SIGNS = { "bad silent": "×", bad: "!", busy: "↓" };
 export function drawn(hosts, placed) {
   /** @param {Host} host */
   const on = (host) => placed.get(host.name) ?? [];
-  const isCrowd = hosts.length > MAX_CARDS;
-  const notable = hosts.filter((host) => !["good", "full"].includes(condition(host).tone) || on(host).some(isUnwell));
-  const large = isCrowd
+  const isLargeCluster = hosts.length > MAX_CARDS;
+  const notable = hosts.filter(
+    (host) => !["good", "full"].includes(condition(host).tone) || on(host).some(isUnhealthy),
+  );
+  const large = isLargeCluster
     ? notable.sort((one, other) => Number(one.alive) - Number(other.alive)).slice(0, MAX_NOTABLE)
     : hosts;
   const tally = [...Map.groupBy(hosts, (host) => condition(host).word)].map(([word, all]) =>
     h("span", `badge ${condition(all[0]).tone}`, `${all.length} ${word === "up" ? "with free capacity" : word}`),
   );
-  const legend = isCrowd ? "Each square is a host; its fill shows allocation" : "Bars show resources allocated to VMs";
-  const tiles = isCrowd && hosts.map((host) => tile(host, on(host)));
+  const legend = isLargeCluster
+    ? "Each square is a host; its fill shows allocation"
+    : "Bars show resources allocated to VMs";
+  const tiles = isLargeCluster && hosts.map((host) => tile(host, on(host)));
   const cards = large.map((host) => card(host, on(host)));
   return [
     h("div", "row", h("h2", "", "Hosts"), tally, h("span", "faint last", hosts.length ? legend : "No matching hosts.")),
@@ -68,14 +72,14 @@ export function chips(instances) {
 /** @param {Host} host @param {Instance[]} instances */
 function tile(host, instances) {
   const { word, tone } = condition(host);
-  const hasUnwell = host.alive && instances.some(isUnwell);
+  const hasUnhealthy = host.alive && instances.some(isUnhealthy);
   const names = instances.slice(0, MAX_CHIPS).map(({ name }) => name);
   const attributes = {
-    class: `tile ${hasUnwell ? "bad" : tone}`,
+    class: `tile ${hasUnhealthy ? "bad" : tone}`,
     href: `#/hosts/${host.name}`,
     title: `${host.name}, ${word}: ${names.join(", ") || "no VMs"}`,
     style: `--part: ${Math.round(100 * fullness(host))}%;`,
     tabindex: "-1",
   };
-  return h("a", attributes, hasUnwell ? "!" : (SIGNS[tone] ?? instances.length));
+  return h("a", attributes, hasUnhealthy ? "!" : (SIGNS[tone] ?? instances.length));
 }

@@ -1,6 +1,15 @@
 // The overview: problems, operations in progress, the hosts with their VMs, and the latest events.
 
-import { cluster, condition, hostLink, instanceLink, isUnwell, linked, story, unwellFirst } from "./cluster.js";
+import {
+  cluster,
+  condition,
+  eventList,
+  hostLink,
+  instanceLink,
+  isUnhealthy,
+  linked,
+  unhealthyFirst,
+} from "./cluster.js";
 import { badge, bar, count, h, lines, panel, update } from "./dom.js";
 import { chips, drawn } from "./map.js";
 
@@ -23,13 +32,13 @@ export function overview({ root }) {
     const { status } = cluster;
     if (!status) return;
     const [hosts, instances] = [[...cluster.hosts.values()], [...cluster.instances.values()]];
-    const placed = Map.groupBy(unwellFirst(instances), (instance) => instance.node);
+    const placed = Map.groupBy(unhealthyFirst(instances), (instance) => instance.node);
     /** @param {Instance} instance */
     const isWanted = (instance) => matches(instance.name, instance.state);
     const shown = hosts.filter(
       (host) => matches(host.name, condition(host).word) || placed.get(host.name)?.some(isWanted),
     );
-    const nowhere = placed.get("")?.filter(isWanted) ?? [];
+    const unplaced = placed.get("")?.filter(isWanted) ?? [];
     const summary = [
       `${instances.filter((instance) => instance.state === "running").length} of ${count(instances.length, "VM")} running`,
       `${hosts.filter((host) => host.alive).length} of ${count(hosts.length, "host")} reachable`,
@@ -45,11 +54,11 @@ export function overview({ root }) {
         h(
           "div",
           "stack",
-          news(status),
+          highlights(status),
           h("section", { class: "stack", "aria-label": "Hosts" }, drawn(shown, placed)),
-          nowhere.length > 0 && panel("Not placed", "", chips(nowhere)),
+          unplaced.length > 0 && panel("Not placed", "", chips(unplaced)),
         ),
-        panel("Events", "", story(events.slice(-EVENTS))),
+        panel("Events", "", eventList(events.slice(-EVENTS))),
       ),
     );
   };
@@ -79,7 +88,7 @@ export function allProblems({ root }) {
 }
 
 /** Renders the first few problems and operations in progress. @param {Status} status */
-function news(status) {
+function highlights(status) {
   /** @param {number} all */
   const more = (all) => all > FEW && h("a", { href: "#/problems" }, `${all - FEW} more`);
   const [{ problem_details: problems, problem_count }, work] = [status, progress(status)];
@@ -123,27 +132,27 @@ function progress({ rollouts, reboots }) {
         h("div", "faint", instanceLink(name), ` is ${state}`, reason && [": ", linked(reason)]),
       );
   const all = [...cluster.instances.values()];
-  const unwell = all.filter(isUnwell);
+  const unhealthy = all.filter(isUnhealthy);
   const updates = rollouts.map(({ vm, state, ready, replicas, reason }) => [
     h("b", "", vm),
     ` ${ROLLOUTS[state] ?? state}: ${ready} of ${count(replicas, "replica")} ready`,
     bar(ready / (replicas || 1)),
     why(reason),
-    states(unwell.filter((instance) => instance.vm === vm)),
+    states(unhealthy.filter((instance) => instance.vm === vm)),
   ]);
-  const emptied = [...cluster.hosts.values()].filter(
+  const draining = [...cluster.hosts.values()].filter(
     (host) => host.held && (host.leaving || ["draining", "rebooting"].includes(host.availability)),
   );
-  const drains = emptied.map((host) => [
+  const drains = draining.map((host) => [
     hostLink(host.name),
     ` is being drained: ${host.held} remaining`,
     states(all.filter((instance) => instance.node === host.name)),
   ]);
-  const turns = reboots && [
+  const rebootProgress = reboots && [
     reboots.halted ? "Rolling reboot halted: " : "Rolling reboot: ",
     reboots.now && [hostLink(reboots.now), " in progress, "],
     `${reboots.left.length} remaining`,
     why(reboots.reason),
   ];
-  return [...(turns ? [turns] : []), ...drains, ...updates];
+  return [...(rebootProgress ? [rebootProgress] : []), ...drains, ...updates];
 }

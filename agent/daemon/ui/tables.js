@@ -1,6 +1,7 @@
 // Plain tables of VMs, hosts and events. They make everything in the overview accessible to screen readers.
 
 import {
+  allocations,
   cluster,
   condition,
   hostBadge,
@@ -8,11 +9,10 @@ import {
   instanceLink,
   instanceTone,
   linked,
-  promised,
   since,
   subject,
   toneOf,
-  unwellFirst,
+  unhealthyFirst,
 } from "./cluster.js";
 import { badge, h, moment, size, update } from "./dom.js";
 
@@ -56,7 +56,7 @@ function table(name, rows, columns) {
 
 /** @param {Instance[]} instances */
 export function instanceTable(instances) {
-  return table("VMs", unwellFirst(instances), {
+  return table("VMs", unhealthyFirst(instances), {
     VM: (instance) => instanceLink(instance.name),
     State: (instance) => badge(instanceTone(instance), instance.state),
     Host: (instance) => hostLink(instance.node),
@@ -104,9 +104,9 @@ export const allHosts =
         State: hostBadge,
         Role: (host) => host.role,
         "VMs and tasks": (host) => host.held,
-        "CPUs allocated": (host) => promised(host)[0]?.text,
-        "Memory allocated": (host) => promised(host)[1]?.text,
-        "Disk allocated": (host) => promised(host)[2]?.text,
+        "CPUs allocated": (host) => allocations(host)[0]?.text,
+        "Memory allocated": (host) => allocations(host)[1]?.text,
+        "Disk allocated": (host) => allocations(host)[2]?.text,
         Labels: labels,
       }),
     );

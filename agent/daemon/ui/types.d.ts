@@ -86,6 +86,6 @@ interface HostDetails {
 }
 
 /** The context of a view. Its signal aborts when the user navigates away. */
-type Place = { root: HTMLElement; name: string; signal: AbortSignal; redraw: () => void };
+type ViewContext = { root: HTMLElement; name: string; signal: AbortSignal; redraw: () => void };
 /** A view returns its render function, which shows only the rows that match the filter. */
-type View = (place: Place) => (matches: (...words: string[]) => boolean) => void;
+type View = (context: ViewContext) => (matches: (...words: string[]) => boolean) => void;
