@@ -40,7 +40,7 @@ pub enum Change {
 
 /// A client request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Ask {
+pub enum Request {
     Change {
         register: String,
         change: Change,
@@ -53,7 +53,7 @@ pub enum Ask {
 
 /// A response to a client. Without one, a change may have been applied, may still be, or may never be.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Answer {
+pub enum Response {
     /// Applied at this log index.
     Done { index: u64 },
     /// Rejected because of the register's value, with the log index if the response includes one.
@@ -67,8 +67,21 @@ pub enum Answer {
 /// A line of the history file. Times are `CLOCK_MONOTONIC` nanoseconds.
 #[derive(Serialize, Deserialize)]
 enum Line {
-    Asked { id: u64, client: u32, at: u64, ask: Ask },
-    Answered { id: u64, at: u64, answer: Answer },
+    #[serde(rename = "Asked")]
+    Call {
+        id: u64,
+        client: u32,
+        at: u64,
+        #[serde(rename = "ask")]
+        request: Request,
+    },
+    #[serde(rename = "Answered")]
+    Return {
+        id: u64,
+        at: u64,
+        #[serde(rename = "answer")]
+        response: Response,
+    },
 }
 
 /// A request and its responses. A retried request can have several responses.
@@ -79,13 +92,13 @@ pub struct Operation {
     pub called: u64,
     /// Time of the first response.
     pub returned: Option<u64>,
-    pub ask: Ask,
-    pub answers: Vec<Answer>,
+    pub request: Request,
+    pub responses: Vec<Response>,
 }
 
 impl Change {
     /// Returns the register's value after this change, or `None` if the change is rejected.
-    pub fn carry_out(self, before: Cell) -> Option<Cell> {
+    pub fn apply_to(self, before: Cell) -> Option<Cell> {
         match self {
             Self::Put { must: Some(Presence::Absent), .. } if before.is_some() => None,
             Self::Put { must: Some(Presence::Present), .. } if before.is_none() => None,
@@ -97,24 +110,24 @@ impl Change {
 }
 
 impl Operation {
-    pub fn answer(&self) -> Option<&Answer> {
-        self.answers.first()
+    pub fn response(&self) -> Option<&Response> {
+        self.responses.first()
     }
 
     /// Returns the log index in the response.
     pub fn index(&self) -> Option<u64> {
-        match self.answer()? {
-            Answer::Done { index } => Some(*index),
-            Answer::Refused { index } | Answer::Cells { index, .. } => *index,
-            Answer::Nothing => None,
+        match self.response()? {
+            Response::Done { index } => Some(*index),
+            Response::Refused { index } | Response::Cells { index, .. } => *index,
+            Response::Nothing => None,
         }
     }
 
     /// Returns the registers that the operation accesses.
     pub fn registers(&self) -> &[String] {
-        match &self.ask {
-            Ask::Change { register, .. } => std::slice::from_ref(register),
-            Ask::Read { registers } => registers,
+        match &self.request {
+            Request::Change { register, .. } => std::slice::from_ref(register),
+            Request::Read { registers } => registers,
         }
     }
 
@@ -123,10 +136,10 @@ impl Operation {
     pub fn narrowed(&self, register: &str) -> Self {
         let mut narrow = self.clone();
         let at = self.registers().iter().position(|own| own == register);
-        if let (Some(at), Ask::Read { registers }) = (at, &mut narrow.ask) {
+        if let (Some(at), Request::Read { registers }) = (at, &mut narrow.request) {
             *registers = vec![register.to_owned()];
-            for answer in &mut narrow.answers {
-                if let Answer::Cells { cells, .. } = answer {
+            for response in &mut narrow.responses {
+                if let Response::Cells { cells, .. } = response {
                     *cells = cells.get(at).copied().into_iter().collect();
                 }
             }
@@ -135,13 +148,13 @@ impl Operation {
     }
 
     /// Returns the operation's effect on `register`, or the value read from it.
-    pub fn in_register(&self, register: &str) -> Option<Seen> {
+    pub fn in_register(&self, register: &str) -> Option<Observation> {
         let at = self.registers().iter().position(|own| own == register)?;
-        match (&self.ask, self.answer()) {
-            (Ask::Change { change, .. }, Some(Answer::Done { .. })) => Some(Seen::Changed(*change)),
-            (Ask::Change { change, .. }, Some(Answer::Refused { .. })) => Some(Seen::Refused(*change)),
-            (Ask::Change { change, .. }, None) => Some(Seen::Perhaps(*change)),
-            (Ask::Read { .. }, Some(Answer::Cells { cells, .. })) => Some(Seen::Held(*cells.get(at)?)),
+        match (&self.request, self.response()) {
+            (Request::Change { change, .. }, Some(Response::Done { .. })) => Some(Observation::Changed(*change)),
+            (Request::Change { change, .. }, Some(Response::Refused { .. })) => Some(Observation::Refused(*change)),
+            (Request::Change { change, .. }, None) => Some(Observation::Unknown(*change)),
+            (Request::Read { .. }, Some(Response::Cells { cells, .. })) => Some(Observation::Read(*cells.get(at)?)),
             _ => None,
         }
     }
@@ -149,12 +162,12 @@ impl Operation {
 
 /// What one operation reveals about one register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Seen {
+pub enum Observation {
     Changed(Change),
     Refused(Change),
     /// The outcome of the change is unknown.
-    Perhaps(Change),
-    Held(Cell),
+    Unknown(Change),
+    Read(Cell),
 }
 
 impl fmt::Display for Operation {
@@ -162,21 +175,22 @@ impl fmt::Display for Operation {
         let millis = |nanos: u64| format!("{}.{:03}", nanos / 1_000_000, nanos / 1_000 % 1_000);
         let end = self.returned.map_or_else(|| "…".to_owned(), millis);
         write!(f, "[{} – {end} ms] client {}: ", millis(self.called), self.client)?;
-        match (&self.ask, self.answer()) {
-            (Ask::Read { registers }, Some(Answer::Cells { index, cells })) => {
-                let held = registers.iter().zip(cells).map(|(register, cell)| format!("{register} = {}", Shown(*cell)));
+        match (&self.request, self.response()) {
+            (Request::Read { registers }, Some(Response::Cells { index, cells })) => {
+                let held =
+                    registers.iter().zip(cells).map(|(register, cell)| format!("{register} = {}", DisplayCell(*cell)));
                 write!(f, "read {}", held.collect::<Vec<_>>().join(", "))?;
                 index.map_or(Ok(()), |index| write!(f, ", as of entry {index}"))
             }
-            (Ask::Read { registers }, _) => write!(f, "read {}: no answer", registers.join(", ")),
-            (Ask::Change { register, change }, answer) => {
-                write!(f, "{register}: {}: ", Doing(*change))?;
-                match answer {
-                    Some(Answer::Done { index }) => write!(f, "done as entry {index}"),
-                    Some(Answer::Refused { index: Some(index) }) => write!(f, "refused as entry {index}"),
-                    Some(Answer::Refused { index: None }) => write!(f, "refused"),
-                    Some(Answer::Nothing) => write!(f, "not done"),
-                    Some(Answer::Cells { .. }) | None => write!(f, "outcome unknown"),
+            (Request::Read { registers }, _) => write!(f, "read {}: no response", registers.join(", ")),
+            (Request::Change { register, change }, response) => {
+                write!(f, "{register}: {}: ", DisplayChange(*change))?;
+                match response {
+                    Some(Response::Done { index }) => write!(f, "done as entry {index}"),
+                    Some(Response::Refused { index: Some(index) }) => write!(f, "refused as entry {index}"),
+                    Some(Response::Refused { index: None }) => write!(f, "refused"),
+                    Some(Response::Nothing) => write!(f, "not done"),
+                    Some(Response::Cells { .. }) | None => write!(f, "outcome unknown"),
                 }
             }
         }
@@ -184,9 +198,9 @@ impl fmt::Display for Operation {
 }
 
 /// Formats a [`Cell`] for display.
-pub struct Shown(pub Cell);
+pub struct DisplayCell(pub Cell);
 
-impl fmt::Display for Shown {
+impl fmt::Display for DisplayCell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             None => write!(f, "nothing"),
@@ -195,14 +209,16 @@ impl fmt::Display for Shown {
     }
 }
 
-struct Doing(Change);
+struct DisplayChange(Change);
 
-impl fmt::Display for Doing {
+impl fmt::Display for DisplayChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Change::Put { value, must: Some(Presence::Absent) } => write!(f, "make {}", Shown(Some(value))),
-            Change::Put { value, must: Some(Presence::Present) } => write!(f, "replace by {}", Shown(Some(value))),
-            Change::Put { value, must: None } => write!(f, "put {}", Shown(Some(value))),
+            Change::Put { value, must: Some(Presence::Absent) } => write!(f, "make {}", DisplayCell(Some(value))),
+            Change::Put { value, must: Some(Presence::Present) } => {
+                write!(f, "replace by {}", DisplayCell(Some(value)))
+            }
+            Change::Put { value, must: None } => write!(f, "put {}", DisplayCell(Some(value))),
             Change::SetRunning { running: true } => write!(f, "start"),
             Change::SetRunning { running: false } => write!(f, "stop"),
             Change::Remove => write!(f, "remove"),
@@ -227,32 +243,33 @@ impl Recorder {
     }
 
     /// Returns a new, unique operation id.
-    pub fn draw(&self) -> u64 {
+    pub fn next_id(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Records a request. Call this before sending it.
-    pub fn asked(&self, id: u64, client: u32, ask: &Ask) {
-        self.write(&Line::Asked { id, client, at: now(), ask: ask.clone() });
+    pub fn record_request(&self, id: u64, client: u32, request: &Request) {
+        self.write(&Line::Call { id, client, at: now(), request: request.clone() });
     }
 
     /// Records a response. Call this after receiving it.
-    pub fn answered(&self, id: u64, answer: Answer) {
-        self.write(&Line::Answered { id, at: now(), answer });
+    pub fn record_response(&self, id: u64, response: Response) {
+        self.write(&Line::Return { id, at: now(), response });
     }
 
     fn write(&self, line: &Line) {
         let mut text = serde_json::to_string(line).expect("a line has only text and numbers");
         text.push('\n');
         let mut file = self.file.lock().expect("nothing panics while it holds this lock");
-        file.write_all(text.as_bytes()).expect("the history's disk has room");
+        file.write_all(text.as_bytes()).expect("the history file is writable");
     }
 }
 
 fn now() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
     let (seconds, nanos) = (u64::try_from(now.tv_sec), u64::try_from(now.tv_nsec));
-    seconds.expect("it began at 0") * 1_000_000_000 + nanos.expect("it is below a second")
+    seconds.expect("the monotonic clock is not negative") * 1_000_000_000
+        + nanos.expect("the nanoseconds are not negative")
 }
 
 /// Reads the operations of a history, sorted by call time.
@@ -267,14 +284,16 @@ pub fn read(path: &Path) -> Result<Vec<Operation>, String> {
         let line = line.map_err(|error| failed(error.to_string()))?;
         let line = serde_json::from_str(&line).map_err(|error| failed(format!("line {number}: {error}")))?;
         match line {
-            Line::Asked { id, client, at, ask } => {
-                operations.insert(id, Operation { id, client, called: at, returned: None, ask, answers: Vec::new() });
+            Line::Call { id, client, at, request } => {
+                operations
+                    .insert(id, Operation { id, client, called: at, returned: None, request, responses: Vec::new() });
             }
-            Line::Answered { id, at, answer } => {
-                let operation: &mut Operation =
-                    operations.get_mut(&id).ok_or_else(|| failed(format!("line {number} answers nothing")))?;
+            Line::Return { id, at, response } => {
+                let operation: &mut Operation = operations
+                    .get_mut(&id)
+                    .ok_or_else(|| failed(format!("line {number}: response without a request")))?;
                 operation.returned.get_or_insert(at);
-                operation.answers.push(answer);
+                operation.responses.push(response);
             }
         }
     }

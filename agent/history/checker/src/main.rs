@@ -17,10 +17,10 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-/// Check histories, each on its own; the exit status is 1 if one isn't linearizable
+/// Check each history separately; exit with status 1 if any is not linearizable
 #[derive(Parser)]
 struct CheckOptions {
-    /// How many questions have to be answered, so that nothing isn't taken for good
+    /// Minimum number of successful operations, so that an empty history does not pass
     #[arg(long, default_value_t = 1)]
     least: usize,
     #[arg(required = true)]
@@ -46,13 +46,13 @@ fn check(options: &CheckOptions) -> Result<(), String> {
     }
     println!("{all}");
     if all.violations() > 0 {
-        return Err("what was answered is not linearizable".to_owned());
+        return Err("the history is not linearizable".to_owned());
     }
     if all.is_undecided() {
-        return Err("too much has no verdict: give the checkers shorter histories".to_owned());
+        return Err("too many checks have no verdict: use shorter histories".to_owned());
     }
-    if all.answered < options.least {
-        return Err(format!("{} questions were answered, fewer than {}", all.answered, options.least));
+    if all.succeeded < options.least {
+        return Err(format!("{} operations succeeded, fewer than {}", all.succeeded, options.least));
     }
     Ok(())
 }

@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_history::{Answer, Ask, Cell, Change, Operation, Seen, Shown};
+use blixard_history::{Cell, Change, DisplayCell, Observation, Operation, Request, Response};
 
 /// Maximum number of branches followed for one register.
-const MAX_WAYS: usize = 2000;
+const MAX_BRANCHES: usize = 2000;
 /// Maximum number of operations shown with a violation.
 const MAX_SHOWN: usize = 12;
 
@@ -34,37 +34,37 @@ pub struct Verdict {
 pub fn check(operations: &[Operation]) -> Verdict {
     let times = Times::of(operations);
     let mut verdict = Verdict::default();
-    verdict.violations.extend(answered_in_two_ways(operations));
-    verdict.violations.extend(entries_named_twice(operations));
+    verdict.violations.extend(conflicting_responses(operations));
+    verdict.violations.extend(duplicate_indexes(operations));
     verdict.violations.extend(times.out_of_order(operations));
-    let mut lives = BTreeMap::new();
+    let mut timelines = BTreeMap::new();
     for (name, register) in registers(operations, &times) {
         verdict.registers += 1;
         match register.replay() {
-            Ok(Some(life)) => _ = lives.insert(name, life),
+            Ok(Some(timeline)) => _ = timelines.insert(name, timeline),
             Ok(None) => verdict.given_up += 1,
             Err(violation) => verdict.violations.push(violation),
         }
     }
-    verdict.violations.extend(unfitting(operations, &times, &lives));
+    verdict.violations.extend(check_unindexed(operations, &times, &timelines));
     verdict
 }
 
-fn answered_in_two_ways(operations: &[Operation]) -> impl Iterator<Item = Violation> {
-    let differ = |operation: &&Operation| operation.answers.windows(2).any(|two| two[0] != two[1]);
+fn conflicting_responses(operations: &[Operation]) -> impl Iterator<Item = Violation> {
+    let differ = |operation: &&Operation| operation.responses.windows(2).any(|two| two[0] != two[1]);
     operations.iter().filter(differ).map(|operation| Violation {
-        what: format!("a request that was sent again was answered otherwise: {:?}", operation.answers),
+        what: format!("a retried request got different responses: {:?}", operation.responses),
         operations: vec![operation.clone()],
     })
 }
 
-fn entries_named_twice(operations: &[Operation]) -> Vec<Violation> {
+fn duplicate_indexes(operations: &[Operation]) -> Vec<Violation> {
     let mut named: BTreeMap<u64, &Operation> = BTreeMap::new();
-    let changes = operations.iter().filter(|operation| matches!(operation.ask, Ask::Change { .. }));
+    let changes = operations.iter().filter(|operation| matches!(operation.request, Request::Change { .. }));
     let twice = changes.filter_map(|operation| {
         let index = operation.index()?;
         let other = named.insert(index, operation)?;
-        let what = format!("two changes were answered to be entry {index}");
+        let what = format!("two changes both report entry {index}");
         Some(Violation { what, operations: vec![other.clone(), operation.clone()] })
     });
     twice.collect()
@@ -83,27 +83,27 @@ struct Times {
 impl Times {
     fn of(operations: &[Operation]) -> Self {
         let calls = operations.iter().enumerate().map(|(at, operation)| (operation.called, false, at));
-        let answers = operations.iter().enumerate();
-        let answers = answers.filter_map(|(at, operation)| Some((operation.returned?, true, at)));
-        let mut events: Vec<_> = calls.chain(answers).collect();
+        let responses = operations.iter().enumerate();
+        let responses = responses.filter_map(|(at, operation)| Some((operation.returned?, true, at)));
+        let mut events: Vec<_> = calls.chain(responses).collect();
         events.sort_unstable();
         let (mut before, mut highest) = (vec![(0, None); operations.len()], (0, None));
-        for (_, is_answer, at) in &events {
-            match operations[*at].index().filter(|_| *is_answer) {
+        for (_, is_response, at) in &events {
+            match operations[*at].index().filter(|_| *is_response) {
                 Some(index) if index > highest.0 => highest = (index, Some(*at)),
-                None if !is_answer => before[*at] = highest,
+                None if !is_response => before[*at] = highest,
                 _ => {}
             }
         }
         let (mut latest, mut lowest) = (vec![u64::MAX; operations.len()], u64::MAX);
-        for (_, is_answer, at) in events.iter().rev() {
-            match operations[*at].index().filter(|_| !is_answer) {
+        for (_, is_response, at) in events.iter().rev() {
+            match operations[*at].index().filter(|_| !is_response) {
                 Some(index) => lowest = lowest.min(index - u64::from(is_change(&operations[*at]))),
-                None if *is_answer => latest[*at] = lowest,
+                None if *is_response => latest[*at] = lowest,
                 None => {}
             }
         }
-        Self { before, latest, events: events.into_iter().map(|(_, is_answer, at)| (is_answer, at)).collect() }
+        Self { before, latest, events: events.into_iter().map(|(_, is_response, at)| (is_response, at)).collect() }
     }
 
     fn out_of_order<'a>(&'a self, operations: &'a [Operation]) -> impl Iterator<Item = Violation> + 'a {
@@ -113,7 +113,7 @@ impl Times {
             if index >= highest + u64::from(is_change(operation)) {
                 return None;
             }
-            let what = format!("entry {index} is answered, and entry {highest} had been before this was asked");
+            let what = format!("the response reports entry {index}, but entry {highest} was reported before the call");
             let register = &other.registers()[0];
             Some(Violation { what, operations: vec![other.narrowed(register), operation.narrowed(register)] })
         })
@@ -121,45 +121,46 @@ impl Times {
 }
 
 fn is_change(operation: &Operation) -> bool {
-    matches!(operation.ask, Ask::Change { .. })
+    matches!(operation.request, Request::Change { .. })
 }
 
 /// All observations of one register.
 struct Register<'a> {
     name: &'a str,
     /// Operations with a known log index, in index order. A change precedes the reads at its index.
-    facts: Vec<(u64, Seen, &'a Operation)>,
+    facts: Vec<(u64, Observation, &'a Operation)>,
     /// Changes with an unknown outcome, each with the highest index that it must follow.
-    perhaps: Vec<(u64, Change, &'a Operation)>,
+    unknown_changes: Vec<(u64, Change, &'a Operation)>,
 }
 
 fn registers<'a>(operations: &'a [Operation], times: &Times) -> BTreeMap<&'a str, Register<'a>> {
     let mut registers: BTreeMap<&str, Register> = BTreeMap::new();
     for (operation, (before, _)) in operations.iter().zip(&times.before) {
         for name in operation.registers() {
-            let register = registers.entry(name).or_insert(Register { name, facts: Vec::new(), perhaps: Vec::new() });
+            let register =
+                registers.entry(name).or_insert(Register { name, facts: Vec::new(), unknown_changes: Vec::new() });
             match (operation.in_register(name), operation.index()) {
-                (Some(Seen::Perhaps(change)), _) => register.perhaps.push((*before, change, operation)),
+                (Some(Observation::Unknown(change)), _) => register.unknown_changes.push((*before, change, operation)),
                 (Some(seen), Some(index)) => register.facts.push((index, seen, operation)),
                 _ => {}
             }
         }
     }
     for register in registers.values_mut() {
-        register.facts.sort_by_key(|(index, seen, _)| (*index, matches!(seen, Seen::Held(_))));
+        register.facts.sort_by_key(|(index, seen, _)| (*index, matches!(seen, Observation::Read(_))));
     }
     registers
 }
 
 /// One possible execution: the register's value, and the unknown-outcome changes that were applied to reach it.
 #[derive(Clone)]
-struct Way {
+struct Branch {
     cell: Cell,
     taken: BTreeSet<usize>,
 }
 
 /// Possible values of a register over a range of log indexes.
-struct Stretch {
+struct Interval {
     from: u64,
     to: u64,
     cells: BTreeSet<Cell>,
@@ -167,97 +168,101 @@ struct Stretch {
 
 impl Register<'_> {
     /// Returns the register's possible values over time, or `None` if there are too many branches.
-    fn replay(&self) -> Result<Option<Vec<Stretch>>, Violation> {
-        let mut ways = vec![Way { cell: None, taken: BTreeSet::new() }];
-        let (mut life, mut from) = (Vec::new(), 0);
+    fn replay(&self) -> Result<Option<Vec<Interval>>, Violation> {
+        let mut branches = vec![Branch { cell: None, taken: BTreeSet::new() }];
+        let (mut timeline, mut from) = (Vec::new(), 0);
         for (at, (index, seen, _)) in self.facts.iter().enumerate() {
-            let to = if matches!(seen, Seen::Held(_)) { *index } else { index - 1 };
-            if !self.spread(&mut ways, to) {
+            let to = if matches!(seen, Observation::Read(_)) { *index } else { index - 1 };
+            if !self.spread(&mut branches, to) {
                 return Ok(None);
             }
-            life.push(Stretch::of(from, to, &ways));
-            let after = ways.iter().filter_map(|way| Some(Way { cell: settle(*seen, way.cell)?, ..way.clone() }));
-            let after = fewest(after.collect());
+            timeline.push(Interval::of(from, to, &branches));
+            let after = branches
+                .iter()
+                .filter_map(|branch| Some(Branch { cell: settle(*seen, branch.cell)?, ..branch.clone() }));
+            let after = minimal_branches(after.collect());
             if after.is_empty() {
-                return Err(self.violation(at, &ways));
+                return Err(self.violation(at, &branches));
             }
-            (ways, from) = (after, *index);
+            (branches, from) = (after, *index);
         }
-        if !self.spread(&mut ways, u64::MAX) {
+        if !self.spread(&mut branches, u64::MAX) {
             return Ok(None);
         }
-        life.push(Stretch::of(from, u64::MAX, &ways));
-        Ok(Some(life))
+        timeline.push(Interval::of(from, u64::MAX, &branches));
+        Ok(Some(timeline))
     }
 
     /// Adds the branches in which unknown-outcome changes were applied by index `to`. Returns `false` on overflow.
-    fn spread(&self, ways: &mut Vec<Way>, to: u64) -> bool {
+    fn spread(&self, branches: &mut Vec<Branch>, to: u64) -> bool {
         let mut at = 0;
-        while at < ways.len() {
-            for (number, (after, change, _)) in self.perhaps.iter().enumerate() {
-                let way = &ways[at];
-                if *after >= to || way.taken.contains(&number) {
+        while at < branches.len() {
+            for (number, (after, change, _)) in self.unknown_changes.iter().enumerate() {
+                let branch = &branches[at];
+                if *after >= to || branch.taken.contains(&number) {
                     continue;
                 }
-                if let Some(cell) = change.carry_out(way.cell).filter(|cell| *cell != way.cell) {
-                    let mut taken = way.taken.clone();
+                if let Some(cell) = change.apply_to(branch.cell).filter(|cell| *cell != branch.cell) {
+                    let mut taken = branch.taken.clone();
                     taken.insert(number);
-                    add(ways, Way { cell, taken });
+                    add(branches, Branch { cell, taken });
                 }
             }
             at += 1;
-            if ways.len() > MAX_WAYS {
+            if branches.len() > MAX_BRANCHES {
                 return false;
             }
         }
         true
     }
 
-    fn violation(&self, at: usize, ways: &[Way]) -> Violation {
-        let cells: BTreeSet<_> = ways.iter().map(|way| Shown(way.cell).to_string()).collect();
+    fn violation(&self, at: usize, branches: &[Branch]) -> Violation {
+        let cells: BTreeSet<_> = branches.iter().map(|branch| DisplayCell(branch.cell).to_string()).collect();
         let cells: Vec<_> = cells.into_iter().collect();
-        let what = format!("{} can hold nothing but this before the last of these: {}", self.name, cells.join(", or "));
+        let what =
+            format!("{} can have only these values before the last operation: {}", self.name, cells.join(", or "));
         let known = self.facts[..=at].iter().map(|(_, _, operation)| *operation);
-        let perhaps = self.perhaps.iter().map(|(_, _, operation)| *operation);
-        let (known, perhaps) = (known.rev().take(MAX_SHOWN / 2), perhaps.rev().take(MAX_SHOWN / 2));
-        let mut operations: Vec<_> = known.chain(perhaps).map(|operation| operation.narrowed(self.name)).collect();
+        let unknown_changes = self.unknown_changes.iter().map(|(_, _, operation)| *operation);
+        let (known, unknown_changes) = (known.rev().take(MAX_SHOWN / 2), unknown_changes.rev().take(MAX_SHOWN / 2));
+        let mut operations: Vec<_> =
+            known.chain(unknown_changes).map(|operation| operation.narrowed(self.name)).collect();
         operations.reverse();
         Violation { what, operations }
     }
 }
 
 /// Returns the register's value after the observation, or `None` if the observation is impossible.
-fn settle(seen: Seen, cell: Cell) -> Option<Cell> {
+fn settle(seen: Observation, cell: Cell) -> Option<Cell> {
     match seen {
-        Seen::Changed(change) => change.carry_out(cell),
-        Seen::Refused(change) => change.carry_out(cell).is_none().then_some(cell),
-        Seen::Held(held) => (held == cell).then_some(cell),
-        Seen::Perhaps(_) => Some(cell),
+        Observation::Changed(change) => change.apply_to(cell),
+        Observation::Refused(change) => change.apply_to(cell).is_none().then_some(cell),
+        Observation::Read(value) => (value == cell).then_some(cell),
+        Observation::Unknown(_) => Some(cell),
     }
 }
 
 /// Adds a branch unless another reaches the same value with a subset of its changes. Unused changes can apply later.
-fn add(ways: &mut Vec<Way>, way: Way) {
-    if !ways.iter().any(|other| other.cell == way.cell && other.taken.is_subset(&way.taken)) {
-        ways.push(way);
+fn add(branches: &mut Vec<Branch>, branch: Branch) {
+    if !branches.iter().any(|other| other.cell == branch.cell && other.taken.is_subset(&branch.taken)) {
+        branches.push(branch);
     }
 }
 
-fn fewest(mut ways: Vec<Way>) -> Vec<Way> {
-    ways.sort_by_key(|way| way.taken.len());
+fn minimal_branches(mut branches: Vec<Branch>) -> Vec<Branch> {
+    branches.sort_by_key(|branch| branch.taken.len());
     let mut kept = Vec::new();
-    for way in ways {
-        add(&mut kept, way);
+    for branch in branches {
+        add(&mut kept, branch);
     }
     kept
 }
 
-impl Stretch {
-    fn of(from: u64, to: u64, ways: &[Way]) -> Self {
-        Self { from, to, cells: ways.iter().map(|way| way.cell).collect() }
+impl Interval {
+    fn of(from: u64, to: u64, branches: &[Branch]) -> Self {
+        Self { from, to, cells: branches.iter().map(|branch| branch.cell).collect() }
     }
 
-    fn fits(&self, seen: Seen) -> bool {
+    fn fits(&self, seen: Observation) -> bool {
         self.cells.iter().any(|cell| settle(seen, *cell).is_some())
     }
 }
@@ -265,36 +270,44 @@ impl Stretch {
 /// Returns violations for operations without a log index that fit nowhere in the history.
 ///
 /// Each operation is placed at the earliest index that fits, which leaves the most freedom for later operations.
-fn unfitting(operations: &[Operation], times: &Times, lives: &BTreeMap<&str, Vec<Stretch>>) -> Vec<Violation> {
+fn check_unindexed(
+    operations: &[Operation],
+    times: &Times,
+    timelines: &BTreeMap<&str, Vec<Interval>>,
+) -> Vec<Violation> {
     let mut violations = Vec::new();
     let (mut placed, mut earliest) = (vec![0; operations.len()], 0);
-    for (is_answer, at) in &times.events {
+    for (is_response, at) in &times.events {
         let operation = &operations[*at];
-        if *is_answer {
+        if *is_response {
             earliest = earliest.max(operation.index().unwrap_or(placed[*at]));
             continue;
         }
         let latest = times.latest[*at];
         let [register] = operation.registers() else { continue };
         let Some(seen) = operation.in_register(register).filter(|_| operation.index().is_none()) else { continue };
-        let Some(life) = lives.get(register.as_str()).filter(|_| !matches!(seen, Seen::Perhaps(_))) else { continue };
-        let from = life.partition_point(|stretch| stretch.to < earliest);
-        let place = life[from..].iter().find(|stretch| stretch.fits(seen)).map(|stretch| stretch.from.max(earliest));
+        let Some(timeline) = timelines.get(register.as_str()).filter(|_| !matches!(seen, Observation::Unknown(_)))
+        else {
+            continue;
+        };
+        let from = timeline.partition_point(|interval| interval.to < earliest);
+        let place =
+            timeline[from..].iter().find(|interval| interval.fits(seen)).map(|interval| interval.from.max(earliest));
         match place.filter(|place| *place <= latest) {
             Some(place) => placed[*at] = place,
-            None => violations.push(misfit(operations, operation, earliest, latest)),
+            None => violations.push(unindexed_violation(operations, operation, earliest, latest)),
         }
     }
     violations
 }
 
-fn misfit(operations: &[Operation], operation: &Operation, earliest: u64, latest: u64) -> Violation {
+fn unindexed_violation(operations: &[Operation], operation: &Operation, earliest: u64, latest: u64) -> Violation {
     let register = &operation.registers()[0];
     let upper = if latest == u64::MAX { "the end".to_owned() } else { format!("entry {latest}") };
-    let what = format!("{register} holds nothing from entry {earliest} to {upper} that fits the last of these");
+    let what = format!("{register} has no value from entry {earliest} to {upper} that fits the last operation");
     let of_register = operations.iter().filter(|other| other.registers().contains(register));
     let before =
-        of_register.filter(|other| other.called < operation.called && other.answer() != Some(&Answer::Nothing));
+        of_register.filter(|other| other.called < operation.called && other.response() != Some(&Response::Nothing));
     let before: Vec<_> = before.collect();
     let mut shown: Vec<_> = before.iter().rev().take(MAX_SHOWN).rev().map(|other| other.narrowed(register)).collect();
     shown.push(operation.clone());

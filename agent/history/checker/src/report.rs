@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-use blixard_history::{Answer, Ask, Operation};
+use blixard_history::{Operation, Request, Response};
 
 use crate::replay::{self, Violation};
 use crate::search;
@@ -15,12 +15,12 @@ const MAX_VIOLATIONS: usize = 3;
 pub struct Report {
     operations: usize,
     /// Successful changes and reads.
-    pub answered: usize,
+    pub succeeded: usize,
     refused: usize,
     not_done: usize,
     unknown: usize,
     unread: usize,
-    again: usize,
+    retried: usize,
     replay: replay::Verdict,
     search: search::Verdict,
 }
@@ -30,15 +30,15 @@ impl Report {
     pub fn of(operations: &[Operation]) -> Self {
         let mut report = Self { operations: operations.len(), ..Self::default() };
         for operation in operations {
-            let counter = match (operation.answer(), &operation.ask) {
-                (Some(Answer::Done { .. } | Answer::Cells { .. }), _) => &mut report.answered,
-                (Some(Answer::Refused { .. }), _) => &mut report.refused,
-                (Some(Answer::Nothing), _) => &mut report.not_done,
-                (None, Ask::Change { .. }) => &mut report.unknown,
-                (None, Ask::Read { .. }) => &mut report.unread,
+            let counter = match (operation.response(), &operation.request) {
+                (Some(Response::Done { .. } | Response::Cells { .. }), _) => &mut report.succeeded,
+                (Some(Response::Refused { .. }), _) => &mut report.refused,
+                (Some(Response::Nothing), _) => &mut report.not_done,
+                (None, Request::Change { .. }) => &mut report.unknown,
+                (None, Request::Read { .. }) => &mut report.unread,
             };
             *counter += 1;
-            report.again += operation.answers.len().saturating_sub(1);
+            report.retried += operation.responses.len().saturating_sub(1);
         }
         report.replay = replay::check(operations);
         report.search = search::check(operations);
@@ -57,12 +57,12 @@ impl Report {
 
     pub fn add(&mut self, other: Self) {
         self.operations += other.operations;
-        self.answered += other.answered;
+        self.succeeded += other.succeeded;
         self.refused += other.refused;
         self.not_done += other.not_done;
         self.unknown += other.unknown;
         self.unread += other.unread;
-        self.again += other.again;
+        self.retried += other.retried;
         self.replay.violations.extend(other.replay.violations);
         self.replay.registers += other.replay.registers;
         self.replay.given_up += other.replay.given_up;
@@ -85,11 +85,11 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { operations, answered, refused, not_done, unknown, unread, again, replay, search } = self;
+        let Self { operations, succeeded, refused, not_done, unknown, unread, retried, replay, search } = self;
         write!(
             f,
-            "{operations} operations: {answered} ok, {refused} refused, {not_done} not done, {unknown} of unknown \
-             outcome, {unread} reads without an answer; {again} asked again\n\
+            "{operations} operations: {succeeded} ok, {refused} refused, {not_done} not done, {unknown} of unknown \
+             outcome, {unread} reads without a response; {retried} retried\n\
              replay: {} registers, {} given up, {} violations; porcupine: {} windows, {} unknown, {} violations",
             replay.registers,
             replay.given_up,

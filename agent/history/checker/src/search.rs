@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_history::{Ask, Cell, Operation, Seen};
+use blixard_history::{Cell, Observation, Operation, Request};
 use porcupine_rs::{CheckResult, Model, Operation as Event, check_operations_timeout};
 
 use crate::replay::Violation;
@@ -28,20 +28,20 @@ struct Register;
 
 impl Model for Register {
     type State = Cell;
-    type Op = Seen;
+    type Op = Observation;
     type Metadata = ();
 
     fn init() -> Cell {
         None
     }
 
-    fn step(cell: &Cell, seen: &Seen) -> (bool, Cell) {
+    fn step(cell: &Cell, seen: &Observation) -> (bool, Cell) {
         match seen {
-            Seen::Changed(change) => change.carry_out(*cell).map_or((false, *cell), |after| (true, after)),
-            Seen::Refused(change) => (change.carry_out(*cell).is_none(), *cell),
+            Observation::Changed(change) => change.apply_to(*cell).map_or((false, *cell), |after| (true, after)),
+            Observation::Refused(change) => (change.apply_to(*cell).is_none(), *cell),
             // A change that was never applied can be linearized at the end, after all reads.
-            Seen::Perhaps(change) => (true, change.carry_out(*cell).unwrap_or(*cell)),
-            Seen::Held(held) => (held == cell, *cell),
+            Observation::Unknown(change) => (true, change.apply_to(*cell).unwrap_or(*cell)),
+            Observation::Read(held) => (held == cell, *cell),
         }
     }
 }
@@ -74,10 +74,10 @@ fn search(register: &str, operations: &[&Operation], end: u64) -> CheckResult {
 fn event(register: &str, operation: &Operation, end: u64) -> Option<Event<Register>> {
     let returned = operation.returned.filter(|returned| *returned <= end);
     let seen = operation.in_register(register)?;
-    let op = match (seen, &operation.ask) {
+    let op = match (seen, &operation.request) {
         _ if operation.called > end => return None,
-        (Seen::Held(_), _) if returned.is_none() => return None,
-        (_, Ask::Change { change, .. }) if returned.is_none() => Seen::Perhaps(*change),
+        (Observation::Read(_), _) if returned.is_none() => return None,
+        (_, Request::Change { change, .. }) if returned.is_none() => Observation::Unknown(*change),
         (seen, _) => seen,
     };
     let time = |nanos: u64| i64::try_from(nanos).unwrap_or(i64::MAX);
@@ -95,5 +95,8 @@ fn explain(register: &str, operations: &[&Operation]) -> Violation {
     let mut shown: Vec<_> = operations.iter().filter(tells).copied().collect();
     shown.sort_by_key(|operation| operation.returned.filter(|returned| *returned <= end).unwrap_or(0));
     let shown = shown.iter().rev().take(MAX_SHOWN).rev().map(|operation| operation.narrowed(register));
-    Violation { what: format!("{register}: no order of these explains the last answer"), operations: shown.collect() }
+    Violation {
+        what: format!("{register}: no order of these operations explains the last response"),
+        operations: shown.collect(),
+    }
 }

@@ -1,6 +1,6 @@
 //! Tests of both checkers, with linearizable and non-linearizable histories.
 
-use blixard_history::{Answer, Ask, Cell, Change, Operation, Presence, Value};
+use blixard_history::{Cell, Change, Operation, Presence, Request, Response, Value};
 
 use super::{replay, search};
 
@@ -23,24 +23,30 @@ fn make(content: u64) -> Change {
 }
 
 impl History {
-    fn ask(mut self, called: u64, returned: impl Into<Option<u64>>, ask: Ask, answers: &[Answer]) -> Self {
+    fn request(
+        mut self,
+        called: u64,
+        returned: impl Into<Option<u64>>,
+        request: Request,
+        responses: &[Response],
+    ) -> Self {
         let id = self.0.len() as u64;
         let (returned, client) = (returned.into(), u32::try_from(id).unwrap());
-        self.0.push(Operation { id, client, called, returned, ask, answers: answers.to_vec() });
+        self.0.push(Operation { id, client, called, returned, request, responses: responses.to_vec() });
         self.0.sort_by_key(|operation| operation.called);
         self
     }
 
-    fn change(self, called: u64, returned: impl Into<Option<u64>>, change: Change, answers: &[Answer]) -> Self {
-        self.ask(called, returned, Ask::Change { register: R.to_owned(), change }, answers)
+    fn change(self, called: u64, returned: impl Into<Option<u64>>, change: Change, responses: &[Response]) -> Self {
+        self.request(called, returned, Request::Change { register: R.to_owned(), change }, responses)
     }
 
     fn done(self, called: u64, returned: u64, change: Change, index: u64) -> Self {
-        self.change(called, returned, change, &[Answer::Done { index }])
+        self.change(called, returned, change, &[Response::Done { index }])
     }
 
     fn refused(self, called: u64, returned: u64, change: Change, index: impl Into<Option<u64>>) -> Self {
-        self.change(called, returned, change, &[Answer::Refused { index: index.into() }])
+        self.change(called, returned, change, &[Response::Refused { index: index.into() }])
     }
 
     fn unknown(self, called: u64, change: Change) -> Self {
@@ -48,8 +54,8 @@ impl History {
     }
 
     fn read(self, called: u64, returned: u64, cell: Cell, index: impl Into<Option<u64>>) -> Self {
-        let answer = Answer::Cells { index: index.into(), cells: vec![cell] };
-        self.ask(called, returned, Ask::Read { registers: vec![R.to_owned()] }, &[answer])
+        let response = Response::Cells { index: index.into(), cells: vec![cell] };
+        self.request(called, returned, Request::Read { registers: vec![R.to_owned()] }, &[response])
     }
 
     /// Returns the number of violations found by the replay and by the search.
@@ -116,7 +122,7 @@ fn several_changes_of_unknown_outcome_can_combine() {
 
 #[test]
 fn a_definitely_failed_change_must_not_be_visible() {
-    let not_done = || History::default().done(1, 2, make(1), 5).change(3, 4, put(2), &[Answer::Nothing]);
+    let not_done = || History::default().done(1, 2, make(1), 5).change(3, 4, put(2), &[Response::Nothing]);
     not_done().read(5, 6, Some(value(1)), 6).is_linearizable();
     not_done().read(5, 6, Some(value(2)), 6).is_caught_by_both();
 }
@@ -172,12 +178,13 @@ fn a_read_from_the_future_is_caught() {
 #[test]
 fn a_read_of_two_registers_must_be_atomic() {
     let both = |called, returned, index, cells: [Cell; 2]| {
-        let answer = Answer::Cells { index: Some(index), cells: cells.to_vec() };
+        let response = Response::Cells { index: Some(index), cells: cells.to_vec() };
         let registers = vec![R.to_owned(), "s".to_owned()];
-        move |history: History| history.ask(called, returned, Ask::Read { registers }, &[answer])
+        move |history: History| history.request(called, returned, Request::Read { registers }, &[response])
     };
-    let second = Ask::Change { register: "s".to_owned(), change: put(2) };
-    let begin = || History::default().done(1, 9, put(1), 5).ask(2, 8, second.clone(), &[Answer::Done { index: 6 }]);
+    let second = Request::Change { register: "s".to_owned(), change: put(2) };
+    let begin =
+        || History::default().done(1, 9, put(1), 5).request(2, 8, second.clone(), &[Response::Done { index: 6 }]);
     both(3, 4, 5, [Some(value(1)), None])(begin()).is_linearizable();
     // Each register is linearizable by itself. Only the replay knows the order of the entries.
     assert_eq!(both(3, 4, 6, [None, Some(value(2))])(begin()).check(), (1, 0));
@@ -191,7 +198,7 @@ fn out_of_order_log_indexes_are_caught_by_the_replay() {
 
 #[test]
 fn a_retried_request_must_get_the_same_response() {
-    let answers = |second| [Answer::Done { index: 5 }, Answer::Done { index: second }];
-    History::default().change(1, 2, make(1), &answers(5)).is_linearizable();
-    assert_eq!(History::default().change(1, 2, make(1), &answers(6)).check().0, 1);
+    let responses = |second| [Response::Done { index: 5 }, Response::Done { index: second }];
+    History::default().change(1, 2, make(1), &responses(5)).is_linearizable();
+    assert_eq!(History::default().change(1, 2, make(1), &responses(6)).check().0, 1);
 }

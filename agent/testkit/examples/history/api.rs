@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use blixard_history::{Answer, Ask, Cell, Change, Presence, Value};
+use blixard_history::{Cell, Change, Presence, Request, Response, Value};
 use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use blixard_testkit::client;
@@ -30,23 +30,23 @@ impl Client {
     }
 
     /// Sends a request and returns the response, or `None` if the outcome is unknown.
-    pub async fn send(&mut self, ask: &Ask) -> Option<Answer> {
+    pub async fn send(&mut self, request: &Request) -> Option<Response> {
         // Take the connection, so that cancelling this call also closes it.
         let mut connection = self.connection.take()?;
-        let answer = match ask {
-            Ask::Change { register, change } => change_vm(&mut connection, register, *change).await,
-            Ask::Read { registers } => match &registers[..] {
+        let response = match request {
+            Request::Change { register, change } => change_vm(&mut connection, register, *change).await,
+            Request::Read { registers } => match &registers[..] {
                 // Single-register reads, which are half of all reads, use `Explain`.
                 [register] => explain(&mut connection, register).await,
                 _ => read(&mut connection, registers).await,
             },
         };
-        match answer {
-            Ok(answer) => {
+        match response {
+            Ok(response) => {
                 self.connection = Some(connection);
-                Some(answer)
+                Some(response)
             }
-            Err(status) => outcome(ask, &status),
+            Err(status) => outcome(request, &status),
         }
     }
 }
@@ -55,7 +55,7 @@ async fn change_vm(
     client: &mut blixard_testkit::client::Client,
     register: &str,
     change: Change,
-) -> Result<Answer, Status> {
+) -> Result<Response, Status> {
     let name = register.to_owned();
     let index = match change {
         Change::Put { value, must } => {
@@ -73,20 +73,20 @@ async fn change_vm(
         }
         Change::Remove => client.remove_vm(proto::RemoveVmRequest { name }).await?.into_inner().index,
     };
-    Ok(Answer::Done { index })
+    Ok(Response::Done { index })
 }
 
-async fn read(client: &mut blixard_testkit::client::Client, registers: &[String]) -> Result<Answer, Status> {
+async fn read(client: &mut blixard_testkit::client::Client, registers: &[String]) -> Result<Response, Status> {
     let status = client.status(proto::StatusRequest::default()).await?.into_inner();
     let cluster = status.cluster.unwrap_or_default();
     if !cluster.confirmed {
         return Err(Status::deadline_exceeded("the read was not confirmed by a quorum"));
     }
     let cell = |register: &String| cell(status.instances.iter().find(|instance| instance.vm == *register));
-    Ok(Answer::Cells { index: Some(cluster.applied), cells: registers.iter().map(cell).collect() })
+    Ok(Response::Cells { index: Some(cluster.applied), cells: registers.iter().map(cell).collect() })
 }
 
-async fn explain(client: &mut blixard_testkit::client::Client, register: &str) -> Result<Answer, Status> {
+async fn explain(client: &mut blixard_testkit::client::Client, register: &str) -> Result<Response, Status> {
     let request = proto::ExplainRequest { vm: register.to_owned(), ..proto::ExplainRequest::default() };
     let explained = match client.explain(request).await {
         Ok(reply) => reply.into_inner().instances,
@@ -94,7 +94,7 @@ async fn explain(client: &mut blixard_testkit::client::Client, register: &str) -
         Err(status) => return Err(status),
     };
     let instance = explained.first().and_then(|explained| explained.instance.as_ref());
-    Ok(Answer::Cells { index: None, cells: vec![cell(instance)] })
+    Ok(Response::Cells { index: None, cells: vec![cell(instance)] })
 }
 
 /// Converts an instance to a register value. An instance that is being removed counts as absent.
@@ -104,13 +104,13 @@ fn cell(instance: Option<&proto::Instance>) -> Cell {
 }
 
 /// Classifies a failed change by the API's status code and message. Returns `None` if the outcome is unknown.
-fn outcome(ask: &Ask, status: &Status) -> Option<Answer> {
-    let Ask::Change { change, .. } = ask else { return None };
+fn outcome(request: &Request, status: &Status) -> Option<Response> {
+    let Request::Change { change, .. } = request else { return None };
     let by_the_agent = std::error::Error::source(status).is_none();
     match status.code() {
-        Code::FailedPrecondition if vm::is_refused_by_value(*change, status) => Some(Answer::Refused { index: None }),
-        Code::FailedPrecondition | Code::ResourceExhausted if by_the_agent => Some(Answer::Nothing),
-        Code::Unavailable if by_the_agent && vm::says_nothing_was_changed(status.message()) => Some(Answer::Nothing),
+        Code::FailedPrecondition if vm::is_refused_by_value(*change, status) => Some(Response::Refused { index: None }),
+        Code::FailedPrecondition | Code::ResourceExhausted if by_the_agent => Some(Response::Nothing),
+        Code::Unavailable if by_the_agent && vm::guarantees_no_change(status.message()) => Some(Response::Nothing),
         _ => None,
     }
 }

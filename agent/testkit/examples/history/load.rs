@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_history::{Answer, Ask, Change, Presence, Recorder, Value, read};
+use blixard_history::{Change, Presence, Recorder, Request, Response, Value, read};
 use fastrand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
@@ -33,16 +33,16 @@ pub struct Options {
     /// An agent's socket; may be repeated
     #[arg(long = "agent", value_name = "SOCKET", required = true)]
     agents: Vec<PathBuf>,
-    /// Where an agent listens to the others; may be repeated
+    /// An agent's peer address; may be repeated
     #[arg(long = "member", value_name = "ADDRESS", requires = "store")]
     members: Vec<SocketAddr>,
-    /// A copy of a member's store, by which the clients of members show who they are
+    /// A copy of a member's store, whose identity the peer protocol clients use
     #[arg(long, value_name = "FILE")]
     store: Option<PathBuf>,
-    /// Clients of each agent
+    /// Number of API clients per agent
     #[arg(long, default_value_t = 2)]
     clients: u32,
-    /// Clients of all members
+    /// Total number of peer protocol clients
     #[arg(long, default_value_t = 3)]
     member_clients: u32,
     #[arg(long, default_value_t = 10)]
@@ -50,7 +50,7 @@ pub struct Options {
     /// The seed of the clients' choices
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How the registers' names begin, which nobody had before
+    /// Prefix of the register names; must not have been used before
     #[arg(long)]
     prefix: String,
     /// The file to write
@@ -118,14 +118,14 @@ impl Client {
             if !agent.is_connected().await {
                 continue;
             }
-            let id = self.recorder.draw();
-            let ask = if self.rng.u8(..3) == 0 { self.choose_read() } else { self.choose_change(id) };
+            let id = self.recorder.next_id();
+            let request = if self.rng.u8(..3) == 0 { self.choose_read() } else { self.choose_change(id) };
             let request_timeout =
                 Duration::from_millis(self.rng.choice(REQUEST_TIMEOUTS_MS).expect("the list is not empty"));
             let request_timeout = request_timeout.min(self.left());
-            self.recorder.asked(id, self.number, &ask);
-            match timeout(request_timeout, agent.send(&ask)).await.ok().flatten() {
-                Some(answer) => self.recorder.answered(id, answer),
+            self.recorder.record_request(id, self.number, &request);
+            match timeout(request_timeout, agent.send(&request)).await.ok().flatten() {
+                Some(response) => self.recorder.record_response(id, response),
                 None => self.back_off().await,
             }
         }
@@ -134,21 +134,21 @@ impl Client {
     async fn run_on_members(mut self, mut members: member::Client) {
         while Instant::now() < self.end {
             self.pace.tick().await;
-            let id = self.recorder.draw();
-            let ask = self.choose_change(id);
-            let Ask::Change { register, change } = &ask else { continue };
-            self.recorder.asked(id, self.number, &ask);
-            let answer = timeout(self.left(), members.send(register, *change)).await.ok().flatten();
-            let is_certain = answer.as_ref().is_some_and(|answer| *answer != Answer::Nothing);
-            match answer {
-                Some(answer) => self.recorder.answered(id, answer),
+            let id = self.recorder.next_id();
+            let request = self.choose_change(id);
+            let Request::Change { register, change } = &request else { continue };
+            self.recorder.record_request(id, self.number, &request);
+            let response = timeout(self.left(), members.send(register, *change)).await.ok().flatten();
+            let is_certain = response.as_ref().is_some_and(|response| *response != Response::Nothing);
+            match response {
+                Some(response) => self.recorder.record_response(id, response),
                 None => self.back_off().await,
             }
             if is_certain
                 && self.rng.u8(..4) == 0
-                && let Some(answer) = members.resend(register, *change).await
+                && let Some(response) = members.resend(register, *change).await
             {
-                self.recorder.answered(id, answer);
+                self.recorder.record_response(id, response);
             }
         }
     }
@@ -176,17 +176,17 @@ impl Client {
         format!("{}-{life}-{number}", self.prefix)
     }
 
-    fn choose_read(&mut self) -> Ask {
+    fn choose_read(&mut self) -> Request {
         if self.rng.bool() {
-            return Ask::Read { registers: vec![self.choose_register()] };
+            return Request::Read { registers: vec![self.choose_register()] };
         }
         let life = self.begun.elapsed().as_secs() / REGISTER_LIFETIME_SECS;
         let lives = life.saturating_sub(1)..=life;
         let registers = lives.flat_map(|life| (0..REGISTERS).map(move |number| (life, number)));
-        Ask::Read { registers: registers.map(|(life, number)| self.name(life, number)).collect() }
+        Request::Read { registers: registers.map(|(life, number)| self.name(life, number)).collect() }
     }
 
-    fn choose_change(&mut self, id: u64) -> Ask {
+    fn choose_change(&mut self, id: u64) -> Request {
         let register = self.choose_register();
         let value = Value { content: vm::MIN_CONTENT + id, running: self.rng.bool() };
         let change = match self.rng.u8(..10) {
@@ -196,7 +196,7 @@ impl Client {
             6..8 => Change::SetRunning { running: value.running },
             _ => Change::Remove,
         };
-        Ask::Change { register, change }
+        Request::Change { register, change }
     }
 }
 
@@ -205,7 +205,7 @@ pub struct CloseOptions {
     /// An agent's socket; may be repeated
     #[arg(long = "agent", value_name = "SOCKET", required = true)]
     agents: Vec<PathBuf>,
-    /// The file to go on with
+    /// The file to append to
     #[arg(long)]
     history: PathBuf,
 }
@@ -220,32 +220,32 @@ pub async fn close(options: &CloseOptions) -> Result<(), String> {
     let registers: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().collect();
     let next = operations.iter().map(|operation| operation.id).max().unwrap_or(0) + 1;
     let recorder = Recorder::append(&options.history, next).map_err(|error| error.to_string())?;
-    let all = Ask::Read { registers: registers.clone() };
+    let all = Request::Read { registers: registers.clone() };
     for socket in &options.agents {
-        let id = recorder.draw();
-        recorder.asked(id, 0, &all);
-        recorder.answered(id, retry_until_response(&mut api::Client::of(socket), &all).await?);
+        let id = recorder.next_id();
+        recorder.record_request(id, 0, &all);
+        recorder.record_response(id, retry_until_response(&mut api::Client::of(socket), &all).await?);
     }
     let mut agent = api::Client::of(&options.agents[0]);
     for register in registers {
-        retry_until_response(&mut agent, &Ask::Change { register, change: Change::Remove }).await?;
+        retry_until_response(&mut agent, &Request::Change { register, change: Change::Remove }).await?;
     }
     Ok(())
 }
 
 /// Retries a request until it gets a definite response.
-async fn retry_until_response(agent: &mut api::Client, ask: &Ask) -> Result<Answer, String> {
+async fn retry_until_response(agent: &mut api::Client, request: &Request) -> Result<Response, String> {
     let (begun, mut pace) = (Instant::now(), pace());
     loop {
         pace.tick().await;
         if agent.is_connected().await {
-            match agent.send(ask).await {
-                None | Some(Answer::Nothing) => {}
-                Some(answer) => return Ok(answer),
+            match agent.send(request).await {
+                None | Some(Response::Nothing) => {}
+                Some(response) => return Ok(response),
             }
         }
         if begun.elapsed() > MAX_WAIT {
-            return Err(format!("no agent responded to {ask:?} within {MAX_WAIT:?}"));
+            return Err(format!("no agent responded to {request:?} within {MAX_WAIT:?}"));
         }
     }
 }

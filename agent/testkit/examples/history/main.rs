@@ -25,9 +25,9 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Tool {
-    /// Change and read registers, by many clients at once
+    /// Change and read registers with concurrent clients
     Load(load::Options),
-    /// Once all is well again: read every register on every agent, and remove them
+    /// After the cluster has recovered, read every register on every agent, then remove the registers
     Close(load::CloseOptions),
 }
 

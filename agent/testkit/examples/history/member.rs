@@ -13,7 +13,7 @@ use blixard_core::command::{self, Command, Entry, Reply, Request};
 use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::{ClientId, Timestamp};
 use blixard_daemon::enrollment::Enrollment;
-use blixard_history::{Answer, Change, Presence};
+use blixard_history::{Change, Presence, Response};
 use blixard_proto::peer as proto;
 use fastrand::Rng;
 use hyper_util::rt::TokioIo;
@@ -46,7 +46,7 @@ pub fn identity(store: &Path) -> Result<NodeIdentity, String> {
     let identity = kept.map_err(|error| failed(&error))?;
     let identity = identity.ok_or_else(|| format!("{} does not belong to a cluster member", store.display()))?;
     Enrollment::decode_unchecked(&identity)
-        .map(|seat| seat.identity)
+        .map(|enrollment| enrollment.identity)
         .ok_or_else(|| format!("{} contains a corrupt identity", store.display()))
 }
 
@@ -61,7 +61,7 @@ pub struct Client {
 
 /// The outcome of one attempt.
 enum Attempt {
-    Answered(command::CommandResponse),
+    Responded(command::CommandResponse),
     /// The request was definitely not accepted.
     Refused,
     Unknown,
@@ -80,27 +80,27 @@ impl Client {
     }
 
     /// Submits a change and returns the response, or `None` if the outcome is unknown.
-    pub async fn send(&mut self, register: &str, change: Change) -> Option<Answer> {
+    pub async fn send(&mut self, register: &str, change: Change) -> Option<Response> {
         self.request.sequence += 1;
         self.request.acknowledged = self.request.sequence;
         let mut certain = true;
         for _ in 0..ATTEMPTS {
             match self.attempt(register, change).await {
-                Attempt::Answered(answer) => {
-                    self.request.until = answer.index + SESSION_WINDOW;
-                    return convert_answer(&answer);
+                Attempt::Responded(response) => {
+                    self.request.until = response.index + SESSION_WINDOW;
+                    return convert_response(&response);
                 }
                 Attempt::Unknown => certain = false,
                 Attempt::Refused => _ = self.pauses.tick().await,
             }
         }
-        certain.then_some(Answer::Nothing)
+        certain.then_some(Response::Nothing)
     }
 
     /// Resends the last request as if its response had been lost, and returns the response, if any.
-    pub async fn resend(&mut self, register: &str, change: Change) -> Option<Answer> {
+    pub async fn resend(&mut self, register: &str, change: Change) -> Option<Response> {
         match self.attempt(register, change).await {
-            Attempt::Answered(answer) => convert_answer(&answer),
+            Attempt::Responded(response) => convert_response(&response),
             Attempt::Refused | Attempt::Unknown => None,
         }
     }
@@ -122,7 +122,7 @@ impl Client {
         };
         match reply.result {
             Some(Forwarded::Outcome(outcome)) => {
-                postcard::from_bytes(&outcome).map_or(Attempt::Unknown, Attempt::Answered)
+                postcard::from_bytes(&outcome).map_or(Attempt::Unknown, Attempt::Responded)
             }
             Some(Forwarded::NotLeader(_) | Forwarded::Refused(_)) => Attempt::Refused,
             Some(Forwarded::Unknown(_)) | None => Attempt::Unknown,
@@ -174,10 +174,10 @@ fn command_of(register: &str, change: Change) -> Command {
 }
 
 /// Converts a response. Returns `None` if the state no longer remembers the request's outcome.
-fn convert_answer(answer: &command::CommandResponse) -> Option<Answer> {
-    match &answer.reply {
-        Reply::Done => Some(Answer::Done { index: answer.index }),
-        reply if reply.refusal().is_some() => Some(Answer::Refused { index: Some(answer.index) }),
+fn convert_response(response: &command::CommandResponse) -> Option<Response> {
+    match &response.reply {
+        Reply::Done => Some(Response::Done { index: response.index }),
+        reply if reply.refusal().is_some() => Some(Response::Refused { index: Some(response.index) }),
         _ => None,
     }
 }

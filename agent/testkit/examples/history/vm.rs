@@ -34,7 +34,7 @@ pub fn is_refused_by_value(change: Change, status: &Status) -> bool {
 }
 
 /// Returns whether an error message guarantees that the change was not applied.
-pub fn says_nothing_was_changed(message: &str) -> bool {
+pub fn guarantees_no_change(message: &str) -> bool {
     // "no leader took it" is the wording of released agents.
     ["no leader accepted the request", "no leader took it", "this agent is stopping", "this host is not a member yet"]
         .iter()
