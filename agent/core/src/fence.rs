@@ -99,16 +99,25 @@ pub enum FenceRefusal {
     NotArmed,
     #[error("the nonce is stale: arm this host's fence with the nonce from its current status")]
     Nonce,
-    #[error("this host's fence is armed with epoch {armed}, not {asked}")]
-    Epoch { armed: NodeEpoch, asked: NodeEpoch },
+    #[error("this host's fence is armed with epoch {armed}, not {requested}")]
+    Epoch {
+        armed: NodeEpoch,
+        // The running fence may be older than the agent, so the JSON name is fixed.
+        #[serde(rename = "asked")]
+        requested: NodeEpoch,
+    },
     #[error("the renewal arrived too late: the lease has already expired")]
     Late,
     #[error("the renewal's timestamp is in the future: it was sent during another boot")]
     Future,
     #[error("the host's lease expires within a second: the instance starts when the lease is renewed")]
     Ending,
-    #[error("generation {asked} is not placed on this host{}", now_allowed(*allowed))]
-    NotAllowed { asked: Generation, allowed: Option<Generation> },
+    #[error("generation {requested} is not placed on this host{}", now_allowed(*allowed))]
+    NotAllowed {
+        #[serde(rename = "asked")]
+        requested: Generation,
+        allowed: Option<Generation>,
+    },
     #[error("generation {stopped} was stopped permanently: the instance may be running on another host")]
     IsStopped { stopped: Generation },
     #[error("an instance can be started only by its unit; run `systemctl start blixard-auto@NAME`")]
@@ -343,7 +352,7 @@ impl Fence {
 
     fn armed_with(&mut self, epoch: NodeEpoch) -> Result<&mut Armed, FenceRefusal> {
         let armed = self.armed()?;
-        if armed.epoch == epoch { Ok(armed) } else { Err(FenceRefusal::Epoch { armed: armed.epoch, asked: epoch }) }
+        if armed.epoch == epoch { Ok(armed) } else { Err(FenceRefusal::Epoch { armed: armed.epoch, requested: epoch }) }
     }
 
     fn arm(&mut self, now: BootTime, nonce: Nonce, epoch: NodeEpoch, terms: LeaseTerms) -> Result<(), FenceRefusal> {
@@ -381,7 +390,7 @@ impl Fence {
         }
         let allowed = armed.allowed.get(instance).copied();
         if allowed.is_some_and(|allowed| generation < allowed) {
-            return Err(FenceRefusal::NotAllowed { asked: generation, allowed });
+            return Err(FenceRefusal::NotAllowed { requested: generation, allowed });
         }
         // Allow an instance only if its tombstone will fit.
         let has_capacity = tombstone.is_some() || tracked < MAX_INSTANCES;
@@ -406,7 +415,7 @@ impl Fence {
         }
         let allowed = armed.allowed.get(instance).copied();
         if allowed != Some(generation) {
-            return Err(FenceRefusal::NotAllowed { asked: generation, allowed });
+            return Err(FenceRefusal::NotAllowed { requested: generation, allowed });
         }
         if armed.deadline.is_none_or(|deadline| deadline <= now.after(START_MARGIN)) {
             return Err(FenceRefusal::Ending);

@@ -389,7 +389,7 @@ impl UnitChange {
         matches!(self, Self::StopVm(_) | Self::StopTask(_))
     }
 
-    pub const fn verb(&self) -> &'static str {
+    pub const fn operation(&self) -> &'static str {
         match self {
             Self::StopVm(_) | Self::StopTask(_) => "stop",
             Self::StartVm(..) | Self::StartTask(_) => "start",

@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn a_level_that_a_manifest_needs_is_raised_at_once_if_all_agents_support_it() {
         let (state, agents) = with_agents([Some(agent(2, Some(NEXT))), Some(agent(2, None)), Some(agent(2, None))]);
-        assert_eq!(agents.next_level(&state, DAY, 6), Some(NEXT), "and no later one than it needs");
+        assert_eq!(agents.next_level(&state, DAY, 6), Some(NEXT), "and no later version than required");
         let (state, agents) = with_agents([Some(agent(2, Some(NEXT))), None, Some(agent(2, None))]);
         assert_eq!(agents.next_level(&state, DAY, 6), None);
         let outlook = agents.outlook(&state, DAY, 6).unwrap();

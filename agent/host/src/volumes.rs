@@ -415,7 +415,7 @@ mod tests {
     fn volumes_are_created_once_and_missing_volumes_block_the_start() {
         let host = Host::new();
         host.begin(NOW.0, false).unwrap();
-        assert_eq!(host.found(), [], "a runner has yet to make them");
+        assert_eq!(host.found(), [], "the runner has not created them yet");
         host.write("db-0", "data.img");
         host.write("db-0", "other.img");
         assert_eq!(host.found(), [("db-0".to_owned(), NOW.0)]);
@@ -443,7 +443,7 @@ mod tests {
         host.write("db-0", "data.img");
         assert_eq!(host.found(), [("db-0".to_owned(), 0)], "they are older than the notes");
         host.volumes.set_aside(&"db-0".parse().unwrap(), NOW).unwrap();
-        assert_eq!(host.found().len(), 1, "those of another generation aren't meant");
+        assert_eq!(host.found().len(), 1, "other generations are not affected");
         host.volumes.set_aside(&"db-0".parse().unwrap(), Generation(0)).unwrap();
         host.begin(NOW.0, false).unwrap();
         host.write("db-0", "data.img");

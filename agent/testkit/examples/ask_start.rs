@@ -130,9 +130,9 @@ async fn put(channel: &Channel, key: &str) -> AnyResult {
     Ok(())
 }
 
-fn systemctl(verb: &str, unit: &str) -> AnyResult {
-    let ended = Command::new("systemctl").args([verb, unit]).status()?;
-    if ended.success() { Ok(()) } else { Err(format!("{unit} does not {verb}").into()) }
+fn systemctl(subcommand: &str, unit: &str) -> AnyResult {
+    let ended = Command::new("systemctl").args([subcommand, unit]).status()?;
+    if ended.success() { Ok(()) } else { Err(format!("{unit} does not {subcommand}").into()) }
 }
 
 /// Returns the monotonic time at which the unit became active.

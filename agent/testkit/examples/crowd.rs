@@ -20,7 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             let traits = AgentOptions { election_ticks: 200, ..AgentOptions::default() };
             let connect = move |_| std::future::ready(Ok(units.clone()));
             if let Err(error) = agent::serve(config, traits, connect, &mut told).await {
-                eprintln!("an agent has ended: {}", blixard_sys::error_chain(&error));
+                eprintln!("an agent has exited: {}", blixard_sys::error_chain(&error));
             }
         });
     }

@@ -72,15 +72,15 @@ impl Units for FakeUnits {
             }
         }
         let mut state = self.state();
-        let (verb, broken) = (change.verb(), state.broken.clone());
+        let (operation, broken) = (change.operation(), state.broken.clone());
         let name = match change {
             UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) => instance.to_string(),
             UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => unit.instance.to_string(),
             UnitChange::StopTask(task) => task.to_string(),
             UnitChange::StartTask(unit) => unit.task.to_string(),
         };
-        state.requests.push(format!("{verb} {name}"));
-        if let (Some(result), "start") = (broken, verb) {
+        state.requests.push(format!("{operation} {name}"));
+        if let (Some(result), "start") = (broken, operation) {
             return Err(UnitsError::StartFailed { unit: name, result });
         }
         let Observed { vms, tasks, .. } = &mut state.observed;

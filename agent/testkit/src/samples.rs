@@ -148,11 +148,11 @@ pub fn samples() -> Vec<Entry> {
     let others = of_members().into_iter().chain(of_failover()).chain(of_two_manifests());
     let mut samples: Vec<Entry> = commands.into_iter().chain(others).map(entry).collect();
     let request = Request::new(ClientId(3), 2, 1, 40);
-    let asked = samples
+    let with_request = samples
         .iter()
         .skip(5)
         .map(|entry| Entry { request: Some(request.clone()), ..entry.clone() })
         .collect::<Vec<_>>();
-    samples.extend(asked);
+    samples.extend(with_request);
     samples
 }

@@ -116,7 +116,7 @@ pub fn switched_off(sources: &[Source]) -> Vec<String> {
         for (number, line) in numbered(attributes) {
             let attribute: String = line.split_whitespace().collect();
             if attribute.contains("#[ignore") {
-                found.push(source.at(number, "a test that isn't run: mend it or remove it"));
+                found.push(source.at(number, "an ignored test: fix it or remove it"));
             }
             if attribute.contains("[allow(dead_code") || attribute.contains("[expect(dead_code") {
                 found.push(source.at(number, "code that nothing calls: remove it"));

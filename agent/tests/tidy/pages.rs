@@ -216,8 +216,8 @@ fn listed_field(line: &str, section: &str) -> (String, String) {
     if !section.is_empty() {
         return (section.to_owned(), name);
     }
-    let (verb, field) = name.split_once('.').unwrap_or((&name, ""));
-    (format!("blixard {verb} --json"), field.to_owned())
+    let (subcommand, field) = name.split_once('.').unwrap_or((&name, ""));
+    (format!("blixard {subcommand} --json"), field.to_owned())
 }
 
 /// Whether a row such as `vms.NAME.requires.KEY` is about this field, or about all that is in it.

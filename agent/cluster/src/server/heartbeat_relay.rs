@@ -182,10 +182,10 @@ mod tests {
         let (one, other) = tokio::join!(handle.relay(renewal(7, NodeEpoch(2))), handle.relay(renewal(8, NodeEpoch(3))));
         assert_eq!((one, other), (denied("7 at 2"), denied("8 at 3")));
 
-        let asked = || leader.recorder.heartbeats.load(Ordering::Relaxed);
-        let before = asked();
+        let heartbeat_count = || leader.recorder.heartbeats.load(Ordering::Relaxed);
+        let before = heartbeat_count();
         let (unanswered, ()) = tokio::join!(handle.relay(renewal(7, UNANSWERED)), async {
-            wait_for("a request to the leader", || (), || asked() > before).await;
+            wait_for("a request to the leader", || (), || heartbeat_count() > before).await;
             notifications.leader.send_replace(None);
         });
         assert_eq!(unanswered, Err(LeaseError::NoLeader));

@@ -171,8 +171,8 @@ mod tests {
         let servers = [3, 1, 2, 4].map(NodeId);
         let next =
             |renewed: RenewalHistory| renewed.choose_server(NodeId(7), Some(NodeId(1)), &servers).map(|by| by.server.0);
-        let asked = [("", 1), ("u", 3), ("uu", 2), ("uuuu", 1), ("nnn", 1), ("nnnn", 3), ("nnnng", 1), ("ud", 1)];
-        for (words, server) in asked {
+        let cases = [("", 1), ("u", 3), ("uu", 2), ("uuuu", 1), ("nnn", 1), ("nnnn", 3), ("nnnng", 1), ("ud", 1)];
+        for (words, server) in cases {
             assert_eq!(next(after(1, words)), Some(server), "after {words:?}");
         }
         assert_eq!(next(after(4, "gu")), Some(4), "the last successful server is tried second");

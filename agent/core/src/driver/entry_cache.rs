@@ -234,7 +234,7 @@ mod tests {
         cache.compact(cache.bytes(), 8);
         assert_eq!(cache.first_index(), Ok(5), "it is small enough");
         cache.compact(0, 6);
-        assert_eq!((cache.first_index(), cache.term(6)), (Ok(7), Ok(3)), "the seventh is behind the limit");
+        assert_eq!((cache.first_index(), cache.term(6)), (Ok(7), Ok(3)), "the seventh is beyond the limit");
         cache.compact(0, 8);
         assert_eq!((cache.first_index(), cache.last_index(), cache.term(8)), (Ok(9), Ok(8), Ok(3)));
     }
@@ -246,7 +246,7 @@ mod tests {
         cache.compact(0, 6);
         assert!(cache.snapshot(0, 1).is_ok(), "the log continues after the snapshot");
         cache.compact(0, 7);
-        assert!(cache.snapshot(0, 1).is_err() && cache.wants_checkpoint(), "the seventh would be lacking");
+        assert!(cache.snapshot(0, 1).is_err() && cache.wants_checkpoint(), "the seventh would be missing");
     }
 
     #[test]

@@ -114,7 +114,7 @@ mod tests {
             driver.tick();
             driver.soft_state().role == Role::Candidate
         });
-        ticks.expect("it hears nobody")
+        ticks.expect("a driver without messages campaigns")
     }
 
     #[test]

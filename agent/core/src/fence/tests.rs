@@ -48,7 +48,7 @@ impl Host {
     }
 
     fn clear(&mut self, ms: u64, nonce: Nonce) {
-        assert_eq!(self.tick(ms, true), Action::Wait, "it looks twice");
+        assert_eq!(self.tick(ms, true), Action::Wait, "it checks twice");
         assert_eq!(self.tick(ms, true), Action::GenerateNonce);
         self.fence.ready(Ok(nonce));
     }
@@ -109,7 +109,7 @@ fn the_fence_kills_until_it_has_seen_an_empty_slice_twice() {
     assert_eq!(host.tick(0, false), Action::Kill);
     assert_eq!(host.tick(10, false), Action::Kill);
     assert_eq!(host.tick(20, true), Action::Wait);
-    assert_eq!(host.tick(30, false), Action::Kill, "something came after the first look");
+    assert_eq!(host.tick(30, false), Action::Kill, "something appeared after the first check");
     assert_eq!(host.tick(40, true), Action::Wait);
     assert_eq!(host.stage(), Stage::Clearing);
     assert_eq!(host.tick(50, true), Action::GenerateNonce);
@@ -144,7 +144,7 @@ fn allowed_instances_are_cleared_when_their_epoch_ends() {
     assert_eq!(host.arm(5_000, SECOND, 2), FenceReply::Done);
     assert_eq!(host.renewed(5_000, 2, 5_000), FenceReply::Done);
     assert_eq!(host.fence.status().allowed, BTreeMap::new());
-    let not_allowed = FenceRefusal::NotAllowed { asked: Generation(3), allowed: None };
+    let not_allowed = FenceRefusal::NotAllowed { requested: Generation(3), allowed: None };
     assert_eq!(host.start(5_000, 3), refused(not_allowed));
 }
 
@@ -158,7 +158,7 @@ fn the_fence_cannot_be_armed_while_a_prerequisite_is_missing() {
     assert_eq!(host.arm(0, FIRST, 1), refused(unable.clone().into()));
     assert_eq!(host.start(0, 3), refused(unable.clone().into()));
     assert_eq!(host.stage(), Stage::Unable(unable));
-    assert_eq!(host.tick(1_000, false), Action::Wait, "a nonce says that nothing runs");
+    assert_eq!(host.tick(1_000, false), Action::Wait, "a nonce implies that nothing runs");
     assert_eq!(host.tick(2_000, true), Action::GenerateNonce);
     host.fence.ready(Ok(FIRST));
     assert_eq!(host.arm(2_000, FIRST, 1), FenceReply::Done);
@@ -190,7 +190,7 @@ fn a_lease_counts_from_when_its_renewal_was_sent_and_never_shrinks() {
     assert_eq!(host.renewed(900, 1, 100), FenceReply::Done);
     assert_eq!(host.deadline(), Some(at(5_100)));
     assert_eq!(host.renewed(2_500, 1, 2_000), FenceReply::Done);
-    assert_eq!(host.renewed(2_600, 1, 1_000), FenceReply::Done, "overtaken by a later one");
+    assert_eq!(host.renewed(2_600, 1, 1_000), FenceReply::Done, "superseded by a later one");
     assert_eq!(host.deadline(), Some(at(7_000)));
 }
 
@@ -217,7 +217,7 @@ fn a_renewal_that_arrives_after_expiry_is_ignored() {
 fn a_renewal_of_another_epoch_is_refused() {
     let mut host = Host::leased();
     for epoch in [0, 2] {
-        let refusal = FenceRefusal::Epoch { armed: NodeEpoch(1), asked: NodeEpoch(epoch) };
+        let refusal = FenceRefusal::Epoch { armed: NodeEpoch(1), requested: NodeEpoch(epoch) };
         assert_eq!(host.renewed(100, epoch, 100), refused(refusal));
     }
     assert_eq!(host.deadline(), Some(at(5_000)));
@@ -268,11 +268,14 @@ fn nothing_starts_without_a_lease() {
 fn only_the_generation_that_is_placed_starts() {
     let mut host = Host::placed();
     for generation in [2, 4] {
-        let refusal = FenceRefusal::NotAllowed { asked: Generation(generation), allowed: Some(Generation(3)) };
+        let refusal = FenceRefusal::NotAllowed { requested: Generation(generation), allowed: Some(Generation(3)) };
         assert_eq!(host.start(0, generation), refused(refusal));
     }
     assert_eq!(host.allow(0, 1, 4), FenceReply::Done);
-    assert!(matches!(host.start(0, 3), FenceReply::Refused(FenceRefusal::NotAllowed { .. })), "it was placed anew");
+    assert!(
+        matches!(host.start(0, 3), FenceReply::Refused(FenceRefusal::NotAllowed { .. })),
+        "the instance has a new placement"
+    );
     assert!(matches!(host.allow(0, 1, 3), FenceReply::Refused(FenceRefusal::NotAllowed { .. })), "an older placement");
     assert_eq!(host.start(0, 4), FenceReply::Done);
 }
@@ -283,7 +286,7 @@ fn an_allow_of_another_epoch_is_refused() {
     host.clear(5_000, SECOND);
     assert_eq!(host.allow(5_000, 1, 3), refused(FenceRefusal::NotArmed));
     host.arm(5_000, SECOND, 2);
-    let refusal = FenceRefusal::Epoch { armed: NodeEpoch(2), asked: NodeEpoch(1) };
+    let refusal = FenceRefusal::Epoch { armed: NodeEpoch(2), requested: NodeEpoch(1) };
     assert_eq!(host.allow(5_000, 1, 3), refused(refusal));
     assert_eq!(host.allow(5_000, 2, 3), FenceReply::Done);
 }
@@ -305,7 +308,7 @@ fn a_permanently_stopped_generation_never_starts_again() {
     let mut host = Host::placed();
     assert_eq!(host.stop(100, 3, CgroupState::Empty), FenceReply::Done);
     let is_stopped = || refused(FenceRefusal::IsStopped { stopped: Generation(3) });
-    assert_eq!(host.start(100, 3), is_stopped(), "a start that was on its way");
+    assert_eq!(host.start(100, 3), is_stopped(), "a start that was in flight");
     for generation in [2, 3] {
         assert_eq!(host.allow(100, 1, generation), is_stopped(), "a delayed allow");
     }
@@ -326,7 +329,7 @@ fn a_stop_is_confirmed_only_when_no_process_remains() {
     let is_stopped = refused(FenceRefusal::IsStopped { stopped: Generation(3) });
     assert_eq!(host.start(100, 3), is_stopped, "its unit may start it again as soon as its guest is off");
     assert_eq!(host.stop(100, 3, CgroupState::Empty), FenceReply::Done);
-    assert_eq!(host.stop(100, 3, CgroupState::Empty), FenceReply::Done, "asked again");
+    assert_eq!(host.stop(100, 3, CgroupState::Empty), FenceReply::Done, "the request is idempotent");
 }
 
 #[test]
@@ -355,14 +358,14 @@ fn at_the_deadline_everything_is_refused_and_killed() {
     assert_eq!(host.fence.tick(at(4_900), false).wake, at(5_000), "it wakes at the deadline, not after");
     assert_eq!(host.start(5_000, 3), refused(FenceRefusal::NotArmed), "before anything was killed");
     assert_eq!(host.tick(5_000, false), Action::Kill);
-    assert_eq!(host.fence.tick(at(5_010), false).wake, at(5_020), "it looks again soon");
+    assert_eq!(host.fence.tick(at(5_010), false).wake, at(5_020), "it polls again soon");
 }
 
 #[test]
 fn a_host_that_was_suspended_past_the_deadline_starts_nothing_and_kills_first() {
     let mut host = Host::placed();
     let turn = host.fence.tick(at(60_000), false);
-    assert_eq!((turn.action, turn.pet), (Action::Kill, false), "it is too late for patience");
+    assert_eq!((turn.action, turn.pet), (Action::Kill, false), "the grace period is over");
     let mut host = Host::placed();
     assert_eq!(host.renewed(60_000, 1, 59_900), refused(FenceRefusal::NotArmed));
     assert_eq!(host.start(60_000, 3), refused(FenceRefusal::NotArmed));
@@ -412,7 +415,7 @@ fn keepalives_are_sent_three_times_per_watchdog_timeout() {
     host.renewed(0, 1, 0);
     host.clear(5_000, SECOND);
     let wake = host.fence.tick(at(5_000), true).wake;
-    assert_eq!(wake, at(5_000).after(FAST.fence_watchdog() / 3), "its watchdogs still count by the last terms");
+    assert_eq!(wake, at(5_000).after(FAST.fence_watchdog() / 3), "the watchdogs still use the previous lease terms");
 }
 
 #[test]
@@ -421,7 +424,7 @@ fn an_end_request_exits_the_fence_once_nothing_runs() {
     assert_eq!(host.call(100, &FenceRequest::End), FenceReply::Done);
     assert_eq!(host.start(100, 3), refused(FenceRefusal::NotArmed));
     assert_eq!(host.tick(100, false), Action::Kill);
-    assert_eq!(host.call(105, &FenceRequest::End), FenceReply::Done, "asked again");
+    assert_eq!(host.call(105, &FenceRequest::End), FenceReply::Done, "the request is idempotent");
     assert_eq!(host.tick(110, true), Action::Wait);
     assert_eq!(host.tick(120, true), Action::Exit);
     for mut host in [Host::idle(), Host { fence: Fence::default(), group: CgroupState::Empty }] {
@@ -449,7 +452,7 @@ fn an_instance_is_allowed_only_if_its_tombstone_fits() {
     assert_eq!(ask(&mut host, allow(MAX_INSTANCES + 2)), refused(FenceRefusal::Full));
     assert_eq!(ask(&mut host, stop(MAX_INSTANCES + 2)), refused(FenceRefusal::Full), "their places are kept");
     let again = FenceRequest::Allow { epoch: NodeEpoch(1), instance: instance(0), generation: Generation(2) };
-    assert_eq!(ask(&mut host, again), FenceReply::Done, "it is remembered already");
+    assert_eq!(ask(&mut host, again), FenceReply::Done, "it is already recorded");
     for number in [MAX_INSTANCES, MAX_INSTANCES + 1, 0] {
         assert_eq!(ask(&mut host, stop(number)), FenceReply::Done);
     }

@@ -52,7 +52,7 @@ fn a_value_that_needs_a_later_level_is_marked_and_round_trips() {
         assert_eq!(bytes[..2], [0x82, 0]);
         assert_eq!((read(&bytes), level_of(&value)), (value.clone(), Level(2)));
         let nested = (old(), vec![extended(None, 0), value.clone()]);
-        assert_eq!(level_of(&nested), Level(2), "however deep it lies");
+        assert_eq!(level_of(&nested), Level(2), "at any depth");
         assert_eq!(level_of_entry(&encode_entry(&nested, Level(1))), Level(2));
     }
 }

@@ -318,7 +318,10 @@ mod tests {
         assert_eq!(grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(13)), Err(denial));
         let mut objection = |machine| grants.rejection_reason(&fixture.state, &arm(2, Some(machine)), at(14)).is_some();
         assert_eq!(["its machine", "a clone"].map(&mut objection), [false, true]);
-        assert!(freeze_decision(&fixture.state, |node| node == NodeId(1)).is_some(), "while it is silent it counts");
+        assert!(
+            freeze_decision(&fixture.state, |node| node == NodeId(1)).is_some(),
+            "it counts while it is unreachable"
+        );
         grant(&mut grants, &fixture, 2, 11 + WAIT).unwrap();
         assert_eq!(grants.expired(&fixture.state, at(11 + WAIT)), []);
         assert_eq!(grants.expired(&fixture.state, at(12 + WAIT)), [fence(1, 2)]);
@@ -369,7 +372,7 @@ mod tests {
         let frozen = decided(&fixture, 3).expect("a decision");
         assert_eq!(frozen, Command::SetFailoverFrozen { is_frozen: true });
         fixture.decide(frozen);
-        assert_eq!(decided(&fixture, 4), None, "it is frozen already");
+        assert_eq!(decided(&fixture, 4), None, "it is already frozen");
         assert_eq!(decided(&fixture, 2), Some(Command::SetFailoverFrozen { is_frozen: false }));
         fixture.propose(Command::ResumeFailover);
         assert_eq!(decided(&fixture, 3), None, "an operator has overridden it");
@@ -395,7 +398,7 @@ mod tests {
         assert!(decided(&fixture).is_some(), "it isn't empty yet");
         let [held] = fixture.state.placed_on(node).map(ToString::to_string).collect::<Vec<_>>().try_into().unwrap();
         fixture.report(&held, InstancePhase::Stopped);
-        assert_eq!(decided(&fixture), None, "one of four is silent");
+        assert_eq!(decided(&fixture), None, "one of four is unreachable");
     }
 
     #[test]
@@ -445,7 +448,7 @@ mod tests {
         let (mut fixture, mut grants) = armed_nodes(2);
         fixture.propose(arm(1, None));
         assert_eq!(grants.rejection_reason(&fixture.state, &arm(1, None), at(11)), None, "it was carried out");
-        assert_eq!(grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(11)), Ok(()), "and it marks nobody");
+        assert_eq!(grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(11)), Ok(()), "and no node is marked");
         fixture.arm(1);
         assert!(
             grants.rejection_reason(&fixture.state, &arm(1, None), at(11)).is_some_and(|why| why.contains("stale"))
@@ -459,7 +462,7 @@ mod tests {
             fixture.decide(fence(node, 1));
         }
         assert_eq!(freeze_decision(&fixture.state, |node| node.0 == 1), None, "one of four");
-        assert!(freeze_decision(&fixture.state, |node| node.0 != 2).is_some(), "one of two: nobody knows since when");
+        assert!(freeze_decision(&fixture.state, |node| node.0 != 2).is_some(), "one of two, for an unknown time");
     }
 
     #[test]

@@ -76,7 +76,7 @@ mod tests {
         let stage = || Stage::Armed { epoch: NodeEpoch(3), terms: LeaseTerms::FAST, deadline: None };
         let renew = RenewalStep::Renew { epoch: NodeEpoch(3), terms: LeaseTerms::FAST };
         assert_eq!(step(&armed(3, OWN), stage()), renew);
-        assert_eq!(step(&ended(2), stage()), renew, "what it knows of the cluster is old");
+        assert_eq!(step(&ended(2), stage()), renew, "its view of the cluster is stale");
         assert_eq!(step(&ended(3), stage()), RenewalStep::Wait);
         assert_eq!(step(&armed(4, OTHER), stage()), RenewalStep::Wait);
     }

@@ -112,7 +112,7 @@ fn a_fourth_host_is_a_worker_until_a_server_is_lost_and_then_takes_its_place() {
     fixture.decide(Command::AddServer { node: NodeId(4) });
     assert_eq!(step(&fixture, &all), Some(added(4)));
     let learning = |caught_up: &[u64]| silent(status(&[1, 2, 3], &[4], caught_up), &[3]);
-    assert_eq!(step(&fixture, &learning(&[])), None, "the lost one's vote is not missed yet");
+    assert_eq!(step(&fixture, &learning(&[])), None, "the lost server's vote is not needed yet");
     assert_eq!(step(&fixture, &learning(&[4])), Some(removed(3)));
     fixture.remove_server(RaftId(3));
     assert_eq!(step(&fixture, &status(&[1, 2], &[4], &[4])), Some(promoted(4)));
@@ -149,7 +149,7 @@ fn without_another_host_a_lost_server_keeps_its_vote() {
     assert_eq!(next_step(&state, RaftId(1), &all, |id| id == NodeId(3)), None);
     let mut fixture = auto(4);
     fixture.decide(Command::SetNodeAlive { node: NodeId(4), alive: false });
-    assert_eq!(next_step(&fixture.state, RaftId(1), &all, |id| id == NodeId(3)), None, "the other one is away");
+    assert_eq!(next_step(&fixture.state, RaftId(1), &all, |id| id == NodeId(3)), None, "the other one is unavailable");
 }
 
 #[test]
@@ -159,7 +159,11 @@ fn two_extra_servers_are_promoted_together_and_removed_one_by_one() {
     set_servers(&mut fixture, 5);
     assert_eq!(next(&fixture.state, &three), Some(MembershipStep::AddServer(NodeId(4))));
     fixture.decide(Command::AddServer { node: NodeId(4) });
-    assert_eq!(next(&fixture.state, &status(&[1, 2, 3], &[4], &[4])), None, "four vote no better than three");
+    assert_eq!(
+        next(&fixture.state, &status(&[1, 2, 3], &[4], &[4])),
+        None,
+        "four voters tolerate no more failures than three"
+    );
     fixture.join(5, NodeRole::Auto);
     assert_eq!(next(&fixture.state, &status(&[1, 2, 3], &[4, 5], &[4, 5])), Some(promoted(4)));
     assert_eq!(next(&fixture.state, &status(&[1, 2, 3, 4], &[5], &[5])), Some(promoted(5)));

@@ -198,7 +198,7 @@ fn a_restarting_vm_reports_its_last_exit() {
     assert_eq!(told(UnitPhase::Starting, generation, exit), format!("last exit: exit status 1{there}"));
     assert_eq!(told(UnitPhase::Starting, generation, Exit::NotStarted), format!("last start failed{there}"));
     assert_eq!(told(UnitPhase::Running, generation, exit), "");
-    assert_eq!(told(UnitPhase::Starting, Generation(0), exit), "", "it ran as it was declared before");
+    assert_eq!(told(UnitPhase::Starting, Generation(0), exit), "", "it ran with its previous configuration");
 }
 
 #[test]
@@ -306,7 +306,7 @@ fn a_task_is_started_only_after_it_is_reported_as_running() {
     assert!(!starts(&fixture, &Observed::default(), &claim()));
     assert_eq!(report_tasks(&mut fixture, &Observed::default(), &KnownAttempts::default()), [TaskPhase::Running]);
     assert!(starts(&fixture, &Observed::default(), &claim()));
-    assert!(starts(&fixture, &observed_task(UnitPhase::Inactive, None), &claim()), "a start that didn't get far");
+    assert!(starts(&fixture, &observed_task(UnitPhase::Inactive, None), &claim()), "a start that failed early");
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn a_task_is_cleaned_up_once_the_cluster_has_recorded_its_exit() {
     let mut fixture = placed_task();
     report_tasks(&mut fixture, &Observed::default(), &KnownAttempts::default());
     let over = observed_task(UnitPhase::Inactive, Some(Exit::Exited(3)));
-    assert_eq!(changes(&fixture, &over), [], "not before its end is known");
+    assert_eq!(changes(&fixture, &over), [], "not before its exit is known");
     assert_eq!(report_tasks(&mut fixture, &over, &KnownAttempts::default()), [TaskPhase::Ended(Exit::Exited(3))]);
     assert_eq!(changes(&fixture, &over), [UnitChange::StopTask(TaskId(1))]);
     assert!(!starts(&fixture, &Observed::default(), &claim()), "it ran once");

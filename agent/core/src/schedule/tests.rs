@@ -16,7 +16,7 @@ fn unfit_reasons(fixture: &Fixture, instance: &str) -> Vec<String> {
     let texts = Capacity::new(&fixture.state).explain(&fixture.state, &id(instance), &spec).into_iter().map(
         |(node, obstacle)| match obstacle {
             Some(obstacle) => format!("{node}: {obstacle}"),
-            None => format!("{node}: will do"),
+            None => format!("{node}: eligible"),
         },
     );
     texts.collect()
@@ -254,7 +254,11 @@ fn a_pinned_instance_runs_only_on_its_node() {
     fixture.declare(&[("web", on(3))]);
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(3));
-    assert_eq!(fixture.placement("web-0").unwrap().unit.failover, Failover::Manual, "no other node may take it over");
+    assert_eq!(
+        fixture.placement("web-0").unwrap().unit.failover,
+        Failover::Manual,
+        "it must not fail over to another node"
+    );
     fixture.declare(&[("web", on(2))]);
     fixture.settle();
     assert!(fixture.placement("web-0").unwrap().stopping);
@@ -263,7 +267,7 @@ fn a_pinned_instance_runs_only_on_its_node() {
     assert_eq!(fixture.node_of("web-0"), Some(2));
     fixture.declare(&[("web", on(4))]);
     fixture.settle();
-    assert!(!fixture.placement("web-0").unwrap().stopping, "there is no such node yet, so it runs on");
+    assert!(!fixture.placement("web-0").unwrap().stopping, "there is no such node yet, so the instance keeps running");
     assert_eq!(unfit_reasons(&fixture, "web-0")[0], "1: the VM is pinned to node4");
 }
 
@@ -276,7 +280,11 @@ fn two_growing_instances_do_not_get_the_same_capacity() {
     fixture.run();
     fixture.settle();
     let of = |instance| fixture.placement(instance).map(|placement| (placement.stopping, placement.request.cpus));
-    assert_eq!(["web-0", "web-1"].map(of), [Some((false, 3)), Some((false, 1))], "the other one runs on as it is");
+    assert_eq!(
+        ["web-0", "web-1"].map(of),
+        [Some((false, 3)), Some((false, 1))],
+        "the other one keeps running unchanged"
+    );
 }
 
 #[test]

@@ -204,7 +204,7 @@ mod tests {
         let node = NodeId(2);
         let enlisted = |fixture: &Fixture, last_used| fixture.state.new_raft_id_of(node, RaftId(last_used));
         assert_eq!(enlisted(&fixture, 0), Some(RaftId(2)));
-        assert_eq!(enlisted(&fixture, 2), None, "as told by a server that lags");
+        assert_eq!(enlisted(&fixture, 2), None, "as reported by a lagging server");
         fixture.remove_server(RaftId(2));
         assert_eq!(enlisted(&fixture, 2), None);
         fixture.decide(Command::AddServer { node });

@@ -119,7 +119,7 @@ fn a_removed_vm_is_gone_only_once_it_is_confirmed_stopped() {
     fixture.settle();
     fixture.declare(&[("db", vm("db", 1))]);
     assert!(fixture.placement("web-0").unwrap().stopping);
-    assert_eq!(fixture.state.used(NodeId(1)).cpus, 2, "it takes its room until it has stopped");
+    assert_eq!(fixture.state.used(NodeId(1)).cpus, 2, "the instance uses capacity until it has stopped");
     fixture.report("web-0", InstancePhase::Stopped);
     assert_eq!(fixture.state.instances().len(), 1);
     assert_eq!(fixture.state.used(NodeId(1)).cpus, 1);
@@ -158,12 +158,12 @@ fn a_rollback_by_three_hosts_is_applied_once_and_a_late_offer_stays_pending() {
     };
     switch(1, &old, 0);
     let declared_at = [1, 2, 3].map(|node| switch(node, &new, 0).1);
-    assert_eq!(switch(2, &old, declared_at[1]).0, ManifestReply::Applied, "it is taken back");
+    assert_eq!(switch(2, &old, declared_at[1]).0, ManifestReply::Applied, "it is reverted");
     for node in [1, 3] {
         assert_eq!(switch(node, &old, declared_at[usize::try_from(node - 1).unwrap()]).0, ManifestReply::Equal);
     }
     switch(1, &newest, 0);
-    assert_eq!(switch(3, &new, declared_at[2]).0, ManifestReply::Held, "it carried an earlier head");
+    assert_eq!(switch(3, &new, declared_at[2]).0, ManifestReply::Held, "the host declared an earlier current manifest");
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn a_task_runs_once_and_its_exit_is_kept() {
     for phase in [TaskPhase::Running, over, TaskPhase::Running] {
         fixture.propose(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report(phase)] });
     }
-    assert_eq!(fixture.state.tasks()[&TaskId(1)].phase, Some(over), "what is over stays over");
+    assert_eq!(fixture.state.tasks()[&TaskId(1)].phase, Some(over), "a final state is permanent");
     assert_eq!(fixture.state.used(NodeId(1)), Resources::default());
 }
 

@@ -140,7 +140,7 @@ impl Mutation {
     /// Applies an entry, or the entries that the mutation substitutes, and returns the last reply.
     pub fn apply(self, state: &mut State, Position { index, term }: Position, entry: &Entry) -> Reply {
         let mut entries = self.entries(state, Term(term), entry.clone());
-        let last = entries.pop().expect("there is one at least");
+        let last = entries.pop().expect("there is at least one");
         for entry in entries {
             state.apply(index, Term(term), &entry);
         }

@@ -82,7 +82,7 @@ fn move_to(world: &mut World, id: HostId) {
 }
 
 fn wait_for_failover(world: &mut World) {
-    world.until("takeover", |world| world.alive(&web()) == [THERE]);
+    world.until("failover", |world| world.alive(&web()) == [THERE]);
 }
 
 /// Returns the two followers.
@@ -261,9 +261,9 @@ fn delayed_arm_command_ends_no_epoch() {
         let expected = NodeEpoch(lease.epoch.0 - 1);
         world.propose(HERE, Command::Arm { node, expected, nonce: arming.nonce, machine: arming.machine });
         world.run_for(3 * SECOND);
-        assert_eq!(world.alive(&web()), [HERE], "it is to run on");
+        assert_eq!(world.alive(&web()), [HERE], "the instance must keep running");
     };
-    assert_rule(scenario, Mutation::IgnoresExpectedEpoch, &[TWICE, "it is to run on"]);
+    assert_rule(scenario, Mutation::IgnoresExpectedEpoch, &[TWICE, "the instance must keep running"]);
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn cloned_disk_waits_until_the_original_is_fenced() {
         let alive = world.alive(&web());
         assert_eq!(alive.len(), 1);
         world.isolate(alive[0]);
-        world.until("takeover", |world| !world.alive(&web()).is_empty() && world.alive(&web()) != alive);
+        world.until("failover", |world| !world.alive(&web()).is_empty() && world.alive(&web()) != alive);
     };
     assert_rule(scenario, Mutation::LetsClonesArm, &[TWICE]);
 }
@@ -298,10 +298,10 @@ fn leader_decisions_expire_with_their_term() {
         world.host(first).agent_paused_until = now + 12 * SECOND;
         world.network.cut.clear();
         world.run_for(20 * SECOND);
-        assert_eq!(world.alive(&web()), [HERE], "it is to run on");
+        assert_eq!(world.alive(&web()), [HERE], "the instance must keep running");
     };
     // The failure depends on whether the instance's host learns of the decision in time.
-    assert_rule(scenario, Mutation::ForwardsDecisions, &[TWICE, "it is to run on"]);
+    assert_rule(scenario, Mutation::ForwardsDecisions, &[TWICE, "the instance must keep running"]);
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn manual_start_without_a_lease_is_refused() {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
         wait_for_failover(&mut world);
-        assert!(world.hosts[&HERE].installed.contains_key(&web()), "it is installed there still");
+        assert!(world.hosts[&HERE].installed.contains_key(&web()), "it is still installed there");
         world.start_by_hand(HERE, web(), Failover::Automatic);
         world.run_for(SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
@@ -477,14 +477,14 @@ fn with_fewer_than_three_servers_the_loss_of_one_stops_nothing() {
         world.power_off(HostId(1), None);
         for _ in 0..20 {
             world.run_for(SECOND);
-            assert_eq!(world.alive(&web()), [HERE], "it is to run on");
+            assert_eq!(world.alive(&web()), [HERE], "the instance must keep running");
         }
         world.wake(HostId(1));
         world.until("leader", |world| world.leader().is_some());
         for _ in 0..10 {
             world.run_for(SECOND);
-            assert_eq!(world.alive(&web()), [HERE], "it is to run on");
+            assert_eq!(world.alive(&web()), [HERE], "the instance must keep running");
         }
     };
-    assert_rule(scenario, Mutation::PlacesAsDeclared, &["it is to run on"]);
+    assert_rule(scenario, Mutation::PlacesAsDeclared, &["the instance must keep running"]);
 }

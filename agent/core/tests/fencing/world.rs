@@ -442,7 +442,7 @@ impl World {
             })
             .collect();
         format!(
-            "{trace}\nat {} s: leader {:?}, takeover {:?}\n{nodes:#?}\n{placed:#?}\n{hosts:#?}",
+            "{trace}\nat {} s: leader {:?}, failover {:?}\n{nodes:#?}\n{placed:#?}\n{hosts:#?}",
             self.now / SECOND,
             self.leader(),
             self.truth.failover_state()

@@ -131,6 +131,6 @@ fn promotion_survives_a_crash_of_all_servers() {
     for id in world.ids() {
         world.crash(id);
         world.start(id);
-        assert!(world.status(id).membership.voters.contains(&learner), "server {id} counts on the voters of before");
+        assert!(world.status(id).membership.voters.contains(&learner), "server {id} relies on the previous voters");
     }
 }

@@ -50,7 +50,7 @@ pub struct Checker {
 pub struct AfterInstall {
     pub elections: u64,
     /// The server was the leader, and a follower needed a snapshot.
-    pub asked: u64,
+    pub snapshot_requests: u64,
     pub crashes: u64,
 }
 
@@ -125,7 +125,7 @@ impl Checker {
         let leads = server.status().soft.role == Role::Leader;
         if leads && server.store.installed && server.wants_checkpoint() {
             let is_new = self.early_snapshot_requests.insert((server.id, server.store.checkpoint.position.index));
-            self.after_install.asked += u64::from(is_new);
+            self.after_install.snapshot_requests += u64::from(is_new);
         }
     }
 
@@ -167,7 +167,7 @@ impl Checker {
         let gap = (image.base.index + 1..).zip(&image.entries).find(|(index, entry)| entry.index != *index);
         assert!(gap.is_none(), "seed {}: the log of server {} has a gap: {gap:?}", self.seed, server.id);
         let (base, held) = (image.base.index, server.store.checkpoint.position.index);
-        assert!(base <= held, "seed {}: server {} lacks what is between {held} and {base}", self.seed, server.id);
+        assert!(base <= held, "seed {}: server {} lacks the entries between {held} and {base}", self.seed, server.id);
     }
 
     fn no_store_is_ahead_of_its_log(&self, server: &Server) {
@@ -225,7 +225,7 @@ impl Checker {
     pub fn no_removal_loses_the_quorum(&self, leader: RaftId, removal: &Removal) {
         let Removal { remaining: left, active: heard } = removal;
         let is_quorum = heard.len() * 2 > left.len();
-        assert!(is_quorum, "seed {}: {leader} leaves {left:?}, of which it hears only {heard:?}", self.seed);
+        assert!(is_quorum, "seed {}: {leader} leaves {left:?}, of which it can reach only {heard:?}", self.seed);
     }
 
     /// Checks that a server that notifies another of its removal would still know of the removal after a crash.
@@ -235,7 +235,7 @@ impl Checker {
         // A server that was never a member has no removal to check.
         let Some((index, _)) = since.filter(|_| self.memberships.values().any(is_in)) else { return };
         let held = notifier.log.durable.hard_state.commit.max(notifier.store.checkpoint.position.index);
-        assert!(held >= *index, "seed {}: {gone} is told to go, and would be needed once more", self.seed);
+        assert!(held >= *index, "seed {}: {gone} is told to leave, but would be needed again", self.seed);
     }
 
     fn all_servers_apply_the_same(&mut self, server: &Server, output: &Output) {
@@ -284,7 +284,7 @@ impl Checker {
                 _ => true,
             };
             let shown = super::world::format_message(message);
-            assert!(is_written, "seed {}: {shown} leaves before it is on disk: {:?}", self.seed, image.hard_state);
+            assert!(is_written, "seed {}: {shown} is sent before it is on disk: {:?}", self.seed, image.hard_state);
         }
     }
 

@@ -181,7 +181,7 @@ pub fn change_disks(world: &mut World) {
             let disks = image.unwrap_or_else(|| world.servers[&id].disks());
             world.facts.count(Action::Clone);
             world.start_twin(id, disks);
-            world.until("end of one of two that run from one disk", |world| world.twin.is_none());
+            world.until("exit of one of two servers that share a disk", |world| world.twin.is_none());
         }
         (1..3, Some(image)) => {
             world.facts.count(Action::RollBack);
@@ -206,7 +206,7 @@ fn wait_until_stopped_or_caught_up(world: &mut World, id: RaftId) {
         world.run_for(200 * MILLISECOND);
         let all = world.facts.last_committed();
         let has_all = |world: &World| world.status(id).applied >= all;
-        world.until("end of a server that has lost its log, or of what it lacks", |world| {
+        world.until("exit of a server that has lost its log, or its recovery", |world| {
             !world.servers[&id].is_up() || has_all(world)
         });
         if world.servers[&id].is_up() && world.servers[&id].boot == boot {

@@ -76,7 +76,7 @@ fn skipped_sync_is_caught() {
 
 #[test]
 fn lost_vote_is_caught() {
-    assert_caught(Mutation::ForgetsVotes, "leaves before it is on disk");
+    assert_caught(Mutation::ForgetsVotes, "is sent before it is on disk");
 }
 
 #[test]
@@ -86,17 +86,17 @@ fn a_store_that_is_ahead_of_its_log_is_caught() {
 
 #[test]
 fn early_compaction_is_caught() {
-    assert_caught(Mutation::CompactsTooFar, "lacks what is between");
+    assert_caught(Mutation::CompactsTooFar, "lacks the entries between");
 }
 
 #[test]
 fn skipped_log_reset_after_snapshot_is_caught() {
-    assert_caught(Mutation::ForgetsRestarts, "leaves before it is on disk");
+    assert_caught(Mutation::ForgetsRestarts, "is sent before it is on disk");
 }
 
 #[test]
 fn log_reset_before_snapshot_is_durable_is_caught() {
-    assert_caught(Mutation::ForgetsSnapshots, "lacks what is between");
+    assert_caught(Mutation::ForgetsSnapshots, "lacks the entries between");
 }
 
 #[test]
@@ -128,22 +128,22 @@ fn acknowledging_before_commit_is_caught() {
 
 #[test]
 fn continuing_with_a_lost_log_is_caught() {
-    assert_caught(Mutation::IgnoresLostLog, "end of a server that has lost its log");
+    assert_caught(Mutation::IgnoresLostLog, "exit of a server that has lost its log");
 }
 
 #[test]
 fn a_leader_that_removes_a_voter_and_loses_the_quorum_is_caught() {
-    assert_caught(Mutation::RemovesWithoutQuorum, "of which it hears only");
+    assert_caught(Mutation::RemovesWithoutQuorum, "of which it can reach only");
 }
 
 #[test]
 fn notifying_a_removed_server_too_early_is_caught() {
-    assert_caught(Mutation::NotifiesRemovalEarly, "is told to go, and would be needed once more");
+    assert_caught(Mutation::NotifiesRemovalEarly, "is told to leave, but would be needed again");
 }
 
 #[test]
 fn accepting_two_incarnations_of_one_server_is_caught() {
-    assert_caught(Mutation::AcceptsStaleIncarnation, "end of one of two that run from one disk");
+    assert_caught(Mutation::AcceptsStaleIncarnation, "exit of one of two servers that share a disk");
 }
 
 #[test]

@@ -133,8 +133,8 @@ fn leader_retains_entries_for_an_active_lagging_follower() {
     });
     world.heal();
     let is_missed = |peer: &Peer| peer.id == laggard && !peer.recently_active;
-    assert!(!world.status(leader).peers.iter().any(is_missed), "it was away for too long");
-    assert!(world.status(other).first_index > lacks, "it keeps nothing for a laggard");
+    assert!(!world.status(leader).peers.iter().any(is_missed), "it was unreachable for too long");
+    assert!(world.status(other).first_index > lacks, "nothing is retained for a lagging peer");
     world.until("that it is up to date", |world| world.servers[&laggard].commands() == commands);
     assert_eq!(world.facts.snapshots, 0);
 }
@@ -196,7 +196,7 @@ fn partitioned_server_does_not_depose_the_leader_on_return() {
     let lonely = other_than(&world, &[leader]);
     world.isolate(lonely);
     world.run_for(5 * SECOND);
-    assert_eq!(world.status(lonely).term, term, "it asked before it raised its term");
+    assert_eq!(world.status(lonely).term, term, "pre-vote keeps the term unchanged");
     world.heal();
     world.run_for(SECOND);
     assert_eq!((world.leader(), world.status(leader).term), (Some(leader), term));
@@ -364,7 +364,10 @@ fn removed_server_leaves_only_once_its_removal_is_durable() {
     world.change(leader, MembershipChange::Remove(removed)).unwrap();
     world.until("the removal", |world| world.status(leader).membership.voters.len() == 1);
     let may_go = |world: &World| world.servers[&leader].notifies_removal(NodeId(removed.0), removed);
-    assert!(!may_go(&world), "a crash would take back that the removal is committed, and need it for that");
+    assert!(
+        !may_go(&world),
+        "a crash could lose the removal's commit, and the server would be needed to commit it again"
+    );
     world.until("that it may go", may_go);
     world.crash(leader);
     world.crash(removed);

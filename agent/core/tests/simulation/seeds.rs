@@ -27,7 +27,7 @@ struct Counts {
     actions: BTreeMap<Action, u64>,
     reads: u64,
     superseded: u64,
-    overtaken: AfterInstall,
+    after_install: AfterInstall,
 }
 
 #[expect(clippy::disallowed_macros, reason = "prints the failing seed")]
@@ -48,15 +48,15 @@ fn run_shard(part: u64) {
         }
         counts.reads += world.facts.reads;
         counts.superseded += world.facts.superseded;
-        let AfterInstall { elections, asked, crashes } = world.facts.after_install;
-        counts.overtaken.elections += elections;
-        counts.overtaken.asked += asked;
-        counts.overtaken.crashes += crashes;
+        let AfterInstall { elections, snapshot_requests, crashes } = world.facts.after_install;
+        counts.after_install.elections += elections;
+        counts.after_install.snapshot_requests += snapshot_requests;
+        counts.after_install.crashes += crashes;
     };
     let lived = run_seeds(part, SEEDS, |seed| simulate(seed, Mutation::None), count);
     let Some(seeds) = lived else { return };
     eprintln!("{seeds} histories: {counts:?}");
-    let Counts { acknowledged, elections, crashes, jumps, snapshots, changes, reads, overtaken, .. } = counts;
+    let Counts { acknowledged, elections, crashes, jumps, snapshots, changes, reads, after_install, .. } = counts;
     let each = [(acknowledged, 100), (elections, 3), (crashes, 3), (jumps, 4), (reads, 10)];
     assert!(each.iter().all(|(count, least)| count / seeds >= *least), "too little happened: {counts:?}");
     assert!(snapshots > seeds / 4 && changes > seeds / 2, "too little happened: {counts:?}");
@@ -71,8 +71,8 @@ fn run_shard(part: u64) {
     assert!(counts.superseded >= seeds / 40, "too few were superseded: {counts:?}");
     let lost = counts.failed.get(&Failed::LostLog).copied().unwrap_or_default();
     assert!(lost >= seeds / 20, "too few lost their log: {counts:?}");
-    let AfterInstall { elections, asked, crashes } = overtaken;
-    let enough = elections >= seeds / 10 && asked >= seeds / 100 && crashes >= seeds / 10;
+    let AfterInstall { elections, snapshot_requests, crashes } = after_install;
+    let enough = elections >= seeds / 10 && snapshot_requests >= seeds / 100 && crashes >= seeds / 10;
     assert!(enough, "too little happened: {counts:?}");
 }
 

@@ -472,7 +472,7 @@ impl Node {
     }
 
     fn install(&mut self, install: Install, store: &mut StoreDisk, mutation: Mutation) -> Result<(), Failed> {
-        let (checkpoint, state) = self.incoming.take().expect("raft was told of it");
+        let (checkpoint, state) = self.incoming.take().expect("Raft was notified of it");
         assert_eq!(checkpoint, install.checkpoint);
         store.install(checkpoint.clone(), state.clone(), mutation == Mutation::ForgetsSnapshots)?;
         self.waiting.push(install.installed(&checkpoint));

@@ -56,8 +56,8 @@ pub fn cluster_action(words: impl Into<String>) -> AuditAction {
 }
 
 /// Returns an audit record whose description ends with the name of `instance`.
-pub fn instance_action(verb: &str, instance: &InstanceId) -> AuditAction {
-    AuditAction { instance: Some(instance.clone()), ..cluster_action(format!("{verb} {instance}")) }
+pub fn instance_action(operation: &str, instance: &InstanceId) -> AuditAction {
+    AuditAction { instance: Some(instance.clone()), ..cluster_action(format!("{operation} {instance}")) }
 }
 
 fn abandons_volumes(command: &Command) -> bool {
@@ -73,11 +73,13 @@ fn abandons_volumes(command: &Command) -> bool {
 /// Returns the audit record for `command`, without the user. Returns `None` for commands that users do not issue.
 #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
-    let of_vm =
-        |verb: &str, vm: &VmName| AuditAction { vm: Some(vm.clone()), ..cluster_action(format!("{verb} {vm}")) };
-    let of_node = |verb: &str, node: &NodeId| AuditAction {
+    let of_vm = |operation: &str, vm: &VmName| AuditAction {
+        vm: Some(vm.clone()),
+        ..cluster_action(format!("{operation} {vm}"))
+    };
+    let of_node = |operation: &str, node: &NodeId| AuditAction {
         node: state.nodes().get(node).map(|member| member.name.clone()),
-        ..cluster_action(format!("{verb} {}", state.name_of(*node)))
+        ..cluster_action(format!("{operation} {}", state.name_of(*node)))
     };
     let mut record = match command {
         Command::OfferManifest { .. } => cluster_action("apply a manifest"),

@@ -233,11 +233,11 @@ async fn perform<U: Units>(
     for action in actions {
         let is_last = started(std::slice::from_ref(&action)).is_some();
         let UnitAction { change, reason } = action;
-        tracing::info!(unit = name, change = change.verb(), ?reason, "changing a unit");
+        tracing::info!(unit = name, change = change.operation(), ?reason, "changing a unit");
         let performed = tokio::select! {
             biased;
             _ = &mut dropped, if is_last => return Outcome::Changed,
-            performed = traced(trace, change.verb(), name, units.perform(&change)) => performed,
+            performed = traced(trace, change.operation(), name, units.perform(&change)) => performed,
         };
         match (performed, change) {
             (Ok(()), _) => {}
@@ -255,12 +255,12 @@ async fn perform<U: Units>(
 /// Runs `work` on a unit, in its own span if there is a trace.
 async fn traced(
     trace: Option<TraceParent>,
-    verb: &str,
+    operation: &str,
     name: &str,
     work: impl Future<Output = Result<(), UnitsError>>,
 ) -> Result<(), UnitsError> {
     let span =
-        trace.and_then(|_| Some(Span::begin(format_args!("{verb} unit"), trace)?.with("blixard.instance", name)));
+        trace.and_then(|_| Some(Span::begin(format_args!("{operation} unit"), trace)?.with("blixard.instance", name)));
     let done = work.await;
     if let (Some(span), Err(error)) = (span, &done) {
         span.fail(&blixard_sys::error_chain(error));
@@ -270,7 +270,7 @@ async fn traced(
 
 fn failed(name: &str, change: UnitChange, error: &UnitsError) -> Outcome {
     let message = blixard_sys::error_chain(error);
-    tracing::error!(unit = name, change = change.verb(), error = message, "cannot change a unit");
+    tracing::error!(unit = name, change = change.operation(), error = message, "cannot change a unit");
     Outcome::Failed(Box::new(change), message)
 }
 

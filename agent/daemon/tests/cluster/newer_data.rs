@@ -50,7 +50,7 @@ const CHANGES: [(&str, Change); 9] = [
         }
     }),
     ("another checkpoint", |dir| put_meta_row(dir, "checkpoint", &[0xff])),
-    ("another seat", |dir| put_meta_row(dir, "identity", &[9])),
+    ("another enrollment", |dir| put_meta_row(dir, "identity", &[9])),
     ("another format of a snapshot", |dir| {
         std::fs::write(dir.join("state.redb.snapshot"), b"blixard snapshot\n\x02\0\0\0").unwrap();
     }),

@@ -251,8 +251,9 @@ impl Server {
     fn start(host: Host) -> Self {
         let (log, Replay { base, entries, hard_state }) = open_wal(&host);
         let Loaded { rows, checkpoint, identity, .. } = open_store(&host).load::<StateLoader>().unwrap();
-        let id =
-            Enrollment::decode_unchecked(&identity.unwrap()).and_then(|seat| seat.raft).expect("the host was a server");
+        let id = Enrollment::decode_unchecked(&identity.unwrap())
+            .and_then(|enrollment| enrollment.raft)
+            .expect("the host was a server");
         let (membership, applied) = (checkpoint.membership, checkpoint.position.index);
         let recovered = Recovered { base, entries, hard_state, membership, applied };
         let driver = Driver::new(Settings::new(id, 7), recovered).unwrap();

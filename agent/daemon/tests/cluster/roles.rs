@@ -35,9 +35,9 @@ fn hosts<const N: usize>(names: [&'static str; N]) -> [Host; N] {
     hosts
 }
 
-async fn wait_for_role(asked: &Api, name: &str, role: &str) -> StatusReply {
-    let is_it = |status: &StatusReply| status.nodes.iter().any(|node| node.name == name && node.role == role);
-    asked.wait_for_status(&format!("{name} as a {role}"), is_it).await
+async fn wait_for_role(api: &Api, name: &str, role: &str) -> StatusReply {
+    let has_role = |status: &StatusReply| status.nodes.iter().any(|node| node.name == name && node.role == role);
+    api.wait_for_status(&format!("{name} as a {role}"), has_role).await
 }
 
 /// Starts three servers and a worker, with one VM on the worker.
@@ -224,12 +224,12 @@ async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers()
         agents[3].as_ref().unwrap().wait_for_status("three servers", three).await;
     }
     // The bootstrap host cannot be configured as a worker, so remove it.
-    let asked = agents[3].as_ref().unwrap();
+    let delta = agents[3].as_ref().unwrap();
     let request = proto::RemoveNodeRequest { name: "alpha".to_owned(), dead: false, abandon_volumes: false };
-    asked.client().await.remove_node(request).await.unwrap();
+    delta.client().await.remove_node(request).await.unwrap();
     let gone =
         |status: &StatusReply| cluster(status).servers == 3 && status.nodes.iter().all(|node| node.name != "alpha");
-    asked.wait_for_status("alpha to be removed", gone).await;
+    delta.wait_for_status("alpha to be removed", gone).await;
 
     let eta = hosts[6].start();
     wait_for_servers(&eta, 3, 6).await;
@@ -269,9 +269,9 @@ async fn without_gamma() -> ([Host; 6], [Agent; 5]) {
 }
 
 /// Waits until the cluster has `nodes` nodes, three of which are servers.
-async fn wait_for_node_count(asked: &Api, nodes: usize) {
+async fn wait_for_node_count(api: &Api, nodes: usize) {
     let is_left = |status: &StatusReply| cluster(status).servers == 3 && status.nodes.len() == nodes;
-    asked.wait_for_status("the remaining hosts", is_left).await;
+    api.wait_for_status("the remaining hosts", is_left).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -343,8 +343,8 @@ async fn without_a_quorum_a_worker_keeps_its_units_and_reports_the_cause() {
     wait_for_servers(&delta, 3, 4).await;
     apply(&delta, manifest(&[])).await.unwrap();
     wait_for("the VM to stop", async || {
-        let asked = unit_actions(&hosts[3]);
-        if asked.len() == 2 { Ok(()) } else { Err(format!("{asked:?}")) }
+        let actions = unit_actions(&hosts[3]);
+        if actions.len() == 2 { Ok(()) } else { Err(format!("{actions:?}")) }
     })
     .await;
     drop(back);

@@ -356,7 +356,7 @@ mod tests {
         guest.write_all(b"bye").unwrap();
         read(&mut first, "bye");
         drop(guest);
-        assert_eq!(rig.logged(), "blixard-vm@web-0.service: login: # bye", "its last words, too");
+        assert_eq!(rig.logged(), "blixard-vm@web-0.service: login: # bye", "including the last output");
         assert_eq!(first.read(&mut [0]).unwrap(), 0, "the console has ended");
     }
 

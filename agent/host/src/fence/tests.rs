@@ -189,7 +189,7 @@ fn leftover_processes_are_killed_first_at_startup() {
     host.process.step(at(0));
     assert!(host.groups.was_killed());
     assert_eq!(host.stage(0), Stage::Clearing);
-    assert!(!host.watchdog.0.lock().unwrap().is_open, "one that an earlier fence has left goes on counting");
+    assert!(!host.watchdog.0.lock().unwrap().is_open, "a watchdog left by an earlier fence keeps counting");
     assert!(!host.notifications().contains("READY=1"));
     host.groups.run(&[]);
     host.clear(20);
@@ -220,7 +220,7 @@ fn a_stop_is_confirmed_once_the_unit_is_empty_or_gone() {
     assert_eq!(host.request(0, &stop), FenceReply::Refused(FenceRefusal::Runs));
     let unit = host.groups.slice().join("blixard-auto@web-0.service");
     fs::write(unit.join("cgroup.events"), "").unwrap();
-    assert_eq!(host.request(0, &stop), FenceReply::Refused(FenceRefusal::Runs), "what can't be read isn't empty");
+    assert_eq!(host.request(0, &stop), FenceReply::Refused(FenceRefusal::Runs), "unreadable does not mean empty");
     fs::remove_file(unit.join("cgroup.events")).unwrap();
     assert_eq!(host.request(0, &stop), FenceReply::Refused(FenceRefusal::Runs));
     fs::remove_dir_all(unit).unwrap();
@@ -261,7 +261,7 @@ fn an_unkillable_process_lets_the_watchdog_expire() {
         host.process.step(at(ms));
     }
     assert_eq!(host.pets(), pets + 1);
-    assert!(host.notifications().contains("WATCHDOG=1"), "the fence itself is well");
+    assert!(host.notifications().contains("WATCHDOG=1"), "the fence itself is healthy");
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn both_watchdog_timeouts_follow_the_lease_terms() {
     assert!(host.notifications().contains("WATCHDOG_USEC=1000000\n"));
     // PID 1 may have missed the message.
     host.process.step(at(1_000));
-    assert!(host.notifications().contains("WATCHDOG_USEC=1000000\nWATCHDOG=1"), "it is said with each sign of life");
+    assert!(host.notifications().contains("WATCHDOG_USEC=1000000\nWATCHDOG=1"), "it is reported with each heartbeat");
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn a_hung_pid_1_does_not_block_the_fence() {
         host.process.step(at(now));
     }
     let received = host.notifications().matches("WATCHDOG=1").count();
-    assert!(received < 5_000, "its queue has an end: {received}");
+    assert!(received < 5_000, "the queue is bounded: {received}");
     host.process.step(at(5_004_000));
     assert!(host.groups.was_killed());
 }
@@ -486,7 +486,7 @@ fn shutdown_is_acknowledged_after_the_slice_is_empty_and_the_device_is_closed() 
     let (path, deadline) = (fence.path(), Instant::now() + WAIT_TIMEOUT);
     let told = spawn(move || send_request(&path, &FenceRequest::End).unwrap());
     while !fence.groups.was_killed() {
-        assert!(Instant::now() < deadline && !told.is_finished(), "it is told to end, and kills nothing");
+        assert!(Instant::now() < deadline && !told.is_finished(), "a fence that is exiting kills nothing");
     }
     assert!(fence.watchdog.0.lock().unwrap().is_open);
     fence.groups.run(&[]);

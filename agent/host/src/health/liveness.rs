@@ -154,7 +154,7 @@ mod tests {
         }
         assert!(liveness.take_dead().is_empty());
         liveness.guests.insert(web, guest(None));
-        assert!(liveness.take_dead().is_empty(), "the other one has yet to be asked");
+        assert!(liveness.take_dead().is_empty(), "the other instance has not been checked yet");
     }
 
     #[tokio::test]

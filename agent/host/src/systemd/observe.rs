@@ -264,7 +264,7 @@ mod tests {
         let phase = |group| inactive_phase(root.path(), group);
         assert_eq!((phase(""), phase(group)), (UnitPhase::Inactive, UnitPhase::Inactive), "it was removed");
         fs::create_dir_all(&dir).unwrap();
-        assert_eq!(phase(group), UnitPhase::Stopping, "what can't be read isn't empty");
+        assert_eq!(phase(group), UnitPhase::Stopping, "unreadable does not mean empty");
         for (populated, expected) in [("1", UnitPhase::Stopping), ("0", UnitPhase::Inactive)] {
             fs::write(dir.join("cgroup.events"), format!("populated {populated}\nfrozen 0\n")).unwrap();
             assert_eq!(phase(group), expected, "populated {populated}");

@@ -36,8 +36,8 @@ pub enum AdoptError {
     ForeignLink(PathBuf),
     #[error("cannot run systemctl")]
     Systemctl(#[source] io::Error),
-    #[error("cannot {verb} {unit}\nhint: see `journalctl -u {unit}`")]
-    Unit { unit: String, verb: &'static str },
+    #[error("cannot {subcommand} {unit}\nhint: see `journalctl -u {unit}`")]
+    Unit { unit: String, subcommand: &'static str },
     #[error(transparent)]
     Staging(StagingError),
     #[error(transparent)]
@@ -51,17 +51,17 @@ pub enum AdoptError {
 
 /// # Errors
 /// `systemctl` cannot be run, or reports a failure.
-pub fn change_unit(verb: &'static str, unit: &str) -> Result<(), AdoptError> {
-    systemctl(verb, unit)?.then_some(()).ok_or_else(|| AdoptError::Unit { unit: unit.to_owned(), verb })
+pub fn change_unit(subcommand: &'static str, unit: &str) -> Result<(), AdoptError> {
+    systemctl(subcommand, unit)?.then_some(()).ok_or_else(|| AdoptError::Unit { unit: unit.to_owned(), subcommand })
 }
 
 /// Runs `systemctl` on a unit, and returns whether it exited successfully.
 ///
 /// # Errors
 /// `systemctl` cannot be run.
-pub fn systemctl(verb: &str, unit: &str) -> Result<bool, AdoptError> {
+pub fn systemctl(subcommand: &str, unit: &str) -> Result<bool, AdoptError> {
     Command::new("systemctl")
-        .args(["--quiet", verb, unit])
+        .args(["--quiet", subcommand, unit])
         .status()
         .map(|done| done.success())
         .map_err(AdoptError::Systemctl)

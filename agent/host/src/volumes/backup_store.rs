@@ -207,7 +207,7 @@ mod tests {
         for node in [&alpha, &beta] {
             assert_eq!(backups.prune(node, 2).unwrap(), [""; 0]);
         }
-        assert_eq!(fs::read_dir(backups.path(".")).unwrap().count(), 2 + 3 + 1, "what is another's stays");
+        assert_eq!(fs::read_dir(backups.path(".")).unwrap().count(), 2 + 3 + 1, "other owners are unaffected");
         assert_eq!(backups.metadata(&made[2]).unwrap().images["data.img"], 5);
         assert_eq!([0, 1].map(|_| make(&backups, 20_004, "beta")), ["2024-10-08T00-00-00Z", "2024-10-08T00-00-01Z"]);
         assert!(!backups.path(UNFINISHED).exists());

@@ -28,7 +28,7 @@ impl<'a> Bytes<'a> {
     }
 
     /// Returns `true` with probability `of_256` / 256, and always `false` once the input is exhausted.
-    pub fn happens(&mut self, of_256: u8) -> bool {
+    pub fn chance(&mut self, of_256: u8) -> bool {
         u16::from(self.byte()) + u16::from(of_256) >= 256
     }
 

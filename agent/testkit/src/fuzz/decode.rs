@@ -26,10 +26,10 @@ pub fn entries(bytes: &[u8]) {
         let founding = usize::try_from(index - 1).ok().filter(|place| *place < 5);
         let sample = founding.map_or_else(|| bytes.one_of(&samples), |place| samples[place].clone());
         let mut encoded = sample.encode();
-        if founding.is_none() && bytes.happens(160) {
+        if founding.is_none() && bytes.chance(160) {
             bytes.corrupt(&mut encoded);
         }
-        if bytes.happens(4) {
+        if bytes.chance(4) {
             encoded = bytes.take(255).to_vec();
         }
         if let Ok(entry) = Entry::decode(&encoded) {
@@ -58,7 +58,7 @@ fn check_row_loading(state: &State, rows: BTreeMap<(Table, Vec<u8>), Vec<u8>>, b
     for _ in 0..4 {
         let place = bytes.below(rows.len());
         let (_, key, value) = &mut rows[place];
-        let what = if bytes.happens(64) { key } else { value };
+        let what = if bytes.chance(64) { key } else { value };
         bytes.corrupt(what);
         drop(State::from_rows(rows.clone()));
     }

@@ -168,7 +168,7 @@ impl Server {
 
     /// Performs one step chosen by the input.
     fn random_step(&mut self, bytes: &mut Bytes) {
-        if self.fetching.is_some() && bytes.happens(96) {
+        if self.fetching.is_some() && bytes.chance(96) {
             self.fetched();
         }
         match bytes.below(32) {
@@ -194,11 +194,11 @@ impl Server {
             28 => drop(self.driver.transfer_leader(RaftId(bytes.one_of(&[OWN, 2, 3, 4, 9])))),
             29 => self.driver.snapshot_failed(RaftId(bytes.one_of(&[2, 3, 4, 9]))),
             30 => self.driver.report_unreachable(RaftId(bytes.one_of(&[2, 3, 4, 9]))),
-            _ if bytes.happens(64) => self.restart(),
+            _ if bytes.chance(64) => self.restart(),
             _ => self.driver.campaign_if_sole_voter(),
         }
         // Several messages may arrive before the next ready batch is processed.
-        if !bytes.happens(64) {
+        if !bytes.chance(64) {
             self.process_ready();
         }
         self.facts.check(&self.driver.status());

@@ -40,17 +40,17 @@ pub struct View<'a> {
 
 /// Generates a message, or returns `None` if the corrupted bytes no longer decode.
 pub fn message(bytes: &mut Bytes, view: &View) -> Option<Message> {
-    if bytes.happens(8) {
+    if bytes.chance(8) {
         return wire::decode_message(bytes.take(255)).ok();
     }
     let mut message = plausible(bytes, view);
-    if bytes.happens(128) {
+    if bytes.chance(128) {
         for _ in 0..=bytes.below(2) {
             mutate(&mut message, bytes, view);
         }
     }
     let mut encoded = wire::encode_message(&message);
-    if bytes.happens(16) {
+    if bytes.chance(16) {
         bytes.corrupt(&mut encoded);
     }
     wire::decode_message(&encoded).ok()
@@ -60,7 +60,7 @@ pub fn message(bytes: &mut Bytes, view: &View) -> Option<Message> {
 fn plausible(bytes: &mut Bytes, view: &View) -> Message {
     let Status { term, commit, last_index, .. } = *view.status;
     let kind = bytes.one_of(&KINDS);
-    let ahead = u64::from(bytes.happens(64));
+    let ahead = u64::from(bytes.chance(64));
     let mut message = Message {
         msg_type: kind.into(),
         from: bytes.one_of(&SERVERS),
@@ -86,7 +86,7 @@ fn plausible(bytes: &mut Bytes, view: &View) -> Message {
         }
         MessageType::MsgAppendResponse => {
             message.index = bytes.one_of(&[last_index, view.disk.log.last(), commit, last_index.saturating_sub(1), 0]);
-            message.reject = bytes.happens(64);
+            message.reject = bytes.chance(64);
             message.reject_hint = bytes.one_of(&[0, commit, last_index]);
             message.log_term = bytes.one_of(&[0, term]);
         }
@@ -96,7 +96,7 @@ fn plausible(bytes: &mut Bytes, view: &View) -> Message {
             message.context = bytes.one_of(&[Vec::new(), b"CampaignTransfer".to_vec()]);
         }
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
-            message.reject = bytes.happens(32);
+            message.reject = bytes.chance(32);
             (message.commit, message.commit_term) = (bytes.one_of(&[0, commit, last_index]), term);
         }
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
@@ -112,7 +112,7 @@ fn plausible(bytes: &mut Bytes, view: &View) -> Message {
 }
 
 fn entry(bytes: &mut Bytes, index: u64, term: u64) -> Entry {
-    if !bytes.happens(48) {
+    if !bytes.chance(48) {
         return Entry { index, term, data: vec![3; bytes.below(60)], ..Entry::default() };
     }
     let kinds = [ConfChangeType::AddNode, ConfChangeType::AddLearnerNode, ConfChangeType::RemoveNode];
@@ -157,9 +157,9 @@ fn mutate(message: &mut Message, bytes: &mut Bytes, view: &View) {
         14 => message.entries.iter_mut().take(1).for_each(|entry| entry.entry_type = i32::from(bytes.byte() % 5)),
         _ => match message.snapshot.as_mut().and_then(|snapshot| snapshot.metadata.as_mut()) {
             None => message.snapshot = Some(snapshot(bytes, view.status)),
-            Some(metadata) if bytes.happens(128) => metadata.index = number,
-            Some(metadata) if bytes.happens(128) => metadata.term = number,
-            Some(metadata) if bytes.happens(128) => metadata.conf_state = None,
+            Some(metadata) if bytes.chance(128) => metadata.index = number,
+            Some(metadata) if bytes.chance(128) => metadata.term = number,
+            Some(metadata) if bytes.chance(128) => metadata.conf_state = None,
             Some(SnapshotMetadata { conf_state: Some(servers), .. }) => match bytes.below(4) {
                 0 => servers.voters.push(number),
                 1 => servers.learners.push(number),

@@ -45,7 +45,7 @@ proptest! {
                 Event::Look(is_empty) => {
                     runs &= !is_empty;
                     if fence.tick(at(now), !runs).action == Action::GenerateNonce {
-                        prop_assert!(!runs, "a nonce says that nothing runs");
+                        prop_assert!(!runs, "a nonce implies that nothing runs");
                         fence.ready(Ok(Nonce([draws; 16])));
                         draws += 1;
                     }

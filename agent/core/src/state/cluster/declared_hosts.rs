@@ -89,7 +89,7 @@ mod tests {
         let mut fixture = Fixture::of_nodes(1);
         declare(&mut fixture, &[(2, KEY)]);
         assert_eq!(fixture.propose(by_key(KEY, new_node(2))), admitted(2));
-        assert_eq!(fixture.propose(by_key(KEY, new_node(2))), admitted(2), "its answer was lost");
+        assert_eq!(fixture.propose(by_key(KEY, new_node(2))), admitted(2), "the response was lost");
         assert_eq!(fixture.state.nodes()[&NodeId(2)].key, new_node(2).key);
     }
 
@@ -127,7 +127,7 @@ mod tests {
             );
         }
         assert_refused(&fixture.propose(redeem(new_node(3), None)), &["node3", "can join only with that key"]);
-        assert_eq!(fixture.propose(by_key(KEY, new_node(2))), admitted(2), "by its key it is the member that it was");
+        assert_eq!(fixture.propose(by_key(KEY, new_node(2))), admitted(2), "the key identifies the same member");
         let first = ClusterEpoch::FIRST;
         fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap();
         assert_refused(

@@ -185,7 +185,7 @@ mod tests {
         fixture.run();
         assert_eq!(["web-0", "web-1", "db-0", "db-1"].map(|id| fixture.node_of(id)), [1, 2, 2, 2].map(Some));
         assert_eq!(fixture.state.workload_count(NodeId(1)), 1, "nor is a task");
-        assert_eq!(fixture.placement("web-0").unwrap().request.cpus, 2, "what is there is changed in its place");
+        assert_eq!(fixture.placement("web-0").unwrap().request.cpus, 2, "the existing one is changed in place");
         assert_refused(
             &fixture.decide(Command::PlaceTask { task: TaskId(1), node: NodeId(1) }),
             &["cordoned", "uncordon"],
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!((fixture.state.workload_count(NodeId(1)), fixture.state.workload_count(NodeId(2))), (0, 4));
         set(&mut fixture, 1, Availability::Active);
         fixture.run();
-        assert_eq!(fixture.state.workload_count(NodeId(2)), 4, "nothing moves for nothing");
+        assert_eq!(fixture.state.workload_count(NodeId(2)), 4, "nothing moves without a reason");
     }
 
     #[test]
@@ -223,7 +223,7 @@ mod tests {
         fixture.report("web-0", InstancePhase::Stopped);
         fixture.start_agent(1, BOOT);
         fixture.run();
-        assert_eq!(fixture.node_of("web-0"), Some(2), "its agent has started again, and not its host");
+        assert_eq!(fixture.node_of("web-0"), Some(2), "the agent restarted, but the host did not");
         assert_refused(
             &move_to(&mut fixture, "web-0", 1, false),
             &["node1 is rebooting", "blixard node uncordon node1"],
@@ -264,7 +264,7 @@ mod tests {
         let mut lost = fixture.clone();
         lost.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
         lost.settle();
-        assert!(stopping(&lost).is_empty(), "nobody knows whether those on the other node run");
+        assert!(stopping(&lost).is_empty(), "the state of the instances on the other node is unknown");
         fixture.run();
         assert_eq!(stopping(&fixture), [other.to_string()]);
     }

@@ -319,7 +319,7 @@ mod tests {
         let began = fixture.index;
         fixture.begin_epoch(InitialNode::Survivor(HERE)).unwrap();
         let generation = |fixture: &Fixture, id| fixture.placement(id).unwrap().unit.generation.0;
-        assert_eq!(generation(&fixture, "web-0"), 1, "it runs on");
+        assert_eq!(generation(&fixture, "web-0"), 1, "it keeps running");
         fixture.declare(&[("web", vm("other", 1)), ("db", vm("db", 1))]);
         fixture.settle();
         assert_eq!(["web-0", "db-0"].map(|id| generation(&fixture, id)), [began + 1; 2]);
@@ -343,13 +343,13 @@ mod tests {
         assert_eq!(
             fixture.propose(rejoin(2, FIRST)),
             Reply::Admitted { node: NodeId(2), raft: Some(RaftId(6)) },
-            "asked for again"
+            "the request is idempotent"
         );
         assert_eq!(schedule(&fixture.state, fixture.later()), []);
         assert_eq!(fixture.propose(Command::ReturnNode { node: NodeId(2) }), Reply::Done);
         assert_eq!(fixture.state.absent().keys().collect::<Vec<_>>(), [&NodeId(3)]);
-        assert_eq!(fixture.node_of("web-1"), Some(2), "what is placed on it stays there");
-        assert_eq!(fixture.propose(Command::ReturnNode { node: NodeId(2) }), Reply::Done, "it is said again");
+        assert_eq!(fixture.node_of("web-1"), Some(2), "the node keeps its placements");
+        assert_eq!(fixture.propose(Command::ReturnNode { node: NodeId(2) }), Reply::Done, "it is reported again");
         assert_refused(&fixture.propose(rejoin(2, FIRST)), &["node2 has already rejoined the cluster"]);
     }
 
@@ -372,7 +372,7 @@ mod tests {
         assert_eq!(
             elsewhere,
             Reply::Admitted { node: NodeId(2), raft: Some(RaftId(5)) },
-            "it began anew on another host"
+            "it started over on another host"
         );
         let host = NewNode { key: Hash::of(b"another key"), ..new_node(2) };
         assert_refused(&fixture.propose(Command::Rejoin { host, was_in: FIRST }), &["is no longer a member"]);

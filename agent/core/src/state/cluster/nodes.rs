@@ -137,7 +137,7 @@ mod tests {
     fn a_name_that_is_taken_is_refused_to_another_host() {
         let mut fixture = Fixture::of_nodes(2);
         let same = fixture.propose(Command::Admit(new_node(2)));
-        assert_eq!(same, Reply::Admitted { node: NodeId(2), raft: Some(RaftId(2)) }, "the same host asks again");
+        assert_eq!(same, Reply::Admitted { node: NodeId(2), raft: Some(RaftId(2)) }, "the same host retries");
         let other = NewNode { key: Hash::of(b"another key"), ..new_node(2) };
         let why = fixture.propose(Command::Admit(other)).refusal().expect("it was admitted").to_string();
         assert!(why.contains("node2") && why.contains("taken"), "{why}");

@@ -159,7 +159,7 @@ mod tests {
         for node in [2, 3, 1] {
             assert_eq!(reboot_next(&mut fixture), Some(node));
             assert!(fixture.state.is_evacuating(NodeId(node)) && fixture.state.is_reboot_requested(NodeId(node)));
-            assert_eq!(reboot_next(&mut fixture), None, "one is on its way");
+            assert_eq!(reboot_next(&mut fixture), None, "one is in progress");
             fixture.run();
             for gone in fixture.state.placed_on(NodeId(node)).map(ToString::to_string).collect::<Vec<_>>() {
                 fixture.report(&gone, InstancePhase::Stopped);

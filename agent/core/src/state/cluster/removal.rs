@@ -193,7 +193,7 @@ mod tests {
         assert_eq!(fixture.state.removable_nodes().collect::<Vec<_>>(), [NodeId(1)]);
         assert_eq!(fixture.decide(Command::ForgetNode { node: NodeId(1) }), Reply::Done);
         assert!(fixture.state.is_removed(NodeId(1)) && !fixture.state.is_removed(NodeId(2)));
-        assert!(!fixture.state.is_removed(NodeId(3)), "it may come yet");
+        assert!(!fixture.state.is_removed(NodeId(3)), "it may still arrive");
     }
 
     #[test]
@@ -258,7 +258,7 @@ mod tests {
         let mut fixture = Fixture::of_nodes(3);
         assert_eq!(fixture.propose(remove(3)), Reply::Done);
         assert_refused(&fixture.propose(remove(2)), &["node3 is being removed"]);
-        assert_eq!(fixture.propose(remove(3)), Reply::Done, "it is asked for again");
+        assert_eq!(fixture.propose(remove(3)), Reply::Done, "the request is idempotent");
         fixture.decide(Command::ForgetNode { node: NodeId(3) });
         assert_refused(&fixture.propose(remove(3)), &["not a member"]);
         assert_eq!(fixture.propose(remove(2)), Reply::Done);

@@ -94,9 +94,9 @@ mod tests {
         assert_eq!(fixture.join(3, NodeRole::Auto), Some(RaftId(2)));
         assert_eq!(fixture.join(4, NodeRole::Auto), Some(RaftId(3)));
         assert_eq!(fixture.join(5, NodeRole::Auto), None, "three are enough");
-        assert_eq!(fixture.join(6, NodeRole::Server), Some(RaftId(4)), "a declared one is a spare");
+        assert_eq!(fixture.join(6, NodeRole::Server), Some(RaftId(4)), "a declared host is a spare");
         assert_eq!(fixture.join(7, NodeRole::Server), Some(RaftId(5)));
-        assert_eq!(fixture.join(8, NodeRole::Server), None, "five are the most");
+        assert_eq!(fixture.join(8, NodeRole::Server), None, "five is the maximum");
     }
 
     #[test]
@@ -115,7 +115,7 @@ mod tests {
         for node in [2, 3] {
             fixture.join(node, NodeRole::Worker);
         }
-        assert_eq!(fixture.state.configured_servers(), 1, "none of them is to be a server");
+        assert_eq!(fixture.state.configured_servers(), 1, "no node is configured as a server");
     }
 
     #[test]
@@ -125,7 +125,7 @@ mod tests {
         assert!(!fixture.state.is_demoted(node, first));
         fixture.remove_server(first);
         assert!(fixture.state.is_demoted(node, first) && fixture.state.node_of_raft(first).is_none());
-        assert!(!fixture.state.is_demoted(node, RaftId(3)), "one of which this state hasn't heard yet");
+        assert!(!fixture.state.is_demoted(node, RaftId(3)), "one that this state does not know yet");
         assert_eq!(fixture.decide(Command::AddServer { node }), Reply::Done);
         assert_eq!(fixture.state.nodes()[&node].raft, Some(RaftId(3)));
         assert!(fixture.decide(Command::AddServer { node }).refusal().is_some());

@@ -178,7 +178,7 @@ mod tests {
         create(&mut fixture, ID, HOUR);
         let admitted = Reply::Admitted { node: NodeId(2), raft: Some(RaftId(2)) };
         assert_eq!(redeem(&mut fixture, ID, new_node(2)), admitted);
-        assert_eq!(redeem(&mut fixture, ID, new_node(2)), admitted, "its answer was lost");
+        assert_eq!(redeem(&mut fixture, ID, new_node(2)), admitted, "the response was lost");
         for other in [
             new_node(3),
             NewNode { key: new_node(3).key, ..new_node(2) },
@@ -244,7 +244,7 @@ mod tests {
         assert_refused(&redeem(&mut fixture, ID, new_node(2)), "has expired");
         let expires = fixture.state.tokens()[&ID].expires;
         create(&mut fixture, TokenId(10), HOUR);
-        assert_eq!(fixture.state.tokens().len(), 2, "what has expired is forgotten");
+        assert_eq!(fixture.state.tokens().len(), 2, "expired entries are dropped");
         assert_refused(
             &fixture.propose(Command::RedeemToken { token: ID, secret, expires, host: new_node(2), was_in: None }),
             "has expired",
@@ -278,12 +278,16 @@ mod tests {
         let declared = NewNode { role: NodeRole::Server, ..new_node(2) };
         let admitted = Reply::Admitted { node: NodeId(2), raft: None };
         assert_eq!(redeem(&mut fixture, ID, declared.clone()), admitted);
-        assert_eq!(redeem(&mut fixture, ID, declared), admitted, "its answer was lost");
+        assert_eq!(redeem(&mut fixture, ID, declared), admitted, "the response was lost");
         fixture.register(2, NodeRole::Server);
         assert_eq!(fixture.state.nodes()[&NodeId(2)].role, NodeRole::Worker);
         create(&mut fixture, TokenId(8), HOUR);
         redeem(&mut fixture, TokenId(8), NewNode { role: NodeRole::Worker, ..new_node(3) });
         fixture.register(3, NodeRole::Server);
-        assert_eq!(fixture.state.nodes()[&NodeId(3)].role, NodeRole::Server, "a token that says nothing binds nobody");
+        assert_eq!(
+            fixture.state.nodes()[&NodeId(3)].role,
+            NodeRole::Server,
+            "a token without restrictions binds no host"
+        );
     }
 }

@@ -186,10 +186,10 @@ fn each_stop_records_its_reason_and_then_its_completion() {
     let put = |spec| Command::PutVm { name: name(), spec, running: true, must: None };
     fixture.propose(put(vm("web", 1)));
     fixture.settle();
-    let asked = stopped(&mut fixture, |fixture| {
+    let by_user = stopped(&mut fixture, |fixture| {
         fixture.propose(Command::SetVmRunning { name: name(), running: false });
     });
-    assert_eq!(asked, "node1 VM stopped by a user");
+    assert_eq!(by_user, "node1 VM stopped by a user");
     let moved = stopped(&mut fixture, |fixture| {
         for _ in 0..2 {
             fixture.propose(Command::Move { instance: id("web-0"), to: NodeId(3), abandon_volumes: false });

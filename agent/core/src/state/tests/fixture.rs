@@ -107,7 +107,7 @@ impl Fixture {
         let before = self.state.clone();
         let outcome = self.state.apply(self.index, TERM, &entry);
         if outcome.answer.reply.refusal().is_some() {
-            assert_eq!(self.state, before, "what is refused leaves the state as it was: {entry:?}");
+            assert_eq!(self.state, before, "a refusal leaves the state unchanged: {entry:?}");
             assert!(outcome.changes.is_empty(), "{entry:?}");
         }
         self.store_changes(outcome.changes);
@@ -142,7 +142,7 @@ impl Fixture {
         let before = self.state.clone();
         let begun = self.state.begin_epoch(EpochOrigin::Recovered, initial_node, TAG, Timestamp(self.index * 1000));
         if begun.is_err() {
-            assert_eq!(self.state, before, "what is refused leaves the state as it was");
+            assert_eq!(self.state, before, "a refusal leaves the state unchanged");
         }
         let rows = self.state.all_rows().into_iter();
         self.rows = rows.map(|row| ((row.table, row.key), row.value.expect("it is there"))).collect();

@@ -30,7 +30,11 @@ pub fn scheduler_indexes_match_a_full_scan(state: &State) {
     let seen: Vec<_> = state.instances.iter().filter(is_seen).map(|(id, _)| id).collect();
     let priority = |id: &InstanceId| {
         let is_bound = state.instances[id].target_node().is_some();
-        Reverse(if is_bound { Priority::MAX } else { state.desired_spec(id).expect("it is to run").priority })
+        Reverse(if is_bound {
+            Priority::MAX
+        } else {
+            state.desired_spec(id).expect("the instance is desired").priority
+        })
     };
     assert!(state.unplaced_instances(None).all(|(known, id)| known == priority(id)));
     let known: BTreeSet<_> =
@@ -73,7 +77,7 @@ fn the_outcome_lists_the_nodes_whose_placements_or_tasks_changed() {
         last_exit: None,
     };
     let report = Command::Report { node: NodeId(2), vms: vec![gone], tasks: vec![] };
-    assert_eq!(nodes(&mut fixture, None, report), [2], "also when it is there no more");
+    assert_eq!(nodes(&mut fixture, None, report), [2], "also after it is gone");
     let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
     let task = TaskSpec::new(vec!["true".to_owned()], request);
     assert_eq!(nodes(&mut fixture, None, Command::RunTask(task)), [0; 0]);

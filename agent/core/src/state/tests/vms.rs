@@ -15,7 +15,8 @@ pub fn stopped_vms_are_unplaced_or_stopping(state: &State) {
 
 pub fn manifest_vms_match_the_current_manifest(state: &State) {
     let owned: BTreeMap<_, _> = state.manifest_vms().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
-    let head = state.current_manifest().map(|head| head.manifest.clone().expect("the head is kept whole").vms);
+    let head =
+        state.current_manifest().map(|head| head.manifest.clone().expect("the current manifest is stored in full").vms);
     assert_eq!(owned, head.unwrap_or_default());
 }
 
@@ -95,7 +96,7 @@ fn a_cli_owned_vm_runs_and_is_unaffected_by_manifests() {
         assert_eq!((fixture.placement("web-0").unwrap(), fixture.placement("web-1").unwrap()), before);
     }
     let diffs: Vec<_> = fixture.state.manifests().values().map(crate::state::ManifestRecord::diff_lines).collect();
-    assert_eq!(diffs, [["add db"], ["remove db"]], "it is in no head's diff");
+    assert_eq!(diffs, [["add db"], ["remove db"]], "no manifest's diff contains the VM");
 }
 
 #[test]
@@ -223,7 +224,7 @@ fn replacing_a_cli_owned_vm_updates_its_instances_in_place() {
     }
     let first = fixture.placement("web-0").unwrap();
     fixture.propose(put("web", VmSpec { vcpus: 2, ..vm("web", 1) }, Some(Presence::Present)));
-    assert!(fixture.placement("web-1").unwrap().stopping, "the replica that is no more");
+    assert!(fixture.placement("web-1").unwrap().stopping, "the removed replica");
     fixture.settle();
     let second = fixture.placement("web-0").unwrap();
     assert_eq!((second.unit.cpus, &second.unit.runner), (2, &first.unit.runner), "in place");

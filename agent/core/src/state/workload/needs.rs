@@ -65,7 +65,7 @@ mod tests {
             let id = "web-0".parse().unwrap();
             fixture.state.instances()[&id].placement.as_ref().map(|placement| placement.node.0)
         };
-        assert_eq!(place(&fixture), None, "no host has said that it has them");
+        assert_eq!(place(&fixture), None, "no host has reported them");
         let (one, both): (BTreeSet<Need>, _) = (needs.iter().take(1).cloned().collect(), needs.clone());
         for (node, has) in [(1, one), (3, both)] {
             fixture.propose(register(node, NodeInfo { capabilities: has, ..worker() }));

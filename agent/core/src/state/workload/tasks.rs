@@ -445,7 +445,11 @@ mod tests {
         assert_eq!(fixture.state.tasks()[&TaskId(2)].phase, Some(TaskPhase::Ended(Exit::Skipped)));
         assert_eq!(run(&mut fixture, due(20, 30, true)), Reply::Task(TaskId(3)));
         assert_eq!(run(&mut fixture, due(30, 40, true)), Reply::Task(TaskId(4)));
-        assert_eq!(fixture.state.tasks()[&TaskId(4)].phase, Some(TaskPhase::Ended(Exit::Skipped)), "one waits already");
+        assert_eq!(
+            fixture.state.tasks()[&TaskId(4)].phase,
+            Some(TaskPhase::Ended(Exit::Skipped)),
+            "one is already waiting"
+        );
         assert_refused(&run(&mut fixture, due(40, 9_000_000_000, true)), &["the clock of the host", "is ahead"]);
         fixture.settle();
         assert_eq!(fixture.state.tasks()[&TaskId(3)].node, None);

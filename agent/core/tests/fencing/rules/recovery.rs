@@ -33,11 +33,11 @@ fn recovered_cluster_starts_nothing_that_may_run_under_an_earlier_lease() {
         uncordon(&mut world, survivor);
         move_to(&mut world, survivor);
         world.isolate(survivor);
-        world.until("takeover", |world| matches!(world.alive(&web())[..], [HERE | THERE]));
+        world.until("failover", |world| matches!(world.alive(&web())[..], [HERE | THERE]));
         let holder = world.alive(&web())[0];
         world.recover(survivor);
         world.run_for(20 * SECOND);
-        assert_eq!(world.alive(&web()), [holder], "those whom it cannot hear go on");
+        assert_eq!(world.alive(&web()), [holder], "the unreachable nodes continue");
         for closed in [survivor, if holder == HERE { THERE } else { HERE }] {
             cordon(&mut world, closed);
         }

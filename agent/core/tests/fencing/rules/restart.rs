@@ -129,7 +129,7 @@ fn boot_does_not_prove_that_earlier_instances_have_stopped() {
         // The clone boots, while the original still runs the instance.
         let disk = world.hosts[&HERE].disk.clone();
         world.install(HostId(104), NodeId(HERE.0), disk);
-        world.until("takeover", |world| !matches!(world.alive(&web())[..], [HERE] | []));
+        world.until("failover", |world| !matches!(world.alive(&web())[..], [HERE] | []));
     };
     assert_rule(scenario, Mutation::FreesAtBoot, &[TWICE]);
 }
@@ -143,7 +143,7 @@ fn instances_fail_over_from_a_rebooted_host_that_does_not_arm() {
         world.pause_fence(HERE, 200 * SECOND);
         wait_for_failover(&mut world);
     };
-    assert_rule(scenario, Mutation::SkipsFencingAfterBoot, &["no takeover"]);
+    assert_rule(scenario, Mutation::SkipsFencingAfterBoot, &["no failover"]);
 }
 
 #[test]

@@ -62,17 +62,17 @@ fn host_wrongly_confirmed_dead_stops_its_instances_on_return() {
         wait_for_failover(&mut world);
         let runs = |world: &World| !world.hosts[&HERE].units.is_empty();
         match seed % 3 {
-            0 => assert!(runs(&world), "a person was wrong"),
+            0 => assert!(runs(&world), "the operator was wrong"),
             1 => world.crash_agent(HERE, Some(SECOND)),
             _ => world.power_off(HERE, Some(SECOND)),
         }
         world.run_for(5 * SECOND);
         world.network.cut.clear();
-        world.until("end of what nobody wants there", |world| !runs(world));
+        world.until("stop of an unwanted instance", |world| !runs(world));
         world.run_for(10 * SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
         // The host is usable again.
         move_to(&mut world, HERE);
     };
-    assert_rule(scenario, Mutation::KeepsUnplacedInstances, &["no end of what nobody wants there"]);
+    assert_rule(scenario, Mutation::KeepsUnplacedInstances, &["no stop of an unwanted instance"]);
 }

@@ -80,7 +80,7 @@ impl World {
             EpochOrigin::Recovered => self.facts.recovered += 1,
             EpochOrigin::Restored => self.facts.restored += 1,
         }
-        self.note(|| format!("{id:?} begins the cluster anew"));
+        self.note(|| format!("{id:?} restarts the cluster from its state"));
         let log = Some((raft, Wal::uninitialised(&self.epoch_start)));
         self.host(id).disk = Disk { log, last_raft_id: raft, ..Disk::of(&self.epoch_start) };
         self.schedule(0, id, Event::StartAgent);

@@ -10,7 +10,7 @@ fn nothing_happens_before_the_next_timer_fires() {
         for round in 0..3 {
             let before = driver.ticks_until_timer();
             (1..before).for_each(|_| driver.tick());
-            assert!(driver.next_batch().is_none(), "{role:?}, round {round}: one of {before} ticks has had it act");
+            assert!(driver.next_batch().is_none(), "{role:?}, round {round}: it acted within {before} ticks");
             assert_eq!(driver.ticks_until_timer(), 1);
             driver.tick();
             assert!(driver.next_batch().is_some(), "{role:?}, round {round}: it doesn't act at tick {before}");
@@ -29,13 +29,16 @@ fn server_with_pending_writes_wins_no_election() {
         inconsistent(&mut driver, handover.clone()),
         "this server cannot become leader before its log is persisted"
     );
-    assert!(driver.step(handover).unwrap_err().may_be_stale(), "its sender gave the handover up, and went on");
+    assert!(
+        driver.step(handover).unwrap_err().may_be_stale(),
+        "the sender abandoned the leadership transfer and continued"
+    );
     (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
     assert_eq!(driver.soft_state().role, Role::Candidate);
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
         let granted = Message { term: 6, ..message(kind) };
         assert_eq!(inconsistent(&mut driver, granted.clone()), "this server has not requested votes yet");
-        assert!(driver.step(granted).unwrap_err().may_be_stale(), "it stood before it followed");
+        assert!(driver.step(granted).unwrap_err().may_be_stale(), "it was a candidate before it became a follower");
     }
     driver.persisted(Write::write_all(writes, &mut Disk).unwrap().unwrap());
     persist(&mut driver);

@@ -39,12 +39,12 @@ fn only_automatic_instances_of_a_fenced_node_fail_over() {
     for (node, instance) in [(1, "a-0"), (2, "b-0")] {
         mark_unreachable(&mut fixture, node);
         fixture.settle();
-        assert_eq!(fixture.node_of(instance), Some(node), "that it is silent proves nothing");
+        assert_eq!(fixture.node_of(instance), Some(node), "being unreachable proves nothing");
         assert_eq!(fence(&mut fixture, node, 1), Reply::Done);
         fixture.settle();
     }
     assert_eq!(["a-0", "b-0", "c-0"].map(|id| fixture.node_of(id)), [3, 2, 3].map(Some));
-    assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 3, "it was taken over twice");
+    assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 3, "it failed over twice");
 }
 
 #[test]
@@ -101,17 +101,14 @@ fn arming_again_releases_automatic_instances_and_keeps_manual_ones() {
     let before = fixture.placement("a-0").unwrap();
     assert_eq!((before.unit.generation.0, before.epoch), (2, NodeEpoch(2)));
     assert_refused(&fixture.propose(stale), &["node1 is at epoch 2", "after 1"]);
-    assert_eq!(fixture.placement("a-0"), Some(before), "one that was on its way for long changes nothing");
+    assert_eq!(fixture.placement("a-0"), Some(before), "a long-delayed one changes nothing");
 }
 
 #[test]
 fn a_rebooted_host_loses_its_lease_but_keeps_its_placements() {
     let mut fixture = running(&[("a", vm("a", 1)), ("b", vm("b", 1)), ("c", vm("c", 1))]);
     fixture.start_agent(1, BOOT);
-    assert!(
-        fixture.state.nodes()[&NodeId(1)].lease.arming().is_some(),
-        "its agent has started again, and not its host"
-    );
+    assert!(fixture.state.nodes()[&NodeId(1)].lease.arming().is_some(), "the agent restarted, but the host did not");
     for node in [1, 2] {
         fixture.start_agent(node, NEXT_BOOT);
     }
@@ -131,7 +128,7 @@ fn a_rebooted_host_loses_its_lease_but_keeps_its_placements() {
     assert_refused(&fixture.propose(go.clone()), &["node1 has no lease", "c-0", "blixard status"]);
     assert_eq!(fixture.arm(1), Reply::Done);
     assert_eq!(fixture.propose(go), Reply::Done);
-    assert_eq!(fence(&mut fixture, 2, 1), Reply::Done, "one that doesn't arm is fenced like any other");
+    assert_eq!(fence(&mut fixture, 2, 1), Reply::Done, "a node that does not arm is fenced like any other");
     assert_eq!(["a-0", "b-0"].map(|id| fixture.node_of(id)), [None; 2]);
     fixture.settle();
     assert_eq!(["a-0", "b-0"].map(|id| fixture.node_of(id)), [Some(1); 2]);
@@ -172,7 +169,7 @@ fn failover_is_manual_if_declared_with_volumes_with_few_servers_or_without_a_fen
     assert_eq!(fixture.join(4, NodeRole::Auto), Some(RaftId(3)));
     assert_eq!(because(&fixture, "a"), None);
     fixture.remove_server(RaftId(3));
-    assert_eq!(because(&fixture, "a"), None, "it is to be a server, or another one");
+    assert_eq!(because(&fixture, "a"), None, "this node or another must become a server");
     fixture.propose(Command::RemoveNode { node: NodeId(4), dead: false, abandon_volumes: false });
     assert_eq!(because(&fixture, "a"), Some(ManualFailoverReason::FewServers { servers: 2 }));
     let mut fixture = Fixture::of_nodes(3);
@@ -189,11 +186,11 @@ fn the_failover_mode_changes_only_with_a_fresh_placement() {
     let other = VmSpec { vcpus: 2, ..vm("a", 1) };
     fixture.declare(&[("a", vm("a", 1))]);
     fixture.settle();
-    assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 1, "nothing is to be done");
+    assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 1, "no action is needed");
     fixture.declare(&[("a", other)]);
     fixture.run();
     assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 2);
-    assert_eq!(failover_of(&fixture, "a-0"), Failover::Manual, "it runs on in its place");
+    assert_eq!(failover_of(&fixture, "a-0"), Failover::Manual, "it keeps running in place");
     mark_unreachable(&mut fixture, 1);
     fence(&mut fixture, 1, 1);
     fixture.settle();
@@ -271,7 +268,7 @@ fn a_finished_instance_on_a_dead_node_is_updated_without_a_stop_confirmation() {
     fixture.run();
     assert_eq!(fixture.node_of("c-0"), Some(node));
     fixture.declare(&[]);
-    assert!(fixture.placement("c-0").unwrap().stopping, "what runs there is stopped by the node alone");
+    assert!(fixture.placement("c-0").unwrap().stopping, "only the node itself stops its instances");
 }
 
 /// An action to try on an instance, and the node on which the instance is expected afterwards.
@@ -322,7 +319,7 @@ fn frozen_failover_releases_nothing_until_it_is_resumed_or_the_nodes_return() {
     assert_refused(&fence(&mut fixture, 1, 1), &["frozen", "blixard cluster resume"]);
     assert_eq!(fixture.propose(Command::ResumeFailover), Reply::Done);
     fixture.decide(Command::SetFailoverFrozen { is_frozen: true });
-    assert_eq!(fixture.state.failover_state(), FailoverState::Resumed, "a person has decided that");
+    assert_eq!(fixture.state.failover_state(), FailoverState::Resumed, "an operator made that decision");
     assert_eq!(fence(&mut fixture, 1, 1), Reply::Done);
     fixture.decide(Command::SetFailoverFrozen { is_frozen: false });
     assert_eq!(fixture.state.failover_state(), FailoverState::Enabled);

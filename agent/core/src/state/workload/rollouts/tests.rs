@@ -272,7 +272,7 @@ fn restarts_before_an_update_do_not_count_against_the_new_spec() {
     fixture.settle();
     fixture.report_restarts("web-0", 7);
     fixture.settle();
-    assert_ne!(phase(&fixture), Some(RolloutPhase::RollingBack), "it runs on, and has ended 7 times before");
+    assert_ne!(phase(&fixture), Some(RolloutPhase::RollingBack), "it keeps running after 7 exits");
     let of = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 1) };
     let mut fixture = running(&of("a"));
     fixture.declare(&[("web", of("b"))]);
@@ -292,7 +292,7 @@ fn an_update_that_fits_on_no_host_is_rolled_back() {
     let large = VmSpec { memory_mib: 5000, ..version("b", 2) };
     fixture.declare(&[("web", large)]);
     fixture.settle();
-    assert_eq!(versions(&fixture), ["a", "a"], "both run on");
+    assert_eq!(versions(&fixture), ["a", "a"], "both keep running");
     assert!(!fixture.placement("web-0").unwrap().stopping);
     assert_eq!(phase(&fixture), Some(RolloutPhase::Progressing));
     let later = Timestamp(fixture.later().0 + 300_000);
@@ -406,7 +406,7 @@ fn replicas_added_by_the_newest_spec_are_placed_with_it() {
     fixture.declare(&[("web", VmSpec { vcpus: 3, ..vm("newer", 3) })]);
     fixture.settle();
     let placed = ["web-0", "web-1", "web-2"].map(|id| fixture.node_of(id).is_some());
-    assert_eq!(placed, [true, true, false], "3 processors are asked for, and 2 free");
+    assert_eq!(placed, [true, true, false], "3 CPUs are requested, and 2 are free");
 }
 
 #[test]
@@ -417,5 +417,5 @@ fn a_replica_being_updated_is_placed_with_the_newest_spec() {
     fixture.declare(&[("web", vm("web", 2))]);
     fixture.declare(&[("web", VmSpec { vcpus: 5, ..vm("newer", 2) })]);
     fixture.settle();
-    assert_eq!(fixture.node_of("web-1"), None, "no node has 5 processors");
+    assert_eq!(fixture.node_of("web-1"), None, "no node has 5 CPUs");
 }
