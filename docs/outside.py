@@ -1,4 +1,4 @@
-"""A preprocessor of mdBook: links to files outside of docs/ lead to the repository, as the book has only these pages."""
+"""An mdBook preprocessor that points links outside docs/ at the repository, because the book has only these pages."""
 
 import json
 import re
@@ -14,7 +14,7 @@ def lead_outside(chapters: list[Any]) -> None:
         lead_outside(chapter["sub_items"])
 
 
-# mdBook first asks whether it supports an output: `outside.py supports html`.
+# mdBook first checks whether an output is supported: `outside.py supports html`.
 if sys.argv[1:2] != ["supports"]:
     _, book = json.load(sys.stdin)
     lead_outside(book.get("items") or book["sections"])

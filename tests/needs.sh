@@ -9,7 +9,7 @@ as_root() {
   if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi
 }
 
-# cargo as the person who owns the checkout, also when they called through sudo.
+# Runs cargo as the owner of the checkout, even under sudo.
 run_cargo() {
   if [ "$(id -u)" = 0 ] && [ -n "${SUDO_USER:-}" ] && [ "$SUDO_USER" != root ]; then
     home=$(getent passwd "$SUDO_USER" | cut -d: -f6)
@@ -29,7 +29,7 @@ run_rig() {
     ${BLIXARD_BIN:+BLIXARD_BIN="$BLIXARD_BIN"} python3 "$script" "$@"
 }
 
-# need PROGRAM=PACKAGE...: make sure that the programs are there, by apt where there is apt.
+# need PROGRAM=PACKAGE...: ensures that the programs are installed, using apt if it is available.
 need() {
   missing=
   for pair in "$@"; do
@@ -54,7 +54,7 @@ need() {
     rm -f /tmp/blixard-apt.$$' sh $missing
 }
 
-# To build. gcc alone has no C library headers.
+# Build dependencies. gcc alone has no C library headers.
 need_build() {
   need cc="gcc libc6-dev"
   if ! run_cargo --version >/dev/null 2>&1; then
@@ -63,7 +63,7 @@ need_build() {
   fi
 }
 
-# ruff, mypy, the driver of a browser and a collector of traces, in a folder of their own below cargo's; `python_tools` says where.
+# Installs ruff, mypy, a browser driver and a trace collector in cargo's target directory, and sets `python_tools`.
 install_python_tools() {
   python_tools=${CARGO_TARGET_DIR:-target}/python/bin
   [ -x "$python_tools/mypy" ] && [ -x "$python_tools/playwright" ] && return
@@ -73,14 +73,14 @@ install_python_tools() {
       grpcio==1.86.1 opentelemetry-proto==1.46.2
 } >&2
 
-# The checkers of the page's scripts, likewise; `page_tools` says where.
+# Likewise installs the checkers for the web UI's scripts, and sets `page_tools`.
 install_page_tools() {
   page_tools=${CARGO_TARGET_DIR:-target}/npm/node_modules/.bin
   [ -x "$page_tools/tsc" ] ||
     npm install --silent --no-audit --no-fund --prefix "${page_tools%/node_modules/.bin}" typescript@7.1.2 prettier@3.10.3
 } >&2
 
-# A port of nixfmt to Rust, likewise; `nix_tools` says where.
+# Likewise installs a Rust port of nixfmt, and sets `nix_tools`.
 install_nixfmt() {
   nix_tools=${CARGO_TARGET_DIR:-target}/nixfmt/bin
   [ -x "$nix_tools/nixfmt" ] || run_cargo install --quiet --locked --root "${nix_tools%/bin}" nixfmt_rs@0.5.3
@@ -93,13 +93,13 @@ install_prometheus() {
   mkdir -p "$prometheus_tools" && (
     cd "$prometheus_tools/../.." || exit
     apt-get -q -q download prometheus || { as_root apt-get -q -q update && apt-get -q -q download prometheus; } || exit
-    # Later releases of Debian have it in a package of its own.
+    # Later Debian releases package it separately.
     apt-get -q -q download promtool 2>/dev/null
     for package in *.deb; do dpkg-deb --extract "$package" . && rm "$package" || exit; done
   )
 } >&2
 
-# To run hosts.
+# Dependencies for running hosts.
 need_rig() {
   if [ "$(uname -s)-$(uname -m)" != Linux-x86_64 ]; then
     say "The hosts and their microVMs need Linux on x86_64; this is $(uname -s) on $(uname -m)."

@@ -1,4 +1,4 @@
-"""Checks each scenario that NixOS is to run against the names that its test driver has. MYPY is the first argument."""
+"""Checks each scenario that runs on NixOS against the names that its test driver defines. MYPY is the first argument."""
 
 import ast
 import json
@@ -9,7 +9,7 @@ from pathlib import Path
 
 LIB = Path(__file__).parent
 TESTS = LIB.parent
-# Scenarios have no types of their own.
+# Scenarios have no type annotations.
 FOUND = ["arg-type", "attr-defined", "call-arg", "name-defined"]
 
 
@@ -21,14 +21,14 @@ def methods(*files: Path) -> set[str]:
 
 
 def faults_of(claim: Path, foreign: set[str]) -> list[str]:
-    """The methods that a scenario calls and that only the rig's hosts have. Most hosts have no type that mypy knows."""
+    """Returns the rig-only methods that a scenario calls. mypy cannot infer the type of most hosts."""
     file = claim / "scenario.py"
     used = [node for node in ast.walk(ast.parse(file.read_text())) if isinstance(node, ast.Attribute)]
     return [f"{claim.name}:{node.lineno}: hosts have no {node.attr}" for node in used if node.attr in foreign]
 
 
 def script(claim: Path) -> str:
-    """A scenario as the driver gets it, with the types of the names that it finds defined."""
+    """Returns a scenario as the driver receives it, with type declarations for the predefined names."""
     hosts = sorted(json.loads((TESTS / f"rendered/scenarios/{claim.name}.json").read_text())["hosts"])
     given = ["from nixos_driver import Machine, start_all, subtest", *(f"{host}: Machine" for host in hosts)]
     return "\n".join([*given, (TESTS / "prelude.py").read_text(), (claim / "scenario.py").read_text()])

@@ -1,10 +1,10 @@
-// For `node --test`: the screen of the page's console, whose input a guest chooses.
+// For `node --test`: the terminal emulator of the web UI's console, whose input a guest controls.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import test from "node:test";
 
-// Node takes a file *.js for a module only beside a package.json.
+// Node treats a *.js file as a module only if there is a package.json.
 const source = readFileSync(new URL("../../agent/daemon/ui/terminal.js", import.meta.url), "base64");
 const { Terminal } = await import(`data:text/javascript;base64,${source}`);
 

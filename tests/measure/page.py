@@ -1,4 +1,4 @@
-"""The page and `blixard status` with 300 hosts and 1,000 VMs. All agents and the browser share this machine."""
+"""Measures the web UI and `blixard status` with 300 hosts and 1,000 VMs. All agents and the browser share this machine."""
 
 import urllib.request
 from pathlib import Path
@@ -8,7 +8,7 @@ from crowd import Crowd
 
 time_limit(900)
 PAGES, SECONDS = 10, 20
-# Notes when the first frame with the hosts is drawn, and that with each newest event.
+# Records when the first frame with hosts is drawn, and when each newest event is drawn.
 WATCH = """
     const drawn = (note) => setTimeout(note);  // the page changes within a frame, and a timer runs after it
     window.events = {};
@@ -29,15 +29,15 @@ def timed(work):
 def opened(page):
     page.add_init_script(WATCH)
     link = crowd.link()
-    page.wait_for_timeout(2500)  # a new window of the browser takes both processors for a second or two
+    page.wait_for_timeout(2500)  # a new browser window uses both CPUs for a second or two
     page.goto(link)
-    page.wait_for_timeout(1500)  # Playwright's own looks would take a processor
+    page.wait_for_timeout(1500)  # Playwright's polling would use a CPU
     expect(page.locator(".tile")).to_have_count(300)
     return page
 
 
 def busy(each_second):
-    """The agent's processor time, in percent of one processor."""
+    """Returns the agent's CPU usage, in percent of one CPU."""
     def used():
         threads = Path(f"/proc/{crowd.processes[0].pid}/task").glob("*/schedstat")
         return sum(int(thread.read_text().split()[0]) for thread in threads)

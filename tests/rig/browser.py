@@ -1,4 +1,4 @@
-"""A real browser for scenarios: the Chromium in the PATH, without a window, driven by Playwright."""
+"""A real browser for scenarios: headless Chromium from the PATH, driven by Playwright."""
 
 import os
 import shutil
@@ -21,18 +21,18 @@ MAX_WAIT_MS = 1000 * int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "60"))
 
 
 class Browser:
-    """It ends with the rig."""
+    """A browser that exits with the rig."""
 
     def __init__(self) -> None:
-        # The whole browser draws a window of its own even when headless, on the processors that the cluster has, too.
+        # The full browser renders a window even when headless, on the CPUs that the cluster also uses.
         program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
         assert program, "there is no chromium in the PATH"
         self._browser = sync_playwright().start().chromium.launch(executable_path=program, args=["--no-proxy-server"])
-        self.errors: list[str] = []  # of the scripts of all pages, and what their security policy has stopped
+        self.errors: list[str] = []  # script errors and security policy violations of all pages
         expect.set_options(timeout=MAX_WAIT_MS)
 
     def page(self) -> Page:
-        """A blank page of somebody who has never been here."""
+        """Returns a blank page with no stored state."""
         page = self._browser.new_context(viewport=DESK, ignore_https_errors=True).new_page()
         page.set_default_timeout(MAX_WAIT_MS)
         page.on("pageerror", lambda error: self.errors.append(f"{error.stack}"))
@@ -40,7 +40,7 @@ class Browser:
         return page
 
     def sign_in(self, url: str, identity: str) -> Page:
-        """The page, for the user whose file has this text."""
+        """Opens the web UI as the user whose credentials file has this text."""
         page = self.page()
         page.goto(url)
         page.get_by_label("Password").fill(identity.split("Password:")[1].splitlines()[0])
@@ -50,7 +50,7 @@ class Browser:
 
 
 def photograph(page: Page, name: str, subject: str = "body") -> None:
-    """Checks that the view fits a phone, and that dark is another look. BLIXARD_PICTURES names a folder for pictures."""
+    """Checks that the view fits a phone and that the dark theme differs. Saves screenshots in BLIXARD_PICTURES."""
     folder, grounds = os.environ.get("BLIXARD_PICTURES"), set()
     for look in ["phone", "dark", "light"]:
         size = PHONE if look == "phone" else DESK
@@ -66,7 +66,7 @@ def photograph(page: Page, name: str, subject: str = "body") -> None:
 
 
 def weigh(page: Page) -> Callable[[], int]:
-    """A function that returns the bytes which this page has got over the network from now on, with headers."""
+    """Returns a function that counts the bytes this page receives from now on, including headers."""
     got: dict[str, int] = {}
 
     def add(request: str, more: int) -> None:

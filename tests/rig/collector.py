@@ -1,4 +1,4 @@
-"""A collector of traces for scenarios: takes OTLP over gRPC on the port in its argument, and prints each span as JSON."""
+"""A trace collector for scenarios. Accepts OTLP over gRPC on the given port, and prints each span as JSON."""
 
 import json
 import sys

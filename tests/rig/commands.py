@@ -1,4 +1,4 @@
-"""Shells in a host that run one command after the other: a new process for each would take a sixth of the processors."""
+"""Persistent shells that run commands in a host. A new process per command would use a sixth of the CPU time."""
 
 import os
 import select
@@ -10,21 +10,21 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
-# Each command ends with a NUL. `set -m` gives it a process group of its own; whatever it does to its shell ends with it.
+# Commands are NUL-terminated. `set -m` gives each its own process group; its changes to the shell do not persist.
 SERVE = """set -m
 while IFS= read -r -d '' command; do
   (set -euo pipefail; eval "$command") </dev/null >&{0} 2>&{1} {0}>&- {1}>&-
   echo $?
 done"""
-GRACE = 1.0  # between the two signals that end a command
-GONE = 137  # the exit status of a command whose host went off
+GRACE = 1.0  # seconds between the two signals that terminate a command
+GONE = 137  # the exit status of a command whose host was powered off
 
 
 class Shell:
     """One shell of a host."""
 
     def __init__(self, enter: list[str], join: Callable[[], None]) -> None:
-        """`enter` stands before a command that runs in the host; a process that calls `join` stops when the host does."""
+        """`enter` is the prefix that runs a command in the host. A process that calls `join` stops with the host."""
         self._stdout, self._stderr = _buffer(), _buffer()
         outputs = [self._stdout.fileno(), self._stderr.fileno()]
         argv = [*enter, "SYSTEMD_PAGER=", "bash", "-c", SERVE.format(*outputs)]
@@ -32,7 +32,7 @@ class Shell:
                                          bufsize=0, pass_fds=outputs, preexec_fn=join)
 
     def run(self, command: str, timeout: float | None) -> tuple[int, str, str] | None:
-        """Exit status (124 on timeout), standard output and standard error; nothing if it can't even be ended."""
+        """Returns the exit status (124 on timeout), standard output and standard error, or None if it cannot be killed."""
         for output in (self._stdout, self._stderr):
             output.seek(0)  # for the command, too
             output.truncate()
@@ -47,10 +47,10 @@ class Shell:
         return None if status is None else (status, _text(self._stdout), _text(self._stderr))
 
     def _end(self) -> int | None:
-        """Ends the command that runs."""
+        """Terminates the running command."""
         for kind in (signal.SIGTERM, signal.SIGKILL):
             for process in _children(self._process.pid):
-                with suppress(ProcessLookupError):  # it has just ended
+                with suppress(ProcessLookupError):  # it has just exited
                     os.killpg(process, kind)
             if self._status(GRACE) is not None:
                 return 124
@@ -63,7 +63,7 @@ class Shell:
         return int(self._process.stdout.readline() or GONE)
 
     def close(self) -> None:
-        """The shell ends once its command has, if one runs."""
+        """Makes the shell exit after its current command, if any."""
         for stream in (self._process.stdin, self._process.stdout, self._stdout, self._stderr):
             if stream:
                 stream.close()
@@ -79,13 +79,13 @@ def _text(output: IO[bytes]) -> str:
 
 
 def _children(process: int) -> list[int]:
-    """Those that the kernel says are a process's; it tells no quicker way everywhere."""
+    """Returns a process's children. The kernel has no faster interface that is always available."""
     found = []
     for at in Path("/proc").glob("[0-9]*/stat"):
         try:
             parent = int(at.read_text().rpartition(")")[2].split()[1])
         except OSError:
-            continue  # it has just ended
+            continue  # it has just exited
         if parent == process:
             found.append(int(at.parent.name))
     return found

@@ -20,7 +20,7 @@ from host import RUN
 from install import SECRET, agent_binary, example
 
 SERVERS = 3
-# All come from one address, of which a server takes only so many strangers at a time.
+# All hosts connect from one address, and a server limits the unauthenticated connections per address.
 JOIN_AT_ONCE = 10
 STALL_TIMEOUT = 60  # seconds
 KINDS = ["api", "build", "cache", "git", "mail", "proxy", "queue", "search", "shop", "web"]
@@ -39,7 +39,7 @@ def rack(number: int) -> str:
 
 
 class Crowd:
-    """Each server is a process, and so is the last host, which can be lost. Another process has all other hosts."""
+    """Each server is a process, as is the last host, so that it can be killed. One more process runs all other hosts."""
 
     def __init__(self, hosts: int) -> None:
         _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -123,7 +123,7 @@ class Crowd:
         return dict(json.loads(said or "{}"))
 
     def declare(self, instances: int) -> None:
-        """Has so many instances run: five replicas of each VM, in several sizes."""
+        """Starts this many instances: five replicas of each VM, in several sizes."""
         vms = {}
         for number in range(instances // 5):
             vm, vcpus = f"{KINDS[number % len(KINDS)]}{number // len(KINDS)}", [1, 1, 2, 1, 2, 6, 1][number % 7]
@@ -135,7 +135,7 @@ class Crowd:
         self._await_count("running VMs", instances, lambda status: sum(vm["state"] == "running" for vm in status["vms"]))
 
     def link(self, host: int = 0) -> str:
-        """The link of a `blixard web` on this host, which runs on."""
+        """Starts `blixard web` on this host, leaves it running and returns its link."""
         serving = subprocess.Popen(self.command("web", host=host), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
         assert serving.stdout
         return str(serving.stdout.readline().decode().strip())

@@ -1,4 +1,4 @@
-"""Runs many scenarios: side by side, since they mostly wait, and those that measure time with nothing beside them."""
+"""Runs scenarios in parallel, because they mostly wait. Scenarios that measure time run alone."""
 
 import json
 import os
@@ -10,7 +10,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from cache import CACHE
 from install import instances, script
 
-# Scenario → why nothing may run beside it.
+# Scenario → why it must run alone.
 ALONE = {
     "a_host_that_is_cut_off_stops_in_time": "it measures how soon a fence stops VMs",
     "an_agent_that_does_nothing_loses_its_vms": "it measures leases",
@@ -18,12 +18,12 @@ ALONE = {
     "the_fence_needs_nobody": "it measures how soon a fence stops VMs",
     "what_was_answered_is_linearizable": "its clients ask as often as the processors allow",
 }
-# Scenario → the number of usual guests that take as much of the processors. Its own boot; others go on from a saved one.
+# Scenario → its CPU cost in ordinary guests. These scenarios boot their guests; others resume from a snapshot.
 BOOTING = {"a_guest_keeps_its_small_files": 3, "a_running_vms_volumes_are_backed_up_and_restored": 3,
            "a_vm_of_microvm_nix_moves_in": 3, "a_vm_that_shares_the_store_fails_over": 3,
            "a_vm_uses_a_directory_of_its_host": 3,
            "the_docs_examples_run": 2, "the_page_shows_300_hosts": 4}
-# Guests, and the hosts that they are on, share the processors: 2 on each leave a third of the time idle, 3.5 a tenth.
+# Guests and their hosts share the CPUs: 2 guests per CPU leave a third of the time idle, and 3.5 leave a tenth.
 GUESTS_AT_ONCE = int(os.environ.get("BLIXARD_GUESTS", 3 * (os.cpu_count() or 1)))
 LAST_RUN = CACHE / "last-run.json"  # scenario → whether it passed, and the seconds that it took
 SHOWN_LINES = 40, 160  # at the start, which has the failure, and at the end
@@ -32,11 +32,11 @@ Result = tuple[bool, float]
 
 
 def run_all(claims: list[str]) -> list[str]:
-    """The scenarios that failed. Each is reported when it ends; one that failed last time comes first."""
+    """Returns the failed scenarios. Each is reported when it finishes. Those that failed last time run first."""
     last: dict[str, Result] = json.loads(LAST_RUN.read_text()) if LAST_RUN.exists() else {}
 
     def urgency(claim: str) -> tuple[bool, int, float]:
-        # Of one that never ran here it is only known how much it does.
+        # For a scenario that has never run here, only its size is known.
         passed, seconds = last.get(claim, (True, float(script(claim).stat().st_size)))
         return passed, -_guests(claim), -seconds  # small and short ones fill the gaps
 
@@ -48,7 +48,7 @@ def run_all(claims: list[str]) -> list[str]:
 
 
 def _run_side_by_side(claims: list[str]) -> dict[str, Result]:
-    """A scenario begins once its guests fit in. Smaller ones may begin before one that needs more room."""
+    """A scenario starts once there is capacity for its guests. Smaller scenarios may start before a larger one."""
     results: dict[str, Result] = {}
     waiting, running = {claim: _guests(claim) for claim in claims}, dict[Future[Result], tuple[str, int]]()
     with ThreadPoolExecutor(GUESTS_AT_ONCE) as pool:
@@ -64,7 +64,7 @@ def _run_side_by_side(claims: list[str]) -> dict[str, Result]:
 
 
 def _guests(claim: str) -> int:
-    """How many guests a scenario boots to begin with; at least one, since hosts need time, too."""
+    """Returns the number of guests that a scenario boots initially; at least one, because hosts also use CPU time."""
     return min(BOOTING.get(claim, max(len(instances(claim)), 1)), GUESTS_AT_ONCE)
 
 

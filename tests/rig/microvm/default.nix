@@ -1,16 +1,16 @@
 # Real microVMs without nixpkgs: a runner for each guest, with the runner contract of microvm.nix.
 #
 #   bin/microvm-run        becomes the hypervisor; sockets are relative to the working directory
-#   bin/microvm-shutdown   asks the guest to stop and returns once it has
-#   bin/tap-up, tap-down   there as in microvm.nix, for hosts that use them
+#   bin/microvm-shutdown   requests a guest shutdown and waits for it
+#   bin/tap-up, tap-down   as in microvm.nix, for hosts that use them
 #   share/microvm/         hypervisor, tap-interfaces, tap-flags, system
 #
-# QEMU emulates the processor (TCG) even where there is KVM, so that a test does the same everywhere.
+# QEMU emulates the CPU (TCG) even if KVM is available, so that a test behaves the same everywhere.
 {
   # Directories of programs: busybox, dropbear, kernel, qemu, socat (see ../image.py).
   parts,
-  # { <instance> = { address, mac, tap, memoryMiB, observer, share, disks }; }: observer is a socket that it is connected to while
-  # it lives, share a directory of the host, or "", and disks the number of its volumes
+  # { <instance> = { address, mac, tap, memoryMiB, observer, share, disks }; }: observer is a socket that stays connected while
+  # the guest runs, share is a host directory or "", and disks is the number of volumes.
   guests,
 }:
 let
@@ -47,7 +47,7 @@ let
       }
     );
 
-  # Names sorted, no times, no inode numbers: the same bytes at each build.
+  # Sorted names, no timestamps and no inode numbers make the build reproducible.
   initrd = build "guest-initrd" { } ''
     mkdir -p root/bin root/etc/acpi/PWRF root/proc root/sys root/dev root/tmp root/var/log root/www
     cp ${busybox}/bin/busybox root/bin/busybox
@@ -70,19 +70,19 @@ let
     find . | sort | cpio -o -H newc -R 0:0 --ignore-devno --renumber-inodes | gzip -n -1 > $out/initrd
   '';
 
-  # The system inside, which here is the same for all guests: it says in /www/system that it was switched to.
+  # The guest system, which is the same for all guests. A switch to it is recorded in /www/system.
   system = build "guest-system" { } ''
     mkdir -p $out/bin
     printf '#!/bin/sh\necho first > /www/system\n' > $out/bin/switch-to-configuration
     chmod 555 $out/bin/switch-to-configuration
   '';
 
-  # The guest that QEMU emulates: what differs from one to the next, it reads from the file opt/vm of its firmware.
+  # The emulated guest. It reads its per-instance settings from the firmware file opt/vm.
   #
-  # Its clocks count its instructions (-icount), since it measures one of them by another as it boots: on a machine with more
-  # to do, the guest would wait between the two, and afterwards for timers that are far too late or never done. The
-  # time-stamp counter goes at 1 GHz then, which a guest without PIT must be told. A guest whose processor says that its timer
-  # never sleeps (arat) stops its tick when it has nothing to do, and takes a tenth of the processor time.
+  # Its clocks count instructions (-icount), because it calibrates one clock against another at boot. On a loaded machine,
+  # the calibration would be wrong, and timers would fire far too late or never. The time-stamp counter then runs at
+  # 1 GHz, which must be passed to a guest without a PIT. If the CPU reports an always-running timer (arat), an idle guest
+  # stops its tick and uses a tenth of the CPU time.
   machine =
     memoryMiB: parameters:
     let
@@ -99,17 +99,17 @@ let
         -chardev stdio,id=stdio,signal=off -serial chardev:stdio -device virtio-rng-device -device i8042 \
         -device virtio-net-device,netdev=net0'';
 
-  # `is` is the text in opt/vm. It has one length, since that of a saved machine can't change.
+  # `is` is the text in opt/vm. Its length is fixed, because it cannot change in a VM snapshot.
   firmware = is: ''-fw_cfg "name=opt/vm,string=$(printf %-100s "${is}")"'';
 
-  # The disk with the key of this run, which is no disk here: a saved machine keeps those that it has.
+  # The disk with this run's key is not a real disk here, because the disks of a VM snapshot cannot change.
   login = "-fw_cfg name=opt/io.systemd.credentials/blixard-login,file=login.pub";
   noLogin = "printf '%4095s\\n' > login.pub";
   credentials = "-fw_cfg name=opt/credentials,file=credentials.disk";
   noCredentials = "rm -f credentials.disk; printf '%8191s\\n' > credentials.disk";
 
-  # A boot takes an emulated processor four seconds. So one guest has booted here until it wants to know which one it is, and
-  # all others go on from there.
+  # An emulated boot takes four seconds. So one guest boots here until it needs its identity, and all other guests resume
+  # from that snapshot.
   booted =
     memoryMiB:
     build "guest-booted" { } ''
@@ -144,7 +144,7 @@ let
       disks,
     }:
     let
-      # The daemon of a share maps the guest's memory.
+      # The virtiofs daemon maps the guest's memory.
       shared =
         "-object memory-backend-memfd,id=memory,size=${toString memoryMiB}M,share=on -machine memory-backend=memory "
         + "-global virtio-mmio.force-legacy=false "
@@ -155,13 +155,13 @@ let
         "-drive id=disk${number},format=raw,file=disk${number}.img,if=none,discard=unmap "
         + "-device virtio-blk-device,drive=disk${number} ";
       devices = builtins.concatStringsSep "" (map disk numbers) + (if share == "" then "" else shared);
-      # No saved machine has such devices: one with any boots.
+      # The snapshot has no such devices, so a guest with any of them boots normally.
       begins = if devices == "" then "-incoming fd:9 9< ${booted memoryMiB}/state" else devices;
     in
     ''
       #!/bin/sh
       set -eu
-      # Where it is to say itself that it is up, it is up once it answers. As with microvm.nix, who says so ends at once.
+      # If boot notification is enabled, notify once the guest responds. As with microvm.nix, the notifier exits immediately.
       if [ -n "''${NOTIFY_SOCKET-}" ]; then
         {
           until printf 'GET / HTTP/1.0\r\n\r\n' | ${socat}/bin/socat -t 2 - TCP4:${address}:80,connect-timeout=1 2> /dev/null |
@@ -182,7 +182,7 @@ let
         -chardev socket,id=observer,path=${observer} ${begins}
     '';
 
-  # -t: under systemd standard input ends at once, and socat is to wait for the guest all the same.
+  # -t: under systemd, standard input is at EOF immediately, but socat must still wait for the guest.
   shutdown = instance: ''
     #!/bin/sh
     [ -S ${instance}.sock ] || exit 0

@@ -1,4 +1,4 @@
-# `web` runs on alpha, whose disk becomes full, and `db` doesn't. It is manual: it goes on without alpha's agent.
+# `web` runs on alpha, whose disk fills up, and `db` does not. Failover is manual: `web` keeps running without alpha's agent.
 { cluster }:
 let
   disk = size: { services.blixard.settings.node.labels.disk = size; };

@@ -1,4 +1,4 @@
-"""Hosts whose addresses change stay in their cluster, and status names a server that the leader can't reach."""
+"""Hosts whose addresses change stay in their cluster, and status reports a server that the leader cannot reach."""
 
 hosts = [alpha, beta, gamma]
 
@@ -18,7 +18,7 @@ def addresses():
     return sorted(node["address"] for node in status(alpha)["nodes"])
 
 
-with subtest("a host gets another address, and its own configuration alone says so"):
+with subtest("a host's address changes, and only its own configuration is updated"):
     start_all()
     founded = wait_for_cluster(hosts)
     wait_for_health(alpha)
@@ -29,7 +29,7 @@ with subtest("a host gets another address, and its own configuration alone says 
     wait_for_cluster(hosts)
     wait_for_health(alpha)
 
-with subtest("nobody can reach a server that reaches all others, and status says so"):
+with subtest("status reports a server that reaches all others but is itself unreachable"):
     leader = named(hosts, wait_for_cluster(hosts)["leader"])
     deaf = next(host for host in [alpha, beta] if host is not leader)
     deaf.succeed(
@@ -45,7 +45,7 @@ with subtest("nobody can reach a server that reaches all others, and status says
     deaf.succeed("cp /run/config.toml /etc/blixard/config.toml", "systemctl restart blixard.service")
     wait_for_health(alpha)
 
-with subtest("all get other addresses at once, and find each other by their configurations"):
+with subtest("all addresses change at once, and the hosts find each other through their configurations"):
     for host in hosts:
         host.succeed("systemctl stop blixard.service")
     for host, old, new in [(alpha, 1, 51), (beta, 2, 52), (gamma, 43, 53)]:

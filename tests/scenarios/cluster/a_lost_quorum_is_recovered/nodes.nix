@@ -1,4 +1,4 @@
-# Manual: what these hosts run goes on without their agents, and stays theirs.
+# Manual failover: the VMs keep running without their agents, and stay on their hosts.
 { cluster }:
 cluster {
   hosts = {

@@ -1,6 +1,6 @@
-"""docs/getting-started.md, word for word: its commands run in order, on a computer and three hosts, and print what it says.
+"""Runs the commands of docs/getting-started.md verbatim, on a workstation and three hosts, and checks their output.
 
-Only `nixos-rebuild` is a stand-in: it brings to a host the files that the module has rendered from the template.
+Only `nixos-rebuild` is a stand-in: it installs on a host the files that the module rendered from the template.
 """
 
 import re
@@ -12,10 +12,10 @@ from install import TESTS
 
 HERE = TESTS / "scenarios/docs/getting_started_works_as_written"
 TEMPLATE = TESTS.parent / "hosts"
-# The rig's network has another number than the page's.
+# The rig's subnet differs from the one in the docs.
 PAGE = (TESTS.parent / "docs/getting-started.md").read_text().replace("10.0.0.", "192.168.1.")
 
-# Files below a host's root that a switch to the flake's system brings.
+# Files that a switch to the flake's system installs, relative to a host's root.
 BROUGHT = ["etc/blixard", "etc/systemd/system/blixard*", "etc/systemd/system/*.wants/blixard*", "usr/local/bin/blixard*"]
 
 hosts = [alpha, beta, gamma]
@@ -29,12 +29,12 @@ esac
 shift
 exec python3 {TESTS}/rig --shell $host "$*"
 """,
-    # The rig's guests greet in other words.
+    # The rig's guests respond with a different greeting.
     "curl": r"""python3 -c 'import sys, urllib.request as web
 print(web.urlopen(sys.argv[1], timeout=2).read().decode())' "$1" |
 sed -n 's/\(.*\) answers, boot .*/hello from \1/p'
 """,
-    # A flake has only the files that git knows.
+    # A flake contains only the files that git tracks.
     "git": """case "$*" in
 "init") mkdir -p .git/known ;;
 "add .") cp -- *.nix .git/known ;;
@@ -72,7 +72,7 @@ def take_away(host):
 
 
 def run(commands):
-    """Whether a block of commands succeeds in the reader's folder, and what it prints."""
+    """Runs a block of commands in the reader's directory. Returns whether it succeeded, and its output."""
     path = f"{computer}/bin:{os.environ['PATH']}"
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", commands], cwd=computer, env=os.environ | {"PATH": path}, text=True, check=False,
@@ -82,7 +82,7 @@ def run(commands):
 
 
 def shape(text):
-    """Its lines without names, times and numbers, and in no order: these differ from one cluster to the next."""
+    """Returns the lines without names, times, numbers or order, which differ between clusters."""
     text = re.sub(r"(?<=^cluster )\w+", "ID", text)
     text = re.sub(r"\b(alpha|beta|gamma)\b", "HOST", text)
     text = re.sub(r"\b\d+[smhd]?( \d+[smhd])?\b", "N", text)
@@ -90,7 +90,7 @@ def shape(text):
 
 
 def follow(prose):
-    """Do by hand whatever the page asks for between two blocks."""
+    """Performs the manual steps that the page describes between two blocks."""
     global lost
     if "Cut the power to the host that runs `web-0`" in prose:
         lost = wait_for_vm(hosts, "web-0")
@@ -113,7 +113,7 @@ with subtest("three hosts without Blixard"):
 lost = None
 proses, kinds, texts = (re.split(r"^```(\w+)\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)[n::3] for n in range(3))
 for number, (prose, kind, text) in enumerate(zip(proses, kinds, texts, strict=False)):
-    if kind == "text":  # was looked at with the commands before it
+    if kind == "text":  # already checked with the preceding commands
         continue
     title = re.findall(r"^#+ (.*)$", "".join(proses[: number + 1]), re.MULTILINE)[-1]
     with subtest(f"{title}: {text.splitlines()[0]}"):

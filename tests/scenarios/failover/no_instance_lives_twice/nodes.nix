@@ -1,4 +1,4 @@
-# So many hosts that two may be lost at once without a brake.
+# Enough hosts that losing two at once does not pause failover.
 { cluster }:
 let
   worker.services.blixard.settings.node.role = "worker";

@@ -1,18 +1,18 @@
-"""A host runs a command in its guest to learn whether that is ready, and finds the guest by itself."""
+"""A host runs a readiness command in its guest, and discovers the guest's address itself."""
 
 
 def web():
     return row(status(alpha)["vms"], "instance", "web-0")
 
 
-with subtest("a VM is starting for as long as its command fails, and the reason is said"):
+with subtest("a VM stays in starting while its command fails, and the reason is reported"):
     start_all()
     wait_for_cluster([alpha])
     failed = "exec:test -e /run-here failed with exit status 1"
     seen = wait_for("the exit status", web, lambda vm: failed in (vm.get("reason") or ""))
     assert seen["state"] == "starting", seen
 
-with subtest("it runs once its command succeeds"):
+with subtest("the VM is running once its command succeeds"):
     alpha.succeed("blixard ssh web touch /run-here", timeout=MAX_WAIT)
     wait_for_state(alpha, "web-0", "running")
     wait_for_health(alpha)
@@ -24,7 +24,7 @@ with subtest("all checks share one connection"):
     wait_for_state(alpha, "web-0", "unready")
     assert alpha.succeed(connections).split() == [shared]
 
-with subtest("the key is another one after each start"):
+with subtest("the key changes with each start"):
     key = "cat /run/blixard/vms/web-0.login"
     before = alpha.succeed(key)
     alpha.succeed("systemd-run blixard vm restart web-0")  # it waits until the VM runs

@@ -1,4 +1,4 @@
-"""A VM starts with the secrets that its host has in files, and not without; none of them gets to a disk or a log."""
+"""A VM starts only if its host has its secret files. No secret is written to a disk or a log."""
 
 SECRET = "hunter2-of-alpha"
 
@@ -12,7 +12,7 @@ def refusals():
     return int(counted[1])
 
 
-with subtest("a VM whose host lacks a secret doesn't start, and the reason is said"):
+with subtest("a VM whose host lacks a secret does not start, and the reason is reported"):
     start_all()
     wait_for_cluster([alpha])
     runner = alpha.succeed("ls -d /nix/store/*-microvm-qemu-db-0").strip()
@@ -23,9 +23,9 @@ with subtest("a VM whose host lacks a secret doesn't start, and the reason is sa
     wait_for("the reason", db, lambda vm: "see `blixard logs db-0`" in (vm.get("reason") or ""))
     assert "that the VM user can read it" in alpha.succeed("blixard logs db-0")
 
-with subtest("it starts once the host has it, and the guest sees it"):
+with subtest("the VM starts once the host has the secret, and the guest can read it"):
     alpha.succeed(f"mkdir -m 751 /run/secrets && umask 077 && printf {SECRET} > /run/secrets/db-password")
-    # Whoever may create VMs chooses the runner, and must not get at files of root's.
+    # A user who may create VMs chooses the runner, and must not gain access to root's files.
     before = refusals()
     wait_for("another start that is refused", refusals, lambda now: now > before)
     alpha.succeed("chown blixard-vm /run/secrets/db-password")
@@ -35,7 +35,7 @@ with subtest("it starts once the host has it, and the guest sees it"):
     assert kind == "blixard-credentials" and secret == "db-password" and len(rest) == 1, disk
     assert alpha.succeed(f"echo {rest[0]} | base64 --decode") == SECRET
 
-with subtest("it is neither on a disk nor in the journal"):
+with subtest("the secret is neither on a disk nor in the journal"):
     for text in (SECRET, rest[0]):
         assert alpha.execute(f"grep --recursive --quiet {text} /var/lib/blixard /nix/store")[0] != 0
         assert alpha.execute(f"journalctl --output cat | grep --quiet {text}")[0] != 0

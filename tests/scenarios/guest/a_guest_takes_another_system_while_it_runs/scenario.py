@@ -1,10 +1,10 @@
-"""A guest that sees its host's store takes a changed system while it runs; where more has changed, its VM restarts."""
+"""A guest that shares its host's store switches to a new system live. If more has changed, its VM restarts."""
 
 PROGRAM = "bin/switch-to-configuration"
 
 
 def change_system(wanted, script, also="true", dns=None):
-    """The manifest with a runner whose guest has another system, which is switched to by this script."""
+    """Returns the manifest with a runner whose guest has a new system, which this script activates."""
     [runner] = wanted["vms"]["web"]["runners"]
     system = alpha.succeed(
         "rm -rf /run/system && mkdir -p /run/system/bin",
@@ -26,7 +26,7 @@ def page():
 
 
 def update(wanted, action, why):
-    """Checks the plan, and applies it: until the update is over, and the guest answers."""
+    """Checks and applies the plan, then waits until the update is complete and the guest responds."""
     alpha.succeed(f"echo '{json.dumps(wanted)}' > /run/planned.json")
     planned = alpha.succeed("blixard plan /run/planned.json").splitlines()[1]
     assert planned.split()[0] == action and why in planned, planned
@@ -38,7 +38,7 @@ def update(wanted, action, why):
     wait_for_vm([alpha], "web-0")
 
 
-with subtest("a VM whose guest has another system runs on"):
+with subtest("a VM keeps running when only its guest system changes"):
     start_all()
     wait_for_cluster([alpha])
     wait_for_vm([alpha], "web-0")
@@ -55,20 +55,20 @@ with subtest("a VM whose guest has another system runs on"):
     roots = alpha.succeed("cd /nix/var/nix/gcroots/blixard && readlink booted_web-0 web-0").split()
     assert roots == first["vms"]["web"]["runners"] + second["vms"]["web"]["runners"], "its kernel's modules are in the first"
 
-with subtest("it restarts if its kernel has other parameters, too"):
+with subtest("the VM restarts if its kernel parameters change too"):
     third = change_system(first, "echo third > /www/system", also="sed -i 's/panic=-1/panic=-1 debug/' bin/microvm-run")
     update(third, "restart", "the kernel or their settings have changed")
     assert process(alpha, "web-0") != before
     assert page() == "", "it has booted"
     alpha.succeed("journalctl --unit blixard | grep 'the kernel or their settings have changed'")
 
-with subtest("it restarts for another DNS server, which a switch would not apply"):
+with subtest("the VM restarts for a new DNS server, which a switch would not apply"):
     before = process(alpha, "web-0")
     fourth = change_system(third, "echo fourth > /www/system", dns="10.0.0.53")
     update(fourth, "restart", "DNS")
     assert process(alpha, "web-0") != before
 
-with subtest("it restarts if its host cannot log in: that says nothing about the new system"):
+with subtest("the VM restarts if its host cannot log in, which is not a failure of the new system"):
     before = process(alpha, "web-0")
     alpha.succeed("blixard ssh web rm /root/.ssh/authorized_keys", timeout=MAX_WAIT)
     fifth = change_system(fourth, "echo fifth > /www/system", dns="10.0.0.53")

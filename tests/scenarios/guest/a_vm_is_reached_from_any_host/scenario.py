@@ -1,15 +1,15 @@
-"""A VM's log and console are there on any host, and go on when the VM gets to another one."""
+"""A VM's log and console are available on any host, and continue when the VM moves."""
 
 hosts = [alpha, beta, gamma]
 
 
 def lines(host, arguments):
-    """The lines that the command prints, each with its host."""
+    """Returns the lines that the command prints, each with its host."""
     printed = host.succeed(f"blixard logs {arguments} --json", timeout=MAX_WAIT).splitlines()
     return [json.loads(line) for line in printed]
 
 
-with subtest("a host where the VM doesn't run prints what the guest has written"):
+with subtest("a host that does not run the VM prints the guest's output"):
     start_all()
     wait_for_cluster(hosts)
     first = wait_for_vm(hosts, "web-0")
@@ -20,7 +20,7 @@ with subtest("a host where the VM doesn't run prints what the guest has written"
     assert f"web-0 on {first.name}  " in reader.succeed("blixard logs web-0")
     assert "there is no VM nobody" in reader.fail("blixard logs nobody 2>&1")
 
-with subtest("a console is open to several people at once, and what is typed goes to the guest"):
+with subtest("several users share a console, and their input reaches the guest"):
     for host in [reader, first]:
         host.succeed(
             "mkfifo /run/keys",
@@ -33,12 +33,12 @@ with subtest("a console is open to several people at once, and what is typed goe
     reader.succeed("printf '\\035' > /run/keys")
     reader.wait_until_fails("systemctl is-active console")
 
-with subtest("consoles outlive the service that has them"):
+with subtest("consoles survive a restart of their service"):
     first.succeed("systemctl kill --signal=KILL blixard-consoles")
     again = "echo 'echo $((6 * 8))$((6 * 8))' | blixard console web-0 | grep --text 4848"
     first.wait_until_succeeds(again, timeout=MAX_WAIT)
 
-with subtest("a port of the guest is reached through the cluster, and its use is known"):
+with subtest("a guest port is reachable through the cluster, and the access is recorded"):
     asked = reader.succeed("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | blixard way web-0 80")
     assert "web-0 answers" in asked, asked
     assert "cannot connect to web-0 at" in reader.fail("blixard way web-0 81 2>&1 < /dev/null")
@@ -54,7 +54,7 @@ with subtest("the cluster logs in to its guests, with a key for each start"):
     assert first.succeed("blixard ssh root@web -- cat /etc/passwd", timeout=MAX_WAIT).startswith("root:")
     assert reader.fail("ls /run/blixard/vms/*.login 2>&1")
 
-with subtest("a log that is followed goes on where the VM is moved to"):
+with subtest("a followed log continues after the VM moves"):
     reader.succeed("systemd-run --unit follow --property StandardOutput=file:/run/followed blixard logs web --follow --json")
     reader.succeed(f"blixard vm move web-0 --to {other.name}", timeout=MAX_WAIT)
     wait_for(
@@ -67,7 +67,7 @@ with subtest("a log that is followed goes on where the VM is moved to"):
     assert {line["node"] for line in seen} == {first.name, other.name}, seen
     assert [line["at"] for line in seen] == sorted(line["at"] for line in seen)
 
-with subtest("a host that can't be asked is named, and the others' lines are printed"):
+with subtest("an unreachable host is reported, and the other hosts' lines are printed"):
     first.succeed("systemctl stop blixard.service")
     status_of, said = reader.execute("blixard logs web --since 1h 2>&1", timeout=MAX_WAIT)
     assert status_of == 1 and f"logs from {first.name} are missing" in said, said

@@ -1,11 +1,11 @@
-"""A changed VM is updated one replica after the other, while clients see all but one answer; one that fails goes back."""
+"""A rolling update replaces one replica at a time while the others respond. A failed update is rolled back."""
 
 hosts = [alpha, beta, gamma]
 instances = ["web-0", "web-1", "web-2"]
 
 
 def change(wanted, how):
-    """The manifest with other runners of the VM, which every host has."""
+    """Returns the manifest with different runners for the VM, which every host has."""
     runners = wanted["vms"]["web"]["runners"]
     changed = [{add_changed_runner(host, runner, how) for host in hosts} for runner in runners]
     return wanted | {"vms": {"web": wanted["vms"]["web"] | {"runners": [runner for (runner,) in changed]}}}
@@ -32,7 +32,7 @@ with subtest("three hosts with a replica each, and a client"):
     clients = Clients(instances)
     first = manifest(alpha)
 
-with subtest("a changed VM is updated, and no two replicas are away at once"):
+with subtest("a changed VM is updated, and no two replicas are down at once"):
     second = change(first, "echo second > share/microvm/note")
     apply(alpha, second)
     assert row(status(alpha)["updates"], "vm", "web")["state"] == "going"
@@ -44,7 +44,7 @@ with subtest("a changed VM is updated, and no two replicas are away at once"):
     earlier = alpha.succeed("readlink /nix/var/nix/gcroots/blixard/earlier/*").split()
     assert len(earlier) == 1 and earlier[0] in first["vms"]["web"]["runners"], "it could go back without a substituter"
 
-with subtest("of a guest that fails, one replica is tried, and goes back"):
+with subtest("a failing guest is tried on one replica, which is rolled back"):
     broken = change(first, "printf '#!/bin/sh\\nexit 7\\n' > bin/microvm-run")
     apply(alpha, broken)
     wait_for(
@@ -58,7 +58,7 @@ with subtest("of a guest that fails, one replica is tried, and goes back"):
     assert "web-0 exited 3 times" in problem and "blixard vm update web" in problem, problem
     assert events()[2:] == ["updating", "returning", "returned"]
 
-with subtest("a person takes the whole update back"):
+with subtest("an operator rolls back the whole update"):
     apply(alpha, second)
     wait_for_health(alpha)
     beta.succeed("blixard vm rollback web")
@@ -66,6 +66,6 @@ with subtest("a person takes the whole update back"):
     wait_for("the end of it", lambda: row(status(alpha)["updates"], "vm", "web"), lambda seen: seen["state"] == "returned")
     wait_for_health(alpha)
 
-with subtest("no two replicas were away at once all the while"):
+with subtest("no two replicas were ever down at once"):
     assert (at_once := clients.end()) == [], at_once
     assert all(clients.unanswered.values()), "one was never updated"

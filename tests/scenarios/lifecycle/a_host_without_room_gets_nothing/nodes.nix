@@ -1,4 +1,4 @@
-# `web` fits on gamma alone, and `huge` on no host: 512 MiB of each host's memory are kept for itself.
+# `web` fits only on gamma, and `huge` on no host: each host reserves 512 MiB of memory.
 { cluster }:
 let
   small.services.blixard.settings.resources.memory_mib = 640;

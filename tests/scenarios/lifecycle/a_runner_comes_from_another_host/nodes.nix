@@ -1,4 +1,4 @@
-# delta is a worker, and has the runners of no VM but those that are pinned to it.
+# delta is a worker, and has only the runners of the VMs that are pinned to it.
 { cluster }:
 cluster {
   hosts = {

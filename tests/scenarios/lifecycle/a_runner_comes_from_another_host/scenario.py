@@ -1,11 +1,11 @@
-"""A host whose system lacks the runner of a VM gets it from another host, also after a loss, and no cache is asked."""
+"""A host that lacks a VM's runner fetches it from another host, also on failover, without using a binary cache."""
 
 import shlex
 
 servers = [alpha, beta, gamma]
 LIST = "/etc/blixard/store-paths"
 
-# A runner that needs another path of the store.
+# A runner that depends on another store path.
 BUILD = """
 { name }: derivation {
   inherit name;
@@ -49,7 +49,7 @@ with subtest("a VM runs on a host that has its runner"):
         alpha.succeed(f"blixard node cordon {host.name}")
     create(alpha, "idle", runner)
 
-with subtest("a copy whose hash isn't the listed one gets into no store"):
+with subtest("a copy with the wrong hash is not added to any store"):
     right = listed(alpha, runner)
     digest = right.splitlines()[1]
     delta.succeed(f"echo {shlex.quote(right.replace(digest, digest[::-1]))} > {LIST}", "blixard node uncordon delta")
@@ -57,7 +57,7 @@ with subtest("a copy whose hash isn't the listed one gets into no store"):
     wait_for("delta to refuse the copy", lambda: reason(beta, "idle-0"), lambda said: "hash mismatch" in said)
     delta.fail(f"nix-store --check-validity {runner}")
 
-with subtest("the lost host's VM runs where its runner wasn't, by a copy from the other host that has it"):
+with subtest("the VM fails over to a host that fetches its runner from a surviving host"):
     delta.succeed(f"echo {shlex.quote(right)} > {LIST}")
     wait_for_state(delta, "idle-0", "running")
     assert is_active(delta, "idle-0")
@@ -65,7 +65,7 @@ with subtest("the lost host's VM runs where its runner wasn't, by a copy from th
     delta.fail("test -e /var/lib/blixard/incoming")
     gamma.fail(f"nix-store --check-validity {runner}")
 
-with subtest("a VM that runs isn't stopped to go elsewhere before its runner is there"):
+with subtest("a running VM is not stopped for a move until the target has its runner"):
     delta.succeed("blixard node cordon delta", "blixard node uncordon beta")
     runner = build(beta, "other")
     create(beta, "other", runner)
@@ -78,7 +78,7 @@ with subtest("a VM that runs isn't stopped to go elsewhere before its runner is 
     delta.wait_until_succeeds("systemctl is-active blixard-auto@other-0.service", timeout=MAX_WAIT)
     assert not is_active(beta, "other-0")
 
-with subtest("nor is it moved to a host that can't get it"):
+with subtest("the VM is not moved to a host that cannot fetch its runner"):
     beta.succeed("blixard node uncordon beta", "blixard node cordon delta")
     create(beta, "lone", build(beta, "lone"))
     beta.succeed("blixard node uncordon delta")

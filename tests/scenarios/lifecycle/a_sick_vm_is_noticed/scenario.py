@@ -1,8 +1,8 @@
-"""A VM is restarted once its guest is silent, but not while it is paused. One that ends again and again waits, and moves."""
+"""An unresponsive VM is restarted, unless it is paused. A VM in a crash loop backs off and moves to another host."""
 
 hosts = [alpha, beta, gamma]
 
-# A runner whose VM ends at once.
+# A runner whose VM exits immediately.
 ENDS = "printf '#!/bin/sh\\necho last words; exit 3\\n' > bin/microvm-run; rm -f share/microvm/tap-interfaces"
 
 
@@ -10,7 +10,7 @@ def shown(instance):
     return row(status(alpha)["vms"], "instance", instance)
 
 
-with subtest("three VMs: one ends at once, the guest of one is silent, and one is paused"):
+with subtest("three VMs: one exits immediately, one is unresponsive, and one is paused"):
     start_all()
     wait_for_cluster(hosts)
     where = {instance: wait_for_vm(hosts, instance) for instance in ["web-0", "web-1"]}
@@ -24,7 +24,7 @@ with subtest("three VMs: one ends at once, the guest of one is silent, and one i
     wait_for_state(alpha, "web-0", "paused")
     assert not answer(alpha, "web-0")
 
-with subtest("the one that ends again and again waits, says so, and is tried on another host"):
+with subtest("the VM in a crash loop backs off, reports it, and is tried on another host"):
     seen = wait_for("a wait", lambda: shown("sick-0"), lambda vm: "times in a row" in (vm.get("reason") or ""))
     assert "exit status 3" in seen["reason"], seen
     wait_for("another host", lambda: shown("sick-0"), lambda vm: vm.get("node") not in [None, first])
@@ -32,12 +32,12 @@ with subtest("the one that ends again and again waits, says so, and is tried on 
     assert "last words" in alpha.succeed("blixard logs sick")
     alpha.succeed("blixard vm rm sick")
 
-with subtest("the one whose guest was silent was restarted"):
+with subtest("the unresponsive VM was restarted"):
     assert wait_for_answer(alpha, "web-1") != before["web-1"]
     killed = "journalctl --unit blixard.service --grep \"restarting a VM that failed its liveness check\""
     assert "web-1" in where["web-1"].succeed(killed)
 
-with subtest("the paused one goes on where it was, though it was silent for longer"):
+with subtest("the paused VM resumes, although it was unresponsive for longer"):
     alpha.succeed("blixard vm resume web-0")
     wait_for_state(alpha, "web-0", "running")
     assert wait_for_answer(alpha, "web-0") == before["web-0"]

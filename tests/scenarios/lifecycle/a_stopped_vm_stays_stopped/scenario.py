@@ -1,4 +1,4 @@
-"""A person stops, starts and restarts a VM that the manifest declares; a switch doesn't start it again."""
+"""An operator stops, starts and restarts a declared VM. A switch does not start a stopped VM."""
 
 hosts = [alpha]
 
@@ -8,7 +8,7 @@ with subtest("two VMs run"):
     for instance in ["web-0", "db-0"]:
         wait_for_vm(hosts, instance)
 
-with subtest("a restarted VM is another process on the same host, and the other one is untouched"):
+with subtest("a restarted VM is a new process on the same host, and the other VM is untouched"):
     before, untouched = process(alpha, "web-0"), process(alpha, "db-0")
     said = alpha.succeed("blixard vm restart web", timeout=MAX_WAIT)
     assert "web-0 was restarted" in said, said
@@ -16,7 +16,7 @@ with subtest("a restarted VM is another process on the same host, and the other 
     assert (process(alpha, "web-0") != before, process(alpha, "db-0")) == (True, untouched)
     assert "there is no VM web-7" in alpha.fail("blixard vm restart web-7 2>&1")
 
-with subtest("a stopped VM stays so when the agent starts again, and when another manifest is applied"):
+with subtest("a stopped VM stays stopped across an agent restart and a new manifest"):
     alpha.succeed("blixard vm stop web")
     wait_for_state(alpha, "web-0", "stopped")
     alpha.succeed("systemctl restart blixard.service")
@@ -29,7 +29,7 @@ with subtest("a stopped VM stays so when the agent starts again, and when anothe
     assert stopped["state"] == "stopped" and "blixard vm start web" in stopped["reason"], stopped
     assert not is_active(alpha, "web-0")
 
-with subtest("it starts when a person says so"):
+with subtest("the VM starts when an operator starts it"):
     alpha.succeed("blixard vm start web")
     wait_for_vm(hosts, "web-0")
 

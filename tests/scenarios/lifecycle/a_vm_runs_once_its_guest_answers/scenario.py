@@ -1,4 +1,4 @@
-"""A VM with a check is running only while its guest answers, and is never restarted for it."""
+"""A VM with a readiness check is running only while its guest responds. A failed check never restarts it."""
 
 hosts = [alpha]
 
@@ -7,7 +7,7 @@ def web():
     return row(status(alpha)["vms"], "instance", "web-0")
 
 
-with subtest("it is starting until its guest answers, and the reason is said"):
+with subtest("the VM is starting until its guest responds, and the reason is reported"):
     start_all()
     wait_for_cluster(hosts)
     seen = wait_for("a reason", web, lambda vm: vm.get("reason") and vm["node"])
@@ -16,7 +16,7 @@ with subtest("it is starting until its guest answers, and the reason is said"):
     assert "web-0" in answer(alpha, "web-0")
     before = process(alpha, "web-0")
 
-with subtest("one that ceases to answer is unready, and runs on"):
+with subtest("a VM that stops responding is unready, and keeps running"):
     alpha.succeed("ip route add unreachable 192.168.1.100/32")
     seen = wait_for_state(alpha, "web-0", "unready")
     assert "is unreachable: " in seen["reason"], seen
@@ -26,7 +26,7 @@ with subtest("one that ceases to answer is unready, and runs on"):
     assert process(alpha, "web-0") == before
     assert web()["restarts"] == 0
 
-with subtest("an agent that starts again takes it for ready at once"):
+with subtest("a restarted agent treats the VM as ready immediately"):
     since = web()["since"]
     alpha.succeed("systemctl restart blixard.service")
     wait_for_cluster(hosts)

@@ -1,4 +1,4 @@
-# One replica a host, each of which says itself that it answers.
+# One replica per host. Each reports its own readiness.
 { cluster }:
 cluster {
   hosts = {

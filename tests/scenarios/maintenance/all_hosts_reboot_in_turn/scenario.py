@@ -1,4 +1,4 @@
-"""One command reboots all hosts, one after the other, the leader's too; a client sees all replicas but one answer."""
+"""One command reboots all hosts in turn, including the leader. At most one replica is down at a time."""
 
 import threading
 
@@ -8,7 +8,7 @@ gone = []
 
 
 def power_on_again(host):
-    """What the firmware does: a host on the rig that goes down stays off."""
+    """Stands in for the firmware: a rig host that shuts down would stay off."""
     host.wait_for_shutdown(MAX_WAIT)
     gone.append(host.name)
     host.start()
@@ -22,12 +22,12 @@ with subtest("three hosts with a replica each, and a client"):
     boots = {host.name: host.succeed("cat /proc/sys/kernel/random/boot_id") for host in hosts}
     clients = Clients(instances)
 
-with subtest("reboots that are ended leave the host alone"):
+with subtest("a cancelled rolling reboot leaves the host alone"):
     beta.succeed("blixard node reboot gamma", "blixard rollout end")
     wait_for_health(beta)
     assert status(beta)["reboots"] is None
 
-with subtest("all hosts reboot, one after the other, and the leader's comes last"):
+with subtest("all hosts reboot one at a time, the leader last"):
     threads = [threading.Thread(target=power_on_again, args=(host,), daemon=True) for host in hosts]
     for thread in threads:
         thread.start()
@@ -41,11 +41,11 @@ with subtest("all hosts reboot, one after the other, and the leader's comes last
     wait_for("the end of it", lambda: status(alpha), lambda seen: seen["healthy"] and seen["reboots"] is None)
     assert all(host.succeed("cat /proc/sys/kernel/random/boot_id") != boots[host.name] for host in hosts)
 
-with subtest("no two replicas were away at once"):
+with subtest("no two replicas were down at once"):
     assert (at_once := clients.end()) == [], at_once
     assert any(clients.unanswered.values()), "nothing ever moved"
 
-with subtest("hosts that are told to reboot at once, by hand, take turns as well"):
+with subtest("hosts that are rebooted manually at the same time also take turns"):
     down, others_wait = [], threading.Event()
 
     def power_on_later(host):

@@ -1,4 +1,4 @@
-"""A VM that names a bridge, and needs a secret, runs only where both are. It keeps the address that it gets there."""
+"""A VM that needs a bridge and a secret runs only on a host with both, and keeps its assigned address."""
 
 hosts = [alpha, beta]
 
@@ -21,7 +21,7 @@ def wait_for_address(host):
     wait_for("db-0 to answer", lambda: host.execute(asks)[1], lambda text: "db-0" in text)
 
 
-with subtest("it waits while no host has its bridge"):
+with subtest("the VM waits while no host has its bridge"):
     start_all()
     wait_for_cluster(hosts, servers=1)
     wanted = manifest(alpha)
@@ -34,7 +34,7 @@ with subtest("it waits while no host has its bridge"):
     apply(alpha, wanted | {"vms": {"db": vm}, "networks": {"br-dmz": ["10.7.0.100-10.7.0.101/24"]}})
     wait_for("the reason", reason, lambda why: "has no bridge br-dmz" in why)
 
-with subtest("it runs on the host that has the bridge and the secret, and answers there alone"):
+with subtest("the VM runs on the host with the bridge and the secret, and responds only there"):
     make_bridge(beta, 2)
     wait_for("the other reason", reason, lambda why: "beta: has no file /run/secrets/db-password" in why)
     add_secret(beta)
@@ -43,7 +43,7 @@ with subtest("it runs on the host that has the bridge and the secret, and answer
     wait_for_address(beta)
     assert answer(alpha, "db-0") == answer(beta, "db-0") == ""
 
-with subtest("others in that network find it by its name"):
+with subtest("other machines on that network resolve the VM's name"):
     # All hosts of the rig have the same units.
     tells = "[Service]\nExecStart=\nExecStart=$(command -v blixard) gate taps --names"
     beta.succeed(
@@ -56,7 +56,7 @@ with subtest("others in that network find it by its name"):
     for name in ("db.local", "db-0.local"):
         wait_for(name, lambda: beta.execute(f"getent hosts {name}", timeout=20)[1], lambda said: "10.7.0.100" in said, 60)
 
-with subtest("once that bridge was made anew it is there again, and its neighbours are told"):
+with subtest("after the bridge is recreated, the VM is reattached and announced to its neighbours"):
     announced = "arp saddr ip 10.7.0.100 arp daddr ip 10.7.0.100"
     beta.succeed(
         "ip link del br-dmz && ip link add br-new type bridge forward_delay 0",
@@ -68,13 +68,13 @@ with subtest("once that bridge was made anew it is there again, and its neighbou
     wait_for("the announcement", lambda: beta.succeed("nft list table netdev heard"), lambda heard: "packets 0" not in heard)
     wait_for_address(beta)
 
-with subtest("it can't take an address that another VM may get, and may take any other"):
+with subtest("the VM can use any address except those that another VM may be assigned"):
     for ip, can in (("10.7.0.101", False), ("10.7.0.9", True)):
         inside = f"blixard ssh db 'ip addr add {ip}/24 dev eth0; arping -U -c 1 -I eth0 {ip}' >&2"
         beta.succeed("ip neigh flush dev br-dmz", inside)
         assert (beta.execute(f"curl --silent --max-time 2 http://{ip}/")[0] == 0) is can, ip
 
-with subtest("it has the same address on another host"):
+with subtest("the VM keeps its address on another host"):
     make_bridge(alpha, 1)
     add_secret(alpha)
     beta.succeed("blixard node drain beta", timeout=MAX_WAIT)

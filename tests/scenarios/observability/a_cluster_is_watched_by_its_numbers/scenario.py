@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes the hosts, and answers the dashboard and the alerts. A collector gets one trace of a move."""
+"""A real Prometheus scrapes the hosts and evaluates the dashboard and the alerts. A collector gets one trace of a move."""
 
 import subprocess
 import urllib.parse
@@ -46,7 +46,7 @@ with subtest("Prometheus scrapes each host"):
     wait_for("whole scrapes", lambda: query("sum(blixard_agent_scrape_whole)"), lambda seen: seen == {"": 3})
     assert [health(host) for host in hosts] == ["ok\n200"] * 3
 
-with subtest("the numbers of a VM are those of its control group and its tap"):
+with subtest("a VM's metrics match its control group and its tap"):
     def of_web(metric):
         return query(f'sum(blixard_vm_{metric}{{vm="web", replica="0", host="{first.name}"}})').get("", 0)
 
@@ -54,7 +54,7 @@ with subtest("the numbers of a VM are those of its control group and its tap"):
         return int(first.get_unit_property(unit(first, "web-0"), name))
 
     def of_hypervisor():
-        """Its processor time in seconds; the control group has had the gate's other processes, too."""
+        """Returns the CPU time in seconds. The control group also includes the launcher's other processes."""
         return sum(map(int, first.succeed(f"cut -d' ' -f14,15 /proc/{of_unit('MainPID')}/stat").split())) / 100
 
     used = of_hypervisor()
@@ -66,14 +66,14 @@ with subtest("the numbers of a VM are those of its control group and its tap"):
     wait_for("its traffic", lambda: of_web("network_received_bytes_total"), lambda seen: seen >= received + 50000)
 
 with subtest("each panel of the dashboard has data"):
-    # No backup is made here, and the rig's hosts have no controller that counts reads and writes.
+    # No backup is made here, and the rig's hosts have no IO controller.
     without = ["VMs: age of the last backup", "VMs: disk I/O"]
     for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]:
         for target in panel["targets"]:
             # Grafana's rate window is four times this, or one minute without it: too short for the default scrape interval.
             assert "$__rate_interval" not in target["expr"] or target.get("interval") == "1m", panel["title"]
-            asked = target["expr"].replace("$job", "blixard").replace("$vm", ".*").replace("$__rate_interval", "1m")
-            wait_for(panel["title"], lambda: query(asked), lambda seen: seen or panel["title"] in without)
+            expression = target["expr"].replace("$job", "blixard").replace("$vm", ".*").replace("$__rate_interval", "1m")
+            wait_for(panel["title"], lambda: query(expression), lambda seen: seen or panel["title"] in without)
 
 with subtest("a move is one trace, from the command line to the units on two other hosts"):
     [asker, second] = [host for host in hosts if host is not first]
@@ -92,12 +92,12 @@ with subtest("a move is one trace, from the command line to the units on two oth
     asker.fail(f"{TRACED} vm stop nobody")
     assert "nobody" in row(spans(), "name", "blixard vm stop")["error"]
 
-with subtest("a collector that is away fails no command"):
+with subtest("an unreachable collector fails no command"):
     collector.kill()
     collector.wait()
     assert "warning: BLIXARD_TRACES" in asker.succeed(f"{TRACED} node ls 2>&1")
 
-with subtest("alerts are raised for a VM that is down and for a lost server, and health ends with the quorum"):
+with subtest("alerts fire for a VM that is down and for a lost server, and the health check fails without a quorum"):
     runner = manifest(alpha)["vms"]["web"]["runners"][0]
     alpha.succeed(f"blixard vm create huge --runner {runner}-huge --vcpus 64 --memory 1G --no-kvm")
     gamma.crash()

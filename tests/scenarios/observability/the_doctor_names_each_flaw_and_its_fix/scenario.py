@@ -1,7 +1,7 @@
-"""Hosts are given real flaws, one after the other. `blixard doctor` on the leader names each, and none once it is fixed."""
+"""Injects real faults one at a time. `blixard doctor` on the leader reports each until it is fixed."""
 
 hosts = [alpha, beta, gamma]
-# These depend on the machine that the rig runs on, and on what else it has to do.
+# These depend on the rig's machine and its load.
 OF_MACHINE = ["kvm", "fsync", "disk", "lease", "watchdog"]
 CERTIFY = ("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost "
            "-keyout /etc/blixard/web.key -out /etc/blixard/web.crt 2> /dev/null -days")
@@ -12,7 +12,7 @@ def findings():
 
 
 def wait_for_findings(*wanted):
-    """Until only these are wrong, each a host and a check. Returns them."""
+    """Waits until only these (host, check) pairs fail, and returns them."""
     return wait_for(
         f"the findings {wanted}",
         lambda: [found for found in findings() if found["severity"] != "ok" and found["check"] not in OF_MACHINE],
@@ -21,16 +21,16 @@ def wait_for_findings(*wanted):
 
 
 def wait_for_problems(words, of):
-    """Until the status on each host says this once of each of these hosts, and of no other."""
-    for asked in hosts:
+    """Waits until every host's status reports this once for each of these hosts, and for no other."""
+    for queried in hosts:
         wait_for(
-            f"the status on {asked.name}",
-            lambda asked=asked: sorted(line.split()[0] for line in status(asked)["problems"] if words in line),
+            f"the status on {queried.name}",
+            lambda queried=queried: sorted(line.split()[0] for line in status(queried)["problems"] if words in line),
             lambda seen: seen == [host.name for host in of],
         )
 
 
-with subtest("a certificate for browsers that is missing or short is found, and a new one takes no restart"):
+with subtest("a missing or expiring browser certificate is reported, and a new one requires no restart"):
     gamma.skewable("blixard.service")
     start_all()
     leader = named(hosts, wait_for_cluster(hosts)["leader"])
@@ -46,10 +46,10 @@ with subtest("a certificate for browsers that is missing or short is found, and 
     assert one.succeed("curl --silent --cacert /etc/blixard/web.crt https://localhost:7421/health") == "ok\n"
     wait_for_problems("cannot load its web UI certificate", [])
 
-with subtest("a browser that comes without TLS is told so"):
+with subtest("a browser that connects without TLS gets an explanation"):
     assert "an address that starts with https://" in one.fail("curl --silent --fail-with-body localhost:7421/health")
 
-with subtest("each check is made on each host"):
+with subtest("each check runs on each host"):
     seen = findings()
     assert len({(found["host"], found["check"]) for found in seen}) == 3 * 15, seen
     assert "; 8.0 s is normal" in row(seen, "check", "lease")["found"], seen
@@ -58,12 +58,12 @@ with subtest("each check is made on each host"):
     assert "fix: set services.blixard.settings.fence" in said, said
     assert "disk write latency is" in leader.execute("blixard doctor beta")[1]
 
-with subtest("a clock that is wrong"):
+with subtest("a wrong clock"):
     gamma.skew(-300)
     assert "s behind the other hosts" in wait_for_findings((gamma, "clock"))[0]["found"]
     gamma.skew(0)
 
-with subtest("another MTU"):
+with subtest("a mismatched MTU"):
     one.succeed("ip link set br0 mtu 1400")
     assert "br0 has MTU 1400, but 1500 on other hosts" in wait_for_findings((one, "mtu"))[0]["found"]
     leader.fail("blixard doctor")
@@ -74,12 +74,12 @@ with subtest("volumes that no VM uses"):
     assert "vms/db-0.given-up-1" in wait_for_findings((one, "orphans"))[0]["fix"]
     one.succeed("rm -r /var/lib/blixard/vms/db-0.given-up-1")
 
-with subtest("two followers that don't reach each other, which the status doesn't show"):
+with subtest("two followers that cannot reach each other, which status does not show"):
     network.partition([one.name], [other.name])
     wait_for_findings((one, "ports"), (other, "ports"))
     network.heal()
 
-with subtest("a host whose agent is away; then a port that is taken, a bridge that is missing, and a later release"):
+with subtest("a stopped agent; then a port in use, a missing bridge and a newer release"):
     one.succeed("systemctl stop blixard")
     assert "not checked: " in wait_for_findings((one, "ports"))[0]["found"]
     one.succeed("systemd-run --unit taker nc -6lk 7421", "sed -i s/br0/br9/ /etc/blixard/config.toml")

@@ -1,4 +1,4 @@
-"""In a real browser: a sick VM, its reason and its log are found; an operator acts; a host is lost as one watches."""
+"""In a real browser: finding an unhealthy VM with its reason and log, operator actions, and a live host failure."""
 
 import re
 
@@ -8,7 +8,7 @@ time_limit(400)
 hosts = [alpha, beta, gamma]
 PAGE = "https://192.168.1.1:7421"
 MARKUP = "<img src=x onerror=alert(1)>"
-# A runner whose VM ends at once.
+# A runner whose VM exits immediately.
 ENDS = (f"printf '#!/bin/sh\\necho \"cannot parse {MARKUP} in aliases\"; exit 3\\n' > bin/microvm-run; "
         "rm -f share/microvm/tap-interfaces")
 
@@ -36,7 +36,7 @@ def act(path, button, to=None):
     expect(operator.get_by_role("dialog")).to_have_count(0)
 
 
-with subtest("the page takes a user's password, and no other"):
+with subtest("the web UI accepts only a user's password"):
     start_all()
     network.attach_rig()
     browser = Browser()
@@ -44,16 +44,16 @@ with subtest("the page takes a user's password, and no other"):
     declare_anew(hosts)
     for instance in ["web-0", "web-1", "db-0"]:
         wait_for_vm(hosts, instance)
-    stranger = browser.page()
-    stranger.goto("https://192.168.1.2:7421")
-    stranger.get_by_label("Password").fill("gëraten")
-    stranger.keyboard.press("Enter")
-    expect(stranger.get_by_role("alert")).to_contain_text("no user of this cluster has this password")
-    stranger.close()
+    anonymous = browser.page()
+    anonymous.goto("https://192.168.1.2:7421")
+    anonymous.get_by_label("Password").fill("gëraten")
+    anonymous.keyboard.press("Enter")
+    expect(anonymous.get_by_role("alert")).to_contain_text("no user of this cluster has this password")
+    anonymous.close()
     viewer, operator = visit("wall", "viewer"), visit("oncall", "operator")
     expect(viewer.locator("#verdict")).to_have_text("Healthy")
 
-with subtest("a sick VM is on the first view, and one click leads to its reason and its log, which stays text"):
+with subtest("the overview shows an unhealthy VM, and one click leads to its reason and its log, which is rendered as text"):
     [ends, *_] = [add_changed_runner(host, manifest(alpha)["vms"]["web"]["runners"][0], ENDS) for host in hosts]
     alpha.succeed(f"blixard vm create mail --runner {ends} --vcpus 1 --memory 256M --no-kvm")
     expect(region(viewer, "Problems")).to_contain_text("times in a row")
@@ -65,14 +65,14 @@ with subtest("a sick VM is on the first view, and one click leads to its reason 
     assert viewer.locator("main img").count() == 0
     photograph(viewer, "sick-vm")
 
-with subtest("a viewer has no buttons, and the agent refuses what they would do"):
+with subtest("a viewer has no buttons, and the agent refuses their requests"):
     assert viewer.get_by_role("main").get_by_role("button").count() == 0
     own = {"authorization": "Bearer " + viewer.evaluate("sessionStorage['blixard-key']")}
     assert viewer.request.post(f"{PAGE}/page/actions", headers=own, data={"action": "drain", "host": "beta"}).status == 403
     assert viewer.request.get(f"{PAGE}/page/instances/web-0/console", headers=own).status == 403
     alpha.succeed("blixard vm rm mail")
 
-with subtest("the keyboard alone leads through a plain table to a VM"):
+with subtest("a VM is reachable by keyboard alone, through a plain table"):
     viewer.keyboard.press("v")
     expect(viewer.get_by_role("rowheader")).to_have_text(["db-0", "web-0", "web-1"])
     viewer.keyboard.type("/web-1\n")
@@ -82,7 +82,7 @@ with subtest("the keyboard alone leads through a plain table to a VM"):
     expect(viewer.get_by_role("heading", level=1)).to_have_text("web-1")
     viewer.keyboard.press("o")
 
-with subtest("an operator restarts, moves and drains, and the events say who did"):
+with subtest("an operator restarts, moves and drains, and the events name the user"):
     before = wait_for_answer(alpha, "db-0")
     act("vms/db-0", "Restart")
     wait_for("another boot", lambda: answer(alpha, "db-0"), lambda seen: seen and seen != before)
@@ -116,7 +116,7 @@ with subtest("an admin logs in to a guest from another machine"):
     assert gamma.succeed(remote, timeout=MAX_WAIT) == "web-0\n"
     expect(region(viewer, "Events")).to_contain_text("boss: connect to port 22 of web-0")
 
-with subtest("the loss of a host is foreseen, and seen as it happens"):
+with subtest("the impact of losing a host is predicted, and the loss is shown live"):
     card("beta").get_by_role("link", name="beta").click()
     expect(region(viewer, "If this host is lost")).to_contain_text(re.compile("Start elsewhere.*web-0"))
     photograph(viewer, "host")
@@ -129,14 +129,14 @@ with subtest("the loss of a host is foreseen, and seen as it happens"):
     card("gamma").get_by_role("link", name="gamma").click()
     expect(region(viewer, "If this host is lost")).to_contain_text("The cluster loses quorum")
 
-with subtest("a drain that would leave a VM without room is warned of"):
+with subtest("a drain that would leave a VM without capacity shows a warning"):
     operator = visit("night", "operator")
     operator.get_by_role("article", name="gamma").get_by_role("link", name="gamma").click()
     operator.get_by_role("button", name="Drain").click()
     expect(operator.get_by_role("dialog")).to_contain_text("No other host can run")
     operator.close()
 
-with subtest("a page says that its agent is away, and comes back by itself, without a quorum too"):
+with subtest("the web UI reports an unreachable agent and reconnects, even without a quorum"):
     alpha.succeed("systemctl stop blixard")
     expect(viewer.get_by_role("alert")).to_contain_text("Not connected")
     gamma.crash()

@@ -1,6 +1,6 @@
-"""The page of `blixard web` with 300 hosts and 1,000 VMs: its link, its weight, and what stands out among so many.
+"""The web UI of `blixard web` with 300 hosts and 1,000 VMs: its link, its transfer size, and what it highlights.
 
-Six hosts are whole agents, and the others are simulated. tests/measure/page.py measures the same page with 300 whole agents.
+Six hosts are complete agents, and the others are simulated. tests/measure/page.py measures it with 300 complete agents.
 """
 
 import re
@@ -15,7 +15,7 @@ with subtest("300 hosts run 1,000 VMs"):
     crowd.simulate(300)
     crowd.declare(1000)
 
-with subtest("the first view has them all in 100 kB, also on a host that is no server"):
+with subtest("the overview loads them all in 100 kB, also on a worker"):
     browser, link = Browser(), crowd.link(host=3)
     page = browser.page()
     weight = weigh(page)
@@ -24,7 +24,7 @@ with subtest("the first view has them all in 100 kB, also on a host that is no s
     expect(page.locator(".tile")).to_have_count(300)
     assert 20_000 < weight() <= 100_000, weight()
 
-with subtest("the link works once, and the port leads nowhere without it"):
+with subtest("the link works once, and the port gives no access without it"):
     second = browser.page()
     second.goto(link)
     expect(second.get_by_role("alert")).to_contain_text("this link was already used")
@@ -35,7 +35,7 @@ with subtest("the link works once, and the port leads nowhere without it"):
     page.goto(link)
     expect(page.locator("#verdict")).to_have_text("Healthy")
 
-with subtest("a silent host, and the drain and the update that wait for it, stand out"):
+with subtest("an unreachable host is highlighted, with the drain and the update that wait for it"):
     [stuck, *_] = [vm for vm in crowd.status()["vms"] if vm["node"] == "host-006"]
     [sibling, *_] = [vm for vm in crowd.status()["vms"] if vm["name"] == stuck["name"] and vm != stuck]
     crowd.processes[-1].kill()

@@ -1,4 +1,4 @@
-# alpha is a cluster with beta, which is a worker, and delta is another one.
+# alpha and the worker beta form one cluster, and delta forms another.
 { cluster }:
 cluster {
   hosts = {

@@ -1,4 +1,4 @@
-# alpha is a cluster, and delta another one; beta and gamma have no cluster secret, and a token as soon as they are given one.
+# alpha and delta are separate clusters. beta and gamma have no cluster secret, and get a token during the scenario.
 { cluster }:
 let
   joins.services.blixard = {

@@ -1,4 +1,4 @@
-# delta has no cluster secret, so it can't sign: not even what it needs itself.
+# delta has no cluster secret, so it cannot sign certificates, including its own.
 { cluster }:
 cluster {
   hosts = {

@@ -1,4 +1,4 @@
-"""The disk of another machine is brought to a host, and its VM, which is declared afterwards, starts there with the data."""
+"""Another machine's disk is imported on a host. Its VM is declared afterwards, and starts there with the data."""
 
 IMAGE = "/var/lib/blixard/vms/db-0/data.img"
 
@@ -9,7 +9,7 @@ def refused(command):
     return said
 
 
-with subtest("a disk in another format is there, with one partition"):
+with subtest("a disk in another format, with one partition"):
     start_all()
     wait_for_cluster([alpha, beta], servers=1)
     beta.succeed(
@@ -18,7 +18,7 @@ with subtest("a disk in another format is there, with one partition"):
         "qemu-img convert -O qcow2 /run/disk /run/disk.qcow2",
     )
 
-with subtest("what is no volume is refused with the way on, and leaves nothing"):
+with subtest("an invalid image is refused with a hint, and leaves nothing behind"):
     said = refused("blixard volume import db /run/disk.qcow2")
     assert "\n  1: 8 MiB\nhint: select the data partition with --partition N" in said, said
     beta.succeed("truncate --size 2M /run/plain")
@@ -29,7 +29,7 @@ with subtest("what is no volume is refused with the way on, and leaves nothing")
     assert "compressed" in refused("gzip --keep /run/disk && blixard volume import db /run/disk.gz")
     assert beta.succeed("find /var/lib/blixard/vms -type f") == ""
 
-with subtest("it becomes a volume, and its VM starts beside it"):
+with subtest("the disk becomes a volume, and its VM starts on that host"):
     said = beta.succeed("blixard volume import db /run/disk.qcow2 --partition 1", timeout=MAX_WAIT)
     assert "imported data.img (8 MiB) for db-0 on beta" in said, said
     assert beta.succeed(f"head --bytes 8 {IMAGE}; stat --format ' %s %U' {IMAGE}") == "the data 8388608 blixard-vm\n"

@@ -1,4 +1,4 @@
-"""A VM writes to its volumes while they are backed up, all as they are at one moment; restored, it goes on from there."""
+"""A running VM's volumes are backed up at a single point in time. The restored VM continues from that point."""
 
 page = "http://192.168.1.140"
 
@@ -16,11 +16,11 @@ def backups():
 
 
 def numbers(directory):
-    """Those on both disks. The guest writes each one to the first, and then to the second."""
+    """Returns the numbers on both disks. The guest writes each number to the first disk, then to the second."""
     return [int(alpha.succeed(f"head -n 1 {directory}/disk{disk}.img")) for disk in (0, 1)]
 
 
-with subtest("where no backup can be made, it is said"):
+with subtest("an impossible backup is reported"):
     start_all()
     wait_for_cluster([alpha, beta], servers=1)
     assert wait_for_vm([alpha, beta], "disks-0") is alpha
@@ -31,7 +31,7 @@ with subtest("where no backup can be made, it is said"):
     status, said = beta.execute("blixard volume backup disks --to /tmp 2>&1")
     assert status == 1 and "the volumes of disks are on alpha" in said, said
 
-with subtest("a running VM's volumes are backed up as they are at one moment"):
+with subtest("a running VM's volumes are backed up at a single point in time"):
     alpha.succeed("mkdir /srv/backup /srv/backup/disks-0 /srv/backup/disks-0/mine")
     for _ in range(3):
         before = asked("number")
@@ -42,7 +42,7 @@ with subtest("a running VM's volumes are backed up as they are at one moment"):
         wait_for("the guest to count on", lambda: asked("number"), lambda number: number > first + 1)
     assert len(backups()) == 3 and backups()[-1] == "mine", backups()
 
-with subtest("a backup that is late is a problem"):
+with subtest("an overdue backup is a problem"):
     late = "disks-0 has no recent backup\n    hint: see `journalctl -u blixard-backup` on alpha"
     assert late not in said_by_status()
     alpha.succeed("blixard volume backup disks --to /srv/backup --next-within 1s")
@@ -51,7 +51,7 @@ with subtest("a backup that is late is a problem"):
     wait_for("its end", said_by_status, lambda said: late not in said)
     first = numbers(f"/srv/backup/disks-0/{backups()[-2]}")[0]
 
-with subtest("a restored VM goes on from its backup"):
+with subtest("a restored VM continues from its backup"):
     refused = alpha.execute("blixard volume restore disks --from /srv/backup 2>&1")
     expected = "disks-0 is running\nhint: stop the VM first with `blixard vm stop disks`"
     assert refused[0] == 1 and expected in refused[1], refused

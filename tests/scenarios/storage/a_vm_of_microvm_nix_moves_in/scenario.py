@@ -1,9 +1,9 @@
-"""A VM that microvm.nix' own host module runs is shown, then taken over with its volumes, and goes on from its data."""
+"""A VM of microvm.nix's host module is adopted with its volumes after a dry run, and continues with its data."""
 
 page = "http://192.168.1.140"
 before = "/var/lib/microvms/Old_disks"
 
-# As microvm.nix has them, in one unit instead of four.
+# The same steps as in microvm.nix, in one unit instead of four.
 host_module = r"""[Service]
 WorkingDirectory=/var/lib/microvms/%i
 ExecStartPre=+/var/lib/microvms/%i/current/bin/tap-up
@@ -20,7 +20,7 @@ def asked(name):
     return int(beta.execute(f"curl -sf {page}/{name}")[1] or -1)
 
 
-with subtest("a VM runs on a host, and the cluster doesn't know it"):
+with subtest("a VM runs on a host, outside the cluster"):
     start_all()
     wait_for_cluster([alpha, beta], servers=1)
     runner = beta.succeed("ls -d /nix/store/*-microvm-qemu-disks-0").strip()
@@ -33,7 +33,7 @@ with subtest("a VM runs on a host, and the cluster doesn't know it"):
     )
     wait_for("the guest to count", lambda: asked("number"), lambda number: number > 0)
 
-with subtest("it is shown what will be done, and nothing is done"):
+with subtest("a dry run shows the plan and changes nothing"):
     assert "no microvm.nix VM found in" in beta.execute("blixard vm adopt web 2>&1")[1]
     assert "--name old-disks" in beta.fail("blixard vm adopt Old_disks --yes 2>&1")
     said = beta.succeed("blixard vm adopt Old_disks --name disks")
@@ -42,7 +42,7 @@ with subtest("it is shown what will be done, and nothing is done"):
     assert 'microvm.machineId = "01234567-89ab-cdef-0123-456789abcdef";' in said, said
     beta.succeed("systemctl is-active microvm@Old_disks")
 
-with subtest("the VM goes on in the cluster, and its directory stays as it was"):
+with subtest("the VM continues in the cluster, and its directory is unchanged"):
     beta.succeed("blixard vm adopt Old_disks --name disks --yes", timeout=MAX_WAIT)
     assert beta.execute("systemctl is-active microvm@Old_disks")[0] != 0
     last = int(beta.succeed(f"head -n 1 {before}/disk0.img"))

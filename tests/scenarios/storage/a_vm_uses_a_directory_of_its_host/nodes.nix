@@ -1,4 +1,4 @@
-# The guest of `files` shares a directory of alpha, and so stays there.
+# The guest of `files` shares a directory of alpha, which pins it there.
 { cluster }:
 cluster {
   hosts = {

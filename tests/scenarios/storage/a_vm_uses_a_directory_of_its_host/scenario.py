@@ -1,4 +1,4 @@
-"""A VM that is tied to a host shares a directory of it with its guest: what either writes, the other reads."""
+"""A VM that is pinned to a host shares a host directory with its guest. Each side reads what the other writes."""
 
 hosts = [alpha, beta, gamma]
 page = "http://192.168.1.130"
@@ -8,7 +8,7 @@ def boots():
     return alpha.execute("cat /srv/files/boots")[1].splitlines()
 
 
-with subtest("without the directory the VM doesn't start, and says what is missing"):
+with subtest("without the directory the VM does not start, and the reason names it"):
     start_all()
     wait_for_cluster(hosts)
     wait_for("the reason", lambda: beta.succeed("blixard logs files"), lambda said: "alpha has no /srv/files" in said)
@@ -19,11 +19,11 @@ with subtest("guest and host see the same files, also those of other users"):
     assert alpha.succeed(f"curl -sf {page}/data/hello") == "of the host\n"
     wait_for("the guest to write", boots, lambda lines: len(lines) == 1)
 
-with subtest("it is said everywhere what ties the VM to its host"):
+with subtest("the CLI reports what pins the VM to its host"):
     said = beta.succeed("blixard explain files")
     assert "because it uses resources of one host (/srv/files)" in said, said
 
-with subtest("a daemon that dies takes the VM with it, and both start anew"):
+with subtest("if the daemon dies, the VM stops too, and both restart"):
     before = process(alpha, "files-0")
     alpha.succeed("pkill -KILL -x virtiofsd")
     wait_for("the next boot", boots, lambda lines: len(lines) == 2)

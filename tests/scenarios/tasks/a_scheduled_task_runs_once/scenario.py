@@ -1,4 +1,4 @@
-"""A scheduled task runs once for each occasion. One that fails is run again if it may; one that takes too long is ended."""
+"""A scheduled task runs once per occurrence. A failed task is retried if allowed, and a task that times out is stopped."""
 
 hosts = [alpha, beta, gamma]
 
@@ -21,7 +21,7 @@ with subtest("each host submits what is due, and it runs once"):
     assert second - first >= 3000, f"two for one occasion: {ticks}"
     assert "tick 100%" in beta.succeed("blixard task logs tick")
 
-with subtest("an occasion that all hosts have missed is made up for once"):
+with subtest("an occurrence that all hosts missed is run once afterwards"):
     for host in hosts:
         host.succeed("systemctl stop blixard-due-tick.timer")
     before = len(tasks(alpha))
@@ -34,19 +34,19 @@ with subtest("an occasion that all hosts have missed is made up for once"):
     made_up = tasks(alpha)[before:]
     assert 1 <= len(made_up) <= 1 + new_occasions, (new_occasions, made_up)
 
-with subtest("one that fails is run again, and whoever waits hears of it"):
+with subtest("a failed task is retried, and a waiting client is notified"):
     run = "blixard task run --name flaky --memory 32 --retries 1 --wait -- sh -c 'exit 3' 2>&1"
     code, said = beta.execute(run, timeout=MAX_WAIT)
     assert code == 3 and "retrying as task-" in said, (code, said)
     first, second = [task for task in tasks(gamma) if task["name"] == "flaky"]
     assert (first["state"], first["again"], second["again"]) == ("failed", second["id"], None), (first, second)
 
-with subtest("one that takes too long is ended"):
+with subtest("a task that times out is stopped"):
     run = "blixard task run --memory 32 --timeout 3s --wait -- tail -f /dev/null 2>&1"
     code, said = gamma.execute(run, timeout=MAX_WAIT)
     assert code == 125 and ": timed out" in said, (code, said)
 
-with subtest("one waits for a host with its label"):
+with subtest("a task waits for a host with its label"):
     name = alpha.succeed("blixard task run --memory 32 --label zone=nowhere -- true").strip()
     assert 'has no label zone, needs "nowhere"' in wait_for_state_of_task(alpha, name, "pending")["reason"]
     alpha.succeed(f"blixard task cancel {name}")
