@@ -328,12 +328,14 @@ impl<N: NixStore> Units for Systemd<N> {
         let look = async || {
             let mut console = UnixStream::connect(self.run_dir.consoles()).await?;
             console.write_all(service::attach_request(&instance.to_string()).as_bytes()).await?;
-            match console.read_u8().await? {
-                service::ATTACHED => Ok(console),
-                _ => Err(io::ErrorKind::InvalidData.into()),
-            }
+            console.read_u8().await.map(|response| (response, console))
         };
-        look().await.map_err(|cause| UnitsError::Console { instance: instance.clone(), cause })
+        let failed = |cause: io::Error| UnitsError::Console { instance: instance.clone(), cause };
+        match look().await.map_err(failed)? {
+            (service::ATTACHED, console) => Ok(console),
+            (service::FULL, _) => Err(UnitsError::ConsoleFull { instance: instance.clone() }),
+            _ => Err(failed(io::ErrorKind::InvalidData.into())),
+        }
     }
 
     async fn pause(&self, vm: &VmUnit, paused: bool) -> Result<(), UnitsError> {

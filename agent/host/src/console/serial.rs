@@ -18,7 +18,7 @@ const MAX_UNREAD_BYTES: usize = 256 << 10;
 /// More than the kernel buffers for a terminal. Bounds a drain while another process is still writing.
 const MAX_DRAIN_BYTES: usize = 256 << 10;
 /// Maximum number of concurrent viewers.
-const MAX_VIEWERS: usize = 16;
+pub const MAX_VIEWERS: usize = 16;
 const OVERFLOW_NOTICE: &[u8] = b"\r\n[output was left out: the viewer read too slowly]\r\n";
 /// Maximum length of a journal line, equal to journald's limit. Longer lines are split.
 const MAX_LINE_BYTES: usize = 48 << 10;
@@ -74,14 +74,15 @@ impl Console {
         })
     }
 
-    /// Attaches a viewer, with the input that it has already sent. Returns false if the viewer limit is reached.
-    pub fn attach(&mut self, stream: UnixStream, input: &[u8]) -> bool {
-        let has_capacity = self.viewers.len() < MAX_VIEWERS;
-        if has_capacity {
-            self.input.extend(input);
-            self.viewers.push(Viewer { stream, unread: self.scrollback.clone(), is_input_open: true });
-        }
-        has_capacity
+    /// Returns whether the viewer limit is reached.
+    pub fn is_full(&self) -> bool {
+        self.viewers.len() >= MAX_VIEWERS
+    }
+
+    /// Attaches a viewer, with the input that it has already sent. The caller checks [`Self::is_full`] first.
+    pub fn attach(&mut self, stream: UnixStream, input: &[u8]) {
+        self.input.extend(input);
+        self.viewers.push(Viewer { stream, unread: self.scrollback.clone(), is_input_open: true });
     }
 
     /// Returns the descriptors to poll, in the order in which [`Self::handle_events`] expects their events.

@@ -38,6 +38,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const TASK_UNIT_PREFIX: &str = "blixard-task@";
 /// The response to a successful attach request. Console output follows it.
 pub const ATTACHED: u8 = b'+';
+/// The response to an attach request if the console has reached its viewer limit.
+pub const FULL: u8 = b'-';
 /// Maximum size of a request, including any input that follows it.
 const MAX_REQUEST_BYTES: usize = 1024;
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
@@ -220,6 +222,9 @@ impl ConsoleService {
                     .rfind(|served| instance_of(&served.unit) == instance);
                 if let Some(served) = served {
                     connection.set_nonblocking(true)?;
+                    if served.console.is_full() {
+                        return (&connection).write_all(&[FULL]);
+                    }
                     (&connection).write_all(&[ATTACHED])?;
                     served.console.attach(connection, input);
                 }
@@ -281,7 +286,7 @@ mod tests {
 
     use super::*;
     use crate::console::monitor::ObservedExit;
-    use crate::console::serial::open_pty;
+    use crate::console::serial::{MAX_VIEWERS, open_pty};
 
     struct Rig {
         run_dir: RunDir,
@@ -358,6 +363,23 @@ mod tests {
         drop(guest);
         assert_eq!(rig.logged(), "blixard-vm@web-0.service: login: # bye", "including the last output");
         assert_eq!(first.read(&mut [0]).unwrap(), 0, "the console has ended");
+    }
+
+    #[test]
+    fn a_viewer_over_the_limit_is_refused_until_another_detaches() {
+        let rig = Rig::new();
+        let _guest = rig.start("web-0");
+        let mut viewers: Vec<_> = (0..MAX_VIEWERS).map(|_| rig.attach("web-0")).collect();
+        let response = || {
+            let (mut viewer, mut response) = (UnixStream::connect(rig.run_dir.consoles()).unwrap(), [0]);
+            viewer.write_all(attach_request("web-0").as_bytes()).unwrap();
+            viewer.read_exact(&mut response).unwrap();
+            response[0]
+        };
+        assert_eq!(response(), FULL);
+        // Closing is not enough: a child that a concurrent test has forked may still have the descriptor.
+        viewers.pop().unwrap().shutdown(std::net::Shutdown::Both).unwrap();
+        assert_eq!(response(), ATTACHED);
     }
 
     #[test]

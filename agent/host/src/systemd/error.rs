@@ -10,6 +10,7 @@ use blixard_core::unit::UnitPhase;
 
 use super::BusError;
 use super::switch::LiveSwitchError;
+use crate::console::serial::MAX_VIEWERS;
 use crate::fence;
 use crate::nix::NixError;
 use crate::run_dir::FileError;
@@ -36,6 +37,12 @@ pub enum UnitsError {
          without blixard-consoles.service, so run `blixard vm restart {instance}`"
     )]
     Console { instance: InstanceId, cause: io::Error },
+    #[error(
+        "cannot open the console of {instance}: the limit of {} viewers is reached\n\
+         hint: close another console session, or run `blixard logs {instance} --follow`",
+        MAX_VIEWERS
+    )]
+    ConsoleFull { instance: InstanceId },
     #[error(
         "cannot start {instance}: {runner} has no bin/microvm-run\nhint: check that the store path is a microVM runner"
     )]

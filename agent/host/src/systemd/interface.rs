@@ -50,7 +50,7 @@ pub trait Units: Send + Sync + 'static {
     /// Connects to the serial console of a VM on this host.
     ///
     /// # Errors
-    /// Fails if the VM has no console.
+    /// Fails if the VM has no console, or the console has reached its viewer limit.
     fn console(&self, instance: &InstanceId) -> impl Future<Output = Result<UnixStream, UnitsError>> + Send {
         let instance = instance.clone();
         async { Err(UnitsError::Console { instance, cause: io::ErrorKind::NotFound.into() }) }
