@@ -42,7 +42,7 @@ in
       export HOME=$TMPDIR
       # The shell completions need a bash with readline, which stdenv's lacks.
       export PATH=${lib.makeBinPath [ bashInteractive ]}:$PATH
-      cargo test --workspace --frozen --no-fail-fast --jobs $NIX_BUILD_CORES -- --test-threads $NIX_BUILD_CORES
+      cargo test --workspace --frozen --no-fail-fast --jobs $NIX_BUILD_CORES -- --test-threads $NIX_BUILD_CORES --skip as_root_
     '';
   };
 }

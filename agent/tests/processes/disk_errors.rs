@@ -141,6 +141,7 @@ struct Tmpfs(PathBuf);
 
 impl Tmpfs {
     fn mount(path: &Path, mib: u32) -> Self {
+        assert!(geteuid().is_root(), "mounting a tmpfs requires root; without root, pass `-- --skip as_root_`");
         fs::create_dir_all(path).unwrap();
         mount(&["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"], path);
         Self(path.to_owned())
@@ -175,11 +176,7 @@ fn mount(arguments: &[&str], path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_or_read_only_disk_stops_an_agent_until_it_is_fixed_and_the_agent_restarts() {
-    if !geteuid().is_root() {
-        eprintln!("not run: only root can mount a small file system");
-        return;
-    }
+async fn as_root_a_full_or_read_only_disk_stops_an_agent_until_it_is_fixed_and_the_agent_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = Member::write(dir.path(), ["alpha"]);
     let disk = Tmpfs::mount(&members[0].dir.join("data"), 16);
@@ -217,11 +214,7 @@ async fn a_full_or_read_only_disk_stops_an_agent_until_it_is_fixed_and_the_agent
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_stopped_by_a_full_disk_exits_as_soon_as_space_is_free() {
-    if !geteuid().is_root() {
-        eprintln!("not run: only root can mount a small file system");
-        return;
-    }
+async fn as_root_an_agent_stopped_by_a_full_disk_exits_as_soon_as_space_is_free() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = Member::write(dir.path(), ["alpha"]);
     let disk = Tmpfs::mount(&members[0].dir.join("data"), 64);
