@@ -5,6 +5,7 @@ A scenario reads the cluster as a person would: by `blixard status --json` on on
 
 import json
 import os
+import shlex
 import time
 
 # Where guests answer HTTP; replica k of a VM is k further on. The guests of both stages are made so.
@@ -185,6 +186,16 @@ def add_changed_runner(host, runner, change="echo changed > share/microvm/note")
         f"chmod -R u+w {copy} && cd {copy} && {change}",
         f"nix-store --add {copy}",
     ).strip()
+
+
+def add_stand_in_runner(host, name, hypervisor, run, shutdown=None):
+    """Adds a runner made of the shell scripts `run` and `shutdown` to the host's store, and returns its path."""
+    files = {"share/microvm/hypervisor": hypervisor, "share/microvm/vsock-cid": "3", "bin/microvm-run": f"#!/bin/sh\n{run}"}
+    if shutdown:
+        files["bin/microvm-shutdown"] = f"#!/bin/sh\n{shutdown}"
+    writes = [f"printf '%s\\n' {shlex.quote(text)} > {path}" for path, text in files.items()]
+    steps = [f"mkdir -p /run/{name}/bin /run/{name}/share/microvm", f"cd /run/{name}", *writes, "chmod 755 bin/*"]
+    return host.succeed(" && ".join([*steps, f"nix-store --add /run/{name}"])).strip()
 
 
 def run_task(host, command):

@@ -3,8 +3,6 @@
 `web` is a real guest under QEMU. The other runners are scripts that behave as their hypervisors are documented to.
 """
 
-import shlex
-
 IDLE = "exec tail -f /dev/null"
 # As QEMU, which exits with 0 on SIGTERM.
 IDLE_QEMU = "trap 'exit 0' TERM; tail -f /dev/null & wait"
@@ -26,15 +24,6 @@ STAND_INS = {
 }
 
 
-def stand_in(name: str, hypervisor: str, run: str, shutdown: str | None = None) -> str:
-    files = {"share/microvm/hypervisor": hypervisor, "share/microvm/vsock-cid": "3", "bin/microvm-run": f"#!/bin/sh\n{run}"}
-    if shutdown:
-        files["bin/microvm-shutdown"] = f"#!/bin/sh\n{shutdown}"
-    writes = [f"printf '%s\\n' {shlex.quote(text)} > {path}" for path, text in files.items()]
-    steps = [f"mkdir -p /run/{name}/bin /run/{name}/share/microvm", f"cd /run/{name}", *writes, "chmod 755 bin/*"]
-    return str(alpha.succeed(" && ".join([*steps, f"nix-store --add /run/{name}"])).strip())
-
-
 def events(vm: str) -> list[tuple[str, str]]:
     found = map(json.loads, alpha.succeed(f"blixard events --vm {vm} --json").splitlines())
     return [(event["kind"], event["reason"]) for event in found]
@@ -54,7 +43,8 @@ with subtest("the VMs are declared"):
     wanted = manifest(alpha)
     small = {"system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 32, "memoryOverheadMiB": 32}
     for name, (hypervisor, run, shutdown, options) in STAND_INS.items():
-        wanted["vms"][name] = small | {"kvm": False} | options | {"runners": [stand_in(name, hypervisor, run, shutdown)]}
+        runner = add_stand_in_runner(alpha, name, hypervisor, run, shutdown)
+        wanted["vms"][name] = small | {"kvm": False} | options | {"runners": [runner]}
     apply(alpha, wanted)
 
 with subtest("a pause uses QEMU's monitor, and the guest's clock is set after it"):
@@ -111,8 +101,8 @@ with subtest("a paused guest that misses Ctrl-Alt-Del, as on q35, is shut down b
     assert wait_for_state(alpha, "web-0", "stopped")["lastExit"] == "shutdown"
 
 with subtest("a microVM task has its job's exit status, and fails if its kernel panics"):
-    job = stand_in("job", "qemu", "echo working; echo blixard-job exited 3 > job-status.disk")
+    job = add_stand_in_runner(alpha, "job", "qemu", "echo working; echo blixard-job exited 3 > job-status.disk")
     code, output = alpha.execute(f"blixard task run --memory 64M --wait -- {job}", timeout=MAX_WAIT)
     assert code == 3 and "working" in output, (code, output)
-    panics = run_task(alpha, stand_in("panics", "qemu", PANIC))
+    panics = run_task(alpha, add_stand_in_runner(alpha, "panics", "qemu", PANIC))
     assert wait_for_state_of_task(alpha, panics, "failed")["exit"] == "kernel panic"

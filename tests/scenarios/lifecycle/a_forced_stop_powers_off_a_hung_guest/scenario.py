@@ -3,24 +3,9 @@
 Three servers are needed for automatic failover, whose units the fence controls.
 """
 
-import shlex
-
 hosts = [alpha, beta, gamma]
-# Like QEMU, the hypervisor exits with 0 on SIGTERM. The shutdown request has no effect.
-FILES = {
-    "share/microvm/hypervisor": "qemu",
-    "bin/microvm-run": "#!/bin/sh\ntrap 'exit 0' TERM; tail -f /dev/null & wait",
-    "bin/microvm-shutdown": "#!/bin/sh\ntrue",
-}
-
-
-def add_runner(name):
-    for host in hosts:
-        for path, text in FILES.items():
-            host.succeed(f"printf '%s\\n' {shlex.quote(text)} | install -D /dev/stdin /run/{name}/{path}")
-        runner = host.succeed(f"nix-store --add /run/{name}").strip()
-    return runner
-
+# Like QEMU, the hypervisor exits with 0 on SIGTERM.
+RUN = "trap 'exit 0' TERM; tail -f /dev/null & wait"
 
 with subtest("the cluster forms"):
     start_all()
@@ -31,7 +16,8 @@ for failover, template in [("automatic", "auto"), ("manual", "vm")]:
     with subtest(f"a VM with {failover} failover is killed, and stays stopped"):
         name, instance, service = failover, f"{failover}-0", f"blixard-{template}@{failover}-0.service"
         options = f"--memory 32M --memory-overhead 32M --no-kvm --failover {failover} --stop-timeout 1h --stopped"
-        alpha.succeed(f"blixard vm create {name} --runner {add_runner(name)} --vcpus 1 {options}")
+        (runner,) = {add_stand_in_runner(host, name, "qemu", RUN, shutdown="true") for host in hosts}
+        alpha.succeed(f"blixard vm create {name} --runner {runner} --vcpus 1 {options}")
         for is_hanging in [False, True]:
             alpha.succeed(f"blixard vm start {name} --wait", timeout=MAX_WAIT)
             host = named(hosts, wait_for_state(alpha, instance, "running")["node"])
