@@ -53,6 +53,8 @@ pub use local_facts::{MemberStatus, PortStatus};
 pub use routing::ApiRouter;
 use status::status;
 
+use crate::reconciler::forced_stops::ForcedStops;
+
 /// Maximum request size: the largest manifest plus framing.
 const MAX_REQUEST_BYTES: usize = manifest::MAX_BYTES + (64 << 10);
 
@@ -110,6 +112,7 @@ pub struct Service {
     stage: watch::Receiver<Stage>,
     instances: Arc<OnceLock<Box<dyn Instances>>>,
     ports: watch::Sender<PortStatus>,
+    forced_stops: ForcedStops,
     limiter: concurrency::RequestLimiter,
     inner: proto::api_server::ApiServer<Api>,
 }
@@ -120,16 +123,23 @@ impl Service {
         let (instances, runtime) = (Arc::<OnceLock<_>>::default(), tokio::runtime::Handle::current());
         let examining = Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS));
         let ports = watch::Sender::default();
+        let forced_stops = ForcedStops::default();
         let api = Api {
             stage: stage.clone(),
             secrets,
             instances: instances.clone(),
             ports: ports.subscribe(),
+            forced_stops: forced_stops.clone(),
             examining,
             runtime,
         };
         let inner = proto::api_server::ApiServer::new(api).max_decoding_message_size(MAX_REQUEST_BYTES);
-        Self { stage, instances, ports, limiter: concurrency::RequestLimiter::default(), inner }
+        Self { stage, instances, ports, forced_stops, limiter: concurrency::RequestLimiter::default(), inner }
+    }
+
+    /// Returns the forced stops that this API has accepted, for the reconciler.
+    pub fn forced_stops(&self) -> &ForcedStops {
+        &self.forced_stops
     }
 
     /// Enables requests about this host's instances.
@@ -216,6 +226,7 @@ pub struct Api {
     /// Unset until the agent has connected to systemd.
     instances: Arc<OnceLock<Box<dyn Instances>>>,
     ports: watch::Receiver<PortStatus>,
+    forced_stops: ForcedStops,
     examining: Arc<Semaphore>,
     runtime: tokio::runtime::Handle,
 }

@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 
 mod attempts;
 pub mod cleanup;
+pub mod forced_stops;
 pub mod lease;
 pub mod manifest_offer;
 pub mod saved_files;
@@ -31,6 +32,7 @@ pub mod upgrade_probe;
 
 use attempts::{Attempt, Attempts, Outcome};
 use cleanup::{Cleanup, HasDeparted};
+use forced_stops::ForcedStops;
 use lease::HeldLease;
 use start_order::StartOrder;
 use start_timeout::StartTimers;
@@ -81,6 +83,7 @@ pub async fn run<U: Units>(
     held: watch::Receiver<HeldLease>,
     order: StartOrder,
     has_departed: HasDeparted,
+    forced_stops: ForcedStops,
 ) {
     loop {
         match handle.barrier().await {
@@ -112,6 +115,7 @@ pub async fn run<U: Units>(
         reboot_requested_at: None,
         killed: BTreeMap::new(),
         starts: StartTimers::default(),
+        forced_stops,
     };
     worker.run().await;
 }
@@ -129,7 +133,8 @@ pub async fn stop_all<U: Units>(own: NodeId, units: &Arc<U>) {
                     return cleanup::purge_all(units.as_ref()).await;
                 }
                 let mut changing = JoinSet::new();
-                spawn_attempts(attempts.choose(stops, &observed, |_| true), |_| None, units, &mut changing);
+                let chosen = attempts.choose(stops, &observed, |_| true);
+                spawn_attempts(chosen, |_| None, &ForcedStops::default(), units, &mut changing);
                 changing.join_all().await.into_iter().for_each(|tried| attempts.record(tried));
                 wait = attempts
                     .next_retry()
@@ -151,12 +156,22 @@ pub async fn stop_all<U: Units>(own: NodeId, units: &Arc<U>) {
 fn spawn_attempts<U: Units>(
     chosen: Vec<Attempt>,
     trace_of: impl Fn(&InstanceId) -> Option<TraceParent>,
+    forced_stops: &ForcedStops,
     units: &Arc<U>,
     changing: &mut JoinSet<(String, Outcome)>,
 ) {
     for attempt in chosen {
         let (units, trace) = (Arc::clone(units), attempt.instance().and_then(|id| trace_of(&id)));
-        changing.spawn(async move { attempt.run(units.as_ref(), trace).await });
+        let forced = attempt.instance().and_then(|id| forced_stops.get(&id));
+        changing.spawn(async move {
+            if let Some(unit) = forced
+                && let Err(error) = units.power_off(&unit).await
+            {
+                let error = blixard_sys::error_chain(&error);
+                tracing::warn!(instance = %unit.instance, error, "cannot power off a VM; requesting its shutdown");
+            }
+            attempt.run(units.as_ref(), trace).await
+        });
     }
 }
 
@@ -193,6 +208,7 @@ struct Reconciler<U> {
     /// The VMs killed for failing their liveness checks, with the reason, until they run again.
     killed: BTreeMap<InstanceId, String>,
     starts: StartTimers,
+    forced_stops: ForcedStops,
 }
 
 impl<U: Units> Reconciler<U> {
@@ -332,6 +348,7 @@ impl<U: Units> Reconciler<U> {
         let known = self.attempts.known();
         let volumes = self.volumes.as_deref();
         let read = self.handle.read(|state, _| {
+            self.forced_stops.remove_completed(node, state);
             let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
             actions.append(&mut reconcile::reconcile(node, state, observed, &known));
             let returns = reconcile::should_report_return(node, state, &actions);
@@ -359,7 +376,7 @@ impl<U: Units> Reconciler<U> {
         let unsaved: Vec<_> = vms.extract_if(.., is_unsaved).map(|report| report.instance).collect();
         saved_files::stage(&self.handle, self.units.as_ref());
         let trace_of = |id: &InstanceId| self.handle.read(|state, _| state.trace_of(id, now())).ok().flatten();
-        spawn_attempts(chosen, trace_of, &self.units, changing);
+        spawn_attempts(chosen, trace_of, &self.forced_stops, &self.units, changing);
         if !reporting.is_empty() {
             return;
         }

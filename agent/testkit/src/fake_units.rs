@@ -33,6 +33,12 @@ pub struct FakeUnitsState {
     pub pause_duration: std::time::Duration,
     /// Whether guests ignore shutdown requests, so that a stop hangs until the VM is powered off.
     pub ignores_shutdown: bool,
+    /// Changes with this verb, such as `start`, have no effect until [`FakeUnits::change`] clears it.
+    pub blocked_verb: Option<&'static str>,
+    /// The verb of every change that has begun, whether or not it has completed.
+    pub begun: Vec<&'static str>,
+    /// The number of power-off calls. Only those that kill a VM are also in `requests`.
+    pub power_off_calls: usize,
 }
 
 impl FakeUnits {
@@ -61,12 +67,16 @@ impl Units for FakeUnits {
     }
 
     async fn perform(&self, change: &UnitChange) -> Result<(), UnitsError> {
+        self.state().begun.push(change.verb());
+        let mut changes = self.changes();
+        while self.state().blocked_verb == Some(change.verb()) {
+            changes.changed().await.expect("self holds the sender");
+        }
         if let UnitChange::StopVm(instance) = change {
             let hangs = |state: &FakeUnitsState| {
                 state.ignores_shutdown
                     && state.observed.vms.get(instance).is_some_and(|vm| vm.phase == UnitPhase::Running)
             };
-            let mut changes = self.changes();
             while hangs(&self.state()) {
                 changes.changed().await.expect("self holds the sender");
             }
@@ -119,9 +129,12 @@ impl Units for FakeUnits {
 
     async fn power_off(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         self.change(|state| {
-            state.requests.push(format!("power off {}", vm.instance));
-            if let Some(observed) = state.observed.vms.get_mut(&vm.instance) {
+            state.power_off_calls += 1;
+            if let Some(observed) = state.observed.vms.get_mut(&vm.instance)
+                && observed.phase != UnitPhase::Inactive
+            {
                 observed.phase = UnitPhase::Inactive;
+                state.requests.push(format!("power off {}", vm.instance));
             }
         });
         Ok(())

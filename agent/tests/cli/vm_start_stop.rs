@@ -1,10 +1,12 @@
 //! `vm start --wait`, `vm stop --wait` and `vm stop --force`.
 
+use std::process::{Child, Command, Stdio};
+
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Host, runner, wait_for};
 
 use super::agent_commands::Fixture;
-use super::run;
+use super::{decode_output, run};
 
 /// Returns the arguments that create the stopped VM `web` with one replica for each of `runners`.
 fn create<'a>(zone: &'a str, runners: &[&'a str]) -> Vec<&'a str> {
@@ -14,6 +16,38 @@ fn create<'a>(zone: &'a str, runners: &[&'a str]) -> Vec<&'a str> {
 
 fn powered_off(host: &Host) -> usize {
     host.units.state().requests.iter().filter(|request| request.starts_with("power off")).count()
+}
+
+/// The timeout only ends a test that has failed.
+const FORCE: &[&str] = &["vm", "stop", "web", "--force", "--timeout", "90s"];
+
+/// Waits until `host` has begun a change with this verb.
+async fn wait_until_begun(host: &Host, verb: &'static str) {
+    wait_for(verb, async || {
+        let begun = host.units.state().begun.clone();
+        if begun.contains(&verb) { Ok(()) } else { Err(format!("{begun:?}")) }
+    })
+    .await;
+}
+
+/// Spawns a forced stop, and waits until `host` has handled another power-off call.
+async fn begin_force(mut command: Command, host: &Host) -> Child {
+    let before = host.units.state().power_off_calls;
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    wait_for("a power-off call", async || {
+        let calls = host.units.state().power_off_calls;
+        if calls > before { Ok(()) } else { Err(format!("{calls} calls")) }
+    })
+    .await;
+    child
+}
+
+/// Asserts that a forced stop succeeds, and that `host` has killed one VM and runs none.
+fn expect_powered_off(force: Child, host: &Host) {
+    let (code, out, err) = decode_output(&force.wait_with_output().unwrap());
+    assert!(code == 0 && out.ends_with("web is stopped\n"), "{out}{err}");
+    assert_eq!(powered_off(host), 1);
+    assert!(host.units.state().observed.vms.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -100,4 +134,23 @@ async fn force_reaches_a_worker_or_says_that_the_ordinary_stop_remains() {
     beta.units.state().ignores_shutdown = false;
     let _worker = beta.start();
     server.wait_for_status("the stop", |status| status.instances[0].state == "stopped").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_kills_a_vm_whose_unit_is_still_being_installed() {
+    let fixture = Fixture::start().await;
+    let host = &fixture.host;
+    host.units.change(|state| (state.ignores_shutdown, state.blocked_verb) = (true, Some("start")));
+    fixture.ok(&create("zone=a", &[&runner("web-0")]));
+    fixture.ok(&["vm", "start", "web"]);
+    wait_until_begun(host, "start").await;
+    let force = begin_force(fixture.command(FORCE), host).await;
+    assert_eq!(powered_off(host), 0, "there is no process yet");
+    host.units.change(|state| state.blocked_verb = None);
+    expect_powered_off(force, host);
+
+    host.units.state().ignores_shutdown = false;
+    fixture.ok(&["vm", "start", "web", "--wait"]);
+    fixture.ok(&["vm", "stop", "web", "--wait"]);
+    assert_eq!(powered_off(host), 1, "the next stop is an ordinary one");
 }

@@ -64,7 +64,7 @@ pub fn start_reconciler<U: Units, F>(
         let worker = overcommit.apply(understands, worker);
         Command::RegisterNode { node, address: address.clone(), understands, role, worker, secrets, boot }
     };
-    let (own, holds) = (handle.clone(), held.clone());
+    let (own, holds, forced_stops) = (handle.clone(), held.clone(), api.forced_stops().clone());
     tasks.spawn(async move {
         // Register before arming the fence: by then, a command about the previous boot is applied or rejected.
         let mut accepted = reconciler::register(&own, &registration).await;
@@ -81,7 +81,7 @@ pub fn start_reconciler<U: Units, F>(
         let again = async { tokio::join!(again, reconciler::upgrade_probe::run(&own)) };
         tokio::join!(
             reconciler::saved_files::upload_periodically(own.clone(), units.clone()),
-            reconciler::run(own.clone(), units, holds, order, has_departed),
+            reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops),
             again
         );
     });

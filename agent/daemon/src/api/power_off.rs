@@ -26,6 +26,8 @@ impl Api {
         let instances = self.instances()?;
         // Record first: the kill takes effect even if the caller disconnects before systemd replies.
         self.record_action(audit::instance_action(const { Rpc::PowerOffInstance.audit_text() }, &instance));
+        // This must precede the kill, so that a unit that starts after the kill is not missed.
+        self.forced_stops.insert(unit.clone());
         instances.power_off(unit).await.map_err(Status::failed_precondition)?;
         Ok(proto::PowerOffInstanceReply { accepted: true })
     }
