@@ -33,9 +33,9 @@ pub struct FakeUnitsState {
     pub pause_duration: std::time::Duration,
     /// Whether guests ignore shutdown requests, so that a stop hangs until the VM is powered off.
     pub ignores_shutdown: bool,
-    /// Changes with this verb, such as `start`, have no effect until [`FakeUnits::change`] clears it.
-    pub blocked_verb: Option<&'static str>,
-    /// The verb of every change that has begun, whether or not it has completed.
+    /// Changes with this operation, such as `start`, have no effect until [`FakeUnits::change`] clears it.
+    pub blocked_operation: Option<&'static str>,
+    /// The operation of every change that has begun, whether or not it has completed.
     pub begun: Vec<&'static str>,
     /// The number of power-off calls. Only those that kill a VM are also in `requests`.
     pub power_off_calls: usize,
@@ -67,9 +67,9 @@ impl Units for FakeUnits {
     }
 
     async fn perform(&self, change: &UnitChange) -> Result<(), UnitsError> {
-        self.state().begun.push(change.verb());
+        self.state().begun.push(change.operation());
         let mut changes = self.changes();
-        while self.state().blocked_verb == Some(change.verb()) {
+        while self.state().blocked_operation == Some(change.operation()) {
             changes.changed().await.expect("self holds the sender");
         }
         if let UnitChange::StopVm(instance) = change {

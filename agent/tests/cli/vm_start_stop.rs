@@ -6,7 +6,7 @@ use blixard_proto::api as proto;
 use blixard_testkit::agents::{Host, runner, wait_for};
 
 use super::agent_commands::Fixture;
-use super::{decode_output, run};
+use super::{blixard, decode_output, run};
 
 /// Returns the arguments that create the stopped VM `web` with one replica for each of `runners`.
 fn create<'a>(zone: &'a str, runners: &[&'a str]) -> Vec<&'a str> {
@@ -21,11 +21,20 @@ fn powered_off(host: &Host) -> usize {
 /// The timeout only ends a test that has failed.
 const FORCE: &[&str] = &["vm", "stop", "web", "--force", "--timeout", "90s"];
 
-/// Waits until `host` has begun a change with this verb.
-async fn wait_until_begun(host: &Host, verb: &'static str) {
-    wait_for(verb, async || {
+/// Returns a cluster that runs `web`, whose guest ignores shutdown requests.
+async fn start_hung_guest() -> Fixture {
+    let fixture = Fixture::start().await;
+    fixture.host.units.state().ignores_shutdown = true;
+    fixture.ok(&create("zone=a", &[&runner("web-0")]));
+    fixture.ok(&["vm", "start", "web", "--wait"]);
+    fixture
+}
+
+/// Waits until `host` has begun a change with this operation.
+async fn wait_until_begun(host: &Host, operation: &'static str) {
+    wait_for(operation, async || {
         let begun = host.units.state().begun.clone();
-        if begun.contains(&verb) { Ok(()) } else { Err(format!("{begun:?}")) }
+        if begun.contains(&operation) { Ok(()) } else { Err(format!("{begun:?}")) }
     })
     .await;
 }
@@ -73,6 +82,7 @@ async fn a_start_that_cannot_succeed_fails_with_the_reason() {
         fixture.ok(&create(zone, &[&runner("web-0")]));
         let (code, _, err) = fixture.run(&["vm", "start", "web", "--wait", "--timeout", "1m"]);
         assert!(code == 1 && err.contains(reason), "{err}");
+        assert!(fixture.ok(FORCE).ends_with("web is stopped\n"));
     }
 }
 
@@ -140,17 +150,98 @@ async fn force_reaches_a_worker_or_says_that_the_ordinary_stop_remains() {
 async fn force_kills_a_vm_whose_unit_is_still_being_installed() {
     let fixture = Fixture::start().await;
     let host = &fixture.host;
-    host.units.change(|state| (state.ignores_shutdown, state.blocked_verb) = (true, Some("start")));
+    host.units.change(|state| (state.ignores_shutdown, state.blocked_operation) = (true, Some("start")));
     fixture.ok(&create("zone=a", &[&runner("web-0")]));
     fixture.ok(&["vm", "start", "web"]);
     wait_until_begun(host, "start").await;
     let force = begin_force(fixture.command(FORCE), host).await;
     assert_eq!(powered_off(host), 0, "there is no process yet");
-    host.units.change(|state| state.blocked_verb = None);
+    host.units.change(|state| state.blocked_operation = None);
     expect_powered_off(force, host);
 
     host.units.state().ignores_shutdown = false;
     fixture.ok(&["vm", "start", "web", "--wait"]);
     fixture.ok(&["vm", "stop", "web", "--wait"]);
     assert_eq!(powered_off(host), 1, "the next stop is an ordinary one");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_cancels_the_start_that_waits_for_a_hanging_stop() {
+    for is_restart in [true, false] {
+        let fixture = start_hung_guest().await;
+        if is_restart {
+            let request = proto::RestartInstanceRequest { instance: "web-0".into() };
+            fixture.agent.client().await.restart_instance(request).await.unwrap();
+        } else {
+            fixture.ok(&["vm", "stop", "web"]);
+            wait_until_begun(&fixture.host, "stop").await;
+            fixture.ok(&["vm", "start", "web"]);
+        }
+        wait_until_begun(&fixture.host, "stop").await;
+        expect_powered_off(begin_force(fixture.command(FORCE), &fixture.host).await, &fixture.host);
+        fixture.agent.wait_for_status("the stop", |status| status.instances[0].state == "stopped").await;
+        assert_eq!(fixture.host.units.state().begun, ["start", "stop"], "restart: {is_restart}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_ends_a_hanging_stop_after_an_agent_restart() {
+    let fixture = start_hung_guest().await;
+    fixture.ok(&["vm", "stop", "web"]);
+    wait_until_begun(&fixture.host, "stop").await;
+    let fixture = fixture.restart(|host| host.units.state().begun.clear()).await;
+    wait_until_begun(&fixture.host, "stop").await;
+    expect_powered_off(begin_force(fixture.command(FORCE), &fixture.host).await, &fixture.host);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_can_be_repeated_and_reports_no_stop_before_the_host_confirms_it() {
+    let fixture = start_hung_guest().await;
+    let host = &fixture.host;
+    host.units.state().blocked_operation = Some("stop");
+    fixture.ok(&["vm", "stop", "web"]);
+    wait_until_begun(host, "stop").await;
+    let mut interrupted = begin_force(fixture.command(FORCE), host).await;
+    interrupted.kill().unwrap();
+    interrupted.wait().unwrap();
+    let waiting = begin_force(fixture.command(FORCE), host).await;
+    let (code, _, err) = fixture.run(&["vm", "stop", "web", "--force", "--timeout", "1s"]);
+    assert!(code == 1 && err.contains("web is not stopped yet"), "{err}");
+    host.units.change(|state| state.blocked_operation = None);
+    expect_powered_off(waiting, host);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_completes_if_the_leader_changes_before_and_after_the_kill() {
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
+    hosts[0].zone = "b";
+    let (agents, alpha) = (hosts.each_ref().map(Host::start), &hosts[0]);
+    alpha.units.change(|state| (state.ignores_shutdown, state.blocked_operation) = (true, Some("stop")));
+    agents[0].wait_for_status("three hosts", |status| status.nodes.len() == 3 && status.problems.is_empty()).await;
+    let socket = alpha.dir.path().join("run/api.sock").display().to_string();
+    let command = |arguments: &[&str]| {
+        let mut command = blixard();
+        command.args(arguments).args(["--socket", &socket]);
+        command
+    };
+    let cli = |arguments: &[&str]| {
+        let (code, out, err) = decode_output(&command(arguments).output().unwrap());
+        if code == 0 { Ok(()) } else { Err(format!("{arguments:?}: {out}{err}")) }
+    };
+    let change_leader = async || {
+        let has_quorum = |status: &proto::StatusReply| status.cluster.as_ref().is_some_and(|cluster| cluster.quorum);
+        let before = agents[0].wait_for_status("a leader", has_quorum).await.cluster.unwrap().leader;
+        let next = if before == "beta" { "gamma" } else { "beta" };
+        wait_for("the transfer", async || cli(&["cluster", "transfer-leader", next])).await;
+        agents[0].wait_for_status("a leader", has_quorum).await;
+    };
+    cli(&create("zone=b", &[&runner("web-0")])).unwrap();
+    cli(&["vm", "start", "web", "--wait"]).unwrap();
+    cli(&["vm", "stop", "web"]).unwrap();
+    wait_until_begun(alpha, "stop").await;
+    change_leader().await;
+    let force = begin_force(command(FORCE), alpha).await;
+    change_leader().await;
+    alpha.units.change(|state| state.blocked_operation = None);
+    expect_powered_off(force, alpha);
 }
