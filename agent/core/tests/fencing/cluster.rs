@@ -44,7 +44,7 @@ impl Declared {
         manifest.cluster.servers = self.servers;
         manifest.cluster.lease = self.lease;
         manifest.cluster.replace_servers_after_seconds = 20_000 + self.edition;
-        Command::OfferManifest { manifest, from: ManifestOrigin::User("a person".to_owned()) }
+        Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) }
     }
 }
 

@@ -72,7 +72,7 @@ pub fn register_with_role(node: NodeId, state: &State, role: NodeRole) -> Comman
 pub fn set_server_count(servers: usize) -> Command {
     let json = format!(r#"{{"version": 1, "cluster": {{"servers": {servers}}}, "vms": {{}}}}"#);
     let manifest = Manifest::parse(json.as_bytes()).expect("it is a manifest");
-    Command::OfferManifest { manifest, from: ManifestOrigin::User("a person".to_owned()) }
+    Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) }
 }
 
 fn entry(at: Position, command: Command) -> Entry {

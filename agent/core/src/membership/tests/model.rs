@@ -97,7 +97,7 @@ impl Model {
                 let mut manifest = manifest(&[]);
                 manifest.cluster.servers = servers;
                 self.fixture
-                    .propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("a person".to_owned()) });
+                    .propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) });
             }
             Event::CatchUp => self.caught_up = self.servers.learners.clone(),
             Event::Steps(count) => _ = (0..count).find(|_| !self.step()),

@@ -71,7 +71,7 @@ mod tests {
 
     /// Returns the same host after it lost its disk.
     fn reinstalled(node: u64) -> NewNode {
-        NewNode { key: Hash::of(b"made anew"), ..new_node(node) }
+        NewNode { key: Hash::of(b"reinstalled"), ..new_node(node) }
     }
 
     fn admitted(node: u64) -> Reply {

@@ -162,7 +162,7 @@ mod tests {
         manifest.networks =
             [(OWN.to_owned(), vec![range.parse().unwrap(), "fd00::1-fd00::ff/64".parse().unwrap()])].into();
         manifest.vms = vms.iter().map(with_addresses).collect();
-        fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("a person".to_owned()) });
+        fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) });
         fixture.settle();
     }
 
