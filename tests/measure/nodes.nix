@@ -1,4 +1,4 @@
-# The hosts of `tests/rig --measure`: three servers, and two workers with room for hundreds of VMs that do nothing.
+# The hosts of `tests/rig --measure`: three servers, and two workers with capacity for hundreds of idle VMs.
 { cluster }:
 let
   worker.services.blixard.settings = {

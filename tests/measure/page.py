@@ -50,10 +50,10 @@ def busy(each_second):
 
 crowd = Crowd(300)
 crowd.declare(1000)
-report.at_most("blixard status, as a whole process, ms", [timed(lambda: crowd.run("status")) for _ in range(30)], 100, 30)
+report.at_most("blixard status, wall-clock time, ms", [timed(lambda: crowd.run("status")) for _ in range(30)], 100, 30)
 scrapes = [timed(lambda: urllib.request.urlopen("http://127.0.0.1:25000/metrics").read()) for _ in range(10)]
 assert crowd.status()["cluster"]["leader"] == "host-001"
-report.at_most("a scrape of the leader, ms", scrapes, 1000, 100)
+report.at_most("metrics scrape of the leader, ms", scrapes, 1000, 100)
 
 browser = Browser()
 clock, views = browser.page(), []
@@ -61,12 +61,12 @@ for _ in range(10):
     page = opened(browser.page())
     views.append(page.evaluate("firstView"))
     page.context.close()
-report.at_most("from the link to the first view, in a new profile, ms", views, 200, 200)
+report.at_most("time to first render, in a new browser profile, ms", views, 200, 200)
 
 page = browser.page()
 weight = weigh(page)
 opened(page)
-report.at_most("the page and its first status, kB", [weight() / 1000], 100, 100)
+report.at_most("transfer size of the web UI and its first status, kB", [weight() / 1000], 100, 100)
 delays = []
 for host in [f"host-{number}" for number in range(100, 130)]:
     begun = 1000 * time.time()
@@ -74,12 +74,12 @@ for host in [f"host-{number}" for number in range(100, 130)]:
     page.wait_for_timeout(700)
     delays.append(page.evaluate("events")[f"cordoned {host}"] - begun)
 page.context.close()
-report.at_most("from the start of a command until its event is drawn, ms", delays, 200, 200, part=1)
+report.at_most("time from command start until its event is rendered, ms", delays, 200, 200, part=1)
 
-loads = {"nothing happens": lambda _: None,
-         "a change a second": lambda second: crowd.run("node", ["cordon", "uncordon"][second % 2], "host-200")}
+loads = {"idle": lambda _: None,
+         "one change per second": lambda second: crowd.run("node", ["cordon", "uncordon"][second % 2], "host-200")}
 without = {load: busy(work) for load, work in loads.items()}
 pages = [opened(browser.page()) for _ in range(PAGES)]
 for load, work in loads.items():
     cost = (busy(work) - without[load]) / PAGES
-    report.at_most(f"the cost of one of {PAGES} open pages, {load}, thousandths of a processor", [10 * cost], 10, 10)
+    report.at_most(f"agent CPU per open tab ({PAGES} tabs), {load}, millicores", [10 * cost], 10, 10)

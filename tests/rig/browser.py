@@ -26,7 +26,7 @@ class Browser:
     def __init__(self) -> None:
         # The full browser renders a window even when headless, on the CPUs that the cluster also uses.
         program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
-        assert program, "there is no chromium in the PATH"
+        assert program, "cannot find chromium in PATH"
         self._browser = sync_playwright().start().chromium.launch(executable_path=program, args=["--no-proxy-server"])
         self.errors: list[str] = []  # script errors and security policy violations of all pages
         expect.set_options(timeout=MAX_WAIT_MS)

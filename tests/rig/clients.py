@@ -18,7 +18,7 @@ class Clients:
 
     @property
     def unanswered(self) -> dict[str, int]:
-        """For each instance, the number of its requests that another replica answered."""
+        """For each instance, the number of its requests that another replica served."""
         return {instance: sum(load.failed_over[instance] for load in self._loads) for instance in self._instances}
 
     def end(self) -> list[tuple[list[str], float]]:

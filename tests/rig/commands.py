@@ -50,7 +50,7 @@ class Shell:
         """Terminates the running command."""
         for kind in (signal.SIGTERM, signal.SIGKILL):
             for process in _children(self._process.pid):
-                with suppress(ProcessLookupError):  # it has just exited
+                with suppress(ProcessLookupError):  # the process has just exited
                     os.killpg(process, kind)
             if self._status(GRACE) is not None:
                 return 124
@@ -85,7 +85,7 @@ def _children(process: int) -> list[int]:
         try:
             parent = int(at.read_text().rpartition(")")[2].split()[1])
         except OSError:
-            continue  # it has just exited
+            continue  # the process has just exited
         if parent == process:
             found.append(int(at.parent.name))
     return found

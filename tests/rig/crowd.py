@@ -1,7 +1,7 @@
 """A cluster of hundreds of hosts on the rig's loopback.
 
-Its hosts are whole agents with fake units (crowd.rs), or simulated (simulated_hosts.rs); both are in agent/testkit/examples.
-Hundreds of whole agents saturate a slow machine and then miss their heartbeats, so only measurements use that many.
+Its hosts are full agents with fake units (crowd.rs), or simulated (simulated_hosts.rs); both are in agent/testkit/examples.
+Hundreds of full agents saturate a slow machine and then miss their heartbeats, so only measurements use that many.
 """
 
 import json
@@ -87,7 +87,7 @@ class Crowd:
             status = self.status()
             if (seen := count(status) if status else 0) > most:
                 most, grown_at = seen, time.monotonic()
-            problems = status.get("problems", ["no agent answers"])[:5]
+            problems = status.get("problems", ["no agent responds"])[:5]
             assert time.monotonic() - grown_at < STALL_TIMEOUT, f"stalled at {seen} of {wanted} {what}: {problems}"
             return seen == wanted
 

@@ -1,8 +1,8 @@
-"""A client of a replicated VM that behaves like a load balancer, and tells a lost request from a slow one.
+"""A client of a replicated VM that behaves like a load balancer, and distinguishes a lost request from a slow one.
 
 No short timeout can tell them apart on a busy machine, and a long one alone would hide an outage: TCP retransmits its SYN
-until the replica is back. So each connection attempt sends exactly one SYN and then waits. A slow replica answers late; a
-replica that was down never answers.
+until the replica is back. So each connection attempt sends exactly one SYN and then waits. A slow replica responds late; a
+replica that was down never responds.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ class Load(threading.Thread):
         super().__init__(daemon=True)
         self.instances, self._interval, self._timeout = instances, interval, timeout
         self.answered = 0
-        self.failed_over = Counter[str]()  # per replica: the requests that went to it first and that another answered
+        self.failed_over = Counter[str]()  # per replica: the requests that went to it first and that another served
         self.lost: list[float] = []  # when each lost request was sent, by time.monotonic()
         self._over = threading.Event()
         run("nft", "-f", "-", text=DROP_RETRANSMITTED_SYNS)
@@ -61,7 +61,7 @@ class Load(threading.Thread):
             self.failed_over[first] += served_by != first
 
     async def _request(self, order: list[str]) -> str | None:
-        """Returns the replica that answers first, or None if none does."""
+        """Returns the replica that responds first, or None if none does."""
         pending: set[asyncio.Task[str | None]] = set()
         for number, instance in enumerate(order, 1):
             pending.add(asyncio.create_task(self._attempt(instance)))
@@ -75,7 +75,7 @@ class Load(threading.Thread):
         return None
 
     async def _attempt(self, instance: str) -> str | None:
-        """Returns `instance` if it answers, or None if it refuses the connection or closes it early."""
+        """Returns `instance` if it responds, or None if it refuses the connection or closes it early."""
         loop, response = asyncio.get_running_loop(), b""
         with socket.socket() as connection:
             connection.setblocking(False)

@@ -12,11 +12,11 @@ from install import instances, script
 
 # Scenario → why it must run alone.
 ALONE = {
-    "a_host_that_is_cut_off_stops_in_time": "it measures how soon a fence stops VMs",
-    "an_agent_that_does_nothing_loses_its_vms": "it measures leases",
-    "no_instance_lives_twice": "it measures takeovers",
-    "the_fence_needs_nobody": "it measures how soon a fence stops VMs",
-    "what_was_answered_is_linearizable": "its clients ask as often as the processors allow",
+    "a_host_that_is_cut_off_stops_in_time": "measures fencing latency",
+    "an_agent_that_does_nothing_loses_its_vms": "measures lease timing",
+    "no_instance_lives_twice": "measures failover latency",
+    "the_fence_needs_nobody": "measures fencing latency",
+    "what_was_answered_is_linearizable": "its clients saturate the CPUs",
 }
 # Scenario → its CPU cost in ordinary guests. These scenarios boot their guests; others resume from a snapshot.
 BOOTING = {"a_guest_keeps_its_small_files": 3, "a_running_vms_volumes_are_backed_up_and_restored": 3,

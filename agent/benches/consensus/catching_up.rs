@@ -33,7 +33,7 @@ impl Part for Joins {
     }
 
     fn rows(&self) -> Vec<Row> {
-        let [p50, p99] = [0, 1].map(|at| [("meanwhile", Self::DURING[at]), ("before", Self::BEFORE[at])]);
+        let [p50, p99] = [0, 1].map(|at| [("during", Self::DURING[at]), ("before", Self::BEFORE[at])]);
         vec![
             Row::versus_etcd(Self::IDLE, "ms").at_most(0.8, 0.40).worst(500.0),
             Row::versus_etcd(Self::LOADED, "ms"),

@@ -41,60 +41,60 @@ struct Options {
     /// The parts to measure
     #[arg(value_enum, default_values_t = [PartName::Writes])]
     parts: Vec<PartName>,
-    /// How often each part is measured, on new clusters
+    /// Number of rounds per part, each on a new cluster
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// How long writes and reads are measured, each number of clients
+    /// Duration of each write or read measurement, per client count
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// writes: only these numbers of clients
+    /// writes: measure only these client counts
     #[arg(long, value_delimiter = ',', default_values_t = writes::LOADS.map(|(clients, _)| clients))]
     clients: Vec<usize>,
-    /// writes: by how much every fsync is slowed in the second half, in microseconds; 0 leaves that half out
+    /// writes: delay added to every fsync in the slow-disk run, in microseconds; 0 skips that run
     #[arg(long, default_value_t = 2000)]
     slow: u64,
-    /// writes: leave out the half in which the disk is as it is
+    /// writes: skip the run without added disk latency
     #[arg(long)]
     only_slow: bool,
-    /// VMs, or keys, that the cluster has
+    /// Number of VMs (keys for etcd) in the cluster
     #[arg(long, default_value_t = 100_000)]
     vms: u32,
-    /// How often a round does what takes a moment: ends members, applies a manifest
+    /// Repetitions per round of short operations: killing or stopping members, applying a manifest
     #[arg(long, default_value_t = 10)]
     kills: usize,
-    /// elections: how long the machine is overloaded, each system
+    /// elections: duration of the overload, per system
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// Cargo says so
+    /// Passed by `cargo bench`; ignored
     #[arg(long, hide = true)]
     bench: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum PartName {
-    /// Clients write as fast as they are answered
+    /// Write throughput and latency with closed-loop clients
     Writes,
-    /// 1,000 VMs in one manifest, beside 1,000 puts
+    /// One manifest with 1,000 VMs versus 1,000 puts
     Manifest,
-    /// One VM as one member knows it, asked without a quorum
+    /// Latency of a stale read of one VM from one member
     Reads,
-    /// The leader is killed: first write after that
+    /// Time to the first write after the leader is killed
     Kills,
-    /// The same with the timers that etcd has by default, on both sides
+    /// Time to the first write after the leader is killed, with etcd's default timers on both systems
     Timers,
-    /// The leader is stopped: longest time without a write
+    /// Longest gap between writes when the leader is stopped
     Stops,
-    /// All members are killed and started: first write after that
+    /// Time to the first write after all members are killed and restarted
     Crashes,
-    /// Changes of the leader while the machine is overloaded
+    /// Leader changes while the machine is overloaded
     Elections,
-    /// Memory: idle, full, and after a restart
+    /// Memory usage when idle, with all VMs, and after a restart
     Memory,
-    /// A blank member joins, with and without load
+    /// Catch-up time of a new member, with and without load
     Joins,
-    /// A follower is killed and started: until it has caught up
+    /// Catch-up time of a killed and restarted follower
     Restarts,
-    /// The same with five times as many VMs
+    /// Catch-up time of a restarted follower with five times as many VMs
     Growth,
 }
 

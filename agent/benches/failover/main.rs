@@ -30,33 +30,33 @@ struct Options {
     /// The parts to measure
     #[arg(value_enum, default_values_t = [PartName::Heartbeats, PartName::Takeover])]
     parts: Vec<PartName>,
-    /// How often each part is measured, on new clusters
+    /// Number of rounds per part, each on a new cluster
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// How many hosts have their leases renewed [default: 5000; manifest: 1000]
+    /// Number of hosts that renew their leases [default: 5000; manifest: 1000]
     #[arg(long)]
     hosts: Option<u32>,
-    /// heartbeats: for how long the leader is looked at, with the hosts and without
+    /// heartbeats: duration of each CPU measurement, with and without the hosts
     #[arg(long, default_value_t = 20)]
     seconds: u64,
-    /// manifest: how many VMs it declares
+    /// manifest: number of VMs in the manifest
     #[arg(long, default_value_t = 20_000)]
     vms: u32,
-    /// takeover: how often a round a host is lost that has one VM
+    /// takeover: number of failures per round of a host with one VM
     #[arg(long, default_value_t = 10)]
     losses: usize,
-    /// Cargo says so
+    /// Passed by `cargo bench`; ignored
     #[arg(long, hide = true)]
     bench: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum PartName {
-    /// The leader's processor time for hosts that only renew their leases
+    /// The leader's CPU time for hosts that only renew their leases
     Heartbeats,
-    /// A large manifest becomes the head: for how long each server hears nobody
+    /// How long applying a large manifest stalls each server's event loop
     Manifest,
-    /// Hosts are lost: when their VMs are started elsewhere
+    /// Failover latency: time until the VMs of a failed host start on other hosts
     Takeover,
 }
 

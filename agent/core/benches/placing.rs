@@ -78,7 +78,7 @@ impl Log {
             }
             (format!("vm{id}").parse().expect("a name"), spec)
         };
-        let manifest = Manifest::new((0..vms).map(spec).collect()).expect("it is valid");
+        let manifest = Manifest::new((0..vms).map(spec).collect()).expect("the manifest is valid");
         let begun = Instant::now();
         self.apply(Command::OfferManifest { manifest, from: ManifestOrigin::User("bench".to_owned()) });
         begun.elapsed()
@@ -113,15 +113,15 @@ fn main() {
         let (placed, all, longest) = log.place();
         let rate = u128::from(placed) * 1_000_000_000 / all.as_nanos().max(1);
         println!(
-            "{nodes} nodes, {vms} VMs: {placed} placed, {rate} a second, held up for {longest:.1?} at most; the manifest took {declared:.1?}"
+            "{nodes} nodes, {vms} VMs: {placed} placed, {rate} per second, blocked for {longest:.1?} at most; the manifest took {declared:.1?}"
         );
-        assert_eq!(placed, vms - vms / 10, "those without a suitable node wait");
+        assert_eq!(placed, vms - vms / 10, "VMs without a suitable node stay pending");
         is_reached &= rate >= u128::from(GOAL.0) && longest <= GOAL.1;
     }
     println!(
-        "goal ({} a second, held up for {:?} at most): {}",
+        "goal ({} per second, blocked for {:?} at most): {}",
         GOAL.0,
         GOAL.1,
-        if is_reached { "reached" } else { "missed" }
+        if is_reached { "met" } else { "missed" }
     );
 }

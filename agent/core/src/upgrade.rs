@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(agents.next_level(&state, 0, 5), Some(NEXT), "immediately without a delay");
         agents.reported(NodeId(3), AgentInfo::default());
         agents.refresh(&state, 9);
-        assert_eq!(agents.next_level(&state, DAY, 2 * DAY), None, "one went back");
+        assert_eq!(agents.next_level(&state, DAY, 2 * DAY), None, "an agent was downgraded");
         agents.reported(NodeId(3), agent(1, None));
         agents.refresh(&state, DAY);
         assert_eq!(agents.next_level(&state, DAY, DAY + 5), None, "and its delay restarts");

@@ -15,7 +15,7 @@ const MAX_BYTES: u64 = 1_000;
 
 #[expect(clippy::disallowed_methods, reason = "the number of cases is configurable through the environment")]
 fn number_in(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().map(|text| text.parse().expect("it is a number"))
+    std::env::var(variable).ok().map(|text| text.parse().expect("the variable is a number"))
 }
 
 /// Returns the input for `case`. Uses a local generator, so that no crate update changes the input of a case number.

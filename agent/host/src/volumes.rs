@@ -441,7 +441,7 @@ mod tests {
     fn abandoned_volumes_are_set_aside_and_listed() {
         let host = Host::new();
         host.write("db-0", "data.img");
-        assert_eq!(host.found(), [("db-0".to_owned(), 0)], "they are older than the notes");
+        assert_eq!(host.found(), [("db-0".to_owned(), 0)], "the volumes are older than the notes");
         host.volumes.set_aside(&"db-0".parse().unwrap(), NOW).unwrap();
         assert_eq!(host.found().len(), 1, "other generations are not affected");
         host.volumes.set_aside(&"db-0".parse().unwrap(), Generation(0)).unwrap();

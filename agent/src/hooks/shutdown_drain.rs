@@ -159,11 +159,11 @@ mod tests {
         assert_eq!(blockers_of("rrr", true), of(["", "node1", "node1"]));
         assert_eq!(blockers_of("srr", true), of(["", "node1", "node1"]));
         assert_eq!(blockers_of("urr", true), of(["", "", "node2"]));
-        assert_eq!(blockers_of("rus", true)[0], Some("node3".to_owned()), "one is already unavailable");
+        assert_eq!(blockers_of("rus", true)[0], Some("node3".to_owned()), "a server is already unavailable");
         assert_eq!(
             blockers_of("rru", false)[..2],
             [Some("node2".to_owned()), Some("node1".to_owned())],
-            "it may be gone in a moment"
+            "the other server may shut down at any moment"
         );
         assert_eq!(blockers_of("rr", true), [None, None], "either one stops the cluster");
         assert_eq!(blockers_of("rrrrr", true)[..3], of(["", "", "node1"]), "five servers tolerate the loss of two");

@@ -60,7 +60,7 @@ async fn main() -> AnyResult {
         let begun = Duration::try_from(clock_gettime(ClockId::Monotonic))?;
         backend.start(&instance, &unit).await?;
         await_start(&mut jobs).await?;
-        let took = active_since(&unit)?.checked_sub(begun).ok_or("the unit has not started since")?;
+        let took = active_since(&unit)?.checked_sub(begun).ok_or("the unit has not started after the request")?;
         println!("{:.3}", took.as_secs_f64() * 1e3);
     }
     Ok(())
@@ -118,7 +118,7 @@ async fn ended_jobs(bus: &Connection, unit: &str) -> AnyResult<MessageStream> {
 async fn await_start(jobs: &mut MessageStream) -> AnyResult {
     let ended = jobs.next().await.ok_or("the system bus connection was closed")??;
     let (_, _, unit, result): (u32, OwnedObjectPath, String, String) = ended.body().deserialize()?;
-    if result == "done" { Ok(()) } else { Err(format!("{unit} does not start: {result}").into()) }
+    if result == "done" { Ok(()) } else { Err(format!("{unit} failed to start: {result}").into()) }
 }
 
 async fn put(channel: &Channel, key: &str) -> AnyResult {
@@ -132,7 +132,7 @@ async fn put(channel: &Channel, key: &str) -> AnyResult {
 
 fn systemctl(subcommand: &str, unit: &str) -> AnyResult {
     let ended = Command::new("systemctl").args([subcommand, unit]).status()?;
-    if ended.success() { Ok(()) } else { Err(format!("{unit} does not {subcommand}").into()) }
+    if ended.success() { Ok(()) } else { Err(format!("{unit} failed to {subcommand}").into()) }
 }
 
 /// Returns the monotonic time at which the unit became active.

@@ -124,7 +124,8 @@ impl Host {
             })
             .await;
         let issued = Issued { certificate, ..member.issued.clone() };
-        let identity = key.identify(member.cluster, member.epoch, node, issued).expect("it was issued for this key");
+        let identity =
+            key.identify(member.cluster, member.epoch, node, issued).expect("the certificate was issued for this key");
         Self { node, address, tls: client_config(&identity) }
     }
 
@@ -139,7 +140,7 @@ impl Host {
         let worker = NodeInfo {
             hypervisors: vec![Hypervisor::Qemu],
             labels: spec.labels.clone(),
-            no_fence: Some("it is simulated".to_owned()),
+            no_fence: Some("the host is simulated".to_owned()),
             ..NodeInfo::new(resources, &blixard_host::inventory::system())
         };
         Command::RegisterNode {
@@ -169,7 +170,7 @@ impl Servers {
         reply
     }
 
-    /// Calls one server after another until `accept` takes a reply. The test that started this program has the timeout.
+    /// Calls one server after another until `accept` accepts a reply. The calling test enforces the timeout.
     async fn call<Q, R, T>(&mut self, path: &'static str, request: Q, accept: impl Fn(R) -> Option<T>) -> T
     where
         Q: prost::Message + Clone + 'static,

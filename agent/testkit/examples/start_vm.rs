@@ -46,11 +46,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 units.perform(&UnitChange::UpdateVm(vm.clone(), EPOCH)).await?;
                 let begun = clock_gettime(ClockId::Monotonic);
                 if !Command::new("systemctl").args(["start", &unit]).status()?.success() {
-                    return Err(format!("{unit} does not start").into());
+                    return Err(format!("{unit} failed to start").into());
                 }
                 begun
             };
-            let took = active_since(&unit)?.checked_sub(begun.try_into()?).ok_or("the unit has not started since")?;
+            let took = active_since(&unit)?
+                .checked_sub(begun.try_into()?)
+                .ok_or("the unit has not started after the request")?;
             println!("{side} {:.3}", took.as_secs_f64() * 1e3);
             units.perform(&UnitChange::StopVm(vm.instance.clone())).await?;
         }
@@ -71,13 +73,13 @@ async fn arm(run_dir: &Path) -> Result<(), Box<dyn Error>> {
         FenceReply::Status(FenceStatus { stage: Stage::Idle { nonce }, .. }) => {
             send_to_fence(run_dir, FenceRequest::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::RELAXED }).await
         }
-        other => Err(format!("the fence does not wait to be armed: {other:?}").into()),
+        other => Err(format!("the fence is not waiting to be armed: {other:?}").into()),
     }
 }
 
 async fn send_to_fence(run_dir: &Path, request: FenceRequest) -> Result<(), Box<dyn Error>> {
     match call_fence(run_dir, request).await? {
         FenceReply::Done => Ok(()),
-        other => Err(format!("the fence refuses: {other:?}").into()),
+        other => Err(format!("the fence refused the request: {other:?}").into()),
     }
 }

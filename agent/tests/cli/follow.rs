@@ -14,7 +14,10 @@ pub fn spawn(mut command: Command) -> Child {
 
 /// Waits for `child` to exit and returns its exit status and standard error.
 pub async fn wait_for_exit(mut child: Child) -> (i32, String) {
-    wait_for("the command to exit", async || child.try_wait().unwrap().ok_or("it is running".to_owned())).await;
+    wait_for("the command to exit", async || {
+        child.try_wait().unwrap().ok_or("the command is still running".to_owned())
+    })
+    .await;
     let (code, _, err) = decode_output(&child.wait_with_output().unwrap());
     (code, err)
 }

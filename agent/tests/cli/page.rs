@@ -91,7 +91,7 @@ fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
 }
 
 fn name(command: &Command) -> &str {
-    command.get_bin_name().expect("it is built")
+    command.get_bin_name().expect("the command is built")
 }
 
 fn summary(command: &Command) -> String {

@@ -7,7 +7,7 @@ use super::source::{Source, numbered};
 /// Files whose tests may sleep, and why: each looks again until a condition holds or its time is up. A file is
 /// identified by the end of its path.
 const MAY_SLEEP: &[(&str, &str)] = &[
-    ("consensus/slow.rs", "it is what makes a disk slow"),
+    ("consensus/slow.rs", "the sleep simulates a slow disk"),
     ("testkit/src/machine_load.rs", "a bench measures for a while, and looks again until a condition holds"),
     ("measure/memory.py", "the hosts are idle for a fixed time before the measurement"),
     ("prelude.py", "wait_for, which scenarios wait by"),

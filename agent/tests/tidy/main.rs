@@ -43,7 +43,7 @@ fn read(folder: &Path, path: &str, sources: &mut Vec<Source>) {
     entries.sort_by_key(std::fs::DirEntry::file_name);
     for entry in entries {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let kind = entry.file_type().expect("it was there just now");
+        let kind = entry.file_type().expect("the directory entry exists");
         let is_foreign = name.starts_with('.') && name != ".ci";
         let is_built =
             matches!(name.as_str(), "target" | "result" | "generated" | "__pycache__" | "Cargo.lock" | "flake.lock");

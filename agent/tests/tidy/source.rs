@@ -123,7 +123,7 @@ fn lexeme(rest: &str, before: char) -> (usize, bool, bool) {
     }
     let raw = rest.strip_prefix('b').unwrap_or(rest).strip_prefix('r').filter(|_| starts_word);
     if let Some((hashes, _)) = raw.and_then(|raw| raw.split_once('"')).filter(|(h, _)| h.chars().all(|c| c == '#')) {
-        let begin = rest.find('"').expect("it was split there") + 1;
+        let begin = rest.find('"').expect("the text was split at a quote") + 1;
         let end = format!("\"{hashes}");
         return (rest[begin..].find(&end).map_or(rest.len(), |at| begin + at + end.len()), false, false);
     }

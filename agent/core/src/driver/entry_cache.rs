@@ -232,7 +232,7 @@ mod tests {
     fn compaction_respects_size_and_index_limits() {
         let mut cache = sample_cache();
         cache.compact(cache.bytes(), 8);
-        assert_eq!(cache.first_index(), Ok(5), "it is small enough");
+        assert_eq!(cache.first_index(), Ok(5), "the cache is within its size limit");
         cache.compact(0, 6);
         assert_eq!((cache.first_index(), cache.term(6)), (Ok(7), Ok(3)), "the seventh is beyond the limit");
         cache.compact(0, 8);

@@ -124,6 +124,6 @@ mod tests {
             assert_eq!(decode_change(&entry), Err(UnreadableEntry { index: 4 }));
         }
         let empty = Entry { entry_type: EntryType::EntryConfChange.into(), ..Entry::default() };
-        assert!(decode_change(&empty).is_err(), "it names no server");
+        assert!(decode_change(&empty).is_err(), "the change names no server");
     }
 }

@@ -229,7 +229,7 @@ mod tests {
         let mut driver = Driver::new(Settings::new(RaftId(9), 0), new_group).unwrap();
         driver.campaign_if_sole_voter();
         while driver.next_batch().is_some() {}
-        assert_eq!(driver.status().term, 5, "it was previously unknown");
+        assert_eq!(driver.status().term, 5, "the term was previously unknown");
     }
 
     #[test]

@@ -48,7 +48,7 @@ impl Host {
     }
 
     fn clear(&mut self, ms: u64, nonce: Nonce) {
-        assert_eq!(self.tick(ms, true), Action::Wait, "it checks twice");
+        assert_eq!(self.tick(ms, true), Action::Wait, "the fence checks twice");
         assert_eq!(self.tick(ms, true), Action::GenerateNonce);
         self.fence.ready(Ok(nonce));
     }
@@ -316,7 +316,7 @@ fn a_permanently_stopped_generation_never_starts_again() {
     host.arm(5_000, SECOND, 2);
     host.renewed(5_000, 2, 5_000);
     assert_eq!(host.allow(5_000, 2, 3), is_stopped(), "nor under another epoch");
-    assert_eq!(host.allow(5_000, 2, 4), FenceReply::Done, "it was placed here again");
+    assert_eq!(host.allow(5_000, 2, 4), FenceReply::Done, "the instance was placed here again");
     assert_eq!(host.start(5_000, 4), FenceReply::Done);
 }
 
@@ -355,10 +355,10 @@ fn a_stop_is_confirmed_without_a_lease_too() {
 fn at_the_deadline_everything_is_refused_and_killed() {
     let mut host = Host::placed();
     assert_eq!(host.tick(4_999, false), Action::Wait);
-    assert_eq!(host.fence.tick(at(4_900), false).wake, at(5_000), "it wakes at the deadline, not after");
+    assert_eq!(host.fence.tick(at(4_900), false).wake, at(5_000), "the fence wakes at the deadline, not after");
     assert_eq!(host.start(5_000, 3), refused(FenceRefusal::NotArmed), "before anything was killed");
     assert_eq!(host.tick(5_000, false), Action::Kill);
-    assert_eq!(host.fence.tick(at(5_010), false).wake, at(5_020), "it polls again soon");
+    assert_eq!(host.fence.tick(at(5_010), false).wake, at(5_020), "the fence polls again soon");
 }
 
 #[test]
@@ -391,7 +391,7 @@ fn the_host_is_reset_in_time_if_something_does_not_die() {
             now = turn.wake;
         }
         let device = Duration::from_secs(terms.device_timeout_seconds().into());
-        let reset = last_pet.expect("it has time to kill").after(device);
+        let reset = last_pet.expect("the fence has time to kill").after(device);
         assert!(reset < deadline.after(terms.kill()), "{terms}: {reset:?}");
         assert!(!fence.tick(now, true).pet, "seen empty once is not enough");
         assert!(fence.tick(now, true).pet);
@@ -452,7 +452,7 @@ fn an_instance_is_allowed_only_if_its_tombstone_fits() {
     assert_eq!(ask(&mut host, allow(MAX_INSTANCES + 2)), refused(FenceRefusal::Full));
     assert_eq!(ask(&mut host, stop(MAX_INSTANCES + 2)), refused(FenceRefusal::Full), "their places are kept");
     let again = FenceRequest::Allow { epoch: NodeEpoch(1), instance: instance(0), generation: Generation(2) };
-    assert_eq!(ask(&mut host, again), FenceReply::Done, "it is already recorded");
+    assert_eq!(ask(&mut host, again), FenceReply::Done, "the instance is already recorded");
     for number in [MAX_INSTANCES, MAX_INSTANCES + 1, 0] {
         assert_eq!(ask(&mut host, stop(number)), FenceReply::Done);
     }

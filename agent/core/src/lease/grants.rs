@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(grant(&mut grants, &fixture, 1, 11 + WAIT), Err(denial));
         assert_eq!(grants.expired(&fixture.state, at(12 + WAIT)), [fence(1, 1)], "until it is carried out");
         grants.restart(at(13 + WAIT));
-        assert_eq!(grant(&mut grants, &fixture, 1, 13 + WAIT), Ok(()), "that decision died with its leader");
+        assert_eq!(grant(&mut grants, &fixture, 1, 13 + WAIT), Ok(()), "a new leader discards the decision");
     }
 
     #[test]
@@ -302,7 +302,7 @@ mod tests {
         let mut objection =
             |machine, second| grants.rejection_reason(&fixture.state, &arm(2, Some(machine)), at(second));
         assert_eq!(objection("its machine", 12), None);
-        let why = objection("a clone", 12).expect("it waits");
+        let why = objection("a clone", 12).expect("the clone must wait");
         assert!(why.contains("node1") && why.contains("in 15 s"), "{why}");
         assert!(objection("a clone", 10 + WAIT).is_some());
         assert_eq!(objection("a clone", 11 + WAIT), None);
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(["its machine", "a clone"].map(&mut objection), [false, true]);
         assert!(
             freeze_decision(&fixture.state, |node| node == NodeId(1)).is_some(),
-            "it counts while it is unreachable"
+            "the node counts while unreachable"
         );
         grant(&mut grants, &fixture, 2, 11 + WAIT).unwrap();
         assert_eq!(grants.expired(&fixture.state, at(11 + WAIT)), []);
@@ -338,7 +338,10 @@ mod tests {
     #[test]
     fn the_previous_machine_gets_no_grant_once_another_may_arm() {
         let (fixture, mut grants) = armed_nodes(1);
-        assert!(grants.rejection_reason(&fixture.state, &arm(0, Some("a clone")), at(90)).is_some(), "it is late");
+        assert!(
+            grants.rejection_reason(&fixture.state, &arm(0, Some("a clone")), at(90)).is_some(),
+            "the clone must wait"
+        );
         assert_eq!(grant(&mut grants, &fixture, 1, 10), Ok(()));
         assert_eq!(grants.rejection_reason(&fixture.state, &arm(1, Some("a clone")), at(90)), None);
         assert!(matches!(grant(&mut grants, &fixture, 1, 91), Err(RenewalError::Expiring { .. })));
@@ -372,7 +375,7 @@ mod tests {
         let frozen = decided(&fixture, 3).expect("a decision");
         assert_eq!(frozen, Command::SetFailoverFrozen { is_frozen: true });
         fixture.decide(frozen);
-        assert_eq!(decided(&fixture, 4), None, "it is already frozen");
+        assert_eq!(decided(&fixture, 4), None, "failover is already frozen");
         assert_eq!(decided(&fixture, 2), Some(Command::SetFailoverFrozen { is_frozen: false }));
         fixture.propose(Command::ResumeFailover);
         assert_eq!(decided(&fixture, 3), None, "an operator has overridden it");
@@ -395,15 +398,15 @@ mod tests {
         let (node, abandon_volumes) = (NodeId(1), false);
         fixture.propose(Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes });
         fixture.run();
-        assert!(decided(&fixture).is_some(), "it isn't empty yet");
+        assert!(decided(&fixture).is_some(), "the draining node is not empty yet");
         let [held] = fixture.state.placed_on(node).map(ToString::to_string).collect::<Vec<_>>().try_into().unwrap();
         fixture.report(&held, InstancePhase::Stopped);
-        assert_eq!(decided(&fixture), None, "one of four is unreachable");
+        assert_eq!(decided(&fixture), None, "one of four nodes is unreachable");
     }
 
     #[test]
     fn the_freeze_check_precedes_expiry_for_any_lease_duration() {
-        let shortest = LeaseTerms::new(1003, 1, 2000, 3024).expect("they fit");
+        let shortest = LeaseTerms::new(1003, 1, 2000, 3024).expect("the lease terms are consistent");
         for terms in [shortest, LeaseTerms::FAST, LeaseTerms::DEFAULT, LeaseTerms::RELAXED] {
             let (mut fixture, mut grants) = armed_nodes(6);
             let mut declared = Manifest::new(BTreeMap::new()).unwrap();
@@ -447,7 +450,11 @@ mod tests {
     fn a_repeated_arm_command_is_accepted() {
         let (mut fixture, mut grants) = armed_nodes(2);
         fixture.propose(arm(1, None));
-        assert_eq!(grants.rejection_reason(&fixture.state, &arm(1, None), at(11)), None, "it was carried out");
+        assert_eq!(
+            grants.rejection_reason(&fixture.state, &arm(1, None), at(11)),
+            None,
+            "the command was already applied"
+        );
         assert_eq!(grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(11)), Ok(()), "and no node is marked");
         fixture.arm(1);
         assert!(
@@ -461,8 +468,11 @@ mod tests {
         for node in 3..=4 {
             fixture.decide(fence(node, 1));
         }
-        assert_eq!(freeze_decision(&fixture.state, |node| node.0 == 1), None, "one of four");
-        assert!(freeze_decision(&fixture.state, |node| node.0 != 2).is_some(), "one of two, for an unknown time");
+        assert_eq!(freeze_decision(&fixture.state, |node| node.0 == 1), None, "one of four nodes is unreachable");
+        assert!(
+            freeze_decision(&fixture.state, |node| node.0 != 2).is_some(),
+            "one of two nodes is unreachable, for an unknown time"
+        );
     }
 
     #[test]
@@ -472,7 +482,7 @@ mod tests {
         let looks = |grants: &Grants| grants.next_check;
         assert_eq!(looks(&grants), at(11));
         grants.decide(&fixture.state, |_| false, BootTime(10_500_000_000));
-        assert_eq!(looks(&grants), at(11), "it is too early");
+        assert_eq!(looks(&grants), at(11), "the next check is not due yet");
         grants.expired(&fixture.state, BootTime(9_500_000_000 + WAIT * 1_000_000_000));
         assert_eq!(looks(&grants), at(10 + WAIT), "earlier than a second later");
     }

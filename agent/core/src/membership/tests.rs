@@ -107,7 +107,7 @@ fn a_fourth_host_is_a_worker_until_a_server_is_lost_and_then_takes_its_place() {
     let lost = |id| id == NodeId(3);
     let step = |fixture: &Fixture, status: &Status| next_step(&fixture.state, RaftId(1), status, lost);
     let all = silent(status(&[1, 2, 3], &[], &[]), &[3]);
-    assert_eq!(next(&fixture.state, &all), None, "it may come back");
+    assert_eq!(next(&fixture.state, &all), None, "the unreachable server may return");
     assert_eq!(step(&fixture, &all), Some(MembershipStep::AddServer(NodeId(4))));
     fixture.decide(Command::AddServer { node: NodeId(4) });
     assert_eq!(step(&fixture, &all), Some(added(4)));
@@ -139,7 +139,11 @@ fn a_replacement_in_progress_continues_under_a_new_leader() {
     assert_eq!(next(&fixture.state, &learning(&[6])), Some(removed(5)));
     fixture.decide(Command::SetNodeAlive { node: NodeId(4), alive: true });
     fixture.decide(Command::SetNodeAlive { node: NodeId(5), alive: true });
-    assert_eq!(next(&fixture.state, &learning(&[6])), Some(removed(6)), "they are back before it votes");
+    assert_eq!(
+        next(&fixture.state, &learning(&[6])),
+        Some(removed(6)),
+        "the servers return before the learner is promoted"
+    );
 }
 
 #[test]
@@ -233,7 +237,7 @@ fn a_leaving_node_votes_until_it_is_empty_or_replaced() {
 #[test]
 fn a_voter_is_removed_only_if_the_remaining_reachable_voters_are_a_quorum() {
     let (state, all) = (without(3), status(&[1, 2, 3], &[], &[]));
-    assert!(next(&state, &silent(all.clone(), &[3])).is_some(), "it isn't needed itself");
+    assert!(next(&state, &silent(all.clone(), &[3])).is_some(), "the quorum does not need the removed voter");
     assert_eq!(next(&state, &silent(all, &[2])), None);
 }
 

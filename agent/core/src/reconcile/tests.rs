@@ -16,7 +16,7 @@ fn fixture() -> Fixture {
 }
 
 fn observed(fixture: &Fixture, phase: UnitPhase) -> Observed {
-    let installed = Some(fixture.placement("web-0").expect("it is placed").unit);
+    let installed = Some(fixture.placement("web-0").expect("the instance is placed").unit);
     let unit = ObservedVm { phase, installed, restarts: 0, last_exit: None };
     Observed { vms: [(id("web-0"), unit)].into(), ..Observed::default() }
 }
@@ -55,7 +55,11 @@ fn an_automatic_instance_is_started_or_reported_stopped_only_in_the_fences_epoch
     assert_eq!(changes(&fixture, &armed(own)), [UnitChange::StartVm(placement.unit, placement.epoch, None)]);
     assert_eq!(others.map(|other| changes(&fixture, &armed(other))), [[], []]);
     fixture.declare(&[]);
-    assert_eq!(others.map(|other| phases(&fixture, &armed(other))), [[], []], "it may be on a copy of the disk");
+    assert_eq!(
+        others.map(|other| phases(&fixture, &armed(other))),
+        [[], []],
+        "the agent may run on a copy of the disk"
+    );
     assert_eq!(phases(&fixture, &armed(own)), [InstancePhase::Stopped]);
 }
 
@@ -71,7 +75,7 @@ fn any_remnant_of_an_instance_not_placed_here_is_stopped() {
     let mut units = observed(&fixture, UnitPhase::Running);
     fixture.declare(&[]);
     assert_eq!(changes(&fixture, &units), [UnitChange::StopVm(id("web-0"))]);
-    assert_eq!(phases(&fixture, &units), [], "it isn't stopped as long as anything is left");
+    assert_eq!(phases(&fixture, &units), [], "the VM is not reported as stopped while its unit remains");
     units.vms.get_mut(&id("web-0")).unwrap().phase = UnitPhase::Inactive;
     assert_eq!(changes(&fixture, &units), [UnitChange::StopVm(id("web-0"))]);
     assert_eq!(phases(&fixture, &Observed::default()), [InstancePhase::Stopped]);
@@ -113,9 +117,9 @@ fn a_live_update_switches_the_guests_system_without_a_restart() {
     };
     let why = "restarting for an update: another kernel".to_owned();
     assert_eq!(after(&units, unit.generation), (restart.to_vec(), vec![why]));
-    assert_eq!(after(&units, Generation(1)).0.len(), 1, "that was an earlier one");
+    assert_eq!(after(&units, Generation(1)).0.len(), 1, "the result is for an earlier generation");
     units.paused.insert(id("web-0"));
-    assert_eq!(changes(&fixture, &units), restart, "it can't do anything");
+    assert_eq!(changes(&fixture, &units), restart, "a paused VM cannot be updated in place");
 }
 
 #[test]
@@ -198,7 +202,7 @@ fn a_restarting_vm_reports_its_last_exit() {
     assert_eq!(told(UnitPhase::Starting, generation, exit), format!("last exit: exit status 1{there}"));
     assert_eq!(told(UnitPhase::Starting, generation, Exit::NotStarted), format!("last start failed{there}"));
     assert_eq!(told(UnitPhase::Running, generation, exit), "");
-    assert_eq!(told(UnitPhase::Starting, Generation(0), exit), "", "it ran with its previous configuration");
+    assert_eq!(told(UnitPhase::Starting, Generation(0), exit), "", "the exit belongs to the previous configuration");
 }
 
 #[test]
@@ -326,5 +330,5 @@ fn a_task_is_cleaned_up_once_the_cluster_has_recorded_its_exit() {
     assert_eq!(changes(&fixture, &over), [], "not before its exit is known");
     assert_eq!(report_tasks(&mut fixture, &over, &KnownAttempts::default()), [TaskPhase::Ended(Exit::Exited(3))]);
     assert_eq!(changes(&fixture, &over), [UnitChange::StopTask(TaskId(1))]);
-    assert!(!starts(&fixture, &Observed::default(), &claim()), "it ran once");
+    assert!(!starts(&fixture, &Observed::default(), &claim()), "the task has already run");
 }

@@ -12,7 +12,7 @@ fn update_node_info(fixture: &mut Fixture, node: u64, change: impl FnOnce(&mut N
 }
 
 fn unfit_reasons(fixture: &Fixture, instance: &str) -> Vec<String> {
-    let spec = fixture.state.desired_spec(&id(instance)).expect("it is declared");
+    let spec = fixture.state.desired_spec(&id(instance)).expect("the instance is declared");
     let texts = Capacity::new(&fixture.state).explain(&fixture.state, &id(instance), &spec).into_iter().map(
         |(node, obstacle)| match obstacle {
             Some(obstacle) => format!("{node}: {obstacle}"),
@@ -71,7 +71,7 @@ fn changing_priority_or_failover_leaves_running_instances_unchanged() {
     fixture.declare(&[("web", VmSpec { vcpus: 4, ..vm("web", 1) }), ("db", vm("db", 1))]);
     fixture.settle();
     let before = fixture.placement("db-0");
-    assert!(before.is_some(), "it fits beside nothing else, and comes first by its name");
+    assert!(before.is_some(), "only one VM fits, and db sorts first");
     let declared = VmSpec { priority: Priority::try_from(0).unwrap(), failover: Failover::Manual, ..vm("db", 1) };
     fixture.declare(&[("web", VmSpec { vcpus: 4, priority: Priority::MAX, ..vm("web", 1) }), ("db", declared)]);
     fixture.settle();
@@ -139,7 +139,7 @@ fn the_failover_target_of_a_running_instance_is_known_before_it_stops() {
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
     let next = |fixture: &Fixture| failover_target(&fixture.state, &id("web-0"));
-    assert_eq!(next(&fixture), None, "it doesn't run yet");
+    assert_eq!(next(&fixture), None, "the instance is not running yet");
     fixture.report("web-0", InstancePhase::Running);
     fixture.propose(Command::SetAvailability {
         node: NodeId(1),
@@ -257,7 +257,7 @@ fn a_pinned_instance_runs_only_on_its_node() {
     assert_eq!(
         fixture.placement("web-0").unwrap().unit.failover,
         Failover::Manual,
-        "it must not fail over to another node"
+        "the VM must not fail over to another node"
     );
     fixture.declare(&[("web", on(2))]);
     fixture.settle();
@@ -369,7 +369,7 @@ fn a_crash_looping_instance_is_tried_on_one_other_node() {
     fixture.settle();
     let second = fixture.node_of("web-0");
     assert!(second.is_some() && second != first);
-    assert!(!ends(&mut fixture, "web-0", 20), "it fails everywhere, so it stays");
+    assert!(!ends(&mut fixture, "web-0", 20), "the VM fails on every node, so it is not moved");
     assert!(!ends(&mut fixture, "db-0", 20), "its volumes are here");
 }
 

@@ -124,14 +124,14 @@ mod tests {
         sessions.record(5, &request(1, 1), reply(11));
         sessions.record(6, &request(3, 1), reply(13));
         assert_eq!(cached_response(9, &sessions, &request(1, 1)), Some((5, reply(11))));
-        assert_eq!(cached_response(9, &sessions, &request(2, 1)), None, "it was superseded");
+        assert_eq!(cached_response(9, &sessions, &request(2, 1)), None, "the request was superseded");
         sessions.record(9, &request(2, 1), reply(12));
         sessions.record(10, &request(4, 3), reply(14));
         let expired = Some((0, Reply::Expired));
         assert_eq!(
             cached_response(11, &sessions, &request(1, 1)),
             expired,
-            "it arrived late, and its client has the response"
+            "the request arrived late, and its client has the response"
         );
         assert_eq!(cached_response(11, &sessions, &request(3, 3)), Some((6, reply(13))));
         assert_eq!(sessions.clients[&CLIENT].responses.len(), 2);
@@ -175,6 +175,6 @@ mod tests {
         }
         assert_eq!((sessions.clients.len(), sessions.by_index.len()), (MAX_CLIENTS, MAX_CLIENTS));
         let first = Request::new(ClientId(1), 1, 1, SESSION_WINDOW);
-        assert_eq!(cached_response(5000, &sessions, &first), Some((0, Reply::Expired)), "it was evicted");
+        assert_eq!(cached_response(5000, &sessions, &first), Some((0, Reply::Expired)), "the session was evicted");
     }
 }

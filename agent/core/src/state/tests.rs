@@ -45,7 +45,7 @@ fn an_instance_that_may_still_run_elsewhere_is_not_placed() {
     let elsewhere = Command::Place { instance: id("web-0"), node: NodeId(2), generation: Generation(2) };
     assert!(fixture.decide(elsewhere.clone()).refusal().is_some());
     fixture.decide(Command::Unplace { instance: id("web-0"), generation: Generation(1) });
-    assert!(fixture.decide(elsewhere.clone()).refusal().is_some(), "it is stopping, not stopped");
+    assert!(fixture.decide(elsewhere.clone()).refusal().is_some(), "the instance is stopping, not stopped");
     fixture.report("web-0", InstancePhase::Stopped);
     assert_eq!(fixture.decide(elsewhere), Reply::Done);
 }
@@ -158,7 +158,7 @@ fn a_rollback_by_three_hosts_is_applied_once_and_a_late_offer_stays_pending() {
     };
     switch(1, &old, 0);
     let declared_at = [1, 2, 3].map(|node| switch(node, &new, 0).1);
-    assert_eq!(switch(2, &old, declared_at[1]).0, ManifestReply::Applied, "it is reverted");
+    assert_eq!(switch(2, &old, declared_at[1]).0, ManifestReply::Applied, "the manifest is reverted");
     for node in [1, 3] {
         assert_eq!(switch(node, &old, declared_at[usize::try_from(node - 1).unwrap()]).0, ManifestReply::Equal);
     }
@@ -178,7 +178,7 @@ fn with_most_hosts_adoption_a_new_manifest_waits_for_a_majority_or_an_operator()
         let from = ManifestOrigin::Host { node: NodeId(node), activated: true, authority: false, carried: 0 };
         result_of(&fixture.propose(Command::OfferManifest { manifest: with(replicas), from })).unwrap()
     };
-    assert_eq!(offer(1, 1), ManifestReply::Applied, "it is the first of all");
+    assert_eq!(offer(1, 1), ManifestReply::Applied, "the first manifest is applied");
     let offered = [(1, 2), (1, 2), (2, 2), (3, 3), (3, 2), (4, 2)].map(|(node, replicas)| offer(node, replicas));
     let [held, applied, equal] = [ManifestReply::Held, ManifestReply::Applied, ManifestReply::Equal];
     assert_eq!(offered, [held, held, held, held, applied, equal]);

@@ -40,7 +40,7 @@ impl Declared {
     pub fn command(&mut self) -> Command {
         self.edition += 1;
         let vms = self.vms.iter().map(|(name, vm)| (name.parse().expect("a name"), spec(name, *vm)));
-        let mut manifest = Manifest::new(vms.collect()).expect("it is valid");
+        let mut manifest = Manifest::new(vms.collect()).expect("the manifest is valid");
         manifest.cluster.servers = self.servers;
         manifest.cluster.lease = self.lease;
         manifest.cluster.replace_servers_after_seconds = 20_000 + self.edition;
@@ -89,8 +89,8 @@ pub fn bootstrapped(hosts: u64, declared: &mut Declared) -> State {
 /// Returns the host with this number, which is also its node id.
 pub fn host(number: u64, role: NodeRole) -> NewNode {
     NewNode {
-        name: format!("node{number}").parse().expect("it is a name"),
-        address: format!("127.0.0.1:{number}").parse().expect("it is an address"),
+        name: format!("node{number}").parse().expect("the name is valid"),
+        address: format!("127.0.0.1:{number}").parse().expect("the address is valid"),
         key: Hash::of(&number.to_be_bytes()),
         understands: Level::NEWEST,
         role,

@@ -75,7 +75,7 @@ fn targets_one_host(seed: u64) -> bool {
 
 fn victim(world: &World, ids: &[HostId]) -> HostId {
     let turn = world.now / (15 * SECOND) + world.seed;
-    ids[usize::try_from(turn % ids.len() as u64).expect("it is one of them")]
+    ids[usize::try_from(turn % ids.len() as u64).expect("the index is in range")]
 }
 
 /// Injects a host or network fault.
@@ -201,7 +201,7 @@ fn operator_action(world: &mut World) {
 fn confirmed(world: &mut World) -> Option<NodeId> {
     let is_manual = |node: NodeId| {
         world.truth.placed_on(node).any(|id| {
-            let placement = world.truth.instances()[id].placement.as_ref().expect("it is placed");
+            let placement = world.truth.instances()[id].placement.as_ref().expect("the instance is placed");
             placement.unit.failover == Failover::Manual
         })
     };
@@ -239,7 +239,7 @@ fn declare(world: &mut World) {
         }
         3 => world.declared.vm(name, usize::try_from(replicas).unwrap(), Failover::Automatic),
         _ => {
-            let other = LeaseTerms::new(6_000, 1_200, 3_000, 10_000).expect("they fit");
+            let other = LeaseTerms::new(6_000, 1_200, 3_000, 10_000).expect("the lease terms are consistent");
             world.declared.lease = if world.random.percent(50) { other } else { LeaseTerms::FAST };
         }
     }
@@ -262,7 +262,7 @@ fn recovery_action(world: &mut World, backups: &mut Vec<Backup>) {
             }
         }
         3..5 if !backups.is_empty() => {
-            let pick = usize::try_from(world.random.below(backups.len() as u64)).expect("it is one of them");
+            let pick = usize::try_from(world.random.below(backups.len() as u64)).expect("the index is in range");
             let (backup, id) = (&backups[pick], HostId(backups[pick].newcomer().0));
             if world.hosts.contains_key(&id) {
                 world.retire(id);

@@ -94,7 +94,7 @@ impl Mutation {
         let phase = |node| before.nodes().get(&node).map(|member| member.lease.phase).unwrap_or_default();
         match self {
             Self::KeepsLeasesAfterRecovery => edited(&begun, Table::Leases, |key, lease: &mut Lease| {
-                lease.phase = phase(NodeId(u64::from_be_bytes(key.try_into().expect("it is a node's"))));
+                lease.phase = phase(NodeId(u64::from_be_bytes(key.try_into().expect("the key is a node ID"))));
             }),
             Self::ForgetsTheAbsent => edited(&begun, Table::Cluster, |_, cluster: &mut Cluster| cluster.absent.clear()),
             _ => begun,
@@ -196,11 +196,11 @@ fn edited<T: Serialize + DeserializeOwned>(state: &State, table: Table, edit: im
         if row.table != table {
             return (row.table, row.key, value.to_vec());
         }
-        let mut edited = format::decode_row(&value).expect("it is a row");
+        let mut edited = format::decode_row(&value).expect("the row is valid");
         edit(&row.key, &mut edited);
         (row.table, row.key, format::encode_row(&edited))
     });
-    State::from_rows(rows).expect("they are rows")
+    State::from_rows(rows).expect("the rows are valid")
 }
 
 /// Returns the entries that release all placements on `node`.

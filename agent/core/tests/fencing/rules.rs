@@ -39,7 +39,7 @@ fn assert_rule(scenario: Scenario, mutation: Mutation, expected: &[&str]) {
 const TWICE: &str = "two live units";
 
 fn web() -> InstanceId {
-    "web-0".parse().expect("it is a name")
+    "web-0".parse().expect("the name is valid")
 }
 
 fn unit() -> UnitName {
@@ -75,7 +75,7 @@ fn submit(world: &mut World, command: Command) {
 fn move_to(world: &mut World, id: HostId) {
     let (to, end) = (world.hosts[&id].node, world.now + 90 * SECOND);
     while world.alive(&web()) != [id] {
-        assert!(world.now < end, "it doesn't move to {id:?}: {}", world.describe());
+        assert!(world.now < end, "the VM did not move to {id:?}: {}", world.describe());
         submit(world, Command::Move { instance: web(), to, abandon_volumes: false });
         world.run_for(SECOND);
     }
@@ -111,8 +111,8 @@ fn uncordon(world: &mut World, id: HostId) {
 fn transfer(world: &mut World, to: HostId) {
     while world.leader() != Some(to) {
         if let Some(leader) = world.leader() {
-            let raft = world.server(to).expect("it is a server").id;
-            let server = world.server(leader).expect("it leads");
+            let raft = world.server(to).expect("the host is a server").id;
+            let server = world.server(leader).expect("the leader is running");
             // The result is ignored, because the loop retries.
             let _ = server.driver.transfer_leader(raft);
         }
@@ -131,7 +131,7 @@ fn armed_and_paused(seed: u64, mutation: Mutation, time: Time) -> World {
     world.until("arming", |world| world.truth.nodes()[&node].lease.epoch > epoch);
     world.pause_fence(HERE, 600 * MILLISECOND);
     world.until("a placement that it knows of", |world| {
-        let agent = world.hosts[&HERE].agent.as_ref().expect("it runs");
+        let agent = world.hosts[&HERE].agent.as_ref().expect("the agent is running");
         let instance = agent.known().1.instances().get(&web());
         let placement = instance.and_then(|instance| instance.placement.as_ref());
         placement.is_some_and(|placement| placement.node == node && placement.epoch > epoch)
@@ -227,10 +227,10 @@ fn new_leader_grants_nothing_before_applying_earlier_decisions() {
     let scenario = |seed, mutation| {
         let mut world = armed_and_paused(seed, mutation, 14 * SECOND);
         for follower in followers(&world) {
-            world.server(follower).expect("it follows").is_behind = true;
+            world.server(follower).expect("the follower is running").is_behind = true;
         }
         wait_for_failover(&mut world);
-        let leader = world.leader().expect("it has decided that");
+        let leader = world.leader().expect("the cluster has a leader");
         world.power_off(leader, None);
         world.run_for(8 * SECOND);
     };
@@ -257,7 +257,7 @@ fn delayed_arm_command_ends_no_epoch() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let lease = world.truth.nodes()[&NodeId(HERE.0)].lease;
-        let (node, arming) = (NodeId(HERE.0), lease.arming().expect("it is armed"));
+        let (node, arming) = (NodeId(HERE.0), lease.arming().expect("the lease is armed"));
         let expected = NodeEpoch(lease.epoch.0 - 1);
         world.propose(HERE, Command::Arm { node, expected, nonce: arming.nonce, machine: arming.machine });
         world.run_for(3 * SECOND);
@@ -339,7 +339,7 @@ fn manual_start_without_a_lease_is_refused() {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
         wait_for_failover(&mut world);
-        assert!(world.hosts[&HERE].installed.contains_key(&web()), "it is still installed there");
+        assert!(world.hosts[&HERE].installed.contains_key(&web()), "the unit is still installed on the host");
         world.start_by_hand(HERE, web(), Failover::Automatic);
         world.run_for(SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
@@ -455,7 +455,7 @@ fn host_stops_automatic_instances_before_it_suspends() {
 fn failover_freezes_when_many_hosts_become_unreachable_even_with_short_leases() {
     for seed in 0..SEEDS {
         let mut world = running(seed, Failover::Automatic, Mutation::None);
-        world.declared.lease = LeaseTerms::new(1003, 1, 2000, 3024).expect("they fit");
+        world.declared.lease = LeaseTerms::new(1003, 1, 2000, 3024).expect("the lease terms are consistent");
         let declared = world.declared.command();
         submit(&mut world, declared);
         (1..=7).for_each(|host| world.kill_fence(HostId(host)));

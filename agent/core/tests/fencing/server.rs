@@ -227,7 +227,8 @@ impl Server {
                     .iter()
                     .filter_map(|(id, member)| Some((*id, member.lease.epoch, member.lease.live_arming()?)));
                 let is_over = |(node, _, arming): &(NodeId, NodeEpoch, &Arming)| {
-                    let lease = u64::try_from(arming.terms.lease().as_micros()).expect("it is short");
+                    let lease =
+                        u64::try_from(arming.terms.lease().as_micros()).expect("the lease duration fits in 64 bits");
                     liveness.is_unreachable_for(*node, *ticks, lease / TICK)
                 };
                 decisions.extend(unended.filter(is_over).map(|(node, epoch, _)| Command::Fence { node, epoch }));
@@ -377,7 +378,7 @@ impl Server {
                     }
                 }
                 Content::Command(bytes) => {
-                    let entry = Entry::decode(&bytes).expect("it was encoded here");
+                    let entry = Entry::decode(&bytes).expect("the test encoded this entry");
                     self.mutation.apply(&mut self.state, committed.position, &entry);
                     output.applied.push((committed.position, entry));
                 }

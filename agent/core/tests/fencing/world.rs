@@ -227,7 +227,7 @@ impl World {
     }
 
     pub fn host(&mut self, id: HostId) -> &mut Host {
-        self.hosts.get_mut(&id).expect("it was installed")
+        self.hosts.get_mut(&id).expect("the host is installed")
     }
 
     pub fn pause_fence(&mut self, id: HostId, time: Time) {
@@ -270,7 +270,7 @@ impl World {
         self.rafts.insert((host.epoch().tag, raft), id);
         let host = self.host(id);
         host.disk.last_raft_id = raft;
-        host.agent.as_mut().expect("it is started by its agent").server = Some(server);
+        host.agent.as_mut().expect("the agent is running").server = Some(server);
         self.process_batches(id);
     }
 

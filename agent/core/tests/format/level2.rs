@@ -16,7 +16,7 @@ fn log() -> Vec<Entry> {
         .replace(r#""version": 1,"#, r#""version": 1, "cluster": { "adopt": "most-hosts" },"#)
         .replace(r#""restart": "always""#, r#""restart": "never", "kvm": false"#)
         .replace(r#""diskMiB": 100"#, r#""diskMiB": 100, "hotplugMiB": 64"#);
-    let manifest = Manifest::parse(changed.as_bytes()).expect("it is valid");
+    let manifest = Manifest::parse(changed.as_bytes()).expect("the manifest is valid");
     let instance = |name: &str| name.parse().expect("an instance");
     let report = |phase| {
         let report = VmReport {

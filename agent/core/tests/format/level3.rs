@@ -21,7 +21,7 @@ fn log() -> Vec<Entry> {
             .replace(r#""version": 1,"#, settings)
             .replace(r#""restart": "always""#, r#""kvm": false, "updatePolicy": "rolling", "minHealthySeconds": 5, "ready": "http://192.168.1.21/health""#)
             .replace("-web-", &format!("-web{version}-"));
-        offer(Manifest::parse(json.as_bytes()).expect("it is valid"))
+        offer(Manifest::parse(json.as_bytes()).expect("the manifest is valid"))
     };
     let web = |replica| format!("web-{replica}").parse().expect("an instance");
     let place =

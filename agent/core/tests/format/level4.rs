@@ -19,7 +19,7 @@ fn log() -> Vec<Entry> {
     let json = MANIFEST
         .replace(r#""version": 1,"#, settings)
         .replace(r#""restart": "always""#, r#""kvm": false, "live": "tcp://192.168.1.21:22""#);
-    let manifest = offer(Manifest::parse(json.as_bytes()).expect("it is valid"));
+    let manifest = offer(Manifest::parse(json.as_bytes()).expect("the manifest is valid"));
     let web = || "web-0".parse().expect("an instance");
     let report = |phase, ends| {
         let (generation, message) = (Generation(1), String::new());
@@ -72,7 +72,7 @@ fn level_4_encoding_is_stable() {
 fn check_without_an_address_requires_level_4() {
     let level = |ready: &str| {
         let json = MANIFEST.replace(r#""restart": "always""#, &format!(r#""kvm": false, "ready": "{ready}""#));
-        level_of(&Manifest::parse(json.as_bytes()).expect("it is valid"))
+        level_of(&Manifest::parse(json.as_bytes()).expect("the manifest is valid"))
     };
     assert_eq!(level("tcp://192.168.1.21:22"), Level(3));
     assert_eq!([level("tcp://:22"), level("exec:true")], [Level(4); 2]);

@@ -19,7 +19,7 @@ fn log() -> Vec<Entry> {
                 &format!(r#""version": 1, "cluster": {{ {cluster} }}, "networks": {NETWORKS},"#),
             )
             .replace(r#""restart": "always""#, &format!(r#""kvm": false{vm}"#));
-        offer(Manifest::parse(json.as_bytes()).expect("it is valid"))
+        offer(Manifest::parse(json.as_bytes()).expect("the manifest is valid"))
     };
     let directory = VolumeDirectory {
         name: "db-0".to_owned(),

@@ -24,7 +24,8 @@ fn log() -> Vec<Entry> {
     };
     let trace = Some(TraceParent { trace: [1; 16], span: [2; 8] });
     let request = Some(Request { action: Some(Box::new(action)), trace, ..Request::new(ClientId(3), 1, 1, 40) });
-    let ordered = Entry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("it is valid"))) };
+    let ordered =
+        Entry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid"))) };
     let mut faulty = samples().swap_remove(1);
     let Command::RegisterNode { understands, worker, .. } = &mut faulty.command else { panic!("{faulty:?}") };
     (*understands, worker.port_faults) = (Level(6), vec!["it is taken".to_owned()]);

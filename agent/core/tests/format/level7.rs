@@ -24,7 +24,7 @@ fn log() -> Vec<Entry> {
     let new = [
         entry(Command::RaiseLevel { level: Level(7) }),
         registration,
-        entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("it is valid"))),
+        entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid"))),
         Entry { decided_in: Some(TERM), ..entry(place) },
     ];
     samples().into_iter().take(2).chain(new).collect()

@@ -15,7 +15,7 @@ fn log() -> Vec<Entry> {
     let web = || "web-0".parse().expect("an instance");
     let manifest = |more: &str| {
         let json = MANIFEST.replace(r#""restart": "always""#, &format!(r#""kvm": false{more}"#));
-        offer(Manifest::parse(json.as_bytes()).expect("it is valid"))
+        offer(Manifest::parse(json.as_bytes()).expect("the manifest is valid"))
     };
     let report = |phase, restarts, cause| {
         let (message, last_exit) = (String::new(), Some(Exit::Cause(cause)));

@@ -11,7 +11,7 @@ use super::assert_golden_encoding;
 const GOLDEN: &str = include_str!("golden/7-needs.txt");
 
 fn manifest(field: &str) -> Manifest {
-    Manifest::parse(MANIFEST.replace(r#""restart": "always""#, field).as_bytes()).expect("it is valid")
+    Manifest::parse(MANIFEST.replace(r#""restart": "always""#, field).as_bytes()).expect("the manifest is valid")
 }
 
 fn registration(need: &str) -> Entry {

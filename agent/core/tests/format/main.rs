@@ -36,7 +36,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn bytes(hex: &str) -> Vec<u8> {
-    data_encoding::HEXLOWER.decode(hex.as_bytes()).expect("it is hexadecimal")
+    data_encoding::HEXLOWER.decode(hex.as_bytes()).expect("the text is hexadecimal")
 }
 
 fn name(command: &Command) -> String {
@@ -85,7 +85,7 @@ fn golden_file_covers_every_level_1_command() {
     let of_first = |entry: &&Entry| entry.command.since() == Level::OLDEST && entry.request.is_none();
     let held: BTreeSet<u8> = samples().iter().filter(of_first).map(variant_index).collect();
     let last = *held.last().expect("there are some");
-    assert_eq!(held.len(), usize::from(last) + 1, "one before the last is missing: {held:?}");
+    assert_eq!(held.len(), usize::from(last) + 1, "a variant before the last is missing: {held:?}");
     // If this agent supports a later level, the next variant may belong to that level.
     if Level::NEWEST == Level::OLDEST {
         let next = postcard::from_bytes::<Command>(&[last + 1]);

@@ -53,7 +53,7 @@ fn leader_is_removed_by_its_transfer_target() {
     until_voters(&mut world, &[new, third]);
     assert_golden_trace(&world, from, include_str!("traces/leader_removed.txt"));
     let may_leave = |world: &World| world.servers[&new].notifies_removal(NodeId(old.0), old);
-    world.until("that it may go", may_leave);
+    world.until("removal notification", may_leave);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn with_a_pending_change(reaches_others: bool) -> (World, RaftId, usize) {
     let last = world.status(leader).last_index;
     let holders = if reaches_others { world.ids() } else { vec![leader] };
     world.until("the entry on disk", |world| holders.iter().all(|id| world.servers[id].log.durable.last() == last));
-    assert!(world.status(leader).membership.learners.is_empty(), "it isn't applied");
+    assert!(world.status(leader).membership.learners.is_empty(), "the change is not applied yet");
     world.crash(leader);
     (world, leader, from)
 }

@@ -44,8 +44,8 @@ pub fn bootstrapped(size: u64, seed: u64) -> State {
 
 pub fn host(number: u64, role: NodeRole) -> NewNode {
     NewNode {
-        name: format!("node{number}").parse().expect("it is a name"),
-        address: format!("127.0.0.1:{number}").parse().expect("it is an address"),
+        name: format!("node{number}").parse().expect("the name is valid"),
+        address: format!("127.0.0.1:{number}").parse().expect("the address is valid"),
         key: Hash::of(&number.to_be_bytes()),
         understands: Level::NEWEST,
         role,
@@ -71,7 +71,7 @@ pub fn register_with_role(node: NodeId, state: &State, role: NodeRole) -> Comman
 /// Returns the command that sets the desired number of servers.
 pub fn set_server_count(servers: usize) -> Command {
     let json = format!(r#"{{"version": 1, "cluster": {{"servers": {servers}}}, "vms": {{}}}}"#);
-    let manifest = Manifest::parse(json.as_bytes()).expect("it is a manifest");
+    let manifest = Manifest::parse(json.as_bytes()).expect("the manifest is valid");
     Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) }
 }
 
@@ -91,7 +91,7 @@ pub fn propose(server: &mut Server, command: Command) -> bool {
 pub fn apply(state: &mut State, at: Position, command: &[u8]) -> bool {
     let is_about_members = command.first() != Some(&CLIENT);
     if is_about_members {
-        let entry = Entry::decode(command).expect("it was encoded here");
+        let entry = Entry::decode(command).expect("the test encoded this entry");
         state.apply(at.index, Term(at.term), &entry);
     }
     is_about_members

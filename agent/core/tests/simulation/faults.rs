@@ -91,25 +91,25 @@ fn inject_fault(world: &mut World) {
         }
         46..56 => {
             let pause = world.random.between(10 * MILLISECOND, 2 * SECOND);
-            let server = world.servers.get_mut(&id).expect("it is one of them");
+            let server = world.servers.get_mut(&id).expect("the server exists");
             server.paused_until = world.now + pause;
         }
         56..66 => {
             let slow = world.random.between(0, 300 * MILLISECOND);
-            world.servers.get_mut(&id).expect("it is one of them").sync_time = slow;
+            world.servers.get_mut(&id).expect("the server exists").sync_time = slow;
         }
         66..70 if is_up => {
-            let left = u32::try_from(world.random.below(20)).expect("it is small");
-            world.servers.get_mut(&id).expect("it is one of them").log.writes_left = Some(left);
+            let left = u32::try_from(world.random.below(20)).expect("the count fits in 32 bits");
+            world.servers.get_mut(&id).expect("the server exists").log.writes_left = Some(left);
         }
         70..75 => {
             // This also applies to a server that is down, whose first write may then be a snapshot.
-            let left = u32::try_from(world.random.below(3)).expect("it is small");
-            world.servers.get_mut(&id).expect("it is one of them").store.writes_left = Some(left);
+            let left = u32::try_from(world.random.below(3)).expect("the count fits in 32 bits");
+            world.servers.get_mut(&id).expect("the server exists").store.writes_left = Some(left);
         }
         75..80 => {
             let percent = world.random.between(90, 110);
-            world.servers.get_mut(&id).expect("it is one of them").clock_percent = percent;
+            world.servers.get_mut(&id).expect("the server exists").clock_percent = percent;
         }
         80..83 if is_up => {
             let late = world.random.between(TICK, 10 * TICK);

@@ -204,7 +204,7 @@ impl Checker {
 
     fn change(&mut self, index: u64, change: blixard_core::driver::MembershipChange) {
         use blixard_core::driver::MembershipChange as C;
-        let mut next = self.memberships.last_key_value().expect("it was founded").1.clone();
+        let mut next = self.memberships.last_key_value().expect("the cluster is bootstrapped").1.clone();
         match change {
             C::AddLearner(id) => _ = next.learners.insert(id),
             C::Promote(id) => _ = (next.learners.remove(&id), next.voters.insert(id)),

@@ -64,7 +64,7 @@ pub fn change(world: &mut World) {
     }
     match world.random.below(12) {
         0..3 => {
-            let role = world.random.one_of(&ROLES).expect("they are some");
+            let role = world.random.one_of(&ROLES).expect("the list is not empty");
             join(world, leader, role);
         }
         3..5 => {
@@ -81,7 +81,7 @@ pub fn change(world: &mut World) {
         6..9 => replace(world, leader),
         9..11 => declare(world, leader),
         _ => {
-            let servers = world.random.one_of(&[1, 3, 5, 5]).expect("they are some");
+            let servers = world.random.one_of(&[1, 3, 5, 5]).expect("the list is not empty");
             if world.propose_cluster_command(leader, cluster::set_server_count(servers)) {
                 world.facts.count(Action::Resize);
             }
@@ -108,7 +108,7 @@ pub fn join(world: &mut World, leader: RaftId, role: NodeRole) {
 fn declare(world: &mut World, leader: RaftId) {
     let all = nodes(world, leader);
     let Some(node) = world.random.one_of(&all) else { return };
-    let role = world.random.one_of(&ROLES).expect("they are some");
+    let role = world.random.one_of(&ROLES).expect("the list is not empty");
     let cluster = world.servers[&leader].cluster();
     let may_serve = |other: &NodeId| {
         let member = &cluster.nodes()[other];

@@ -24,7 +24,7 @@ pub fn other_than(world: &World, ids: &[RaftId]) -> RaftId {
 /// Proposes a command, and waits until every running server has applied it.
 pub fn applied_everywhere(world: &mut World, leader: RaftId) -> Vec<u8> {
     let command = world.propose(leader).unwrap();
-    world.until("that all apply it", |world| {
+    world.until("apply on all servers", |world| {
         world.running().iter().all(|id| world.servers[id].commands().last() == Some(&command))
     });
     command
@@ -96,7 +96,8 @@ fn lagging_follower_gets_a_snapshot_and_later_entries_after_compaction() {
     let from = world.trace.len();
     world.start(laggard);
     world.until("a snapshot", |world| world.facts.snapshots > 0);
-    world.until("that it is up to date", |world| world.status(laggard).applied == world.facts.last_committed());
+    world
+        .until("catch-up of the lagging server", |world| world.status(laggard).applied == world.facts.last_committed());
     assert_golden_trace(&world, from, include_str!("traces/laggard.txt"));
     applied_everywhere(&mut world, leader);
     world.facts.nothing_acknowledged_is_lost(&world.servers[&laggard]);
@@ -128,14 +129,14 @@ fn leader_retains_entries_for_an_active_lagging_follower() {
     // Propose all commands at once, so that the server is back before the leader considers it inactive.
     let commands: Vec<_> = (0..30).map(|_| world.propose(leader).unwrap()).collect();
     let lacks = world.status(laggard).last_index + 1;
-    world.until("that the others apply them", |world| {
+    world.until("apply on the other servers", |world| {
         [leader, other].iter().all(|id| world.servers[id].commands() == commands)
     });
     world.heal();
     let is_missed = |peer: &Peer| peer.id == laggard && !peer.recently_active;
-    assert!(!world.status(leader).peers.iter().any(is_missed), "it was unreachable for too long");
+    assert!(!world.status(leader).peers.iter().any(is_missed), "the lagging peer was unreachable for too long");
     assert!(world.status(other).first_index > lacks, "nothing is retained for a lagging peer");
-    world.until("that it is up to date", |world| world.servers[&laggard].commands() == commands);
+    world.until("catch-up of the lagging server", |world| world.servers[&laggard].commands() == commands);
     assert_eq!(world.facts.snapshots, 0);
 }
 
@@ -177,7 +178,7 @@ fn isolated_leaders_proposal_is_superseded_by_its_successor() {
     world.isolate(old);
     let lost = world.propose(old).unwrap();
     world.until("a successor", |world| world.leader().is_some_and(|id| id != old));
-    world.until("that the old leader steps down", |world| world.status(old).soft.role != Role::Leader);
+    world.until("step-down of the old leader", |world| world.status(old).soft.role != Role::Leader);
     let new = world.leader().unwrap();
     let taken = world.propose(new).unwrap();
     world.heal();
@@ -212,11 +213,11 @@ fn restarted_server_that_receives_nothing_does_not_depose_the_leader() {
     world.start(restarted);
     // The others receive its messages, but their messages to it are lost.
     world.network.cut.extend(world.ids().into_iter().map(|id| (id, restarted)));
-    world.until("that it stands", |world| world.status(restarted).soft.role == Role::Candidate);
+    world.until("candidacy of the restarted server", |world| world.status(restarted).soft.role == Role::Candidate);
     world.run_for(SECOND);
     assert_eq!((world.leader(), world.status(leader).term), (Some(leader), term));
     world.heal();
-    world.until("that it follows", |world| world.status(restarted).soft.leader == Some(leader));
+    world.until("leader for the restarted server", |world| world.status(restarted).soft.leader == Some(leader));
     assert_eq!((world.leader(), world.status(leader).term), (Some(leader), term));
 }
 
@@ -259,7 +260,7 @@ fn leader_keeps_followers_whose_disks_are_slower_than_the_election_timeout() {
         let followers = world.servers.values_mut().filter(|server| server.id != leader);
         followers.for_each(|server| server.sync_time = 3 * TICK * u64::from(ELECTION_TICKS));
         for _ in 0..5 {
-            let command = world.propose(leader).expect("it leads");
+            let command = world.propose(leader).expect("the leader accepts proposals");
             acknowledged(&mut world, &command);
         }
         assert_eq!((world.leader(), world.status(leader).term), (Some(leader), term), "seed {seed}");
@@ -336,7 +337,7 @@ fn learner_replicates_the_log_and_is_promoted_only_once_caught_up() {
     world.install(joiner);
     let keeps_up = |world: &World| world.status(FOUNDER).peers.iter().all(|peer| peer.caught_up);
     world.until("a learner that keeps up", keeps_up);
-    world.until("that it has all", |world| world.servers[&joiner].commands().len() == 40);
+    world.until("catch-up of the new server", |world| world.servers[&joiner].commands().len() == 40);
     assert_eq!(world.facts.snapshots, 1, "the log's beginning was cut");
     world.change(FOUNDER, MembershipChange::Promote(joiner)).unwrap();
     let both = BTreeSet::from([FOUNDER, joiner]);
@@ -368,7 +369,7 @@ fn removed_server_leaves_only_once_its_removal_is_durable() {
         !may_go(&world),
         "a crash could lose the removal's commit, and the server would be needed to commit it again"
     );
-    world.until("that it may go", may_go);
+    world.until("removal notification", may_go);
     world.crash(leader);
     world.crash(removed);
     world.start(leader);

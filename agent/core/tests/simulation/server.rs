@@ -187,17 +187,17 @@ impl Server {
     }
 
     pub fn status(&self) -> Status {
-        self.node.as_ref().expect("it runs").driver.status()
+        self.node.as_ref().expect("the server is running").driver.status()
     }
 
     /// Returns whether a peer needs a snapshot that this server cannot offer yet.
     pub fn wants_checkpoint(&self) -> bool {
-        self.node.as_ref().expect("it runs").driver.wants_checkpoint()
+        self.node.as_ref().expect("the server is running").driver.wants_checkpoint()
     }
 
     /// Returns the cluster state as of the last applied entry.
     pub fn cluster(&self) -> &state::State {
-        &self.node.as_ref().expect("it runs").state.cluster
+        &self.node.as_ref().expect("the server is running").state.cluster
     }
 
     /// Returns the applied index and the membership at that index, or `None` while a snapshot is being installed.
@@ -214,7 +214,7 @@ impl Server {
 
     /// Returns whether this server would notify server `id` of its removal.
     pub fn notifies_removal(&self, member: NodeId, id: RaftId) -> bool {
-        let node = self.node.as_ref().expect("it runs");
+        let node = self.node.as_ref().expect("the server is running");
         let is_on_disk = node.driver.commit_on_disk().index() >= node.members_at;
         let is_sure = is_on_disk || self.mutation == Mutation::NotifiesRemovalEarly;
         is_sure && node.state.cluster.is_demoted(member, id)
@@ -230,7 +230,7 @@ impl Server {
 
     /// Returns the applied commands, in order.
     pub fn commands(&self) -> Vec<Vec<u8>> {
-        self.node.as_ref().expect("it runs").state.applied.values().cloned().collect()
+        self.node.as_ref().expect("the server is running").state.applied.values().cloned().collect()
     }
 
     pub fn driver(&mut self) -> &mut Driver {
@@ -238,7 +238,7 @@ impl Server {
     }
 
     fn node(&mut self) -> &mut Node {
-        self.node.as_mut().expect("it runs")
+        self.node.as_mut().expect("the server is running")
     }
 
     /// Ticks the clock, several times if the tick is `late`, as the agent does after a pause. Returns the tick count.
@@ -301,7 +301,7 @@ impl Server {
 
     fn write_log(&mut self) -> Result<(), Failed> {
         let Self { log, node, .. } = self;
-        let node = node.as_mut().expect("it runs");
+        let node = node.as_mut().expect("the server is running");
         for late in std::mem::take(&mut node.deferred_writes) {
             match late {
                 DeferredWrite::Write(entries, hard_state) => log.write(&entries, hard_state.as_ref())?,
@@ -318,8 +318,8 @@ impl Server {
     /// Completes or fails the in-flight checkpoint.
     pub fn store_done(&mut self) {
         let Self { log, store, node, .. } = self;
-        let node = node.as_mut().expect("it runs");
-        let (checkpoint, state) = node.checkpointing.take().expect("one was under way");
+        let node = node.as_mut().expect("the server is running");
+        let (checkpoint, state) = node.checkpointing.take().expect("a checkpoint is in progress");
         let failed = store.checkpoint(checkpoint.clone(), state).err();
         if failed.is_some() && self.mutation != Mutation::IgnoresCheckpointFailure {
             node.failed = failed;

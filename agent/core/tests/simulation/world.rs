@@ -180,7 +180,7 @@ impl World {
     pub fn start(&mut self, id: RaftId) {
         self.boots += 1;
         let (seed, boot) = (self.seed, self.boots);
-        self.servers.get_mut(&id).expect("it was installed").start(seed, boot);
+        self.servers.get_mut(&id).expect("the server is installed").start(seed, boot);
         self.begin(id, boot);
     }
 
@@ -314,7 +314,7 @@ impl World {
 
     /// Like [`Self::with`], for one specific process of the server.
     fn act<T>(&mut self, id: RaftId, boot: u64, act: impl FnOnce(&mut Server) -> T) -> T {
-        let server = self.processes_mut(id).find(|server| server.boot == boot).expect("it was started");
+        let server = self.processes_mut(id).find(|server| server.boot == boot).expect("the server was started");
         let done = act(server);
         match server.process_batches() {
             Ok(output) => self.handle_output(id, boot, output),
@@ -353,7 +353,8 @@ impl World {
     /// Checks the invariants, then sends the messages and schedules the writes in a server's output.
     fn handle_output(&mut self, id: RaftId, boot: u64, output: Output) {
         let all: Vec<&Server> = self.servers.values().chain(&self.twin).collect();
-        let server = *all.iter().find(|server| server.id == id && server.boot == boot).expect("it has acted");
+        let server =
+            *all.iter().find(|server| server.id == id && server.boot == boot).expect("the server process exists");
         self.facts.check(server, &output, &all);
         let snapshot = output.installed.as_ref().map(|_| server.store.checkpoint.position.index);
         self.record_trace(id, &output, snapshot);

@@ -185,7 +185,7 @@ pub fn parse<T: FromStr<Err: Debug>>(text: &str) -> T {
 /// Returns `base` with the fields of `fields` added or replaced.
 fn merged(mut base: Value, fields: Value) -> Value {
     let Value::Object(fields) = fields else { panic!("{fields} is not an object") };
-    base.as_object_mut().expect("it is an object").extend(fields);
+    base.as_object_mut().expect("the base is a JSON object").extend(fields);
     base
 }
 
@@ -204,12 +204,12 @@ pub fn vm(name: &str, fields: Value) -> Value {
 /// Returns the command that offers a manifest, which is not validated on the way.
 pub fn offer(fields: Value) -> Command {
     let manifest = merged(json!({ "version": 1, "vms": {} }), fields);
-    let manifest = serde_json::from_value(manifest).expect("it has the form of a manifest");
+    let manifest = serde_json::from_value(manifest).expect("the JSON is a manifest");
     Command::OfferManifest { manifest, from: ManifestOrigin::User("root@alpha".to_owned()) }
 }
 
 pub fn spec(name: &str, fields: Value) -> VmSpec {
-    serde_json::from_value(vm(name, fields)).expect("it has the form of a VM")
+    serde_json::from_value(vm(name, fields)).expect("the JSON is a VM")
 }
 
 /// Returns the command that creates or replaces a VM of the command line.

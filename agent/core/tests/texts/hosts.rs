@@ -90,7 +90,7 @@ pub fn recovery(cluster: &mut Cluster) {
     cluster.recover();
     let (beta, delta) = (cluster.host("beta"), cluster.host("delta"));
     let rejoin = |host: &NewNode, was_in| Command::Rejoin { host: host.clone(), was_in };
-    let epoch = cluster.state.cluster().expect("it is founded").epoch;
+    let epoch = cluster.state.cluster().expect("the cluster is bootstrapped").epoch;
     cluster.refusal("rejoin as a non-member", rejoin(&delta, ClusterEpoch::FIRST));
     cluster.refusal("rejoin from the same epoch", rejoin(&beta, epoch));
     cluster.refusal("return before rejoining", Command::ReturnNode { node: BETA });

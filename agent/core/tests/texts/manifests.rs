@@ -56,7 +56,9 @@ pub fn invalid_vms(cluster: &mut Cluster) {
 pub fn history(cluster: &mut Cluster) {
     cluster.refusal("accept no pending manifest", Command::AcceptManifest { node: BETA });
     cluster.refusal("roll back the first manifest", Command::RollBackManifest { from: "root@alpha".to_owned() });
-    let Command::OfferManifest { manifest, .. } = offer(json!({})) else { unreachable!("it is an offer") };
+    let Command::OfferManifest { manifest, .. } = offer(json!({})) else {
+        unreachable!("the command is a manifest offer")
+    };
     let from = ManifestOrigin::Host { node: BETA, activated: false, authority: false, carried: 0 };
     let who = cluster.state.describe_origin(&from);
     cluster.apply(Command::OfferManifest { manifest, from });

@@ -21,7 +21,7 @@ fn with(terms: TaskOptions) -> Command {
 /// Submits a task with a timeout of one minute, and places it.
 pub fn run_on(cluster: &mut Cluster, node: NodeId) -> TaskId {
     cluster.apply(with(TaskOptions { timeout_seconds: 60, ..TaskOptions::default() }));
-    let task = *cluster.state.tasks().keys().next_back().expect("one was submitted");
+    let task = *cluster.state.tasks().keys().next_back().expect("a task was submitted");
     cluster.apply(Command::PlaceTask { task, node });
     task
 }

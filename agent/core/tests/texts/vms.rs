@@ -109,7 +109,7 @@ pub fn rollouts(cluster: &mut Cluster) {
     cluster.refusal("rollback without an earlier declaration", steer(true));
     cluster.apply(put("web", json!({ "runners": [runner("next")] })));
     cluster.apply(step(cluster.now, RolloutStep::Fail { replica: 0, why: "REASON".to_owned() }));
-    let why = cluster.state.rollouts().next().expect("it is rolled back").1.reason.clone();
+    let why = cluster.state.rollouts().next().expect("the update is rolled back").1.reason.clone();
     cluster.text("rollout reason", &why);
     cluster.refusal("rollback twice", steer(true));
 }
@@ -133,8 +133,8 @@ pub fn values(cluster: &mut Cluster) {
     let fields = json!({ "addresses": ["default"], "needs": ["bridge:br0", "file:/run/key"] });
     cluster.apply(offer(json!({ "networks": networks, "vms": { "web": vm("web", fields) } })));
     cluster.place("web-0", ALPHA);
-    let placement = cluster.state.instances()[&parse("web-0")].placement.clone().expect("it is placed");
-    cluster.text("value, addresses", &placement.unit.addresses.expect("it has addresses").own[0]);
+    let placement = cluster.state.instances()[&parse("web-0")].placement.clone().expect("the instance is placed");
+    cluster.text("value, addresses", &placement.unit.addresses.expect("the unit has addresses").own[0]);
     let ranges = cluster.state.networks()["default"].iter().map(ToString::to_string);
     let needs = placement.constraints.needs.iter().map(ToString::to_string);
     for (number, text) in (1..).zip(ranges.chain(needs).collect::<Vec<_>>()) {
@@ -144,7 +144,7 @@ pub fn values(cluster: &mut Cluster) {
     let checks = ["tcp://:22", "tcp://10.0.0.2:22", "http://:80", "http://[fd00::2]:8080/health", "exec:true"];
     for (number, check) in (1..).zip(checks) {
         cluster.apply(put("db", json!({ "ready": check })));
-        let ready = cluster.state.vm(&parse("db")).and_then(|vm| vm.spec.ready).expect("it has a check");
+        let ready = cluster.state.vm(&parse("db")).and_then(|vm| vm.spec.ready).expect("the VM has a readiness check");
         cluster.text(&format!("value, check {number}"), &ready.to_string());
     }
 }

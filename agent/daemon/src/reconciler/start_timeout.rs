@@ -112,6 +112,6 @@ mod tests {
         assert_eq!(look(900, 0, Some(900)), (true, true, Some(10)));
         assert_eq!(look(901, 0, Some(900)), (true, false, Some(9)));
         assert_eq!(look(903, 1, Some(900)), (false, false, Some(300)), "the next run has its own clock");
-        assert_eq!(look(5000, 1, None), (true, false, None), "it has passed its check");
+        assert_eq!(look(5000, 1, None), (true, false, None), "the VM has passed its readiness check");
     }
 }

@@ -256,7 +256,7 @@ fn an_unkillable_process_lets_the_watchdog_expire() {
     let pets = host.pets();
     assert!(pets > 0);
     host.process.step(at(5_490));
-    assert_eq!(host.pets(), pets + 1, "it is given half a second");
+    assert_eq!(host.pets(), pets + 1, "the fence allows half a second");
     for ms in [5_500, 5_600, 9_000] {
         host.process.step(at(ms));
     }
@@ -274,7 +274,10 @@ fn both_watchdog_timeouts_follow_the_lease_terms() {
     assert!(host.notifications().contains("WATCHDOG_USEC=1000000\n"));
     // PID 1 may have missed the message.
     host.process.step(at(1_000));
-    assert!(host.notifications().contains("WATCHDOG_USEC=1000000\nWATCHDOG=1"), "it is reported with each heartbeat");
+    assert!(
+        host.notifications().contains("WATCHDOG_USEC=1000000\nWATCHDOG=1"),
+        "the timeout is sent with each heartbeat"
+    );
 }
 
 #[test]

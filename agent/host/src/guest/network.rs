@@ -191,7 +191,7 @@ mod tests {
         let table = [entry(1, 1, 1), entry(0xab, 2, 0), entry(3, 3, 0)].concat();
         assert_eq!(macs_on_port(2, &table), [[2, 0, 0, 0, 1, 0xab]]);
         assert_eq!(format_mac([2, 0, 0, 0, 1, 0xab]), "02:00:00:00:01:ab");
-        assert_eq!(macs_on_port(1, &table), [[0; 6]; 0], "that is the bridge's own");
+        assert_eq!(macs_on_port(1, &table), [[0; 6]; 0], "the bridge's own address is ignored");
         let arp_table = "IP address       HW type     Flags       HW address            Mask     Device\n\
             192.168.1.99     0x1         0x0         02:00:00:00:01:ab     *        br0\n\
             192.168.1.100    0x1         0x2         02:00:00:00:01:ab     *        br0\n";

@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(started(dir, 1, None), None, "there is nothing yet");
         fs::write(&disk, image(&saved(2, "two"))).unwrap();
         assert_eq!(started(dir, 1, Some(saved(1, "one"))), Some(saved(2, "two")), "its host lost power");
-        assert_eq!(started(dir, 2, Some(saved(1, "one"))), Some(saved(2, "two")), "it has another runner");
+        assert_eq!(started(dir, 2, Some(saved(1, "one"))), Some(saved(2, "two")), "the VM has another runner");
         assert_eq!((sequence_number(&disk), read(&disk, 2)), (Some(2), None));
         // The guest was writing when its host lost power.
         let mut half = image(&saved(3, "three"));

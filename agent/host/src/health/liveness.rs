@@ -140,7 +140,7 @@ mod tests {
     #[tokio::test]
     async fn a_guest_is_dead_after_the_timeout_unless_all_guests_are_failing() {
         assert_eq!(dead(&[Some(31), None, Some(29)]), ["web-0"]);
-        assert_eq!(dead(&[Some(31)]), ["web-0"], "it is the only one");
+        assert_eq!(dead(&[Some(31)]), ["web-0"], "the failing guest is the only guest");
         assert_eq!(dead(&[Some(31), Some(1)]), [""; 0], "the network is at fault");
         assert_eq!(dead(&[None, None]), [""; 0]);
     }

@@ -124,6 +124,9 @@ mod tests {
             assert_eq!(record(Some(&not_started), CURRENT_GENERATION, RestartPolicy::Never, failed), None);
             assert_eq!(record(None, CURRENT_GENERATION, RestartPolicy::Never, failed), Some(exit_record(2, failed)));
         }
-        assert!(!is_finished(Some(&not_started), CURRENT_GENERATION, RestartPolicy::Never), "it may be tried again");
+        assert!(
+            !is_finished(Some(&not_started), CURRENT_GENERATION, RestartPolicy::Never),
+            "a failed start may be retried"
+        );
     }
 }

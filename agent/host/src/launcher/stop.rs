@@ -245,7 +245,7 @@ mod tests {
         assert_eq!(oldest(&[pid, own]), Some(own));
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(oldest(&[pid]), None, "it is gone");
+        assert_eq!(oldest(&[pid]), None, "the process has exited");
         assert_eq!(oldest(&[]), None);
     }
 

@@ -262,7 +262,7 @@ mod tests {
         let group = "/blixard.slice/blixard-vms.slice/blixard-vm@web-0.service";
         let dir = root.path().join(&group[1..]);
         let phase = |group| inactive_phase(root.path(), group);
-        assert_eq!((phase(""), phase(group)), (UnitPhase::Inactive, UnitPhase::Inactive), "it was removed");
+        assert_eq!((phase(""), phase(group)), (UnitPhase::Inactive, UnitPhase::Inactive), "the cgroup was removed");
         fs::create_dir_all(&dir).unwrap();
         assert_eq!(phase(group), UnitPhase::Stopping, "unreadable does not mean empty");
         for (populated, expected) in [("1", UnitPhase::Stopping), ("0", UnitPhase::Inactive)] {
@@ -277,7 +277,7 @@ mod tests {
         assert!(exited_recently(file.path()));
         file.as_file().set_modified(std::time::SystemTime::now() - MIN_STABLE_UPTIME).unwrap();
         assert!(!exited_recently(file.path()));
-        assert!(!exited_recently(Path::new("/nowhere")), "it never ended");
+        assert!(!exited_recently(Path::new("/nowhere")), "the unit never exited");
     }
 
     #[test]

@@ -107,7 +107,7 @@ mod tests {
         let mut reported = Vec::new();
         copy(&disk, from, bytes, &image, |on_progress| reported.push(on_progress)).unwrap();
         assert_eq!((reported.len(), reported[5], image.metadata().unwrap().len()), (6, bytes, bytes));
-        assert!(image.metadata().unwrap().blocks() * 512 < bytes, "it has holes");
+        assert!(image.metadata().unwrap().blocks() * 512 < bytes, "the image is sparse");
         assert!(is_equal(&disk, from, bytes, &image, |_| {}).unwrap());
         image.write_all_at(b"x", bytes / 2).unwrap();
         assert!(!is_equal(&disk, from, bytes, &image, |_| {}).unwrap());

@@ -47,13 +47,13 @@ pub struct Options {
     member_clients: u32,
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// The seed of the clients' choices
+    /// Random seed of the clients
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Prefix of the register names; must not have been used before
     #[arg(long)]
     prefix: String,
-    /// The file to write
+    /// History file to write
     #[arg(long)]
     history: PathBuf,
 }
@@ -205,7 +205,7 @@ pub struct CloseOptions {
     /// An agent's socket; may be repeated
     #[arg(long = "agent", value_name = "SOCKET", required = true)]
     agents: Vec<PathBuf>,
-    /// The file to append to
+    /// History file to append to
     #[arg(long)]
     history: PathBuf,
 }

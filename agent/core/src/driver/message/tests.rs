@@ -100,7 +100,7 @@ fn snapshot_announcement() -> Message {
 /// Asserts that every role refuses `message` as malformed, and returns the reason.
 fn malformed(message: &Message) -> &'static str {
     let kind = kind(message).unwrap();
-    let reason = check_format(kind, message).expect_err("it is malformed");
+    let reason = check_format(kind, message).expect_err("the message is malformed");
     for mut driver in [follower(), candidate(), leader()] {
         let before = driver.status();
         let refused = match kind {

@@ -112,7 +112,7 @@ fn changing_a_timeout_does_not_restart_the_vm() {
     let actions = reconcile(HERE, &fixture.state, &units, &KnownAttempts::default());
     let [UnitChange::UpdateVm(unit, _)] = &actions.into_iter().map(|action| action.change).collect::<Vec<_>>()[..]
     else {
-        panic!("it is not updated in place");
+        panic!("the VM was not updated in place");
     };
     assert_eq!(unit.stop_timeout(), Duration::from_secs(600));
 }

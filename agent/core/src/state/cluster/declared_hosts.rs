@@ -80,7 +80,7 @@ mod tests {
 
     #[track_caller]
     fn assert_refused(reply: &Reply, about: &[&str]) {
-        let why = reply.refusal().unwrap_or_else(|| panic!("it was done: {reply:?}")).to_string();
+        let why = reply.refusal().unwrap_or_else(|| panic!("the command was not refused: {reply:?}")).to_string();
         assert!(about.iter().all(|part| why.contains(part)), "{why}");
     }
 

@@ -390,7 +390,7 @@ mod tests {
         fixture.report("web-0", InstancePhase::Stopped);
         fixture.run();
         assert_eq!(fixture.node_of("web-0"), Some(2), "though it would be spread");
-        assert_eq!(fixture.state.instances()[&id("web-0")].target_node(), None, "it is a move and no rule");
+        assert_eq!(fixture.state.instances()[&id("web-0")].target_node(), None, "a move does not pin the instance");
     }
 
     #[test]

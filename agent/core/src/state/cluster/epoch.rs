@@ -319,7 +319,7 @@ mod tests {
         let began = fixture.index;
         fixture.begin_epoch(InitialNode::Survivor(HERE)).unwrap();
         let generation = |fixture: &Fixture, id| fixture.placement(id).unwrap().unit.generation.0;
-        assert_eq!(generation(&fixture, "web-0"), 1, "it keeps running");
+        assert_eq!(generation(&fixture, "web-0"), 1, "the VM keeps running");
         fixture.declare(&[("web", vm("other", 1)), ("db", vm("db", 1))]);
         fixture.settle();
         assert_eq!(["web-0", "db-0"].map(|id| generation(&fixture, id)), [began + 1; 2]);
@@ -349,7 +349,11 @@ mod tests {
         assert_eq!(fixture.propose(Command::ReturnNode { node: NodeId(2) }), Reply::Done);
         assert_eq!(fixture.state.absent().keys().collect::<Vec<_>>(), [&NodeId(3)]);
         assert_eq!(fixture.node_of("web-1"), Some(2), "the node keeps its placements");
-        assert_eq!(fixture.propose(Command::ReturnNode { node: NodeId(2) }), Reply::Done, "it is reported again");
+        assert_eq!(
+            fixture.propose(Command::ReturnNode { node: NodeId(2) }),
+            Reply::Done,
+            "a repeated return is accepted"
+        );
         assert_refused(&fixture.propose(rejoin(2, FIRST)), &["node2 has already rejoined the cluster"]);
     }
 
@@ -372,7 +376,7 @@ mod tests {
         assert_eq!(
             elsewhere,
             Reply::Admitted { node: NodeId(2), raft: Some(RaftId(5)) },
-            "it started over on another host"
+            "the node started over on another host"
         );
         let host = NewNode { key: Hash::of(b"another key"), ..new_node(2) };
         assert_refused(&fixture.propose(Command::Rejoin { host, was_in: FIRST }), &["is no longer a member"]);
@@ -386,7 +390,7 @@ mod tests {
         let remove = Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false };
         assert_eq!(fixture.propose(remove.clone()), Reply::Done);
         fixture.begin_epoch(InitialNode::Survivor(HERE)).unwrap();
-        assert_eq!(fixture.state.removable_nodes().next(), None, "it was being removed");
+        assert_eq!(fixture.state.removable_nodes().next(), None, "the node was being removed");
         assert_refused(&fixture.propose(remove), &["node2", "rejoin", "--dead"]);
         assert_eq!(fixture.propose(remove_dead(2)), Reply::Done);
         assert!(fixture.state.absent().is_empty());

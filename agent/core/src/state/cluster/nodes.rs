@@ -139,7 +139,8 @@ mod tests {
         let same = fixture.propose(Command::Admit(new_node(2)));
         assert_eq!(same, Reply::Admitted { node: NodeId(2), raft: Some(RaftId(2)) }, "the same host retries");
         let other = NewNode { key: Hash::of(b"another key"), ..new_node(2) };
-        let why = fixture.propose(Command::Admit(other)).refusal().expect("it was admitted").to_string();
+        let why =
+            fixture.propose(Command::Admit(other)).refusal().expect("a host with another key is refused").to_string();
         assert!(why.contains("node2") && why.contains("taken"), "{why}");
     }
 

@@ -159,7 +159,7 @@ mod tests {
         for node in [2, 3, 1] {
             assert_eq!(reboot_next(&mut fixture), Some(node));
             assert!(fixture.state.is_evacuating(NodeId(node)) && fixture.state.is_reboot_requested(NodeId(node)));
-            assert_eq!(reboot_next(&mut fixture), None, "one is in progress");
+            assert_eq!(reboot_next(&mut fixture), None, "a reboot is in progress");
             fixture.run();
             for gone in fixture.state.placed_on(NodeId(node)).map(ToString::to_string).collect::<Vec<_>>() {
                 fixture.report(&gone, InstancePhase::Stopped);
@@ -183,7 +183,7 @@ mod tests {
         fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: false });
         assert_eq!(reboot_next(&mut fixture), None);
         fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: true });
-        assert_eq!(next(&fixture.state, LEADER, |node| node != NodeId(3), fixture.later()), None, "it lags");
+        assert_eq!(next(&fixture.state, LEADER, |node| node != NodeId(3), fixture.later()), None, "node 3 is lagging");
         assert_eq!(reboot_next(&mut fixture), Some(2));
         let later = Timestamp(fixture.later().0 + 3_600_000);
         let halt = next(&fixture.state, LEADER, |_| true, later).unwrap();

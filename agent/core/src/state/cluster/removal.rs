@@ -183,7 +183,7 @@ mod tests {
         fixture.settle();
         assert!(
             fixture.placement("web-0").unwrap().stopping,
-            "it is confirmed to have stopped before it runs elsewhere"
+            "the VM must be confirmed stopped before it runs elsewhere"
         );
         assert_eq!(fixture.state.removable_nodes().next(), None);
         assert_refused(&fixture.decide(Command::ForgetNode { node: NodeId(1) }), &["node1", "still has VMs or tasks"]);
@@ -193,7 +193,7 @@ mod tests {
         assert_eq!(fixture.state.removable_nodes().collect::<Vec<_>>(), [NodeId(1)]);
         assert_eq!(fixture.decide(Command::ForgetNode { node: NodeId(1) }), Reply::Done);
         assert!(fixture.state.is_removed(NodeId(1)) && !fixture.state.is_removed(NodeId(2)));
-        assert!(!fixture.state.is_removed(NodeId(3)), "it may still arrive");
+        assert!(!fixture.state.is_removed(NodeId(3)), "the node may still join");
     }
 
     #[test]

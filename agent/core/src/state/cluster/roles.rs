@@ -125,7 +125,7 @@ mod tests {
         assert!(!fixture.state.is_demoted(node, first));
         fixture.remove_server(first);
         assert!(fixture.state.is_demoted(node, first) && fixture.state.node_of_raft(first).is_none());
-        assert!(!fixture.state.is_demoted(node, RaftId(3)), "one that this state does not know yet");
+        assert!(!fixture.state.is_demoted(node, RaftId(3)), "the state does not know this Raft ID yet");
         assert_eq!(fixture.decide(Command::AddServer { node }), Reply::Done);
         assert_eq!(fixture.state.nodes()[&node].raft, Some(RaftId(3)));
         assert!(fixture.decide(Command::AddServer { node }).refusal().is_some());

@@ -168,7 +168,7 @@ mod tests {
     }
 
     fn assert_refused(reply: &Reply, about: &str) {
-        let why = reply.refusal().unwrap_or_else(|| panic!("it was done: {reply:?}")).to_string();
+        let why = reply.refusal().unwrap_or_else(|| panic!("the command was not refused: {reply:?}")).to_string();
         assert!(why.contains(about), "{why}");
     }
 
@@ -222,7 +222,7 @@ mod tests {
         assert_refused(&fixture.propose(rejoin(ClusterEpoch::FIRST.next(TAG))), "the current cluster epoch");
         let previous_epoch = ClusterEpoch::FIRST;
         let Reply::Admitted { node: NodeId(2), raft } = fixture.propose(rejoin(previous_epoch)) else {
-            panic!("it was refused")
+            panic!("the rejoin was refused")
         };
         assert!(raft > Some(RaftId(2)));
         assert_eq!(fixture.state.tokens()[&ID].used, TokenUse::By(NodeId(2)));

@@ -63,7 +63,7 @@ mod tests {
             fixture.propose(Command::SaveFiles { node: NodeId(node), instance: "web-0".parse().unwrap(), saved })
                 == Reply::Done
         };
-        assert!(!save(&mut fixture, 3 - node, 1, 9, 0), "it isn't there");
+        assert!(!save(&mut fixture, 3 - node, 1, 9, 0), "the instance is not on that node");
         assert!(save(&mut fixture, node, 2, 9, 0));
         assert!(!save(&mut fixture, node, 2, 8, 0) && !save(&mut fixture, node, 3, MAX_SAVED_BYTES + 1, 0));
         assert!(save(&mut fixture, node, 3, 0, 200_000));
@@ -73,7 +73,7 @@ mod tests {
         let told = |node| fixture.state.assignment(NodeId(node), fixture.index).state().unwrap();
         assert_eq!([told(node), told(3 - node)].map(|state| state.saved_files().len()), [1, 0]);
         fixture.declare(&[]);
-        assert_eq!(fixture.state.saved_files().len(), 1, "it may still run");
+        assert_eq!(fixture.state.saved_files().len(), 1, "the instance may still be running");
         fixture.report("web-0", InstancePhase::Stopped);
         assert_eq!(fixture.state.saved_files().len(), 0);
     }

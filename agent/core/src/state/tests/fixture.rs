@@ -145,7 +145,7 @@ impl Fixture {
             assert_eq!(self.state, before, "a refusal leaves the state unchanged");
         }
         let rows = self.state.all_rows().into_iter();
-        self.rows = rows.map(|row| ((row.table, row.key), row.value.expect("it is there"))).collect();
+        self.rows = rows.map(|row| ((row.table, row.key), row.value.expect("the row has a value"))).collect();
         rows_match_state(self);
         begun
     }
@@ -210,7 +210,7 @@ impl Fixture {
     }
 
     fn report_all(&mut self, instance: &str, phase: InstancePhase, restarts: u32, ends: u32) {
-        let placement = self.placement(instance).expect("it is placed");
+        let placement = self.placement(instance).expect("the instance is placed");
         let report = VmReport {
             instance: id(instance),
             generation: placement.unit.generation,

@@ -12,7 +12,8 @@ pub fn usage_is_the_sum_of_placements(state: &State) {
         let instances = placed.filter(|placement| placement.node == *node).map(|placement| placement.reserved);
         let tasks = state.tasks.values().filter(|task| task.node == Some(*node) && !task.is_finished());
         let parts = instances.chain(tasks.map(|task| task.spec.request));
-        let sum = parts.fold(Resources::default(), |sum, part| sum.checked_add(part).expect("it fits"));
+        let sum =
+            parts.fold(Resources::default(), |sum, part| sum.checked_add(part).expect("the sum does not overflow"));
         assert_eq!(state.used(*node), sum, "{node}");
     }
 }

@@ -81,7 +81,7 @@ fn remove(name: &str) -> Command {
 
 /// Returns the reason for a refusal. The fixture has already checked that the refusal changed nothing.
 fn refusal(reply: &Reply) -> String {
-    reply.refusal().unwrap_or_else(|| panic!("it was not refused: {reply:?}")).to_string()
+    reply.refusal().unwrap_or_else(|| panic!("the command was not refused: {reply:?}")).to_string()
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn a_stopped_vm_is_placed_nowhere_until_it_is_started_again() {
     assert!(fixture.placement("web-0").unwrap().stopping);
     assert_eq!(schedule(&fixture.state, fixture.later()), []);
     fixture.propose(run("web", true));
-    assert_eq!(schedule(&fixture.state, fixture.later()), [], "it has to stop first");
+    assert_eq!(schedule(&fixture.state, fixture.later()), [], "the instance must stop first");
     fixture.propose(run("web", false));
     fixture.report("web-0", InstancePhase::Stopped);
     assert_eq!((fixture.node_of("web-0"), fixture.state.used(NodeId(1)).cpus), (None, 0));
@@ -259,7 +259,7 @@ fn at_the_vm_limit_creation_is_refused_and_replacement_is_allowed() {
         let name = format!("vm{number}");
         assert_eq!(propose(put(&name, vm(&name, 1), None)), Reply::Done);
     }
-    let why = propose(put("more", vm("more", 1), None)).refusal().expect("one more than the most").to_string();
+    let why = propose(put("more", vm("more", 1), None)).refusal().expect("a VM over the limit is refused").to_string();
     assert!(why.contains("reached the limit of 200000 VMs"), "{why}");
     assert_eq!(propose(put("vm7", VmSpec { vcpus: 3, ..vm("vm7", 1) }, None)), Reply::Done);
 }

@@ -204,7 +204,7 @@ mod tests {
         declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("db", 1), ("mail", 1), ("web", 2)]);
         assert_eq!(addresses(&fixture, "mail-0"), "");
         declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("mail", 1), ("web", 2)]);
-        assert_eq!(addresses(&fixture, "mail-0"), "", "it may still run");
+        assert_eq!(addresses(&fixture, "mail-0"), "", "the removed VM may still be running");
         fixture.report("db-0", InstancePhase::Stopped);
         fixture.settle();
         assert_eq!(addresses(&fixture, "mail-0"), before[0]);

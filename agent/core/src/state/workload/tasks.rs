@@ -405,7 +405,7 @@ mod tests {
         fixture.run_after(60);
         assert_eq!(fixture.state.tasks()[&TaskId(2)].node, Some(NodeId(1)));
         end(&mut fixture, 2, Exit::Exited(3));
-        assert_eq!(fixture.state.tasks().len(), 2, "that was the last attempt");
+        assert_eq!(fixture.state.tasks().len(), 2, "no attempts remain");
         run(&mut fixture, TaskOptions { retries: 1, ..TaskOptions::default() });
         fixture.settle();
         fixture.propose(Command::CancelTask { task: TaskId(3) });
@@ -448,7 +448,7 @@ mod tests {
         assert_eq!(
             fixture.state.tasks()[&TaskId(4)].phase,
             Some(TaskPhase::Ended(Exit::Skipped)),
-            "one is already waiting"
+            "a task is already queued"
         );
         assert_refused(&run(&mut fixture, due(40, 9_000_000_000, true)), &["the clock of the host", "is ahead"]);
         fixture.settle();

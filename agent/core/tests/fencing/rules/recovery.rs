@@ -72,7 +72,7 @@ fn unit_with_the_wrong_failover_policy_is_stopped_before_its_node_returns() {
 fn rejoining_host_always_arms_again() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
-        let long = LeaseTerms::new(30_000, 1_000, 3_000, 36_000).expect("they fit");
+        let long = LeaseTerms::new(30_000, 1_000, 3_000, 36_000).expect("the lease terms are consistent");
         cordon(&mut world, THERE);
         declare_lease(&mut world, long);
         let before = world.back_up(world.leader().expect("somebody leads"));

@@ -78,7 +78,7 @@ fn drained_instance_stops_before_it_starts_elsewhere() {
             world.reboot(HERE, 20 * SECOND);
             wait_for_failover(&mut world);
             world.until("end", |world| !world.hosts[&HERE].is_on);
-            assert_eq!(world.facts.emptied, 1, "it waited until it was empty");
+            assert_eq!(world.facts.emptied, 1, "the fence waited until the cgroup was empty");
         }
     };
     assert_rule(scenario, Mutation::FreesAtShutdownRequest, &[TWICE]);

@@ -54,7 +54,7 @@ impl World {
                     self.work(id, boot, &instance, job);
                 }
             }
-            _ => unreachable!("it is no agent's"),
+            _ => unreachable!("not an agent event"),
         }
     }
 
@@ -68,7 +68,7 @@ impl World {
         let request = self.number();
         let skips_registration = self.mutation == Mutation::ActsUnregistered;
         let host = self.host(id);
-        let (node, agent) = (host.node, host.agent.as_mut().expect("it looks"));
+        let (node, agent) = (host.node, host.agent.as_mut().expect("the agent is running"));
         let known = agent.assignment.0;
         let asks = agent.needs.is_none() && (agent.is_registered || skips_registration);
         if asks {
@@ -90,7 +90,7 @@ impl World {
     fn register(&mut self, id: HostId) {
         let host = self.host(id);
         let (node, boot) = (host.node, host.clock.boot());
-        let agent = host.agent.as_mut().expect("it looks");
+        let agent = host.agent.as_mut().expect("the agent is running");
         let Some(member) = agent.known().1.nodes().get(&node) else { return };
         let (role, is_known) = (member.role, member.boot == Some(boot));
         agent.is_registered |= is_known;
@@ -102,7 +102,7 @@ impl World {
     /// Starts a server when the cluster promotes the node, and stops it when the node is demoted.
     fn become_server(&mut self, id: HostId) {
         let host = &self.hosts[&id];
-        let agent = host.agent.as_ref().expect("it looks");
+        let agent = host.agent.as_ref().expect("the agent is running");
         let raft = agent.server.as_ref().map(|server| server.id);
         if let Some(raft) = raft.filter(|raft| agent.known().1.is_demoted(host.node, *raft)) {
             return self.demote(id, raft);
@@ -186,7 +186,7 @@ impl World {
         let host = self.host(id);
         let (node, observed) = (host.node, host.observed());
         let at = host.clock.read(now);
-        let agent = host.agent.as_mut().expect("it looks");
+        let agent = host.agent.as_mut().expect("the agent is running");
         let observed = mutation.observed(observed, node, agent.known().1);
         agent.jobs.retain(|_, job| job.since + JOB_TIMEOUT > now);
         if !agent.is_current() && !acts_on_stale_state {
@@ -217,7 +217,7 @@ impl World {
         }
         for (instance, changes) in grouped {
             let job = self.number();
-            let agent = self.agent(id, boot).expect("it looks");
+            let agent = self.agent(id, boot).expect("the agent is running");
             if !agent.jobs.contains_key(&instance) {
                 agent.jobs.insert(instance.clone(), Job { id: job, since: now, changes });
                 let soon = self.random.below(20 * MILLISECOND);
@@ -290,7 +290,7 @@ impl World {
     fn report_as_stopped(&mut self, id: HostId, instance: &InstanceId) {
         use blixard_core::command::{InstancePhase, VmReport};
         let node = self.hosts[&id].node;
-        let (_, state) = self.hosts[&id].agent.as_ref().expect("it works").known();
+        let (_, state) = self.hosts[&id].agent.as_ref().expect("the agent is running").known();
         let placement = state.instances().get(instance).and_then(|instance| instance.placement.as_ref());
         let Some(placement) = placement.filter(|placement| placement.node == node) else { return };
         let generation = placement.unit.generation;

@@ -216,7 +216,7 @@ impl World {
         let Some(agent) = self.host(id).agent.as_mut() else { return };
         // An assignment older than the current one is refused.
         if let Ok(assignment) = Assignment::decode(bytes, agent.assignment.0) {
-            agent.assignment = (assignment.applied, assignment.state().expect("it was made from a state"));
+            agent.assignment = (assignment.applied, assignment.state().expect("the assignment was built from a state"));
         }
     }
 }

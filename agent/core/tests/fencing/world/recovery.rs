@@ -35,7 +35,7 @@ impl World {
 
     /// Returns a backup of the leader's applied state.
     pub fn back_up(&mut self, leader: HostId) -> Backup {
-        let server = self.server(leader).expect("it leads");
+        let server = self.server(leader).expect("the leader is running");
         Backup { state: server.state.clone(), position: server.applied }
     }
 
@@ -43,11 +43,11 @@ impl World {
     pub fn recover(&mut self, id: HostId) {
         self.crash_agent(id, None);
         let host = &self.hosts[&id];
-        let (_, log) = host.disk.log.as_ref().expect("it is a server");
+        let (_, log) = host.disk.log.as_ref().expect("the host is a server");
         let recovered = log.recovered(&host.disk.epoch_start);
         let (node, mut state) = (host.node, host.disk.epoch_start.state.clone());
         for (Position { index, term }, command) in recovered.unapplied() {
-            state.apply(index, Term(term), &Entry::decode(command).expect("it was encoded here"));
+            state.apply(index, Term(term), &Entry::decode(command).expect("the test encoded this entry"));
         }
         self.begin_epoch(id, (EpochOrigin::Recovered, InitialNode::Survivor(node)), &recovered, state);
     }
@@ -71,7 +71,7 @@ impl World {
     ) {
         let tag = u32::try_from(self.number()).expect("there aren't so many");
         let before = state.clone();
-        let (_, raft) = state.begin_epoch(how, beginner, tag, self.wall_clock()).expect("it can");
+        let (_, raft) = state.begin_epoch(how, beginner, tag, self.wall_clock()).expect("a new epoch can begin");
         let (start, state) = (recovered.force_new_group(raft), self.mutation.initial_state(&before, state));
         self.truth_at = start.base.index;
         self.truth = state.clone();

@@ -61,7 +61,7 @@ impl World {
                 }
             }
             Event::Dies { name, run } => self.unit_dies(id, &name, run),
-            _ => unreachable!("it is no unit's"),
+            _ => unreachable!("not a unit event"),
         }
     }
 
@@ -115,7 +115,7 @@ impl World {
             }
         };
         if let (FenceRequest::Arm { terms, .. }, FenceReply::Done) = (&request, &reply) {
-            process.watchdog = u64::try_from(terms.fence_watchdog().as_micros()).expect("it is short");
+            process.watchdog = u64::try_from(terms.fence_watchdog().as_micros()).expect("the timeout fits in 64 bits");
             host.watchdog.timeout = Some(u64::from(terms.device_timeout_seconds()) * SECOND);
         }
         host.fence = Some(process);
@@ -146,7 +146,7 @@ impl World {
             self.schedule(hangs_at - now, id, Event::FenceHangs { life });
             match step.action {
                 Action::GenerateNonce => {
-                    let process = self.host(id).fence.as_mut().expect("it has turned");
+                    let process = self.host(id).fence.as_mut().expect("the fence is running");
                     process.fence.ready(Ok(Nonce(nonce)));
                     continue;
                 }
@@ -154,7 +154,7 @@ impl World {
                 Action::Wait => {}
                 Action::Exit => return self.end_fence(id),
             }
-            let process = self.host(id).fence.as_mut().expect("it has turned");
+            let process = self.host(id).fence.as_mut().expect("the fence is running");
             let wakes_at = clock.when(step.wake).max(now + 1);
             if process.wakes_at <= now || wakes_at < process.wakes_at {
                 process.wakes_at = wakes_at;
@@ -185,7 +185,7 @@ impl World {
     /// Stops a unit at the agent's request.
     pub(super) fn stop_unit(&mut self, id: HostId, name: &UnitName) {
         let takes = self.random.between(10 * MILLISECOND, 2 * SECOND);
-        let unit = self.host(id).units.get_mut(name).expect("it runs");
+        let unit = self.host(id).units.get_mut(name).expect("the unit is running");
         unit.phase = if unit.phase == RunPhase::Launcher { RunPhase::Launcher } else { RunPhase::Stopping };
         let run = unit.run;
         self.schedule(takes, id, Event::Dies { name: name.clone(), run });

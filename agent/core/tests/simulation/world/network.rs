@@ -52,7 +52,7 @@ impl World {
     /// Transfers a snapshot's rows separately, which takes longer and sometimes fails.
     fn send_snapshot(&mut self, sent: Sent) {
         let (from, to, boot) = (RaftId(sent.message.from), RaftId(sent.message.to), sent.boot);
-        let server = self.processes_mut(from).find(|server| server.boot == boot).expect("it has sent it");
+        let server = self.processes_mut(from).find(|server| server.boot == boot).expect("the sender is running");
         let store = server.store.image();
         let is_held = blixard_core::driver::announced_snapshot(&sent.message).as_ref() == Some(&store.checkpoint);
         let held = &store.checkpoint;
@@ -69,12 +69,12 @@ impl World {
         let (from, now) = (RaftId(sent.message.from), self.now);
         let member = self.servers[&from].member;
         let is_reachable = !self.network.cut.contains(&(id, from)) && !self.retired.contains(&from);
-        let receiver = self.processes_mut(id).find(|server| server.boot == boot).expect("it runs");
+        let receiver = self.processes_mut(id).find(|server| server.boot == boot).expect("the receiver is running");
         if receiver.notifies_removal(member, from) {
             if is_reachable {
                 let all = self.servers.values().chain(&self.twin);
                 let notifier = all.into_iter().find(|server| server.id == id && server.boot == boot);
-                self.facts.removal_is_durable_before_notification(notifier.expect("it runs"), from);
+                self.facts.removal_is_durable_before_notification(notifier.expect("the notifier is running"), from);
                 self.retire(from);
             }
             return false;
@@ -98,7 +98,7 @@ impl World {
 
     pub(super) fn fetched(&mut self, (id, boot): (RaftId, u64), message: Message, state: State) {
         self.trace.push(format_message(&message));
-        let checkpoint = blixard_core::driver::announced_snapshot(&message).expect("it was sent as one");
+        let checkpoint = blixard_core::driver::announced_snapshot(&message).expect("the message announces a snapshot");
         self.act(id, boot, |server| server.fetched(message, checkpoint, state));
         let dies = self.network.drop_percent > 0 && self.random.percent(10);
         if dies && self.servers[&id].is_up() {

@@ -38,7 +38,7 @@ fn server_with_pending_writes_wins_no_election() {
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
         let granted = Message { term: 6, ..message(kind) };
         assert_eq!(inconsistent(&mut driver, granted.clone()), "this server has not requested votes yet");
-        assert!(driver.step(granted).unwrap_err().may_be_stale(), "it was a candidate before it became a follower");
+        assert!(driver.step(granted).unwrap_err().may_be_stale(), "the server may have been a candidate earlier");
     }
     driver.persisted(Write::write_all(writes, &mut Disk).unwrap().unwrap());
     persist(&mut driver);

@@ -29,7 +29,7 @@ fn confirm_dead(fixture: &mut Fixture, node: u64) -> Reply {
 }
 
 fn failover_of(fixture: &Fixture, instance: &str) -> Failover {
-    fixture.placement(instance).expect("it is placed").unit.failover
+    fixture.placement(instance).expect("the instance is placed").unit.failover
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn only_automatic_instances_of_a_fenced_node_fail_over() {
         fixture.settle();
     }
     assert_eq!(["a-0", "b-0", "c-0"].map(|id| fixture.node_of(id)), [3, 2, 3].map(Some));
-    assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 3, "it failed over twice");
+    assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 3, "the VM failed over twice");
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn the_highest_priority_instance_fails_over_first() {
     let ran_by = |node| -> Vec<&str> {
         ["a-0", "b-0", "c-0"].into_iter().filter(|id| fixture.node_of(id) == Some(node)).collect()
     };
-    let lost = (1..=3).find(|node| ran_by(*node).len() == 2).expect("one runs two of them");
+    let lost = (1..=3).find(|node| ran_by(*node).len() == 2).expect("one node runs two instances");
     let ran = ran_by(lost);
     mark_unreachable(&mut fixture, lost);
     assert_eq!(fence(&mut fixture, lost, 1), Reply::Done);
@@ -190,7 +190,7 @@ fn the_failover_mode_changes_only_with_a_fresh_placement() {
     fixture.declare(&[("a", other)]);
     fixture.run();
     assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 2);
-    assert_eq!(failover_of(&fixture, "a-0"), Failover::Manual, "it keeps running in place");
+    assert_eq!(failover_of(&fixture, "a-0"), Failover::Manual, "the VM keeps running in place");
     mark_unreachable(&mut fixture, 1);
     fence(&mut fixture, 1, 1);
     fixture.settle();
@@ -258,7 +258,7 @@ fn a_finished_instance_on_a_dead_node_is_updated_without_a_stop_confirmation() {
     mark_unreachable(&mut fixture, node);
     assert_eq!(confirm_dead(&mut fixture, node), Reply::Done);
     fixture.settle();
-    assert_eq!(fixture.node_of("a-0"), Some(node), "it isn't run again");
+    assert_eq!(fixture.node_of("a-0"), Some(node), "the VM is not restarted");
     fixture.declare(&[("a", once("other")), ("b", once("b"))]);
     fixture.settle();
     assert!(fixture.node_of("a-0").is_some_and(|other| other != node));
@@ -299,7 +299,7 @@ fn a_finished_instance_of_an_ended_epoch_is_stopped_moved_and_updated_without_a_
                 fixture.arm(1);
             }
             fixture.settle();
-            assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 1, "it isn't run again");
+            assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 1, "the VM is not restarted");
             let reply = done(&mut fixture);
             assert!(reply.refusal().is_none(), "{reply:?}");
             fixture.settle();

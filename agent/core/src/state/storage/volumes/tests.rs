@@ -125,7 +125,7 @@ fn untracked_volumes_are_discovered_and_the_newest_win() {
     }
     fixture.declare(&[("db", with_volume())]);
     fixture.run();
-    assert_eq!(fixture.node_of("db-0"), Some(3), "they were written last");
+    assert_eq!(fixture.node_of("db-0"), Some(3), "the volumes on node 3 were written last");
     let found = Volumes { since: Generation(0), exist: true };
     assert_eq!(fixture.state.volumes_of(&id("db-0")), Some(found));
 }
@@ -176,7 +176,7 @@ fn backups_are_reported_only_at_a_feature_level_that_supports_them() {
     };
     assert_eq!(told(&fixture.state, &found), Some(Timestamp(5)));
     fixture.state.cluster.as_mut().unwrap().level = Level(4);
-    assert_eq!(told(&fixture.state, &found), None, "it would raise the level by itself");
+    assert_eq!(told(&fixture.state, &found), None, "the report would raise the feature level by itself");
     found[0].written = Timestamp(77);
     assert_eq!(told(&fixture.state, &found), Some(Timestamp(0)));
 }

@@ -57,7 +57,7 @@ fn replicas_are_replaced_one_after_the_other_each_ready_before_the_next() {
         let next = expected.iter().rposition(|version| *version == "b").unwrap();
         fixture.report(&format!("web-{next}"), InstancePhase::Running);
         let early = crate::schedule::schedule(&fixture.state, Timestamp(fixture.index * 1000 + 29_000));
-        assert_eq!(early, [], "it has run for 29 s");
+        assert_eq!(early, [], "the replica has run for only 29 s");
     }
     fixture.settle();
     assert_eq!(phase(&fixture), None);
@@ -109,7 +109,7 @@ fn an_updated_replica_that_stays_unready_fails_the_update() {
     let report = VmReport { instance: id("web-0"), generation, phase, restarts: 0, message, ends: 0, last_exit: None };
     fixture.propose(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
     fixture.run_after(10);
-    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Progressing, ""), "it may still recover");
+    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Progressing, ""), "the replica may still recover");
     fixture.run_after(30);
     assert_eq!(phase_and_reason(&fixture), (RolloutPhase::RollingBack, "web-0 is not ready: caddy.service failed"));
     fixture.settle();
@@ -272,7 +272,7 @@ fn restarts_before_an_update_do_not_count_against_the_new_spec() {
     fixture.settle();
     fixture.report_restarts("web-0", 7);
     fixture.settle();
-    assert_ne!(phase(&fixture), Some(RolloutPhase::RollingBack), "it keeps running after 7 exits");
+    assert_ne!(phase(&fixture), Some(RolloutPhase::RollingBack), "the replica keeps running after 7 exits");
     let of = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 1) };
     let mut fixture = running(&of("a"));
     fixture.declare(&[("web", of("b"))]);
@@ -283,7 +283,7 @@ fn restarts_before_an_update_do_not_count_against_the_new_spec() {
     fixture.report_restarts("web-0", 3);
     steer(&mut fixture, false);
     fixture.settle();
-    assert_eq!(phase(&fixture), None, "it has recovered");
+    assert_eq!(phase(&fixture), None, "the replica has recovered");
 }
 
 #[test]
