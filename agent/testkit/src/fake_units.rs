@@ -29,8 +29,6 @@ pub struct FakeUnitsState {
     pub usage: Usage,
     /// Whether usage queries hang.
     pub usage_hangs: bool,
-    /// How long pausing or resuming takes.
-    pub pause_duration: std::time::Duration,
     /// Whether guests ignore shutdown requests, so that a stop hangs until the VM is powered off.
     pub ignores_shutdown: bool,
     /// Changes with this operation, such as `start`, have no effect until [`FakeUnits::change`] clears it.
@@ -44,6 +42,15 @@ pub struct FakeUnitsState {
 impl FakeUnits {
     pub fn state(&self) -> MutexGuard<'_, FakeUnitsState> {
         self.state.lock().unwrap()
+    }
+
+    /// Records that `operation` has begun, and waits while it is blocked.
+    async fn begin(&self, operation: &'static str) {
+        self.state().begun.push(operation);
+        let mut changes = self.changes();
+        while self.state().blocked_operation == Some(operation) {
+            changes.changed().await.expect("self holds the sender");
+        }
     }
 
     /// Changes the state from outside and notifies the agent.
@@ -67,11 +74,8 @@ impl Units for FakeUnits {
     }
 
     async fn perform(&self, change: &UnitChange) -> Result<(), UnitsError> {
-        self.state().begun.push(change.operation());
+        self.begin(change.operation()).await;
         let mut changes = self.changes();
-        while self.state().blocked_operation == Some(change.operation()) {
-            changes.changed().await.expect("self holds the sender");
-        }
         if let UnitChange::StopVm(instance) = change {
             let hangs = |state: &FakeUnitsState| {
                 state.ignores_shutdown
@@ -114,8 +118,7 @@ impl Units for FakeUnits {
     }
 
     async fn pause(&self, _: &VmUnit, _: bool) -> Result<(), UnitsError> {
-        let duration = self.state().pause_duration;
-        tokio::time::sleep(duration).await;
+        self.begin("pause").await;
         Ok(())
     }
 

@@ -41,9 +41,13 @@ async fn an_instance_request_is_routed_to_its_host_or_fails_with_the_reason() {
     }
 
     // An action may take longer than a usage query is allowed to, also through a worker.
-    hosts[2].units.state().pause_duration = Duration::from_secs(2);
+    hosts[2].units.state().blocked_operation = Some("pause");
+    let mut client = beta.client().await;
     let resume = SetInstancePausedRequest { instance: "c-0".to_owned(), paused: false };
-    beta.client().await.set_instance_paused(resume).await.unwrap();
+    let mut resuming = Box::pin(client.set_instance_paused(resume));
+    tokio::time::timeout(Duration::from_secs(2), &mut resuming).await.expect_err("the request is still pending");
+    hosts[2].units.change(|state| state.blocked_operation = None);
+    resuming.await.unwrap();
 
     let is_refused = async |why: &str| {
         for api in [&alpha, &beta] {
