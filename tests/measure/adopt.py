@@ -19,7 +19,10 @@ def processes():
 def declare(runners, instead=frozenset()):
     """Hundreds of VMs with these runners; their processes, once all run, and none of those that were there before."""
     idle = manifest(alpha)["vms"]["web"] | {"runners": runners, "memoryMiB": 16, "memoryOverheadMiB": 16}
-    apply(alpha, manifest(alpha) | {"vms": {"idle": idle}})
+    # All replicas are replaced at once. By default, each would wait 30 s for the previous one.
+    idle |= {"minAvailable": 0, "minHealthySeconds": 0}
+    cluster = manifest(alpha).get("cluster", {}) | {"updatesPerHost": VMS}
+    apply(alpha, manifest(alpha) | {"cluster": cluster, "vms": {"idle": idle}})
     wait_for(
         f"{VMS} VMs to run, as the cluster knows",
         lambda: sum(vm["state"] == "running" for vm in status(alpha)["vms"]),
