@@ -21,6 +21,7 @@ use crate::state::{Instance, Placement, State};
 use crate::types::{Failover, Generation, InstanceId, NodeId, Priority, StorePath, TaskId, Timestamp, VmName};
 
 mod capacity;
+mod drain_plan;
 mod host_selection;
 mod loss;
 pub mod reboots;
@@ -28,6 +29,7 @@ mod rollouts;
 mod unfit;
 
 pub use capacity::{Capacity, PlacementChange};
+pub use drain_plan::{DrainOutcome, drain_plan};
 use host_selection::{InfeasibleCache, Search};
 pub use loss::{LossEstimate, LossEstimator};
 use rollouts::Rollouts;

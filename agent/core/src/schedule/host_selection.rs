@@ -66,6 +66,11 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// Excludes a node from all further searches, as if it were drained.
+    pub fn close(&mut self, node: NodeId) {
+        self.schedulable.remove(&(self.capacity.utilisation(self.state, node), node));
+    }
+
     /// Reserves capacity on a node.
     pub fn take(&mut self, node: NodeId, request: Resources) {
         self.take_with_volumes(node, request, 0);
@@ -101,7 +106,21 @@ impl<'a> Search<'a> {
 
     /// Selects a node for an instance that must move, and reserves its capacity.
     pub fn for_leaving(&mut self, id: &InstanceId) -> Option<NodeId> {
-        // Instances that are already moving will need capacity that still appears free.
+        self.reserve_for_moves();
+        self.for_instance(id)
+    }
+
+    /// Selects a node for an instance of `spec` that abandons its volumes, and reserves its capacity.
+    pub fn for_new_volumes(&mut self, spec: &VmSpec) -> Option<NodeId> {
+        self.reserve_for_moves();
+        let (constraints, request) = (spec.constraints(), self.state.request(spec));
+        let node = self.first(Demand::OfInstance(&constraints, self.state.failover(spec)), request, |_| 0, 0).0?;
+        self.take(node, request);
+        Some(node)
+    }
+
+    /// Reserves the capacity that instances which are already moving will need, although it still appears free.
+    fn reserve_for_moves(&mut self) {
         if !std::mem::replace(&mut self.has_reserved, true) {
             let leaves = |(id, instance): &(&InstanceId, &Instance)| {
                 let stops = instance.placement.as_ref().is_some_and(|placement| placement.stopping);
@@ -112,7 +131,6 @@ impl<'a> Search<'a> {
                 self.for_instance(other);
             }
         }
-        self.for_instance(id)
     }
 
     /// Selects a node for an unplaced instance and reserves its capacity.

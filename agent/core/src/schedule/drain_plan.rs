@@ -1,0 +1,80 @@
+//! Predicts what a drain, reboot or removal of a node does to its instances.
+
+use super::host_selection::{InfeasibleCache, Search};
+use crate::state::State;
+use crate::types::{InstanceId, NodeId};
+
+/// What happens to an instance when its node is drained.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DrainOutcome {
+    /// The instance restarts on this node.
+    Moves(NodeId),
+    /// The instance restarts on this node with empty volumes.
+    MovesWithoutVolumes(NodeId),
+    /// The instance stays down until the node returns, because its volumes are there.
+    DownWithVolumes,
+    /// The instance stays down until the node returns, because it is pinned there.
+    DownPinned,
+    /// The instance stays down until some node can run it.
+    DownNoHost,
+}
+
+impl DrainOutcome {
+    pub const fn is_down(self) -> bool {
+        matches!(self, Self::DownWithVolumes | Self::DownPinned | Self::DownNoHost)
+    }
+}
+
+/// Returns the outcome for each instance that runs on `node` and should keep running, if the node were drained now.
+///
+/// The plan uses the scheduler's own search, so it holds unless the cluster changes.
+#[must_use]
+pub fn drain_plan(state: &State, node: NodeId, abandon_volumes: bool) -> Vec<(InstanceId, DrainOutcome)> {
+    let mut search = Search::new(state, InfeasibleCache::new());
+    search.close(node);
+    let outcome = |id: &InstanceId| {
+        let placement = state.instances().get(id)?.placement.as_ref()?;
+        let spec = state.desired_spec(id).filter(|_| !placement.is_finished() && !placement.stopping)?;
+        let outcome = if spec.host.is_some() {
+            DrainOutcome::DownPinned
+        } else if state.volumes_on(id).is_none() {
+            search.for_leaving(id).map_or(DrainOutcome::DownNoHost, DrainOutcome::Moves)
+        } else if abandon_volumes {
+            search.for_new_volumes(&spec).map_or(DrainOutcome::DownNoHost, DrainOutcome::MovesWithoutVolumes)
+        } else {
+            DrainOutcome::DownWithVolumes
+        };
+        Some((id.clone(), outcome))
+    };
+    state.placed_on(node).filter_map(outcome).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manifest::VmSpec;
+    use crate::state::tests::{Fixture, id, vm};
+
+    #[test]
+    fn the_plan_counts_the_capacity_that_earlier_moves_take() {
+        let mut fixture = Fixture::of_nodes(3);
+        fixture.declare(&[("web", vm("web", 9))]);
+        fixture.run();
+        let plan = drain_plan(&fixture.state, NodeId(1), false);
+        let outcomes: Vec<_> = plan.iter().map(|(_, outcome)| *outcome).collect();
+        assert_eq!(
+            outcomes,
+            [DrainOutcome::Moves(NodeId(2)), DrainOutcome::Moves(NodeId(3)), DrainOutcome::DownNoHost]
+        );
+    }
+
+    #[test]
+    fn an_instance_with_volumes_moves_only_if_they_are_abandoned() {
+        let mut fixture = Fixture::of_nodes(2);
+        fixture.declare(&[("db", VmSpec { disk_mib: 10, ..vm("db", 1) })]);
+        fixture.run();
+        let plan = |abandon| drain_plan(&fixture.state, NodeId(1), abandon);
+        assert_eq!(plan(false), [(id("db-0"), DrainOutcome::DownWithVolumes)]);
+        assert_eq!(plan(true), [(id("db-0"), DrainOutcome::MovesWithoutVolumes(NodeId(2)))]);
+    }
+}
