@@ -76,6 +76,7 @@ let
         minAvailable
         hotplugMiB
         updatePolicy
+        probationSeconds
         startTimeoutSeconds
         stopTimeoutSeconds
         ready

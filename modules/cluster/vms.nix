@@ -310,9 +310,9 @@ let
           default = null;
           example = 3;
           description = ''
-            Number of replicas that keep running during a drain, a host shutdown or an update. It must be less than
-            {option}`replicas`. A replica is stopped only while this many others are running, so a lower number speeds
-            up drains and updates. If null, all replicas but one keep running.
+            Number of replicas that stay ready during updates, drains, reboots, moves and restarts. It must be less than
+            {option}`replicas`. A replica is stopped only while this many others are ready, so a lower number speeds
+            up drains and updates. If null, all replicas but one stay ready.
           '';
         };
         updatePolicy = mkOption {
@@ -355,9 +355,18 @@ let
           default = null;
           example = 120;
           description = ''
-            Time in seconds that an updated replica must run before the next replica is replaced. If null, it is 30, or
+            Time in seconds that a replica must run before it counts towards {option}`minAvailable`. If null, it is 30, or
             0 if the VM sets {option}`notifies` or has a {option}`ready` check other than the guest module's default. If
-            it is shorter than the guest's boot time, an update can interrupt the service.
+            it is shorter than the guest's boot time, an update or a drain can interrupt the service.
+          '';
+        };
+        probationSeconds = mkOption {
+          type = types.nullOr (types.ints.between 0 65535);
+          default = null;
+          example = 1800;
+          description = ''
+            Time in seconds after an updated replica has become ready during which a crash still fails the update. It
+            does not delay the next replica. If null, it is 300; 0 disables it. Requires feature level 7.
           '';
         };
         startTimeoutSeconds = mkOption {

@@ -399,8 +399,8 @@ impl Server {
     }
 
     fn propose(&mut self, Proposal { command, entry, waiting }: Proposal) {
-        if command.ends_epoch() && self.is_leader() && !self.may_decide() {
-            // A new leader may not know yet which node epoch this command would end. The caller retries.
+        if self.is_leader() && self.must_delay(&command) {
+            // The caller retries.
             return waiting.fail(AttemptError::NotLeader(None));
         }
         if let Some(reply) = self.rejection(&command) {
@@ -411,7 +411,7 @@ impl Server {
             let _ = waiting.answer.send(response);
             return;
         }
-        if let Err((waiting, error)) = self.append(entry, waiting) {
+        if let Err((waiting, error)) = self.append(&command, entry, waiting) {
             waiting.fail(AttemptError::of(&error));
         }
     }
@@ -419,11 +419,13 @@ impl Server {
     /// Appends an entry to the leader's log and registers its waiter.
     fn append(
         &mut self,
+        command: &Command,
         entry: Vec<u8>,
         waiting: Waiter<CommandResponse>,
     ) -> Result<(), (Waiter<CommandResponse>, driver::ProposeError)> {
         match self.driver.propose(entry) {
             Ok(position) => {
+                self.lead.in_flight.record(position.index, command);
                 self.proposals.track(position, waiting);
                 Ok(())
             }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::{self, Unreadable};
 use crate::manifest::{Manifest, VmSpec};
+use crate::state::Downtime;
 use crate::types::{
     Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId, NodeRole,
     Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
@@ -229,6 +230,9 @@ pub enum Command {
         to: NodeId,
         /// Abandon the instance's volumes, if any.
         abandon_volumes: bool,
+        /// Makes the leader skip its check of the disruption budget.
+        #[serde(default, with = "format::since_7")]
+        force: bool,
     },
     /// Starts the node epoch after `expected`. The node's fence has stopped all automatic instances, verified that none
     /// runs, and generated `nonce`.
@@ -295,6 +299,9 @@ pub enum Command {
     /// Restarts an instance on its current node.
     Restart {
         instance: InstanceId,
+        /// Makes the leader skip its check of the disruption budget.
+        #[serde(default, with = "format::since_7")]
+        force: bool,
     },
     /// Decision: stops a task that has exceeded its timeout.
     ExpireTask {
@@ -315,6 +322,11 @@ pub enum Command {
     },
     /// Changes nothing. Its request holds an audit action that no other command records, such as opening a console.
     RecordAction,
+    /// Records which VMs the drain of `node`, or else the rolling reboot, may leave down.
+    AcceptDowntime {
+        node: Option<NodeId>,
+        downtime: Downtime,
+    },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]
     UpgradeProbe {
@@ -425,6 +437,7 @@ impl Command {
             Self::ExpireTask { .. } => Level(4),
             Self::SaveFiles { .. } => Level(5),
             Self::AddUser { .. } | Self::RemoveUser { .. } | Self::RecordAction => Level(6),
+            Self::AcceptDowntime { .. } => Level(7),
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]

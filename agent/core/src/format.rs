@@ -43,6 +43,9 @@ use crate::types::{HealthCheck, Level, Need};
 /// The level from which `apply` stores refusals, manifest differences and task abort reasons as values instead of text.
 pub(crate) const VALUES_SINCE: Level = Level(7);
 
+/// The oldest level of a field that may be inside another field with a level of its own.
+const NESTED_FIELDS_SINCE: Level = Level(7);
+
 /// Set in the first byte of a row above level 1.
 const LEVEL_MARKER: u8 = 0x80;
 const _: () = assert!(Level::NEWEST.0 < LEVEL_MARKER as u64, "a level has seven bits");
@@ -130,7 +133,14 @@ fn encode<T: Serialize>(value: &T, since: Level, mark: impl Fn(Level) -> Vec<u8>
         (bytes.expect("postcard can encode every stored type"), needs)
     };
     let (bytes, needs) = write(since);
-    if needs > since { write(needs).0 } else { bytes }
+    if needs <= since {
+        return bytes;
+    }
+    // A field that the first pass omitted may contain a later one. Agents up to level 6 make only two passes.
+    match write(needs) {
+        (_, nested) if nested > needs && nested >= NESTED_FIELDS_SINCE => encode(value, nested, mark),
+        (bytes, _) => bytes,
+    }
 }
 
 fn decode<T: DeserializeOwned>(level: Level, body: &[u8]) -> Result<T, Unreadable> {

@@ -20,6 +20,7 @@ mod json;
 mod legacy;
 pub mod networks;
 pub mod nodes;
+mod release;
 mod violation;
 
 pub use cluster::{AdoptionPolicy, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
@@ -55,6 +56,7 @@ const MEMORY_SLACK_MIB: u64 = 64;
 /// How long an instance must run to count as ready, because systemd considers a hypervisor started before the guest
 /// has booted.
 const DEFAULT_HEALTHY_SECONDS: u16 = 30;
+const DEFAULT_PROBATION_SECONDS: u16 = 300;
 
 /// The declared VMs, hosts and settings. A manifest is complete: a previously declared VM that it omits is removed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -144,6 +146,9 @@ pub struct VmSpec {
     /// See [`VmUnit::stop_timeout`].
     #[serde(default, with = "format::since_7")]
     pub stop_timeout_seconds: Option<NonZeroU16>,
+    /// How long after becoming ready an updated replica can still fail its release. See [`Self::probation_ms`].
+    #[serde(default, with = "format::since_7")]
+    pub probation_seconds: Option<u16>,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
     #[serde(default, with = "format::since_8")]
@@ -297,6 +302,7 @@ impl VmSpec {
             shares_store: false,
             start_timeout_seconds: None,
             stop_timeout_seconds: None,
+            probation_seconds: None,
             #[cfg(feature = "next-level")]
             motto: None,
         }
@@ -338,6 +344,11 @@ impl VmSpec {
     pub fn min_healthy_ms(&self) -> u64 {
         let default = if self.notifies || self.ready.is_some() { 0 } else { DEFAULT_HEALTHY_SECONDS };
         u64::from(self.min_healthy_seconds.unwrap_or(default)) * 1000
+    }
+
+    /// Returns how long after becoming ready an updated replica can still fail its release, in milliseconds.
+    pub fn probation_ms(&self) -> u64 {
+        u64::from(self.probation_seconds.unwrap_or(DEFAULT_PROBATION_SECONDS)) * 1000
     }
 
     pub fn constraints(&self) -> Constraints {
@@ -390,7 +401,7 @@ impl VmSpec {
         let memory = |spec: &Self| spec.request(STORED_SIZING).memory_mib;
         let is_supervision_changed = (self.restart, self.notifies, &self.ready, &self.live)
             != (after.restart, after.notifies, &after.ready, &after.live);
-        let updates = |spec: &Self| (spec.update_policy, spec.min_healthy_seconds);
+        let updates = |spec: &Self| (spec.update_policy, spec.min_healthy_seconds, spec.probation_seconds);
         let least = |spec: &Self| spec.runners.len() - spec.max_unavailable();
         let timeouts = |spec: &Self| (spec.start_timeout_seconds, spec.stop_timeout_seconds);
         let parts = [

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport, VolumeDirectory};
+use crate::schedule::reboots::quorum_blocker;
 use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task, Volumes};
 use crate::types::{Exit, Failover, Generation, HealthCheck, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
 use crate::unit::{Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
@@ -320,11 +321,15 @@ fn has_other_failover(placement: &Placement, vm: &ObservedVm) -> bool {
     vm.installed.as_ref().is_some_and(|unit| unit.failover != placement.unit.failover)
 }
 
-/// Returns whether this node should reboot its host now: the leader has ordered it, and the node is empty.
+/// Returns whether this node should reboot its host now: the leader has ordered it, the node is empty, and the
+/// quorum does not depend on it.
 #[must_use]
 pub fn should_reboot(node: NodeId, state: &State, observed: &Observed) -> bool {
     let is_idle = observed.vms.values().all(|vm| vm.phase == UnitPhase::Inactive);
-    state.is_reboot_requested(node) && state.workload_count(node) == 0 && is_idle
+    state.is_reboot_requested(node)
+        && state.workload_count(node) == 0
+        && is_idle
+        && quorum_blocker(state, node).is_none()
 }
 
 /// Returns the readiness checks of the guests that run here as placed, each with the phase that the cluster knows.

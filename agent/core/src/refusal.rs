@@ -167,6 +167,9 @@ pub enum Refusal {
     TaskFinished { task: TaskId, exit: Exit },
     TaskNotFinished { task: TaskId },
     TaskNotTimedOut { task: TaskId },
+    BelowMinAvailable { instance: InstanceId, ready: usize, min_available: usize, awaited: InstanceId },
+    ReplicaWarmingUp { instance: InstanceId, awaited: InstanceId },
+    WouldStayDown { instance: InstanceId },
 }
 
 /// A node's id, and its name if the node is a member.

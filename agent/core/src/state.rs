@@ -34,6 +34,7 @@ mod workload;
 pub use assignment::{Assignment, AssignmentError};
 pub use cluster::authority::{CaRotation, OtherCa};
 pub use cluster::consistency::{ConsistencyCheck, Divergence};
+pub use cluster::downtime::{ACCEPTED_DOWNTIME_SINCE, Downtime};
 pub use cluster::epoch::{Absence, BeginEpochError, EpochOrigin, InitialNode};
 pub use cluster::lease::{Arming, EpochPhase, FailoverState, Lease, ManualFailoverReason};
 pub use cluster::reboots::RollingReboot;
@@ -51,7 +52,8 @@ pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory};
 pub use workload::manifests::{ManifestRecord, PendingManifest};
 pub use workload::placement::Placement;
-pub use workload::rollouts::{ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
+pub use workload::rollouts::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
+pub use workload::runners::StartBlocker;
 pub use workload::tasks::{AbortReason, MAX_TASKS, Task, TaskOrdering};
 pub use workload::vms::MAX_VMS;
 
@@ -162,6 +164,12 @@ pub struct Node {
     /// Whether the agent should reboot its host once the node is empty.
     #[serde(default, with = "format::since_3")]
     pub reboot_requested: bool,
+    /// When the agent first registered after its host's last reboot.
+    #[serde(default, with = "format::since_7")]
+    pub booted_at: Option<Timestamp>,
+    /// The VMs that the node's current drain may leave down.
+    #[serde(default, with = "format::since_7")]
+    pub accepted_downtime: Downtime,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -298,7 +306,9 @@ impl State {
             Command::SetAvailability { node, availability, abandon_volumes } => {
                 self.set_availability(*node, *availability, *abandon_volumes)
             }
-            Command::Move { instance, to, abandon_volumes } => self.move_instance(instance, *to, *abandon_volumes, at),
+            Command::Move { instance, to, abandon_volumes, .. } => {
+                self.move_instance(instance, *to, *abandon_volumes, at)
+            }
             Command::Arm { node, expected, nonce, machine } => self.arm(*node, *expected, *nonce, *machine),
             Command::Fence { node, epoch } => self.fence(*node, *epoch),
             Command::ConfirmDead { node, abandon_volumes } => self.confirm_dead(*node, *abandon_volumes, at),
@@ -307,7 +317,7 @@ impl State {
             Command::ReportVolumes { node, directories } => self.report_volumes(*node, directories),
             Command::StepRollout { vm, began, step } => self.step_rollout(vm, *began, step, at),
             Command::ControlRollout { vm, back } => self.steer_rollout(vm, *back, at),
-            Command::Restart { instance } => self.restart(instance, at),
+            Command::Restart { instance, .. } => self.restart(instance, at),
             Command::BeginReboots { nodes } => self.begin_reboots(nodes, at),
             Command::HaltReboots { why: reason } => self.halt_reboots(reason.as_deref()),
             Command::RebootNode { node } => self.reboot_node(*node, at),
@@ -318,6 +328,7 @@ impl State {
             Command::AddUser { name, user } => self.add_user(name, user),
             Command::RemoveUser { name } => self.remove_user(name),
             Command::RecordAction => Ok(Reply::Done),
+            Command::AcceptDowntime { node, downtime } => self.accept_downtime(*node, downtime),
             #[cfg(feature = "next-level")]
             Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
         }

@@ -28,6 +28,7 @@ mod auth;
 mod caller;
 mod concurrency;
 mod credentials;
+mod downtime;
 mod drain;
 mod events;
 mod host_loss;

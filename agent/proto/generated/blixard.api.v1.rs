@@ -93,6 +93,8 @@ pub struct Rollout {
     /// Why the rollout has halted or is rolling back. Empty if there is no problem.
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub waiting_for: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -504,6 +506,8 @@ pub struct SetVmRunningRequest {
 pub struct RestartInstanceRequest {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub force: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestartInstanceReply {
@@ -512,6 +516,8 @@ pub struct RestartInstanceReply {
     /// The generation before the restart. The instance has restarted once its generation is higher.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
+    #[prost(bool, tag = "3")]
+    pub budgeted: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginRebootsRequest {
@@ -1054,6 +1060,8 @@ pub struct MoveRequest {
     /// Abandon the instance's volumes, if it has any.
     #[prost(bool, tag = "3")]
     pub abandon_volumes: bool,
+    #[prost(bool, tag = "4")]
+    pub force: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveReply {

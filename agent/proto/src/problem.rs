@@ -79,6 +79,8 @@ problem_codes! {
     UpdateHalted = "update-halted", Error;
     UpdateRolledBack = "update-rolled-back", Error;
     UpdateBlocked = "update-blocked", Error;
+    UpdateWaiting = "update-waiting", Notice;
+    DrainBlocked = "drain-blocked", Error;
     InstancePending = "instance-pending", Error;
     InstanceFailed = "instance-failed", Error;
     InstanceUnready = "instance-unready", Error;

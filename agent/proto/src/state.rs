@@ -144,6 +144,8 @@ labels! {
         Halted => "halted",
         RollingBack => "returning",
         RolledBack => "returned",
+        // Status omits such a rollout, because it is complete.
+        Probation => "probation",
     }
 }
 

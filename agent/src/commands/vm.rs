@@ -1,5 +1,6 @@
 //! `blixard vm`, including the creation of VMs that no manifest declares.
 
+mod budget;
 mod move_instance;
 mod power_off;
 mod restart;
@@ -170,7 +171,7 @@ Examples:
     },
     /// Roll back a VM to its previous configuration
     ///
-    /// The instances are restarted one at a time. The rollback stays in effect until the VM's configuration changes or
+    /// The instances are restarted one at a time. The rollback stays in effect until the VM's runners, resources or checks change, or
     /// you run `blixard vm update`.
     #[command(after_long_help = "\
 Examples:
@@ -275,7 +276,7 @@ pub struct CreateArgs {
     /// Priority from 0 to 1000; VMs with a higher priority are placed first
     #[arg(long, value_name = "N", default_value_t)]
     priority: Priority,
-    /// Minimum number of replicas that keep running during a drain [default: all but one]
+    /// Minimum number of replicas that stay ready during updates, drains, moves and restarts [default: all but one]
     #[arg(long, value_name = "N")]
     min_available: Option<u16>,
     /// Create the VM without starting it

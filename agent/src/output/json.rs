@@ -78,13 +78,14 @@ struct Update {
     ready: u32,
     /// Unix time in milliseconds.
     since: u64,
-    /// Why the rollout has halted or is rolling back; null otherwise.
+    /// Why the rollout has halted, is rolling back or cannot continue; null otherwise.
     reason: Option<String>,
+    waiting_for: Option<String>,
 }
 
 impl From<proto::Rollout> for Update {
-    fn from(proto::Rollout { vm, state, replicas, ready, since, reason }: proto::Rollout) -> Self {
-        Self { vm, state, replicas, ready, since, reason: some(reason) }
+    fn from(proto::Rollout { vm, state, replicas, ready, since, reason, waiting_for }: proto::Rollout) -> Self {
+        Self { vm, state, replicas, ready, since, reason: some(reason), waiting_for: some(waiting_for) }
     }
 }
 

@@ -103,15 +103,17 @@ fn reboots(reboots: &proto::Reboots) -> String {
         _ if *halted => "halted".to_owned(),
         ("", "") => "about to reboot the next host".to_owned(),
         ("", reason) => format!("waiting to reboot the next host: {reason}"),
-        (now, _) => format!("draining and rebooting {now}"),
+        (now, "") => format!("draining and rebooting {now}"),
+        (now, reason) => format!("waiting to reboot {now}: {reason}"),
     };
     let left = if left.is_empty() { String::new() } else { format!("; remaining: {}", left.join(", ")) };
     now + &left
 }
 
 fn rollout(rollout: &proto::Rollout) -> String {
-    let proto::Rollout { vm, replicas, ready, .. } = rollout;
-    let so_far = format!("{ready} of {replicas} ready");
+    let proto::Rollout { vm, replicas, ready, waiting_for, .. } = rollout;
+    let wait = if waiting_for.is_empty() { String::new() } else { format!("; waiting for {waiting_for}") };
+    let so_far = format!("{ready} of {replicas} ready{wait}");
     match rollout.state() {
         Some(RolloutPhase::Waiting) => format!("update pending; start it with `blixard vm update {vm}`"),
         Some(RolloutPhase::OnRestart) => {
@@ -122,7 +124,7 @@ fn rollout(rollout: &proto::Rollout) -> String {
         Some(RolloutPhase::RolledBack) => {
             format!("rolled back; retry the update with `blixard vm update {vm}`")
         }
-        Some(RolloutPhase::Progressing) | None => format!("updating, {so_far}"),
+        Some(RolloutPhase::Progressing | RolloutPhase::Probation) | None => format!("updating, {so_far}"),
     }
 }
 

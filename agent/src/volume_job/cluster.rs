@@ -89,13 +89,14 @@ impl Cluster {
     }
 
     pub fn restart(&self, id: &InstanceId) -> Result<(), CliError> {
-        let request = proto::RestartInstanceRequest { instance: id.to_string() };
+        let request = proto::RestartInstanceRequest { instance: id.to_string(), force: false };
         self.call(async |api| api.restart_instance(request).await).map(drop)
     }
 
     /// Abandons the instance's volumes on their host, in favour of the copy on `to`.
     pub fn move_to(&self, id: &InstanceId, to: &NodeName) -> Result<(), CliError> {
-        let request = proto::MoveRequest { instance: id.to_string(), to: to.to_string(), abandon_volumes: true };
+        let request =
+            proto::MoveRequest { instance: id.to_string(), to: to.to_string(), abandon_volumes: true, force: false };
         self.call(async |api| api.r#move(request).await).map(drop)
     }
 

@@ -37,14 +37,31 @@ impl Job {
         let marker = self.run_dir.volume_replacement(&self.instance);
         run_dir::write(&marker, &runner).map_err(JobError::Record)?;
         let requested = if runner.is_some() {
-            self.cluster.roll_back(&self.instance)
+            self.cluster.roll_back(&self.instance).map_err(JobError::from)
         } else {
-            self.cluster.restart(&self.instance)
+            self.request_restart()
         };
-        let replaced = requested.map_err(JobError::from).and_then(|()| self.wait_for_replacement(runner.is_none()));
+        let replaced = requested.and_then(|()| self.wait_for_replacement(runner.is_none()));
         run_dir::remove(&marker).map_err(JobError::Record)?;
         // A request whose outcome was unknown may have succeeded.
         replaced.or_else(|error| if self.is_replaced() { Ok(()) } else { Err(error) })
+    }
+
+    /// Restarts the instance once the disruption budget allows it. Another job may be restarting another replica.
+    fn request_restart(&self) -> Result<(), JobError> {
+        let began = Instant::now();
+        loop {
+            let Err(error) = self.cluster.restart(&self.instance) else { return Ok(()) };
+            let timeout = match error.refusal_code() {
+                Some("replica-warming-up") => RESTART_TIMEOUT,
+                Some("below-min-available") => READY_TIMEOUT,
+                _ => Duration::ZERO,
+            };
+            if began.elapsed() >= timeout || !self.is_staged()? {
+                return Err(error.into());
+            }
+            self.pause_briefly()?;
+        }
     }
 
     fn is_replaced(&self) -> bool {
@@ -117,9 +134,9 @@ impl Job {
         // The restart may not have been requested yet. A request that is refused because it has does no harm.
         if self.is_staged()? {
             _ = if runner.is_some() {
-                self.cluster.roll_back(&self.instance)
+                self.cluster.roll_back(&self.instance).map_err(JobError::from)
             } else {
-                self.cluster.restart(&self.instance)
+                self.request_restart()
             };
         }
         let replaced = self.wait_for_replacement(runner.is_none());

@@ -73,7 +73,7 @@ fn of_failover() -> Vec<Command> {
     vec![
         Command::Arm { node, expected: NodeEpoch(0), nonce: Nonce([6; 16]), machine: Some(Hash::of(b"a machine")) },
         Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes: false },
-        Command::Move { instance: "db-0".parse().expect("an instance"), to: node, abandon_volumes: true },
+        Command::Move { instance: "db-0".parse().expect("an instance"), to: node, abandon_volumes: true, force: false },
         Command::SetFailoverFrozen { is_frozen: true },
         Command::ResumeFailover,
         Command::Fence { node, epoch: NodeEpoch(1) },

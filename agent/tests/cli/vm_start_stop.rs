@@ -170,7 +170,7 @@ async fn force_cancels_the_start_that_waits_for_a_hanging_stop() {
     for is_restart in [true, false] {
         let fixture = start_hung_guest().await;
         if is_restart {
-            let request = proto::RestartInstanceRequest { instance: "web-0".into() };
+            let request = proto::RestartInstanceRequest { instance: "web-0".into(), force: false };
             fixture.agent.client().await.restart_instance(request).await.unwrap();
         } else {
             fixture.ok(&["vm", "stop", "web"]);

@@ -228,6 +228,7 @@ impl Server {
         if changed.assignment {
             self.notifications.assignment.send_modify(|revision| *revision += 1);
         }
+        self.lead.in_flight.settle(self.applied);
         if is_changed {
             self.lead.dirty = true;
             self.notify_changed();

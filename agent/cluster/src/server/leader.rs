@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use blixard_core::command::{Command, CommandResponse, Entry, Reply};
 use blixard_core::driver::{Role, Status};
 use blixard_core::refusal::Refusal;
-use blixard_core::schedule::{Pass, SLICE_BUDGET, reboots};
+use blixard_core::schedule::admission::{self, InFlight};
+use blixard_core::schedule::{self, Clock, ClockMonitor, Pass, SLICE_BUDGET, reboots};
 use blixard_core::types::{NodeId, RaftId, Term};
 use blixard_core::{membership, state};
 use blixard_sys::boot_time;
@@ -60,6 +61,9 @@ pub(super) struct LeaderState {
     /// Whether anything changed since the last scheduler pass started.
     pub dirty: bool,
     pass: Pass,
+    clock: ClockMonitor,
+    /// The unapplied entries that a check of the disruption budget must wait for.
+    pub in_flight: InFlight,
     pub transferring: bool,
     /// Decisions that are not applied yet. Later decisions must see their effects.
     pending_decisions: Vec<oneshot::Receiver<Result<CommandResponse, super::AttemptError>>>,
@@ -81,6 +85,8 @@ impl LeaderState {
         Self {
             dirty: true,
             pass,
+            clock: ClockMonitor::default(),
+            in_flight: InFlight::default(),
             transferring: false,
             pending_decisions: Vec::new(),
             next_liveness_tick: listen_at,
@@ -137,26 +143,34 @@ impl Server {
 
     /// Runs the scheduler in slices, so that this node stays responsive.
     fn schedule(&mut self) {
+        let clock = self.clock();
         if self.lead.pass.is_finished() && self.ticks >= self.lead.next_rollout_tick {
             self.lead.next_rollout_tick = self.ticks + ROLLOUT_INTERVAL_TICKS;
-            self.reboot_next();
-            let view = self.view.read();
-            self.lead.dirty |= view.state.has_active_rollout() || view.state.has_due_tasks(now());
+            self.reboot_next(clock);
+            self.lead.dirty |= schedule::depends_on_time(&self.view.read().state, clock);
         }
         self.lead.dirty |= self.poll_prefetches();
         if self.lead.pass.is_finished() && std::mem::take(&mut self.lead.dirty) {
-            self.lead.pass = Pass::at(now());
+            self.lead.pass = Pass::at(clock);
         }
+        self.lead.pass.set_clock(clock);
         let (started, mut decisions) = (Instant::now(), Vec::new());
         while decisions.is_empty() && !self.lead.pass.is_finished() && started.elapsed() < SCHEDULE_TIME_SLICE {
             decisions = self.lead.pass.decide(&self.view.read().state, SLICE_BUDGET);
         }
+        let decided = decisions.len();
+        decisions.retain(|decision| !self.lead.in_flight.delays(decision));
+        self.lead.dirty |= decisions.len() < decided;
         for decision in decisions {
             if !self.waits_for_runner(&decision) {
                 tracing::info!(?decision, "proposing a scheduling decision");
                 self.propose_decision(decision);
             }
         }
+    }
+
+    fn clock(&mut self) -> Clock {
+        self.lead.clock.read(now(), boot_time::now().0 / 1_000_000)
     }
 
     /// Takes the next step towards the desired set of servers, and forgets removed nodes that are no longer servers.
@@ -195,7 +209,7 @@ impl Server {
     }
 
     /// Advances a rolling reboot to the next host when that is due.
-    fn reboot_next(&mut self) {
+    fn reboot_next(&mut self, clock: Clock) {
         let decision = {
             let view = self.view.read();
             if view.state.rolling_reboot().is_none() {
@@ -206,9 +220,9 @@ impl Server {
             let own = self.node_id;
             let is_healthy =
                 |node| node == own || view.state.nodes().get(&node).and_then(|member| member.raft).is_some_and(follows);
-            reboots::next(&view.state, own, is_healthy, now())
+            reboots::next(&view.state, own, is_healthy, clock)
         };
-        if let Some(decision) = decision {
+        if let Some(decision) = decision.filter(|decision| !self.lead.in_flight.delays(decision)) {
             tracing::info!(?decision, "advancing the rolling reboot");
             self.propose_decision(decision);
         }
@@ -227,12 +241,21 @@ impl Server {
         Ok(peer)
     }
 
+    /// Returns whether the leader must apply more entries before it can check `command`.
+    pub(super) fn must_delay(&self, command: &Command) -> bool {
+        let stops_instance = matches!(command, Command::Move { .. } | Command::Restart { .. });
+        // A new leader may not know yet which node epoch the command would end, or which replicas are stopping.
+        let needs_state = stops_instance || command.ends_epoch();
+        (needs_state && !self.may_decide()) || (stops_instance && self.lead.in_flight.delays(command))
+    }
+
     /// Returns why the leader rejects `command` now, if it does. Which nodes are reachable and which leases were
     /// granted is known only in the leader's memory.
     pub(super) fn rejection(&mut self, command: &Command) -> Option<Reply> {
         if !self.is_leader() {
             return None;
         }
+        let clock = self.clock();
         let view = self.view.read();
         let is_reachable =
             |node| node == self.node_id || self.liveness.is_reachable(node, self.ticks, UNREACHABLE_TICKS);
@@ -245,7 +268,7 @@ impl Server {
                 let of_servers = membership::check_removal(&view.state, node, &view.status.voters, is_reachable);
                 of_servers.map(Reply::Refused).or_else(|| lives(node).filter(|_| dead))
             }
-            _ => None,
+            _ => admission::check_request(&view.state, command, clock).err().map(Box::new).map(Reply::Refusal),
         };
         // This check must be last: once it passes, the node's lease is no longer renewed.
         objection.or_else(|| self.grants.rejection_reason(&view.state, command, boot_time::now()).map(Reply::Refused))
@@ -288,7 +311,7 @@ impl Server {
         // The decision is recomputed after the deadline. If it commits late, `apply` still validates it.
         let deadline = Instant::now() + Duration::from_secs(5);
         let entry = Entry { at: now(), decided_in: Some(term), request: None, command };
-        match self.append(entry.encode(), Waiter { deadline, answer }) {
+        match self.append(&entry.command, entry.encode(), Waiter { deadline, answer }) {
             Ok(()) => {
                 self.lead.pending_decisions.push(answered);
                 true

@@ -119,6 +119,9 @@ impl Refusal {
             Self::TaskFinished { .. } => "task-finished",
             Self::TaskNotFinished { .. } => "task-not-finished",
             Self::TaskNotTimedOut { .. } => "task-not-timed-out",
+            Self::BelowMinAvailable { .. } => "below-min-available",
+            Self::ReplicaWarmingUp { .. } => "replica-warming-up",
+            Self::WouldStayDown { .. } => "would-stay-down",
         }
     }
 }

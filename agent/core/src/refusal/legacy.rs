@@ -252,7 +252,10 @@ impl Refusal {
             }
             Self::TaskNotTimedOut { task } => format!("{task} may still go on"),
             // These cannot occur below level 7.
-            Self::TooManyVcpus { .. } => self.code().to_owned(),
+            Self::TooManyVcpus { .. }
+            | Self::BelowMinAvailable { .. }
+            | Self::ReplicaWarmingUp { .. }
+            | Self::WouldStayDown { .. } => self.code().to_owned(),
         }
     }
 }

@@ -148,6 +148,19 @@ impl Refusal {
                 format!("{node} is armed at epoch {epoch}, but the placement is from epoch {expected}")
             }
             Self::InsufficientCapacity { node } => format!("host {node} does not have enough free CPU, memory or disk"),
+            Self::BelowMinAvailable { instance, ready, min_available, awaited } => format!(
+                "cannot stop {instance}: {awaited} is not ready, which leaves {ready} of the {min_available} ready \
+                 replicas that minAvailable requires\nhint: see `blixard explain {awaited}`; to accept the downtime, \
+                 move or restart {instance} with --force"
+            ),
+            Self::ReplicaWarmingUp { instance, awaited } => format!(
+                "cannot stop {instance} yet: {awaited} has not been running for minHealthySeconds\nhint: try again \
+                 after that time"
+            ),
+            Self::WouldStayDown { instance } => format!(
+                "cannot stop {instance}: it could not start with its current configuration\nhint: see `blixard explain \
+                 {instance}`; to accept the downtime, move or restart it with --force"
+            ),
             Self::TooManyVcpus { node, vcpus, cpus } => {
                 format!("cannot run {vcpus} vCPUs on host {node}: it has only {cpus} CPUs")
             }

@@ -123,6 +123,11 @@ impl Capacity {
                 *unfit = Some(UnfitReason::NoAddress { network: network.to_owned() });
             }
         }
+        if let Some(blocker) = state.start_blocker(id, spec) {
+            for (_, unfit) in verdicts.iter_mut().filter(|(_, unfit)| unfit.is_none()) {
+                *unfit = Some(UnfitReason::Blocked(blocker.clone()));
+            }
+        }
         verdicts
     }
 

@@ -8,7 +8,7 @@ use super::unfit::unschedulable_reason;
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
 use crate::state::{Instance, State};
-use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, VmName};
+use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, StorePath, VmName};
 
 /// Requests that no node can satisfy. Larger requests also fail until capacity is freed, which the next pass sees.
 pub(super) type InfeasibleCache = Vec<(Constraints, Failover, Resources)>;
@@ -29,8 +29,10 @@ pub(super) struct Search<'a> {
     pub infeasible: InfeasibleCache,
     /// Infeasible task requests, cached for this slice only.
     infeasible_tasks: Vec<(Labels, Resources)>,
-    /// Whether capacity has been reserved for the instances that are stopping in order to move.
+    /// Whether capacity has been reserved for the instances that are stopping in order to move, or are unplaced.
     has_reserved: bool,
+    /// The instance to which this slice has given each runner of a previous spec.
+    claimed_runners: BTreeMap<StorePath, InstanceId>,
 }
 
 struct LastVm {
@@ -63,6 +65,7 @@ impl<'a> Search<'a> {
             infeasible,
             infeasible_tasks: Vec::new(),
             has_reserved: false,
+            claimed_runners: BTreeMap::new(),
         }
     }
 
@@ -119,7 +122,27 @@ impl<'a> Search<'a> {
         Some(node)
     }
 
-    /// Reserves the capacity that instances which are already moving will need, although it still appears free.
+    pub fn has_reserved(&self) -> bool {
+        self.has_reserved
+    }
+
+    /// Makes searches for moves assume that no other instance needs capacity.
+    pub fn ignore_other_moves(&mut self) {
+        self.has_reserved = true;
+    }
+
+    /// Claims the runner of an instance for this slice. Returns false if the previous specs of two VMs have it.
+    pub fn claim_runner(&mut self, id: &InstanceId, spec: &VmSpec) -> bool {
+        let previous = spec.runners.get(usize::from(id.replica)).filter(|_| self.state.uses_previous_spec(id));
+        previous.is_none_or(|runner| self.claimed_runners.entry(runner.clone()).or_insert_with(|| id.clone()) == id)
+    }
+
+    /// Returns the number of replicas on `node` of the VM that was searched last, including those just selected.
+    pub fn last_replicas_on(&self, node: NodeId) -> u32 {
+        self.last.as_ref().map_or(0, |last| last.spread.on(node))
+    }
+
+    /// Reserves the capacity that moving and unplaced instances will need, although it still appears free.
     fn reserve_for_moves(&mut self) {
         if !std::mem::replace(&mut self.has_reserved, true) {
             let leaves = |(id, instance): &(&InstanceId, &Instance)| {
@@ -127,7 +150,7 @@ impl<'a> Search<'a> {
                 stops && self.state.desired_spec(id).is_some()
             };
             let leaving: Vec<_> = self.state.instances().iter().filter(leaves).map(|(id, _)| id).collect();
-            for other in leaving {
+            for other in leaving.into_iter().chain(self.state.unplaced_instances(None).map(|(_, id)| id)) {
                 self.for_instance(other);
             }
         }
@@ -161,11 +184,17 @@ impl<'a> Search<'a> {
     fn node(&mut self, id: &InstanceId, spec: &VmSpec, request: Resources, spread: &Spread) -> Option<NodeId> {
         let state = self.state;
         state.addresses_for(id, spec).ok()?;
+        if state.start_blocker(id, spec).is_some() || !self.claim_runner(id, spec) {
+            return None;
+        }
         let (constraints, failover) = (spec.constraints(), state.failover(spec));
         let avoided =
             state.instances().get(id).and_then(|one| one.avoided_node(spec.runners.get(usize::from(id.replica))));
         let needs = Demand::OfInstance(&constraints, failover);
-        let fits = |node: &NodeId| self.capacity.check_instance(state, id, *node, needs, request).is_ok();
+        let fits = |node: &NodeId| {
+            self.schedulable.contains(&(self.capacity.utilisation(state, *node), *node))
+                && self.capacity.check_instance(state, id, *node, needs, request).is_ok()
+        };
         if let Some(home) = state.required_node(id, spec) {
             return Some(home).filter(fits);
         }

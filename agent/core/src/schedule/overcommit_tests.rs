@@ -75,6 +75,7 @@ fn a_vm_neither_grows_nor_moves_beyond_the_cpus_of_a_host() {
     assert!(is_refused_for_vcpus(&fixture.propose(Command::Move {
         instance: id,
         to: NodeId(1),
-        abandon_volumes: false
+        abandon_volumes: false,
+        force: false
     })));
 }

@@ -1,170 +1,220 @@
-//! Rollout scheduling. The first replica is updated alone, as a canary. Each further replica is updated once enough
-//! others are ready to satisfy the VM's `minAvailable`. Drains share that budget.
+//! Rollout scheduling. The first replica is updated alone, as a canary. Replicas that are down go first, and each
+//! other replica is selected once the disruption budget allows its stop.
+//!
+//! A replica that cannot make progress, for example because its host is unreachable, holds up neither the other
+//! replicas nor other VMs. A rollout that has no next step always has a [`RolloutWait`].
 
 use std::collections::BTreeMap;
 
-use super::{Capacity, PlacementChange, is_unavailable};
-use crate::command::{Command, InstancePhase, RolloutStep};
+use super::budget::{Budget, Readiness, Shortfall, readiness};
+use super::{Capacity, Clock, PlacementChange, may_change};
+use crate::command::{Command, RolloutStep};
 use crate::manifest::VmSpec;
 use crate::state::{Instance, Placement, ReplicaPhase, Rollout, RolloutPhase, State, UpdateStart};
-use crate::types::{InstanceId, NodeId, Timestamp, VmName};
+use crate::types::{InstanceId, NodeId, VmName};
 
-/// An instance that exits this many times after its update fails the rollout.
-const MAX_EXITS: u32 = 3;
-/// Timeout for an instance to become ready. Most of it allows for fetching the runner.
-const READY_TIMEOUT_MS: u64 = 30 * 60 * 1000;
+mod failure;
 
 /// Timeout for an updated instance to be placed.
 const PLACEMENT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
+/// How long an instance that does not become ready occupies one of its host's update slots.
+const SLOT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 
-/// An instance that is unready for this long during its update fails the rollout.
-const UNREADY_TIMEOUT_MS: u64 = 30 * 1000;
+/// What a rollout is waiting for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RolloutWait {
+    /// The updated instance has yet to become ready.
+    Ready(InstanceId),
+    /// The instance's host is updating as many instances as it may.
+    Slot(InstanceId, NodeId),
+    Budget(InstanceId, Shortfall),
+    /// The only host on which the instance can be updated is unreachable, has no lease or is being drained.
+    Host(InstanceId, NodeId),
+    /// No host can run the instance.
+    Placement(InstanceId),
+    /// The second instance still uses the first one's new runner.
+    Runner(InstanceId, InstanceId),
+    /// A user has stopped the VM.
+    VmStopped,
+    /// All replicas are updated, and one is still on probation.
+    Probation,
+}
 
-const NO_HOST: &str = "does not fit on any host";
+/// Returns what an active rollout is waiting for, or `None` if its next step is due.
+#[must_use]
+pub fn rollout_wait(state: &State, capacity: &Capacity, name: &VmName, clock: Clock) -> Option<RolloutWait> {
+    let rollout = state.rollout(name).filter(|rollout| !rollout.is_idle())?;
+    Rollouts::new(state, clock).next(capacity, name, rollout).err()
+}
 
 /// Decides the rollout steps of one slice.
 pub(super) struct Rollouts<'a> {
     state: &'a State,
-    now: Timestamp,
+    clock: Clock,
     per_host: usize,
     /// The number of instances being updated on each node.
     nodes: BTreeMap<NodeId, usize>,
 }
 
+/// The replicas of one rollout that are not finished.
+#[derive(Default)]
+struct Remaining<'a> {
+    /// The replicas that may be selected.
+    pending: Vec<(&'a InstanceId, Option<&'a Placement>)>,
+    /// A selected replica that is on its way to becoming ready.
+    active: Option<&'a InstanceId>,
+    /// Why some replica cannot make progress.
+    stalled: Option<RolloutWait>,
+    /// Whether a replica has become ready with the target spec.
+    is_proven: bool,
+}
+
 impl<'a> Rollouts<'a> {
-    pub fn new(state: &'a State, now: Timestamp) -> Self {
-        Self { state, now, per_host: state.settings().updates_per_host.0.into(), nodes: BTreeMap::new() }
+    pub fn new(state: &'a State, clock: Clock) -> Self {
+        Self { state, clock, per_host: state.settings().updates_per_host.0.into(), nodes: BTreeMap::new() }
     }
 
-    /// Returns the next step of one rollout.
-    pub fn step(&mut self, capacity: &Capacity, name: &VmName, rollout: &Rollout) -> Option<Command> {
-        let step = self.next(capacity, name, rollout)?;
-        Some(Command::StepRollout { vm: name.clone(), began: rollout.started_at, step })
-    }
-
-    fn next(&mut self, capacity: &Capacity, name: &VmName, rollout: &Rollout) -> Option<RolloutStep> {
+    /// Returns the next decision of one rollout, or what it is waiting for.
+    pub fn next(&mut self, capacity: &Capacity, name: &VmName, rollout: &Rollout) -> Result<Command, RolloutWait> {
         let state = self.state;
-        let vm = state.vm(name).filter(|vm| vm.running)?;
-        let is_going = rollout.phase == RolloutPhase::Progressing;
-        let (mut unavailable, mut waiting, mut taken, mut is_proven) = (0, Vec::new(), 0, !is_going);
-        let declared = state.instances_of(name).filter(|(id, _)| usize::from(id.replica) < vm.spec.runners.len());
-        for (id, instance) in declared {
-            let (turn, target) = (instance.replica_phase(), rollout.target_of(&vm.spec, id.replica));
-            if is_going && let Some(why) = self.failure(capacity, id, instance, target) {
-                return Some(RolloutStep::Fail { replica: id.replica, why });
-            }
-            match turn {
-                ReplicaPhase::Updating(_) if self.is_ready(capacity, id, instance, target) => {
-                    return Some(RolloutStep::Ready(id.replica));
+        let step = |step| Ok(Command::StepRollout { vm: name.clone(), began: rollout.started_at, step });
+        let is_on_probation = rollout.phase == RolloutPhase::Probation;
+        let Some(vm) = state.vm(name).filter(|vm| vm.running) else {
+            return if is_on_probation { step(RolloutStep::End) } else { Err(RolloutWait::VmStopped) };
+        };
+        let declared = || state.instances_of(name).filter(|(id, _)| usize::from(id.replica) < vm.spec.runners.len());
+        if rollout.phase != RolloutPhase::RollingBack {
+            for (id, instance) in declared() {
+                if let Some(why) = self.failure(capacity, (id, instance), &vm.spec, rollout.phase) {
+                    return step(RolloutStep::Fail { replica: id.replica, why });
                 }
-                // The replica was already unplaced before its update, so the others do not wait for it.
-                ReplicaPhase::Updating(take)
-                    if !take.was_placed && instance.placement.is_none() && self.is_late(take, PLACEMENT_TIMEOUT_MS) =>
-                {
-                    continue;
-                }
-                ReplicaPhase::Updating(_) => taken += 1,
-                ReplicaPhase::Ready { .. } => is_proven = true,
-                ReplicaPhase::Pending | ReplicaPhase::PendingNoRollback => waiting.push((id, instance, target)),
             }
-            unavailable += usize::from(is_unavailable(state, id, instance));
         }
-        if waiting.is_empty() {
-            return (taken == 0).then_some(RolloutStep::End);
+        if is_on_probation {
+            let is_open = declared().any(|(_, instance)| self.is_on_probation(instance, &vm.spec));
+            return if is_open { Err(RolloutWait::Probation) } else { step(RolloutStep::End) };
         }
-        let allowed = rollout.target(&vm.spec).max_unavailable();
-        let next = waiting.into_iter().find(|(id, instance, target)| {
-            let (is_down, placement) = (is_unavailable(state, id, instance), instance.placement.as_deref());
-            // A replica that already matches the target needs no restart, and updating one that is down is free.
-            placement.is_some_and(|placement| placement.matches_spec(id, target))
-                || ((is_proven || taken == 0)
-                    && (unavailable - usize::from(is_down) < allowed || (is_down && taken == 0))
-                    && self.take_slot(placement))
-        });
-        next.map(|(id, ..)| RolloutStep::Update(id.replica))
+        // This budget only selects replicas. The scheduler checks again when it stops one.
+        let mut budget = Budget::new(state, self.clock);
+        let mut remaining = Remaining { is_proven: rollout.phase == RolloutPhase::RollingBack, ..Remaining::default() };
+        for (id, instance) in declared() {
+            let (target, placement) = (rollout.target_of(&vm.spec, id.replica), instance.placement.as_deref());
+            if state.is_withheld(id) {
+                let Some(placement) = placement.filter(|placement| !placement.stopping) else { continue };
+                match budget.check(id) {
+                    Ok(()) => {
+                        return Ok(Command::Unplace { instance: id.clone(), generation: placement.unit.generation });
+                    }
+                    Err(shortfall) => remaining.stalled = Some(RolloutWait::Budget(id.clone(), shortfall)),
+                }
+                continue;
+            }
+            match instance.replica_phase() {
+                ReplicaPhase::Ready { .. } => remaining.is_proven = true,
+                ReplicaPhase::Updating(_) if self.is_ready(capacity, (id, instance), &vm.spec, target) => {
+                    return step(RolloutStep::Ready(id.replica));
+                }
+                // The replica was already unplaced before its update, so the rollout does not wait for it.
+                ReplicaPhase::Updating(start) if !start.was_placed && self.is_unplaced_for_long(instance, start) => {}
+                ReplicaPhase::Updating(start) => match self.stall(&mut budget, (id, instance), target, start) {
+                    Some(wait) => remaining.stalled = Some(wait),
+                    None => remaining.active = Some(id),
+                },
+                // A replica that already matches the target needs no restart.
+                _ if placement.is_some_and(|placement| placement.matches_spec(id, target)) => {
+                    return step(RolloutStep::Update(id.replica));
+                }
+                _ => match placement.filter(|placement| !self.can_update_on_its_host(placement)) {
+                    Some(placement) => remaining.stalled = Some(RolloutWait::Host(id.clone(), placement.node)),
+                    None => remaining.pending.push((id, placement)),
+                },
+            }
+        }
+        self.select(&mut budget, remaining).and_then(step)
     }
 
-    fn is_late(&self, take: UpdateStart, after_ms: u64) -> bool {
-        self.now.0.saturating_sub(take.at.0) >= after_ms
+    /// Returns the step that selects the next replica, or that ends the rollout.
+    fn select(&mut self, budget: &mut Budget<'_>, remaining: Remaining<'_>) -> Result<RolloutStep, RolloutWait> {
+        let Remaining { mut pending, active, mut stalled, is_proven } = remaining;
+        if is_proven || active.is_none() {
+            pending.sort_by_cached_key(|(id, _)| !budget.is_down(id));
+            for (id, placement) in pending {
+                let wait = match (budget.check(id), placement) {
+                    (Err(shortfall), _) => RolloutWait::Budget(id.clone(), shortfall),
+                    (Ok(()), Some(placement)) if !self.take_slot(placement.node) => {
+                        RolloutWait::Slot(id.clone(), placement.node)
+                    }
+                    (Ok(()), _) => return Ok(RolloutStep::Update(id.replica)),
+                };
+                stalled.get_or_insert(wait);
+            }
+        }
+        active.map(|id| RolloutWait::Ready(id.clone())).or(stalled).map_or(Ok(RolloutStep::End), Err)
     }
 
-    /// Only the time during an instance's update counts.
-    fn is_unready_for_long(&self, placement: &Placement, take: Option<UpdateStart>) -> bool {
-        self.now.0.saturating_sub(placement.phase_since.0) >= UNREADY_TIMEOUT_MS
-            && take.is_some_and(|take| self.is_late(take, UNREADY_TIMEOUT_MS))
+    /// Returns why a selected replica cannot make progress. If it has yet to stop, it takes its share of `budget`.
+    fn stall(
+        &self,
+        budget: &mut Budget<'_>,
+        (id, instance): (&InstanceId, &Instance),
+        target: &VmSpec,
+        start: UpdateStart,
+    ) -> Option<RolloutWait> {
+        let state = self.state;
+        if let Some(user) = state.runner_user(id, target) {
+            return Some(RolloutWait::Runner(id.clone(), user));
+        }
+        let host = |node| Some(RolloutWait::Host(id.clone(), node));
+        match instance.placement.as_deref() {
+            None => match state.required_node(id, target) {
+                Some(node) if !state.is_alive(node) || state.is_evacuating(node) => host(node),
+                _ => self.is_unplaced_for_long(instance, start).then(|| RolloutWait::Placement(id.clone())),
+            },
+            Some(placement) if !state.is_alive(placement.node) => host(placement.node),
+            Some(placement) if placement.stopping || placement.matches_spec(id, target) => None,
+            Some(placement) if !self.can_update_on_its_host(placement) => host(placement.node),
+            Some(_) => budget.take(id).err().map(|shortfall| RolloutWait::Budget(id.clone(), shortfall)),
+        }
+    }
+
+    fn can_update_on_its_host(&self, placement: &Placement) -> bool {
+        let state = self.state;
+        // An instance that has outlived its epoch is released without its host.
+        state.has_outlived_its_epoch(placement)
+            || (state.is_alive(placement.node) && !state.is_evacuating(placement.node) && may_change(state, placement))
+    }
+
+    fn is_unplaced_for_long(&self, instance: &Instance, start: UpdateStart) -> bool {
+        instance.placement.is_none() && self.clock.elapsed_ms(start.at) >= PLACEMENT_TIMEOUT_MS
     }
 
     /// Takes one of the node's concurrent update slots. Returns whether one was free.
-    fn take_slot(&mut self, placement: Option<&Placement>) -> bool {
-        let Some(node) = placement.map(|placement| placement.node) else { return true };
-        let state = self.state;
+    fn take_slot(&mut self, node: NodeId) -> bool {
+        let (state, clock) = (self.state, self.clock);
         let taken = self.nodes.entry(node).or_insert_with(|| {
-            let instances = state.placed_on(node).filter_map(|id| state.instances().get_key_value(id));
-            instances.filter(|(id, instance)| state.is_updating(id, instance)).count()
+            let starts = state.placed_on(node).filter_map(|id| state.update_start(id));
+            starts.filter(|start| clock.elapsed_ms(start.at) < SLOT_TIMEOUT_MS).count()
         });
         let has_slot = *taken < self.per_host;
         *taken += usize::from(has_slot);
         has_slot
     }
 
-    fn is_ready(&self, capacity: &Capacity, id: &InstanceId, instance: &Instance, target: &VmSpec) -> bool {
+    /// Returns whether a selected replica has finished its update.
+    fn is_ready(
+        &self,
+        capacity: &Capacity,
+        (id, instance): (&InstanceId, &Instance),
+        declared: &VmSpec,
+        target: &VmSpec,
+    ) -> bool {
         let Some(placement) = &instance.placement else { return instance.final_exit(id, target).is_some() };
         // An instance whose change is blocked on its node keeps running, and status shows why. Do not wait for it.
         if matches!(capacity.change(self.state, id, placement, target), Some(PlacementChange::Blocked(_))) {
             return true;
         }
-        let has_run_for = self.now.0.saturating_sub(placement.phase_since.0);
+        let has_finished = placement.is_finished() && !placement.stopping;
         placement.matches_spec(id, target)
-            && !placement.stopping
-            && self.state.is_alive(placement.node)
-            && (placement.is_finished()
-                || (placement.phase == InstancePhase::Running && has_run_for >= target.min_healthy_ms()))
-    }
-
-    /// Returns why an instance has failed to become or stay ready, once that is certain.
-    fn failure(&self, capacity: &Capacity, id: &InstanceId, instance: &Instance, target: &VmSpec) -> Option<String> {
-        let (take, ended_before) = match instance.replica_phase() {
-            ReplicaPhase::Updating(take) => (Some(take), take.prior_restarts),
-            ReplicaPhase::Ready { prior_restarts: ended } => (None, ended),
-            ReplicaPhase::Pending | ReplicaPhase::PendingNoRollback => return None,
-        };
-        let Some(placement) = &instance.placement else {
-            // An instance that is tied to one node waits for that node indefinitely.
-            let searches = self.state.required_node(id, target).is_none() && instance.final_exit(id, target).is_none();
-            let is_lost = take.is_some_and(|take| take.was_placed && self.is_late(take, PLACEMENT_TIMEOUT_MS));
-            return (searches && is_lost).then(|| NO_HOST.to_owned());
-        };
-        if placement.stopping || !self.state.is_alive(placement.node) {
-            return None;
-        }
-        if placement.matches_spec(id, target) {
-            let ended = placement.restarts.saturating_sub(ended_before);
-            match placement.phase {
-                InstancePhase::Ended(exit) if placement.is_finished() && !exit.is_success() => {
-                    return Some(format!("failed: {exit}"));
-                }
-                _ if ended >= MAX_EXITS => return Some(format!("exited {ended} times")),
-                InstancePhase::Unready if self.is_unready_for_long(placement, take) => {
-                    return Some(format!("is not ready: {}", placement.message));
-                }
-                _ => {}
-            }
-        }
-        // An instance that fits on no node keeps running with its previous declaration.
-        let has_searched = take.is_some_and(|take| self.is_late(take, PLACEMENT_TIMEOUT_MS));
-        if has_searched
-            && matches!(capacity.change(self.state, id, placement, target), Some(PlacementChange::Move(_)))
-            && capacity.explain_if_infeasible(self.state, id, target).is_some()
-        {
-            return Some(NO_HOST.to_owned());
-        }
-        // A VM that declares a long start or stop is not rolled back for using that time.
-        let declared = [target.start_timeout_seconds, target.stop_timeout_seconds].into_iter().flatten();
-        let timeout_ms = READY_TIMEOUT_MS + declared.map(|seconds| u64::from(seconds.get()) * 1000).sum::<u64>();
-        let is_late =
-            take.is_some_and(|take| self.is_late(take, timeout_ms)) && !self.is_ready(capacity, id, instance, target);
-        let message = &placement.message;
-        let colon = if message.is_empty() { "" } else { ": " };
-        is_late.then(|| format!("was not ready after {} minutes{colon}{message}", timeout_ms / 60_000))
+            && (has_finished || readiness(self.state, id, declared, self.clock) == Readiness::Ready)
     }
 }

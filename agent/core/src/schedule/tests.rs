@@ -2,6 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::command::{NodeInfo, TaskSpec};
+use crate::manifest::VmSpec;
 use crate::state::tests::{Fixture, id, register, vm, worker};
 use crate::types::{Availability, Failover, Labels, Priority, Resources, TaskId};
 

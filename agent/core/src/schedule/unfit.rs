@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::command::NodeInfo;
 use crate::manifest::Constraints;
-use crate::state::Node;
+use crate::state::{Node, StartBlocker};
 use crate::types::{Availability, Hypervisor, Labels, Need, NodeName, Resources, Timestamp};
 
 /// Why an instance or task cannot be placed on a node.
@@ -80,6 +80,7 @@ pub enum UnfitReason {
     Volumes {
         on: NodeName,
     },
+    Blocked(StartBlocker),
 }
 
 impl UnfitReason {
@@ -96,6 +97,10 @@ impl fmt::Display for UnfitReason {
             Self::NoFence { why } => write!(f, "has no fence, which automatic failover requires: {why}"),
             Self::NotArmed => write!(f, "has no lease"),
             Self::OldFence => write!(f, "has a fence that is too old for this VM; drain and reboot the host"),
+            Self::Blocked(StartBlocker::RunnerInUse(user)) => write!(f, "its runner is still in use by {user}"),
+            Self::Blocked(StartBlocker::FailedRelease) => {
+                write!(f, "it exists only in a release that failed or was rolled back")
+            }
             Self::Leaving => write!(f, "is being removed"),
             Self::Cordoned => write!(f, "is cordoned"),
             Self::Draining => write!(f, "is drained"),

@@ -3,6 +3,7 @@
 pub(super) mod authority;
 pub(super) mod consistency;
 mod declared_hosts;
+pub(super) mod downtime;
 mod drain;
 pub(super) mod epoch;
 pub(super) mod lease;

@@ -7,6 +7,7 @@ use std::ops::Bound;
 use super::packed::Packed;
 use super::rows::Dirty;
 use super::storage::disk_ledger::DiskLedger;
+use super::workload::runners::UndeclaredRunners;
 use super::{Instance, Rollout, State, Task, Vm};
 use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
 
@@ -19,6 +20,9 @@ pub(super) struct Indexes {
     /// The placed instances that need updating or moving.
     outdated: BTreeSet<InstanceId>,
     unplaced: PlacementQueue,
+    /// The provisionally placed instances.
+    provisional: BTreeSet<InstanceId>,
+    runners: UndeclaredRunners,
     pending_tasks: BTreeSet<TaskId>,
     /// Tasks with a deadline: a delayed retry or a timeout.
     task_deadlines: TaskTimeIndex,
@@ -185,6 +189,22 @@ impl State {
         self.index.instances.on(node)
     }
 
+    /// Returns the number of instances of `vm` that are placed on `node`.
+    pub fn replicas_on(&self, node: NodeId, vm: &VmName) -> usize {
+        let replica = |replica| InstanceId { vm: vm.clone(), replica };
+        let account = self.index.instances.nodes.get(&node);
+        account.map_or(0, |account| account.holders.range(replica(0)..=replica(u16::MAX)).count())
+    }
+
+    /// Returns the provisionally placed instances, starting after the cursor `after`.
+    pub fn provisional_instances(&self, after: Option<&InstanceId>) -> impl Iterator<Item = &InstanceId> {
+        self.index.provisional.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    }
+
+    pub(super) fn undeclared_runners(&self) -> &UndeclaredRunners {
+        &self.index.runners
+    }
+
     /// Returns the unfinished tasks placed on `node`.
     pub fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = TaskId> {
         self.index.tasks.on(node).copied()
@@ -334,6 +354,8 @@ impl Indexes {
             disks,
             outdated: changed,
             unplaced,
+            provisional,
+            runners,
             pending_tasks: waiting,
             task_deadlines: due,
             finished_tasks,
@@ -348,6 +370,8 @@ impl Indexes {
             disks,
             outdated: changed.into_iter().collect(),
             unplaced: unplaced.compact(),
+            provisional,
+            runners,
             pending_tasks: waiting.into_iter().collect(),
             task_deadlines: due.compact(),
             finished_tasks: finished_tasks.compact(),
@@ -375,7 +399,8 @@ impl Indexes {
         });
         let waits = spec.filter(|_| placement.is_none());
         let waits = waits.filter(|spec| instance.is_none_or(|instance| instance.final_exit(id, spec).is_none()));
-        let awaits_update = vm.is_some_and(|(_, rollout)| rollout.is_some()) && !replica_phase.has_started();
+        let rollout = vm.and_then(|(_, rollout)| rollout);
+        let awaits_update = rollout.is_some_and(|rollout| rollout.holds_back(replica_phase));
         let is_outdated = spec.zip(placement).is_some_and(|(spec, placement)| {
             !placement.stopping
                 && (must_evacuate
@@ -389,6 +414,8 @@ impl Indexes {
         self.instances.set(id, reservation);
         self.unplaced.set(id, waits.map(|spec| if has_target { Priority::MAX } else { spec.priority }));
         set(&mut self.outdated, id, is_outdated);
+        set(&mut self.provisional, id, placement.is_some_and(|placement| placement.is_provisional));
+        self.runners.set(id, placement, vm.map(|(vm, _)| &vm.spec), rollout);
     }
 
     fn set_task(&mut self, id: TaskId, task: Option<&Task>) {

@@ -132,7 +132,10 @@ mod tests {
     #[test]
     fn a_refused_action_leaves_no_event_and_a_removed_vm_no_trace() {
         let mut fixture = running();
-        assert_eq!(apply_user_action(&mut fixture, Command::Restart { instance: id("nobody-0") }), [""; 0]);
+        assert_eq!(
+            apply_user_action(&mut fixture, Command::Restart { instance: id("nobody-0"), force: false }),
+            [""; 0]
+        );
         let name = || "db".parse().unwrap();
         apply_user_action(&mut fixture, Command::PutVm { name: name(), spec: vm("db", 2), running: true, must: None });
         assert_eq!(fixture.state.traces.len(), 2);

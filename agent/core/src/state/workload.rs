@@ -7,5 +7,6 @@ pub(super) mod needs;
 pub(super) mod placement;
 mod placements;
 pub(super) mod rollouts;
+pub(super) mod runners;
 pub(super) mod tasks;
 pub(super) mod vms;

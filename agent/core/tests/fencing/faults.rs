@@ -170,7 +170,7 @@ fn operator_action(world: &mut World) {
             world.declared.command()
         }
         5..9 => match instance {
-            Some(instance) => Command::Move { instance, to: node, abandon_volumes: false },
+            Some(instance) => Command::Move { instance, to: node, abandon_volumes: false, force: false },
             None => return,
         },
         9..12 => {

@@ -76,7 +76,7 @@ fn move_to(world: &mut World, id: HostId) {
     let (to, end) = (world.hosts[&id].node, world.now + 90 * SECOND);
     while world.alive(&web()) != [id] {
         assert!(world.now < end, "the VM did not move to {id:?}: {}", world.describe());
-        submit(world, Command::Move { instance: web(), to, abandon_volumes: false });
+        submit(world, Command::Move { instance: web(), to, abandon_volumes: false, force: false });
         world.run_for(SECOND);
     }
 }

@@ -56,7 +56,7 @@ fn log() -> Vec<Entry> {
         step(RolloutStep::Fail { replica: 0, why: "has ended 3 times".to_owned() }),
         manifest("c"),
         step(RolloutStep::Update(0)),
-        Command::Restart { instance: web(0) },
+        Command::Restart { instance: web(0), force: false },
         run.clone(),
         run,
         Command::CancelTask { task: TaskId(1) },

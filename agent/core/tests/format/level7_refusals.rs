@@ -138,6 +138,9 @@ fn samples() -> Vec<Refusal> {
         Refusal::TaskFinished { task: TaskId(4), exit: Exit::Exited(3) },
         Refusal::TaskNotFinished { task: TaskId(4) },
         Refusal::TaskNotTimedOut { task: TaskId(4) },
+        Refusal::BelowMinAvailable { instance: parse("web-1"), ready: 1, min_available: 2, awaited: parse("web-0") },
+        Refusal::ReplicaWarmingUp { instance: parse("web-1"), awaited: parse("web-0") },
+        Refusal::WouldStayDown { instance: parse("web-1") },
     ]
 }
 

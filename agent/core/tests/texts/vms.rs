@@ -83,8 +83,9 @@ pub fn unavailable_hosts(cluster: &mut Cluster) {
 }
 
 pub fn moves(cluster: &mut Cluster) {
-    let move_to = |instance: &str, to| Command::Move { instance: parse(instance), to, abandon_volumes: false };
-    let restart = Command::Restart { instance: parse("web-0") };
+    let move_to =
+        |instance: &str, to| Command::Move { instance: parse(instance), to, abandon_volumes: false, force: false };
+    let restart = Command::Restart { instance: parse("web-0"), force: false };
     cluster.refusal("move an undeclared instance", move_to("web-0", BETA));
     cluster.refusal("restart an undeclared instance", restart.clone());
     cluster.apply(put("web", json!({})));

@@ -89,7 +89,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         Command::SetVmRunning { name, running } => of_vm(if *running { "start" } else { "stop" }, name),
         Command::RemoveVm { name } => of_vm("remove", name),
         Command::ControlRollout { vm, back } => of_vm(if *back { "roll back" } else { "update" }, vm),
-        Command::Restart { instance } => instance_action("restart", instance),
+        Command::Restart { instance, .. } => instance_action("restart", instance),
         Command::Move { instance, to, .. } => AuditAction {
             instance: Some(instance.clone()),
             ..cluster_action(format!("move {instance} to {}", state.name_of(*to)))
@@ -147,12 +147,16 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         | Command::ExpireTask { .. }
         | Command::SaveFiles { .. }
         | Command::RecordAction
+        | Command::AcceptDowntime { .. }
         | Command::RunTask(_) => return None,
         #[cfg(feature = "next-level")]
         Command::UpgradeProbe { .. } => return None,
     };
     if abandons_volumes(command) {
         record.description.push_str(", and abandon its volumes");
+    }
+    if matches!(command, Command::Move { force: true, .. } | Command::Restart { force: true, .. }) {
+        record.description.push_str(", regardless of minAvailable");
     }
     Some(record)
 }

@@ -1,7 +1,9 @@
 //! Cordons, drains and uncordons nodes; moves and restarts instances.
 
 use blixard_core::command::Command;
+use blixard_core::schedule::admission::BUDGETED_REQUESTS_SINCE;
 use blixard_core::schedule::{Capacity, UnfitReason};
+use blixard_core::state::Downtime;
 use blixard_core::types::{Availability, InstanceId};
 use blixard_proto::api as proto;
 use tonic::Status;
@@ -21,16 +23,33 @@ impl Api {
         };
         let node = self.find_node(&request.name).await?;
         let abandon_volumes = request.abandon_volumes;
-        let index = self.change(Command::SetAvailability { node, availability, abandon_volumes }).await?;
+        let shown = None;
+        let downtime = match availability {
+            Availability::Active | Availability::Cordoned => Downtime::None,
+            // A host that is shutting down shows no plan.
+            Availability::Rebooting if shown.is_none() => Downtime::All,
+            _ => self.planned_downtime(shown, &[node].into(), abandon_volumes)?,
+        };
+        let command = Command::SetAvailability { node, availability, abandon_volumes };
+        let index = self.change_with_downtime(command, Some(node), downtime).await?;
         Ok(proto::SetAvailabilityReply { index })
     }
 
-    pub(super) async fn restart(&self, instance: &str) -> Result<proto::RestartInstanceReply, Status> {
-        let instance: InstanceId = parse(instance)?;
+    pub(super) async fn restart(
+        &self,
+        request: proto::RestartInstanceRequest,
+    ) -> Result<proto::RestartInstanceReply, Status> {
+        let instance: InstanceId = parse(&request.instance)?;
         let generation = self.read(|state, _| state.instances().get(&instance).map(|known| known.generation))?;
         let generation = generation.ok_or_else(|| unknown(&instance))?;
-        let index = self.change(Command::Restart { instance }).await?;
-        Ok(proto::RestartInstanceReply { index, generation: generation.0 })
+        let budgeted = self.is_budgeted()?;
+        let index = self.change(Command::Restart { instance, force: request.force && budgeted }).await?;
+        Ok(proto::RestartInstanceReply { index, generation: generation.0, budgeted })
+    }
+
+    /// Returns whether the leader checks moves and restarts. If not, `force` must not raise the feature level.
+    fn is_budgeted(&self) -> Result<bool, Status> {
+        self.read(|state, _| state.level() >= Some(BUDGETED_REQUESTS_SINCE))
     }
 
     pub(super) async fn move_instance(&self, request: proto::MoveRequest) -> Result<proto::MoveReply, Status> {
@@ -53,7 +72,8 @@ impl Api {
             return Err(Status::failed_precondition(format!("{} cannot run {instance}: {obstacle}", request.to)));
         }
         let abandon_volumes = request.abandon_volumes;
-        let index = self.change(Command::Move { instance, to, abandon_volumes }).await?;
+        let force = request.force && self.is_budgeted()?;
+        let index = self.change(Command::Move { instance, to, abandon_volumes, force }).await?;
         Ok(proto::MoveReply { index, generation: generation.0 })
     }
 }

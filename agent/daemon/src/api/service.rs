@@ -1,11 +1,11 @@
 //! The RPC handlers for `proto/api.proto`. Each parses its request, then queries the node or proposes a command.
 
-use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use blixard_core::command::{Command, CommandResponse, ManifestOrigin, Presence, Reply};
 use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
+use blixard_core::state::Downtime;
 use blixard_core::types::{InstanceId, VmName};
 use blixard_core::unit::Usage;
 use blixard_proto::api as proto;
@@ -124,18 +124,14 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::RestartInstanceRequest>,
     ) -> Result<Response<proto::RestartInstanceReply>, Status> {
-        self.restart(&request.into_inner().instance).await.map(Response::new)
+        self.restart(request.into_inner()).await.map(Response::new)
     }
 
     async fn begin_reboots(
         &self,
         request: Request<proto::BeginRebootsRequest>,
     ) -> Result<Response<proto::BeginRebootsReply>, Status> {
-        let mut nodes = BTreeSet::new();
-        for name in request.into_inner().nodes {
-            nodes.insert(self.find_node(&name).await?);
-        }
-        let index = self.change(Command::BeginReboots { nodes }).await?;
+        let index = self.start_reboots(request.into_inner()).await?;
         Ok(Response::new(proto::BeginRebootsReply { index }))
     }
 
@@ -172,7 +168,10 @@ impl proto::api_server::Api for Api {
     ) -> Result<Response<proto::RemoveNodeReply>, Status> {
         let proto::RemoveNodeRequest { name, dead, abandon_volumes } = request.into_inner();
         let node = self.find_node(&name).await?;
-        let index = self.change(Command::RemoveNode { node, dead, abandon_volumes }).await?;
+        let downtime =
+            if dead { Downtime::None } else { self.planned_downtime(None, &[node].into(), abandon_volumes)? };
+        let command = Command::RemoveNode { node, dead, abandon_volumes };
+        let index = self.change_with_downtime(command, Some(node), downtime).await?;
         Ok(Response::new(proto::RemoveNodeReply { index, node: node.0 }))
     }
 

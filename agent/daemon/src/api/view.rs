@@ -1,7 +1,7 @@
 //! Pure functions that convert the state and Raft status into API messages.
 
 use blixard_cluster::pki::anchor_of;
-use blixard_cluster::server::RaftStatus;
+use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::plan;
 use blixard_core::schedule::UnfitReason;
 use blixard_core::state::{EpochOrigin, State, Token, TokenUse};
@@ -13,6 +13,7 @@ use blixard_proto::state::TokenState;
 mod addresses;
 mod failover;
 mod instances;
+mod maintenance;
 mod nodes;
 mod problems;
 mod redundancy;
@@ -36,15 +37,17 @@ const MAX_NAMED_NODES: usize = 10;
 pub fn overview(state: &State, raft_status: &RaftStatus) -> proto::StatusReply {
     let nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, raft_status, *id, member)).collect();
     let problems = problems(state, raft_status, &nodes);
+    let clock = server::now().into();
+    let (rollouts, rollout_problems) = rollouts::rollouts(state, clock);
     let mut reply = proto::StatusReply {
         cluster: Some(cluster(state, raft_status)),
         nodes,
         held: pending_manifests(state),
-        rollouts: rollouts::rollouts(state),
-        reboots: rollouts::reboots(state),
+        rollouts,
+        reboots: maintenance::reboots(state, clock),
         ..proto::StatusReply::default()
     };
-    reply.add_problems(problems);
+    reply.add_problems(problems.into_iter().chain(rollout_problems));
     reply
 }
 
@@ -106,6 +109,10 @@ fn pending_reason(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> 
     }
     if is_about_to_be_placed(state, verdicts) {
         return ABOUT_TO_BE_PLACED.to_owned();
+    }
+    if let Some((_, Some(blocked))) = verdicts.iter().find(|(_, unfit)| matches!(unfit, Some(UnfitReason::Blocked(_))))
+    {
+        return blocked.to_string();
     }
     if verdicts.is_empty() {
         return "the cluster has no hosts".to_owned();

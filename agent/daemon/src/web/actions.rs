@@ -29,7 +29,7 @@ pub(super) async fn act(
         Action::Drain { host } => set(&api, host, Availability::Draining).await,
         Action::Uncordon { host } => set(&api, host, Availability::Active).await,
         Action::Restart { instance } => {
-            api.client().restart_instance(proto::RestartInstanceRequest { instance }).await.map(drop)
+            api.client().restart_instance(proto::RestartInstanceRequest { instance, force: false }).await.map(drop)
         }
         Action::Move { instance, to } => move_instance(&api, instance, to).await,
     }?)
@@ -47,5 +47,5 @@ async fn move_instance(api: &AuthenticatedApi, instance: String, to: String) -> 
     if let Ok(response) = api.client().bring_runner(proto::BringRunnerRequest { host: to.clone(), runner }).await {
         response.into_inner().message().await?;
     }
-    api.client().r#move(proto::MoveRequest { instance, to, abandon_volumes: false }).await.map(drop)
+    api.client().r#move(proto::MoveRequest { instance, to, abandon_volumes: false, force: false }).await.map(drop)
 }

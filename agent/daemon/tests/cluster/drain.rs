@@ -2,7 +2,7 @@
 
 use blixard_core::unit::UnitPhase;
 use blixard_proto::api as proto;
-use blixard_testkit::agents::{Api, Host, manifest};
+use blixard_testkit::agents::{Api, Host, manifest, runner};
 
 use super::{apply, assert_no_vm_runs_twice, instance, node, start, wait_for_running};
 
@@ -55,7 +55,12 @@ async fn an_instance_is_moved_to_the_requested_node() {
     let [to, other]: [&str; 2] =
         hosts.iter().map(|host| host.name).filter(|name| *name != from).collect::<Vec<_>>().try_into().unwrap();
     let move_to = async |to: &str, instance: &str| {
-        let request = proto::MoveRequest { instance: instance.to_owned(), to: to.to_owned(), abandon_volumes: false };
+        let request = proto::MoveRequest {
+            instance: instance.to_owned(),
+            to: to.to_owned(),
+            abandon_volumes: false,
+            force: false,
+        };
         agents[0].client().await.r#move(request).await
     };
     move_to(to, "web-0").await.unwrap();
@@ -84,8 +89,36 @@ async fn volumes_are_not_abandoned_for_a_move_to_an_unfit_node() {
     let volumes = format!(r#", "diskMiB": 1, "requires": {{ "zone": "{zone}" }}"#);
     apply(&agents[0], manifest(&[("db", &volumes)])).await.unwrap();
     wait_for_running(&agents[0], 1).await;
-    let request = proto::MoveRequest { instance: "db-0".to_owned(), to: "beta".to_owned(), abandon_volumes: true };
+    let request =
+        proto::MoveRequest { instance: "db-0".to_owned(), to: "beta".to_owned(), abandon_volumes: true, force: false };
     let error = agents[0].client().await.r#move(request).await.unwrap_err();
     assert!(error.message().contains("beta cannot run db-0") && error.message().contains("label zone"), "{error}");
     assert_eq!(instance(&wait_for_running(&agents[0], 1).await, "db-0").unwrap().generation, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_concurrent_restarts_only_as_many_succeed_as_the_budget_allows() {
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
+    let agents = start(&hosts).await;
+    let json = String::from_utf8(manifest(&[("web", r#", "minHealthySeconds": 0"#)])).unwrap();
+    let runners = [0, 1, 2].map(|replica| runner(&format!("web-{replica}")));
+    apply(&agents[0], json.replace(&runners[0], &runners.join(r#"", ""#)).into_bytes()).await.unwrap();
+    wait_for_running(&agents[0], 3).await;
+    for host in &hosts {
+        host.units.change(|units| units.blocked_operation = Some("stop"));
+    }
+    let restart = async |replica: usize, force| {
+        let request = proto::RestartInstanceRequest { instance: format!("web-{replica}"), force };
+        agents[replica].client().await.restart_instance(request).await
+    };
+    let results = <[_; 3]>::from(tokio::join!(restart(0, false), restart(1, false), restart(2, false)));
+    let refused: Vec<_> = (0..3).filter_map(|replica| Some((replica, results[replica].as_ref().err()?))).collect();
+    assert_eq!(refused.len(), 2, "{results:?}");
+    for (_, status) in &refused {
+        assert_eq!(status.metadata().get(proto::ERROR_CODE).unwrap(), "below-min-available", "{status}");
+    }
+    restart(refused[0].0, true).await.unwrap();
+    for host in &hosts {
+        host.units.change(|units| units.blocked_operation = None);
+    }
 }

@@ -7,6 +7,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use clap::Args;
 
+use super::budget::within_budget;
 use crate::client::lookup::only_instance;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
@@ -26,6 +27,9 @@ pub struct MoveArgs {
     /// Move the instance even if it has volumes, leaving their data behind
     #[arg(long)]
     abandon_volumes: bool,
+    /// Move the instance even if that leaves fewer than minAvailable replicas ready
+    #[arg(long)]
+    force: bool,
     /// Do not wait for the move; the target host then fetches the runner only after the instance has stopped
     #[arg(long)]
     no_wait: bool,
@@ -34,15 +38,15 @@ pub struct MoveArgs {
 }
 
 pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
-    let MoveArgs { instance, to, abandon_volumes, no_wait, options } = args;
+    let MoveArgs { instance, to, abandon_volumes, force, no_wait, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let found = only_instance(&mut client, instance).await?;
     let (name, abandon_volumes) = (found.name.clone(), *abandon_volumes);
     if !no_wait {
         prefetch_runner(&mut client, found, to).await?;
     }
-    let request = proto::MoveRequest { instance: name.clone(), to: to.to_string(), abandon_volumes };
-    let generation = client.r#move(request).await.map_err(CliError::Rpc)?.into_inner().generation;
+    let request = proto::MoveRequest { instance: name.clone(), to: to.to_string(), abandon_volumes, force: *force };
+    let generation = within_budget(options.output, async || client.r#move(request.clone()).await).await?.generation;
     if *no_wait {
         return options.output.print_message(&format!("{name} is being moved to {to}"));
     }

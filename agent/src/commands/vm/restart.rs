@@ -7,6 +7,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use clap::Args;
 
+use super::budget::within_budget;
 use super::move_instance::move_progress;
 use crate::client::lookup::find;
 use crate::client::wait::watch;
@@ -14,21 +15,24 @@ use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 
-/// How long an instance must run before the next is restarted. systemd considers a hypervisor started before the guest
-/// has booted.
+/// How long an instance must run before the next is restarted, in a cluster that does not check the disruption budget.
+/// systemd considers a hypervisor started before the guest has booted.
 const RESTART_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Args, Debug)]
 pub struct RestartArgs {
     /// Name of a VM or an instance, such as web or web-0
     name: String,
+    /// Restart an instance even if that leaves fewer than minAvailable replicas ready
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     options: WriteOptions,
 }
 
 pub async fn restart(args: &RestartArgs) -> CliResult {
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
-    let named = find(&mut client, &args.name, proto::Freshness::Linearizable).await?;
+    let mut named = find(&mut client, &args.name, proto::Freshness::Linearizable).await?;
     if let Some(stopped) =
         named.iter().find(|instance| instance.state() == Some(InstanceState::Stopped) && instance.node.is_empty())
     {
@@ -37,24 +41,30 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
             stopped.name, stopped.vm
         )));
     }
-    for (place, proto::Instance { name: instance, .. }) in named.iter().enumerate() {
-        if place > 0 {
+    // Instances that are down go first.
+    named.sort_by_key(|instance| instance.state() == Some(InstanceState::Running));
+    let mut is_paced = true;
+    for proto::Instance { name: instance, .. } in &named {
+        if !is_paced {
             args.options
                 .output
                 .print_progress(&format!("restarting {instance} in {} s\n", RESTART_INTERVAL.as_secs()))?;
             tokio::time::sleep(RESTART_INTERVAL).await;
         }
-        restart_one(client.clone(), args, instance).await?;
+        is_paced = restart_one(client.clone(), args, instance).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn restart_one(mut client: Client, args: &RestartArgs, instance: &str) -> CliResult {
-    let request = proto::RestartInstanceRequest { instance: instance.to_owned() };
-    let generation = client.restart_instance(request).await.map_err(CliError::Rpc)?.into_inner().generation;
+/// Restarts one instance. Returns whether the cluster itself will delay the next restart.
+async fn restart_one(mut client: Client, args: &RestartArgs, instance: &str) -> Result<bool, CliError> {
+    let request = proto::RestartInstanceRequest { instance: instance.to_owned(), force: args.force };
+    let restart = async || client.restart_instance(request.clone()).await;
+    let proto::RestartInstanceReply { generation, budgeted, .. } = within_budget(args.options.output, restart).await?;
     let progress = |status: &proto::StatusReply| {
         let node = status.instances.iter().find(|shown| shown.name == instance).map(|shown| shown.node.clone());
         move_progress(instance, &node.unwrap_or_default(), generation, status)
     };
-    watch(progress, client, args.options.path(), args.options.output, |_| format!("{instance} was restarted")).await
+    watch(progress, client, args.options.path(), args.options.output, |_| format!("{instance} was restarted")).await?;
+    Ok(budgeted)
 }

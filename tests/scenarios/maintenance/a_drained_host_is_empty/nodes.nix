@@ -5,5 +5,8 @@ cluster {
     beta = { };
     gamma = { };
   };
-  vms.web.replicas = 3;
+  vms.web = {
+    replicas = 3;
+    notifies = true;
+  };
 }

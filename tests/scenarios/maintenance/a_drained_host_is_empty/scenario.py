@@ -40,3 +40,19 @@ with subtest("it is used again, and takes what a person moves there"):
     assert said.endswith(f"web-0 is running on {emptied.name}\n"), said
     assert wait_for_vm(hosts, "web-0") is emptied
     wait_for_health(other)
+
+with subtest("while a replica is down, no command stops another one"):
+    first.succeed("blixard vm pause web-1")
+    wait_for_state(first, "web-1", "paused")
+    serving = process(emptied, "web-0")
+    for command in ["vm restart web-0", f"vm move web-0 --to {first.name}"]:
+        said = first.fail(f"blixard {command} 2>&1")
+        assert "web-1 is not ready" in said and "--force" in said, said
+    first.succeed(f"blixard node drain {emptied.name} --no-wait")
+    [problem] = status(first)["problems"]
+    assert f"web-0 cannot leave {emptied.name}" in problem and "web-1 to become ready" in problem, problem
+    assert process(emptied, "web-0") == serving
+
+with subtest("the drain continues once the replica is back"):
+    first.succeed("blixard vm resume web-1", f"blixard node drain {emptied.name}", timeout=MAX_WAIT)
+    assert wait_for_vm(hosts, "web-0") is not emptied

@@ -2,7 +2,7 @@
 
 use crate::command::{NewNode, NodeInfo, Reply};
 use crate::refusal::{NodeRef, Refusal};
-use crate::state::{Lease, Node, NodeEvent, NodeLiveness, State};
+use crate::state::{Downtime, Lease, Node, NodeEvent, NodeLiveness, State};
 use crate::types::{Address, Availability, Level, NodeId, NodeRole, Timestamp};
 
 /// Maximum number of members, so that joining hosts cannot exhaust memory.
@@ -47,6 +47,8 @@ impl State {
                 secrets: None,
                 lease: Lease::default(),
                 reboot_requested: false,
+                booted_at: None,
+                accepted_downtime: Downtime::None,
             },
         );
         self.node_liveness.insert(node, NodeLiveness { alive: true, since: at });

@@ -14,10 +14,14 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::command::Reply;
+use crate::format;
 use crate::refusal::Refusal;
-use crate::state::State;
 use crate::state::cluster::nodes::not_a_member;
-use crate::types::{Availability, NodeId, Timestamp};
+use crate::state::{Downtime, State};
+use crate::types::{Availability, Level, NodeId, Timestamp};
+
+/// The feature level from which a halt withdraws the request to reboot, and resuming renews it.
+const RESUME_SINCE: Level = Level(7);
 
 /// Maximum length of the reason for a halt.
 const MAX_REASON_CHARS: usize = 500;
@@ -33,6 +37,12 @@ pub struct RollingReboot {
     pub since: Timestamp,
     /// The reason why the rolling reboot is halted, if it is.
     pub halted: Option<String>,
+    /// The VMs that the drains may leave down.
+    #[serde(default, with = "format::since_7")]
+    pub accepted_downtime: Downtime,
+    /// Whether the current node was cordoned when it was selected.
+    #[serde(default, with = "format::since_7")]
+    pub was_cordoned: bool,
 }
 
 impl State {
@@ -43,10 +53,11 @@ impl State {
 
     /// Returns whether `node` should drain and then reboot its host.
     pub fn is_reboot_requested(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.reboot_requested)
+        self.nodes.get(&node).is_some_and(|node| node.reboot_requested && node.availability.is_draining())
     }
 
-    /// Queues `nodes` for a reboot, or all nodes if the set is empty. Also resumes a halted rolling reboot.
+    /// Queues `nodes` for a reboot, and resumes a halted rolling reboot. The empty set means all nodes, unless a rolling
+    /// reboot is in progress.
     pub(in crate::state) fn begin_reboots(
         &mut self,
         nodes: &BTreeSet<NodeId>,
@@ -55,11 +66,20 @@ impl State {
         if let Some(unknown) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
             return Err(not_a_member(*unknown));
         }
+        let resumes = self.rolling_reboot.is_some() && self.level() >= Some(RESUME_SINCE);
         let mut reboots = self.rolling_reboot.take().unwrap_or(RollingReboot { since: at, ..RollingReboot::default() });
         let all = self.nodes.iter().filter(|(_, node)| !node.leaving).map(|(id, _)| *id);
-        let wanted: Vec<_> = if nodes.is_empty() { all.collect() } else { nodes.iter().copied().collect() };
+        let wanted: Vec<_> = if nodes.is_empty() && !resumes { all.collect() } else { nodes.iter().copied().collect() };
         reboots.pending.extend(wanted.into_iter().filter(|node| reboots.current != Some(*node)));
-        reboots.halted = None;
+        if reboots.halted.take().is_some() && resumes {
+            reboots.since = at;
+            // A node that is being removed does not reboot.
+            if let Some(node) =
+                reboots.current.filter(|node| self.set_availability(*node, Availability::Rebooting, false).is_ok())
+            {
+                self.set_reboot_requested(node, true);
+            }
+        }
         self.set_rolling_reboot(Some(reboots));
         Ok(Reply::Done)
     }
@@ -69,6 +89,9 @@ impl State {
     pub(in crate::state) fn halt_reboots(&mut self, reason: Option<&str>) -> Result<Reply, Refusal> {
         let Some(reboots) = self.rolling_reboot.clone() else { return Err(Refusal::NoRollingReboot) };
         if let Some(reason) = reason {
+            if let Some(node) = reboots.current.filter(|_| self.level() >= Some(RESUME_SINCE)) {
+                self.set_reboot_requested(node, false);
+            }
             let halted = Some(reason.chars().take(MAX_REASON_CHARS).collect());
             self.set_rolling_reboot(Some(RollingReboot { halted, ..reboots }));
             return Ok(Reply::Done);
@@ -77,10 +100,15 @@ impl State {
             reboots.current.and_then(|current| Some((current, self.nodes.get_mut(&current)?)))
         {
             member.reboot_requested = false;
-            let is_drained_for_reboot = member.availability == Availability::Rebooting;
+            let restored = match member.availability {
+                Availability::Rebooting => Some(Availability::Active),
+                Availability::Draining if reboots.was_cordoned => Some(Availability::Cordoned),
+                _ => None,
+            };
+            let is_leaving = member.leaving;
             self.dirty.nodes.insert(current);
-            if is_drained_for_reboot {
-                self.set_availability(current, Availability::Active, false)?;
+            if let Some(availability) = restored.filter(|_| !is_leaving || self.level() < Some(RESUME_SINCE)) {
+                self.set_availability(current, availability, false)?;
             }
         }
         self.set_rolling_reboot(None);
@@ -93,16 +121,22 @@ impl State {
         if !self.rolling_reboot.as_ref().is_some_and(is_next) {
             return Err(Refusal::RebootOutOfOrder { node: self.node_ref(node) });
         }
+        let was_cordoned = self.nodes.get(&node).is_some_and(|member| member.availability == Availability::Cordoned);
         self.set_availability(node, Availability::Rebooting, false)?;
         let mut reboots = self.rolling_reboot.take().expect("the rolling reboot was checked above");
+        reboots.was_cordoned = was_cordoned && self.level() >= Some(RESUME_SINCE);
         reboots.pending.remove(&node);
         (reboots.current, reboots.since) = (Some(node), at);
         self.set_rolling_reboot(Some(reboots));
-        if let Some(member) = self.nodes.get_mut(&node) {
-            member.reboot_requested = true;
-        }
-        self.dirty.nodes.insert(node);
+        self.set_reboot_requested(node, true);
         Ok(Reply::Done)
+    }
+
+    fn set_reboot_requested(&mut self, node: NodeId, is_requested: bool) {
+        if let Some(member) = self.nodes.get_mut(&node) {
+            member.reboot_requested = is_requested;
+            self.dirty.nodes.insert(node);
+        }
     }
 
     /// Records that a node's host has booted, for whatever reason, or that the node was removed.

@@ -82,6 +82,10 @@ pub enum StopReason {
     Restart,
     /// The instance is in a crash loop and will be tried on another node.
     CrashLoop,
+    /// The instance moves away from another replica. From feature level 7 on, as is the following.
+    Spread,
+    /// The spec that the VM was rolled back to has no such replica.
+    RolledBack,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -312,6 +316,8 @@ impl fmt::Display for StopReason {
             Self::Unsuitable => f.write_str("the host cannot run the current declaration"),
             Self::Restart => f.write_str("restart requested by a user"),
             Self::CrashLoop => f.write_str("crash loop; moving to another host"),
+            Self::Spread => f.write_str("spreading the replicas after a restart of the hosts"),
+            Self::RolledBack => f.write_str("the previous configuration has no such replica"),
         }
     }
 }

@@ -192,7 +192,12 @@ fn each_stop_records_its_reason_and_then_its_completion() {
     assert_eq!(by_user, "node1 VM stopped by a user");
     let moved = stopped(&mut fixture, |fixture| {
         for _ in 0..2 {
-            fixture.propose(Command::Move { instance: id("web-0"), to: NodeId(3), abandon_volumes: false });
+            fixture.propose(Command::Move {
+                instance: id("web-0"),
+                to: NodeId(3),
+                abandon_volumes: false,
+                force: false,
+            });
         }
     });
     assert_eq!(moved, "node1 moving to node3");

@@ -32,7 +32,7 @@ pub fn only_the_cli_changes_cli_owned_vms(state: &State, before: &State, command
 
 pub fn no_instance_is_placed_off_its_volumes(state: &State, before: &State, command: &Command) {
     // An operator can exchange an instance's volumes for a copy on another host.
-    let is_exchanged = |id| matches!(command, Command::Move { instance, to, abandon_volumes: true } if instance == id && before.has_added_copy(id, *to));
+    let is_exchanged = |id| matches!(command, Command::Move { instance, to, abandon_volumes: true, .. } if instance == id && before.has_added_copy(id, *to));
     for id in before.instances.keys().filter(|id| !is_exchanged(*id)) {
         if let (Some(before), Some(after)) = (before.volumes_on(id), state.volumes_on(id)) {
             assert_eq!(before, after, "{id}");

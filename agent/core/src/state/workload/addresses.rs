@@ -212,7 +212,7 @@ mod tests {
 
     fn restart(fixture: &mut Fixture, id: &str) {
         fixture.report(id, InstancePhase::Running);
-        fixture.propose(Command::Restart { instance: id.parse().unwrap() });
+        fixture.propose(Command::Restart { instance: id.parse().unwrap(), force: false });
         fixture.report(id, InstancePhase::Stopped);
         fixture.settle();
     }

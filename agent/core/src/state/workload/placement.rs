@@ -5,11 +5,15 @@ use serde::{Deserialize, Serialize};
 use crate::command::InstancePhase;
 use crate::format;
 use crate::manifest::{Constraints, VmSpec};
-use crate::types::{InstanceId, Level, NodeEpoch, NodeId, Resources, Timestamp};
+use crate::types::{InstanceId, Level, NodeEpoch, NodeId, Resources, StorePath, Timestamp};
 use crate::unit::VmUnit;
+
+/// Maximum number of replaced runners that a placement records.
+const MAX_REPLACED_RUNNERS: usize = 16;
 
 /// The node on which an instance should run or still runs, and its unit there.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts of a stored format")]
 pub struct Placement {
     pub node: NodeId,
     pub unit: VmUnit,
@@ -35,6 +39,15 @@ pub struct Placement {
     /// Whether to update the running guest in place if only its system has changed.
     #[serde(default, with = "format::since_5")]
     pub in_place: bool,
+    /// The earlier runners that the node may still be running, oldest first.
+    #[serde(default, with = "format::since_7")]
+    pub replaced_runners: Box<[StorePath]>,
+    /// Whether the guest keeps running while the node applies this generation.
+    #[serde(default, with = "format::since_7")]
+    pub keeps_running: bool,
+    /// Whether the instance joined another replica on a host that had just booted; see `schedule::spread`.
+    #[serde(default, with = "format::since_7")]
+    pub is_provisional: bool,
 }
 
 impl Placement {
@@ -44,6 +57,29 @@ impl Placement {
         unit.is_none_or(|unit| VmUnit { addresses: self.unit.addresses.clone(), ..unit } == self.unit)
             && spec.request(self.sizing_level) == self.request
             && spec.constraints() == self.constraints
+    }
+
+    /// Returns all runners that the node may be running for this placement.
+    pub fn runners(&self) -> impl Iterator<Item = &StorePath> {
+        self.replaced_runners.iter().chain([&self.unit.runner])
+    }
+
+    /// Records what the node may still be running of the placement that this one replaces.
+    pub(super) fn inherit(&mut self, before: &Self) {
+        let replaced = before.runners().filter(|runner| **runner != self.unit.runner);
+        self.replaced_runners = replaced.take(MAX_REPLACED_RUNNERS).cloned().collect();
+        let was_running = before.phase == InstancePhase::Running || before.keeps_running;
+        self.keeps_running = was_running && before.unit.runner == self.unit.runner;
+        self.is_provisional = before.is_provisional;
+    }
+
+    /// Records that the node has applied this generation. Returns whether the placement changed.
+    pub(super) fn confirm(&mut self) -> bool {
+        // After a live update, the hypervisor still runs from the runner that it was started with.
+        let kept = self.replaced_runners.len().min(self.in_place.into());
+        let is_changed = std::mem::take(&mut self.keeps_running) || kept < self.replaced_runners.len();
+        self.replaced_runners = self.replaced_runners[..kept].into();
+        is_changed
     }
 
     /// Returns whether the instance has exited and its restart policy does not restart it.

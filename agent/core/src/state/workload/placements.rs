@@ -8,8 +8,12 @@ use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmRepo
 use crate::manifest::UpdatePolicy;
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
+use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
 use crate::state::{CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason};
 use crate::types::{Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
+
+/// A replica that joins another one this soon after their host's boot is placed provisionally.
+const PROVISIONAL_MS: u64 = 10 * 60 * 1000;
 
 impl State {
     pub(in crate::state) fn place(
@@ -31,8 +35,10 @@ impl State {
                 requested: generation,
             });
         }
-        let (replica_phase, crash_loop, last_exit) =
-            (instance.replica_phase(), instance.crash_loop().cloned(), kept_exit(&instance));
+        let (crash_loop, last_exit) = (instance.crash_loop().cloned(), kept_exit(&instance));
+        let replica_phase = instance.replica_phase().after_placement(instance.placement.is_some());
+        let is_provisional =
+            instance.placement.is_none() && instance.target_node().is_none() && self.is_crowded(id, node, at);
         let before = instance.placement;
         if let Some(before) = before.as_ref().filter(|before| before.stopping || before.node != node) {
             return Err(Refusal::InstanceStillPlaced { instance: id.clone(), node: self.node_ref(before.node) });
@@ -59,7 +65,7 @@ impl State {
         let reason = if before.is_some() { PlacementReason::SpecChanged } else { self.placement_reason(id) };
         let unit = spec.unit(id, generation, failover, sizing_level).expect("every declared replica has a runner");
         let (assigned, unit) = self.with_addresses(&spec, unit)?;
-        let placement = Placement {
+        let mut placement = Placement {
             node,
             unit,
             epoch,
@@ -75,7 +81,13 @@ impl State {
             sizing_level,
             consecutive_exits: 0,
             in_place: spec.update_policy.unwrap_or_else(|| self.settings().update_policy) == UpdatePolicy::Live,
+            replaced_runners: Box::default(),
+            keeps_running: false,
+            is_provisional: is_provisional && self.required_node(id, &spec).is_none() && spec.disk_mib == 0,
         };
+        if let Some(before) = before.as_ref().filter(|_| self.level() >= Some(REPLACED_RUNNERS_SINCE)) {
+            placement.inherit(before);
+        }
         let location = self.assign_volumes(id, &placement, before.as_deref());
         let mut instance = Instance::new(generation, Some(placement));
         instance.update_extras(|extras| {
@@ -93,6 +105,14 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Returns whether `node` has just booted and already has a replica of the instance's VM. Boots are recorded only
+    /// from feature level 7 on.
+    fn is_crowded(&self, id: &InstanceId, node: NodeId, at: Timestamp) -> bool {
+        let booted_at = self.nodes.get(&node).and_then(|member| member.booted_at);
+        booted_at.is_some_and(|booted_at| at.0.saturating_sub(booted_at.0) < PROVISIONAL_MS)
+            && self.replicas_on(node, &id.vm) > 0
+    }
+
     pub(in crate::state) fn unplace(
         &mut self,
         id: &InstanceId,
@@ -108,6 +128,10 @@ impl State {
                     Some(node) if node.leaving => StopReason::Leaving,
                     Some(node) if node.availability.is_draining() => StopReason::Draining,
                     _ if is_crash_looping => StopReason::CrashLoop,
+                    _ if placement.is_provisional && !self.is_outdated(id) && !self.is_withheld(id) => {
+                        StopReason::Spread
+                    }
+                    _ if self.level() >= Some(REPLACED_RUNNERS_SINCE) && self.is_withheld(id) => StopReason::RolledBack,
                     _ => StopReason::Unsuitable,
                 };
                 self.begin_stop(id, reason, at);
@@ -177,6 +201,10 @@ impl State {
         // While the instance is starting, its previous run may still hold resources.
         if report.phase != InstancePhase::Starting {
             placement.reserved = placement.request;
+        }
+        // A full disk pauses a guest, and postpones its update.
+        if !matches!(report.phase, InstancePhase::Starting | InstancePhase::Paused) && placement.confirm() {
+            self.dirty.instances.insert(report.instance.clone());
         }
         if before != (placement.phase, placement.restarts, placement.consecutive_exits, placement.reserved)
             || placement.message != message

@@ -1,21 +1,19 @@
 //! Rollouts: a VM's instances are updated one after another, and rolled back if one does not become ready.
 //!
 //! ```text
-//!   spec changed ─────▶ progressing ── all instances are ready ──▶ complete: the row is deleted
-//!     │                     ▲ │ an instance does not become ready
+//!   spec changed ─────▶ progressing ── all instances are ready ──▶ complete, on probation ──▶ the row is deleted
+//!     │                     ▲ │ an instance does not become ready, or crashes on probation
 //!     ▼  a user resumes     │ ├── without volumes ──▶ rolling back ── all run the old spec ──▶ rolled back
 //!   waiting, or on restart ─┘ └── with volumes ─────▶ halted
 //! ```
 //!
 //! The last known good spec, which all instances ran, is stored beside the newest. An instance that is placed again
-//! before its update uses the good spec, and a failed spec is not retried until it changes. An instance with volumes is
+//! before its update uses the good spec, and a failed release is not retried until it changes. An instance with volumes is
 //! never rolled back automatically, because the newer guest may have changed its data. After a rollout completes, the
 //! previous spec is kept for manual rollback.
 //!
 //! The leader drives the steps; see `schedule::rollouts`. Rollouts require feature level 3. At earlier levels, all
 //! instances of a VM are replaced at once.
-
-use serde::{Deserialize, Serialize};
 
 use crate::command::{Reply, RolloutStep};
 use crate::manifest::{UpdatePolicy, VmSpec};
@@ -25,116 +23,43 @@ use crate::state::workload::vms::unknown;
 use crate::state::{EventKind, Instance, Placement, RolloutEvent, State, Vm};
 use crate::types::{InstanceId, Level, Timestamp, VmName};
 
+mod phases;
+
+pub use phases::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
+
 /// The feature level from which changes are rolled out and a restart resets `Placement::phase_since`.
 pub const SINCE: Level = Level(3);
+
+/// The feature level from which releases have a probation, and a rollout outlasts changes that keep the release.
+const RELEASES_SINCE: Level = Level(7);
 
 /// Maximum length of a rollout's failure reason.
 const MAX_REASON_CHARS: usize = 500;
 
-/// A change to a VM's spec that has not reached all of its instances.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Rollout {
-    /// The last spec that all instances ran.
-    pub last_good: VmSpec,
-    /// The start time, which distinguishes this rollout from others of the same VM.
-    pub started_at: Timestamp,
-    pub phase: RolloutPhase,
-    /// The reason for a halt or rollback; empty if nothing failed or a user requested the rollback.
-    pub reason: String,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum RolloutPhase {
-    /// Waiting for a user to start the rollout.
-    Waiting,
-    /// Each instance gets the new spec at its next placement.
-    OnRestart,
-    Progressing,
-    /// An instance with volumes did not become ready. All instances stay as they are.
-    Halted,
-    /// The instances are reverting to the good spec, one after another.
-    RollingBack,
-    /// All instances run the good spec.
-    RolledBack,
-}
-
-/// An instance's phase in its VM's rollout.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum ReplicaPhase {
-    /// Not updated yet.
-    #[default]
-    Pending,
-    /// Not updated yet. An earlier rollout may have changed its volumes, so it never reverts automatically.
-    PendingNoRollback,
-    /// The instance should run the rollout's target spec.
-    Updating(UpdateStart),
-    /// The instance became ready after its update. The field is its restart count before the update.
-    Ready { prior_restarts: u32 },
-}
-
-/// The state of an instance when its update began.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct UpdateStart {
-    pub at: Timestamp,
-    /// The restart count, if the instance keeps the same runner; otherwise 0.
-    pub prior_restarts: u32,
-    /// Whether the instance was placed.
-    pub was_placed: bool,
-}
-
-impl ReplicaPhase {
-    pub const fn has_started(self) -> bool {
-        matches!(self, Self::Updating(_) | Self::Ready { .. })
-    }
-}
-
-impl Rollout {
-    /// Returns whether the rollout has no next step until a user acts or an instance is placed again.
-    pub const fn is_idle(&self) -> bool {
-        !matches!(self.phase, RolloutPhase::Progressing | RolloutPhase::RollingBack)
-    }
-
-    /// Returns the spec that all instances converge to, unless a user intervenes.
-    pub fn target<'a>(&'a self, declared: &'a VmSpec) -> &'a VmSpec {
-        match self.phase {
-            RolloutPhase::RollingBack | RolloutPhase::RolledBack => &self.last_good,
-            _ => declared,
-        }
-    }
-
-    /// Returns the target spec of one replica. A replica that the good spec lacks uses the newest spec.
-    pub fn target_of<'a>(&'a self, declared: &'a VmSpec, replica: u16) -> &'a VmSpec {
-        let target = self.target(declared);
-        if usize::from(replica) < target.runners.len() { target } else { declared }
-    }
-
-    /// Returns the spec for an instance's next placement.
-    pub(in crate::state) fn spec<'a>(
-        &'a self,
-        declared: &'a VmSpec,
-        replica: u16,
-        replica_phase: ReplicaPhase,
-    ) -> &'a VmSpec {
-        if self.uses_last_good(replica, replica_phase) { &self.last_good } else { declared }
-    }
-
-    /// Returns whether the instance's next placement uses the good spec.
-    fn uses_last_good(&self, replica: u16, replica_phase: ReplicaPhase) -> bool {
-        let is_new = match self.phase {
-            RolloutPhase::OnRestart => true,
-            RolloutPhase::Waiting | RolloutPhase::Progressing | RolloutPhase::Halted => {
-                replica_phase != ReplicaPhase::Pending
-            }
-            RolloutPhase::RollingBack | RolloutPhase::RolledBack => false,
-        };
-        !is_new && usize::from(replica) < self.last_good.runners.len()
-    }
-}
-
 impl State {
     /// Returns the unfinished rollouts and their VMs.
     pub fn rollouts(&self) -> impl Iterator<Item = (&VmName, &Rollout)> {
-        self.rollouts.iter()
+        self.rollouts.iter().filter(|(_, rollout)| rollout.phase != RolloutPhase::Probation)
+    }
+
+    /// Returns the rollout of a VM, including one that is complete and on probation.
+    pub fn rollout(&self, name: &VmName) -> Option<&Rollout> {
+        self.rollouts.get(name)
+    }
+
+    /// Returns whether an instance must not start, because only a release that has failed declares its replica.
+    pub fn is_withheld(&self, id: &InstanceId) -> bool {
+        let rollout =
+            self.rollouts.get(&id.vm).filter(|known| usize::from(id.replica) >= known.last_good.runners.len());
+        rollout.is_some_and(|rollout| match rollout.phase {
+            RolloutPhase::RollingBack | RolloutPhase::RolledBack => true,
+            // In a halted rollout, the instances that have the release keep it.
+            RolloutPhase::Halted => self
+                .instances
+                .get(id)
+                .is_some_and(|instance| instance.placement.is_none() && instance.volumes_on().is_none()),
+            _ => false,
+        })
     }
 
     /// Returns the spec that a rollback of the VM returns to, or has returned to.
@@ -153,10 +78,10 @@ impl State {
         self.active_rollouts(None).next().is_some()
     }
 
-    /// Returns whether an instance is being updated by an active rollout and is not ready yet.
-    pub fn is_updating(&self, id: &InstanceId, instance: &Instance) -> bool {
-        matches!(instance.replica_phase(), ReplicaPhase::Updating(_))
-            && self.rollouts.get(&id.vm).is_some_and(|rollout| !rollout.is_idle())
+    /// Returns the start of an instance's update, if an active rollout has selected it and it is not ready yet.
+    pub fn update_start(&self, id: &InstanceId) -> Option<UpdateStart> {
+        let ReplicaPhase::Updating(start) = self.instances.get(id)?.replica_phase() else { return None };
+        self.rollouts.get(&id.vm)?.is_changing_replicas().then_some(start)
     }
 
     /// Returns whether an instance's next placement uses the good spec instead of the newest.
@@ -167,8 +92,8 @@ impl State {
 
     /// Returns whether an instance stays unchanged until its VM's rollout reaches it.
     pub fn awaits_update(&self, id: &InstanceId) -> bool {
-        self.rollouts.contains_key(&id.vm)
-            && self.instances.get(id).is_some_and(|one| !one.replica_phase().has_started())
+        let both = self.rollouts.get(&id.vm).zip(self.instances.get(id));
+        both.is_some_and(|(rollout, instance)| rollout.holds_back(instance.replica_phase()))
     }
 
     /// Ends any rollout of a changed VM, and starts a new one if the change would restart an instance.
@@ -176,6 +101,10 @@ impl State {
         if before.map(|vm| &vm.spec) == vm.map(|vm| &vm.spec) {
             return;
         }
+        if before.zip(vm).is_some_and(|(before, vm)| self.keep_rollout(name, &before.spec, &vm.spec)) {
+            return;
+        }
+        self.end_probation(name);
         let known = self.rollouts.remove(name);
         if known.is_some() {
             self.dirty.rollouts.insert(name.clone());
@@ -218,6 +147,27 @@ impl State {
         }
     }
 
+    /// Keeps a VM's rollout if the new spec is the same release, and returns whether it did. So a release that has
+    /// failed does not return with a change of priority or replicas.
+    fn keep_rollout(&mut self, name: &VmName, before: &VmSpec, spec: &VmSpec) -> bool {
+        let Some(known) = self.rollouts.get(name).filter(|_| self.level() >= Some(RELEASES_SINCE)) else {
+            return false;
+        };
+        let has_failed =
+            matches!(known.phase, RolloutPhase::Halted | RolloutPhase::RollingBack | RolloutPhase::RolledBack);
+        let keeps_policy = before.update_policy == spec.update_policy || known.phase == RolloutPhase::Probation;
+        let is_kept = before.is_same_release(spec) && (has_failed || (keeps_policy && !known.is_idle()));
+        if is_kept {
+            let mut last_good = known.last_good.operated_as(spec);
+            // The default depends on the release's checks.
+            if before.min_healthy_seconds == spec.min_healthy_seconds {
+                last_good.min_healthy_seconds = known.last_good.min_healthy_seconds;
+            }
+            self.set_rollout(name, Rollout { last_good, ..known.clone() });
+        }
+        is_kept
+    }
+
     /// Applies a rollout step that the leader decided.
     pub(in crate::state) fn step_rollout(
         &mut self,
@@ -238,7 +188,11 @@ impl State {
                 if let Some(ReplicaPhase::Updating(UpdateStart { prior_restarts, .. })) =
                     self.instances.get(&id).map(Instance::replica_phase)
                 {
-                    self.set_replica_phase(&id, ReplicaPhase::Ready { prior_restarts });
+                    let restarts = self.instances[&id].placement.as_ref().map_or(0, |placement| placement.restarts);
+                    let has_probation =
+                        rollout.phase == RolloutPhase::Progressing && self.level() >= Some(RELEASES_SINCE);
+                    let probation = has_probation.then_some(Probation { since: at, restarts });
+                    self.set_replica_phase(&id, ReplicaPhase::Ready { prior_restarts, probation });
                 }
             }
             RolloutStep::Fail { replica, why } => {
@@ -259,6 +213,7 @@ impl State {
                 self.record_rollout_event(name, RolloutEvent::RolledBack);
                 self.set_rollout(name, Rollout { phase: RolloutPhase::RolledBack, ..rollout });
             }
+            RolloutStep::End if rollout.phase == RolloutPhase::Probation => self.end_probation(name),
             RolloutStep::End => self.finish_rollout(name),
         }
         Ok(Reply::Done)
@@ -324,7 +279,7 @@ impl State {
         if self.rollouts.get(&id.vm).is_none_or(|rollout| rollout.phase != RolloutPhase::OnRestart) {
             return;
         }
-        self.set_replica_phase(id, ReplicaPhase::Ready { prior_restarts: 0 });
+        self.set_replica_phase(id, ReplicaPhase::Ready { prior_restarts: 0, probation: None });
         let Some(spec) = self.vm(&id.vm).map(|vm| vm.spec) else { return };
         let is_updated = |(id, one): (&InstanceId, &Instance)| {
             let is_as_declared = |placement: &Placement| placement.matches_spec(id, &spec);
@@ -336,16 +291,28 @@ impl State {
     }
 
     fn finish_rollout(&mut self, name: &VmName) {
-        let now = self.vm(name).map(|vm| vm.spec.runners);
+        let (Some(vm), Some(finished)) = (self.vm(name), self.rollouts.remove(name)) else { return };
+        self.dirty.rollouts.insert(name.clone());
         // A change that was reverted mid-rollout leaves no different runner to roll back to.
-        if let Some(finished) =
-            self.rollouts.remove(name).filter(|finished| now.as_ref() != Some(&finished.last_good.runners))
-        {
+        if vm.spec.runners != finished.last_good.runners {
             self.set_previous_spec(name, &finished.last_good);
         }
-        self.dirty.rollouts.insert(name.clone());
-        self.reset_replica_phases(name, false);
+        let has_probation = self.instances_of(name).any(|(_, instance)| instance.replica_phase().probation().is_some());
+        if has_probation && vm.spec.probation_ms() > 0 && !vm.spec.is_same_release(&finished.last_good) {
+            self.set_rollout(name, Rollout { phase: RolloutPhase::Probation, ..finished });
+        } else {
+            self.reset_replica_phases(name, false);
+        }
         self.record_rollout_event(name, RolloutEvent::Completed);
+    }
+
+    /// Deletes the rollout of a VM if it is on probation.
+    fn end_probation(&mut self, name: &VmName) {
+        if self.rollouts.get(name).is_some_and(|rollout| rollout.phase == RolloutPhase::Probation) {
+            self.rollouts.remove(name);
+            self.dirty.rollouts.insert(name.clone());
+            self.reset_replica_phases(name, false);
+        }
     }
 
     fn set_previous_spec(&mut self, name: &VmName, spec: &VmSpec) {

@@ -195,7 +195,7 @@ impl VmHeader<'_> {
     }
 }
 
-fn key_of(runner: &str) -> RunnerKey {
+pub(super) fn key_of(runner: &str) -> RunnerKey {
     Hash::of(runner.as_bytes()).half()
 }
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use blixard_cluster::server;
 use blixard_core::command::InstancePhase;
-use blixard_core::schedule::{Capacity, PlacementChange, UnfitReason};
+use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason};
 use blixard_core::state::{Instance, Owner, Placement, State, Vm};
 use blixard_core::types::{Exit, InstanceId, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
@@ -12,7 +13,7 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 
-use super::{addresses, failover, is_about_to_be_placed, nodes, pending_reason};
+use super::{addresses, failover, is_about_to_be_placed, maintenance, pending_reason};
 
 /// A page of instances, ordered by name.
 #[derive(Default)]
@@ -28,12 +29,14 @@ pub fn page(state: &State, after: Option<&InstanceId>, has_budget: impl Fn(usize
     let capacity = Capacity::new(state);
     let reserved = state.reserved_addresses();
     let mut reasons = Reasons::default();
+    let mut drains = DrainWaits::new(state, server::now().into());
     let mut page = Page::default();
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     for (id, inner) in state.instances().range::<InstanceId, _>((from, Bound::Unbounded)) {
         let mut shown = instance(state, id, inner);
         explain_pending(state, &capacity, id, &mut shown, &mut reasons);
         page.problems.extend(problem_of(&shown));
+        page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
         page.problems.extend(network_problem(state, id, inner));
         page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
@@ -51,6 +54,7 @@ pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> 
     const BATCH_SIZE: usize = 16;
     let before = known.len();
     let capacity = Capacity::new(state);
+    let mut drains = DrainWaits::new(state, server::now().into());
     // A name can be both: `web-0` is the first instance of `web`, and may also be a VM.
     let (vm, one) = (name.parse::<VmName>().ok(), name.parse::<InstanceId>().ok());
     let one = one.iter().filter_map(|id| state.instances().get_key_value(id));
@@ -67,6 +71,7 @@ pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> 
         let verdicts = verdicts.collect();
         let mut instance = instance(state, id, inner);
         explain_pending(state, &capacity, id, &mut instance, &mut Reasons::default());
+        explain_drain(state, &mut drains, id, &mut instance);
         let placement = inner.placement.as_deref();
         let failover = failover::explained(state, placement, state.declaring_vm(id).map(|vm| vm.spec).as_ref());
         proto::Explained { instance: Some(instance), verdicts, failover }
@@ -137,7 +142,6 @@ fn shown_state(
     if placement.stopping && inner.target_node() == Some(placement.node) {
         return (shown, placement.phase_since, "restarting on the same host".to_owned());
     }
-    let reason = if reason.is_empty() { nodes::drain_reason(state, id, placement).unwrap_or_default() } else { reason };
     (shown, placement.phase_since, reason)
 }
 
@@ -174,8 +178,8 @@ fn shown_exit(exit: Exit, message: String) -> (InstanceState, String) {
 }
 
 /// Cached pending reasons, each with whether placement is imminent. All replicas of a VM share one, unless volumes tie
-/// them to different nodes.
-type Reasons = BTreeMap<(VmName, Option<NodeId>), (String, bool)>;
+/// them to different nodes or a replica cannot start anywhere.
+type Reasons = BTreeMap<(VmName, Option<NodeId>, Option<u16>), (String, bool)>;
 
 /// Fills in the reason of a pending instance.
 fn explain_pending(
@@ -189,12 +193,28 @@ fn explain_pending(
         return;
     }
     let Some(spec) = state.desired_spec(id) else { return };
-    let (reason, is_imminent) = reasons.entry((id.vm.clone(), state.volumes_on(id))).or_insert_with(|| {
+    let key = (id.vm.clone(), state.volumes_on(id), state.start_blocker(id, &spec).map(|_| id.replica));
+    let (reason, is_imminent) = reasons.entry(key).or_insert_with(|| {
         let verdicts = capacity.explain(state, id, &spec);
         (pending_reason(state, &verdicts), is_about_to_be_placed(state, &verdicts))
     });
     instance.reason.clone_from(reason);
     instance.about_to_be_placed = Some(*is_imminent);
+}
+
+/// Fills in why an instance has not left a draining node, and returns a problem if that needs an operator.
+fn explain_drain(
+    state: &State,
+    drains: &mut DrainWaits<'_>,
+    id: &InstanceId,
+    shown: &mut proto::Instance,
+) -> Option<Problem> {
+    let node = state.instances().get(id)?.placement.as_ref()?.node;
+    let (reason, problem) = maintenance::drain(state, id, node, drains.of(id)?);
+    if shown.reason.is_empty() {
+        shown.reason = reason;
+    }
+    problem
 }
 
 /// Returns a problem if an instance should be running but is not. A hint in its reason replaces the general hint.
@@ -226,6 +246,10 @@ fn outdated_problem(state: &State, capacity: &Capacity, id: &InstanceId, inner: 
             format!("change the configuration or the hosts; `blixard explain {id}` shows each host's reason"),
         )
     };
+    // An active rollout reports this itself.
+    if let Some(user) = state.runner_user(id, &spec).filter(|_| state.update_start(id).is_none()) {
+        return Some(blocked(format!("its new runner is still in use by {user}")));
+    }
     let obstacle = match capacity.change(state, id, placement, &spec)? {
         PlacementChange::Blocked(obstacle) => obstacle,
         PlacementChange::Move(obstacle) if !obstacle.evicts() => {

@@ -1,9 +1,8 @@
 //! The node view for status.
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::schedule::eviction_blocker;
-use blixard_core::state::{Absence, Node, Placement, State};
-use blixard_core::types::{InstanceId, NodeId};
+use blixard_core::state::{Absence, Node, State};
+use blixard_core::types::NodeId;
 use blixard_proto::api as proto;
 use blixard_proto::state::{Label as _, MemberRole};
 
@@ -48,11 +47,4 @@ pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) 
         epoch: member.lease.epoch.0,
         out_of_sync: state.consistency_check().is_some_and(|check| check.diverged.contains_key(&id)),
     }
-}
-
-/// Returns why an instance is still on a node that is being drained.
-pub fn drain_reason(state: &State, id: &InstanceId, placement: &Placement) -> Option<String> {
-    // Check the node first, because few of the instances are on a draining node.
-    let other = state.is_evacuating(placement.node).then(|| eviction_blocker(state, id))??;
-    Some(format!("will move off {} once {other} is running", state.name_of(placement.node)))
 }

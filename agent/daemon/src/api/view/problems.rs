@@ -7,7 +7,7 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
 use super::redundancy::{self, Servers};
-use super::{absent_names, failover, renewal_label, rollouts, secret, volumes};
+use super::{absent_names, failover, maintenance, renewal_label, secret, volumes};
 
 pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -25,8 +25,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(rotating(state));
     problems.extend(absent(state));
     problems.extend(secret::problems(state));
-    problems.extend(rollouts::problems(state));
-    problems.extend(rollouts::halted_reboots(state));
+    problems.extend(maintenance::halted_reboots(state));
     problems.extend(volumes::late_backups(state, server::now()));
     problems.extend(volumes::unsaved_files(state));
     problems.extend(pending_manifests(state));

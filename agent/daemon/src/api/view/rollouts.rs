@@ -1,6 +1,6 @@
-//! Views of rollouts and rolling reboots, and the problems of those that need an operator.
+//! Views of rollouts, and the problems of those that need an operator.
 
-use blixard_core::schedule::reboots::{missing_server, missing_vm};
+use blixard_core::schedule::{Capacity, Clock, RolloutWait, rollout_wait};
 use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
 use blixard_core::types::{InstanceId, VmName};
 use blixard_proto::api::{self as proto, Problem};
@@ -8,60 +8,78 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::Label as _;
 
 use super::count;
+use super::maintenance::shortfall_text;
 
-pub fn rollouts(state: &State) -> Vec<proto::Rollout> {
+/// Returns the unfinished rollouts, and a problem for each that has failed or cannot continue.
+pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Problem>) {
+    let (capacity, mut problems) = (Capacity::new(state), Vec::new());
     let shown = |(vm, rollout): (&VmName, &Rollout)| {
         let replicas = state.replicas(vm);
         let ready = |(id, instance): &(&InstanceId, &Instance)| {
             usize::from(id.replica) < replicas && matches!(instance.replica_phase(), ReplicaPhase::Ready { .. })
         };
+        let wait = rollout_wait(state, &capacity, vm, clock).map(|wait| describe(state, vm, &wait));
+        let (waiting_for, hint) = wait.unwrap_or_default();
+        let is_blocked = rollout.reason.is_empty() && hint.is_some();
+        problems.extend(failure(vm, rollout));
+        problems.extend(hint.map(|hint| {
+            let operation = if rollout.phase == RolloutPhase::RollingBack { "rollback" } else { "update" };
+            let message = format!("the {operation} of {vm} is waiting for {waiting_for}");
+            Problem::new(ProblemCode::UpdateWaiting, Subject::Vm(vm.as_str()), message, hint)
+        }));
         proto::Rollout {
             vm: vm.to_string(),
             state: rollout.phase.label().to_owned(),
             replicas: count(replicas),
             ready: count(state.instances_of(vm).filter(ready).count()),
             since: rollout.started_at.0,
-            reason: rollout.reason.clone(),
+            reason: if is_blocked { format!("waiting for {waiting_for}") } else { rollout.reason.clone() },
+            waiting_for,
         }
     };
-    state.rollouts().map(shown).collect()
+    (state.rollouts().map(shown).collect(), problems)
 }
 
-/// Returns the progress of a rolling reboot. Only the leader knows whether a server is lagging, so that is ignored.
-pub fn reboots(state: &State) -> Option<proto::Reboots> {
-    let reboots = state.rolling_reboot()?;
-    let awaits = || missing_server(state, |_| true).or_else(|| missing_vm(state)).filter(|_| reboots.current.is_none());
-    Some(proto::Reboots {
-        now: reboots.current.map(|node| state.name_of(node)).unwrap_or_default(),
-        left: reboots.pending.iter().map(|node| state.name_of(*node)).collect(),
-        reason: reboots.halted.clone().or_else(awaits).unwrap_or_default(),
-        halted: reboots.halted.is_some(),
-    })
+/// Returns what a rollout is waiting for, and a next step unless the wait is part of its normal progress.
+fn describe(state: &State, vm: &VmName, wait: &RolloutWait) -> (String, Option<String>) {
+    let explain = |id| Some(format!("see `blixard explain {id}`"));
+    match wait {
+        RolloutWait::Ready(id) => (format!("{id} to become ready"), None),
+        RolloutWait::Slot(_, node) => (format!("other updates on {}", state.name_of(*node)), None),
+        RolloutWait::Probation => ("the end of the probation".to_owned(), None),
+        RolloutWait::Budget(_, shortfall) => {
+            let hint = format!("see `blixard explain {}`, or lower minAvailable", shortfall.awaited);
+            (shortfall_text(shortfall), (!shortfall.is_temporary).then_some(hint))
+        }
+        RolloutWait::Host(id, node) => {
+            let host = state.name_of(*node);
+            let what = match state.is_alive(*node) {
+                false => "is unreachable",
+                true if state.is_evacuating(*node) => "is being drained",
+                true => "has no lease",
+            };
+            (format!("{host}, the host of {id}, which {what}"), explain(id))
+        }
+        RolloutWait::Placement(id) => (format!("a host that can run {id}"), explain(id)),
+        RolloutWait::Runner(id, user) => (
+            format!("{user} to release the runner of {id}"),
+            Some(format!("update or restart {user}, or give {id} a runner of its own")),
+        ),
+        RolloutWait::VmStopped => (format!("{vm} to be started"), Some(format!("run `blixard vm start {vm}`"))),
+    }
 }
 
-/// Returns a problem if a rolling reboot has halted.
-pub fn halted_reboots(state: &State) -> Option<Problem> {
-    let why = state.rolling_reboot()?.halted.as_ref()?;
-    Some(Problem::new(
-        ProblemCode::RollingRebootHalted,
-        Subject::Cluster,
-        format!("the rolling reboot has halted: {why}"),
-        "resume it with `blixard rollout reboot`, or cancel it with `blixard rollout end`",
-    ))
-}
-
-/// Returns a problem for each VM whose latest declaration failed to roll out.
-pub fn problems(state: &State) -> impl Iterator<Item = Problem> {
-    state.rollouts().filter(|(_, rollout)| !rollout.reason.is_empty()).map(|(vm, Rollout { phase, reason, .. })| {
-        let (code, what, hint) = match phase {
-            RolloutPhase::Halted => (
-                ProblemCode::UpdateHalted,
-                "has halted",
-                format!("run `blixard vm rollback {vm}` to start the previous one on the same volumes"),
-            ),
-            _ => (ProblemCode::UpdateRolledBack, "was rolled back", format!("retry with `blixard vm update {vm}`")),
-        };
-        let message = format!("the update of {vm} {what}: {reason}");
-        Problem::new(code, Subject::Vm(vm.as_str()), message, format!("fix its configuration, or {hint}"))
-    })
+/// Returns a problem if the VM's latest declaration failed to roll out.
+fn failure(vm: &VmName, Rollout { phase, reason, .. }: &Rollout) -> Option<Problem> {
+    let (code, what, hint) = match phase {
+        _ if reason.is_empty() => return None,
+        RolloutPhase::Halted => (
+            ProblemCode::UpdateHalted,
+            "has halted",
+            format!("run `blixard vm rollback {vm}` to start the previous one on the same volumes"),
+        ),
+        _ => (ProblemCode::UpdateRolledBack, "was rolled back", format!("retry with `blixard vm update {vm}`")),
+    };
+    let message = format!("the update of {vm} {what}: {reason}");
+    Some(Problem::new(code, Subject::Vm(vm.as_str()), message, format!("fix its configuration, or {hint}")))
 }

@@ -124,7 +124,7 @@ fn a_rebooted_host_loses_its_lease_but_keeps_its_placements() {
     assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 1, "nothing of it changes now");
     let place = Command::Place { instance: id("a-0"), node: NodeId(1), generation: crate::types::Generation(2) };
     assert_refused(&fixture.decide(place), &["node1", "not armed"]);
-    let go = Command::Move { instance: id("c-0"), to: NodeId(1), abandon_volumes: false };
+    let go = Command::Move { instance: id("c-0"), to: NodeId(1), abandon_volumes: false, force: false };
     assert_refused(&fixture.propose(go.clone()), &["node1 has no lease", "c-0", "blixard status"]);
     assert_eq!(fixture.arm(1), Reply::Done);
     assert_eq!(fixture.propose(go), Reply::Done);
@@ -197,7 +197,7 @@ fn the_failover_mode_changes_only_with_a_fresh_placement() {
     assert_eq!(fixture.node_of("a-0"), Some(1), "so its node has to be back");
     fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: true });
     fixture.arm(1);
-    fixture.propose(Command::Move { instance: id("a-0"), to: NodeId(2), abandon_volumes: false });
+    fixture.propose(Command::Move { instance: id("a-0"), to: NodeId(2), abandon_volumes: false, force: false });
     fixture.report("a-0", InstancePhase::Stopped);
     fixture.settle();
     assert_eq!((fixture.node_of("a-0"), failover_of(&fixture, "a-0")), (Some(2), Failover::Automatic));
@@ -281,7 +281,7 @@ fn a_finished_instance_of_an_ended_epoch_is_stopped_moved_and_updated_without_a_
     let (dead, abandon_volumes) = (false, false);
     let drain = Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes };
     let leave = Command::RemoveNode { node, dead, abandon_volumes };
-    let go = Command::Move { instance, to: NodeId(3), abandon_volumes };
+    let go = Command::Move { instance, to: NodeId(3), abandon_volumes, force: false };
     let say = |command: Command| move |fixture: &mut Fixture| fixture.propose(command.clone());
     for is_armed in [true, false] {
         let done: [Case<'_>; 5] = [

@@ -77,7 +77,12 @@ fn volumes_outlive_a_declaration_without_them() {
     fixture.run();
     let kept = fixture.state.retained_volumes(&id("db-0")).map(|home| home.node);
     assert_eq!((fixture.state.volumes_on(&id("db-0")), kept), (None, Some(NodeId(home))));
-    fixture.propose(Command::Move { instance: id("db-0"), to: NodeId(home % 3 + 1), abandon_volumes: false });
+    fixture.propose(Command::Move {
+        instance: id("db-0"),
+        to: NodeId(home % 3 + 1),
+        abandon_volumes: false,
+        force: false,
+    });
     fixture.report("db-0", InstancePhase::Stopped);
     fixture.declare(&[("db", with_volume())]);
     fixture.run();
@@ -88,7 +93,7 @@ fn volumes_outlive_a_declaration_without_them() {
 fn abandoned_volumes_are_set_aside_and_never_reused() {
     let (mut fixture, home) = running();
     let (other, first) = (home % 3 + 1, since(&fixture));
-    let go = |to| Command::Move { instance: id("db-0"), to: NodeId(to), abandon_volumes: true };
+    let go = |to| Command::Move { instance: id("db-0"), to: NodeId(to), abandon_volumes: true, force: false };
     assert_eq!(fixture.propose(go(other)), Reply::Done);
     assert!(fixture.state.directories_on(NodeId(home))[0].abandoned);
     report(&mut fixture, home, &[("db-0", first)]);
@@ -108,7 +113,7 @@ fn abandoned_volumes_are_set_aside_and_never_reused() {
 fn abandoning_volumes_recreates_an_instance_on_the_same_node() {
     let (mut fixture, home) = running();
     let first = since(&fixture);
-    let go = |abandon_volumes| Command::Move { instance: id("db-0"), to: NodeId(home), abandon_volumes };
+    let go = |abandon_volumes| Command::Move { instance: id("db-0"), to: NodeId(home), abandon_volumes, force: false };
     assert_refused(&fixture.propose(go(false)), &["is already on"]);
     assert_eq!(fixture.propose(go(true)), Reply::Done);
     fixture.report("db-0", InstancePhase::Stopped);

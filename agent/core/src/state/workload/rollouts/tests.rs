@@ -27,7 +27,7 @@ fn versions(fixture: &Fixture) -> Vec<String> {
 }
 
 fn phase(fixture: &Fixture) -> Option<RolloutPhase> {
-    fixture.state.rollouts.get(&name()).map(|rollout| rollout.phase)
+    fixture.state.rollouts().find(|(vm, _)| **vm == name()).map(|(_, rollout)| rollout.phase)
 }
 
 fn name() -> VmName {
@@ -61,6 +61,7 @@ fn replicas_are_replaced_one_after_the_other_each_ready_before_the_next() {
     }
     fixture.settle();
     assert_eq!(phase(&fixture), None);
+    fixture.run_after(300);
     assert!(fixture.state.instances().values().all(|instance| instance.replica_phase() == ReplicaPhase::Pending));
 }
 
@@ -201,7 +202,7 @@ fn manual_and_on_restart_policies_wait_for_a_user() {
     for expected in [["c", "b"], ["c", "c"]] {
         let next = format!("web-{}", expected.iter().rposition(|version| *version == "c").unwrap());
         fixture.run();
-        assert_eq!(fixture.propose(Command::Restart { instance: id(&next) }), Reply::Done);
+        assert_eq!(fixture.propose(Command::Restart { instance: id(&next), force: false }), Reply::Done);
         fixture.report(&next, InstancePhase::Stopped);
         fixture.run();
         assert_eq!(versions(&fixture), expected);
@@ -307,7 +308,7 @@ fn an_update_that_fits_on_no_host_is_rolled_back() {
 #[test]
 fn an_unplaced_replica_does_not_block_the_update_of_the_others() {
     let mut fixture = Fixture::of_nodes(1);
-    let of = |version: &str| VmSpec { vcpus: 2, ..self::version(version, 3) };
+    let of = |version: &str| VmSpec { vcpus: 2, min_available: Some(1), ..self::version(version, 3) };
     fixture.declare(&[("web", of("a"))]);
     fixture.run();
     fixture.declare(&[("web", of("b"))]);
@@ -351,18 +352,6 @@ fn a_replica_that_cannot_be_updated_on_its_node_neither_fails_nor_blocks_the_rol
 }
 
 #[test]
-fn a_ready_replica_that_later_becomes_unready_causes_no_rollback() {
-    let mut fixture = running(&version("a", 3));
-    fixture.declare(&[("web", version("b", 3))]);
-    fixture.run();
-    fixture.settle();
-    fixture.report("web-0", InstancePhase::Unready);
-    let later = Timestamp(fixture.later().0 + 20 * 60 * 1000);
-    let decisions = crate::schedule::schedule(&fixture.state, later);
-    assert!(decisions.iter().all(|decision| !format!("{decision:?}").contains("Fail")), "{decisions:?}");
-}
-
-#[test]
 fn a_halted_rollout_does_not_block_other_updates_on_its_host() {
     let mut fixture = Fixture::of_nodes(1);
     let with_volume = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 1) };
@@ -391,7 +380,7 @@ fn a_restarted_instance_keeps_its_capacity_while_others_wait() {
     fixture.declare(&[("web", VmSpec { vcpus: 4, ..version("a", 1) })]);
     fixture.run();
     fixture.declare(&[("web", VmSpec { vcpus: 4, ..version("a", 1) }), ("aaa", VmSpec { vcpus: 4, ..vm("aaa", 1) })]);
-    fixture.propose(Command::Restart { instance: id("web-0") });
+    fixture.propose(Command::Restart { instance: id("web-0"), force: false });
     fixture.report("web-0", InstancePhase::Stopped);
     fixture.run();
     assert_eq!((fixture.node_of("web-0"), fixture.node_of("aaa-0")), (Some(1), None));

@@ -1,0 +1,115 @@
+//! The leader's checks before it appends a command that stops or starts an instance.
+//!
+//! A check of the budget is valid only for the state that the command will be applied to. The leader therefore delays
+//! such a command while the log has an unapplied entry that concerns the same VM. `apply` does not check the budget,
+//! because everything that it computes is part of the stored format.
+
+use std::collections::BTreeMap;
+
+use super::budget::Budget;
+use super::{Capacity, Clock, PlacementChange};
+use crate::command::Command;
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::types::{InstanceId, Level, VmName};
+
+/// The feature level from which moves and restarts respect the budget. Earlier levels cannot express `force`.
+pub const BUDGETED_REQUESTS_SINCE: Level = Level(7);
+
+/// The log indexes of the leader's unapplied entries that change what may be stopped.
+#[derive(Clone, Debug, Default)]
+pub struct InFlight {
+    vms: BTreeMap<VmName, u64>,
+    /// The last entry that may concern any VM.
+    all: Option<u64>,
+}
+
+impl InFlight {
+    /// Records that `command` was appended at `index`.
+    pub fn record(&mut self, index: u64, command: &Command) {
+        match command {
+            Command::PutVm { name, .. }
+            | Command::SetVmRunning { name, .. }
+            | Command::RemoveVm { name }
+            | Command::ControlRollout { vm: name, .. } => _ = self.vms.insert(name.clone(), index),
+            Command::OfferManifest { .. }
+            | Command::AcceptManifest { .. }
+            | Command::RollBackManifest { .. }
+            | Command::SetAvailability { .. }
+            | Command::RemoveNode { .. }
+            | Command::BeginReboots { .. }
+            | Command::HaltReboots { .. }
+            | Command::RebootNode { .. }
+            | Command::AcceptDowntime { .. } => self.all = Some(index),
+            _ => self.vms.extend(checked_vm(command).map(|vm| (vm.clone(), index))),
+        }
+    }
+
+    /// Forgets the entries up to `applied`.
+    pub fn settle(&mut self, applied: u64) {
+        self.vms.retain(|_, index| *index > applied);
+        self.all = self.all.filter(|index| *index > applied);
+    }
+
+    /// Returns whether `command` must wait until earlier entries are applied.
+    pub fn delays(&self, command: &Command) -> bool {
+        match command {
+            Command::RebootNode { .. } | Command::HaltReboots { why: Some(_) } => self.all.is_some(),
+            _ => checked_vm(command).is_some_and(|vm| self.all.is_some() || self.vms.contains_key(vm)),
+        }
+    }
+}
+
+/// Returns the VM whose state the leader examines before it appends `command`.
+fn checked_vm(command: &Command) -> Option<&VmName> {
+    match command {
+        Command::Place { instance, .. }
+        | Command::Unplace { instance, .. }
+        | Command::Move { instance, .. }
+        | Command::Restart { instance, .. } => Some(&instance.vm),
+        Command::StepRollout { vm, .. } => Some(vm),
+        _ => None,
+    }
+}
+
+/// Checks a user's request to move or restart an instance. Other commands pass.
+///
+/// # Errors
+/// The stop would exceed the disruption budget, or the instance could not start again.
+pub fn check_request(state: &State, command: &Command, clock: Clock) -> Result<(), Refusal> {
+    let (Command::Move { instance, force: false, .. } | Command::Restart { instance, force: false }) = command else {
+        return Ok(());
+    };
+    if state.level() < Some(BUDGETED_REQUESTS_SINCE) {
+        return Ok(());
+    }
+    let (instance, is_restart) = (instance.clone(), matches!(command, Command::Restart { .. }));
+    if would_stay_down(state, &instance, is_restart) {
+        return Err(Refusal::WouldStayDown { instance });
+    }
+    Budget::new(state, clock).check(&instance).map_err(|shortfall| {
+        let (ready, min_available, awaited) = (shortfall.ready, shortfall.min_available, shortfall.awaited);
+        if shortfall.is_temporary {
+            Refusal::ReplicaWarmingUp { instance, awaited }
+        } else {
+            Refusal::BelowMinAvailable { instance, ready, min_available, awaited }
+        }
+    })
+}
+
+/// Returns whether an instance runs an earlier spec, and could not start with the one that it would get.
+fn would_stay_down(state: &State, id: &InstanceId, is_restart: bool) -> bool {
+    let placement = state.instances().get(id).and_then(|instance| instance.placement.as_deref());
+    let (Some(placement), Some(spec)) = (placement, state.desired_spec(id)) else { return false };
+    let capacity = Capacity::new(state);
+    // A move has its own check of the target.
+    let fits = !is_restart
+        || match capacity.change(state, id, placement, &spec) {
+            Some(PlacementChange::Blocked(_)) => false,
+            Some(PlacementChange::Move(unfit)) if !unfit.evicts() => {
+                capacity.explain_if_infeasible(state, id, &spec).is_none()
+            }
+            _ => true,
+        };
+    !fits || state.start_blocker(id, &spec).is_some()
+}

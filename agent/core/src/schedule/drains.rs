@@ -1,0 +1,77 @@
+//! Evictions from nodes that are drained, rebooted or removed.
+//!
+//! One instance per node stops at a time: first those that are down anyway, last those that will stay down. An instance
+//! that must wait does not hold up the others. An instance that no other node can run stops only if an operator has
+//! accepted its downtime; see [`drain_plan`](super::drain_plan).
+
+use super::Clock;
+use super::budget::{Budget, Shortfall};
+use super::host_selection::{InfeasibleCache, Search};
+use crate::command::Command;
+use crate::state::{Placement, State};
+use crate::types::{InstanceId, NodeId};
+
+/// Why an instance stays on a node that is being drained.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum DrainWait {
+    Budget(Shortfall),
+    /// No other node can run the instance, and no plan has announced that.
+    NoHost,
+}
+
+/// Returns the next eviction from `node`, if one is allowed now.
+pub(super) fn next_eviction(search: &mut Search<'_>, budget: &mut Budget<'_>, node: NodeId) -> Option<Command> {
+    let state = search.state;
+    let placed = state.placed_on(node).filter_map(|id| Some((id, state.instances().get(id)?.placement.as_deref()?)));
+    let mut placed: Vec<_> = placed.collect();
+    if placed.iter().any(|(_, placement)| placement.stopping) {
+        return None;
+    }
+    placed.sort_by_cached_key(|(id, _)| (!budget.is_down(id), state.accepts_downtime(node, &id.vm)));
+    let (id, placement) = placed.into_iter().find(|(id, placement)| check(search, budget, id, placement).is_ok())?;
+    budget.take(id).ok()?;
+    Some(Command::Unplace { instance: id.clone(), generation: placement.unit.generation })
+}
+
+/// Checks whether an instance may be evicted now, and reserves its capacity on another node.
+fn check(
+    search: &mut Search<'_>,
+    budget: &mut Budget<'_>,
+    id: &InstanceId,
+    placement: &Placement,
+) -> Result<(), DrainWait> {
+    budget.check(id).map_err(DrainWait::Budget)?;
+    let may_stop = placement.is_finished()
+        || search.for_leaving(id).is_some()
+        || search.state.accepts_downtime(placement.node, &id.vm);
+    if may_stop { Ok(()) } else { Err(DrainWait::NoHost) }
+}
+
+/// Explains why instances stay on draining nodes. It examines each VM only once.
+pub struct DrainWaits<'a> {
+    state: &'a State,
+    budget: Budget<'a>,
+    search: Option<Search<'a>>,
+}
+
+impl<'a> DrainWaits<'a> {
+    pub fn new(state: &'a State, clock: Clock) -> Self {
+        Self { state, budget: Budget::new(state, clock), search: None }
+    }
+
+    /// Returns why an instance cannot be evicted from its node now, or `None` if it can or need not be.
+    pub fn of(&mut self, id: &InstanceId) -> Option<DrainWait> {
+        let state = self.state;
+        let placement = state.instances().get(id)?.placement.as_deref()?;
+        if placement.stopping || !state.is_evacuating(placement.node) || !state.is_alive(placement.node) {
+            return None;
+        }
+        let search = self.search.get_or_insert_with(|| {
+            let mut search = Search::new(state, InfeasibleCache::new());
+            // Reserving for other moves would scan all instances, for each page of a status.
+            search.ignore_other_moves();
+            search
+        });
+        check(search, &mut self.budget, id, placement).err()
+    }
+}

@@ -1,0 +1,141 @@
+//! Detects that a release has failed on one of the replicas that were updated to it.
+
+use super::{PLACEMENT_TIMEOUT_MS, Rollouts};
+use crate::command::InstancePhase;
+use crate::manifest::VmSpec;
+use crate::schedule::{Capacity, PlacementChange};
+use crate::state::{Instance, Placement, ReplicaPhase, RolloutPhase, UpdateStart};
+use crate::types::{InstanceId, Timestamp};
+
+/// An instance that exits this many times after its update fails the rollout.
+const MAX_EXITS: u32 = 3;
+/// Timeout for an instance to become ready. Most of it allows for fetching the runner.
+const READY_TIMEOUT_MS: u64 = 30 * 60 * 1000;
+/// An instance that is unready for this long during its update fails the rollout.
+const UNREADY_TIMEOUT_MS: u64 = 30 * 1000;
+/// The same for an instance on probation. It is longer, because a service that the guest needs may be restarting.
+const PROBATION_UNREADY_TIMEOUT_MS: u64 = 2 * 60 * 1000;
+
+impl Rollouts<'_> {
+    /// Returns why an instance has failed to become or stay ready with `spec`, once that is certain.
+    pub(super) fn failure(
+        &self,
+        capacity: &Capacity,
+        (id, instance): (&InstanceId, &Instance),
+        spec: &VmSpec,
+        phase: RolloutPhase,
+    ) -> Option<String> {
+        let (start, prior_restarts) = match instance.replica_phase() {
+            ReplicaPhase::Updating(start) => (Some(start), start.prior_restarts),
+            ReplicaPhase::Ready { prior_restarts, .. } => (None, prior_restarts),
+            ReplicaPhase::Pending | ReplicaPhase::PendingNoRollback => return None,
+        };
+        let placement = instance.placement.as_deref();
+        let Some(placement) = placement.filter(|placement| placement.matches_spec(id, spec)) else {
+            let fits_nowhere = self.fits_nowhere(capacity, (id, instance), spec, start?);
+            return fits_nowhere.then(|| "does not fit on any host".to_owned());
+        };
+        if placement.stopping || !self.state.is_alive(placement.node) {
+            return None;
+        }
+        let is_on_probation = changed_on_probation(instance, placement, spec);
+        if phase == RolloutPhase::Probation && !is_on_probation {
+            return None;
+        }
+        let exits = placement.restarts.saturating_sub(prior_restarts);
+        let has_restarted =
+            instance.replica_phase().probation().is_some_and(|probation| placement.restarts > probation.restarts);
+        let crash = instance.last_exit().filter(|exit| is_on_probation && has_restarted && !exit.is_success());
+        match (placement.phase, crash) {
+            (InstancePhase::Ended(exit), _) if placement.is_finished() && !exit.is_success() => {
+                Some(format!("failed: {exit}"))
+            }
+            _ if exits >= MAX_EXITS => Some(format!("exited {exits} times")),
+            (_, Some(exit)) => Some(format!("crashed soon after it became ready: {exit}")),
+            _ => self.timeout(placement, spec, start, is_on_probation),
+        }
+    }
+
+    /// Returns whether an instance's probation has yet to end, or to reach a verdict.
+    pub(super) fn is_on_probation(&self, instance: &Instance, spec: &VmSpec) -> bool {
+        let is_unready = instance.placement.as_deref().is_some_and(|placement| {
+            placement.phase == InstancePhase::Unready
+                && self.state.is_alive(placement.node)
+                && self.clock.elapsed_ms(placement.phase_since) < PROBATION_UNREADY_TIMEOUT_MS
+                && changed_on_probation(instance, placement, spec)
+        });
+        let probation = instance.replica_phase().probation();
+        is_unready || probation.is_some_and(|probation| self.clock.elapsed_ms(probation.since) < spec.probation_ms())
+    }
+
+    /// Returns whether the search for a host has timed out. An instance that is still placed keeps running unchanged.
+    fn fits_nowhere(
+        &self,
+        capacity: &Capacity,
+        (id, instance): (&InstanceId, &Instance),
+        spec: &VmSpec,
+        start: UpdateStart,
+    ) -> bool {
+        let state = self.state;
+        let needs_host = || match instance.placement.as_deref() {
+            // An instance that is tied to one node waits for that node indefinitely.
+            None => {
+                start.was_placed && state.required_node(id, spec).is_none() && instance.final_exit(id, spec).is_none()
+            }
+            Some(placement) => {
+                let change = capacity.change(state, id, placement, spec);
+                !placement.stopping && matches!(change, Some(PlacementChange::Move(unfit)) if !unfit.evicts())
+            }
+        };
+        self.clock.elapsed_ms(start.at) >= PLACEMENT_TIMEOUT_MS
+            && needs_host()
+            && state.runner_user(id, spec).is_none()
+            && capacity.explain_if_infeasible(state, id, spec).is_some()
+    }
+
+    /// Returns why an instance that has the new spec has not been ready for too long.
+    fn timeout(
+        &self,
+        placement: &Placement,
+        spec: &VmSpec,
+        start: Option<UpdateStart>,
+        is_on_probation: bool,
+    ) -> Option<String> {
+        // Time before the instance's update, or during which its host was unreachable, does not count.
+        let reachable = self.state.node_liveness(placement.node).map(|liveness| liveness.since);
+        let elapsed_ms = |since: Timestamp| {
+            let all = [Some(since), reachable, start.map(|start| start.at)].into_iter().flatten();
+            all.map(|since| self.clock.elapsed_ms(since)).min().unwrap_or_default()
+        };
+        // A VM that declares a long start or stop is not rolled back for using that time.
+        let declared = [spec.start_timeout_seconds, spec.stop_timeout_seconds].into_iter().flatten();
+        let ready_ms = READY_TIMEOUT_MS + declared.map(|seconds| u64::from(seconds.get()) * 1000).sum::<u64>();
+        let message = &placement.message;
+        match placement.phase {
+            InstancePhase::Running | InstancePhase::Paused | InstancePhase::Stopped => None,
+            _ if placement.is_finished() => None,
+            InstancePhase::Unready => {
+                let timeout_ms = match start {
+                    Some(_) => UNREADY_TIMEOUT_MS,
+                    None if is_on_probation => PROBATION_UNREADY_TIMEOUT_MS,
+                    None => ready_ms,
+                };
+                // A check that flaps never stays in one phase for long.
+                let is_late = start.is_some() && elapsed_ms(placement.placed_at) >= ready_ms;
+                (is_late || elapsed_ms(placement.phase_since) >= timeout_ms).then(|| format!("is not ready: {message}"))
+            }
+            InstancePhase::Starting | InstancePhase::Ended(_) => {
+                let since = if start.is_some() { placement.placed_at } else { placement.phase_since };
+                let colon = if message.is_empty() { "" } else { ": " };
+                (elapsed_ms(since) >= ready_ms)
+                    .then(|| format!("was not ready after {} minutes{colon}{message}", ready_ms / 60_000))
+            }
+        }
+    }
+}
+
+/// Returns whether the instance's last change of phase, or its last restart, was before the end of its probation.
+fn changed_on_probation(instance: &Instance, placement: &Placement, spec: &VmSpec) -> bool {
+    let probation = instance.replica_phase().probation();
+    probation.is_some_and(|probation| placement.phase_since.0.saturating_sub(probation.since.0) < spec.probation_ms())
+}

@@ -1,0 +1,95 @@
+//! Decisions about placed instances that must change, move or leave their node.
+
+use std::collections::BTreeSet;
+
+use super::budget::Budget;
+use super::host_selection::Search;
+use super::{Clock, PlacementChange, drains, may_change, next, spread};
+use crate::command::Command;
+use crate::state::State;
+use crate::types::{InstanceId, NodeId, VmName};
+
+/// The longest chain of instances that wait for each other's runners that is examined for a cycle.
+const MAX_RUNNER_CYCLE: usize = 64;
+
+/// The voluntary stops of one slice.
+pub(super) struct Stops<'a> {
+    budget: Budget<'a>,
+    /// The draining nodes whose next eviction is decided.
+    drained: BTreeSet<NodeId>,
+    /// The VMs of which an instance moves for a better spread.
+    spread: BTreeSet<VmName>,
+}
+
+impl<'a> Stops<'a> {
+    pub fn new(state: &'a State, clock: Clock) -> Self {
+        Self { budget: Budget::new(state, clock), drained: BTreeSet::new(), spread: BTreeSet::new() }
+    }
+
+    /// Returns the decision for a placed instance that differs from its declaration or must leave its node.
+    pub fn change(&mut self, search: &mut Search<'_>, id: &InstanceId) -> Option<Command> {
+        let state = search.state;
+        let instance = state.instances().get(id)?;
+        let placement = instance.placement.as_ref()?;
+        let (node, unplace) =
+            (placement.node, Command::Unplace { instance: id.clone(), generation: placement.unit.generation });
+        if state.is_evacuating(node) {
+            if !state.is_alive(node) {
+                return state.has_outlived_its_epoch(placement).then_some(unplace);
+            }
+            return self.drained.insert(node).then(|| drains::next_eviction(search, &mut self.budget, node))?;
+        }
+        if instance.should_move_for_crash_loop() && state.is_alive(node) && self.may_move(search, id) {
+            return Some(unplace);
+        }
+        let spec = state.desired_spec(id)?;
+        match search.capacity.change(state, id, placement, &spec)? {
+            PlacementChange::Blocked(_) => None,
+            _ if state.awaits_update(id) => None,
+            _ if state.has_outlived_its_epoch(placement) => Some(unplace),
+            _ if !state.is_alive(node) => None,
+            _ if state.runner_user(id, &spec).is_some() => self.breaks_runner_cycle(state, id).then_some(unplace),
+            // Do not stop an instance for a change that no node has capacity for.
+            PlacementChange::Move(_) => self.may_move(search, id).then_some(unplace),
+            _ if !may_change(state, placement) => None,
+            PlacementChange::Restart if !search.claim_runner(id, &spec) || self.budget.take(id).is_err() => None,
+            PlacementChange::Restart | PlacementChange::InPlace => {
+                let request = spec.request(placement.sizing_level);
+                search.take(node, placement.reserved.max(request).saturating_sub(placement.reserved));
+                Some(Command::Place { instance: id.clone(), node, generation: next(instance.generation) })
+            }
+        }
+    }
+
+    /// Returns the decision for a provisionally placed instance.
+    pub fn spread(&mut self, search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
+        if self.spread.contains(&id.vm) || search.state.is_outdated(id) {
+            return None;
+        }
+        let decision = spread::next_move(search, &mut self.budget, id, clock)?;
+        self.spread.insert(id.vm.clone());
+        Some(decision)
+    }
+
+    /// Returns whether the budget allows a stop and another node can run the instance. If so, both are reserved.
+    fn may_move(&mut self, search: &mut Search<'_>, id: &InstanceId) -> bool {
+        self.budget.check(id).is_ok() && search.for_leaving(id).is_some() && self.budget.take(id).is_ok()
+    }
+
+    /// Returns whether an instance should stop because instances that exchange their runners wait for each other.
+    ///
+    /// The first instance of the cycle stops, and stays down until all the others have restarted. So the budget must
+    /// allow all of these stops.
+    fn breaks_runner_cycle(&mut self, state: &State, id: &InstanceId) -> bool {
+        let mut cycle = vec![id.clone()];
+        while let Some(waiting) = cycle.last().filter(|waiting| *waiting >= id && cycle.len() <= MAX_RUNNER_CYCLE) {
+            let spec = state.desired_spec(waiting).filter(|_| state.is_outdated(waiting));
+            match spec.and_then(|spec| state.runner_user(waiting, &spec)) {
+                Some(user) if user == *id => return self.budget.take_all(&cycle),
+                Some(user) => cycle.push(user),
+                None => break,
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,70 @@
+//! The downtime that an operator has accepted for a drain or a rolling reboot.
+//!
+//! The plan of such an operation names the VMs that will be down because no other host can run them. The cluster may
+//! change after the plan was shown, so the scheduler leaves only those VMs down; see `schedule::drains`.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
+use crate::state::cluster::nodes::not_a_member;
+use crate::types::{Level, NodeId, VmName};
+
+/// The feature level from which accepted downtime is recorded. At earlier levels, a drain stops every instance.
+pub const ACCEPTED_DOWNTIME_SINCE: Level = Level(7);
+
+/// The VMs that a drain may leave down.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Downtime {
+    #[default]
+    None,
+    Vms(BTreeSet<VmName>),
+    /// The host is shutting down, so its instances stop in any case.
+    All,
+}
+
+impl Downtime {
+    fn includes(&self, vm: &VmName) -> bool {
+        match self {
+            Self::None => false,
+            Self::Vms(vms) => vms.contains(vm),
+            Self::All => true,
+        }
+    }
+}
+
+impl State {
+    /// Returns whether the drain of `node` may stop instances of `vm` that no other node can run.
+    pub fn accepts_downtime(&self, node: NodeId, vm: &VmName) -> bool {
+        let reboots = self.rolling_reboot.as_ref().filter(|reboots| reboots.current == Some(node));
+        self.level() < Some(ACCEPTED_DOWNTIME_SINCE)
+            || self.nodes.get(&node).is_some_and(|member| member.accepted_downtime.includes(vm))
+            || reboots.is_some_and(|reboots| reboots.accepted_downtime.includes(vm))
+    }
+
+    /// Records the accepted downtime of the drain of `node`, or of the rolling reboot. It replaces that of an earlier
+    /// plan. If the operation has ended meanwhile, nothing is recorded.
+    pub(in crate::state) fn accept_downtime(
+        &mut self,
+        node: Option<NodeId>,
+        downtime: &Downtime,
+    ) -> Result<Reply, Refusal> {
+        let Some(node) = node else {
+            if let Some(reboots) = &mut self.rolling_reboot {
+                reboots.accepted_downtime.clone_from(downtime);
+                self.dirty.rolling_reboot = true;
+            }
+            return Ok(Reply::Done);
+        };
+        let is_evacuating = self.is_evacuating(node);
+        let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
+        if is_evacuating && member.accepted_downtime != Downtime::All {
+            member.accepted_downtime.clone_from(downtime);
+            self.dirty.nodes.insert(node);
+        }
+        Ok(Reply::Done)
+    }
+}

@@ -1,0 +1,69 @@
+//! Starts drains and rolling reboots, and records which VMs they may leave down.
+
+use std::collections::BTreeSet;
+
+use blixard_core::command::Command;
+use blixard_core::schedule::drain_plan;
+use blixard_core::state::{ACCEPTED_DOWNTIME_SINCE, Downtime, State};
+use blixard_core::types::NodeId;
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use super::{Api, parse};
+
+impl Api {
+    pub(super) async fn start_reboots(&self, request: proto::BeginRebootsRequest) -> Result<u64, Status> {
+        let mut nodes = BTreeSet::new();
+        for name in &request.nodes {
+            nodes.insert(self.find_node(name).await?);
+        }
+        let (nodes, affected) = self.read(|state, _| {
+            let reboots = state.rolling_reboot();
+            let remaining = reboots.into_iter().flat_map(|reboots| reboots.pending.iter().chain(&reboots.current));
+            let mut affected: BTreeSet<NodeId> = remaining.chain(&nodes).copied().collect();
+            // Below level 7, `apply` would queue all nodes again.
+            let repeats = nodes.is_empty() && state.level() < Some(ACCEPTED_DOWNTIME_SINCE);
+            let nodes = if repeats { affected.clone() } else { nodes };
+            if affected.is_empty() {
+                affected.extend(state.nodes().keys());
+            }
+            (nodes, affected)
+        })?;
+        let downtime = self.planned_downtime(None, &affected, false)?;
+        self.change_with_downtime(Command::BeginReboots { nodes }, None, downtime).await
+    }
+
+    /// Returns the VMs that the client's plan leaves down. For a client that shows no plan, the current plan applies.
+    pub(super) fn planned_downtime(
+        &self,
+        shown: Option<&[String]>,
+        nodes: &BTreeSet<NodeId>,
+        abandon_volumes: bool,
+    ) -> Result<Downtime, Status> {
+        let current = |state: &State| {
+            let outcomes = nodes.iter().flat_map(|node| drain_plan(state, *node, abandon_volumes));
+            outcomes.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect()
+        };
+        let vms: BTreeSet<_> = match shown {
+            Some(names) => names.iter().map(|name| parse(name)).collect::<Result<_, _>>()?,
+            None => self.read(|state, _| current(state))?,
+        };
+        Ok(if vms.is_empty() { Downtime::None } else { Downtime::Vms(vms) })
+    }
+
+    /// Applies `command`, which starts the drain of `node` or a rolling reboot, and then accepts its downtime. Until
+    /// then, the drain leaves no VM down.
+    pub(super) async fn change_with_downtime(
+        &self,
+        command: Command,
+        node: Option<NodeId>,
+        downtime: Downtime,
+    ) -> Result<u64, Status> {
+        let index = self.change(command).await?;
+        let is_recorded = self.read(|state, _| state.level() >= Some(ACCEPTED_DOWNTIME_SINCE))?;
+        if is_recorded && downtime != Downtime::None {
+            return self.change(Command::AcceptDowntime { node, downtime }).await;
+        }
+        Ok(index)
+    }
+}

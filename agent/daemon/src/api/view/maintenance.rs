@@ -1,0 +1,86 @@
+//! What drains and rolling reboots are waiting for, and the problems of those that need an operator.
+
+use blixard_core::schedule::reboots::{self, RebootWait};
+use blixard_core::schedule::{Clock, DrainWait, Shortfall};
+use blixard_core::state::State;
+use blixard_core::types::{Availability, InstanceId, NodeId};
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+
+/// Returns the object of "waiting for", for a stop that the disruption budget does not allow.
+pub fn shortfall_text(Shortfall { ready, min_available, awaited, is_temporary }: &Shortfall) -> String {
+    if *is_temporary {
+        return format!("{awaited} to run for minHealthySeconds");
+    }
+    format!("{awaited} to become ready (minAvailable is {min_available}, and only {ready} would be ready)")
+}
+
+/// Returns why an instance is still on the draining `node`, and a problem if the drain cannot continue.
+pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (String, Option<Problem>) {
+    let host = state.name_of(node);
+    let (what, hint) = match wait {
+        DrainWait::Budget(shortfall) => {
+            let awaited = &shortfall.awaited;
+            let hint = format!("see `blixard explain {awaited}`, or lower minAvailable");
+            (shortfall_text(&shortfall), (!shortfall.is_temporary).then_some(hint))
+        }
+        DrainWait::NoHost => {
+            let hint = format!(
+                "see `blixard explain {id}`, or run `blixard {}` again to accept that the VM will be down",
+                drain_command(state, node)
+            );
+            ("another host that can run it".to_owned(), Some(hint))
+        }
+    };
+    let problem = hint.map(|hint| {
+        let message = format!("{id} cannot leave {host}: it is waiting for {what}");
+        Problem::new(ProblemCode::DrainBlocked, Subject::Instance(&id.to_string()), message, hint)
+    });
+    (format!("will leave {host}; waiting for {what}"), problem)
+}
+
+/// Returns the command that started the drain of `node`.
+fn drain_command(state: &State, node: NodeId) -> String {
+    let host = state.name_of(node);
+    match state.nodes().get(&node) {
+        Some(member) if member.leaving => format!("node remove {host}"),
+        _ if state.rolling_reboot().is_some_and(|reboots| reboots.current == Some(node)) => "rollout reboot".to_owned(),
+        Some(member) if member.availability == Availability::Rebooting => format!("node drain {host} --until-boot"),
+        _ => format!("node drain {host}"),
+    }
+}
+
+/// Returns the progress of a rolling reboot.
+pub fn reboots(state: &State, clock: Clock) -> Option<proto::Reboots> {
+    let reboots = state.rolling_reboot()?;
+    let wait = reboots::wait(state, clock).and_then(|wait| match wait {
+        RebootWait::Server(node) if state.is_alive(node) => {
+            Some(format!("server {} is shutting down", state.name_of(node)))
+        }
+        RebootWait::Server(node) => Some(format!("server {} is unreachable", state.name_of(node))),
+        RebootWait::Instance(id) => Some(format!("{id} is not ready yet")),
+        RebootWait::Removal(node) => Some(format!("{} is being removed", state.name_of(node))),
+        RebootWait::Drain(node) => {
+            let task = state.tasks_on(node).next().filter(|_| state.placed_on(node).next().is_none());
+            task.map(|task| format!("{task} is still running"))
+        }
+        RebootWait::Boot(_) => None,
+    });
+    Some(proto::Reboots {
+        now: reboots.current.map(|node| state.name_of(node)).unwrap_or_default(),
+        left: reboots.pending.iter().map(|node| state.name_of(*node)).collect(),
+        reason: reboots.halted.clone().or(wait).unwrap_or_default(),
+        halted: reboots.halted.is_some(),
+    })
+}
+
+/// Returns a problem if a rolling reboot has halted.
+pub fn halted_reboots(state: &State) -> Option<Problem> {
+    let why = state.rolling_reboot()?.halted.as_ref()?;
+    Some(Problem::new(
+        ProblemCode::RollingRebootHalted,
+        Subject::Cluster,
+        format!("the rolling reboot has halted: {why}"),
+        "resume it with `blixard rollout reboot`, or cancel it with `blixard rollout end`",
+    ))
+}
