@@ -1,0 +1,128 @@
+//! One history: a healthy cluster, some overlapping operations and faults, and then time to recover.
+
+use std::sync::LazyLock;
+
+use blixard_core::command::Command;
+use blixard_core::manifest::UpdatePolicy;
+use blixard_core::types::Availability;
+use blixard_testkit::random::Random;
+
+use super::invariants::{Counts, Invariant};
+use super::mutations::Mutation;
+use super::releases::{Declaration, NAMES, Release};
+use super::world::World;
+
+/// Longer than every timeout of an operation, also if a jump of the clock has doubled it.
+const REST_MS: u64 = 2 * 3_600_000;
+/// A history with more steps does not come to rest.
+const MAX_STEPS: u32 = 20_000;
+
+/// The clusters from which histories start, with all VMs ready.
+static STARTS: LazyLock<Vec<World>> = LazyLock::new(|| {
+    let start = |seed| {
+        let random = &mut Random::new(seed);
+        let mut world = World::new(random.between(3, 4), [0, 8].map(|runners| Declaration::random(random, runners)));
+        world.come_to_rest(random);
+        world.declare();
+        world.come_to_rest(random);
+        world.advance_to(world.now + 60_000);
+        world.check_converged();
+        world.checker.counts = Counts::default();
+        world
+    };
+    (0..256).map(start).collect()
+});
+
+/// Runs the history of `seed`. The result has the first violation, if there was one.
+pub fn simulate(seed: u64, mutation: Mutation, traces: bool) -> World {
+    let random = &mut Random::new(seed);
+    let mut world = STARTS[random.index(STARTS.len())].clone();
+    (world.mutation, world.trace) = (mutation, traces.then(|| format!("{:?}\n", world.declared)));
+    world.checker.ignores_retries = mutation == Mutation::RetriesAfterAnyChange;
+    for _ in 0..random.between(2, 8) {
+        world.disturb(random);
+        match random.below(10) {
+            0..3 => (0..random.below(6)).for_each(|_| _ = world.act(random)),
+            3..7 => world.run_for(random.between(100, 12_000), random),
+            7..9 => world.run_for(random.between(12_000, 120_000), random),
+            _ => world.run_for(random.between(120_000, 3_000_000), random),
+        }
+    }
+    world.come_to_rest(random);
+    world.check_waits();
+    if random.percent(20) {
+        world.repair(random);
+        world.check_converged();
+        if random.percent(50) {
+            world.restart_all_hosts(random);
+            world.check_converged();
+            world.check_spread();
+        }
+    }
+    world
+}
+
+impl World {
+    fn run_for(&mut self, duration_ms: u64, random: &mut Random) {
+        let end = self.now + duration_ms;
+        self.run(random, |world| {
+            let next = world.next_timer().into_iter().chain(world.next_poll()).fold(end, u64::min);
+            (world.now < end).then_some(next)
+        });
+    }
+
+    fn come_to_rest(&mut self, random: &mut Random) {
+        self.run(random, |world| {
+            let poll = world.next_poll().filter(|_| world.idle_ms() < REST_MS);
+            world.next_timer().into_iter().chain(poll).min()
+        });
+    }
+
+    /// Runs until `next` returns no time to advance to.
+    fn run(&mut self, random: &mut Random, next: impl Fn(&mut Self) -> Option<u64>) {
+        for _ in 0..MAX_STEPS {
+            if self.checker.violation.is_some() {
+                return;
+            }
+            if !self.act(random) {
+                let Some(at) = next(self) else { return };
+                self.advance_to(at);
+            }
+        }
+        self.checker.require(false, Invariant::Progress, || "the cluster does not come to rest".to_owned());
+    }
+
+    /// Removes every cause for which an operation may wait, and declares good releases.
+    fn repair(&mut self, random: &mut Random) {
+        self.note(|| "repair".to_owned());
+        self.append(Command::HaltReboots { why: None });
+        for node in self.hosts.iter().map(|host| host.id).collect::<Vec<_>>() {
+            self.set_availability(node, Availability::Active);
+        }
+        for name in NAMES.iter() {
+            self.append(Command::SetVmRunning { name: name.clone(), running: true });
+        }
+        self.come_to_rest(random);
+        for (declared, runners) in self.declared.iter_mut().zip([16, 17]) {
+            (declared.release, declared.policy) = (Release::new(runners), UpdatePolicy::Rolling);
+        }
+        self.declare();
+        self.come_to_rest(random);
+    }
+
+    /// Cuts the power of all hosts, or shuts them down together. They return one after another.
+    fn restart_all_hosts(&mut self, random: &mut Random) {
+        self.checker.counts.power_cycles += 1;
+        if random.percent(50) {
+            for node in self.hosts.iter().map(|host| host.id).collect::<Vec<_>>() {
+                self.begin_shutdown(node);
+                self.run_for(random.below(1_500), random);
+            }
+            self.run_for(random.below(8_000), random);
+        }
+        for host in 0..self.hosts.len() {
+            self.power_off(host, 30_000 + random.one_of(&[0, 2_000, 50_000, 900_000]).unwrap());
+        }
+        self.come_to_rest(random);
+    }
+}

@@ -1,0 +1,237 @@
+//! A simulated host: its guests, and an agent that runs the real reconciler.
+
+use std::collections::BTreeMap;
+
+use blixard_core::command::{Command, NodeInfo};
+use blixard_core::reconcile::{self, KnownAttempts, UnitChange};
+use blixard_core::state::State;
+use blixard_core::types::{Exit, Failover, Hash, Hypervisor, InstanceId, Level, NodeId, NodeRole, Nonce, Resources};
+use blixard_core::unit::{ExitRecord, Observed, ObservedVm, UnitPhase, Unready, VmUnit};
+
+use super::releases::{Behaviour, CPUS};
+
+const BOOT_MS: u64 = 3_000;
+const SLOW_BOOT_MS: u64 = 90_000;
+const STOP_MS: u64 = 2_000;
+/// How long a guest that fails later serves first.
+const LIFETIME_MS: u64 = 35_000;
+/// A guest that has exited this often stays in its backoff, so that histories come to rest.
+const MAX_RESTARTS: u32 = 3;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stage {
+    Booting,
+    Serving,
+    Unready,
+    Backoff,
+    Stopping,
+}
+
+#[derive(Clone, Debug)]
+pub struct Guest {
+    pub unit: VmUnit,
+    pub stage: Stage,
+    /// When the stage ends by itself.
+    pub until: Option<u64>,
+    /// Since when the guest passes its check or, without one, its hypervisor runs.
+    pub up_since: Option<u64>,
+    pub restarts: u32,
+    last_exit: Option<ExitRecord>,
+}
+
+impl Guest {
+    fn new(unit: VmUnit, now: u64) -> Self {
+        let mut guest = Self { unit, stage: Stage::Booting, until: None, up_since: None, restarts: 0, last_exit: None };
+        guest.boot(now);
+        guest
+    }
+
+    fn boot(&mut self, now: u64) {
+        let takes = match Behaviour::of(&self.unit.runner) {
+            Behaviour::BootsSlowly => Some(SLOW_BOOT_MS),
+            Behaviour::NeverReady => None,
+            _ => Some(BOOT_MS),
+        };
+        (self.stage, self.until) = (Stage::Booting, takes.map(|ms| now + ms));
+        self.up_since = self.unit.ready.is_none().then_some(now);
+    }
+
+    pub fn crash(&mut self, now: u64) {
+        self.restarts += 1;
+        self.last_exit = Some(ExitRecord { generation: self.unit.generation, exit: Exit::Exited(1) });
+        let is_broken = matches!(Behaviour::of(&self.unit.runner), Behaviour::CrashesAtBoot | Behaviour::CrashesLater);
+        let retries = !is_broken || self.restarts < MAX_RESTARTS;
+        (self.stage, self.until, self.up_since) = (Stage::Backoff, retries.then_some(now + 1_000), None);
+    }
+
+    /// Ends the current stage. Returns whether the guest still exists.
+    fn advance(&mut self, now: u64) -> bool {
+        match (self.stage, Behaviour::of(&self.unit.runner)) {
+            (Stage::Stopping, _) => return false,
+            (Stage::Backoff, _) => self.boot(now),
+            (Stage::Booting, Behaviour::CrashesAtBoot) | (Stage::Serving, Behaviour::CrashesLater) => self.crash(now),
+            (Stage::Booting, behaviour) => {
+                let fails = matches!(behaviour, Behaviour::CrashesLater | Behaviour::TurnsUnready);
+                (self.stage, self.until) = (Stage::Serving, fails.then_some(now + LIFETIME_MS));
+                self.up_since.get_or_insert(now);
+            }
+            (Stage::Serving | Stage::Unready, _) => {
+                (self.stage, self.until) = (Stage::Unready, None);
+                self.up_since = self.up_since.filter(|_| self.unit.ready.is_none());
+            }
+        }
+        true
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Host {
+    pub id: NodeId,
+    /// When the host boots, if it is down.
+    pub down_until: Option<u64>,
+    /// When the agent starts again, if it is restarting.
+    pub agent_down_until: Option<u64>,
+    pub guests: BTreeMap<InstanceId, Guest>,
+    /// Whether the agent has something to look at.
+    pub is_dirty: bool,
+    /// Whether one of the agent's commands is in the log and not yet applied.
+    pub is_waiting: bool,
+    boots: u8,
+    /// Changes whenever the fence loses its lease.
+    nonce: u8,
+}
+
+/// What an agent does after one pass.
+#[expect(clippy::large_enum_variant, reason = "the value is consumed at once")]
+pub enum AgentStep {
+    Idle,
+    Propose(Command),
+    Reboot,
+}
+
+impl Host {
+    pub fn new(id: NodeId) -> Self {
+        let guests = BTreeMap::new();
+        Self {
+            id,
+            down_until: None,
+            agent_down_until: None,
+            guests,
+            is_dirty: true,
+            is_waiting: false,
+            boots: 0,
+            nonce: 0,
+        }
+    }
+
+    /// The first three hosts are servers.
+    pub fn role(id: NodeId) -> NodeRole {
+        if id.0 <= 3 { NodeRole::Server } else { NodeRole::Worker }
+    }
+
+    pub fn is_up(&self) -> bool {
+        self.down_until.is_none()
+    }
+
+    pub fn can_act(&self) -> bool {
+        self.is_dirty && !self.is_waiting && self.is_up() && self.agent_down_until.is_none()
+    }
+
+    pub fn power_off(&mut self, until: u64) {
+        self.guests.clear();
+        (self.down_until, self.agent_down_until, self.boots) = (Some(until), None, self.boots + 1);
+        self.lose_lease();
+    }
+
+    pub fn lose_lease(&mut self) {
+        self.guests.retain(|_, guest| guest.unit.failover == Failover::Manual);
+        (self.nonce, self.is_dirty) = (self.nonce + 1, true);
+    }
+
+    pub fn next_timer(&self) -> Option<u64> {
+        self.guests.values().filter_map(|guest| guest.until).chain(self.down_until).chain(self.agent_down_until).min()
+    }
+
+    pub fn advance(&mut self, now: u64) {
+        self.is_dirty |= self.next_timer().is_some_and(|at| at <= now);
+        self.down_until.take_if(|at| *at <= now);
+        self.agent_down_until.take_if(|at| *at <= now);
+        self.guests.retain(|_, guest| guest.until.is_none_or(|at| at > now) || guest.advance(now));
+    }
+
+    /// Runs one pass of the agent. `checks_quorum` is false only for a mutation.
+    pub fn run_agent(&mut self, state: &State, now: u64, checks_quorum: bool) -> AgentStep {
+        self.is_dirty = false;
+        let (node, Some(member)) = (self.id, state.nodes().get(&self.id)) else { return AgentStep::Idle };
+        let (boot, nonce) = (Hash::from_bytes([self.boots; 32]), Nonce([self.nonce; 16]));
+        if member.boot != Some(boot) || !state.is_alive(node) {
+            let resources = Resources { cpus: CPUS, memory_mib: 4096, disk_mib: 4096 };
+            let worker = NodeInfo { hypervisors: vec![Hypervisor::Qemu], ..NodeInfo::new(resources, "x86_64-linux") };
+            let (address, understands, role) = (member.address.clone(), Level::NEWEST, Self::role(node));
+            return AgentStep::Propose(Command::RegisterNode {
+                node,
+                address,
+                understands,
+                role,
+                worker,
+                secrets: None,
+                boot,
+            });
+        }
+        if member.lease.arming().is_none_or(|arming| arming.nonce != nonce) {
+            self.guests.retain(|_, guest| guest.unit.failover == Failover::Manual);
+            return AgentStep::Propose(Command::Arm { node, expected: member.lease.epoch, nonce, machine: None });
+        }
+        let attempts = KnownAttempts::default();
+        let observed = Observed { armed: Some(member.lease.epoch), ..self.observe() };
+        for action in reconcile::reconcile(node, state, &observed, &attempts) {
+            self.perform(action.change, now);
+        }
+        let skips_check =
+            || !checks_quorum && state.is_reboot_requested(node) && state.is_empty(node) && self.guests.is_empty();
+        if reconcile::should_reboot(node, state, &observed) || skips_check() {
+            return AgentStep::Reboot;
+        }
+        // As on a real host, the report describes the units from before the actions.
+        let (vms, tasks) = reconcile::report(node, state, &observed, &attempts);
+        if vms.is_empty() { AgentStep::Idle } else { AgentStep::Propose(Command::Report { node, vms, tasks }) }
+    }
+
+    fn perform(&mut self, change: UnitChange, now: u64) {
+        match change {
+            UnitChange::StopVm(id) => {
+                if let Some(guest) = self.guests.get_mut(&id).filter(|guest| guest.stage != Stage::Stopping) {
+                    (guest.stage, guest.until, guest.up_since) = (Stage::Stopping, Some(now + STOP_MS), None);
+                }
+            }
+            UnitChange::StartVm(unit, ..) if !self.guests.contains_key(&unit.instance) => {
+                self.guests.insert(unit.instance.clone(), Guest::new(unit, now));
+                self.is_dirty = true;
+            }
+            UnitChange::UpdateVm(unit, _) => {
+                let guest = self.guests.get_mut(&unit.instance).expect("only a running unit is updated");
+                guest.unit = unit;
+                self.is_dirty = true;
+            }
+            _ => {}
+        }
+    }
+
+    fn observe(&self) -> Observed {
+        let mut observed = Observed::default();
+        for (id, guest) in &self.guests {
+            let phase = match guest.stage {
+                Stage::Stopping => UnitPhase::Stopping,
+                Stage::Backoff => UnitPhase::Starting,
+                _ => UnitPhase::Running,
+            };
+            if phase == UnitPhase::Running && guest.up_since.is_none() {
+                let unready = Unready { why: "no response".to_owned(), was_ready: guest.stage == Stage::Unready };
+                observed.unready.insert(id.clone(), unready);
+            }
+            let (installed, restarts, last_exit) = (Some(guest.unit.clone()), guest.restarts, guest.last_exit);
+            observed.vms.insert(id.clone(), ObservedVm { phase, installed, restarts, last_exit });
+        }
+        observed
+    }
+}

@@ -1,0 +1,124 @@
+//! Mutations: bugs injected into single components, each of which the simulation must detect.
+
+use std::borrow::Cow;
+
+use blixard_core::command::{Command, Entry, RolloutStep};
+use blixard_core::state::{RolloutPhase, StartBlocker, State};
+use blixard_core::types::Generation;
+
+use super::history::simulate;
+use super::invariants::{Invariant, free_cpus, placement};
+
+/// The number of histories within which each mutation must be detected.
+const SEEDS: u64 = 20_000;
+
+/// An injected bug.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mutation {
+    None,
+    /// A jump of the wall clock makes a replica ready.
+    TrustsWallClock,
+    /// The leader checks the budget against a state that lacks entries which it has appended.
+    IgnoresUnappliedEntries,
+    /// Moves and restarts bypass the budget.
+    SkipsRequestCheck,
+    /// A drain may leave any VM down, whatever its plan said.
+    AcceptsAnyDowntime,
+    /// A host reboots as soon as it is empty.
+    RebootsWithoutQuorumCheck,
+    /// Resuming a rolling reboot queues all hosts again.
+    ResumesWithAllHosts,
+    /// The leader decides only when the state changes.
+    HasNoTimers,
+    /// A crash after the end of a rollout is ignored.
+    IgnoresProbation,
+    /// Any change of a declaration retries a failed release.
+    RetriesAfterAnyChange,
+    /// An instance is placed although another one uses its runner.
+    IgnoresRunnerUsers,
+    /// Provisional placements stay.
+    NeverSpreads,
+}
+
+impl Mutation {
+    /// Injects a bug into the effect of an entry.
+    pub fn change_entry<'a>(self, state: &State, entry: &'a Entry) -> Cow<'a, Entry> {
+        match (self, &entry.command) {
+            (Self::ResumesWithAllHosts, Command::BeginReboots { nodes }) if nodes.is_empty() => {
+                let command = Command::BeginReboots { nodes: state.nodes().keys().copied().collect() };
+                Cow::Owned(Entry { command, ..entry.clone() })
+            }
+            _ => Cow::Borrowed(entry),
+        }
+    }
+
+    /// Injects a bug into the scheduler's decisions.
+    pub fn change_decisions(self, state: &State, decisions: &mut Vec<Command>) {
+        match self {
+            Self::IgnoresProbation => decisions.retain(|decision| {
+                let Command::StepRollout { vm, step: RolloutStep::Fail { .. }, .. } = decision else { return true };
+                state.rollout(vm).is_some_and(|rollout| rollout.phase != RolloutPhase::Probation)
+            }),
+            Self::NeverSpreads => decisions.retain(|decision| {
+                let Command::Unplace { instance, .. } = decision else { return true };
+                state.is_outdated(instance) || placement(state, instance).is_none_or(|placed| !placed.is_provisional)
+            }),
+            Self::IgnoresRunnerUsers if decisions.is_empty() => decisions.extend(place_despite_runner_user(state)),
+            _ => {}
+        }
+    }
+}
+
+fn place_despite_runner_user(state: &State) -> Option<Command> {
+    let is_blocked = |id: &&_| {
+        let blocker =
+            state.desired_spec(id).filter(|spec| spec.vcpus == 1).and_then(|spec| state.start_blocker(id, &spec));
+        matches!(blocker, Some(StartBlocker::RunnerInUse(_))) && state.volumes_on(id).is_none()
+    };
+    let instance = state.unplaced_instances(None).map(|(_, id)| id).find(is_blocked)?.clone();
+    let (node, _) =
+        state.nodes().iter().find(|(id, node)| free_cpus(state, **id) > 0 && node.lease.arming().is_some())?;
+    let generation = Generation(state.instances()[&instance].generation.0 + 1);
+    Some(Command::Place { instance, node: *node, generation })
+}
+
+fn assert_detected(mutation: Mutation, expected: Invariant) {
+    let violates =
+        |seed: u64| simulate(seed, mutation, false).checker.violation.is_some_and(|(found, _)| found == expected);
+    assert!((0..SEEDS).any(violates), "{mutation:?} does not violate {expected:?} in {SEEDS} histories");
+}
+
+#[test]
+fn bugs_in_the_budget_are_detected() {
+    for mutation in [Mutation::TrustsWallClock, Mutation::IgnoresUnappliedEntries, Mutation::SkipsRequestCheck] {
+        assert_detected(mutation, Invariant::MinAvailable);
+    }
+}
+
+#[test]
+fn unannounced_downtime_and_a_lost_quorum_are_detected() {
+    assert_detected(Mutation::AcceptsAnyDowntime, Invariant::AnnouncedDowntime);
+    assert_detected(Mutation::RebootsWithoutQuorumCheck, Invariant::Quorum);
+}
+
+#[test]
+fn operations_that_hang_or_repeat_are_detected() {
+    assert_detected(Mutation::HasNoTimers, Invariant::Progress);
+    assert_detected(Mutation::ResumesWithAllHosts, Invariant::RebootsOnce);
+}
+
+#[test]
+fn a_failed_release_that_stays_or_returns_is_detected() {
+    assert_detected(Mutation::IgnoresProbation, Invariant::Probation);
+    assert_detected(Mutation::RetriesAfterAnyChange, Invariant::StaysAway);
+}
+
+#[test]
+fn a_runner_that_runs_twice_is_detected() {
+    assert_detected(Mutation::IgnoresRunnerUsers, Invariant::RunnerOnce);
+}
+
+#[test]
+fn replicas_that_stay_on_one_host_are_detected() {
+    assert_detected(Mutation::NeverSpreads, Invariant::Spread);
+}

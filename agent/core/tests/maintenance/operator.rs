@@ -1,0 +1,139 @@
+//! The operations and faults of a history.
+
+use std::collections::BTreeSet;
+
+use blixard_core::command::{Command, ManifestOrigin};
+use blixard_core::manifest::Manifest;
+use blixard_core::schedule::drain_plan;
+use blixard_core::state::Downtime;
+use blixard_core::types::{Availability, InstanceId, NodeId, RestartPolicy};
+use blixard_testkit::random::Random;
+
+use super::host::Stage;
+use super::mutations::Mutation;
+use super::releases::{MAX_REPLICAS, NAMES, RELEASES, Release};
+use super::world::World;
+
+const HOUR_MS: i64 = 3_600_000;
+
+impl World {
+    /// Starts one random operation, or injects one fault.
+    pub fn disturb(&mut self, random: &mut Random) {
+        self.checker.counts.operations += 1;
+        let (vm, host) = (random.index(NAMES.len()), random.index(self.hosts.len()));
+        let (name, node) = (NAMES[vm].clone(), self.hosts[host].id);
+        let replica = random.index(self.declared[vm].replicas).try_into().unwrap();
+        let instance = InstanceId { vm: name.clone(), replica };
+        match random.below(100) {
+            0..9 => self.power_off(host, random.one_of(&[10_000, 60_000, 600_000, 4_000_000]).unwrap()),
+            9..13 => self.change_leader(random.index(3)),
+            13..16 => self.hosts[host].agent_down_until = Some(self.now + random.between(500, 2_500)),
+            16..21 => self.jump_clock(random.one_of(&[-720 * HOUR_MS, -HOUR_MS, -40_000, 40_000, HOUR_MS]).unwrap()),
+            21..27 => self.crash_guest(&instance),
+            _ if !self.has_quorum() => {}
+            27..45 => self.update(vm, random),
+            45..54 => self.change_settings(vm, random),
+            54..65 => self.drain(node, Availability::Draining),
+            65..69 => self.set_availability(node, Availability::Active),
+            69..71 => self.set_availability(node, Availability::Cordoned),
+            71..72 if node.0 > 3 => self.remove(node),
+            71..79 => self.reboot(random.percent(30).then_some(node)),
+            79..81 => self.append(Command::HaltReboots { why: None }),
+            81..86 => self.request(Command::Restart { instance, force: random.percent(10) }),
+            86..91 => self.request(Command::Move { instance, to: node, abandon_volumes: false, force: false }),
+            91..97 => self.append(Command::ControlRollout { vm: name, back: random.percent(60) }),
+            _ => self.append(Command::SetVmRunning { name, running: random.percent(60) }),
+        }
+    }
+
+    pub fn declare(&mut self) {
+        let vms = NAMES.iter().cloned().zip(self.declared.iter().map(super::releases::Declaration::spec));
+        let manifest = Manifest::new(vms.collect()).expect("the VMs have different runners");
+        self.append(Command::OfferManifest { manifest, from: ManifestOrigin::User(String::new()) });
+    }
+
+    /// Declares another release. It may use runners that the other VM, or other replicas, still run.
+    fn update(&mut self, vm: usize, random: &mut Random) {
+        let (own, other) = (self.declared[vm].release, self.declared[1 - vm].release);
+        let unused =
+            (1..RELEASES).map(|step| (other.runners + step) % RELEASES).nth(random.index(RELEASES - 1)).unwrap();
+        self.declared[vm].release = Release::new(unused);
+        match random.below(100) {
+            0..10 if unused != own.runners => self.declared[1 - vm].release = Release::new(own.runners),
+            10..15 => (self.declared[vm].release, self.declared[1 - vm].release) = (other, own),
+            15..21 => self.declared[vm].release = Release { is_shifted: !own.is_shifted, ..own },
+            21..26 => self.declared[vm].release.fits = false,
+            26..40 => self.scale(vm, random),
+            _ => {}
+        }
+        self.declare();
+    }
+
+    fn scale(&mut self, vm: usize, random: &mut Random) {
+        let declared = &mut self.declared[vm];
+        declared.replicas = 1 + random.index(MAX_REPLICAS);
+        declared.min_available = declared.min_available.filter(|least| usize::from(*least) < declared.replicas);
+    }
+
+    /// Changes a VM without changing its release.
+    fn change_settings(&mut self, vm: usize, random: &mut Random) {
+        match random.below(3) {
+            0 => self.declared[vm].priority = random.one_of(&[100, 500, 900]).unwrap(),
+            1 => self.declared[vm].restart = random.one_of(&[RestartPolicy::Always, RestartPolicy::OnFailure]).unwrap(),
+            _ => self.scale(vm, random),
+        }
+        self.declare();
+        if self.mutation == Mutation::RetriesAfterAnyChange {
+            self.append(Command::ControlRollout { vm: NAMES[vm].clone(), back: false });
+        }
+    }
+
+    pub fn set_availability(&mut self, node: NodeId, availability: Availability) {
+        self.append(Command::SetAvailability { node, availability, abandon_volumes: false });
+    }
+
+    /// Shows the plan for these nodes, and returns the downtime that it announces.
+    fn show_plan(&mut self, nodes: &[NodeId]) -> Downtime {
+        let outcomes = nodes.iter().flat_map(|node| drain_plan(&self.state, *node, false));
+        let down: BTreeSet<_> = outcomes.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect();
+        self.checker.announce(nodes, &down);
+        if self.mutation == Mutation::AcceptsAnyDowntime { Downtime::All } else { Downtime::Vms(down) }
+    }
+
+    fn drain(&mut self, node: NodeId, availability: Availability) {
+        let downtime = self.show_plan(&[node]);
+        self.set_availability(node, availability);
+        self.append(Command::AcceptDowntime { node: Some(node), downtime });
+    }
+
+    fn remove(&mut self, node: NodeId) {
+        let downtime = self.show_plan(&[node]);
+        self.append(Command::RemoveNode { node, dead: false, abandon_volumes: false });
+        self.append(Command::AcceptDowntime { node: Some(node), downtime });
+    }
+
+    /// Drains a host as its shutdown does.
+    pub fn begin_shutdown(&mut self, node: NodeId) {
+        self.checker.announce(&[node], &NAMES.iter().cloned().collect());
+        self.set_availability(node, Availability::Rebooting);
+        self.append(Command::AcceptDowntime { node: Some(node), downtime: Downtime::All });
+    }
+
+    /// Starts or resumes a rolling reboot.
+    fn reboot(&mut self, only: Option<NodeId>) {
+        let all: Vec<_> = self.hosts.iter().map(|host| host.id).collect();
+        let downtime = self.show_plan(&all);
+        self.append(Command::BeginReboots { nodes: only.into_iter().collect() });
+        self.append(Command::AcceptDowntime { node: None, downtime });
+    }
+
+    fn crash_guest(&mut self, id: &InstanceId) {
+        self.note(|| format!("{id} crashes"));
+        for host in &mut self.hosts {
+            if let Some(guest) = host.guests.get_mut(id).filter(|guest| guest.stage == Stage::Serving) {
+                guest.crash(self.now);
+                host.is_dirty = true;
+            }
+        }
+    }
+}

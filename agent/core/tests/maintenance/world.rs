@@ -1,0 +1,306 @@
+//! The cluster: a log whose entries commit after a delay, a leader, and the hosts.
+
+use std::collections::VecDeque;
+use std::fmt::Write as _;
+
+use blixard_core::command::{Command, Entry, NewNode};
+use blixard_core::schedule::admission::{InFlight, check_request};
+use blixard_core::schedule::{self, Clock, ClockMonitor, Pass, reboots};
+use blixard_core::state::State;
+use blixard_core::types::{ClusterId, Hash, Level, NodeId, Term, Timestamp};
+use blixard_testkit::random::Random;
+
+use super::host::{AgentStep, Host};
+use super::invariants::{Checker, Knowledge};
+use super::mutations::Mutation;
+use super::releases::Declaration;
+
+/// The time from a host's failure until it counts as unreachable, and until its lease has certainly expired.
+const UNREACHABLE_MS: u64 = 3_000;
+const FENCE_MS: u64 = 16_000;
+/// The leader's wall clock at the start, far enough from 0 for any jump back.
+const EPOCH_MS: u64 = 1_000_000_000_000;
+/// A real leader looks every second. Here the interval grows while nothing happens.
+const MIN_POLL_MS: u64 = 7_000;
+
+/// An entry that is appended and not yet applied.
+#[derive(Clone)]
+pub struct Appended {
+    pub entry: Entry,
+    /// What the cluster could know when the entry was appended.
+    pub knowledge: Knowledge,
+    /// The operator's declarations, if the entry is a manifest.
+    pub declared: Option<[Declaration; 2]>,
+}
+
+/// The state of a leader that lasts for one term.
+#[derive(Clone, Default)]
+struct Leader {
+    monitor: ClockMonitor,
+    in_flight: InFlight,
+    /// The index of the last decision, or of the last entry of an earlier term.
+    awaited: u64,
+    /// The index of the last entry of an earlier term.
+    inherited: u64,
+    is_idle: bool,
+}
+
+#[derive(Clone)]
+pub struct World {
+    pub state: State,
+    pub hosts: Vec<Host>,
+    pub declared: [Declaration; 2],
+    pub checker: Checker,
+    pub mutation: Mutation,
+    /// True time, which is also every host's monotonic clock.
+    pub now: u64,
+    /// The leader's wall clock at true time 0.
+    pub wall_offset: u64,
+    pub trace: Option<String>,
+    log: VecDeque<Appended>,
+    applied: u64,
+    term: Term,
+    leader: Leader,
+    had_quorum: bool,
+    /// When each host went down.
+    down_since: Vec<u64>,
+    last_change: u64,
+}
+
+impl World {
+    /// Returns a cluster whose hosts are admitted and have yet to register.
+    pub fn new(hosts: u64, declared: [Declaration; 2]) -> Self {
+        let mut world = Self {
+            state: State::default(),
+            hosts: (1..=hosts).map(|id| Host::new(NodeId(id))).collect(),
+            declared,
+            checker: Checker::new(declared),
+            mutation: Mutation::None,
+            now: 0,
+            wall_offset: EPOCH_MS,
+            trace: None,
+            log: VecDeque::new(),
+            applied: 0,
+            term: Term(1),
+            leader: Leader::default(),
+            had_quorum: true,
+            down_since: (0..hosts).map(|_| 0).collect(),
+            last_change: 0,
+        };
+        let node = |id: u64| NewNode {
+            name: format!("node{id}").parse().unwrap(),
+            address: format!("10.0.0.{id}:7420").parse().unwrap(),
+            key: Hash::of(&id.to_be_bytes()),
+            understands: Level::NEWEST,
+            role: Host::role(NodeId(id)),
+        };
+        let (cluster, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2; 9]);
+        world.append(Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first: node(1), listed_servers: 3 });
+        (2..=hosts).for_each(|id| world.append(Command::Admit(node(id))));
+        while !world.log.is_empty() {
+            world.commit();
+        }
+        world
+    }
+
+    pub fn note(&mut self, text: impl FnOnce() -> String) {
+        if let Some(trace) = &mut self.trace {
+            writeln!(trace, "{:>9} {}", self.now, text()).unwrap();
+        }
+    }
+
+    pub fn has_quorum(&self) -> bool {
+        self.hosts[..3].iter().filter(|host| host.is_up()).count() >= 2
+    }
+
+    pub fn clock(&mut self) -> Clock {
+        let wall = Timestamp(self.wall_offset + self.now);
+        if self.mutation == Mutation::TrustsWallClock { wall.into() } else { self.leader.monitor.read(wall, self.now) }
+    }
+
+    pub fn append(&mut self, command: Command) {
+        let index = self.applied + self.log.len() as u64 + 1;
+        if self.mutation != Mutation::IgnoresUnappliedEntries {
+            self.leader.in_flight.record(index, &command);
+        }
+        let decided_in = command.is_decision().then_some(self.term);
+        if decided_in.is_some() || matches!(command, Command::HaltReboots { why: Some(_) }) {
+            self.leader.awaited = index;
+        }
+        let declared = matches!(command, Command::OfferManifest { .. }).then_some(self.declared);
+        let knowledge = self.checker.knowledge(&self.state, &self.hosts, &command, self.now);
+        let entry = Entry { at: Timestamp(self.wall_offset + self.now), decided_in, request: None, command };
+        self.log.push_back(Appended { entry, knowledge, declared });
+    }
+
+    /// Submits a move or a restart, which the leader checks first.
+    pub fn request(&mut self, command: Command) {
+        while self.applied < self.leader.inherited || self.leader.in_flight.delays(&command) {
+            self.commit();
+        }
+        let clock = self.clock();
+        if self.mutation == Mutation::SkipsRequestCheck || check_request(&self.state, &command, clock).is_ok() {
+            self.append(command);
+        } else {
+            self.checker.counts.refused += 1;
+        }
+    }
+
+    pub fn commit(&mut self) {
+        let appended = self.log.pop_front().expect("the log has an unapplied entry");
+        self.applied += 1;
+        let before = Checker::before(&self.state, &appended.entry.command);
+        let entry = self.mutation.change_entry(&self.state, &appended.entry);
+        let outcome = self.state.apply(self.applied, entry.decided_in.unwrap_or(self.term), &entry);
+        self.leader.in_flight.settle(self.applied);
+        let (refusal, declared) = (outcome.answer.reply.refusal(), appended.declared);
+        self.note(|| match (declared, refusal) {
+            (Some(declared), _) => format!("declare {declared:?}"),
+            (_, Some(why)) => format!("{:?}: refused: {why}", appended.entry.command),
+            _ => format!("{:?}", appended.entry.command),
+        });
+        if refusal.is_none() {
+            self.checker.after(&self.state, &appended, before, self.now);
+        }
+        let sender = appended.entry.command.required_sender();
+        // Any change of a node can change the quorum that a host needs for its reboot.
+        let concerns_all = self.state.rolling_reboot().is_some();
+        for host in &mut self.hosts {
+            host.is_dirty |= concerns_all || sender == Some(host.id) || outcome.nodes.contains(&host.id);
+            host.is_waiting &= sender != Some(host.id);
+        }
+        (self.leader.is_idle, self.last_change) = (false, self.now);
+    }
+
+    /// Elects another leader. Of the unapplied entries, only the first `kept` survive.
+    pub fn change_leader(&mut self, kept: usize) {
+        self.note(|| "another leader".to_owned());
+        self.log.truncate(kept);
+        let inherited = self.applied + self.log.len() as u64;
+        self.leader = Leader { awaited: inherited, inherited, ..Leader::default() };
+        (self.term, self.last_change) = (Term(self.term.0 + 1), self.now);
+        for host in &mut self.hosts {
+            host.is_waiting = self.log.iter().any(|appended| appended.entry.command.required_sender() == Some(host.id));
+            host.is_dirty = true;
+        }
+    }
+
+    pub fn jump_clock(&mut self, by_ms: i64) {
+        self.note(|| format!("the clock jumps by {by_ms} ms"));
+        self.wall_offset = self.wall_offset.checked_add_signed(by_ms).unwrap();
+        (self.leader.is_idle, self.last_change) = (false, self.now);
+        self.checker.forget_probations();
+    }
+
+    pub fn power_off(&mut self, host: usize, for_ms: u64) {
+        self.note(|| format!("node{} is down for {for_ms} ms", host + 1));
+        if self.hosts[host].is_up() {
+            self.down_since[host] = self.now;
+        }
+        self.hosts[host].power_off(self.now + for_ms);
+        if self.had_quorum && !self.has_quorum() {
+            self.had_quorum = false;
+            self.change_leader(0);
+            self.hosts.iter_mut().for_each(Host::lose_lease);
+        }
+    }
+
+    /// Performs one action that takes no time. Returns false if there is none.
+    pub fn act(&mut self, random: &mut Random) -> bool {
+        if !self.has_quorum() {
+            return false;
+        }
+        let hosts = self.hosts.len();
+        let first = random.index(hosts + 2);
+        let is_enabled = |actor: &usize| match self.hosts.get(*actor) {
+            Some(host) => host.can_act(),
+            None if *actor == hosts => !self.log.is_empty(),
+            None => !self.leader.is_idle && self.applied >= self.leader.awaited,
+        };
+        match (first..hosts + 2).chain(0..first).find(is_enabled) {
+            Some(host) if host < hosts => self.run_agent(host, random),
+            Some(actor) if actor == hosts => self.commit(),
+            Some(_) => self.lead(),
+            None => return false,
+        }
+        true
+    }
+
+    fn run_agent(&mut self, host: usize, random: &mut Random) {
+        let checks_quorum = self.mutation != Mutation::RebootsWithoutQuorumCheck;
+        match self.hosts[host].run_agent(&self.state, self.now, checks_quorum) {
+            AgentStep::Idle => {}
+            AgentStep::Propose(command) => {
+                self.hosts[host].is_waiting = true;
+                self.append(command);
+            }
+            AgentStep::Reboot => {
+                self.checker.check_reboot(&self.state, self.hosts[host].id);
+                // Some hosts take so long that the rolling reboot halts.
+                self.power_off(host, if random.percent(10) { 3_000_000 } else { 20_000 });
+            }
+        }
+        self.checker.check_runners(&self.hosts);
+    }
+
+    fn lead(&mut self) {
+        self.leader.is_idle = true;
+        let clock = self.clock();
+        let mut decisions: Vec<_> = (0..self.hosts.len()).filter_map(|host| self.detect_failure(host)).collect();
+        if decisions.is_empty() {
+            let leader = self.hosts.iter().find(|host| host.is_up()).expect("there is a quorum").id;
+            decisions.extend(reboots::next(&self.state, leader, |_| true, clock));
+        }
+        if decisions.is_empty() {
+            decisions = Pass::at(clock).decide(&self.state, usize::MAX);
+            self.mutation.change_decisions(&self.state, &mut decisions);
+            if decisions.is_empty() && self.log.is_empty() {
+                self.checker.check_probations(&self.state);
+            }
+        }
+        decisions.retain(|decision| !self.leader.in_flight.delays(decision));
+        for decision in decisions {
+            self.append(decision);
+        }
+    }
+
+    fn detect_failure(&self, host: usize) -> Option<Command> {
+        let node = self.hosts[host].id;
+        let lease = self.state.nodes().get(&node).filter(|_| !self.hosts[host].is_up())?.lease;
+        match self.now - self.down_since[host] {
+            UNREACHABLE_MS.. if self.state.is_alive(node) => Some(Command::SetNodeAlive { node, alive: false }),
+            FENCE_MS.. => lease.live_arming().map(|_| Command::Fence { node, epoch: lease.epoch }),
+            _ => None,
+        }
+    }
+
+    /// Returns the time of the next timer of a host, a guest or the failure detector.
+    pub fn next_timer(&self) -> Option<u64> {
+        let down = self.hosts.iter().zip(&self.down_since).filter(|(host, _)| !host.is_up());
+        let detections = down.flat_map(|(_, since)| [since + UNREACHABLE_MS, since + FENCE_MS]);
+        self.hosts.iter().filter_map(Host::next_timer).chain(detections.filter(|at| *at > self.now)).min()
+    }
+
+    /// Returns the time of the leader's next periodic pass, if it may have anything to decide.
+    pub fn next_poll(&mut self) -> Option<u64> {
+        let clock = self.clock();
+        let polls = schedule::depends_on_time(&self.state, clock) || self.state.rolling_reboot().is_some();
+        (polls && self.mutation != Mutation::HasNoTimers).then(|| self.now + MIN_POLL_MS.max(2 * self.idle_ms()))
+    }
+
+    /// Returns the time since the last entry, election or jump of the clock.
+    pub fn idle_ms(&self) -> u64 {
+        self.now - self.last_change
+    }
+
+    pub fn advance_to(&mut self, at: u64) {
+        self.now = at;
+        self.hosts.iter_mut().for_each(|host| host.advance(at));
+        if !self.had_quorum && self.has_quorum() {
+            self.had_quorum = true;
+            self.change_leader(0);
+            self.down_since.fill(at);
+        }
+        self.leader.is_idle = false;
+    }
+}
