@@ -49,7 +49,6 @@ mod ticker;
 
 pub use apply::NodeError;
 use assignments::AssignmentWatchers;
-pub use background_apply::BACKGROUND_APPLY_BYTES;
 pub use handle::Handle;
 use heartbeat_relay::WorkerService;
 pub(crate) use input::{AttemptError, Input, Waiter};

@@ -5,6 +5,7 @@ pub mod driver;
 pub mod fence;
 pub mod format;
 pub mod lease;
+pub mod limits;
 pub mod manifest;
 pub mod membership;
 pub mod plan;
@@ -14,6 +15,7 @@ pub mod schedule;
 pub mod state;
 pub mod types;
 pub mod unit;
+pub mod untrusted;
 pub mod upgrade;
 
 /// Hint for a server whose data is unusable. Restoring an old copy is unsafe, because the copy lacks what this host has

@@ -7,6 +7,7 @@ use std::num::NonZeroU16;
 use serde::{Deserialize, Serialize};
 
 use crate::format;
+use crate::limits::{self, Excess};
 use crate::types::{
     Failover, Generation, Hash, HealthCheck, Hypervisor, InstanceId, Labels, Level, Need, NodeName, Priority,
     Resources, RestartPolicy, StorePath, VmName,
@@ -37,13 +38,13 @@ pub use violation::{InvalidField, Violation};
 pub const VERSION: u32 = 1;
 /// Maximum size of a manifest file, in bytes. A manifest must fit in one log entry.
 pub const MAX_BYTES: usize = 4 << 20;
-/// Maximum number of replicas of one VM.
+/// Maximum number of replicas of one VM that `apply` accepts. New input has the lower [`limits::REPLICAS`].
 pub const MAX_REPLICAS: usize = 10_000;
 /// Maximum number of entries in a VM's `uses`, and in its `needs`.
-const MAX_USES: usize = 64;
+pub(crate) const MAX_USES: usize = 64;
 /// Maximum size of one entry in `uses`.
-const MAX_USE_BYTES: usize = 1024;
-const MAX_LABEL_KEY_BYTES: usize = 253;
+pub(crate) const MAX_USE_BYTES: usize = 1024;
+pub(crate) const MAX_LABEL_KEY_BYTES: usize = 253;
 
 /// The feature level from which a resource request includes page tables and hotplug memory.
 const PAGE_TABLES_SINCE: Level = Level(2);
@@ -204,8 +205,14 @@ impl From<InvalidField> for ManifestError {
     }
 }
 
+impl From<Excess> for ManifestError {
+    fn from(excess: Excess) -> Self {
+        Self::Invalid { reason: excess.reason(), path: excess.field }
+    }
+}
+
 impl Manifest {
-    /// Parses and validates a manifest file.
+    /// Parses a manifest file, and checks its limits and validity.
     ///
     /// # Errors
     /// Returns the first error, with its JSON path.
@@ -223,6 +230,7 @@ impl Manifest {
             return Err(ManifestError::Version { found: version.version });
         }
         let manifest: Self = from_json(json)?;
+        limits::check_manifest(&manifest)?;
         manifest.validate()?;
         Ok(manifest)
     }

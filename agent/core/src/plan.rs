@@ -6,7 +6,7 @@ use crate::command::InstancePhase;
 use crate::manifest::{Manifest, Networks, UpdatePolicy, VmDifference, VmSpec};
 use crate::refusal::Refusal;
 use crate::schedule::{Capacity, PlacementChange, UnfitReason};
-use crate::state::{Owner, Placement, State};
+use crate::state::{CachedState, Owner, Placement, State};
 use crate::types::{InstanceId, NodeId, StorePath};
 
 /// The planned change of one instance.
@@ -69,6 +69,7 @@ impl fmt::Display for PlannedChange {
 /// Returns why the manifest would be rejected.
 pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Refusal> {
     state.check_owners(manifest)?;
+    let state = &CachedState::new(state);
     let capacity = Capacity::new(state);
     let mut planned = Vec::new();
     let mut add = |instance: &InstanceId, action, why: String| {
@@ -87,7 +88,7 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
                     }
                 }
                 None => add(&id, PlannedAction::Start, "new instance".to_owned()),
-                Some(before) if before == *spec => {}
+                Some(before) if *before == *spec => {}
                 Some(_) => {
                     add(&id, PlannedAction::Start, "not placed yet, and its declaration changed".to_owned());
                 }
@@ -145,14 +146,18 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
 }
 
 /// Describes a change of a stopped instance that may affect its volumes.
-fn change_while_stopped(state: &State, manifest: &Manifest, id: &InstanceId) -> Option<String> {
+fn change_while_stopped(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId) -> Option<String> {
     volume_declarations(state, manifest, id)?;
     let parts = state.declaring_vm(id)?.spec.differences(manifest.vms.get(&id.vm)?, Some(id.replica));
     Some(format!("{}; takes effect when the stopped VM is started", VmDifference::list(&parts)))
 }
 
 /// Returns the current and the next declaration of an instance that has or gets volumes, if they differ.
-fn volume_declarations(state: &State, manifest: &Manifest, id: &InstanceId) -> Option<[VolumeDeclaration; 2]> {
+fn volume_declarations(
+    state: &CachedState<'_>,
+    manifest: &Manifest,
+    id: &InstanceId,
+) -> Option<[VolumeDeclaration; 2]> {
     let of_spec = |spec: &VmSpec| {
         Some(VolumeDeclaration { runner: spec.runners.get(usize::from(id.replica))?.clone(), disk_mib: spec.disk_mib })
     };
@@ -165,7 +170,7 @@ fn volume_declarations(state: &State, manifest: &Manifest, id: &InstanceId) -> O
 }
 
 /// Returns the current and the next runner of an instance whose host will attempt a live update.
-fn live_runners(state: &State, manifest: &Manifest, id: &InstanceId) -> Option<(StorePath, StorePath)> {
+fn live_runners(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId) -> Option<(StorePath, StorePath)> {
     let (spec, placement) = (manifest.vms.get(&id.vm)?, state.instances().get(id)?.placement.as_ref()?);
     let is_live = spec.update_policy.unwrap_or(manifest.cluster.update_policy) == UpdatePolicy::Live;
     let next = spec.runners.get(usize::from(id.replica))?;
@@ -178,7 +183,7 @@ fn is_active(placement: &Placement) -> bool {
 }
 
 /// Returns whether an instance keeps its networks and their prefix lengths. A guest reads both only at boot.
-fn keeps_addresses(state: &State, manifest: &Manifest, id: &InstanceId, spec: &VmSpec) -> bool {
+fn keeps_addresses(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId, spec: &VmSpec) -> bool {
     let prefixes = |networks: &Networks, name: &String| -> Vec<_> {
         networks.get(name).into_iter().flatten().map(|range| range.prefix).collect()
     };

@@ -124,6 +124,7 @@ impl Pass {
             self.next = match &self.next {
                 Cursor::Rollouts(after) => match state.next_rollout(after.as_ref()) {
                     Some((vm, rollout)) => {
+                        search.examined += state.scheduling_surcharge(vm) * rollout.last_good.runners.len();
                         decisions.extend(rollouts.next(&search.capacity, vm, rollout).ok());
                         Cursor::Rollouts(Some(vm.clone()))
                     }

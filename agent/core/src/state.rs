@@ -20,7 +20,9 @@ use crate::types::{
 };
 
 mod assignment;
+mod cached;
 mod cluster;
+mod cost;
 mod events;
 mod index;
 mod packed;
@@ -32,6 +34,7 @@ mod traces;
 mod workload;
 
 pub use assignment::{Assignment, AssignmentError};
+pub use cached::CachedState;
 pub use cluster::authority::{CaRotation, OtherCa};
 pub use cluster::consistency::{ConsistencyCheck, Divergence};
 pub use cluster::downtime::{ACCEPTED_DOWNTIME_SINCE, Downtime};
@@ -54,7 +57,7 @@ pub use workload::manifests::{ManifestRecord, PendingManifest};
 pub use workload::placement::Placement;
 pub use workload::rollouts::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
 pub use workload::runners::StartBlocker;
-pub use workload::tasks::{AbortReason, MAX_TASKS, Task, TaskOrdering};
+pub use workload::tasks::{AbortReason, MAX_COMMAND_BYTES as MAX_TASK_COMMAND_BYTES, MAX_TASKS, Task, TaskOrdering};
 pub use workload::vms::MAX_VMS;
 
 /// The cluster state, identical on all servers.

@@ -5,8 +5,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, CommandResponse, Entry};
+use blixard_core::command::{CommandResponse, Entry};
 use blixard_core::driver::{Committed, Content, Position};
+use blixard_core::limits::BACKGROUND_APPLY_BYTES;
 use blixard_core::state::{Outcome, State};
 use blixard_core::types::Term;
 
@@ -14,11 +15,6 @@ use super::apply::BatchEffects;
 use super::disk::{Rows, by_key};
 use super::snapshot::drop_in_background;
 use super::{Input, NodeError, Server};
-
-/// Larger entries are applied in the background. Corresponds to roughly [`MANY_INSTANCES`] instances.
-pub const BACKGROUND_APPLY_BYTES: usize = 128 << 10;
-/// Changing this many instances takes about 10 ms.
-const MANY_INSTANCES: usize = 1000;
 
 /// Maximum time that the loop spends applying entries before it handles inputs again.
 const APPLY_TIME_SLICE: Duration = Duration::from_millis(3);
@@ -76,13 +72,7 @@ pub(super) fn decode_if_cheap(state: &State, position: Position, bytes: &[u8]) -
         return Ok(None);
     }
     let entry = decode(position, bytes)?;
-    let is_expensive = match entry.command {
-        Command::OfferManifest { .. } => state.instances().len() > MANY_INSTANCES,
-        // These entries are small, but activate a manifest that is stored in the state.
-        Command::AcceptManifest { .. } | Command::RollBackManifest { .. } => true,
-        _ => false,
-    };
-    Ok((!is_expensive).then_some(entry))
+    Ok((!state.is_expensive(&entry.command)).then_some(entry))
 }
 
 fn decode(position: Position, bytes: &[u8]) -> Result<Entry, NodeError> {
@@ -143,7 +133,7 @@ impl Server {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{ManifestOrigin, NewNode, Reply};
+    use blixard_core::command::{Command, ManifestOrigin, NewNode, Reply};
     use blixard_core::driver::{Driver, Recovered, Settings};
     use blixard_core::manifest::{Manifest, VmSpec};
     use blixard_core::types::{Address, ClusterId, Hash, Hypervisor, Level, NodeRole, RaftId};
@@ -198,7 +188,7 @@ mod tests {
                 let handle = handle.clone();
                 tokio::spawn(async move { handle.propose(command).await.unwrap() })
             };
-            let (large, next) = (propose(offer(2 * MANY_INSTANCES)), propose(offer(1)));
+            let (large, next) = (propose(offer(2000)), propose(offer(1)));
             for _ in 0..100 {
                 assert!(handle.is_responsive().await);
             }

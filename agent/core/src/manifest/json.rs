@@ -8,6 +8,11 @@ use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::{ManifestError, invalid};
+use crate::untrusted::abbreviate;
+
+/// Maximum lengths of the path and the reason in an error, both of which quote the input.
+const MAX_PATH_BYTES: usize = 200;
+const MAX_REASON_BYTES: usize = 800;
 
 /// Adds an upgrade hint to serde's "unknown field" errors, because a newer NixOS module may have written the file.
 pub fn with_upgrade_hint(error: String) -> String {
@@ -26,10 +31,10 @@ pub(super) const ROOT_PATH: &str = "top level";
 pub(super) fn from_json<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, ManifestError> {
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let value = serde_path_to_error::deserialize(&mut deserializer).map_err(|error| {
-        let reason = with_upgrade_hint(error.inner().to_string());
+        let reason = with_upgrade_hint(abbreviate(&error.inner().to_string(), MAX_REASON_BYTES));
         match error.path().to_string().as_str() {
             "." => invalid(ROOT_PATH, reason),
-            path => invalid(path, reason),
+            path => invalid(&abbreviate(path, MAX_PATH_BYTES), reason),
         }
     })?;
     deserializer.end().map_err(|error| invalid(ROOT_PATH, error.to_string()))?;

@@ -13,7 +13,7 @@ pub type Networks = BTreeMap<String, Vec<AddressRange>>;
 pub const DEFAULT_NETWORK: &str = "default";
 
 /// Maximum number of interfaces per VM that get addresses from the cluster.
-pub(super) const MAX_INTERFACES: usize = 16;
+pub(crate) const MAX_INTERFACES: usize = 16;
 
 pub(super) fn validate(networks: &Networks, vms: &BTreeMap<VmName, VmSpec>) -> Result<(), InvalidField> {
     for (name, ranges) in networks {

@@ -147,7 +147,7 @@ impl<'a> Search<'a> {
         if !std::mem::replace(&mut self.has_reserved, true) {
             let leaves = |(id, instance): &(&InstanceId, &Instance)| {
                 let stops = instance.placement.as_ref().is_some_and(|placement| placement.stopping);
-                stops && self.state.desired_spec(id).is_some()
+                stops && self.state.is_desired(id)
             };
             let leaving: Vec<_> = self.state.instances().iter().filter(leaves).map(|(id, _)| id).collect();
             for other in leaving.into_iter().chain(self.state.unplaced_instances(None).map(|(_, id)| id)) {
@@ -171,6 +171,7 @@ impl<'a> Search<'a> {
                 },
             },
         };
+        self.examined += self.state.scheduling_surcharge(&id.vm) + self.state.addressing_surcharge(&last.spec);
         let request = self.state.request(&last.spec);
         let found = self.node(id, &last.spec, request, &last.spread);
         if let Some(node) = found {

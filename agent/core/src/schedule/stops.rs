@@ -42,6 +42,7 @@ impl<'a> Stops<'a> {
         if instance.should_move_for_crash_loop() && state.is_alive(node) && self.may_move(search, id) {
             return Some(unplace);
         }
+        search.examined += state.scheduling_surcharge(&id.vm);
         let spec = state.desired_spec(id)?;
         match search.capacity.change(state, id, placement, &spec)? {
             PlacementChange::Blocked(_) => None,
@@ -66,6 +67,7 @@ impl<'a> Stops<'a> {
         if self.spread.contains(&id.vm) || search.state.is_outdated(id) {
             return None;
         }
+        search.examined += search.state.scheduling_surcharge(&id.vm);
         let decision = spread::next_move(search, &mut self.budget, id, clock)?;
         self.spread.insert(id.vm.clone());
         Some(decision)

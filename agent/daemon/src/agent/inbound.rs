@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use blixard_cluster::pki::{Authority, Clock, ClusterSecret, Issued, Secrets};
-use blixard_cluster::server::{BACKGROUND_APPLY_BYTES, Handle, directory_of, now};
+use blixard_cluster::server::{Handle, directory_of, now};
 use blixard_cluster::transport::{
     Admission, ApiRequest, ApiResponse, AssignmentStream, Beat, Candidate, Credential, Denials, Directory,
     ForwardError, Heartbeat, Inbound, LeaseError, Member, PeerRefusal, SnapshotRows,
@@ -11,6 +11,7 @@ use blixard_cluster::transport::{
 use blixard_core::command::{Command, Entry, NewNode, Reply};
 use blixard_core::driver::{Message, Position};
 use blixard_core::format;
+use blixard_core::limits::BACKGROUND_APPLY_BYTES;
 use blixard_core::state::Cluster;
 use blixard_core::types::{ClusterId, Hash, NodeId, RaftId, SecretId};
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};

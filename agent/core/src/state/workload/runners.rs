@@ -1,4 +1,4 @@
-//! Exclusive use of runners. A runner contains its guest's MAC addresses, so it must never run twice.
+//! Which VM or instance uses a runner. A runner contains its guest's MAC addresses, so it must never run twice.
 //!
 //! A manifest declares each runner once. But an instance keeps its previous runner until its update, and the same
 //! manifest may give that runner to another instance, which must then wait.
@@ -9,7 +9,7 @@ use super::vms::{RunnerKey, key_of};
 use crate::command::InstancePhase;
 use crate::manifest::VmSpec;
 use crate::state::{Placement, Rollout, State};
-use crate::types::{InstanceId, Level, StorePath};
+use crate::types::{InstanceId, Level, StorePath, VmName};
 
 /// The feature level from which a placement records the runners that it has replaced.
 pub(super) const REPLACED_RUNNERS_SINCE: Level = Level(7);
@@ -59,6 +59,23 @@ impl UndeclaredRunners {
 }
 
 impl State {
+    /// Returns the VM that declares `runner`, still runs it, or can be rolled back to it.
+    pub fn vm_of_runner(&self, runner: &StorePath) -> Option<&VmName> {
+        let replaced = || self.rollouts.iter().find(|(_, rollout)| rollout.last_good.runners.contains(runner));
+        // The runners are the first field of a spec.
+        let previous =
+            || self.previous_specs.iter().find(|(_, spec)| spec.header::<Vec<&str>>().contains(&runner.as_str()));
+        let placed = || {
+            let mut units = self.instances.values().filter_map(|instance| Some(&instance.placement.as_ref()?.unit));
+            units.find(|unit| unit.runner == *runner).map(|unit| &unit.instance.vm)
+        };
+        self.runners
+            .get(&key_of(runner.as_str()))
+            .or_else(|| replaced().map(|(vm, _)| vm))
+            .or_else(|| previous().map(|(vm, _)| vm))
+            .or_else(placed)
+    }
+
     /// Returns why an instance cannot start with `spec`, its desired spec, on any node.
     pub fn start_blocker(&self, id: &InstanceId, spec: &VmSpec) -> Option<StartBlocker> {
         if self.is_withheld(id) {

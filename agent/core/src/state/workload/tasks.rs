@@ -26,7 +26,7 @@ const LEGACY_MAX_TASKS: usize = 1_000;
 /// The feature level that introduced `TaskOptions`.
 pub const SINCE: Level = Level(4);
 /// Maximum size of a task's command line.
-const MAX_COMMAND_BYTES: usize = 64 << 10;
+pub const MAX_COMMAND_BYTES: usize = 64 << 10;
 /// Maximum total size of all tasks' command lines and labels, from feature level 4 on.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
 const MAX_RETRIES: u32 = 100;

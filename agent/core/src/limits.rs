@@ -1,0 +1,142 @@
+//! The limits on all input. docs/limits.md lists them, and a test compares the two.
+//!
+//! Limits are checked before a command enters the log, and never in `apply` or when stored data is decoded. They can
+//! therefore change without a feature level, and data that exceeds them still loads.
+
+use std::fmt;
+
+use crate::types::Labels;
+use crate::untrusted::abbreviate;
+use crate::{command, manifest, state, types};
+
+mod commands;
+mod manifests;
+
+pub use commands::{check_command, check_proposal};
+pub use manifests::{check_manifest, check_vm};
+
+/// Larger entries are applied in the background. Corresponds to roughly a thousand instances.
+pub const BACKGROUND_APPLY_BYTES: usize = 128 << 10;
+
+/// The maximum size of one kind of input.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limit {
+    pub max: usize,
+    /// What is counted, in the plural.
+    pub unit: &'static str,
+    /// The input, as docs/limits.md names it.
+    pub item: &'static str,
+}
+
+macro_rules! limits {
+    ($($name:ident = $max:expr, $unit:literal, $item:literal;)*) => {
+        $(#[doc = concat!("Limits: ", $item, ".")]
+        pub const $name: Limit = Limit { max: $max, unit: $unit, item: $item };)*
+        /// Every limit, in the order of docs/limits.md.
+        pub const ALL: &[Limit] = &[$($name),*];
+    };
+}
+
+limits! {
+    MANIFEST_FILE = manifest::MAX_BYTES, "bytes", "manifest file";
+    VMS = 20_000, "VMs", "`vms`";
+    INSTANCES = 20_000, "instances", "replicas of all VMs";
+    ADDRESSED_INTERFACES = 10_000, "interfaces", "`addresses` of all replicas of all VMs";
+    RANGE_COPIES = 500_000, "ranges", "address ranges times replicas with `addresses`";
+    MANIFEST_COPIES = 3 << 20, "bytes", "copied settings of all replicas of all VMs";
+    DECLARED_HOSTS = 10_000, "hosts", "`nodes`";
+    NETWORKS = 256, "networks", "`networks`";
+    NETWORK_NAME = 63, "bytes", "network name";
+    RANGES = 2, "ranges", "address ranges of a network";
+
+    VM_NAME = types::MAX_VM_NAME, "characters", "VM or task name";
+    REPLICAS = 1000, "replicas", "`runners`";
+    SYSTEM = 64, "bytes", "`system`";
+    USES = manifest::MAX_USES, "entries", "`uses`, `needs`";
+    USE = manifest::MAX_USE_BYTES, "bytes", "entry of `uses`, path in `needs`";
+    INTERFACES = manifest::networks::MAX_INTERFACES, "interfaces", "`addresses`";
+    HEALTH_CHECK = 4096, "bytes", "`ready`, `live`";
+    VM_COPIES = 1 << 20, "bytes", "copied settings of all replicas";
+
+    LABELS = 256, "labels", "labels of a host, `requires` of a VM or task";
+    LABEL_KEY = manifest::MAX_LABEL_KEY_BYTES, "bytes", "label key";
+    LABEL_VALUE = 1024, "bytes", "label value";
+
+    CONFIG_FILE = 1 << 20, "bytes", "configuration file";
+    CONFIG_ENTRIES = 1000, "entries", "list or table";
+    CONFIG_STRING = 4096, "bytes", "string or path";
+    HOST_NAME = types::MAX_LABEL, "characters", "host or user name";
+    ADDRESS = 300, "bytes", "host address";
+
+    SECRET_FILE = 64 << 10, "bytes", "cluster secret";
+    KEY_FILE = 64 << 10, "bytes", "join token, host key, user identity, restic repository file";
+    PEM_FILE = 1 << 20, "bytes", "certificate or key of the web UI or of a CA";
+    GUEST_SECRETS = 700 << 10, "bytes", "secrets of one VM";
+    SAVED_FILES = command::MAX_SAVED_BYTES, "bytes", "saved files of one instance, packed";
+    RUNNER_FILE = 16 << 20, "bytes", "script or metadata file of a runner";
+    STORE_PATHS_FILE = 256 << 20, "bytes", "file in `manifest.store_paths`";
+    ANSWER = 1024, "bytes", "answer to a prompt";
+
+    REQUEST = manifest::MAX_BYTES + (64 << 10), "bytes", "API request";
+    NAME = 256, "bytes", "name, filter or origin in a request";
+    REBOOT_HOSTS = 10_000, "hosts", "hosts of a rolling reboot";
+    TASK_ARGUMENTS = 10_000, "arguments", "arguments of a task";
+    TASK_COMMAND = state::MAX_TASK_COMMAND_BYTES, "bytes", "command line of a task";
+    LOG_SOURCES = 1000, "sources", "instances and tasks of a log request to one host";
+    BACKUP_NAME = 64, "bytes", "backup or snapshot name";
+    VOLUME_JOBS = 1000, "entries", "peers of a volume job, jobs or problems in a volume report";
+    STORE_PATHS = 50_000, "paths", "store paths of one copy request";
+
+    LOG_ENTRY = command::MAX_BYTES, "bytes", "command in the Raft log";
+    REPORTED = 20_000, "entries", "instances, tasks or volume directories in a report";
+    MESSAGE = 16 << 10, "bytes", "message, reason or directory name";
+    HOST_FACTS = command::MAX_HOST_ADDRESSES, "entries", "IP addresses or port errors of a host";
+    CAPABILITIES = 200_000, "entries", "needs that a host meets";
+    SEALED_KEYS = 16, "keys", "keys in a secret rotation";
+    AUDIT_TEXT = 16 << 10, "bytes", "user or description of an audit event";
+}
+
+/// An input that exceeds its limit. The message names the field and never quotes its value.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{field}: {}", self.reason())]
+pub struct Excess {
+    pub field: String,
+    /// The size of the input, unless reading stopped at the limit.
+    pub found: Option<usize>,
+    pub limit: Limit,
+}
+
+impl Excess {
+    /// Returns the message without the field.
+    pub fn reason(&self) -> String {
+        let Limit { max, unit, .. } = self.limit;
+        let found = self.found.map_or_else(|| "too large".to_owned(), |found| format!("{found} {unit}"));
+        format!("{found}, but the limit is {max} {unit}\nhint: reduce the input; docs/limits.md lists all limits")
+    }
+}
+
+impl Limit {
+    /// Checks the size of `field`, whose name is formatted only on failure.
+    ///
+    /// # Errors
+    /// Fails if `found` exceeds the limit.
+    pub fn check(self, field: impl fmt::Display, found: usize) -> Result<(), Excess> {
+        const MAX_FIELD_BYTES: usize = 400;
+        if found <= self.max {
+            return Ok(());
+        }
+        Err(Excess { field: abbreviate(&field.to_string(), MAX_FIELD_BYTES), found: Some(found), limit: self })
+    }
+}
+
+/// Checks the labels of a host, or those that a VM or task requires.
+///
+/// # Errors
+/// Returns the first excess.
+pub fn check_labels(field: impl fmt::Display, labels: &Labels) -> Result<(), Excess> {
+    LABELS.check(&field, labels.len())?;
+    labels.iter().try_for_each(|(key, value)| {
+        LABEL_KEY.check(format_args!("a key of {field}"), key.len())?;
+        LABEL_VALUE.check(format_args!("{field}.{key}"), value.len())
+    })
+}

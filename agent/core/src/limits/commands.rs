@@ -1,0 +1,126 @@
+//! The limits on commands. API handlers check them, and the leader checks them again for commands from its peers.
+
+use super::{
+    ADDRESS, AUDIT_TEXT, CAPABILITIES, CONFIG_ENTRIES, Excess, HOST_FACTS, MESSAGE, NAME, PEM_FILE, REBOOT_HOSTS,
+    REPORTED, SAVED_FILES, SEALED_KEYS, SYSTEM, TASK_ARGUMENTS, TASK_COMMAND, VMS, check_labels, check_manifest,
+    check_vm,
+};
+use crate::command::{Command, Entry, ManifestOrigin, NodeInfo};
+use crate::state::Downtime;
+use crate::types::{Labels, NodeId};
+
+/// Checks an entry that is about to be appended to the log.
+///
+/// `is_registered` returns whether a node is already registered with these labels. Such labels pass at any size,
+/// because a host that cannot register cannot manage its VMs.
+///
+/// # Errors
+/// Returns the first excess.
+pub fn check_proposal(entry: &Entry, is_registered: impl FnOnce(NodeId, &Labels) -> bool) -> Result<(), Excess> {
+    if let Some(action) = entry.request.as_ref().and_then(|request| request.action.as_ref()) {
+        AUDIT_TEXT.check("the audited user", action.user.len())?;
+        AUDIT_TEXT.check("the audited action", action.description.len())?;
+    }
+    check_command(&entry.command)?;
+    let Command::RegisterNode { node, worker, .. } = &entry.command else { return Ok(()) };
+    check_labels("node.labels", &worker.labels)
+        .or_else(|excess| if is_registered(*node, &worker.labels) { Ok(()) } else { Err(excess) })
+}
+
+/// Checks every list and string of a command, except a host's labels: see [`check_proposal`].
+///
+/// # Errors
+/// Returns the first excess.
+#[deny(clippy::wildcard_enum_match_arm)]
+pub fn check_command(command: &Command) -> Result<(), Excess> {
+    match command {
+        Command::Admit(host)
+        | Command::Rejoin { host, .. }
+        | Command::RedeemToken { host, .. }
+        | Command::AdmitDeclared { host, .. } => ADDRESS.check("node.address", host.address.as_str().len()),
+        Command::RegisterNode { address, worker, .. } => {
+            ADDRESS.check("node.address", address.as_str().len()).and_then(|()| check_host(worker))
+        }
+        Command::OfferManifest { manifest, from: ManifestOrigin::User(from) } => {
+            NAME.check("from", from.len()).and_then(|()| check_manifest(manifest))
+        }
+        Command::OfferManifest { manifest, .. } => check_manifest(manifest),
+        Command::RollBackManifest { from } => NAME.check("from", from.len()),
+        Command::PutVm { name, spec, .. } => check_vm(name, spec),
+        Command::Report { vms, tasks, .. } => {
+            REPORTED.check("the reported instances", vms.len())?;
+            REPORTED.check("the reported tasks", tasks.len())?;
+            let mut messages = vms.iter().map(|vm| &vm.message).chain(tasks.iter().map(|task| &task.message));
+            messages.try_for_each(|message| MESSAGE.check("a reported message", message.len()))
+        }
+        Command::ReportVolumes { directories, .. } => {
+            REPORTED.check("the volume directories", directories.len())?;
+            directories.iter().try_for_each(|found| MESSAGE.check("the name of a volume directory", found.name.len()))
+        }
+        Command::RunTask(task) => {
+            TASK_ARGUMENTS.check("command", task.command.len())?;
+            TASK_COMMAND.check("command", task.command.iter().map(String::len).sum())?;
+            check_labels("requires", &task.terms.requires)
+        }
+        Command::RotateAuthority { certificate, sealed_key } => {
+            PEM_FILE.check("certificate", certificate.len()).and(PEM_FILE.check("key", sealed_key.len()))
+        }
+        Command::Reseal { keys } => {
+            SEALED_KEYS.check("keys", keys.len())?;
+            keys.iter().try_for_each(|key| PEM_FILE.check("a sealed key", key.sealed.len()))
+        }
+        Command::BeginReboots { nodes } => REBOOT_HOSTS.check("nodes", nodes.len()),
+        Command::AcceptDowntime { downtime: Downtime::Vms(vms), .. } => VMS.check("accepted_downtime", vms.len()),
+        Command::HaltReboots { why } => MESSAGE.check("the reason", why.as_ref().map_or(0, String::len)),
+        Command::SaveFiles { saved, .. } => SAVED_FILES.check("the saved files", saved.archive.len()),
+        #[cfg(feature = "next-level")]
+        Command::UpgradeProbe { words, .. } => MESSAGE.check("words", words.len()),
+        // These have a bounded size, or are decisions, which the leader accepts from no one else.
+        Command::Bootstrap { .. }
+        | Command::StepRollout { .. }
+        | Command::AcceptManifest { .. }
+        | Command::SetNodeAlive { .. }
+        | Command::Place { .. }
+        | Command::Unplace { .. }
+        | Command::PlaceTask { .. }
+        | Command::SetVmRunning { .. }
+        | Command::RemoveVm { .. }
+        | Command::RaiseLevel { .. }
+        | Command::CheckState
+        | Command::StateHash { .. }
+        | Command::RemoveNode { .. }
+        | Command::ForgetNode { .. }
+        | Command::ReturnNode { .. }
+        | Command::CreateToken { .. }
+        | Command::RevokeToken { .. }
+        | Command::AddServer { .. }
+        | Command::ReportRotation { .. }
+        | Command::SetAvailability { .. }
+        | Command::Move { .. }
+        | Command::Arm { .. }
+        | Command::Fence { .. }
+        | Command::ConfirmDead { .. }
+        | Command::SetFailoverFrozen { .. }
+        | Command::ResumeFailover
+        | Command::ControlRollout { .. }
+        | Command::CancelTask { .. }
+        | Command::RemoveTask { .. }
+        | Command::RebootNode { .. }
+        | Command::Restart { .. }
+        | Command::ExpireTask { .. }
+        | Command::AddUser { .. }
+        | Command::RemoveUser { .. }
+        | Command::AcceptDowntime { .. }
+        | Command::RecordAction => Ok(()),
+    }
+}
+
+fn check_host(host: &NodeInfo) -> Result<(), Excess> {
+    SYSTEM.check("the host's system", host.system.len())?;
+    CONFIG_ENTRIES.check("resources.hypervisors", host.hypervisors.len())?;
+    HOST_FACTS.check("the host's IP addresses", host.addresses.len())?;
+    HOST_FACTS.check("the host's port errors", host.port_faults.len())?;
+    CAPABILITIES.check("the needs that the host meets", host.capabilities.len())?;
+    let mut messages = host.port_faults.iter().chain(&host.no_fence);
+    messages.try_for_each(|message| MESSAGE.check("an error message of the host", message.len()))
+}

@@ -1,0 +1,74 @@
+//! The limits on manifests and VMs, including those on products of two sizes.
+
+use super::{
+    ADDRESSED_INTERFACES, DECLARED_HOSTS, Excess, HEALTH_CHECK, INSTANCES, INTERFACES, MANIFEST_COPIES, NETWORK_NAME,
+    NETWORKS, RANGE_COPIES, RANGES, REPLICAS, SYSTEM, USE, USES, VM_COPIES, VMS, check_labels,
+};
+use crate::manifest::{Manifest, VmSpec};
+use crate::types::VmName;
+
+/// The size that each label, need and check counts for, in addition to its text.
+const ENTRY_BYTES: usize = 32;
+
+/// Checks a manifest against the limits.
+///
+/// # Errors
+/// Returns the first excess, with its JSON path.
+pub fn check_manifest(manifest: &Manifest) -> Result<(), Excess> {
+    let Manifest { vms, nodes, networks, .. } = manifest;
+    VMS.check("vms", vms.len())?;
+    DECLARED_HOSTS.check("nodes", nodes.len())?;
+    NETWORKS.check("networks", networks.len())?;
+    for (name, ranges) in networks {
+        NETWORK_NAME.check("a key of networks", name.len())?;
+        RANGES.check(format_args!("networks.{name}"), ranges.len())?;
+    }
+    let (mut instances, mut addressed, mut interfaces, mut copies) = (0, 0, 0, 0);
+    for (name, spec) in vms {
+        check_vm(name, spec)?;
+        let replicas = spec.runners.len();
+        instances += replicas;
+        interfaces += replicas * spec.addresses.len();
+        addressed += if spec.addresses.is_empty() { 0 } else { replicas };
+        copies += replicas * copied_bytes(spec);
+    }
+    INSTANCES.check("vms (replicas of all VMs)", instances)?;
+    ADDRESSED_INTERFACES.check("vms (replicas times addresses)", interfaces)?;
+    // A placement with addresses has a copy of all ranges, for its anti-spoofing rules.
+    RANGE_COPIES
+        .check("networks (ranges times replicas with addresses)", addressed * networks.values().flatten().count())?;
+    MANIFEST_COPIES.check("vms (replicas times the size of requires, needs and checks)", copies)
+}
+
+/// Checks one VM against the limits.
+///
+/// # Errors
+/// Returns the first excess, with its JSON path.
+pub fn check_vm(name: &VmName, spec: &VmSpec) -> Result<(), Excess> {
+    REPLICAS.check(format_args!("vms.{name}.runners"), spec.runners.len())?;
+    SYSTEM.check(format_args!("vms.{name}.system"), spec.system.len())?;
+    check_labels(format_args!("vms.{name}.requires"), &spec.requires)?;
+    USES.check(format_args!("vms.{name}.uses"), spec.uses.len())?;
+    for (index, used) in spec.uses.iter().enumerate() {
+        USE.check(format_args!("vms.{name}.uses[{index}]"), used.len())?;
+    }
+    USES.check(format_args!("vms.{name}.needs"), spec.needs.len())?;
+    INTERFACES.check(format_args!("vms.{name}.addresses"), spec.addresses.len())?;
+    for (index, network) in spec.addresses.iter().enumerate() {
+        NETWORK_NAME.check(format_args!("vms.{name}.addresses[{index}]"), network.len())?;
+    }
+    for (field, check) in [("ready", &spec.ready), ("live", &spec.live)] {
+        let bytes = check.as_ref().map_or(0, |check| check.to_string().len());
+        HEALTH_CHECK.check(format_args!("vms.{name}.{field}"), bytes)?;
+    }
+    let copies = spec.runners.len() * copied_bytes(spec);
+    VM_COPIES.check(format_args!("vms.{name} (replicas times the size of requires, needs and checks)"), copies)
+}
+
+/// Returns the size of the settings that are copied into the placement of each replica.
+fn copied_bytes(spec: &VmSpec) -> usize {
+    let labels = spec.requires.iter().map(|(key, value)| key.len() + value.len());
+    let needs = spec.needs.iter().map(|need| need.to_string().len());
+    let checks = spec.ready.iter().chain(&spec.live).map(|check| check.to_string().len());
+    labels.chain(needs).chain(checks).map(|bytes| bytes + ENTRY_BYTES).sum()
+}
