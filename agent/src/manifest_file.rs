@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use blixard_core::manifest::{MAX_BYTES, Manifest, ManifestError, strip_bom};
+use blixard_core::limits;
+use blixard_core::manifest::{Manifest, strip_bom};
+use blixard_sys::input;
 
 use crate::error::CliError;
 
@@ -10,12 +12,7 @@ use crate::error::CliError;
 pub fn read_manifest(path: &Path) -> Result<(Vec<u8>, Manifest), CliError> {
     let failed = |source| CliError::ReadManifest { path: path.to_owned(), source };
     let wrong = |source| CliError::Manifest { path: path.to_owned(), source };
-    let size = std::fs::metadata(path).map_err(failed)?.len();
-    let bytes = usize::try_from(size).unwrap_or(usize::MAX);
-    if bytes > MAX_BYTES {
-        return Err(wrong(ManifestError::TooLarge { bytes }));
-    }
-    let json = std::fs::read(path).map_err(failed)?;
+    let json = input::read_file(path, limits::MANIFEST_FILE).map_err(failed)?;
     let manifest = Manifest::parse(&json).map_err(wrong)?;
     // The agent may be from an older release.
     let unmarked = strip_bom(&json).expect("the manifest was parsed above").to_vec();

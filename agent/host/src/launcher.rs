@@ -41,8 +41,10 @@ use std::{fs, io};
 use account::AccountIds;
 use backoff::RestartBackoff;
 use blixard_core::fence::{self, FenceReply, FenceRequest};
+use blixard_core::limits;
 use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
+use blixard_sys::input;
 use error::{LauncherError, RefusedStart};
 use run::Terminal;
 
@@ -375,7 +377,9 @@ fn runner_file(installed: &InstalledVm, name: &str) -> PathBuf {
 
 /// Returns the name of the hypervisor that a runner of microvm.nix starts.
 pub(crate) fn hypervisor_of(runner: &Path) -> Option<String> {
-    fs::read_to_string(runner.join("share/microvm/hypervisor")).ok().map(|name| name.trim().to_owned())
+    input::read_text(runner.join("share/microvm/hypervisor"), limits::RUNNER_FILE)
+        .ok()
+        .map(|name| name.trim().to_owned())
 }
 
 #[cfg(test)]

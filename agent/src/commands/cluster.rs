@@ -3,10 +3,12 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
+use blixard_core::limits;
 use blixard_core::types::{Level, NodeName};
 use blixard_daemon::agent::recovery::{self, Survivor};
 use blixard_daemon::web::CA_PATH;
 use blixard_proto::api as proto;
+use blixard_sys::input;
 use clap::{Args, Subcommand};
 use tonic::Status;
 use tower::ServiceExt as _;
@@ -175,7 +177,7 @@ pub async fn run(command: &ClusterCommand) -> CliResult {
 }
 
 fn read(path: &Path) -> Result<String, CliError> {
-    std::fs::read_to_string(path).map_err(|source| CliError::ReadAuthority { path: path.to_owned(), source })
+    input::read_text(path, limits::PEM_FILE).map_err(|source| CliError::ReadAuthority { path: path.to_owned(), source })
 }
 
 async fn print_certificates(options: &ReadOptions) -> CliResult {

@@ -1,12 +1,13 @@
 //! Options and confirmation for the recovery commands, which run while the agent is stopped.
 
 use std::fmt::Write as _;
-use std::io::BufRead as _;
 use std::path::PathBuf;
 
+use blixard_core::limits;
 use blixard_core::state::{Node, State};
 use blixard_core::types::{ClusterId, NodeId};
 use blixard_daemon::config::Config;
+use blixard_sys::input;
 use clap::Args;
 
 use crate::error::CliError;
@@ -60,7 +61,7 @@ pub fn confirm(cluster: ClusterId, given: Option<&str>, output: OutputFormat) ->
     let mut named = given.unwrap_or_default().to_owned();
     if given.is_none() {
         output.print_progress(&format!("\nType the cluster ID ({short}) to continue: "))?;
-        std::io::stdin().lock().read_line(&mut named).map_err(CliError::Confirm)?;
+        named = input::read_line(std::io::stdin().lock(), limits::ANSWER).map_err(CliError::Confirm)?;
     }
     if named.trim().len() >= SHORT_ID_LEN && cluster.to_string().starts_with(named.trim()) {
         return Ok(());

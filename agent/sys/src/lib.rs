@@ -1,9 +1,11 @@
-//! Process-level utilities for all crates that do IO: clocks, background threads, heap trimming and error chains.
+//! Process-level utilities for all crates that do IO: clocks, background threads, bounded reads, heap trimming and
+//! error chains.
 
 pub mod background;
 pub mod boot_time;
 pub mod duration;
 mod error_text;
+pub mod input;
 pub mod memory;
 pub mod wall_clock;
 

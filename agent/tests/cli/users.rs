@@ -301,8 +301,7 @@ async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
     let closed = free_address().to_string();
     assert!(expect_error(&["--host", &closed, "--identity", &admin, "status"], 2).contains("services.blixard.web"));
     assert!(
-        expect_error(&["--host", &closed, "--identity", "/dev/zero", "status"], 2)
-            .contains("is not a valid identity file")
+        expect_error(&["--host", &closed, "--identity", "/dev/zero", "status"], 2).contains("the limit is 65536 bytes")
     );
 }
 

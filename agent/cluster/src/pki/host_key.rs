@@ -1,18 +1,16 @@
 //! The key by which a host is declared. The host signs its join request, including its node key, with it.
 
 use std::fmt;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use blixard_core::limits;
 use blixard_core::types::PublicKey;
+use blixard_sys::input;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use super::secret::transcript;
-
-/// Maximum number of bytes read from a key file.
-const MAX_FILE: u64 = 4096;
 
 /// An error while reading a host key.
 #[derive(Debug, thiserror::Error)]
@@ -43,8 +41,7 @@ impl HostKey {
     /// `Read` or `Unusable`, each naming the file.
     pub fn read(path: &Path) -> Result<Self, HostKeyError> {
         let failed = |source| HostKeyError::Read { path: path.to_owned(), source };
-        let mut pem = Vec::new();
-        std::fs::File::open(path).map_err(failed)?.take(MAX_FILE).read_to_end(&mut pem).map_err(failed)?;
+        let pem = input::read_file(path, limits::KEY_FILE).map_err(failed)?;
         let der = PrivatePkcs8KeyDer::from_pem_slice(&pem).ok();
         // openssl omits the public key, so there is nothing to check the private key against.
         let key = der.and_then(|der| Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok());
@@ -105,13 +102,13 @@ mod tests {
     fn a_missing_or_unusable_key_file_is_reported_with_path_and_hint() {
         let p256 = rcgen::KeyPair::generate().unwrap().serialize_pem();
         let public = format!("-----BEGIN PUBLIC KEY-----\n{PUBLIC}\n-----END PUBLIC KEY-----\n");
-        let long = [vec![b'\n'; 4096], PEM.as_bytes().to_vec()].concat();
-        for content in
-            [&b""[..], b"secret", &[0xff; 9], &PEM.as_bytes()[..60], p256.as_bytes(), public.as_bytes(), &long]
-        {
+        let long = [vec![b'\n'; limits::KEY_FILE.max], PEM.as_bytes().to_vec()].concat();
+        for content in [&b""[..], b"secret", &[0xff; 9], &PEM.as_bytes()[..60], p256.as_bytes(), public.as_bytes()] {
             let error = read(content).unwrap_err().to_string();
             assert!(error.contains("/key") && error.contains("openssl genpkey"), "{error}");
         }
+        let error = blixard_sys::error_chain(&read(&long).unwrap_err());
+        assert!(error.contains("/key") && error.contains("the limit is 65536 bytes"), "{error}");
         let error = HostKey::read(Path::new("/nowhere/key")).unwrap_err().to_string();
         assert!(error.contains("/nowhere/key") && error.contains("node.key_file"), "{error}");
     }

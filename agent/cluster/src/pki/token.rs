@@ -4,7 +4,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use blixard_core::limits;
 use blixard_core::types::{ClusterId, Hash, Timestamp, TokenId, TrustAnchor};
+use blixard_sys::input;
 use data_encoding::BASE64URL_NOPAD;
 
 use super::random;
@@ -14,8 +16,6 @@ const PREFIX: &str = "blx1.";
 const BODY: usize = 16 + 32 + 8 + SECRET + 8;
 const CHECK: usize = 4;
 const SECRET: usize = 32;
-/// Maximum number of bytes read from a token file.
-const MAX_FILE: u64 = 4096;
 
 /// An error while reading a token.
 #[derive(Debug, thiserror::Error)]
@@ -70,15 +70,11 @@ impl JoinToken {
     /// # Errors
     /// `Read` or `Malformed`, each naming the file.
     pub fn read(path: &Path) -> Result<Self, TokenError> {
-        use std::io::Read as _;
-        let mut text = String::new();
-        let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE).read_to_string(&mut text));
-        match read {
-            Err(error) if error.kind() != std::io::ErrorKind::InvalidData => {
-                Err(TokenError::Read { path: path.to_owned(), source: error })
-            }
-            _ => text.trim().parse().map_err(|MalformedToken| TokenError::Malformed { path: path.to_owned() }),
-        }
+        let file = input::read_file(path, limits::KEY_FILE);
+        let file = file.map_err(|source| TokenError::Read { path: path.to_owned(), source })?;
+        let text = String::from_utf8_lossy(&file);
+        let token = text.trim_start_matches('\u{feff}').trim().parse();
+        token.map_err(|MalformedToken| TokenError::Malformed { path: path.to_owned() })
     }
 }
 

@@ -3,14 +3,14 @@
 //! A user's certificate is self-signed. The cluster trusts it by its hash, and only on the user port. No host therefore
 //! has a key that can create users, and no connection between hosts accepts a user.
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_core::limits;
 use blixard_core::manifest::strip_bom;
 use blixard_core::types::{Hash, TrustAnchor, UserName};
+use blixard_sys::input;
 use data_encoding::BASE32_NOPAD;
 use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
 use rustls::ClientConfig;
@@ -22,8 +22,6 @@ use super::{Clock, authority, random, tls};
 
 /// Prefix of the line in the identity file that names the cluster and its CA.
 const CLUSTER: &str = "Cluster:";
-/// Maximum number of bytes read from an identity file. A typical file has about a thousand.
-const MAX_FILE: u64 = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum UserError {
@@ -81,9 +79,8 @@ pub fn password_hash(typed: &str) -> Hash {
 /// # Errors
 /// `Read` or `Malformed`.
 pub fn client(path: &Path) -> Result<ClientConfig, UserError> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes));
-    read.map_err(|source| UserError::Read { path: path.to_owned(), source })?;
+    let read = input::read_file(path, limits::KEY_FILE);
+    let bytes = read.map_err(|source| UserError::Read { path: path.to_owned(), source })?;
     client_of(&bytes).map_err(|reason| UserError::Malformed { path: path.to_owned(), reason })
 }
 

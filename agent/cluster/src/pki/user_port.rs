@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use blixard_core::limits;
 use blixard_core::types::Timestamp;
+use blixard_sys::input;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::pem::{self, PemObject as _};
@@ -66,13 +68,15 @@ pub fn from_pem_files(
     key: &Path,
 ) -> Result<(Arc<ServerConfig>, Option<Timestamp>), WebCertificateError> {
     let unread = |path: &Path, source| WebCertificateError::Read { path: path.to_owned(), source };
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let read = |path| input::read_file(path, limits::PEM_FILE).map_err(pem::Error::Io);
+    let chain = read(certificate).and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>());
     let chain = chain.map_err(|source| unread(certificate, source))?;
     let expires = chain
         .first()
         .and_then(|own| validity(own).ok())
         .map(|(_, until)| Timestamp(until.as_secs().saturating_mul(1000)));
-    let config = without_client_auth(chain, PrivateKeyDer::from_pem_file(key).map_err(|source| unread(key, source))?);
+    let private_key = read(key).and_then(|pem| PrivateKeyDer::from_pem_slice(&pem));
+    let config = without_client_auth(chain, private_key.map_err(|source| unread(key, source))?);
     let unfit =
         |source| WebCertificateError::KeyMismatch { certificate: certificate.to_owned(), key: key.to_owned(), source };
     Ok((config.map_err(unfit)?, expires))

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use blixard_cluster::server::{Handle, ProposeError};
 use blixard_core::command::{Command, CommandResponse, ManifestOrigin, ManifestReply, Reply};
 use blixard_core::format;
+use blixard_core::limits;
 use blixard_core::manifest::{Manifest, ManifestError};
 use blixard_core::types::{Hash, Level};
 use blixard_host::fence;
+use blixard_sys::input;
 
 use crate::config::ManifestFile;
 
@@ -129,7 +131,8 @@ fn is_auto_upgrading() -> bool {
 /// that a NixOS switch restarted the agent, and a start with the same manifest is a plain restart.
 fn read(file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Result<DeclaredManifest, OfferError> {
     let path = || file.path.clone();
-    let json = std::fs::read(&file.path).map_err(|source| OfferError::Read { path: path(), source })?;
+    let json = input::read_file(&file.path, limits::MANIFEST_FILE)
+        .map_err(|source| OfferError::Read { path: path(), source })?;
     let manifest = Manifest::parse(&json).map_err(|source| OfferError::Parse { path: path(), source })?;
     let hash = manifest.hash();
     let before = std::fs::read_to_string(marker).ok().map(|before| before.trim().to_owned());

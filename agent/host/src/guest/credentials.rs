@@ -12,7 +12,9 @@ use std::os::fd::IntoRawFd as _;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use blixard_core::limits;
 use blixard_core::unit::VmUnit;
+use blixard_sys::input;
 use data_encoding::BASE64;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
@@ -31,7 +33,7 @@ const PAGE_BYTES: usize = 4096;
 /// The lowest file descriptor at which the runner inherits the disk.
 const MIN_DISK_FD: i32 = 100;
 /// Maximum total size of a guest's credentials. systemd allows 1 MiB per service.
-const MAX_BYTES: usize = 700 << 10;
+const MAX_BYTES: usize = limits::GUEST_SECRETS.max;
 
 /// An error providing credentials, which prevents the VM from starting.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +52,7 @@ pub enum CredentialsError {
 
 /// Builds the disk with a VM's credentials and addresses, or returns `None` if it needs no disk. Runs as the VM user.
 pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, CredentialsError> {
-    let (list, interfaces) = (fs::read_to_string(runner.join(LIST)).ok(), interfaces(runner));
+    let (list, interfaces) = (input::read_text(runner.join(LIST), limits::RUNNER_FILE).ok(), interfaces(runner));
     if list.is_none() && interfaces.is_empty() {
         return Ok(None);
     }
@@ -61,7 +63,8 @@ pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, Credentials
     }
     for (name, path) in list.iter().flat_map(|list| runner::entries(list)) {
         let failed = |source| CredentialsError::Read { name: name.to_owned(), path: path.into(), source };
-        let secret = fs::read(path).map_err(failed)?;
+        let secret = File::open(path).and_then(|file| input::read_bounded(file, limits::GUEST_SECRETS));
+        let secret = secret.map_err(failed)?;
         let _ = writeln!(disk, "{name} {}", BASE64.encode(&secret));
         bytes += secret.len();
         if bytes > MAX_BYTES {
@@ -76,7 +79,7 @@ pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, Credentials
 
 /// Returns the MAC address and tap of each interface of the runner that has cluster-assigned addresses.
 pub fn interfaces(runner: &Path) -> Vec<(String, String)> {
-    let list = fs::read_to_string(runner.join(INTERFACES)).unwrap_or_default();
+    let list = input::read_text(runner.join(INTERFACES), limits::RUNNER_FILE).unwrap_or_default();
     // Validate the MAC addresses, because they are written to nftables rules and files.
     let is_mac = |text: &str| text.len() == 17 && text.bytes().all(|byte| byte == b':' || byte.is_ascii_hexdigit());
     runner::entries(&list).filter(|(mac, _)| is_mac(mac)).map(|(mac, tap)| (mac.to_owned(), tap.to_owned())).collect()

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use blixard_core::limits;
+use blixard_sys::input;
+
 /// The runner's directories, and its link to the guest's system, which exists if the guest uses the host's store.
 const RUNNER_DIRS: [&str; 2] = ["bin", "share"];
 const SYSTEM: &str = "share/microvm/system";
@@ -71,7 +74,7 @@ pub fn compare(booted: &Path, next: &Path) -> Result<Switch, NeedsRestart> {
 
 /// Returns whether the runner indicates that the host can log in to the guest: see `modules/guest/guest.nix`.
 pub fn allows_host_login(runner: &Path) -> bool {
-    let text = |file| fs::read_to_string(runner.join(file)).unwrap_or_default();
+    let text = |file| input::read_text(runner.join(file), limits::RUNNER_FILE).unwrap_or_default();
     text("bin/microvm-run").contains("login.pub") && !text("share/microvm/tap-interfaces").is_empty()
 }
 
@@ -96,7 +99,7 @@ fn contents(root: &Path, parts: &[&str]) -> io::Result<Contents> {
     while let Some(name) = pending.pop() {
         let path = root.join(&name);
         if path.is_file() {
-            files.insert(name, String::from_utf8_lossy(&fs::read(&path)?).into_owned());
+            files.insert(name, String::from_utf8_lossy(&input::read_file(&path, limits::RUNNER_FILE)?).into_owned());
         } else if path.is_symlink() {
             files.insert(name, fs::read_link(&path)?.display().to_string());
         } else if path.is_dir() {

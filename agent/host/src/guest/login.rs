@@ -6,7 +6,9 @@
 use std::path::Path;
 use std::{fs, io};
 
+use blixard_core::limits;
 use blixard_core::types::InstanceId;
+use blixard_sys::input;
 
 use crate::guest::login_key::LoginKey;
 use crate::run_dir::{self, RunDir};
@@ -18,7 +20,7 @@ const DISK_BYTES: usize = 4096;
 /// Generates a key pair for a VM's next run if `program` uses one. Stores the private key and returns the public key.
 pub fn generate_key(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> io::Result<Option<String>> {
     let path = run_dir.vm_login(instance);
-    if !String::from_utf8_lossy(&fs::read(program)?).contains(PUBLIC_KEY_FILE) {
+    if !String::from_utf8_lossy(&input::read_file(program, limits::RUNNER_FILE)?).contains(PUBLIC_KEY_FILE) {
         return run_dir::remove(&path).map(|()| None).map_err(io::Error::other);
     }
     let key = LoginKey::generate().map_err(|_| io::Error::other("the random number generator failed"))?;

@@ -4,6 +4,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use blixard_core::limits;
+use blixard_sys::input;
+
 /// The runner's list of shares: one directory per share, with the files `socket` and `source`.
 const LIST: &str = "share/microvm/virtiofs";
 /// The directory of the shares' sockets.
@@ -30,7 +33,9 @@ pub struct Share {
 /// Returns the virtiofs shares of a runner.
 pub fn from_runner(runner: &Path) -> Vec<Share> {
     let share = |entry: fs::DirEntry| {
-        let named = |file: &str| PathBuf::from(fs::read_to_string(entry.path().join(file)).unwrap_or_default().trim());
+        let named = |file: &str| {
+            PathBuf::from(input::read_text(entry.path().join(file), limits::RUNNER_FILE).unwrap_or_default().trim())
+        };
         Share { source: named("source"), socket: named("socket") }
     };
     fs::read_dir(runner.join(LIST)).into_iter().flatten().flatten().map(share).collect()

@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
+use blixard_core::limits;
+use blixard_sys::input;
 use rustix::fs::{Mode, XattrFlags, inotify, setxattr};
 use rustix::process::umask;
 
@@ -30,7 +32,7 @@ pub enum VsockEndpoint {
 
 /// Returns the vsock endpoint of the guest that `runner` starts in `work_dir`, if the guest has one.
 pub fn endpoint(runner: &Path, work_dir: &Path) -> Option<VsockEndpoint> {
-    let metadata = |name| fs::read_to_string(runner.join("share/microvm").join(name)).ok();
+    let metadata = |name| input::read_text(runner.join("share/microvm").join(name), limits::RUNNER_FILE).ok();
     let cid = metadata("vsock-cid")?.trim().parse().ok().filter(|cid| *cid >= MIN_GUEST_CID)?;
     match metadata("hypervisor")?.trim() {
         "cloud-hypervisor" | "firecracker" => Some(VsockEndpoint::Socket(work_dir.join(SOCKET))),

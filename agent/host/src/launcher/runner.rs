@@ -1,11 +1,12 @@
 //! Reads a runner's metadata. microvm.nix lists there what the host must set up, not all of which Blixard supports.
 //! Blixard's own modules add lists for the launcher, in the form of scripts that contain only comments.
 
-use std::fs;
 use std::path::Path;
 
+use blixard_core::limits;
 use blixard_core::manifest::VmSpec;
 use blixard_core::types::Need;
+use blixard_sys::input;
 
 use crate::guest::{shares, store_share};
 use crate::net::macvtap;
@@ -18,7 +19,11 @@ pub(crate) fn entries(list: &str) -> impl Iterator<Item = (&str, &str)> {
 /// Returns why a VM with this runner and declaration would not start, or would start without something that it needs.
 pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
     let metadata_dir = runner.join("share/microvm");
-    let text = |path: &Path| fs::read(path).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
+    let text = |path: &Path| {
+        input::read_file(path, limits::RUNNER_FILE)
+            .map(|text| String::from_utf8_lossy(&text).into_owned())
+            .unwrap_or_default()
+    };
     let has = |file: &str| !text(&metadata_dir.join(file)).trim().is_empty();
     let is_pinned = spec.host.is_some();
     // The NixOS module lists host requirements only for a VM that it builds from `config`.
@@ -63,6 +68,8 @@ pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use blixard_core::types::Hypervisor;
 
     use super::*;

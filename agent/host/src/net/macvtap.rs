@@ -9,6 +9,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use blixard_core::limits;
+use blixard_sys::input;
+
 use crate::command::{self, CommandError};
 use crate::launcher::account::AccountIds;
 
@@ -59,7 +62,7 @@ pub enum MacvtapError {
 /// The list is unreadable or malformed.
 pub fn from_runner(runner: &Path) -> Result<Vec<Macvtap>, MacvtapError> {
     let path = runner.join(LIST);
-    let list = match fs::read_to_string(&path) {
+    let list = match input::read_text(&path, limits::RUNNER_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         list => list.map_err(|source| MacvtapError::Read { path, source })?,
     };

@@ -15,6 +15,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::{fs, io};
 
+use blixard_core::limits;
+use blixard_sys::input;
 use rustix::ioctl::{IntegerSetter, Opcode, Updater, ioctl};
 use rustix::net::{AddressFamily, SocketType};
 
@@ -110,7 +112,7 @@ impl Taps {
     pub fn from_runner(runner: &Path) -> Result<Self, TapError> {
         let text = |file: &str| {
             let path = runner.join(file);
-            match fs::read_to_string(&path) {
+            match input::read_text(&path, limits::RUNNER_FILE) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
                 read => read.map_err(|source| TapError::Read { path: path.display().to_string(), source }),
             }

@@ -12,8 +12,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use blixard_core::limits;
 use blixard_core::types::StorePath;
-use tokio::fs;
+use blixard_sys::input;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::archives::{Archives, PeerFuture};
@@ -87,7 +88,10 @@ impl PeerFetcher {
     ) -> Result<TempRoots, String> {
         let Some(peers) = self.peers.get() else { return Err("this host is not a cluster member yet".to_owned()) };
         let list = self.list.display();
-        let text = fs::read_to_string(&self.list).await.map_err(|error| format!("cannot read {list}: {error}"))?;
+        let path = self.list.clone();
+        let read = tokio::task::spawn_blocking(move || input::read_text(path, limits::STORE_PATHS_FILE)).await;
+        let text =
+            read.unwrap_or_else(|error| Err(error.into())).map_err(|error| format!("cannot read {list}: {error}"))?;
         let contents = Contents::parse(&text).map_err(|wrong| format!("cannot use {list}: {wrong}"))?;
         let closure = contents.closure(runner).ok_or(
             "this host's configuration does not list the runner; switch this host to the same configuration \

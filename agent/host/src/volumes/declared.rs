@@ -3,18 +3,16 @@
 //! A runner that the NixOS module builds lists them in `bin/blixard-volumes`; see `modules/guest/replica.nix`. The list
 //! is not in the manifest, where it would require a new feature level. For other runners, see [`super::runner_script`].
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::{Component, Path};
 
+use blixard_core::limits;
+use blixard_sys::input;
 use serde::{Deserialize, Serialize};
 
 use crate::guest::exec::quoted;
 use crate::launcher::runner::entries;
 
 const LIST: &str = "bin/blixard-volumes";
-/// Maximum size of a runner's list or script. A larger file counts as absent.
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// A persistent entry of `microvm.volumes`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -89,9 +87,8 @@ pub fn word(text: impl AsRef<Path>) -> String {
 
 /// Reads a regular file of a runner.
 pub(super) fn read_text(path: &Path) -> Option<String> {
-    path.metadata().ok().filter(|file| file.is_file() && file.len() <= MAX_FILE_BYTES)?;
-    let mut bytes = Vec::new();
-    File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
+    path.metadata().ok().filter(std::fs::Metadata::is_file)?;
+    let bytes = input::read_file(path, limits::RUNNER_FILE).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -132,7 +129,7 @@ pub(super) mod tests {
         let parsed = |text: &str| read(runner_with(LIST, text).path());
         assert_eq!(parsed(&format!("#!/bin/sh\n#: volume {line}\n")), Some(vec![volume("my data", 8, "/var")]));
         assert_eq!(parsed(&format!("#: volume {line}\n#: volume {{")), None);
-        assert_eq!(parsed(&format!("#: volume {line}\n{}", "#".repeat(1 << 20))), None);
+        assert_eq!(parsed(&format!("#: volume {line}\n{}", "#".repeat(limits::RUNNER_FILE.max))), None);
         assert_eq!(read(runner_with("bin/microvm-run", "").path()), None);
     }
 

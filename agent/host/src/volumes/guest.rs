@@ -1,9 +1,10 @@
 //! What a copy needs to know about the guest that uses the volumes, and how it pauses that guest.
 
-use std::fs;
 use std::path::Path;
 
+use blixard_core::limits;
 use blixard_core::types::InstanceId;
+use blixard_sys::input;
 
 use crate::fence::processes_of;
 use crate::run_dir::{self, InstalledVm, RunDir};
@@ -43,7 +44,8 @@ impl RunState {
         let installed = run_dir::read::<InstalledVm>(&run_dir.vm(instance)).ok().flatten();
         let qmp_socket = installed.and_then(|vm| {
             let runner = Path::new(vm.unit.runner.as_str());
-            let is_qemu = fs::read_to_string(runner.join("share/microvm/hypervisor")).ok()?.trim() == "qemu";
+            let is_qemu =
+                input::read_text(runner.join("share/microvm/hypervisor"), limits::RUNNER_FILE).ok()?.trim() == "qemu";
             let socket = monitor_socket(runner).unwrap_or_else(|| format!("{instance}.sock"));
             (is_qemu && vm.work_dir.join(&socket).exists()).then_some(socket)
         });
@@ -53,7 +55,7 @@ impl RunState {
 
 /// Returns the name of the QMP socket in a runner's command line.
 fn monitor_socket(runner: &Path) -> Option<String> {
-    let script = fs::read_to_string(runner.join("bin/microvm-run")).ok()?;
+    let script = input::read_text(runner.join("bin/microvm-run"), limits::RUNNER_FILE).ok()?;
     let (_, rest) = script.split_once("-qmp")?.1.split_once("unix:")?;
     rest.split([',', '\'', '"', ' ', '\n']).next().filter(|socket| !socket.contains('/')).map(str::to_owned)
 }

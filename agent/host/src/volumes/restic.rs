@@ -6,12 +6,14 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use blixard_core::limits;
 use blixard_core::types::{InstanceId, NodeName};
+use blixard_sys::input;
 use data_encoding::BASE64URL_NOPAD;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -75,7 +77,7 @@ impl Group {
 
 impl<'a> Repository<'a> {
     pub fn new(settings: &'a ResticSettings, instance: &InstanceId, node: &NodeName) -> Self {
-        let in_file = || fs::read_to_string(settings.repository_file.as_ref()?).ok();
+        let in_file = || input::read_text(settings.repository_file.as_ref()?, limits::KEY_FILE).ok();
         let address = settings.repository.clone().or_else(in_file).or_else(|| std::env::var("RESTIC_REPOSITORY").ok());
         let local_path = address.map(|address| PathBuf::from(address.trim().trim_start_matches("local:")));
         let version = Command::new("restic").arg("version").output().map(|output| output.stdout).unwrap_or_default();

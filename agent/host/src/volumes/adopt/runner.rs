@@ -6,7 +6,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use blixard_core::limits;
 use blixard_core::types::Hash;
+use blixard_sys::input;
 use serde_json::Value;
 
 use super::shares::{WritableShare, writable_shares};
@@ -149,7 +151,7 @@ fn arguments(script: &str) -> Vec<(String, String)> {
 
 /// Returns a file's text. A runner has only the files that its guest needs.
 pub(super) fn text(path: &Path) -> String {
-    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+    String::from_utf8_lossy(&input::read_file(path, limits::RUNNER_FILE).unwrap_or_default()).into_owned()
 }
 
 pub(super) fn lines(path: &Path) -> Vec<String> {
