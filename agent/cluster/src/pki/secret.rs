@@ -1,20 +1,22 @@
 //! The cluster secret: a file shared by hosts, knowledge of which a host can prove to an unauthenticated peer.
 
 use std::fmt;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use blixard_core::limits::SECRET_FILE;
 use blixard_core::types::SecretId;
+use blixard_sys::input::read_bounded;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::SecureRandom;
 use ring::{hkdf, hmac};
 
+use super::lookalikes::{InvisibleDifference, lookalikes};
 use super::random;
 
 /// Minimum secret length in bytes, to resist guessing.
 pub const MIN_SECRET: usize = 32;
 /// Maximum secret length in bytes.
-const MAX_SECRET: usize = 64 * 1024;
+const MAX_SECRET: usize = SECRET_FILE.max;
 
 /// An error while reading a cluster secret or opening data sealed with it.
 #[derive(Debug, thiserror::Error)]
@@ -26,9 +28,10 @@ pub enum SecretError {
     )]
     Read { path: PathBuf, source: std::io::Error },
     #[error(
-        "the cluster secret {} has {length} bytes, but must have {MIN_SECRET} to {MAX_SECRET}\nhint: generate a \
+        "the cluster secret {} has {} bytes, but must have {MIN_SECRET} to {MAX_SECRET}\nhint: generate a \
          secret with `openssl rand -hex 32`, and use the same secret on every host",
-        path.display()
+        path.display(),
+        if *length > MAX_SECRET { "too many".to_owned() } else { length.to_string() }
     )]
     Length { path: PathBuf, length: usize },
     #[error(
@@ -36,6 +39,11 @@ pub enum SecretError {
          secret in cluster.secret_file; for an older backup, use the secret from the time of the backup"
     )]
     Other { what: &'static str },
+    #[error(
+        "cannot decrypt {what}: it was encrypted with a different cluster secret, and {difference}\nhint: copy the \
+         original secret file byte for byte"
+    )]
+    Lookalike { what: &'static str, difference: InvisibleDifference },
     #[error("cannot decrypt {what}: the data is corrupt")]
     Damaged { what: &'static str },
 }
@@ -57,9 +65,7 @@ impl ClusterSecret {
     /// `Read` or `Length`, each naming the file.
     pub fn read(path: &Path) -> Result<Self, SecretError> {
         let failed = |source| SecretError::Read { path: path.to_owned(), source };
-        let mut bytes = Vec::new();
-        let file = std::fs::File::open(path).map_err(failed)?;
-        file.take(MAX_SECRET as u64 + 1).read_to_end(&mut bytes).map_err(failed)?;
+        let mut bytes = std::fs::File::open(path).and_then(|file| read_bounded(file, SECRET_FILE)).map_err(failed)?;
         while bytes.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
             bytes.pop();
         }
@@ -67,6 +73,11 @@ impl ClusterSecret {
             return Err(SecretError::Length { path: path.to_owned(), length: bytes.len() });
         }
         Ok(Self(bytes))
+    }
+
+    /// Returns how a secret that satisfies `is_other` differs from this one, if only by a byte-order mark or blanks.
+    pub fn invisible_difference(&self, is_other: impl Fn(&Self) -> bool) -> Option<InvisibleDifference> {
+        lookalikes(&self.0).into_iter().find_map(|(other, difference)| is_other(&Self(other)).then_some(difference))
     }
 
     /// Computes an HMAC-SHA256 over `parts`.
@@ -102,10 +113,13 @@ impl ClusterSecret {
     /// Decrypts the output of [`Self::seal`].
     ///
     /// # Errors
-    /// `Other` if it was sealed with another secret. `Damaged` if it was sealed for another purpose or modified.
+    /// `Other` or `Lookalike` if it was sealed with another secret. `Damaged` if it was sealed for another purpose or modified.
     pub fn open(&self, purpose: &'static str, sealed: &[u8]) -> Result<Vec<u8>, SecretError> {
         if SecretId::of_sealed(sealed) != Some(self.id()) {
-            return Err(SecretError::Other { what: purpose });
+            return Err(match self.invisible_difference(|other| SecretId::of_sealed(sealed) == Some(other.id())) {
+                Some(difference) => SecretError::Lookalike { what: purpose, difference },
+                None => SecretError::Other { what: purpose },
+            });
         }
         let failed = || SecretError::Damaged { what: purpose };
         let sealed = &sealed[self.id().0.len()..];
@@ -176,6 +190,28 @@ pub(super) mod tests {
         let edited = secret(format!("{}\r\n\n", "a".repeat(32)).as_bytes()).unwrap();
         assert_eq!(plain.prove("x", &[]), edited.prove("x", &[]));
         assert_eq!(format!("{plain:?}"), "ClusterSecret(…)");
+    }
+
+    #[test]
+    fn a_byte_order_mark_or_blanks_stay_part_of_the_secret_and_are_named_as_the_cause() {
+        let (line, bom, blanks) = ("a".repeat(32), "only by a byte-order mark", "only by blanks");
+        let text = format!("{line}\n{line}");
+        let plain = secret(text.as_bytes()).unwrap();
+        for (edited, cause) in [
+            (format!("\u{feff}{text}\n"), bom),
+            (format!("{text} \n"), blanks),
+            (format!("\t{text}"), blanks),
+            (format!("{line}\r\n{line}\r\n"), blanks),
+            (format!("\u{feff}{text}  "), "a byte-order mark and blanks"),
+        ] {
+            let edited = secret(edited.as_bytes()).unwrap();
+            for (reader, sealer, is_local) in [(&edited, &plain, true), (&plain, &edited, false)] {
+                let error = reader.open("a key", &sealer.seal("a key", b"")).unwrap_err().to_string();
+                assert!(error.contains(cause) && error.contains("this host's file") == is_local, "{error}");
+            }
+        }
+        let utf16: Vec<_> = format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert!(secret(&utf16).unwrap().invisible_difference(|other| other.id() == plain.id()).is_some());
     }
 
     #[test]

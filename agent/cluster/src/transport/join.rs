@@ -24,8 +24,8 @@ use super::connect::{self, ConnectError};
 use super::link::describe;
 use super::{Directory, Member, Tasks, directory};
 use crate::pki::{
-    ClusterSecret, HostKey, IdentityError, Issued, NodeIdentity, NodeKey, PeerError, Secrets, joining_client, random,
-    unverified_client,
+    ClusterSecret, HostKey, IdentityError, InvisibleDifference, Issued, NodeIdentity, NodeKey, PeerError, Secrets,
+    joining_client, random, unverified_client,
 };
 
 /// Timeout for a server's response to Hello, excluding the time to connect.
@@ -58,9 +58,15 @@ pub enum HelloError {
     InvalidResponse { server: Server, what: String },
     #[error(
         "{server} did not prove knowledge of the cluster secret; cluster.secret_file must have the same content on \
-         both hosts, including after a rotation (if it does, the connection is being intercepted)"
+         both hosts, including any byte-order mark or blanks, and after a rotation (if it does, the connection is \
+         being intercepted)"
     )]
     Secret { server: Server },
+    #[error(
+        "{server} has a different cluster secret: {difference}; copy cluster.secret_file from {} byte for byte",
+        server.name
+    )]
+    LookalikeSecret { server: Server, difference: InvisibleDifference },
     #[error("{found} responded at the address of {server}; correct the address in cluster.servers")]
     OtherName { server: Server, found: NodeName },
     #[error(
@@ -287,7 +293,13 @@ async fn authenticate_server<'a>(
     let (session, proofs) = send_hello(server, own, unverified_client()).await?;
     // Verify the proof before trusting anything else in the reply.
     let is_proved = |secret: &ClusterSecret| proofs.iter().any(|proof| session.transcript.verify_server(secret, proof));
-    let secret = secrets.find(is_proved).ok_or_else(|| HelloError::Secret { server: server.clone() })?;
+    let secret = secrets.find(is_proved).ok_or_else(|| {
+        let server = server.clone();
+        match secrets.newest_first().find_map(|own| own.invisible_difference(is_proved)) {
+            Some(difference) => HelloError::LookalikeSecret { server, difference },
+            None => HelloError::Secret { server },
+        }
+    })?;
     Ok((session.check_name(server)?, secret))
 }
 

@@ -22,7 +22,9 @@ pub fn problems(state: &State) -> Vec<Problem> {
             format!(
                 "{names} cannot sign certificates: cluster.secret_file does not contain the current cluster secret"
             ),
-            format!("write the current secret to that file on {names}"),
+            format!(
+                "write the current secret to that file on {names}; a byte-order mark or blanks also make it differ"
+            ),
         )
     });
     let behind = names(&|_, secrets| secrets.next == Some(secret)).map(|names| {
