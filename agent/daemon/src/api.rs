@@ -10,7 +10,7 @@ use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::{Handle, ProposeError, RaftStatus};
 use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ReplayRequest, unmark_for_host};
 use blixard_core::command::{Command, CommandResponse, Reply};
-use blixard_core::manifest;
+use blixard_core::limits::{self, Limit};
 use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
 use blixard_core::types::{InvalidValue, NodeId, NodeName};
@@ -39,6 +39,7 @@ mod manifests;
 pub mod permissions;
 mod plan;
 mod power_off;
+mod prefetch;
 mod routing;
 mod service;
 mod status;
@@ -60,7 +61,7 @@ use volume_reports::VolumeReports;
 use crate::reconciler::forced_stops::ForcedStops;
 
 /// Maximum request size: the largest manifest plus framing.
-const MAX_REQUEST_BYTES: usize = manifest::MAX_BYTES + (64 << 10);
+const MAX_REQUEST_BYTES: usize = limits::REQUEST.max;
 
 /// Why the API cannot be served.
 #[derive(Debug, thiserror::Error)]
@@ -313,6 +314,11 @@ fn parse<T: FromStr<Err = InvalidValue>>(text: &str) -> Result<T, Status> {
     text.parse().map_err(|error: InvalidValue| Status::invalid_argument(error.to_string()))
 }
 
+/// Checks the size of a request's field. Fields that are parsed, or become part of a command, need no such check.
+fn check_size(limit: Limit, field: &str, size: usize) -> Result<(), Status> {
+    limit.check(field, size).map_err(|excess| Status::invalid_argument(excess.to_string()))
+}
+
 /// Converts a refusal to a status, with the refusal's code in the metadata if it has one.
 fn refusal_status(reason: RefusalReason<'_>) -> Status {
     let mut status = Status::failed_precondition(reason.to_string());
@@ -330,6 +336,7 @@ fn to_status(error: &ProposeError) -> Status {
         ProposeError::Stopped | ProposeError::NoServer => routing::not_here(text),
         ProposeError::OutcomeUnknown { .. } | ProposeError::NotConfirmed { .. } => Status::deadline_exceeded(text),
         ProposeError::TooLarge { .. } => Status::invalid_argument(text),
+        ProposeError::Limit(_) => Status::failed_precondition(text),
         ProposeError::Busy => Status::resource_exhausted(text),
     }
 }

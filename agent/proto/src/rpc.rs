@@ -127,7 +127,7 @@ impl Rpc {
             Self::Logs => (Some(Viewer), NamedHost, Safe, NotAudited),
             Self::SetInstancePaused => (Some(Operator), InstanceHost, Safe, ByRequest),
             Self::ReadStore => (None, NamedHost, Safe, NotAudited),
-            Self::BringRunner => (Some(Operator), NamedHost, Safe, NotAudited),
+            Self::BringRunner => (Some(Operator), NamedHost, Safe, ByRequest),
             Self::LoginKey => (Some(Admin), InstanceHost, Safe, Text("fetch the login key for")),
             Self::Attach => (Some(Operator), InstanceHost, Unsafe, ByRequest),
             Self::AddUser => (Some(Admin), AnyHost, Unsafe, ByCommand),

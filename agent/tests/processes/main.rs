@@ -4,6 +4,7 @@
 mod convergence;
 mod disk_errors;
 mod kills;
+mod limits;
 mod relay;
 mod writer;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use blixard_core::command::{self, AuditAction, Command, CommandResponse, Entry, Reply, Request, TraceParent};
 use blixard_core::format;
+use blixard_core::limits::{self, Excess};
 use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::{ClientId, RaftId, Timestamp};
 use tokio::sync::{Notify, oneshot};
@@ -40,6 +41,8 @@ pub enum ProposeError {
     NotConfirmed { seconds: u64, way_out: Option<String> },
     #[error("the command is too large: {bytes} bytes, but a log entry is limited to {max}", max = command::MAX_BYTES)]
     TooLarge { bytes: usize },
+    #[error(transparent)]
+    Limit(Excess),
     #[error("this agent is overloaded; hint: try again")]
     Busy,
     #[error("this agent is stopping; hint: try again on another host")]
@@ -152,6 +155,20 @@ impl Handle {
         let waiting = Waiter { deadline: deadline.into_std(), answer };
         // Only the leader makes decisions: `apply` rejects a decision that has no term.
         let entry = Entry { at: now(), decided_in: None, request, command };
+        // Checked here, because the event loop must never see an oversized command.
+        let is_registered = |node, labels: &_| {
+            let read = self.read(|state, _| Some(state.nodes().get(&node)?.info.as_ref()?.labels == *labels));
+            matches!(read, Ok(Some(true)))
+        };
+        if let Err(excess) = limits::check_proposal(&entry, is_registered) {
+            // Only the leader's state is recent enough for a refusal.
+            let leader = *self.leaders.borrow();
+            return if self.is_leader() {
+                Err(ProposeError::Limit(excess))
+            } else {
+                Ok(Err(AttemptError::NotLeader(leader)))
+            };
+        }
         let (encoded, command) = (entry.encode(), Arc::new(entry.command));
         self.send(Input::Propose(Box::new(Proposal { command: command.clone(), entry: encoded, waiting })))?;
         // The loop responds by the deadline. If it has exited, the outcome is unknown.

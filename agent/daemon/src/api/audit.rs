@@ -1,6 +1,8 @@
 //! Audit records: user actions as they appear in the event log.
 
+use blixard_cluster::server::{Handle, ProposeError};
 use blixard_core::command::{AuditAction, Command, CommandResponse};
+use blixard_core::limits;
 use blixard_core::state::State;
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use tonic::Status;
@@ -12,6 +14,8 @@ use crate::telemetry::traces::Span;
 impl Api {
     /// Proposes `command` on behalf of the current caller.
     pub(super) async fn propose(&self, command: Command) -> Result<CommandResponse, Status> {
+        // The leader checks this too, unless it runs an earlier release.
+        limits::check_command(&command).map_err(|excess| to_status(&ProposeError::Limit(excess)))?;
         let (handle, caller) = (self.handle()?, Caller::current());
         let (mut record, mut trace) = (None, None);
         if let Some(caller) = caller {
@@ -34,19 +38,21 @@ impl Api {
 
     /// Records a caller's action that has no command. Runs in the background, because a console must open even without
     /// a quorum. In that case only this host's journal records the action.
-    pub(super) fn record_action(&self, record: AuditAction) {
+    pub(super) fn record_action(&self, action: AuditAction) {
         let (Some(Caller { person, .. }), Ok(handle)) = (Caller::current(), self.handle()) else { return };
-        self.runtime.spawn(async move {
-            let record = AuditAction { user: person, ..record };
-            let may_record = handle.read(|state, _| state.level() >= Some(AuditAction::SINCE)).unwrap_or(false);
-            if !may_record || handle.propose_for(Command::RecordAction, Some(record.clone()), None).await.is_err() {
-                tracing::info!(
-                    person = record.user,
-                    order = record.description,
-                    "a user's action may be missing from the audit events"
-                );
-            }
-        });
+        self.runtime.spawn(record(handle, AuditAction { user: person, ..action }));
+    }
+}
+
+/// Records an action in the events, or else in this host's journal.
+pub async fn record(handle: Handle, action: AuditAction) {
+    let may_record = handle.read(|state, _| state.level() >= Some(AuditAction::SINCE)).unwrap_or(false);
+    if !may_record || handle.propose_for(Command::RecordAction, Some(action.clone()), None).await.is_err() {
+        tracing::info!(
+            person = action.user,
+            order = action.description,
+            "a user's action may be missing from the audit events"
+        );
     }
 }
 

@@ -3,13 +3,14 @@
 use blixard_cluster::pki::{self, Authority, ClusterSecret, JoinToken, Secrets, TokenSecret, anchor_of};
 use blixard_cluster::transport::CertificateStatus;
 use blixard_core::command::{Command, CommandResponse, Reply, ResealedKey};
+use blixard_core::limits;
 use blixard_core::state::State;
 use blixard_core::types::{Hash, NodeRole, TokenId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use tonic::Status;
 
-use super::Api;
+use super::{Api, check_size};
 
 /// Adds the responding node's certificate expiry to `status`, and a problem if renewal is failing.
 pub(super) fn show_certificate(
@@ -59,6 +60,10 @@ impl Api {
         &self,
         request: proto::RotateAuthorityRequest,
     ) -> Result<proto::RotateAuthorityReply, Status> {
+        if let Some(given) = &request.given {
+            check_size(limits::PEM_FILE, "certificate", given.certificate.len())?;
+            check_size(limits::PEM_FILE, "key", given.key.len())?;
+        }
         let secrets = self.secrets()?;
         let cluster = self.read(|state, _| state.cluster().map(|known| (known.id, known.secret())))?;
         let (cluster, secret) = cluster.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;

@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 
 use blixard_core::command::Command;
+use blixard_core::limits;
 use blixard_core::schedule::drain_plan;
 use blixard_core::state::{ACCEPTED_DOWNTIME_SINCE, Downtime, State};
 use blixard_core::types::NodeId;
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use super::{Api, parse};
+use super::{Api, check_size, parse};
 
 impl Api {
     pub(super) async fn start_reboots(&self, request: proto::BeginRebootsRequest) -> Result<u64, Status> {
+        check_size(limits::REBOOT_HOSTS, "nodes", request.nodes.len())?;
         let mut nodes = BTreeSet::new();
-        for name in &request.nodes {
+        for name in BTreeSet::from_iter(&request.nodes) {
             nodes.insert(self.find_node(name).await?);
         }
         let (nodes, affected) = self.read(|state, _| {

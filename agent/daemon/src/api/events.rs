@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use blixard_cluster::server::{Handle, ProposeError};
+use blixard_core::limits;
 use blixard_core::state::{Event, State};
 use blixard_proto::api as proto;
 use futures_util::stream;
@@ -10,7 +11,7 @@ use tokio::sync::watch;
 use tokio_stream::Stream;
 use tonic::Status;
 
-use super::{Api, to_status};
+use super::{Api, check_size, to_status};
 
 /// Maximum events scanned per state read, which blocks applying entries.
 const PAGE_SIZE: usize = 500;
@@ -38,6 +39,8 @@ impl Api {
         &self,
         request: proto::EventsRequest,
     ) -> Result<impl Stream<Item = Result<proto::EventsReply, Status>> + use<>, Status> {
+        check_size(limits::NAME, "vm", request.vm.len())?;
+        check_size(limits::NAME, "node", request.node.len())?;
         self.await_fresh(request.freshness()).await?;
         let handle = self.handle()?;
         let proto::EventsRequest { after, follow, vm, node, newest, .. } = request;

@@ -1,17 +1,19 @@
 //! Predicts the impact of losing a node.
 
 use blixard_cluster::server::RaftStatus;
+use blixard_core::limits;
 use blixard_core::schedule::{LossEstimate, LossEstimator};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use super::Api;
+use super::{Api, check_size};
 
 impl Api {
     /// Predicts the loss of node `name`, or of each node if it is empty. Entries may be applied between nodes.
     pub(super) async fn predict_losses(&self, name: &str) -> Result<proto::ForeseeLossReply, Status> {
+        check_size(limits::NAME, "node", name.len())?;
         let (mut foresight, nodes) = self.read(|state, _| {
             let named = state.nodes().iter().filter(|(_, node)| name.is_empty() || node.name.as_str() == name);
             (LossEstimator::new(state), named.map(|(id, node)| (*id, node.name.to_string())).collect::<Vec<_>>())

@@ -5,7 +5,8 @@
 //!  worker ──▶ server, which resolves the target ──▶ target host
 //! ```
 //!
-//! A host handles requests about itself directly. Each hop has a timeout, which covers only the start of the response,
+//! A host handles requests about itself directly, except that a server must admit `BringRunner`; see `prefetch`.
+//! Each hop has a timeout, which covers only the start of the response,
 //! because the response may be a stream. The transport's keepalive detects a dead host independently of it.
 
 use std::collections::BTreeSet;
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_cluster::transport::{ApiResponse, ProxyError, ReplayRequest, mark_for_host};
+use blixard_core::limits;
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
 use blixard_core::unit::{HostUsage, Usage, VmUnit};
@@ -28,7 +30,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::routing::{forward_to_server, method, routing_of};
-use super::{Api, Service, parse, to_status};
+use super::{Api, Service, check_size, parse, prefetch, to_status};
 use crate::volume_jobs::JobDir;
 
 /// Timeout for a usage query. Displays poll all hosts, and omit a slow one instead of waiting for it.
@@ -156,7 +158,15 @@ impl Service {
     async fn route_host_scoped(&self, handle: &Handle, mut request: ReplayRequest) -> Result<ApiResponse, Status> {
         let target = Target::from_request(&request)?;
         let known = handle.read(|state, raft_status| (raft_status.raft.is_some(), target.host(state)));
-        let (node, name) = match known.map_err(|error| to_status(&error))? {
+        let known = known.map_err(|error| to_status(&error))?;
+        if Rpc::from_name(method(&request)) == Some(Rpc::BringRunner) {
+            match known {
+                (true, Some(_)) => prefetch::admit(handle, &request).await?,
+                (true, None) => return Err(target.unknown()),
+                (false, _) => return forward_to_server(handle, request).await,
+            }
+        }
+        let (node, name) = match known {
             (_, Some((node, _))) if node == handle.node() => return Ok(self.handle_buffered(request).await),
             (true, Some(found)) => found,
             (true, None) => return Err(target.unknown()),
@@ -236,6 +246,8 @@ impl Api {
         &self,
         request: proto::ReadStoreRequest,
     ) -> Result<impl Stream<Item = Result<proto::ReadStoreReply, Status>> + use<>, Status> {
+        check_size(limits::STORE_PATHS, "paths", request.paths.len())?;
+        request.paths.iter().try_for_each(|path| check_size(limits::CONFIG_STRING, "paths", path.len()))?;
         let parts = self.instances()?.archives(&parse(&request.runner)?, request.paths).map_err(Status::not_found)?;
         Ok(parts.map(|part| part.map(|data| proto::ReadStoreReply { data }).map_err(Status::internal)))
     }

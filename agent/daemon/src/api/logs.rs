@@ -1,5 +1,6 @@
 //! Streams the logs of instances and tasks from this host's journal.
 
+use blixard_core::limits;
 use blixard_host::systemd::journal::{Journal, JournalError, Line, LogQuery, LogSource};
 use blixard_proto::api as proto;
 use futures_util::StreamExt as _;
@@ -12,7 +13,7 @@ use super::{Api, Caller, parse, permissions};
 /// Maximum lines per message.
 const MAX_LINES_PER_MESSAGE: usize = 500;
 /// Maximum instances and tasks per request. Each adds arguments to the `journalctl` command line.
-const MAX_SOURCES: usize = 1000;
+const MAX_SOURCES: usize = limits::LOG_SOURCES.max;
 
 impl Api {
     pub(super) fn lines(

@@ -1,11 +1,12 @@
 //! Applies manifests and selects a pending manifest to accept.
 
 use blixard_core::command::{Command, CommandResponse, ManifestReply, Reply};
+use blixard_core::limits;
 use blixard_core::types::NodeId;
 use blixard_proto::api as proto;
 use tonic::{Response, Status};
 
-use super::Api;
+use super::{Api, check_size};
 
 impl Api {
     pub(super) async fn change_manifest(&self, command: Command) -> Result<Response<proto::ApplyReply>, Status> {
@@ -24,6 +25,7 @@ impl Api {
 
     /// Returns node `name` if it has a pending manifest. An empty name selects the only node that has one.
     pub(super) async fn find_pending(&self, name: &str) -> Result<NodeId, Status> {
+        check_size(limits::NAME, "node", name.len())?;
         self.await_fresh(proto::Freshness::Linearizable).await?;
         let mut pending: Vec<(NodeId, String)> = self.read(|state, _| {
             let name_of = |node: &NodeId| state.nodes().get(node).map(|member| member.name.to_string());

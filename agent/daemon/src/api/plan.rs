@@ -16,7 +16,10 @@ use super::{Api, refusal_status};
 impl Api {
     pub(super) async fn plan_manifest(&self, manifest: &Manifest) -> Result<proto::PlanReply, Status> {
         self.await_fresh(proto::Freshness::Linearizable).await?;
-        let (planned, settings) = self.read(|state, _| (plan::plan(state, manifest), state.settings_diff(manifest)))?;
+        // Planning takes much longer than copying the state, and the event loop waits for readers.
+        let (state, copy) = (self.read(|state, _| state.clone())?, manifest.clone());
+        let planning = tokio::task::spawn_blocking(move || (plan::plan(&state, &copy), state.settings_diff(&copy)));
+        let (planned, settings) = planning.await.expect("planning does not panic");
         let settings = settings.iter().map(ToString::to_string).collect();
         let planned = planned.map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
         let stopped = planned.iter().filter(|planned| planned.action == PlannedAction::Stop).count();

@@ -7,11 +7,12 @@ use std::task::{Context, Poll};
 
 use blixard_cluster::server::{Handle, PROPOSAL_TIMEOUT};
 use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ProxyError, ReplayBody, ReplayRequest};
+use blixard_core::limits::{self, Excess};
 use blixard_proto::api::api_server::ApiServer;
 use blixard_proto::compat::mark_outdated_agent;
 use blixard_proto::rpc::{Policy, Retry, Routing, Rpc};
 use futures_util::future::{BoxFuture, FutureExt as _};
-use http_body_util::{BodyExt as _, Limited};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
@@ -109,9 +110,14 @@ pub async fn buffer_request(request: ApiRequest) -> Result<ReplayRequest, Status
         ReplayBody::buffer_first_message(body, MAX_REQUEST_BYTES).await?
     } else {
         let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
-        ReplayBody::complete(body.map_err(|error| Status::out_of_range(error.to_string()))?.to_bytes())
+        ReplayBody::complete(body.map_err(|error| unread(&*error))?.to_bytes())
     };
     Ok(http::Request::from_parts(head, request))
+}
+
+fn unread(error: &(dyn std::error::Error + 'static)) -> Status {
+    let excess = Excess { field: "the request".to_owned(), found: None, limit: limits::REQUEST };
+    Status::out_of_range(if error.is::<LengthLimitError>() { excess.to_string() } else { error.to_string() })
 }
 
 /// Forwards a request to each server in turn and returns the first response.

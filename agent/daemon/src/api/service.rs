@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use blixard_core::command::{Command, CommandResponse, ManifestOrigin, Presence, Reply};
+use blixard_core::limits;
 use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_core::state::Downtime;
@@ -15,7 +16,7 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::status::status;
-use super::{Api, audit, parse, routing, tasks, to_status, view};
+use super::{Api, audit, check_size, parse, routing, tasks, to_status, view};
 
 #[tonic::async_trait]
 impl proto::api_server::Api for Api {
@@ -86,6 +87,7 @@ impl proto::api_server::Api for Api {
         let request = request.into_inner();
         self.await_fresh(request.freshness()).await?;
         let name = request.vm;
+        check_size(limits::NAME, "vm", name.len())?;
         let mut instances = Vec::new();
         // Explaining an instance scans every node, so yield between batches to let entries be applied.
         while self.read(|state, _| view::explain(state, &name, &mut instances))? {
@@ -321,6 +323,7 @@ impl proto::api_server::Api for Api {
         request: Request<proto::ListTasksRequest>,
     ) -> Result<Response<proto::ListTasksReply>, Status> {
         let request = request.into_inner();
+        check_size(limits::NAME, "task", request.task.len())?;
         self.await_fresh(request.freshness()).await?;
         Ok(Response::new(self.read(|state, _| view::tasks(state, &request))?))
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use blixard_core::limits;
 use blixard_core::types::{InstanceId, NodeName, VmName};
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api as proto;
@@ -9,14 +10,14 @@ use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::error_chain;
 use tonic::Status;
 
-use super::{Api, Service, audit, parse};
+use super::{Api, Service, audit, check_size, parse};
 use crate::volume_jobs::{JobDir, JobId, JobRecord};
 
 /// Maximum number of unfinished jobs on a host.
 const MAX_ACTIVE_JOBS: usize = 1000;
 /// Maximum length of the name of a backup or snapshot.
-const MAX_NAME_BYTES: usize = 64;
-const MAX_PEERS: usize = 1000;
+const MAX_NAME_BYTES: usize = limits::BACKUP_NAME.max;
+const MAX_PEERS: usize = limits::VOLUME_JOBS.max;
 
 impl Api {
     /// Queues a job, which the agent then starts. A repeated request returns the existing job.
@@ -92,6 +93,7 @@ fn validate(spec: &proto::VolumeJobSpec) -> Result<(VolumeOperation, InstanceId)
         let limits = format!("a name has at most {MAX_NAME_BYTES} bytes, and a job at most {MAX_PEERS} peers");
         return Err(Status::invalid_argument(limits));
     }
+    check_size(limits::NAME, "target", spec.target.len())?;
     if !spec.restore_as.is_empty() {
         parse::<VmName>(&spec.restore_as)?;
     }

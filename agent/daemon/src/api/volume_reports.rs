@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
 use blixard_cluster::transport::{API, ReplayBody};
+use blixard_core::limits;
 use blixard_core::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
@@ -22,7 +23,7 @@ pub const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const EXPIRY: Duration = Duration::from_secs(30);
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of jobs, and of problems, in one report.
-pub const MAX_ENTRIES: usize = 1000;
+pub const MAX_ENTRIES: usize = limits::VOLUME_JOBS.max;
 
 /// The latest report of each host that has something to report, and when it arrived.
 pub type VolumeReports = BTreeMap<NodeName, (Instant, proto::VolumeReport)>;

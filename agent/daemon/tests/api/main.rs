@@ -47,7 +47,7 @@ async fn an_oversized_message_is_refused_and_the_agent_keeps_running() {
         assert!([Code::OutOfRange, Code::InvalidArgument].contains(&refused.code()), "{refused}");
         assert!(refused.message().contains("4194304") || refused.message().contains("limit"), "{refused}");
     }
-    // The largest request that the API accepts is rejected by the state machine, not by the WAL.
+    // The largest request that the API accepts is rejected by the limit of its field.
     let command = vec!["a".repeat(MAX_BYTES + 1000)];
     let task = proto::RunTaskRequest { command, cpus: 1, memory_mib: 1, ..Default::default() };
     let refused = agent.client().await.run_task(task).await.unwrap_err();

@@ -6,7 +6,7 @@ use blixard_testkit::agents::{Api, Host, manifest};
 use super::{apply, instance, leader, wait_for_running, wait_for_servers};
 
 /// Returns all events after the event number `after`.
-async fn history(api: &Api, after: u64) -> Vec<proto::Event> {
+pub async fn history(api: &Api, after: u64) -> Vec<proto::Event> {
     let request = proto::EventsRequest { after, ..proto::EventsRequest::default() };
     let mut replies = api.client().await.events(request).await.unwrap().into_inner();
     let mut events = Vec::new();

@@ -11,6 +11,7 @@ mod declared_keys;
 mod drain;
 mod events;
 mod levels;
+mod limits;
 mod manifests;
 mod metrics_port;
 mod newer_data;

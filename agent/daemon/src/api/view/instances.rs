@@ -6,7 +6,7 @@ use std::ops::Bound;
 use blixard_cluster::server;
 use blixard_core::command::InstancePhase;
 use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason};
-use blixard_core::state::{Instance, Owner, Placement, State, Vm};
+use blixard_core::state::{CachedState, Instance, Owner, Placement, State, Vm};
 use blixard_core::types::{Exit, InstanceId, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -26,6 +26,7 @@ pub struct Page {
 
 /// Returns the page following `after`, or the first page. `has_budget` gets the page's length and may end the page.
 pub fn page(state: &State, after: Option<&InstanceId>, has_budget: impl Fn(usize) -> bool) -> Page {
+    let state = &CachedState::new(state);
     let capacity = Capacity::new(state);
     let reserved = state.reserved_addresses();
     let mut reasons = Reasons::default();
@@ -52,7 +53,7 @@ pub fn page(state: &State, after: Option<&InstanceId>, has_budget: impl Fn(usize
 /// Appends the next batch of instances that match `name`, a VM or an instance. Returns whether more may follow.
 pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> bool {
     const BATCH_SIZE: usize = 16;
-    let before = known.len();
+    let (state, before) = (&CachedState::new(state), known.len());
     let capacity = Capacity::new(state);
     let mut drains = DrainWaits::new(state, server::now().into());
     // A name can be both: `web-0` is the first instance of `web`, and may also be a VM.
@@ -73,16 +74,16 @@ pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> 
         explain_pending(state, &capacity, id, &mut instance, &mut Reasons::default());
         explain_drain(state, &mut drains, id, &mut instance);
         let placement = inner.placement.as_deref();
-        let failover = failover::explained(state, placement, state.declaring_vm(id).map(|vm| vm.spec).as_ref());
+        let failover = failover::explained(state, placement, state.declaring_vm(id).as_deref().map(|vm| &vm.spec));
         proto::Explained { instance: Some(instance), verdicts, failover }
     });
     known.extend(explained);
     known.len() == before + BATCH_SIZE
 }
 
-fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance {
+fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto::Instance {
     let declared = state.declaring_vm(id);
-    let vm = declared.as_ref();
+    let vm = declared.as_deref();
     let (shown, since, reason) = shown_state(state, id, inner, vm);
     let placement = inner.placement.as_ref();
     let declared = || vm.map(|vm| state.request(&vm.spec));
@@ -183,7 +184,7 @@ type Reasons = BTreeMap<(VmName, Option<NodeId>, Option<u16>), (String, bool)>;
 
 /// Fills in the reason of a pending instance.
 fn explain_pending(
-    state: &State,
+    state: &CachedState<'_>,
     capacity: &Capacity,
     id: &InstanceId,
     instance: &mut proto::Instance,
@@ -235,7 +236,12 @@ fn problem_of(instance: &proto::Instance) -> Option<Problem> {
 }
 
 /// Returns a problem if an instance still runs its previous declaration, because the new one cannot be placed.
-fn outdated_problem(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance) -> Option<Problem> {
+fn outdated_problem(
+    state: &CachedState<'_>,
+    capacity: &Capacity,
+    id: &InstanceId,
+    inner: &Instance,
+) -> Option<Problem> {
     let placement = inner.placement.as_ref().filter(|_| state.is_outdated(id))?;
     let spec = state.desired_spec(id)?;
     let blocked = |why: String| {
