@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use blixard_core::{limits, untrusted};
 use blixard_daemon::agent::{self, AgentOptions};
 use blixard_host::launcher::LauncherArgs;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
@@ -66,6 +67,8 @@ fn exit_with_usage(mut error: clap::Error) -> ! {
     let json = format::requests_json(std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()));
     let arguments: Vec<_> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     suggest::remove_destructive_option(&mut error);
+    // clap would quote such an argument as it is.
+    let is_unprintable = |word: &String| word.len() > limits::NAME.max || word.contains(untrusted::is_control);
     let report = if let Some((message, hint)) = suggest::unknown_command(&Cli::command(), &error, &arguments) {
         ErrorReport::usage(message, hint)
     } else if let Some(option) = help::misplaced_option(&error) {
@@ -73,7 +76,7 @@ fn exit_with_usage(mut error: clap::Error) -> ! {
             format!("{option} must come before the command"),
             format!("write blixard {option} … COMMAND"),
         )
-    } else if json && error.use_stderr() {
+    } else if (json || arguments.iter().any(is_unprintable)) && error.use_stderr() {
         ErrorReport::from(&error)
     } else {
         error.exit()

@@ -1,5 +1,9 @@
 //! The `blixard` command line.
 
+// First, because its printing macros replace the standard ones in all later modules.
+#[macro_use]
+mod output;
+
 pub mod cli;
 mod client;
 mod commands;
@@ -9,7 +13,6 @@ mod help;
 mod hooks;
 mod manifest_file;
 mod options;
-mod output;
 mod suggest;
 mod trace;
 mod values;

@@ -1,5 +1,8 @@
 //! Output formats: text, JSON and tables.
 
+#[macro_use]
+pub mod terminal;
+
 pub mod error;
 pub mod format;
 pub mod json;

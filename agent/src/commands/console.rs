@@ -18,6 +18,7 @@ use crate::client::lookup::only_instance;
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::Socket;
+use crate::output::terminal::control;
 
 /// Ctrl-], as with telnet and virsh.
 const DETACH_KEY: u8 = 0x1d;
@@ -187,7 +188,7 @@ impl Terminal {
     }
 
     fn print(&self, text: &str) {
-        let end = if self.saved.is_some() { "\r\n" } else { "\n" };
+        let end = if self.saved.is_some() { control("\r\n") } else { "\n".to_owned() };
         eprint!("{text}{end}");
     }
 }

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use blixard_core::types::NodeName;
+use blixard_core::untrusted::escape;
 use blixard_daemon::doctor::{CHECKS, Cluster, Finding, Host, Severity};
 use blixard_proto::api as proto;
 use blixard_sys::wall_clock::now;
@@ -92,7 +93,7 @@ fn report(findings: &[Finding], shows_all: bool, coloured: bool) -> String {
                 String::new()
             };
             let fix = same[0].fix.as_ref().map(|fix| format!("\n{:23}fix: {fix}", "")).unwrap_or_default();
-            write_line(same[0].severity, &format!("{}{more}: {}{fix}", hosts.join(", "), same[0].found));
+            write_line(same[0].severity, &format!("{}{more}: {}{fix}", hosts.join(", "), escape(&same[0].found)));
         }
     }
     let number = |severity| findings.iter().filter(|finding| finding.severity == severity).count();

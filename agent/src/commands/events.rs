@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use blixard_core::types::NodeName;
+use blixard_core::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_sys::wall_clock::now;
 use clap::Args;
@@ -153,7 +154,7 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
         // An audit entry already names its subject.
         (_, order) => format!("by {order}"),
     };
-    format!("{}  {}  {description}\n", format_time(*at), paint(&format!("{kind:<10}"), colour, coloured))
+    format!("{}  {}  {}\n", format_time(*at), paint(&format!("{kind:<10}"), colour, coloured), escape(&description))
 }
 
 /// Formats a Unix time in milliseconds as UTC, to the second.

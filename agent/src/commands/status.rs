@@ -11,6 +11,7 @@ use crate::error::{CliError, CliResult};
 use crate::options::ReadOptions;
 use crate::output::format::Layout;
 use crate::output::stdout::{print, write_out};
+use crate::output::terminal::clear_screen;
 use crate::output::text::current_style;
 use crate::output::{json, status, table, text};
 
@@ -29,7 +30,7 @@ pub async fn status(options: &ReadOptions, watch: bool, layout: Layout) -> CliRe
     while let Some(reply) = tokio::select! { reply = replies.next() => reply, () = &mut gone => return Ok(code) } {
         let reply = reply.map_err(CliError::Rpc)?;
         code = exit_code(&reply);
-        let clear = if !as_json && table::wants_colour() { "\u{1b}[2J\u{1b}[H" } else { "" };
+        let clear = if !as_json && table::wants_colour() { clear_screen() } else { String::new() };
         if write_out(&format!("{clear}{}", status_text(reply, as_json, layout)))?.is_break() {
             return Ok(code);
         }

@@ -13,7 +13,7 @@ use crate::client::follow::{BROKEN_PIPE, run_until_stdout_closed, until_stdout_c
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
-use crate::output::stdout::{print, write_out};
+use crate::output::stdout::{print, write_out, write_verbatim};
 use crate::output::text::current_style;
 use crate::output::{json, text};
 use crate::values::{duration, label, size_mib};
@@ -288,7 +288,8 @@ async fn print_output(client: &mut Client, task: &proto::Task, output: OutputFor
     while let Some(reply) = replies.message().await.map_err(CliError::Rpc)? {
         let own = reply.lines.iter().filter(|line| !line.by_systemd);
         let text: String = own.flat_map(|line| [shown(line), "\n".to_owned()]).collect();
-        if write_out(&text)?.is_break() {
+        let written = if is_terminal || output.json { write_out(&text) } else { write_verbatim(text.as_bytes()) };
+        if written?.is_break() {
             break;
         }
     }

@@ -16,11 +16,10 @@ use crate::error::{CliError, CliResult};
 use crate::options::Socket;
 use crate::output::stdout::{print, write_out};
 use crate::output::table::{Cell, Colour, render};
+use crate::output::terminal::clear_screen;
 
 /// Interval between samples. CPU and network usage are averages over this interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// Clears the terminal and moves the cursor to the first line.
-const CLEAR: &str = "\x1b[H\x1b[2J";
 
 #[derive(Args, Debug)]
 pub struct TopArgs {
@@ -82,7 +81,7 @@ pub async fn top(args: &TopArgs) -> CliResult {
         if !is_continuous {
             return print(&tables(&hosts, &vms, false));
         }
-        if write_out(&format!("{CLEAR}{}", tables(&hosts, &vms, true)))?.is_break() {
+        if write_out(&(clear_screen() + &tables(&hosts, &vms, true)))?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
         before = now;

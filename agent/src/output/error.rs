@@ -1,11 +1,15 @@
 //! Prints errors to standard error, as text or as one line of JSON.
 
+use blixard_core::untrusted::abbreviate_lines;
 use blixard_sys::ErrorText;
 use clap::error::{ContextKind, ContextValue};
 
 use crate::error::CliError;
 use crate::error::code::ErrorCode;
 use crate::options::OutputFormat;
+
+/// Maximum length of a line of an error, which may quote its input.
+const MAX_LINE_BYTES: usize = 1600;
 
 /// An error as the user sees it.
 pub struct ErrorReport {
@@ -28,8 +32,9 @@ impl ErrorReport {
     }
 
     fn render(&self, output: OutputFormat) -> String {
-        let ErrorText { message, hint } = &self.text;
-        match hint {
+        let message = abbreviate_lines(&self.text.message, MAX_LINE_BYTES);
+        let hint = self.text.hint.as_ref().map(|hint| abbreviate_lines(hint, MAX_LINE_BYTES));
+        match &hint {
             _ if output.json => serde_json::json!({ "code": self.code, "message": message, "hint": hint }).to_string(),
             Some(hint) => format!("error: {message}\nhint: {hint}"),
             None => format!("error: {message}"),

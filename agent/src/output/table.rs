@@ -2,6 +2,10 @@
 
 use std::io::IsTerminal as _;
 
+use blixard_core::untrusted::escape;
+
+use super::terminal::control;
+
 /// The spaces between two columns.
 const GAP: usize = 2;
 
@@ -22,7 +26,8 @@ pub struct Cell {
 
 impl Cell {
     pub fn new(text: impl Into<String>, colour: Colour) -> Self {
-        Self { text: text.into(), colour }
+        // Escaped now, so that the width is right and a line break cannot forge a row.
+        Self { text: escape(&text.into()), colour }
     }
 }
 
@@ -46,7 +51,7 @@ pub fn paint(text: &str, colour: Colour, coloured: bool) -> String {
         Colour::Waiting => 33,
         Colour::Faint => 2,
     };
-    format!("\u{1b}[{code}m{text}\u{1b}[0m")
+    format!("{}{text}{}", control(&format!("\u{1b}[{code}m")), control("\u{1b}[0m"))
 }
 
 /// Renders rows under a header. Each column is as wide as its widest cell, and trailing spaces are trimmed.
@@ -119,6 +124,7 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::output::terminal::sanitise;
 
     #[test]
     fn columns_are_aligned_without_trailing_spaces() {
@@ -129,6 +135,6 @@ mod tests {
     #[test]
     fn colour_does_not_change_the_alignment() {
         let rows = vec![vec![Cell::new("up", Colour::Good), "x".into()]];
-        assert_eq!(render(&["A", "B"], &rows, true).lines().last(), Some("\u{1b}[32mup\u{1b}[0m  x"));
+        assert_eq!(sanitise(&render(&["A", "B"], &rows, true)).lines().last(), Some("\u{1b}[32mup\u{1b}[0m  x"));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use blixard_core::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::state::{Availability, InstanceState, LeaseState, TaskState, TokenState, VolumeState};
 use blixard_sys::duration::age;
@@ -206,20 +207,20 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
             let _ = writeln!(text, "  restarted {} on this host", count(instance.restarts as usize, "time"));
         }
         if !explained.failover.is_empty() {
-            let _ = writeln!(text, "  {}", explained.failover);
+            let _ = writeln!(text, "  {}", escape(&explained.failover));
         }
         if instance.node.is_empty() {
             if instance.state() == Some(InstanceState::Stopped) {
-                let _ = writeln!(text, "  {}", instance.reason);
+                let _ = writeln!(text, "  {}", escape(&instance.reason));
             }
             for verdict in &explained.verdicts {
                 let obstacle = if verdict.obstacle.is_empty() { "eligible" } else { verdict.obstacle.as_str() };
-                let _ = writeln!(text, "  {}: {obstacle}", verdict.node);
+                let _ = writeln!(text, "  {}: {}", verdict.node, escape(obstacle));
             }
             continue;
         }
         if !instance.reason.is_empty() {
-            let _ = writeln!(text, "  {}", instance.reason);
+            let _ = writeln!(text, "  {}", escape(&instance.reason));
         }
         let _ = writeln!(
             text,
@@ -229,7 +230,7 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         );
         for verdict in &explained.verdicts {
             let obstacle = if verdict.obstacle.is_empty() { "also eligible" } else { verdict.obstacle.as_str() };
-            let _ = writeln!(text, "  {}: {obstacle}", verdict.node);
+            let _ = writeln!(text, "  {}: {}", verdict.node, escape(obstacle));
         }
     }
     text

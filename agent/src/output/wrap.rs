@@ -1,5 +1,7 @@
 //! Wraps text at spaces.
 
+use blixard_core::untrusted::escape;
+
 /// Returns `text` as lines of at most `width` columns. The first line is indented by `indent`, the others by two more.
 ///
 /// A word or a command in backticks is never split, so that it can be copied. Empty text gives no line.
@@ -10,11 +12,11 @@ pub fn wrap(text: &str, indent: usize, width: usize) -> String {
         letter.is_whitespace() && !in_backticks
     });
     let mut lines: Vec<String> = Vec::new();
-    for word in words.filter(|word| !word.is_empty()) {
+    for word in words.filter(|word| !word.is_empty()).map(escape) {
         match lines.last_mut() {
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => line.extend([" ", word]),
-            Some(_) => lines.push(" ".repeat(indent + 2) + word),
-            None => lines.push(" ".repeat(indent) + word),
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => line.extend([" ", &word]),
+            Some(_) => lines.push(" ".repeat(indent + 2) + &word),
+            None => lines.push(" ".repeat(indent) + &word),
         }
     }
     lines.into_iter().map(|line| line + "\n").collect()

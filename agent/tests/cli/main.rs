@@ -17,6 +17,7 @@ mod page;
 mod promise;
 mod shutdown_drain;
 mod suggestions;
+mod untrusted;
 mod users;
 mod vm;
 mod vm_aliases;

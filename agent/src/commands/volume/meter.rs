@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use blixard_core::untrusted::escape;
 use blixard_host::volumes::progress::{Progress, Step};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -25,7 +26,7 @@ impl Meter {
         if io::stderr().is_terminal() {
             self.is_shown = true;
             // The terminal may have been closed.
-            _ = write!(io::stderr(), "\r{}\u{1b}[K", text.chars().take(MAX_LINE_CHARS).collect::<String>());
+            _ = write!(io::stderr(), "\r{}\u{1b}[K", escape(text).chars().take(MAX_LINE_CHARS).collect::<String>());
         }
     }
 }
