@@ -4,12 +4,14 @@ use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::{Errno, ioctl_fionbio};
 use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{OptionalActions, OutputModes, tcgetattr, tcsetattr};
+
+use super::rate_limit::JournalRateLimiter;
 
 /// Amount of recent output that is replayed to a new viewer: more than one screen.
 const SCROLLBACK_BYTES: usize = 16 << 10;
@@ -22,9 +24,6 @@ pub const MAX_VIEWERS: usize = 16;
 const OVERFLOW_NOTICE: &[u8] = b"\r\n[output was left out: the viewer read too slowly]\r\n";
 /// Maximum length of a journal line, equal to journald's limit. Longer lines are split.
 const MAX_LINE_BYTES: usize = 48 << 10;
-/// Maximum number of journal lines per interval, equal to journald's rate limit for a unit.
-const RATE_LIMIT_LINES: u32 = 10_000;
-const RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Opens a pty, and returns its master (for the service) and slave (for the runner). The pty is in raw mode, because
 /// the guest has its own terminal driver.
@@ -116,7 +115,21 @@ impl Console {
                 && viewer.write()
         });
         self.flush_input();
+        if self.deadline().is_some_and(|deadline| deadline <= Instant::now()) {
+            self.rate_limiter.flush(log);
+        }
         is_open
+    }
+
+    /// Returns when [`Self::handle_events`] must be called even without events.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.rate_limiter.deadline()
+    }
+
+    /// Logs all output that is held back, including an incomplete line, because the guest has stopped.
+    pub fn flush_log(&mut self, log: &mut impl FnMut(&[u8])) {
+        self.rate_limiter.log(&std::mem::take(&mut self.line), Instant::now(), log);
+        self.rate_limiter.flush(log);
     }
 
     /// Reads all that the terminal has buffered.
@@ -125,6 +138,7 @@ impl Console {
         while let Some(length @ 1..) = self.read(scan, log).filter(|_| remaining > 0) {
             remaining = remaining.saturating_sub(length);
         }
+        self.flush_log(log);
     }
 
     /// Reads once, so that no console starves the others. Returns the number of bytes, or `None` at end of file.
@@ -139,9 +153,7 @@ impl Console {
             }
             Err(Errno::AGAIN | Errno::INTR) => Some(0),
             Ok(0) | Err(_) => {
-                let rest = std::mem::take(&mut self.line);
-                self.rate_limiter.log(&rest, log);
-                self.rate_limiter.reset(log);
+                self.flush_log(log);
                 None
             }
         }
@@ -165,7 +177,7 @@ impl Console {
         for piece in output.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(piece);
             if piece.ends_with(b"\n") || self.line.len() >= MAX_LINE_BYTES {
-                self.rate_limiter.log(&self.line, log);
+                self.rate_limiter.log(&self.line, Instant::now(), log);
                 self.line.clear();
             }
         }
@@ -205,42 +217,6 @@ impl Viewer {
             }
         }
         true
-    }
-}
-
-/// Limits a guest's journal lines, so that a noisy guest does not crowd out the others.
-struct JournalRateLimiter {
-    since: Instant,
-    lines: u32,
-}
-
-impl JournalRateLimiter {
-    fn new(since: Instant) -> Self {
-        Self { since, lines: 0 }
-    }
-
-    /// Logs a non-empty line unless the rate limit is exceeded.
-    fn log(&mut self, line: &[u8], log: &mut impl FnMut(&[u8])) {
-        let line = line.trim_ascii_end();
-        if line.is_empty() {
-            return;
-        }
-        if self.since.elapsed() >= RATE_LIMIT_INTERVAL {
-            self.reset(log);
-        }
-        self.lines = self.lines.saturating_add(1);
-        if self.lines <= RATE_LIMIT_LINES {
-            log(line);
-        }
-    }
-
-    /// Logs how many lines were dropped, and begins a new interval.
-    fn reset(&mut self, log: &mut impl FnMut(&[u8])) {
-        let left_out = self.lines.saturating_sub(RATE_LIMIT_LINES);
-        if left_out > 0 {
-            log(format!("[{left_out} lines of this console were left out: rate limit exceeded]").as_bytes());
-        }
-        *self = Self::new(Instant::now());
     }
 }
 

@@ -26,6 +26,7 @@ use rustix::net::{
 use sd_notify::NotifyState;
 
 use super::monitor::GuestMonitor;
+use super::rate_limit::LostLines;
 use super::serial::Console;
 use crate::run_dir::{self, RunDir};
 
@@ -76,10 +77,13 @@ pub(crate) fn drain(run_dir: &RunDir, unit: &str) {
 /// Runs the console service until the process is stopped.
 pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
     let mut consoles = ConsoleService::listen(run_dir, stored_terminals()?)?;
-    let mut journal = Journal::open()?;
+    let (mut journal, mut lost) = (Journal::open()?, LostLines::default());
     sd_notify::notify(&[NotifyState::Ready])?;
     loop {
-        consoles.step(&mut |unit, line| journal.write(unit, line))?;
+        consoles.step(lost.deadline(Instant::now()), &mut |unit, line| {
+            lost.write(unit, line, &mut |unit, line| journal.write(unit, line));
+        })?;
+        lost.report(&mut |unit, line| journal.write(unit, line));
     }
 }
 
@@ -117,6 +121,7 @@ impl VmConsole {
         if !is_open {
             self.finish();
         } else if let Some(cause) = monitor.as_mut().and_then(|monitor| monitor.check_stopped(now)) {
+            console.flush_log(&mut |line| log(unit, line));
             log(unit, format!("[the guest has stopped ({cause}); killing its hypervisor]").as_bytes());
             monitor.take().expect("the monitor was checked above").kill(cause);
         }
@@ -162,9 +167,9 @@ impl ConsoleService {
         Ok(Self { run_dir: run_dir.clone(), listener, pending: Vec::new(), open })
     }
 
-    /// Waits for events and handles them without blocking. Passes each line to `log`, with its VM's unit name.
-    fn step(&mut self, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
-        let events = self.wait()?;
+    /// Waits for events, at most `until` then, and handles them. Passes each line to `log`, with its VM's unit name.
+    fn step(&mut self, until: Option<Instant>, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
+        let events = self.wait(until)?;
         let (own, mut events) = events.split_at(1 + self.pending.len());
         self.open.retain_mut(|served| {
             let (console_events, others) = events.split_at(served.console.poll_fds().count());
@@ -187,11 +192,13 @@ impl ConsoleService {
         Ok(())
     }
 
-    fn wait(&self) -> io::Result<Vec<PollFlags>> {
+    fn wait(&self, until: Option<Instant>) -> io::Result<Vec<PollFlags>> {
         let mut files = vec![PollFd::new(&self.listener, PollFlags::IN)];
         files.extend(self.pending.iter().map(|connection| PollFd::new(connection, PollFlags::IN)));
         files.extend(self.open.iter().flat_map(|served| served.console.poll_fds()));
-        let deadline = self.open.iter().filter_map(|served| served.monitor.as_ref()?.deadline()).min();
+        let monitors = self.open.iter().filter_map(|served| served.monitor.as_ref()?.deadline());
+        let deadline =
+            self.open.iter().filter_map(|served| served.console.deadline()).chain(monitors).chain(until).min();
         let remaining = deadline.and_then(|at| Timespec::try_from(at.saturating_duration_since(Instant::now())).ok());
         match poll(&mut files, remaining.as_ref()) {
             Ok(_) | Err(Errno::INTR) => Ok(files.iter().map(PollFd::revents).collect()),
@@ -266,13 +273,15 @@ impl Journal {
         Ok(Self { socket, is_stalled: false })
     }
 
-    fn write(&mut self, unit: &str, line: &[u8]) {
+    /// Returns whether the journal has accepted the line.
+    fn write(&mut self, unit: &str, line: &[u8]) -> bool {
         let fields =
             format!("PRIORITY=6\nSYSLOG_IDENTIFIER={}\nOBJECT_SYSTEMD_UNIT={unit}\nMESSAGE=", instance_of(unit));
         let entry = [fields.as_bytes(), line, b"\n"].concat();
         let sent =
             self.socket.set_nonblocking(self.is_stalled).and_then(|()| self.socket.send_to(&entry, JOURNAL_SOCKET));
         self.is_stalled = sent.is_err();
+        !self.is_stalled
     }
 }
 
@@ -305,7 +314,7 @@ mod tests {
                 let mut log = |unit: &str, line: &[u8]| {
                     let _ = lines.send(format!("{unit}: {}", String::from_utf8_lossy(line)));
                 };
-                while consoles.step(&mut log).is_ok() {}
+                while consoles.step(None, &mut log).is_ok() {}
             });
             Self { run_dir, _dir: dir, journal }
         }
@@ -394,8 +403,15 @@ mod tests {
         drain(&rig.run_dir, "blixard-vm@web-0.service");
         let verdict = ObservedExit { cause: ExitCause::KernelPanic, killed: false };
         assert_eq!(run_dir::read(&files.console()).unwrap(), Some(verdict));
-        drop(guest);
-        assert!(std::iter::repeat_with(|| rig.logged()).any(|line| line.contains("2001 lines of this console")));
+        assert!(rig.journal.try_iter().last().unwrap().ends_with("not syncing: test"));
+    }
+
+    #[test]
+    fn the_last_lines_of_a_guest_that_floods_and_hangs_are_logged() {
+        let rig = Rig::new();
+        let mut guest = rig.start("web-0");
+        guest.write_all(&[b"noise\n".repeat(12_000), b"the cause\n".to_vec()].concat()).unwrap();
+        assert!(std::iter::repeat_with(|| rig.logged()).any(|line| line.ends_with("the cause")));
     }
 
     #[test]

@@ -1,0 +1,143 @@
+//! The console lines that do not reach the journal. Each gap in a log is marked with its number of lines.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+/// Maximum number of journal lines per interval, equal to journald's rate limit for a unit.
+const RATE_LIMIT_LINES: u32 = 10_000;
+const RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(30);
+/// Limits on the newest lines that are kept beyond the rate limit: enough for a kernel panic with its stack trace.
+const TAIL_LINES: usize = 200;
+const TAIL_BYTES: usize = 64 << 10;
+/// How long these lines are held back. A guest that hangs after a flood never closes its console.
+const TAIL_DELAY: Duration = Duration::from_secs(2);
+/// Interval between attempts to report lines that the journal did not accept.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Limits a guest's journal lines, so that a noisy guest does not crowd out the others. Its newest lines are always
+/// logged, because they explain a crash.
+pub struct JournalRateLimiter {
+    since: Instant,
+    lines: u32,
+    tail: VecDeque<Vec<u8>>,
+    tail_bytes: usize,
+    tail_due: Option<Instant>,
+    dropped: u64,
+}
+
+impl JournalRateLimiter {
+    pub fn new(since: Instant) -> Self {
+        Self { since, lines: 0, tail: VecDeque::new(), tail_bytes: 0, tail_due: None, dropped: 0 }
+    }
+
+    /// Logs a non-empty line, or holds it back if the rate limit is exceeded.
+    pub fn log(&mut self, line: &[u8], now: Instant, log: &mut impl FnMut(&[u8])) {
+        let line = line.trim_ascii_end();
+        if line.is_empty() {
+            return;
+        }
+        if now - self.since >= RATE_LIMIT_INTERVAL {
+            self.flush(log);
+            *self = Self::new(now);
+        }
+        if self.lines < RATE_LIMIT_LINES {
+            self.lines += 1;
+            return log(line);
+        }
+        self.tail_due.get_or_insert(now + TAIL_DELAY);
+        self.tail_bytes += line.len();
+        self.tail.push_back(line.to_vec());
+        while self.tail.len() > TAIL_LINES || self.tail_bytes > TAIL_BYTES {
+            self.tail_bytes -= self.tail.pop_front().map_or(0, |oldest| oldest.len());
+            self.dropped += 1;
+        }
+    }
+
+    /// Returns when [`Self::flush`] is due.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.tail_due
+    }
+
+    /// Logs how many lines were dropped, and then the lines that were held back.
+    pub fn flush(&mut self, log: &mut impl FnMut(&[u8])) {
+        if self.dropped > 0 {
+            log(notice(self.dropped, "rate limit exceeded").as_bytes());
+        }
+        for line in std::mem::take(&mut self.tail) {
+            log(&line);
+        }
+        (self.tail_bytes, self.tail_due, self.dropped) = (0, None, 0);
+    }
+}
+
+/// The number of lines of each unit that the journal did not accept. `send` returns whether it has accepted one.
+#[derive(Default)]
+pub struct LostLines(BTreeMap<String, u64>);
+
+impl LostLines {
+    /// Sends a line, after the notice for any gap before it.
+    pub fn write(&mut self, unit: &str, line: &[u8], send: &mut impl FnMut(&str, &[u8]) -> bool) {
+        self.report(send);
+        if self.0.contains_key(unit) || !send(unit, line) {
+            *self.0.entry(unit.to_owned()).or_default() += 1;
+        }
+    }
+
+    /// Sends the notices, until the journal refuses one.
+    pub fn report(&mut self, send: &mut impl FnMut(&str, &[u8]) -> bool) {
+        while let Some(lost) = self.0.first_entry()
+            && send(lost.key(), notice(*lost.get(), "the journal did not accept them").as_bytes())
+        {
+            lost.remove();
+        }
+    }
+
+    /// Returns when [`Self::report`] is due.
+    pub fn deadline(&self, now: Instant) -> Option<Instant> {
+        (!self.0.is_empty()).then(|| now + RETRY_INTERVAL)
+    }
+}
+
+fn notice(lines: u64, cause: &str) -> String {
+    format!("[{lines} lines of this console were left out: {cause}]")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_keeps_its_last_lines_and_counts_the_dropped_ones() {
+        let (now, mut logged) = (Instant::now(), Vec::new());
+        let mut limiter = JournalRateLimiter::new(now);
+        let mut log = |line: &[u8]| logged.push(String::from_utf8_lossy(line).into_owned());
+        (1..=12_000).for_each(|number| limiter.log(number.to_string().as_bytes(), now, &mut log));
+        assert_eq!(limiter.deadline(), Some(now + TAIL_DELAY));
+        limiter.log(b"later", now + RATE_LIMIT_INTERVAL, &mut log);
+        assert_eq!(limiter.deadline(), None);
+        let notice = "[1800 lines of this console were left out: rate limit exceeded]";
+        assert_eq!(logged[9999..10_002], ["10000", notice, "11801"]);
+        assert_eq!(logged[10_200..], ["12000", "later"]);
+    }
+
+    #[test]
+    fn long_lines_are_held_back_only_up_to_a_size() {
+        let now = Instant::now();
+        let mut limiter = JournalRateLimiter { lines: RATE_LIMIT_LINES, ..JournalRateLimiter::new(now) };
+        (0..9).for_each(|_| limiter.log(&vec![b'x'; TAIL_BYTES / 2], now, &mut |_| panic!("over the limit")));
+        assert_eq!((limiter.tail.len(), limiter.dropped), (2, 7));
+    }
+
+    #[test]
+    fn lines_that_the_journal_refused_are_reported_without_further_output() {
+        let (mut lost, mut logged, now) = (LostLines::default(), Vec::new(), Instant::now());
+        (0..3).for_each(|_| lost.write("web", b"line", &mut |_, _| false));
+        assert!(lost.deadline(now).is_some());
+        lost.report(&mut |unit, line| {
+            logged.push(format!("{unit}: {}", String::from_utf8_lossy(line)));
+            true
+        });
+        assert_eq!(logged, ["web: [3 lines of this console were left out: the journal did not accept them]"]);
+        assert_eq!(lost.deadline(now), None);
+    }
+}
