@@ -58,6 +58,13 @@ let
     killMs = milliseconds 600000 "Time that the fence has to stop the VMs after the lease expires";
     waitMs = milliseconds 4294967295 "Time after which other hosts start the VMs of an unreachable host, slightly more than {option}`leaseMs` plus {option}`killMs`";
   };
+  # Returns null if no attribute remains.
+  withoutNulls =
+    attributes:
+    let
+      stated = filterAttrs (_: value: value != null) attributes;
+    in
+    if stated == { } then null else stated;
   # The agent uses its own default for an omitted field. Every option added by a later feature level belongs here, null
   # by default, so that a manifest that does not use it is unchanged and older agents still accept it.
   optional =
@@ -70,6 +77,7 @@ let
       minHealthySeconds = lib.defaultTo (
         if vm.ready == "exec:blixard-ready" then 30 else null
       ) vm.minHealthySeconds;
+      checks = withoutNulls (mapAttrs (_: withoutNulls) vm.checks);
       sharesStore = if vm.storeShare == null then null else true;
       inherit (vm)
         memoryOverheadMiB

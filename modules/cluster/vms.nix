@@ -47,6 +47,7 @@ let
     in
     {
       imports = [
+        ./vm-checks.nix
         ./vm-devices.nix
         {
           # These exist only so that the build can name what to use instead.
@@ -346,8 +347,9 @@ let
           example = "tcp://192.168.1.21:22";
           description = ''
             Liveness check, in the same format as {option}`ready`. After the check has passed once, the VM is restarted
-            if it fails for 30 seconds. No VM is restarted while the checks of all such guests on a host fail, because
-            that indicates a network fault. If null, a guest is restarted only when its hypervisor exits.
+            if it fails for 30 seconds, or as {option}`checks.live.failureThreshold` says. No VM is restarted while the
+            checks of all such guests on a host fail, because that indicates a network fault. If null, a guest is
+            restarted only when its hypervisor exits.
           '';
         };
         minHealthySeconds = mkOption {

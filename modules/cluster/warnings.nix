@@ -273,6 +273,16 @@ let
       Share the host's store, and import blixard.nixosModules.guest in its config.
     '';
 
+  ofChecks =
+    vm:
+    lib.concatMap (
+      check:
+      optional (vm.${check} == null && any (value: value != null) (lib.attrValues vm.checks.${check})) ''
+        checks.${check} has no effect, because the VM has no such check.
+        Set the VM's option ${check}, or remove checks.${check}.
+      ''
+    ) (lib.attrNames vm.checks);
+
   ofVm =
     name: vm:
     map (text: "services.blixard.vms.${name}: ${text}") (
@@ -281,6 +291,7 @@ let
       )
       ++ lib.optionals (vm.config != null || vm.runners != [ ]) (ofHypervisor vm)
       ++ ofUpdates vm
+      ++ ofChecks vm
     );
 in
 {

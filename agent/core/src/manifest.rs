@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::format;
 use crate::limits::{self, Excess};
 use crate::types::{
-    Failover, Generation, Hash, HealthCheck, Hypervisor, InstanceId, Labels, Level, Need, NodeName, Priority,
-    Resources, RestartPolicy, StorePath, VmName,
+    CheckTimings, Failover, Generation, Hash, HealthCheck, Hypervisor, InstanceId, Labels, Level, Need, NodeName,
+    Priority, Resources, RestartPolicy, StorePath, VmName,
 };
 use crate::unit::{MAX_STOP_TIMEOUT_SECONDS, VmUnit};
 
@@ -138,6 +138,9 @@ pub struct VmSpec {
     /// The network of each interface that gets its addresses from the cluster.
     #[serde(default, with = "format::since_5")]
     pub addresses: Vec<String>,
+    /// The timeouts, intervals and failure thresholds of `ready` and `live`.
+    #[serde(default, with = "format::since_7")]
+    pub checks: CheckTimings,
     /// Whether any host must serve the Nix store to the VM by virtiofs. Hosts of earlier levels cannot.
     #[serde(default, with = "format::since_7")]
     pub shares_store: bool,
@@ -307,6 +310,7 @@ impl VmSpec {
             uses: Vec::new(),
             needs: Vec::new(),
             addresses: Vec::new(),
+            checks: CheckTimings::default(),
             shares_store: false,
             start_timeout_seconds: None,
             stop_timeout_seconds: None,
@@ -390,6 +394,7 @@ impl VmSpec {
             ready: self.ready.as_ref().map(|check| check.for_replica(instance.replica)),
             live: self.live.as_ref().map(|check| check.for_replica(instance.replica)),
             addresses: None,
+            checks: self.checks,
             start_timeout_seconds: self.start_timeout_seconds,
             stop_timeout_seconds: self.stop_timeout_seconds,
         })
@@ -407,8 +412,8 @@ impl VmSpec {
                 .or_else(|| (self.runners != after.runners).then_some(VmDifference::Runners)),
         };
         let memory = |spec: &Self| spec.request(STORED_SIZING).memory_mib;
-        let is_supervision_changed = (self.restart, self.notifies, &self.ready, &self.live)
-            != (after.restart, after.notifies, &after.ready, &after.live);
+        let is_supervision_changed = (self.restart, self.notifies, &self.ready, &self.live, self.checks)
+            != (after.restart, after.notifies, &after.ready, &after.live, after.checks);
         let updates = |spec: &Self| (spec.update_policy, spec.min_healthy_seconds, spec.probation_seconds);
         let least = |spec: &Self| spec.runners.len() - spec.max_unavailable();
         let timeouts = |spec: &Self| (spec.start_timeout_seconds, spec.stop_timeout_seconds);

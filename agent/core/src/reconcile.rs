@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport, VolumeDirectory};
 use crate::schedule::reboots::quorum_blocker;
 use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task, Volumes};
-use crate::types::{Exit, Failover, Generation, HealthCheck, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
+use crate::types::{Exit, Failover, Generation, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
 use crate::unit::{Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
 
 mod exits;
+mod health;
 mod starts;
 
+pub use health::{CheckTarget, liveness_checks, readiness_checks};
 pub use starts::starting;
 
 /// Returns the actions that make this node's units match its placements. Stops come before starts.
@@ -63,7 +65,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
             }
         } else if may_start(placement)
             && final_exit(placement, vm).is_none()
-            && observed.crash_loops.get(id).is_none_or(|failing| failing.backoff_seconds == 0)
+            && health::crash_loop(id, placement, observed).is_none_or(|failing| failing.backoff_seconds == 0)
         {
             let change = UnitChange::StartVm(placement.unit.clone(), placement.epoch, state.volumes_of(id));
             starts.push(UnitAction { change, reason: Reason::PlacedHere });
@@ -232,10 +234,9 @@ pub fn report(
             InstancePhase::Ended(exit) => exits::message(state, placement, exit).unwrap_or(message),
             _ => message,
         };
-        // The restarts of an old runner that is still installed do not count for this placement.
-        let own = vm.filter(|vm| vm.installed.as_ref().is_none_or(|unit| unit.runner == placement.unit.runner));
-        let restarts = own.map_or(0, |vm| vm.restarts);
-        let ends = observed.crash_loops.get(id).filter(|_| reports_pauses).map_or(0, |failing| failing.exits);
+        let restarts = health::restarts(placement, vm);
+        let crash_loop = health::crash_loop(id, placement, observed);
+        let ends = crash_loop.filter(|_| reports_pauses).map_or(0, |failing| failing.exits);
         let generation = placement.unit.generation;
         let phase = if let InstancePhase::Ended(exit) = phase {
             InstancePhase::Ended(exits::at_level(state, exit))
@@ -330,41 +331,6 @@ pub fn should_reboot(node: NodeId, state: &State, observed: &Observed) -> bool {
         && state.workload_count(node) == 0
         && is_idle
         && quorum_blocker(state, node).is_none()
-}
-
-/// Returns the readiness checks of the guests that run here as placed, each with the phase that the cluster knows.
-#[must_use]
-pub fn readiness_checks(
-    node: NodeId,
-    state: &State,
-    observed: &Observed,
-) -> BTreeMap<InstanceId, (HealthCheck, InstancePhase)> {
-    let check = |(id, placement): (&InstanceId, &Placement)| {
-        // A full disk can pause a guest that has never been ready, so the guest must pass its check afterwards.
-        let was_disk_full = placement.phase == InstancePhase::Paused && !placement.message.is_empty();
-        let phase = if was_disk_full { InstancePhase::Starting } else { placement.phase };
-        Some((id.clone(), (placement.unit.ready.clone()?, phase)))
-    };
-    running_here(node, state, observed).filter_map(check).chain(starts::checks(node, state, observed)).collect()
-}
-
-/// Returns the liveness checks of the guests that run here as placed.
-#[must_use]
-pub fn liveness_checks(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, HealthCheck> {
-    let check = |(id, placement): (&InstanceId, &Placement)| Some((id.clone(), placement.unit.live.clone()?));
-    running_here(node, state, observed).filter_map(check).collect()
-}
-
-/// Returns the instances that run here as placed and are not paused.
-fn running_here<'a>(
-    node: NodeId,
-    state: &'a State,
-    observed: &'a Observed,
-) -> impl Iterator<Item = (&'a InstanceId, &'a Placement)> {
-    placements_here(node, state).filter(|(id, placement)| {
-        let vm = observed.vms.get(*id).filter(|vm| vm.phase == UnitPhase::Running && !observed.paused.contains(*id));
-        vm.is_some_and(|vm| vm.installed.as_ref() == Some(&placement.unit))
-    })
 }
 
 fn placement_here<'a>(node: NodeId, state: &'a State, id: &InstanceId) -> Option<&'a Placement> {

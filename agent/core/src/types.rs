@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 mod address;
 mod availability;
+mod check_timing;
 mod epoch;
 mod exit;
 mod hash;
@@ -28,6 +29,7 @@ mod user;
 
 pub use address::{Address, Server};
 pub use availability::Availability;
+pub use check_timing::{CheckTiming, CheckTimings};
 pub use epoch::ClusterEpoch;
 pub use exit::{Exit, ExitCause, RestartPolicy};
 pub use hash::Hash;

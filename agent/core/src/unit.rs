@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::format;
 use crate::types::{
-    AddressRange, Exit, ExitCause, Failover, Generation, HealthCheck, InstanceId, NodeEpoch, RestartPolicy, StorePath,
-    TaskId,
+    AddressRange, CheckTimings, Exit, ExitCause, Failover, Generation, HealthCheck, InstanceId, NodeEpoch,
+    RestartPolicy, StorePath, TaskId,
 };
 
 /// A start that takes longer is reported as slow.
@@ -45,6 +45,8 @@ pub struct VmUnit {
     /// `None` if the cluster assigns no addresses. Boxed, because every server keeps all units in memory.
     #[serde(default, with = "format::since_5")]
     pub addresses: Option<Box<UnitAddresses>>,
+    #[serde(default, with = "format::since_7")]
+    pub checks: CheckTimings,
     /// See [`Self::start_timeout`].
     #[serde(default, with = "format::since_7")]
     pub start_timeout_seconds: Option<NonZeroU16>,
@@ -77,9 +79,16 @@ impl VmUnit {
             ready: None,
             live: None,
             addresses: None,
+            checks: CheckTimings::default(),
             start_timeout_seconds: None,
             stop_timeout_seconds: None,
         }
+    }
+
+    /// Returns whether both units have the same runner, resources and options, although their placements may differ.
+    pub fn is_same_release(&self, other: &Self) -> bool {
+        let (generation, failover, addresses) = (other.generation, other.failover, other.addresses.clone());
+        Self { generation, failover, addresses, ..self.clone() } == *other
     }
 
     /// Returns how long the guest may take to become ready before it is killed.
@@ -128,6 +137,10 @@ pub struct GuestAccess {
     pub login: PathBuf,
     /// The file that records which liveness check the guest has passed since it started.
     pub alive: PathBuf,
+    /// The file that records the guest's current run of failed liveness checks.
+    pub failing: PathBuf,
+    /// The file that records the guest's last known addresses.
+    pub last_addresses: PathBuf,
 }
 
 /// The phase of a unit, as systemd reports it.
@@ -256,6 +269,11 @@ pub struct CrashLoop {
     pub exits: u32,
     /// The remaining restart backoff in seconds, if the instance is not running.
     pub backoff_seconds: u64,
+}
+
+impl CrashLoop {
+    /// The number of consecutive exits from which `status` reports a crash loop, even while the guest is up.
+    pub const REPORTED_EXITS: u32 = 3;
 }
 
 /// A guest that fails its declared check.

@@ -4,7 +4,7 @@
 //! It changes nothing until this node has applied a read index obtained after the agent started. Each instance has at
 //! most one attempt in progress.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use blixard_core::command::{Command, InstancePhase, TraceParent, VmReport, Volum
 use blixard_core::reconcile::{self, UnitChange};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
-use blixard_core::unit::{Observed, UnitPhase};
+use blixard_core::unit::{CrashLoop, Observed, UnitPhase};
 use blixard_host::health::HealthChecks;
 use blixard_host::systemd::Units;
 use tokio::sync::watch;
@@ -23,6 +23,7 @@ mod attempts;
 pub mod cleanup;
 pub mod forced_stops;
 pub mod lease;
+pub mod liveness;
 pub mod manifest_offer;
 pub mod saved_files;
 pub mod start_order;
@@ -34,6 +35,7 @@ use attempts::{Attempt, Attempts, Outcome};
 use cleanup::{Cleanup, HasDeparted};
 use forced_stops::ForcedStops;
 use lease::HeldLease;
+use liveness::LivenessRestarts;
 use start_order::StartOrder;
 use start_timeout::StartTimers;
 
@@ -42,6 +44,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Resync interval while a unit is starting or stopping. systemd sends no notification when a process that outlived its
 /// unit exits, or when a restarted unit has been running for a while.
 const TRANSITION_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
+/// Resync interval while a crash loop is reported, because nothing notifies of its end.
+const CRASH_LOOP_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between scans of the volume directories.
 const VOLUME_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed operation.
@@ -84,6 +88,7 @@ pub async fn run<U: Units>(
     order: StartOrder,
     has_departed: HasDeparted,
     forced_stops: ForcedStops,
+    liveness: LivenessRestarts,
 ) {
     loop {
         match handle.barrier().await {
@@ -113,7 +118,7 @@ pub async fn run<U: Units>(
         health_changes: checks.changes(),
         checks,
         reboot_requested_at: None,
-        killed: BTreeMap::new(),
+        liveness,
         starts: StartTimers::default(),
         forced_stops,
     };
@@ -183,6 +188,14 @@ async fn volume_directories_changed<U: Units>(units: &U) {
     }
 }
 
+/// Returns when to observe a crash loop again.
+fn crash_loop_resync(crash_loop: &CrashLoop) -> Option<Duration> {
+    match crash_loop.backoff_seconds {
+        0 => (crash_loop.exits >= CrashLoop::REPORTED_EXITS).then_some(CRASH_LOOP_RESYNC_INTERVAL),
+        left => Some(Duration::from_secs(left)),
+    }
+}
+
 struct Reconciler<U> {
     handle: Handle,
     units: Arc<U>,
@@ -205,8 +218,7 @@ struct Reconciler<U> {
     health_changes: watch::Receiver<u64>,
     /// The time of the last reboot request to systemd.
     reboot_requested_at: Option<Instant>,
-    /// The VMs killed for failing their liveness checks, with the reason, until they run again.
-    killed: BTreeMap<InstanceId, String>,
+    liveness: LivenessRestarts,
     starts: StartTimers,
     forced_stops: ForcedStops,
 }
@@ -240,7 +252,7 @@ impl<U: Units> Reconciler<U> {
                     self.checks.liveness.set_targets(liveness);
                     // A failed live switch takes precedence over the check.
                     observed.unready = self.checks.unready().into_iter().chain(observed.unready).collect();
-                    self.kill_dead(&mut observed);
+                    self.liveness.enforce(self.checks.liveness.verdicts(), &mut observed, &self.units);
                     let starting = self.handle.read(|state, _| reconcile::starting(node, state, &observed));
                     self.starts.enforce(starting.unwrap_or_default(), &mut observed, &self.units);
                     self.step(&observed, &mut changing, &mut reporting);
@@ -253,9 +265,7 @@ impl<U: Units> Reconciler<U> {
                     let is_changing = |phase| matches!(phase, UnitPhase::Stopping | UnitPhase::Starting);
                     let again = if phases.any(is_changing) { TRANSITION_RESYNC_INTERVAL } else { RESYNC_INTERVAL };
                     let again = self.starts.next_deadline(Instant::now()).map_or(again, |left| again.min(left));
-                    let waits =
-                        observed.crash_loops.values().map(|failing| failing.backoff_seconds).filter(|left| *left > 0);
-                    waits.min().map_or(again, |left| again.min(Duration::from_secs(left)))
+                    observed.crash_loops.values().filter_map(crash_loop_resync).fold(again, Ord::min)
                 }
                 Err(error) => {
                     tracing::warn!(
@@ -283,24 +293,6 @@ impl<U: Units> Reconciler<U> {
                 () = tokio::time::sleep_until(wake.into()) => had_event = false,
             }
         }
-    }
-
-    /// Kills the VMs that have failed their liveness checks. Their units restart them.
-    fn kill_dead(&mut self, observed: &mut Observed) {
-        let runs = |id: &InstanceId| observed.vms.get(id).is_some_and(|vm| vm.phase == UnitPhase::Running);
-        self.killed.retain(|id, _| !runs(id) || observed.unready.contains_key(id));
-        for (id, why) in self.checks.liveness.take_dead() {
-            let Some(unit) = observed.vms.get(&id).and_then(|vm| vm.installed.clone()) else { continue };
-            tracing::warn!(instance = %id, why, "restarting a VM that failed its liveness check");
-            self.killed.insert(id, format!("the VM was restarted after a failed liveness check: {why}"));
-            let units = Arc::clone(&self.units);
-            tokio::spawn(async move {
-                if let Err(error) = units.kill(&unit).await {
-                    tracing::error!(error = blixard_sys::error_chain(&error), "cannot restart a VM");
-                }
-            });
-        }
-        observed.killed.clone_from(&self.killed);
     }
 
     /// Reboots this host at the cluster's request. If systemd refuses, a later pass retries.
@@ -343,6 +335,21 @@ impl<U: Units> Reconciler<U> {
         self.cleanup.update(&present);
     }
 
+    /// Passes the restart counts that the cluster knows to the VMs that are about to start.
+    fn resume_restart_counts(&self, chosen: &[Attempt], observed: &Observed) {
+        let is_inactive = |id: &InstanceId| observed.vms.get(id).is_none_or(|vm| vm.phase == UnitPhase::Inactive);
+        for unit in chosen.iter().filter_map(Attempt::started_unit).filter(|unit| is_inactive(&unit.instance)) {
+            let known = self.handle.read(|state, _| {
+                let placement = state.instances().get(&unit.instance)?.placement.as_ref()?;
+                (placement.unit == *unit).then_some(placement.restarts)
+            });
+            if let Err(error) = self.units.resume_restart_count(unit, known.ok().flatten().unwrap_or(0)) {
+                let error = blixard_sys::error_chain(&error);
+                tracing::warn!(instance = %unit.instance, error, "cannot continue a VM's restart count");
+            }
+        }
+    }
+
     fn step(&mut self, observed: &Observed, changing: &mut JoinSet<(String, Outcome)>, reporting: &mut JoinSet<()>) {
         let node = self.handle.node();
         let known = self.attempts.known();
@@ -367,6 +374,7 @@ impl<U: Units> Reconciler<U> {
         let priority_of = |id: &InstanceId| self.handle.read(|state, _| state.priority_of(&id.vm)).unwrap_or_default();
         self.order.hold_back(&mut actions, (observed, &known), priority_of, Instant::now());
         let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
+        self.resume_restart_counts(&chosen, observed);
         self.clean_up(observed);
         // This must precede `saved_files::stage`, which records the confirmed saves for the cleanup.
         let is_unsaved = |report: &mut VmReport| {

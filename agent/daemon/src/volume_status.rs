@@ -18,6 +18,7 @@ use blixard_host::volumes::progress::Cancelled;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::{ErrorText, boot_time, error_chain};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::Service;
@@ -38,8 +39,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a job's unit is started, to run it or to clean up after it, before the job is given up.
 const MAX_STARTS: u32 = 4;
 
-/// Runs until the agent stops.
-pub async fn run<U: Units>(handle: Handle, units: Arc<U>, config: Config, api: Service) {
+/// Runs until the agent stops. The report also carries the host's `other_problems`, which are not about volumes.
+pub async fn run<U: Units>(
+    handle: Handle,
+    units: Arc<U>,
+    config: Config,
+    api: Service,
+    mut other_problems: watch::Receiver<Vec<proto::Problem>>,
+) {
     let (run_dir, volumes) = (RunDir::new(&config.node.run_dir), VolumeDir::new(&config.node.data_dir));
     let jobs = JobDir::new(&run_dir);
     if let Err(error) = adopt_leftovers(&jobs, &volumes, config.name()) {
@@ -56,7 +63,9 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, config: Config, api: S
             let observed = jobs.all();
             (report(&context, &observed), observed)
         };
-        let Ok((report, observed)) = tokio::task::spawn_blocking(observe).await else { return };
+        let Ok((mut report, observed)) = tokio::task::spawn_blocking(observe).await else { return };
+        report.problems.extend(other_problems.borrow_and_update().iter().cloned());
+        report.problems.truncate(MAX_ENTRIES);
         supervisor.step(&observed, &mut starting);
         let is_empty = report.jobs.is_empty() && report.problems.is_empty();
         let has_changed = (&report.jobs, &report.problems) != (&sent.jobs, &sent.problems);
@@ -68,6 +77,7 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, config: Config, api: S
         tokio::select! {
             Some(Ok((id, started))) = starting.join_next() => supervisor.record_start(&id, started),
             () = api.volume_job_added() => {}
+            Ok(()) = other_problems.changed() => {}
             () = tokio::time::sleep(if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
     }
@@ -98,7 +108,6 @@ fn report(context: &Context, jobs: &[ObservedJob]) -> proto::VolumeReport {
     let mut problems = backups::problems(context, jobs);
     problems.extend(disk_full::problems(context));
     problems.extend(declared::problems(context));
-    problems.truncate(MAX_ENTRIES);
     let is_shown = |job: &&proto::VolumeJob| !job.is_finished() && !job.is_listing();
     let jobs = jobs.iter().map(|job| &job.record.job).filter(is_shown).take(MAX_ENTRIES).cloned().collect();
     proto::VolumeReport { host: context.host.clone(), jobs, problems }

@@ -85,7 +85,7 @@ for (const [tone, words] of Object.entries({
 export const toneOf = (word) => TONES[word] ?? "idle";
 
 /** @param {Instance} instance */
-export const hasCrashed = (instance) => instance.state === "starting" && instance.restarts > 0;
+export const hasCrashed = (instance) => instance.state === "starting" && instance.restarts > instance.earlier_restarts;
 
 /** @param {Instance} instance */
 export const instanceTone = (instance) => (hasCrashed(instance) ? "bad" : toneOf(instance.state));

@@ -32,6 +32,7 @@ interface Instance {
   node: string;
   since: number;
   restarts: number;
+  earlier_restarts: number;
   reason: string;
   runner: string;
   addresses: string[];

@@ -1,34 +1,37 @@
 //! Periodic readiness and liveness checks of the guests on this host.
+//!
+//! A check of a guest starts only after the previous one of its kind has ended, so a slow guest gets fewer checks.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::command::InstancePhase;
+use blixard_core::reconcile::CheckTarget;
 use blixard_core::types::{CheckMethod, HealthCheck, InstanceId};
 use blixard_core::unit::{GuestAccess, Unready};
 use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use serde::Serialize;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
+mod failures;
 mod liveness;
 mod readiness;
 
-use liveness::LivenessChecks;
+pub use liveness::{LivenessChecks, Suppressed, Verdicts};
 use readiness::Readiness;
 
-use crate::guest::exec::{self, CONNECT_TIMEOUT, Connection, ExecError};
+use crate::guest::exec::{self, Connection, ExecError};
+use crate::run_dir;
 
-/// Timeout for an HTTP response, and for the command of a liveness check.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the command of a readiness check, which also runs while the guest is busy booting.
-const READY_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Exit statuses with which a command reports that the guest is still starting (`EX_TEMPFAIL`), or has started and is
 /// broken (`EX_CONFIG`). The last line on standard error is then the complete reason. See `modules/guest/ready.sh`.
 const STARTING: i32 = 75;
@@ -43,8 +46,8 @@ enum CheckError {
     NotHttp(HealthCheck, #[source] hyper::Error),
     #[error("{0} returned {1}")]
     HttpStatus(HealthCheck, hyper::StatusCode),
-    #[error("{0} timed out after {seconds} s", seconds = RESPONSE_TIMEOUT.as_secs())]
-    TimedOut(HealthCheck),
+    #[error("{0} timed out after {seconds} s", seconds = .1.as_secs())]
+    TimedOut(HealthCheck, Duration),
     #[error("{0} failed with {1}")]
     Failed(HealthCheck, #[source] ExecError),
     #[error("{0} failed: {1}")]
@@ -81,16 +84,15 @@ pub type FindGuest = Arc<dyn Fn(&InstanceId) -> GuestAccess + Send + Sync>;
 /// The readiness and liveness checks of this host's guests.
 pub struct HealthChecks {
     find: FindGuest,
-    guests: BTreeMap<InstanceId, Probe<Unready>>,
+    guests: BTreeMap<InstanceId, Probe<Option<Unready>>>,
     pub liveness: LivenessChecks,
     changes: watch::Sender<u64>,
 }
 
 /// A periodic check of one guest. Dropping it stops the check.
 struct Probe<T> {
-    check: HealthCheck,
-    /// The current failure, or `None` while the guest is healthy.
-    failure: watch::Receiver<Option<T>>,
+    target: CheckTarget,
+    status: watch::Receiver<T>,
     task: AbortHandle,
 }
 
@@ -113,52 +115,77 @@ impl HealthChecks {
 
     /// Sets the guests whose readiness is checked. A guest that the cluster considers ready stays ready until it fails
     /// several checks.
-    pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, (HealthCheck, InstancePhase)>) {
-        self.guests.retain(|id, guest| wanted.get(id).is_some_and(|(check, _)| *check == guest.check));
-        for (id, (check, phase)) in wanted {
-            self.guests.entry(id).or_insert_with_key(|id| {
-                let find = guest_locator(&self.find, id);
-                let is_ready = matches!(phase, InstancePhase::Running | InstancePhase::Paused);
-                let readiness = Readiness::new(&check, is_ready, phase == InstancePhase::Unready);
-                let (failure_tx, failure) = watch::channel(readiness.unready.clone());
-                let task =
-                    tokio::spawn(watch_readiness(check.clone(), find, readiness, failure_tx, self.changes.clone()));
-                Probe { check, failure, task: task.abort_handle() }
-            });
+    pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, (CheckTarget, InstancePhase)>) {
+        let mut before = std::mem::take(&mut self.guests);
+        for (id, (target, phase)) in wanted {
+            let known = before.remove(&id);
+            let probe = match known.filter(|known| known.target.check == target.check && known.target.run == target.run)
+            {
+                Some(known) if known.target == target => known,
+                Some(known) => self.spawn(&id, target, known.status.borrow().clone()),
+                None => {
+                    let unready = readiness::initial(&target.check, phase);
+                    self.spawn(&id, target, unready)
+                }
+            };
+            self.guests.insert(id, probe);
         }
+    }
+
+    fn spawn(&self, id: &InstanceId, target: CheckTarget, unready: Option<Unready>) -> Probe<Option<Unready>> {
+        let (failure_tx, status) = watch::channel(unready.clone());
+        let (find, readiness) = (guest_locator(&self.find, id), Readiness::new(&target.check, target.timing, unready));
+        let task = tokio::spawn(watch_readiness(target.clone(), find, readiness, failure_tx, self.changes.clone()));
+        Probe { target, status, task: task.abort_handle() }
     }
 
     /// Returns the guests that are not ready.
     pub fn unready(&self) -> BTreeMap<InstanceId, Unready> {
-        let unready = |(id, guest): (&InstanceId, &Probe<Unready>)| Some((id.clone(), guest.failure.borrow().clone()?));
+        let unready =
+            |(id, guest): (&InstanceId, &Probe<Option<Unready>>)| Some((id.clone(), guest.status.borrow().clone()?));
         self.guests.iter().filter_map(unready).collect()
     }
 
-    /// Returns a counter that increases when a guest's readiness changes or its liveness timeout has expired.
+    /// Returns a counter that increases when a guest's readiness changes or a liveness verdict may have.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 }
 
 /// Returns a function that looks up a guest's endpoints. A bridge ages out an idle guest, and a re-created bridge has
-/// no entries. The last known addresses are tried then, and the guest's response restores the entry.
+/// no entries. The last known addresses are tried then, also by the next agent, and the guest's response
+/// restores the entry.
 fn guest_locator(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestAccess + Send + 'static {
     let (find, id, last) = (Arc::clone(find), id.clone(), Mutex::new(Vec::new()));
     move || {
         let mut ways = find(&id);
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
         if ways.addresses.is_empty() {
+            if last.is_empty() {
+                *last = run_dir::read(&ways.last_addresses).ok().flatten().unwrap_or_default();
+            }
             ways.addresses.clone_from(&last);
-        } else {
+        } else if *last != ways.addresses {
             last.clone_from(&ways.addresses);
+            save(&ways.last_addresses, &*last);
         }
         ways
     }
 }
 
+/// Saves a value for the next agent. The checks of this agent do not depend on it. A host without a run directory has
+/// empty paths.
+fn save(path: &Path, value: &impl Serialize) {
+    if !path.as_os_str().is_empty()
+        && let Err(error) = run_dir::write(path, value)
+    {
+        tracing::debug!(error = blixard_sys::error_chain(&error), "cannot save the state of a health check");
+    }
+}
+
 /// Checks a guest until the task is aborted, never twice at a time.
 async fn watch_readiness(
-    check: HealthCheck,
+    CheckTarget { check, timing, .. }: CheckTarget,
     find: impl Fn() -> GuestAccess,
     mut readiness: Readiness,
     failure_tx: watch::Sender<Option<Unready>>,
@@ -166,7 +193,7 @@ async fn watch_readiness(
 ) {
     loop {
         let began = Instant::now();
-        let result = run_check(&check, &find, READY_COMMAND_TIMEOUT).await;
+        let result = run_check(&check, &find, timing.timeout()).await;
         let pause = readiness.record(result, began, Instant::now());
         if *failure_tx.borrow() != readiness.unready {
             failure_tx.send_replace(readiness.unready.clone());
@@ -176,24 +203,21 @@ async fn watch_readiness(
     }
 }
 
-async fn run_check(
-    check: &HealthCheck,
-    find: &impl Fn() -> GuestAccess,
-    command_timeout: Duration,
-) -> Result<(), CheckError> {
+async fn run_check(check: &HealthCheck, find: &impl Fn() -> GuestAccess, timeout: Duration) -> Result<(), CheckError> {
+    let began = Instant::now();
     let port = match &check.method {
         CheckMethod::Tcp(port) | CheckMethod::Http(port, _) => *port,
         CheckMethod::Exec(command) => {
-            let ran = exec::run(&find(), command, command_timeout, Connection::Shared).await;
+            let ran = exec::run(&find(), command, timeout, Connection::Shared).await;
             return ran.map_err(|error| CheckError::from_command(check, error));
         }
     };
     let addresses = check.ip.map_or_else(|| find().addresses, |ip| vec![SocketAddr::new(ip, port)]);
-    let connected = exec::connect(&addresses, port, CONNECT_TIMEOUT).await;
+    let connected = exec::connect(&addresses, port, timeout).await;
     let (stream, at) = connected.map_err(|source| CheckError::Unreachable(check.clone(), source))?;
     let CheckMethod::Http(_, path) = &check.method else { return Ok(()) };
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, get(check, stream, at, path)).await;
-    response.map_err(|_| CheckError::TimedOut(check.clone()))?
+    let response = tokio::time::timeout(timeout.saturating_sub(began.elapsed()), get(check, stream, at, path)).await;
+    response.map_err(|_| CheckError::TimedOut(check.clone(), timeout))?
 }
 
 async fn get(check: &HealthCheck, stream: TcpStream, at: SocketAddr, path: &str) -> Result<(), CheckError> {
@@ -222,10 +246,14 @@ async fn get(check: &HealthCheck, stream: TcpStream, at: SocketAddr, path: &str)
 
 #[cfg(test)]
 mod tests {
+    use blixard_core::types::CheckTiming;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::guest::exec::FIRST_ATTEMPT_TIMEOUT;
+
+    const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// An address that only these tests use. On a shared address, another test could reuse a closed listener's port.
     const OWN_ADDRESS: &str = "127.0.0.77:0";
@@ -296,7 +324,8 @@ mod tests {
         let check = format!("http://{}/", listener.local_addr().unwrap());
         let slow_guest = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let hung_up = tokio::time::timeout(CONNECT_TIMEOUT * 3 / 2, stream.read_to_end(&mut Vec::new())).await;
+            let hung_up =
+                tokio::time::timeout(FIRST_ATTEMPT_TIMEOUT * 3 / 2, stream.read_to_end(&mut Vec::new())).await;
             assert!(hung_up.is_err(), "the host gave up");
             stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
         };
@@ -308,7 +337,8 @@ mod tests {
         let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
         let check: HealthCheck = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
         let id: InstanceId = "web-0".parse().unwrap();
-        let wanted = |phase| BTreeMap::from([(id.clone(), (check.clone(), phase))]);
+        let target = CheckTarget { check, timing: CheckTiming::default(), run: 0 };
+        let wanted = |phase| BTreeMap::from([(id.clone(), (target.clone(), phase))]);
         let mut checks = HealthChecks::new(Arc::new(|_| GuestAccess::default()));
         let mut changes = checks.changes();
         checks.set_targets(wanted(InstancePhase::Starting));
@@ -322,5 +352,35 @@ mod tests {
         changes.changed().await.unwrap();
         let unready = checks.unready();
         assert!(unready[&id].was_ready && unready[&id].why.contains("is unreachable"), "{unready:?}");
+        let timing = CheckTiming { failure_threshold: 9.try_into().ok(), ..target.timing };
+        checks.set_targets([(id.clone(), (CheckTarget { timing, ..target }, InstancePhase::Starting))].into());
+        assert_eq!(checks.unready(), unready, "other options do not make the guest subject to its start timeout");
+    }
+
+    #[tokio::test]
+    async fn a_connection_may_take_longer_than_its_first_attempt() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(OWN_ADDRESS.parse().unwrap()).unwrap();
+        // Linux queues one connection more than the backlog, and then drops each SYN.
+        let listener = socket.listen(0).unwrap();
+        let at = listener.local_addr().unwrap();
+        let _queued = TcpStream::connect(at).await.unwrap();
+        let check = format!("tcp://{at}");
+        let mut passed = std::pin::pin!(outcome(&check));
+        let early = tokio::time::timeout(FIRST_ATTEMPT_TIMEOUT * 5 / 4, &mut passed).await;
+        assert!(early.is_err(), "{early:?}");
+        listener.accept().await.unwrap();
+        assert_eq!(passed.await, "ready");
+    }
+
+    #[test]
+    fn the_next_agent_knows_the_last_address_of_a_guest() {
+        let dir = tempfile::tempdir().unwrap();
+        let agent = |addresses| {
+            let access = GuestAccess { addresses, last_addresses: dir.path().join("a"), ..GuestAccess::default() };
+            let find: FindGuest = Arc::new(move |_| access.clone());
+            guest_locator(&find, &"web-0".parse().unwrap())().addresses
+        };
+        assert_eq!(agent(vec!["[fe80::9%3]:0".parse().unwrap()]), agent(Vec::new()));
     }
 }

@@ -272,7 +272,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
     make_work_dir(&installed.work_dir, &ids)?;
     run_dir::write(&run_dir.vm_booted(&installed.unit.instance), &installed.unit.runner)
         .map_err(file_error(&name()))?;
-    for previous_run_file in [RunDir::vm_switch, RunDir::vm_alive] {
+    for previous_run_file in [RunDir::vm_switch, RunDir::vm_alive, RunDir::vm_failing, RunDir::vm_addresses] {
         run_dir::remove(&previous_run_file(run_dir, &installed.unit.instance)).map_err(file_error(&name()))?;
     }
     let program = runner_file(installed, "microvm-run");

@@ -126,6 +126,14 @@ impl RunDir {
     pub fn vm_alive(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.alive"))
     }
+    /// Holds the guest's current run of failed liveness checks.
+    pub fn vm_failing(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.failing"))
+    }
+    /// Holds the addresses at which the guest was last seen since the VM was started.
+    pub fn vm_addresses(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.addresses"))
+    }
     /// Holds a disk image of the guest's saved files.
     pub fn vm_files(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.files"))

@@ -13,6 +13,7 @@ mod observe;
 mod pause;
 mod power_off;
 mod recent_exits;
+mod restarts;
 mod runners;
 mod services;
 mod switch;
@@ -162,6 +163,7 @@ impl<N: NixStore> Systemd<N> {
             // Get the fence's permission before writing the file, because the launcher may start any installed unit.
             self.call_fence(&unit, FenceRequest::Allow { epoch, instance, generation }).await?;
         }
+        restarts::prepare_release(&self.run_dir, vm).map_err(file_error(&unit))?;
         let installed = InstalledVm {
             unit: vm.clone(),
             account: self.settings.vms.clone(),
@@ -199,6 +201,8 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_booted,
             RunDir::vm_switch,
             RunDir::vm_alive,
+            RunDir::vm_failing,
+            RunDir::vm_addresses,
         ] {
             run_dir::remove(&of(run_dir, instance)).map_err(file_error(&instance.to_string()))?;
         }
@@ -412,6 +416,10 @@ impl<N: NixStore> Units for Systemd<N> {
         let written = run_dir::write(&path, &cause).map_err(file_error(&vm.instance.to_string()));
         // If the kill fails, a later exit must not get this cause.
         self.kill(vm).await.inspect_err(|_| drop(run_dir::remove(&path))).and(written)
+    }
+
+    fn resume_restart_count(&self, vm: &VmUnit, restarts: u32) -> Result<(), UnitsError> {
+        restarts::resume_count(&self.run_dir, vm, restarts).map_err(file_error(&vm.instance.to_string()))
     }
 
     async fn power_off(&self, vm: &VmUnit) -> Result<(), UnitsError> {

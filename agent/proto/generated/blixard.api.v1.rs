@@ -299,6 +299,9 @@ pub struct Instance {
     #[prost(bool, optional, tag = "19")]
     #[serde(skip)]
     pub about_to_be_placed: ::core::option::Option<bool>,
+    /// The part of `restarts` from before the instance's last update or stop.
+    #[prost(uint32, tag = "20")]
+    pub earlier_restarts: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Held {

@@ -87,6 +87,9 @@ problem_codes! {
     InstanceUnknown = "instance-unknown", Error;
     InstanceDown = "instance-down", Error;
     InstanceDisconnected = "instance-disconnected", Error;
+    InstanceCrashLoop = "instance-crash-loop", Error;
+    LivenessSuppressed = "liveness-suppressed", Error;
+    LivenessPaused = "liveness-paused", Notice;
     DiskFull = "disk-full", Error;
     AddressConflict = "address-conflict", Error;
     BackupOverdue = "backup-overdue", Error;

@@ -1,6 +1,7 @@
 //! `blixard vm`, including the creation of VMs that no manifest declares.
 
 mod budget;
+mod check_options;
 mod move_instance;
 mod power_off;
 mod restart;
@@ -263,6 +264,8 @@ pub struct CreateArgs {
     /// Liveness check, such as `tcp://192.168.1.21:22`; the VM is restarted if the check fails
     #[arg(long, value_name = "CHECK")]
     live: Option<HealthCheck>,
+    #[command(flatten)]
+    checks: check_options::CheckOptions,
     /// Kill a guest that is not ready after this time [default: 15m for --notifies, unlimited for --ready]
     #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
     start_timeout: Option<NonZeroU16>,
@@ -288,7 +291,7 @@ pub struct CreateArgs {
 
 fn timeout_seconds(text: &str) -> Result<NonZeroU16, String> {
     let seconds = u16::try_from(duration(text)?.as_secs()).ok().and_then(NonZeroU16::new);
-    seconds.ok_or_else(|| format!("the timeout must be between 1 and {} seconds", u16::MAX))
+    seconds.ok_or_else(|| format!("the time must be between 1 and {} seconds", u16::MAX))
 }
 
 impl CreateArgs {
@@ -312,6 +315,7 @@ impl CreateArgs {
             hotplug_mib: self.hotplug,
             ready: self.ready.clone(),
             live: self.live.clone(),
+            checks: self.checks.timings(),
             host: self.host.clone(),
             start_timeout_seconds: self.start_timeout,
             stop_timeout_seconds: self.stop_timeout,

@@ -36,6 +36,10 @@ let
       vm.restartIfChanged = false;
       refused = "updatePolicy";
     };
+    "options of a check that the VM lacks" = {
+      vm.checks.live.timeoutSeconds = 60;
+      warned = "checks.live has no effect";
+    };
     "registerWithMachined" = {
       vm.config.microvm.registerWithMachined = true;
       warned = "systemd-machined";

@@ -39,7 +39,7 @@ pub enum VmDifference {
     Vcpus([u32; 2]),
     MemoryMib([u64; 2]),
     DiskMib([u64; 2]),
-    /// `restart`, `notifies`, `ready` or `live`.
+    /// `restart`, `notifies`, `ready`, `live` or `checks`.
     Supervision,
     Constraints,
     Failover([Failover; 2]),

@@ -54,4 +54,4 @@ pub(super) fn last(
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

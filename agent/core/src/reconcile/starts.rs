@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{KnownAttempts, placements_here, updates_live};
+use super::{CheckTarget, KnownAttempts, health, placements_here, updates_live};
 use crate::command::{InstancePhase, MAX_MESSAGE_CHARS};
 use crate::state::{Placement, State};
 use crate::types::{Exit, HealthCheck, InstanceId, NodeId};
@@ -25,10 +25,13 @@ pub(super) fn checks<'a>(
     node: NodeId,
     state: &'a State,
     observed: &'a Observed,
-) -> impl Iterator<Item = (InstanceId, (HealthCheck, InstancePhase))> {
+) -> impl Iterator<Item = (InstanceId, (CheckTarget, InstancePhase))> {
     let booting = placements_here(node, state).filter(|(id, placement)| is_booting(id, placement, observed));
     booting.filter_map(|(id, placement)| {
-        Some((id.clone(), (boot_check(&placement.unit)?.clone(), InstancePhase::Starting)))
+        let unit = &placement.unit;
+        let timing = if unit.ready.is_some() { unit.checks.ready } else { unit.checks.live };
+        let target = CheckTarget { check: boot_check(unit)?.clone(), timing, run: observed.vms.get(id)?.restarts };
+        Some((id.clone(), (target, InstancePhase::Starting)))
     })
 }
 
@@ -67,7 +70,8 @@ pub(super) fn reason(id: &InstanceId, placement: &Placement, observed: &Observed
     let reason = if observed.slow.contains(id) {
         slow_start(timeout(id, &placement.unit, observed), unready.as_deref())
     } else {
-        let last_end = vm.and_then(|vm| last_exit_message(id, placement, vm, observed.crash_loops.get(id)));
+        let last_end =
+            vm.and_then(|vm| last_exit_message(id, placement, vm, health::crash_loop(id, placement, observed)));
         observed.killed.get(id).cloned().or(last_end).or_else(updated).or(unready).unwrap_or_default()
     };
     reason.chars().take(MAX_MESSAGE_CHARS).collect()

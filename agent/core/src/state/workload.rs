@@ -6,6 +6,7 @@ pub(super) mod manifests;
 pub(super) mod needs;
 pub(super) mod placement;
 mod placements;
+mod restarts;
 pub(super) mod rollouts;
 pub(super) mod runners;
 pub(super) mod tasks;

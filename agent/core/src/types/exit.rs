@@ -68,6 +68,8 @@ pub enum ExitCause {
     NoShutdownRequest,
     /// The guest of a task stopped before its job recorded an exit status.
     JobIncomplete,
+    /// It was killed because it kept failing its liveness check.
+    LivenessCheck,
 }
 
 impl ExitCause {
@@ -93,9 +95,13 @@ impl Exit {
         match self {
             Self::Cause(Cause::Shutdown | Cause::Reboot) => Self::Exited(0),
             Self::Cause(Cause::KernelPanic | Cause::Reset | Cause::JobIncomplete) => Self::Exited(1),
-            Self::Cause(Cause::OutOfMemory | Cause::StartTimeout | Cause::StopTimeout | Cause::NoShutdownRequest) => {
-                Self::Killed(9)
-            }
+            Self::Cause(
+                Cause::OutOfMemory
+                | Cause::StartTimeout
+                | Cause::StopTimeout
+                | Cause::NoShutdownRequest
+                | Cause::LivenessCheck,
+            ) => Self::Killed(9),
             exit => exit,
         }
     }
@@ -119,6 +125,7 @@ impl Exit {
             Self::Cause(ExitCause::StopTimeout) => "stop-timeout",
             Self::Cause(ExitCause::NoShutdownRequest) => "no-shutdown-request",
             Self::Cause(ExitCause::JobIncomplete) => "job-incomplete",
+            Self::Cause(ExitCause::LivenessCheck) => "liveness-check",
         }
     }
 }
@@ -135,6 +142,7 @@ impl fmt::Display for ExitCause {
             Self::StopTimeout => "killed after the stop timeout",
             Self::NoShutdownRequest => "killed because no shutdown request could be sent",
             Self::JobIncomplete => "guest stopped before its job finished",
+            Self::LivenessCheck => "killed after a failed liveness check",
         })
     }
 }

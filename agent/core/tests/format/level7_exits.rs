@@ -1,4 +1,4 @@
-//! Golden encoding of level 7: exit causes, and start and stop timeouts.
+//! Golden encoding of level 7: exit causes, timeouts, check timings and restart counts.
 
 use blixard_core::command::{Command, Entry, InstancePhase, VmReport};
 use blixard_core::manifest::Manifest;
@@ -26,6 +26,7 @@ fn log() -> Vec<Entry> {
         Command::RaiseLevel { level: Level(7) },
         manifest(""),
         manifest(r#", "startTimeoutSeconds": 1800, "stopTimeoutSeconds": 600"#),
+        manifest(r#", "checks": {"live": {"timeoutSeconds": 1, "intervalSeconds": 2, "failureThreshold": 3}}"#),
         Command::Place { instance: web(), node, generation },
         report(InstancePhase::Starting, 0, Cause::NoShutdownRequest),
     ];
@@ -37,10 +38,11 @@ fn log() -> Vec<Entry> {
         Cause::OutOfMemory,
         Cause::StartTimeout,
         Cause::JobIncomplete,
+        Cause::LivenessCheck,
     ];
     let restarts = (1..).zip(causes).map(|(times, cause)| report(InstancePhase::Starting, times, cause));
     let end = [
-        report(InstancePhase::Ended(Exit::Cause(Cause::KernelPanic)), 7, Cause::KernelPanic),
+        report(InstancePhase::Ended(Exit::Cause(Cause::KernelPanic)), 8, Cause::KernelPanic),
         Command::Unplace { instance: web(), generation },
         report(InstancePhase::Stopped, 0, Cause::StopTimeout),
     ];

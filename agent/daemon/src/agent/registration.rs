@@ -52,7 +52,14 @@ pub fn start_reconciler<U: Units, F>(
     let (run_dir, watched) = (RunDir::new(&config.node.run_dir), RunDir::new(&config.node.run_dir));
     let (results, mut readable) = watch::channel(Readable::new());
     tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
-    tasks.spawn(volume_status::run(handle.clone(), Arc::clone(&units), config.clone(), api.clone()));
+    let liveness = reconciler::liveness::LivenessRestarts::new(config.name().clone());
+    tasks.spawn(volume_status::run(
+        handle.clone(),
+        Arc::clone(&units),
+        config.clone(),
+        api.clone(),
+        liveness.problems(),
+    ));
     let (checked, has_departed) = (readable.clone(), has_departed(config.name(), api));
     // Builds the registration from the host's state at the time of the call.
     let registration = move || {
@@ -83,7 +90,7 @@ pub fn start_reconciler<U: Units, F>(
         let again = async { tokio::join!(again, reconciler::upgrade_probe::run(&own)) };
         tokio::join!(
             reconciler::saved_files::upload_periodically(own.clone(), units.clone()),
-            reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops),
+            reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops, liveness),
             again
         );
     });

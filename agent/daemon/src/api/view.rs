@@ -12,6 +12,7 @@ use blixard_proto::state::TokenState;
 
 mod addresses;
 mod failover;
+mod health;
 mod instances;
 mod maintenance;
 mod nodes;

@@ -206,6 +206,12 @@ impl Attempt {
         self.name.parse().ok()
     }
 
+    /// Returns the VM that the attempt starts or live-updates.
+    pub fn started_unit(&self) -> Option<&VmUnit> {
+        let Work::Change(actions, _) = &self.work else { return None };
+        started(actions).map(|(unit, _)| unit)
+    }
+
     /// Runs the attempt as part of `trace`.
     pub async fn run<U: Units>(self, units: &U, trace: Option<TraceParent>) -> (String, Outcome) {
         let Self { name, work } = self;

@@ -83,6 +83,23 @@ async fn systemd_restarts_are_counted_and_a_restarting_vm_is_shown_as_starting()
     assert_eq!(hosts[0].units.state().requests, ["start web-0"]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_loop_is_a_problem_while_the_guest_is_up() {
+    let hosts = Host::uninitialised(["alpha"]);
+    let [agent] = start(&hosts).await;
+    apply(&agent, manifest(&[("web", "")])).await.unwrap();
+    wait_for_running(&agent, 1).await;
+    for (exits, is_reported) in [(3, true), (2, false)] {
+        let crash_loop = blixard_core::unit::CrashLoop { exits, backoff_seconds: 0 };
+        hosts[0].units.change(|held| held.observed.crash_loops = [("web-0".parse().unwrap(), crash_loop)].into());
+        let matches = |status: &StatusReply| {
+            status.problem_details.iter().any(|problem| problem.code == "instance-crash-loop") == is_reported
+        };
+        let status = agent.wait_for_status("the crash loop to be reported or cleared", matches).await;
+        assert_eq!((&*instance(&status, "web-0").unwrap().state, status.is_healthy()), ("running", !is_reported));
+    }
+}
+
 async fn run_task(api: &Api, command: &str, cpus: u32) -> String {
     let request = RunTaskRequest { command: vec![command.to_owned()], cpus, memory_mib: 100, ..Default::default() };
     api.client().await.run_task(request).await.unwrap().into_inner().task

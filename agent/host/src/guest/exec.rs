@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use blixard_core::types::Hash;
@@ -19,8 +19,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Timeout for a health check's TCP connection to one address.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the first attempt to connect to one address. It is short, so that a stale address delays little.
+pub const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const SSH_PORT: u16 = 22;
 /// The exit statuses of ssh after its own errors, and of `timeout` after it has stopped the command.
 const SSH_ERROR: i32 = 255;
@@ -74,9 +74,9 @@ pub enum Connection {
 }
 
 impl Connection {
-    const fn connect_timeout(self) -> Duration {
+    const fn connect_timeout(self, command_timeout: Duration) -> Duration {
         match self {
-            Self::Shared => CONNECT_TIMEOUT,
+            Self::Shared => command_timeout,
             Self::Dedicated => Duration::from_secs(15),
         }
     }
@@ -107,7 +107,7 @@ pub async fn run(
         [first, ..] if is_connected => first,
         // Probe first: ssh has one timeout for connecting and logging in, which is too long for a dead address.
         _ => {
-            let connected = connect(&access.addresses, SSH_PORT, connection.connect_timeout()).await;
+            let connected = connect(&access.addresses, SSH_PORT, connection.connect_timeout(timeout)).await;
             connected.map_err(|error| ExecError::Unreachable(error.to_string()))?.1
         }
     };
@@ -119,21 +119,31 @@ pub async fn run(
     }
 }
 
-/// Connects to the first of these addresses that accepts within `timeout`.
+/// Connects to the first of these addresses that accepts. While none responds, they are tried again with more time for
+/// each, until `timeout` has passed.
 ///
 /// # Errors
 /// The error of the first address, which is the most likely to be correct.
 pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> io::Result<(TcpStream, SocketAddr)> {
-    let mut first = None;
-    for mut at in addresses.iter().copied() {
-        at.set_port(port);
-        let timed_out = |_| Err(io::ErrorKind::TimedOut.into());
-        match tokio::time::timeout(timeout, TcpStream::connect(at)).await.unwrap_or_else(timed_out) {
-            Ok(stream) => return Ok((stream, at)),
-            Err(error) => first = first.or_else(|| Some(io::Error::new(error.kind(), format!("{at}: {error}")))),
+    let (began, mut attempt) = (Instant::now(), FIRST_ATTEMPT_TIMEOUT);
+    loop {
+        let share = timeout.saturating_sub(began.elapsed()) / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
+        // The last attempt gets all remaining time, so that it is never shorter than the one before.
+        let is_last = share < attempt * 5 / 2;
+        let mut errors = Vec::new();
+        for mut at in addresses.iter().copied() {
+            at.set_port(port);
+            let connected = tokio::time::timeout(if is_last { share } else { attempt }, TcpStream::connect(at)).await;
+            match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(stream) => return Ok((stream, at)),
+                Err(error) => errors.push(io::Error::new(error.kind(), format!("{at}: {error}"))),
+            }
         }
+        if is_last || errors.is_empty() || errors.iter().any(|error| error.kind() != io::ErrorKind::TimedOut) {
+            return Err(errors.into_iter().next().unwrap_or_else(|| io::Error::other(UNKNOWN)));
+        }
+        attempt *= 2;
     }
-    Err(first.unwrap_or_else(|| io::Error::other(UNKNOWN)))
 }
 
 async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), ExecError> {

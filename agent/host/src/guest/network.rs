@@ -31,7 +31,13 @@ type Mac = [u8; 6];
 pub fn guest_access(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
     let installed = run_dir::read::<InstalledVm>(&run_dir.vm(instance)).ok().flatten();
     let addresses = installed.map_or_else(Vec::new, |installed| addresses(&installed.unit));
-    GuestAccess { addresses, login: run_dir.vm_login(instance), alive: run_dir.vm_alive(instance) }
+    GuestAccess {
+        addresses,
+        login: run_dir.vm_login(instance),
+        alive: run_dir.vm_alive(instance),
+        failing: run_dir.vm_failing(instance),
+        last_addresses: run_dir.vm_addresses(instance),
+    }
 }
 
 /// Returns a guest's addresses, each with port 0: only the declared address if there is one, and otherwise the

@@ -1,189 +1,224 @@
 //! Liveness checks. A guest that has passed its check and then keeps failing it is restarted.
+//!
+//! A guest that has failed for long enough is always in the [`Verdicts`]: it is dead, or its restart is suppressed.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::time::{Duration, Instant};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
-use blixard_core::types::{HealthCheck, InstanceId};
+use blixard_core::reconcile::CheckTarget;
+use blixard_core::types::{BootTime, InstanceId};
 use blixard_core::unit::GuestAccess;
-use tokio::sync::watch;
+use blixard_sys::boot_time;
+use tokio::sync::{Notify, watch};
 
-use super::{FindGuest, Probe, RESPONSE_TIMEOUT, guest_locator, run_check};
+use super::failures::{DEFAULT_WINDOW, Failures};
+use super::{CheckError, FindGuest, Probe, guest_locator, run_check, save};
+use crate::guest::exec::ExecError;
+use crate::run_dir;
 
-/// Interval between checks. Until a guest first passes, the interval may be as short as `MIN_STARTUP_INTERVAL`.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Until a guest first passes, the interval between its checks may be as short as this.
 const MIN_STARTUP_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a guest may fail its check before it is considered dead.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_STARTUP_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which the duration of an open check is saved for the next agent.
+const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// When a guest started failing, and the last error. A guest that has never passed is still booting, not failing.
-type Failure = (Instant, String);
+/// Why a guest that fails its liveness check is not restarted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Suppressed {
+    /// The check has not passed since the guest started or the check was changed, so the guest may be booting.
+    NeverPassed,
+    /// No other guest of this host passes its check, or none did until recently.
+    NetworkFault,
+    /// The host cannot run the check, so it knows nothing about the guest.
+    CannotCheck,
+    /// The guest was declared dead, and is still running.
+    KillFailed,
+}
+
+/// The guests that have failed for long enough, each with its last error.
+#[derive(Default, PartialEq, Eq, Debug)]
+pub struct Verdicts {
+    /// The guests to restart now.
+    pub dead: BTreeMap<InstanceId, String>,
+    pub suppressed: BTreeMap<InstanceId, (Suppressed, String)>,
+}
+
+/// What is known about one run of a guest.
+#[derive(Clone, Default)]
+struct Status {
+    has_passed: bool,
+    /// When this agent last saw the check pass.
+    passed_at: BootTime,
+    failures: Failures,
+    /// The error of the last check, if this agent has run it.
+    error: Option<String>,
+    cannot_check: bool,
+}
+
+struct Guest {
+    probe: Probe<Status>,
+    /// The numbers of failures at which the guest was declared dead for the first time and for the last time.
+    killed_at: Option<(u32, u32)>,
+}
 
 /// The liveness checks of this host's guests.
 pub struct LivenessChecks {
     find: FindGuest,
-    guests: BTreeMap<InstanceId, Probe<Failure>>,
+    guests: BTreeMap<InstanceId, Guest>,
     /// The last time at which all guests were failing.
-    all_failing_at: Option<Instant>,
+    all_failing_at: BootTime,
+    /// Makes the passing guests run their checks now, which shows whether the network works.
+    recheck: Arc<Notify>,
     changes: watch::Sender<u64>,
 }
 
 impl LivenessChecks {
     pub(super) fn new(find: FindGuest, changes: watch::Sender<u64>) -> Self {
-        Self { find, guests: BTreeMap::new(), all_failing_at: None, changes }
+        Self { find, guests: BTreeMap::new(), all_failing_at: BootTime(0), recheck: Arc::default(), changes }
     }
 
     /// Sets the guests whose liveness is checked.
-    pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, HealthCheck>) {
-        self.guests.retain(|id, guest| wanted.get(id) == Some(&guest.check));
-        for (id, check) in wanted {
+    pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, CheckTarget>) {
+        self.guests.retain(|id, guest| {
+            let (before, target) = (&guest.probe.target, wanted.get(id));
+            if target.is_none_or(|target| target.check != before.check || target.run != before.run) {
+                // Failures from before a pause or a restart, or of another check, do not count.
+                let _ = fs::remove_file((self.find)(id).failing);
+            }
+            target == Some(before)
+        });
+        for (id, target) in wanted {
             self.guests.entry(id).or_insert_with_key(|id| {
                 let find = guest_locator(&self.find, id);
-                let (failure_tx, failure) = watch::channel(None);
-                let task =
-                    tokio::spawn(watch_liveness(check.clone(), find, failure_tx, self.changes.clone())).abort_handle();
-                Probe { check, failure, task }
+                let (status_tx, status) = watch::channel(saved_status(&target, &find()));
+                let (recheck, changes) = (Arc::clone(&self.recheck), self.changes.clone());
+                let task = tokio::spawn(watch_liveness(target.clone(), find, status_tx, recheck, changes));
+                Guest { probe: Probe { target, status, task: task.abort_handle() }, killed_at: None }
             });
         }
     }
 
-    /// Returns the dead guests with their last errors, and resets their checks.
-    ///
-    /// Returns none while several guests are checked and all are failing, because that indicates a host network fault.
-    pub fn take_dead(&mut self) -> BTreeMap<InstanceId, String> {
-        let is_failing = |guest: &Probe<Failure>| guest.failure.borrow().is_some();
-        if self.guests.len() > 1 && self.guests.values().all(is_failing) {
-            self.all_failing_at = Some(Instant::now());
-            return BTreeMap::new();
+    /// Returns the guests that have failed for long enough. A guest is returned as dead once for each failed check.
+    pub fn verdicts(&mut self) -> Verdicts {
+        self.verdicts_at(boot_time::now())
+    }
+
+    fn verdicts_at(&mut self, now: BootTime) -> Verdicts {
+        let statuses: Vec<Status> = self.guests.values().map(|guest| guest.probe.status.borrow().clone()).collect();
+        let witnesses = || statuses.iter().filter(|status| status.has_passed && !status.cannot_check);
+        let is_alone = witnesses().count() == 1;
+        if witnesses().count() > 1 && witnesses().all(|status| status.failures.count > 0) {
+            self.all_failing_at = now;
         }
-        // After the network recovers, each guest gets the full timeout again.
-        let all_failing_at = self.all_failing_at;
-        let dead = |(id, guest): (&InstanceId, &Probe<Failure>)| match &*guest.failure.borrow() {
-            Some((since, why))
-                if all_failing_at.map_or(*since, |all| all.max(*since)).elapsed() >= LIVENESS_TIMEOUT =>
+        let network_worked_at = witnesses().map(|status| status.passed_at).max().unwrap_or_default();
+        let mut verdicts = Verdicts::default();
+        for ((id, guest), status) in self.guests.iter_mut().zip(&statuses) {
+            let (failures, timing) = (status.failures, guest.probe.target.timing);
+            let Some(error) = status.error.clone().filter(|_| status.is_overdue(&guest.probe.target)) else {
+                guest.killed_at = None;
+                continue;
+            };
+            let suppressed = if status.cannot_check {
+                Some(Suppressed::CannotCheck)
+            } else if !status.has_passed {
+                Some(Suppressed::NeverPassed)
+            } else if !failures.is_overdue(timing, self.all_failing_at)
+                || !is_alone && network_worked_at < failures.since
             {
-                Some((id.clone(), why.clone()))
-            }
-            _ => None,
-        };
-        let dead: BTreeMap<_, _> = self.guests.iter().filter_map(dead).collect();
-        for id in dead.keys() {
-            self.guests.remove(id);
-            // The next start also removes the marker, but checks may resume before that.
-            let _ = fs::remove_file((self.find)(id).alive);
+                // After the network recovers, each guest gets its full time again.
+                Some(Suppressed::NetworkFault)
+            } else {
+                let first = guest.killed_at.map_or(failures.count, |(first, _)| first);
+                if guest.killed_at.replace((first, failures.count)) != Some((first, failures.count)) {
+                    verdicts.dead.insert(id.clone(), error.clone());
+                }
+                // The check after a kill may have started before the kill took effect.
+                (failures.count > first.saturating_add(1)).then_some(Suppressed::KillFailed)
+            };
+            verdicts.suppressed.extend(suppressed.map(|why| (id.clone(), (why, error))));
         }
-        dead
+        verdicts
     }
 }
 
+impl Status {
+    fn is_overdue(&self, target: &CheckTarget) -> bool {
+        if self.has_passed {
+            self.failures.is_overdue(target.timing, BootTime(0))
+        } else {
+            self.failures.count > 0 && self.failures.since.until(self.failures.last) >= DEFAULT_WINDOW
+        }
+    }
+}
+
+/// Returns what earlier agents knew about this run of the guest. The launcher removes both files at each start.
+fn saved_status(target: &CheckTarget, access: &GuestAccess) -> Status {
+    let has_passed = fs::read_to_string(&access.alive).is_ok_and(|passed| passed == target.check.to_string());
+    let saved = run_dir::read::<(String, u32, Failures)>(&access.failing).ok().flatten();
+    let own = saved.filter(|(check, run, _)| *check == target.check.to_string() && *run == target.run);
+    Status { has_passed, failures: own.map(|(.., failures)| failures).unwrap_or_default(), ..Status::default() }
+}
+
+/// Checks a guest until the task is aborted.
 async fn watch_liveness(
-    check: HealthCheck,
+    target: CheckTarget,
     find: impl Fn() -> GuestAccess,
-    failure_tx: watch::Sender<Option<Failure>>,
+    status_tx: watch::Sender<Status>,
+    recheck: Arc<Notify>,
     changes: watch::Sender<u64>,
 ) {
-    // The marker outlives the agent, so a guest that hangs during an agent restart is not mistaken for a booting one.
-    let (marker, text) = (find().alive, check.to_string());
-    let mut has_passed = fs::read_to_string(&marker).is_ok_and(|passed| passed == text);
+    let (files, text, timing) = (find(), target.check.to_string(), target.timing);
+    let (mut status, mut is_first) = (status_tx.borrow().clone(), true);
+    let save_failures = |failures: Failures| save(&files.failing, &(&text, target.run, failures));
     loop {
-        let began = Instant::now();
-        match run_check(&check, &find, RESPONSE_TIMEOUT).await {
-            Ok(()) => {
-                if !has_passed {
-                    // If this fails, the next agent merely waits for a first success again.
-                    let _ = fs::write(&marker, &text);
-                }
-                has_passed = true;
-                failure_tx.send_replace(None);
+        let (began, before) = (boot_time::now(), status.clone());
+        let timeout = before.failures.timeout(timing, began, std::mem::take(&mut is_first));
+        let mut running = pin!(run_check(&target.check, &find, timeout));
+        let result = loop {
+            match tokio::time::timeout(SAVE_INTERVAL, &mut running).await {
+                Ok(result) => break result,
+                Err(_) => save_failures(before.failures.if_interrupted(began, boot_time::now())),
             }
-            Err(error) if has_passed => {
-                let since = failure_tx.borrow().as_ref().map_or_else(Instant::now, |(since, _)| *since);
-                failure_tx.send_replace(Some((since, error.to_string())));
-                if since.elapsed() >= LIVENESS_TIMEOUT {
-                    changes.send_modify(|count| *count += 1);
-                }
+        };
+        let now = boot_time::now();
+        if let Err(error) = result {
+            status.cannot_check = matches!(error, CheckError::NotRun(_, ExecError::NoSsh(_)));
+            // Failures of the host do not count against the guest once the host can check again.
+            let counted =
+                if before.cannot_check == status.cannot_check { before.failures } else { Failures::default() };
+            (status.failures, status.error) = (counted.after_failure(began), Some(error.to_string()));
+            save_failures(status.failures);
+            if status.has_passed && status.failures.count == 1 {
+                recheck.notify_waiters();
             }
-            Err(_) => {}
-        }
-        // A slow guest gets a longer pause.
-        tokio::time::sleep(if has_passed {
-            CHECK_INTERVAL
         } else {
-            began.elapsed().clamp(MIN_STARTUP_INTERVAL, CHECK_INTERVAL)
-        })
-        .await;
+            let _ = fs::remove_file(&files.failing);
+            if !status.has_passed {
+                // If this fails, the next agent waits for a first success again, and reports that.
+                let _ = fs::write(&files.alive, &text);
+            }
+            status = Status { has_passed: true, passed_at: now, ..Status::default() };
+        }
+        status_tx.send_replace(status.clone());
+        let is_failing = |status: &Status| status.has_passed && status.failures.count > 0;
+        if status.is_overdue(&target) || before.is_overdue(&target) || is_failing(&status) != is_failing(&before) {
+            changes.send_modify(|count| *count += 1);
+        }
+        let pause = if status.has_passed || status.is_overdue(&target) {
+            timing.interval()
+        } else {
+            // A slow guest gets a longer pause.
+            began.until(now).clamp(MIN_STARTUP_INTERVAL, MAX_STARTUP_INTERVAL)
+        };
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = recheck.notified(), if status.error.is_none() => {}
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-
-    fn guest(failing_for: Option<Duration>) -> Probe<Failure> {
-        let silent = failing_for.map(|time| (Instant::now().checked_sub(time).unwrap(), "it is silent".to_owned()));
-        let task = tokio::spawn(std::future::pending::<()>()).abort_handle();
-        Probe { check: "tcp://127.0.0.1:1".parse().unwrap(), failure: watch::channel(silent).1, task }
-    }
-
-    /// Returns which guests are dead, given how many seconds each has been failing.
-    fn dead(guests: &[Option<u64>]) -> Vec<String> {
-        let mut liveness = LivenessChecks::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
-        for (number, silent) in guests.iter().enumerate() {
-            let id = format!("web-{number}").parse().unwrap();
-            liveness.guests.insert(id, guest(silent.map(Duration::from_secs)));
-        }
-        liveness.take_dead().into_keys().map(|id| id.to_string()).collect()
-    }
-
-    #[tokio::test]
-    async fn a_guest_is_dead_after_the_timeout_unless_all_guests_are_failing() {
-        assert_eq!(dead(&[Some(31), None, Some(29)]), ["web-0"]);
-        assert_eq!(dead(&[Some(31)]), ["web-0"], "the failing guest is the only guest");
-        assert_eq!(dead(&[Some(31), Some(1)]), [""; 0], "the network is at fault");
-        assert_eq!(dead(&[None, None]), [""; 0]);
-    }
-
-    #[tokio::test]
-    async fn no_guest_is_dead_right_after_the_network_recovers() {
-        let mut liveness = LivenessChecks::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
-        let [web, db] = ["web-0", "db-0"].map(|id| id.parse::<InstanceId>().unwrap());
-        for id in [&web, &db] {
-            liveness.guests.insert(id.clone(), guest(Some(Duration::from_secs(60))));
-        }
-        assert!(liveness.take_dead().is_empty());
-        liveness.guests.insert(web, guest(None));
-        assert!(liveness.take_dead().is_empty(), "the other instance has not been checked yet");
-    }
-
-    #[tokio::test]
-    async fn a_restarted_agent_remembers_that_a_guest_has_passed() {
-        let dir = tempfile::tempdir().unwrap();
-        let alive = dir.path().join("web-0.alive");
-        let listener = tokio::net::TcpListener::bind("127.0.0.78:0").await.unwrap();
-        let check: HealthCheck = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
-        let find: FindGuest = Arc::new(move |_| GuestAccess { alive: alive.clone(), ..GuestAccess::default() });
-        let first_result = async || {
-            let mut liveness = LivenessChecks::new(Arc::clone(&find), watch::Sender::new(0));
-            liveness.set_targets([("web-0".parse().unwrap(), check.clone())].into());
-            let mut failure = liveness.guests.values().next().unwrap().failure.clone();
-            tokio::time::timeout(Duration::from_secs(60), failure.changed()).await.unwrap().unwrap();
-            failure.borrow().clone()
-        };
-        assert_eq!(first_result().await, None);
-        drop(listener);
-        assert!(first_result().await.is_some());
-    }
-
-    #[tokio::test]
-    async fn a_guest_that_never_passed_counts_as_booting() {
-        let mut liveness = LivenessChecks::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
-        // Another test could take a port that was just free. Nothing listens on port 1.
-        let wanted = [("web-0".parse().unwrap(), "tcp://127.0.0.1:1".parse().unwrap())];
-        liveness.set_targets(wanted.into());
-        let guest = liveness.guests.values().next().unwrap();
-        let mut silent = guest.failure.clone();
-        assert!(tokio::time::timeout(Duration::from_millis(200), silent.changed()).await.is_err());
-    }
-}
+mod tests;

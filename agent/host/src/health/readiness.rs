@@ -2,17 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::types::HealthCheck;
+use blixard_core::command::InstancePhase;
+use blixard_core::types::{CheckTiming, HealthCheck};
 use blixard_core::unit::{SLOW_START, Unready};
 
 use super::CheckError;
 
-/// Interval between checks of a passing guest.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after a failure is an eighth of the time spent failing, between this and [`CHECK_INTERVAL`].
+/// The pause after a failure is an eighth of the time spent failing, between this and the check's interval.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// A ready guest becomes unready after this many failures in a row, or after failing for this long.
+/// By default, a ready guest becomes unready after this many failures in a row, or after failing for this long.
 const MAX_FAILURES: u32 = 3;
 const MAX_FAILING: Duration = Duration::from_secs(30);
 /// Minimum interval between changes of a guest's reported reason, because each change is a Raft log entry.
@@ -26,14 +25,22 @@ pub(super) struct Readiness {
     /// When the current run of consecutive failures started, and its length.
     failing: Option<(Instant, u32)>,
     waiting: String,
+    timing: CheckTiming,
+}
+
+/// Returns the readiness of a guest before its first check, from the phase that the cluster knows.
+pub(super) fn initial(check: &HealthCheck, phase: InstancePhase) -> Option<Unready> {
+    let is_ready = matches!(phase, InstancePhase::Running | InstancePhase::Paused);
+    (!is_ready).then(|| Unready { why: waiting_for(check), was_ready: phase == InstancePhase::Unready })
+}
+
+fn waiting_for(check: &HealthCheck) -> String {
+    format!("waiting for the readiness check {check}")
 }
 
 impl Readiness {
-    /// `has_started` is whether the guest has been ready, or broken, since it was started.
-    pub fn new(check: &HealthCheck, is_ready: bool, has_started: bool) -> Self {
-        let waiting = format!("waiting for the readiness check {check}");
-        let unready = (!is_ready).then(|| Unready { why: waiting.clone(), was_ready: has_started });
-        Self { unready, reported_at: None, failing: None, waiting }
+    pub fn new(check: &HealthCheck, timing: CheckTiming, unready: Option<Unready>) -> Self {
+        Self { unready, reported_at: None, failing: None, waiting: waiting_for(check), timing }
     }
 
     /// Records the result of a check that ran from `began` to `now`. Returns the pause before the next one.
@@ -42,7 +49,7 @@ impl Readiness {
         let took = (now - began).min(MAX_PAUSE);
         let Err(error) = result else {
             (self.unready, self.failing) = (None, None);
-            return CHECK_INTERVAL.max(took);
+            return self.timing.interval().max(took);
         };
         let (since, failures) = self.failing.map_or((began, 1), |(since, failures)| (since, failures + 1));
         self.failing = Some((since, failures));
@@ -52,14 +59,20 @@ impl Readiness {
         let is_booting = !was_ready && error.is_unreachable() && failing_for < SLOW_START;
         let next = Unready { why: if is_booting { self.waiting.clone() } else { error.to_string() }, was_ready };
         let is_due = match &self.unready {
-            None => failures >= MAX_FAILURES || failing_for >= MAX_FAILING,
+            None => match self.timing.threshold() {
+                Some(threshold) => failures >= threshold,
+                None => failures >= MAX_FAILURES || failing_for >= MAX_FAILING,
+            },
             Some(reported) if reported.was_ready != was_ready => true,
             Some(reported) => *reported != next && self.reported_at.is_none_or(|at| now - at >= REASON_INTERVAL),
         };
         if is_due {
             (self.unready, self.reported_at) = (Some(next), Some(now));
         }
-        let pause = (failing_for / 8).clamp(MIN_PAUSE, CHECK_INTERVAL);
+        // Quick retries would use up a declared threshold within seconds.
+        let keeps_interval = self.unready.is_none() && self.timing.threshold().is_some();
+        let interval = self.timing.interval();
+        let pause = if keeps_interval { interval } else { (failing_for / 8).clamp(MIN_PAUSE, interval) };
         if error.is_unreachable() { pause } else { pause.max(took) }
     }
 }
@@ -78,7 +91,9 @@ mod tests {
 
     impl Checked {
         fn new(is_ready: bool) -> Self {
-            Self { readiness: Readiness::new(&"exec:check".parse().unwrap(), is_ready, is_ready), now: Instant::now() }
+            let check = "exec:check".parse().unwrap();
+            let unready = initial(&check, if is_ready { InstancePhase::Running } else { InstancePhase::Starting });
+            Self { readiness: Readiness::new(&check, CheckTiming::default(), unready), now: Instant::now() }
         }
 
         fn fail(&mut self, error: ExecError, seconds: u64) -> Duration {
@@ -134,10 +149,23 @@ mod tests {
     }
 
     #[test]
+    fn a_declared_threshold_counts_failures_at_the_declared_interval() {
+        let mut guest = Checked::new(true);
+        let (interval_seconds, failure_threshold) = (20.try_into().ok(), 5.try_into().ok());
+        guest.readiness.timing = CheckTiming { timeout_seconds: None, interval_seconds, failure_threshold };
+        for _ in 0..4 {
+            assert_eq!(guest.fail(exit(1, ""), 0), Duration::from_secs(20));
+            assert_eq!(guest.shown(), None);
+        }
+        guest.fail(exit(1, ""), 0);
+        assert!(guest.shown().is_some());
+    }
+
+    #[test]
     fn checks_back_off_from_a_failing_or_slow_guest() {
         let mut guest = Checked::new(false);
         let pauses: Vec<_> = (0..40).map(|_| guest.fail(exit(1, ""), 0)).collect();
-        assert!(pauses.is_sorted() && (pauses[0], pauses[39]) == (MIN_PAUSE, CHECK_INTERVAL), "{pauses:?}");
+        assert!(pauses.is_sorted() && (pauses[0], pauses[39]) == (MIN_PAUSE, Duration::from_secs(5)), "{pauses:?}");
         assert_eq!(Checked::new(false).fail(exit(1, ""), 20), Duration::from_secs(20));
     }
 }

@@ -38,15 +38,16 @@ impl RestartBackoff {
         Self { in_a_row: in_a_row.saturating_add(1), last: now }
     }
 
-    /// Returns whether the VM has run long enough since its last exit to count as recovered.
+    /// Returns whether the VM has run long enough since its last exit to count as recovered. A clock that was set
+    /// back to before that exit also ends the crash loop, which would otherwise last until the clock has caught up.
     pub fn has_recovered(self, now: u64) -> bool {
-        now.saturating_sub(self.last) > RECOVERY_UPTIME_SECS + self.delay_secs()
+        now.checked_sub(self.last).is_none_or(|elapsed| elapsed > RECOVERY_UPTIME_SECS + self.delay_secs())
     }
 
     /// Returns the time until the VM may start again.
     pub fn remaining(self, now: u64) -> Duration {
         // A clock that was set back must not keep the VM down.
-        Duration::from_secs((self.last + self.delay_secs()).saturating_sub(now).min(self.delay_secs()))
+        Duration::from_secs(now.checked_sub(self.last).map_or(0, |elapsed| self.delay_secs().saturating_sub(elapsed)))
     }
 
     fn delay_secs(self) -> u64 {
@@ -82,6 +83,6 @@ mod tests {
             [false, true].map(|success| RestartBackoff::after_exit(Some(backoff), now + 100, success).in_a_row),
             [14, 1]
         );
-        assert!(backoff.remaining(5).as_secs() <= 600, "the clock was set back");
+        assert!(backoff.remaining(5).is_zero() && backoff.has_recovered(5), "the clock was set back");
     }
 }

@@ -79,7 +79,15 @@ pub trait Units: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Kills a VM that has failed its liveness check. Its unit restarts it.
+    /// Makes a VM that is about to start continue the restart count that the cluster knows for its placement.
+    ///
+    /// # Errors
+    /// Fails if the count cannot be recorded.
+    fn resume_restart_count(&self, _: &VmUnit, _restarts: u32) -> Result<(), UnitsError> {
+        Ok(())
+    }
+
+    /// Kills a VM without recording a cause. With automatic failover, it is restarted whatever its restart policy.
     ///
     /// # Errors
     /// Fails if systemd cannot be reached.

@@ -128,7 +128,8 @@ fn real_restarts(vm: &ObservedVm, run: Option<RunRecord>) -> u32 {
     let is_final = |last: ExitRecord| last.generation == unit.generation && !unit.restart.restarts_after(&last.exit);
     match run {
         Some(run) if run.runner == Path::new(unit.runner.as_str()) => run.restarts,
-        None if !vm.last_exit.is_some_and(is_final) => vm.restarts,
+        // systemd resets its count only when the unit starts again.
+        None if vm.phase != UnitPhase::Inactive && !vm.last_exit.is_some_and(is_final) => vm.restarts,
         _ => 0,
     }
 }
@@ -293,7 +294,7 @@ mod tests {
         let (generation, runner) = (unit.generation, unit.runner.as_str().into());
         let vm = |exit| {
             let last_exit = Some(ExitRecord { generation, exit });
-            ObservedVm { installed: Some(unit.clone()), restarts: 3, last_exit, ..unloaded_vm() }
+            ObservedVm { phase: UnitPhase::Starting, installed: Some(unit.clone()), restarts: 3, last_exit }
         };
         assert_eq!(real_restarts(&vm(Exit::Exited(0)), Some(RunRecord { generation, runner, pid: 1, restarts: 2 })), 2);
         assert_eq!(real_restarts(&vm(Exit::Exited(0)), None), 0);

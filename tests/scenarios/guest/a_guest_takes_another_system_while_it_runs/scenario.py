@@ -51,7 +51,7 @@ with subtest("a VM keeps running when only its guest system changes"):
     update(second, "update", "live update")
     assert page() == "second"
     assert process(alpha, "web-0") == before
-    assert web()["restarts"] == 0, "earlier ends don't count against the new system"
+    assert web()["restarts"] == 1, "the count outlives the update"
     roots = alpha.succeed("cd /nix/var/nix/gcroots/blixard && readlink booted_web-0 web-0").split()
     assert roots == first["vms"]["web"]["runners"] + second["vms"]["web"]["runners"], "its kernel's modules are in the first"
 

@@ -14,7 +14,7 @@ const PANIC: Exit = Exit::Cause(ExitCause::KernelPanic);
 const STOP_TIMEOUT: Exit = Exit::Cause(ExitCause::StopTimeout);
 
 /// A cluster of one node at `level`, with `web-0` placed.
-fn cluster(level: u64, spec: VmSpec) -> Fixture {
+pub fn cluster(level: u64, spec: VmSpec) -> Fixture {
     let mut fixture = Fixture::default();
     let first = NewNode { understands: Level(level), ..new_node(1) };
     let (cluster, role) = (ClusterId::from_bytes([7; 16]), first.role);
@@ -32,7 +32,7 @@ fn cluster(level: u64, spec: VmSpec) -> Fixture {
     fixture
 }
 
-fn observed(fixture: &Fixture, phase: UnitPhase, restarts: u32, exit: Option<Exit>) -> Observed {
+pub fn observed(fixture: &Fixture, phase: UnitPhase, restarts: u32, exit: Option<Exit>) -> Observed {
     let unit = fixture.placement("web-0").unwrap().unit;
     let last_exit = exit.map(|exit| ExitRecord { generation: unit.generation, exit });
     let vm = ObservedVm { phase, installed: Some(unit), restarts, last_exit };
@@ -40,7 +40,7 @@ fn observed(fixture: &Fixture, phase: UnitPhase, restarts: u32, exit: Option<Exi
 }
 
 /// Applies the node's report, checks that it leaves nothing to report, and returns the events that it causes.
-fn events(fixture: &mut Fixture, observed: &Observed) -> Vec<String> {
+pub fn events(fixture: &mut Fixture, observed: &Observed) -> Vec<String> {
     let before = fixture.state.newest_event();
     let news = |fixture: &Fixture| report(HERE, &fixture.state, observed, &KnownAttempts::default());
     let (vms, tasks) = news(fixture);

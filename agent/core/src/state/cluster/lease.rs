@@ -283,8 +283,10 @@ impl State {
     /// Releases the placement of an instance that is known to have stopped, and records the event `what`.
     pub(in crate::state) fn release_placement(&mut self, id: &InstanceId, what: InstanceEvent) {
         let is_recorded = self.tracks_volumes() && self.is_desired(id);
+        let earlier_restarts = self.instances.get(id).and_then(|instance| self.restarts_after_release(instance));
         let instance = self.instances.get_mut(id).expect("a placed instance exists");
         if let Some(placement) = instance.placement.take() {
+            instance.update_extras(|extras| extras.earlier_restarts = earlier_restarts);
             // An instance that a user moves should run again on the target.
             let stays_finished = is_recorded && instance.target_node().is_none() && placement.is_finished();
             if let (InstancePhase::Ended(exit), true) = (placement.phase, stays_finished) {

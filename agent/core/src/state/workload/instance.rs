@@ -9,6 +9,7 @@ use crate::command::InstancePhase;
 use crate::format;
 use crate::manifest::VmSpec;
 use crate::state::workload::addresses::AssignedAddresses;
+use crate::state::workload::restarts::EarlierRestarts;
 use crate::state::{Placement, ReplicaPhase, Volumes};
 use crate::types::{Exit, Generation, InstanceId, NodeId, StorePath, Timestamp};
 
@@ -34,6 +35,7 @@ pub(in crate::state) struct InstanceExtras {
     pub crash_loop: Option<CrashLoopRecord>,
     pub addresses: Vec<AssignedAddresses>,
     pub last_exit: Option<Exit>,
+    pub earlier_restarts: Option<EarlierRestarts>,
 }
 
 /// The node that an instance left because of a crash loop. An instance moves for this reason only once per runner.
@@ -152,6 +154,8 @@ struct InstanceRowRef<'a> {
     addresses: Vec<AssignedAddresses>,
     #[serde(with = "format::since_7")]
     last_exit: Option<Exit>,
+    #[serde(with = "format::since_7")]
+    earlier_restarts: Option<EarlierRestarts>,
 }
 
 impl Serialize for Instance {
@@ -171,6 +175,7 @@ impl Serialize for Instance {
             crash_loop: self.crash_loop().cloned(),
             addresses: self.addresses().to_vec(),
             last_exit: self.last_exit(),
+            earlier_restarts: self.extras.as_ref().and_then(|extras| extras.earlier_restarts),
         };
         row.serialize(serializer)
     }
@@ -194,6 +199,8 @@ impl<'de> Deserialize<'de> for Instance {
             addresses: Vec<AssignedAddresses>,
             #[serde(with = "format::since_7")]
             last_exit: Option<Exit>,
+            #[serde(with = "format::since_7")]
+            earlier_restarts: Option<EarlierRestarts>,
         }
         let InstanceRow {
             generation,
@@ -205,12 +212,21 @@ impl<'de> Deserialize<'de> for Instance {
             crash_loop,
             addresses,
             last_exit,
+            earlier_restarts,
         } = InstanceRow::deserialize(deserializer)?;
         let mut instance = Self { generation, placement, extras: None };
         let history = history.unwrap_or_default();
         instance.update_extras(|extras| {
-            *extras =
-                InstanceExtras { volumes_on, target_node, history, replica_phase, crash_loop, addresses, last_exit }
+            *extras = InstanceExtras {
+                volumes_on,
+                target_node,
+                history,
+                replica_phase,
+                crash_loop,
+                addresses,
+                last_exit,
+                earlier_restarts,
+            }
         });
         Ok(instance)
     }

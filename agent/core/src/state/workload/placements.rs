@@ -88,11 +88,13 @@ impl State {
         if let Some(before) = before.as_ref().filter(|_| self.level() >= Some(REPLACED_RUNNERS_SINCE)) {
             placement.inherit(before);
         }
+        let earlier_restarts = self.carry_restarts(&self.instances[id], &mut placement);
         let location = self.assign_volumes(id, &placement, before.as_deref());
         let mut instance = Instance::new(generation, Some(placement));
         instance.update_extras(|extras| {
             (extras.replica_phase, extras.crash_loop, extras.addresses, extras.last_exit) =
                 (replica_phase, crash_loop, assigned, last_exit);
+            extras.earlier_restarts = earlier_restarts;
             extras.volumes_on = location.map(|location| location.node);
             extras.history.volumes = location.map(|location| location.volumes).unwrap_or_default();
         });

@@ -13,7 +13,7 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 
-use super::{addresses, failover, is_about_to_be_placed, maintenance, pending_reason};
+use super::{addresses, failover, health, is_about_to_be_placed, maintenance, pending_reason};
 
 /// A page of instances, ordered by name.
 #[derive(Default)]
@@ -36,7 +36,7 @@ pub fn page(state: &State, after: Option<&InstanceId>, has_budget: impl Fn(usize
     for (id, inner) in state.instances().range::<InstanceId, _>((from, Bound::Unbounded)) {
         let mut shown = instance(state, id, inner);
         explain_pending(state, &capacity, id, &mut shown, &mut reasons);
-        page.problems.extend(problem_of(&shown));
+        page.problems.extend(health::problem(&shown, inner.placement.as_deref(), problem_of(&shown)));
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
         page.problems.extend(network_problem(state, id, inner));
@@ -102,7 +102,8 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         state: shown.to_string(),
         node: placement.map(|placement| state.name_of(placement.node)).unwrap_or_default(),
         since: since.0,
-        restarts: placement.map_or(0, |placement| placement.restarts),
+        restarts: inner.restarts_on_host(),
+        earlier_restarts: inner.restarts_on_host() - placement.map_or(0, |placement| placement.restarts),
         reason,
         generation: inner.generation.0,
         runner: runner.or_else(declared).unwrap_or_default(),

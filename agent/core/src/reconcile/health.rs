@@ -1,0 +1,81 @@
+//! Which guests a node checks, and which of its restart counts and crash loops belong to a placement.
+
+use std::collections::BTreeMap;
+
+use super::{placements_here, starts};
+use crate::command::InstancePhase;
+use crate::state::{Placement, State};
+use crate::types::{CheckTiming, HealthCheck, InstanceId, NodeId};
+use crate::unit::{CrashLoop, Observed, ObservedVm, UnitPhase};
+
+/// A health check of one run of a guest.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CheckTarget {
+    pub check: HealthCheck,
+    pub timing: CheckTiming,
+    /// The unit's restart count, which distinguishes this run from the next.
+    pub run: u32,
+}
+
+/// Returns the readiness checks of the guests that run here, each with the phase that the cluster knows.
+#[must_use]
+pub fn readiness_checks(
+    node: NodeId,
+    state: &State,
+    observed: &Observed,
+) -> BTreeMap<InstanceId, (CheckTarget, InstancePhase)> {
+    let check = |(id, placement, vm): (&InstanceId, &Placement, &ObservedVm)| {
+        // A full disk can pause a guest that has never been ready, so the guest must pass its check afterwards.
+        let was_disk_full = placement.phase == InstancePhase::Paused && !placement.message.is_empty();
+        let is_unreported_run = vm.restarts > placement.restarts;
+        let phase = if was_disk_full || is_unreported_run { InstancePhase::Starting } else { placement.phase };
+        let (check, timing) = (placement.unit.ready.clone()?, placement.unit.checks.ready);
+        Some((id.clone(), (CheckTarget { check, timing, run: vm.restarts }, phase)))
+    };
+    running_here(node, state, observed).filter_map(check).chain(starts::checks(node, state, observed)).collect()
+}
+
+/// Returns the liveness checks of the guests that run here.
+#[must_use]
+pub fn liveness_checks(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, CheckTarget> {
+    let check = |(id, placement, vm): (&InstanceId, &Placement, &ObservedVm)| {
+        let (check, timing) = (placement.unit.live.clone()?, placement.unit.checks.live);
+        Some((id.clone(), CheckTarget { check, timing, run: vm.restarts }))
+    };
+    running_here(node, state, observed).filter_map(check).collect()
+}
+
+/// Returns the instances that run their placed runners here and are not paused. A pending change of limits or options
+/// does not interrupt their checks.
+fn running_here<'a>(
+    node: NodeId,
+    state: &'a State,
+    observed: &'a Observed,
+) -> impl Iterator<Item = (&'a InstanceId, &'a Placement, &'a ObservedVm)> {
+    placements_here(node, state).filter_map(|(id, placement)| {
+        let vm = observed.vms.get(id).filter(|vm| vm.phase == UnitPhase::Running && !observed.paused.contains(id))?;
+        let (installed, placed) = (vm.installed.as_ref()?, &placement.unit);
+        (installed.runner == placed.runner && installed.failover == placed.failover).then_some((id, placement, vm))
+    })
+}
+
+/// Returns an instance's crash loop, unless another release has caused it.
+pub(super) fn crash_loop<'a>(id: &InstanceId, placement: &Placement, observed: &'a Observed) -> Option<&'a CrashLoop> {
+    let installed = observed.vms.get(id)?.installed.as_ref()?;
+    observed.crash_loops.get(id).filter(|_| installed.is_same_release(&placement.unit))
+}
+
+/// Returns the restart count to report for a placement. It never falls, although a reboot clears the host's count.
+pub(super) fn restarts(placement: &Placement, vm: Option<&ObservedVm>) -> u32 {
+    // The count of an earlier placement continues only in a unit that keeps running.
+    let is_own = |vm: &&ObservedVm| {
+        vm.installed.as_ref().is_some_and(|unit| {
+            unit.runner == placement.unit.runner
+                && (unit.generation == placement.unit.generation || vm.phase != UnitPhase::Inactive)
+        })
+    };
+    vm.filter(is_own).map_or(0, |vm| vm.restarts).max(placement.restarts)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,33 @@
+//! The problems that an instance's state alone does not show: a crash loop, and a liveness check that is paused.
+
+use blixard_core::state::Placement;
+use blixard_core::unit::CrashLoop;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_proto::state::InstanceState;
+
+/// Returns the problem of an instance. `of_state` is the problem that follows from its state.
+///
+/// A crash loop has one code, whether the guest is up or down at the moment.
+pub fn problem(shown: &proto::Instance, placement: Option<&Placement>, of_state: Option<Problem>) -> Option<Problem> {
+    let Some(placement) = placement else { return of_state };
+    let (name, exits) = (&shown.name, placement.consecutive_exits);
+    let problem = |code, message, hint| Some(Problem::new(code, Subject::Instance(name), message, hint));
+    match shown.state() {
+        Some(InstanceState::Running) if exits >= CrashLoop::REPORTED_EXITS => problem(
+            ProblemCode::InstanceCrashLoop,
+            format!("{name} is in a crash loop: it is running now, but has exited {exits} times in a row"),
+            format!("see `blixard logs {name}`; the problem clears after ten minutes without an exit"),
+        ),
+        Some(InstanceState::Starting | InstanceState::Unready) if exits >= CrashLoop::REPORTED_EXITS => {
+            of_state.and_then(|known| problem(ProblemCode::InstanceCrashLoop, known.message, known.hint))
+        }
+        // A guest that is paused for lack of space has a message, and a problem of its own.
+        Some(InstanceState::Paused) if placement.unit.live.is_some() && placement.message.is_empty() => problem(
+            ProblemCode::LivenessPaused,
+            format!("{name} is paused, so its liveness check does not restart it"),
+            format!("run `blixard vm resume {name}`"),
+        ),
+        _ => of_state,
+    }
+}

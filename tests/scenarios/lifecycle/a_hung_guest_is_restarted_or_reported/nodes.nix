@@ -1,0 +1,4 @@
+{ cluster }:
+cluster {
+  hosts.alpha.services.blixard.settings.resources.cpus = 4;
+}

@@ -1,0 +1,67 @@
+"""Liveness checks follow their options, survive restarts of the agent, and report a suppressed restart."""
+
+# A guest that accepts connections until the process in its file `server` is killed.
+GUEST = "socat TCP-LISTEN:{port},bind=127.0.0.1,fork,reuseaddr /dev/null & echo $! > server; exec tail -f /dev/null"
+PORTS = {"web": 7431, "db": 7432}
+
+
+def shown(vm):
+    return row(status(alpha)["vms"], "instance", f"{vm}-0")
+
+
+def pid(vm):
+    return alpha.get_unit_property(unit(alpha, f"{vm}-0"), "MainPID")
+
+
+def problems(code):
+    return [problem["message"] for problem in status(alpha)["problemDetails"] if problem["code"] == code]
+
+
+def hang(vm):
+    alpha.wait_until_succeeds(f"test -e /run/blixard/vms/{vm}-0.alive", timeout=MAX_WAIT)
+    alpha.succeed(f"kill $(cat /var/lib/blixard/vms/{vm}-0/server)")
+
+
+with subtest("changing the options restarts no VM"):
+    start_all()
+    wait_for_cluster([alpha])
+    small = {"system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 32, "kvm": False}
+    wanted = {"version": 1, "vms": {}}
+    for name, port in PORTS.items():
+        runner = add_stand_in_runner(alpha, name, "qemu", GUEST.format(port=port), "kill $MAINPID")
+        wanted["vms"][name] = small | {"runners": [runner], "live": f"tcp://127.0.0.1:{port}"}
+    wanted["vms"]["db"]["ready"] = wanted["vms"]["db"]["live"]
+    apply(alpha, wanted)
+    for name in PORTS:
+        wait_for_state(alpha, f"{name}-0", "running")
+    before = {name: pid(name) for name in PORTS}
+    for vm in wanted["vms"].values():
+        vm["checks"] = {"live": {"intervalSeconds": 1, "failureThreshold": 4}}
+    apply(alpha, wanted)
+    for name in PORTS:
+        alpha.wait_until_succeeds(f"grep '\"failureThreshold\":4' /run/blixard/vms/{name}-0.json", timeout=MAX_WAIT)
+        wait_for_state(alpha, f"{name}-0", "running")
+    assert {name: pid(name) for name in PORTS} == before
+
+with subtest("a hung guest is restarted although the agent restarts, and a ready one stays ready"):
+    ready = shown("db")
+    hang("web")
+    alpha.wait_until_succeeds("test -e /run/blixard/vms/web-0.failing", timeout=MAX_WAIT)
+    alpha.succeed("systemctl restart blixard.service")
+    wait_for_cluster([alpha])
+    restarted = wait_for("a restart", lambda: shown("web"), lambda vm: vm.get("restarts") == 1)
+    assert restarted["lastExit"] == "liveness-check", restarted
+    assert (shown("db"), pid("db")) == (ready, before["db"])
+
+with subtest("the restart count outlives the placement"):
+    alpha.succeed("blixard vm restart web-0")
+    assert shown("web")["restarts"] == 1
+
+with subtest("status reports that no guest is restarted while all fail"):
+    alpha.wait_until_succeeds("test -e /run/blixard/vms/web-0.alive", timeout=MAX_WAIT)
+    before = {name: pid(name) for name in PORTS}
+    for name in PORTS:
+        hang(name)
+    seen = wait_for("two suppressed restarts", lambda: problems("liveness-suppressed"), lambda seen: len(seen) == 2)
+    assert all("network fault" in message for message in seen), seen
+    assert {name: pid(name) for name in PORTS} == before
