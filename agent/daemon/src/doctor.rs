@@ -368,7 +368,7 @@ fn versions(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     } else if (1..*agent_level).contains(fence_level) {
         warning(
             format!("{found}, but its fence is still at feature level {fence_level}"),
-            "reboot the host when convenient, with `blixard rollout reboot`",
+            format!("reboot the host when convenient, with `blixard node reboot {}`", host.node.name),
         )
     } else {
         ok(found)

@@ -287,7 +287,9 @@ impl Refusal {
             Self::NoPendingUpdate { vm } => format!("run `blixard explain {vm}` to see its state"),
             Self::AlreadyRolledBack { .. } => "run `blixard status` to see its state".to_owned(),
             Self::NoRollbackTarget { .. } => "declare the VM with its previous configuration".to_owned(),
-            Self::NodeAbsent { .. } => "let the host rejoin, or remove it with `blixard node remove`".to_owned(),
+            Self::NodeAbsent { node } => {
+                format!("let the host rejoin, or run `blixard node remove {node} --dead` if it is permanently down")
+            }
             Self::NodeUnschedulable { node, .. } => format!("run `blixard node uncordon {node}`"),
             Self::NoFreeAddress { .. } => "extend the network's address range".to_owned(),
             Self::MoveNotPlaced { instance } => format!("run `blixard explain {}` to see why", instance.vm),

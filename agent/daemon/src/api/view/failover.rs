@@ -2,7 +2,7 @@
 
 use blixard_core::manifest::VmSpec;
 use blixard_core::state::{EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
-use blixard_core::types::Failover;
+use blixard_core::types::{Failover, InstanceId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::LeaseState;
@@ -66,10 +66,18 @@ pub fn is_known_stopped(state: &State, placement: &Placement) -> bool {
 }
 
 /// Returns the reason for the `unknown` state: the node is unreachable, and what the instance is waiting for.
-pub fn unknown(state: &State, placement: &Placement) -> String {
+pub fn unknown(state: &State, id: &InstanceId, placement: &Placement) -> String {
     let node = state.name_of(placement.node);
     let may_run = format!("{node} is unreachable, so the instance may still be running there");
     match (placement.unit.failover, state.failover_state()) {
+        (Failover::Manual, _) if placement.constraints.host.is_some() => {
+            format!("{may_run}; it is pinned to {node}, so it waits for that host")
+        }
+        (Failover::Manual, _) if state.volumes_on(id).is_some() => {
+            format!(
+                "{may_run}; it waits for {node}, which has its volumes; if {node} is lost, see `blixard explain {id}`"
+            )
+        }
         (Failover::Manual, _) => {
             format!("{may_run}; if {node} is dead, run `blixard node confirm-dead {node}`")
         }
@@ -84,13 +92,23 @@ pub fn failover(state: &State, placement: Option<&Placement>, spec: Option<&VmSp
 }
 
 /// Describes an instance's failover: what happens when its node is lost, why, and at what cost.
-pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmSpec>) -> String {
+pub fn explained(state: &State, id: &InstanceId, placement: Option<&Placement>, spec: Option<&VmSpec>) -> String {
     let node = placement.and_then(|placement| state.nodes().get(&placement.node));
     let manual_cause = spec.and_then(|spec| state.manual_failover_reason(spec));
     match failover(state, placement, spec) {
         None => String::new(),
         Some(Failover::Manual) if manual_cause == Some(ManualFailoverReason::Pinned) => {
             format!("no failover, {}: if that host is lost, the instance does not start elsewhere", pinned(spec))
+        }
+        Some(Failover::Manual) if spec.is_some_and(|spec| spec.disk_mib > 0) => {
+            let name = state.volumes_on(id).map_or_else(|| "NODE".to_owned(), |node| state.name_of(node));
+            format!(
+                "manual failover, {}: if that host is unreachable, the instance waits for it. If the host is lost for \
+                 good, restore a backup elsewhere with `blixard node confirm-dead {name} && blixard volume restore \
+                 {id} --restart --on HOST`, or start all of its VMs with empty volumes with `blixard node confirm-dead \
+                 {name} --abandon-volumes`",
+                manual_reason(ManualFailoverReason::LocalState)
+            )
         }
         Some(Failover::Automatic) => {
             let armed = node.and_then(|node| node.lease.arming()).map(|arming| arming.terms);
@@ -241,7 +259,7 @@ mod tests {
 
         fn explained(&self) -> String {
             let spec = self.0.vm(&"web".parse().unwrap()).map(|vm| vm.spec);
-            explained(&self.0, self.placement(), spec.as_ref())
+            explained(&self.0, &"web-0".parse().unwrap(), self.placement(), spec.as_ref())
         }
 
         /// Returns the instance's displayed state and reason.
@@ -268,14 +286,10 @@ mod tests {
         let automatic = "automatic failover: if its host is unreachable for 10 s, the instance is stopped there and \
              starts elsewhere after 16 s";
         assert_eq!(cluster.explained(), automatic);
-        for (spec, why) in
-            [(manual(), "as declared"), (VmSpec { disk_mib: 1, ..spec() }, "because its volumes are on one host")]
-        {
-            cluster.declare(spec);
-            let told = cluster.explained();
-            assert!(told.starts_with(&format!("manual failover, {why}: ")), "{told}");
-            assert!(told.ends_with("(`blixard node confirm-dead NODE`)"), "{told}");
-        }
+        cluster.declare(manual());
+        let told = cluster.explained();
+        assert!(told.starts_with("manual failover, as declared: "), "{told}");
+        assert!(told.ends_with("(`blixard node confirm-dead NODE`)"), "{told}");
         cluster.declare(VmSpec { host: Some("node2".parse().unwrap()), ..spec() });
         assert!(cluster.explained().starts_with("no failover, because it is pinned to one host"));
         let uses = ["/persist/git", "the interface eth0"].map(str::to_owned).into();
@@ -338,6 +352,20 @@ mod tests {
         assert!(status_label(&cluster.0) == "frozen" && problem.contains("`blixard cluster resume`"), "{problem}");
         cluster.apply(Command::ResumeFailover);
         assert_eq!((status_label(&cluster.0), frozen(&cluster.0)), ("resumed", None));
+    }
+
+    #[test]
+    fn confirming_the_host_dead_is_not_the_advice_for_an_instance_that_is_tied_to_it() {
+        let mut cluster = Cluster::of(3, true);
+        cluster.running(VmSpec { disk_mib: 1, ..spec() }, 1);
+        cluster.apply(Command::SetNodeAlive { node: NodeId(1), alive: false });
+        let (_, reason) = cluster.shown();
+        assert!(reason.contains("it waits for node1") && !reason.contains("confirm-dead"), "{reason}");
+        cluster.apply(Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
+        let told = cluster.explained();
+        let commands: Vec<_> = told.split('`').skip(1).step_by(2).collect();
+        let restore = "blixard node confirm-dead node1 && blixard volume restore web-0 --restart --on HOST";
+        assert_eq!(commands, [restore, "blixard node confirm-dead node1 --abandon-volumes"]);
     }
 
     #[test]

@@ -74,7 +74,7 @@ pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> 
         explain_pending(state, &capacity, id, &mut instance, &mut Reasons::default());
         explain_drain(state, &mut drains, id, &mut instance);
         let placement = inner.placement.as_deref();
-        let failover = failover::explained(state, placement, state.declaring_vm(id).as_deref().map(|vm| &vm.spec));
+        let failover = failover::explained(state, id, placement, state.declaring_vm(id).as_deref().map(|vm| &vm.spec));
         proto::Explained { instance: Some(instance), verdicts, failover }
     });
     known.extend(explained);
@@ -138,7 +138,7 @@ fn shown_state(
     };
     let unreachable = state.node_liveness(placement.node).filter(|status| !status.alive);
     if let Some(status) = unreachable.filter(|_| !failover::is_known_stopped(state, placement)) {
-        return (InstanceState::Unknown, status.since, failover::unknown(state, placement));
+        return (InstanceState::Unknown, status.since, failover::unknown(state, id, placement));
     }
     let (shown, reason) = shown_phase(placement, vm);
     if placement.stopping && inner.target_node() == Some(placement.node) {

@@ -1,6 +1,7 @@
 //! The problems of the cluster and its hosts. Instance problems are in `instances`.
 
 use blixard_cluster::server::{self, RaftStatus};
+use blixard_core::command::VolumeDirectory;
 use blixard_core::state::{Divergence, EpochPhase, Node, State};
 use blixard_core::types::{Availability, NodeId};
 use blixard_proto::api::{self as proto, Problem};
@@ -44,7 +45,15 @@ fn servers(state: &State, raft_status: &RaftStatus) -> Servers {
 
 fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
     let name = &node.name;
-    let remove = format!("`blixard node remove {name} --dead`");
+    let has_volumes = |directory: &VolumeDirectory| {
+        let Ok(id) = directory.name.parse() else { return false };
+        state.volumes_on(&id).or_else(|| Some(state.retained_volumes(&id)?.node)) == Some(NodeId(node.id))
+    };
+    let remove = if state.directories_on(NodeId(node.id)).iter().any(has_volumes) {
+        format!("`blixard node remove {name} --dead --abandon-volumes` (restore its volumes elsewhere first)")
+    } else {
+        format!("`blixard node remove {name} --dead`")
+    };
     let phase = state.nodes().get(&NodeId(node.id)).map(|member| member.lease.phase);
     let (code, what, hint) = if matches!(phase, Some(EpochPhase::ConfirmedDead)) {
         (ProblemCode::HostDead, "was confirmed dead", format!("remove it from the cluster with {remove}"))
@@ -164,6 +173,7 @@ fn absent(state: &State) -> Option<Problem> {
         ProblemCode::RejoinPending,
         Subject::Cluster,
         format!("no VM is started, because the cluster was {how} and VMs may still run on {names}"),
-        "run `blixard cluster rejoin` on each of these hosts, or remove it with `blixard node remove NAME --dead`",
+        "on each of these hosts, stop the agent and run `blixard cluster rejoin`; remove a host that is lost with \
+         `blixard node remove NAME --dead`",
     ))
 }
