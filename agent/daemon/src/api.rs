@@ -36,6 +36,7 @@ mod instance;
 mod local_facts;
 mod logs;
 mod manifests;
+mod operation_plan;
 pub mod permissions;
 mod plan;
 mod power_off;
@@ -46,6 +47,7 @@ mod status;
 mod tasks;
 mod users;
 pub mod view;
+mod vms;
 mod volume_jobs;
 pub mod volume_reports;
 

@@ -49,6 +49,7 @@ pub fn routes(api: Service, host: NodeName) -> Router {
         .route("/page/instances/{name}/console", get(console::open))
         .route("/page/consoles/{id}", post(console::send_input))
         .route("/page/actions", post(actions::act))
+        .route("/page/plans", post(actions::plan))
         .with_state(console::Consoles::default())
         .route_layer(admit.clone())
         .route("/", get(document::page))

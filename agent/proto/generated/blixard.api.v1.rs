@@ -344,6 +344,79 @@ pub struct Planned {
     pub why: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanOperationRequest {
+    #[prost(
+        oneof = "plan_operation_request::Operation",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10"
+    )]
+    pub operation: ::core::option::Option<plan_operation_request::Operation>,
+}
+/// Nested message and enum types in `PlanOperationRequest`.
+pub mod plan_operation_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Operation {
+        #[prost(message, tag = "1")]
+        Apply(super::ManifestRequest),
+        #[prost(message, tag = "2")]
+        AcceptManifest(super::AcceptManifestRequest),
+        #[prost(message, tag = "3")]
+        RollBackManifest(super::RollBackManifestRequest),
+        #[prost(message, tag = "4")]
+        SetAvailability(super::SetAvailabilityRequest),
+        #[prost(message, tag = "5")]
+        BeginReboots(super::BeginRebootsRequest),
+        #[prost(message, tag = "6")]
+        RemoveNode(super::RemoveNodeRequest),
+        #[prost(message, tag = "7")]
+        ConfirmDead(super::ConfirmDeadRequest),
+        #[prost(message, tag = "8")]
+        Move(super::MoveRequest),
+        #[prost(message, tag = "9")]
+        RemoveVm(super::RemoveVmRequest),
+        #[prost(message, tag = "10")]
+        SetVmRunning(super::SetVmRunningRequest),
+    }
+}
+/// The predicted effects of a request. The wording of its texts may change in any release.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OperationPlan {
+    #[prost(message, repeated, tag = "1")]
+    pub steps: ::prost::alloc::vec::Vec<PlanStep>,
+    /// Other effects, such as changed settings and retained volumes.
+    #[prost(string, repeated, tag = "2")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Downtime, abandoned volumes and loss of the quorum.
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The VMs with an instance that is stopped and cannot start elsewhere; see `AcceptedDowntime`.
+    #[prost(string, repeated, tag = "4")]
+    pub down_vms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether an interactive client should ask before it sends the request.
+    #[prost(bool, tag = "5")]
+    pub destructive: bool,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanStep {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    /// An action of `Planned`, or down: the instance stops although it should run.
+    #[prost(string, tag = "2")]
+    pub action: ::prost::alloc::string::String,
+    /// The instance's current host. Empty if it is not placed.
+    #[prost(string, tag = "3")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub why: ::prost::alloc::string::String,
+}
+/// The `down_vms` of the plan that the user was shown. Absent from a request if the client showed no plan.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptedDowntime {
+    #[prost(string, repeated, tag = "1")]
+    pub vms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApplyReply {
     #[prost(string, tag = "1")]
     pub hash: ::prost::alloc::string::String,
@@ -527,6 +600,8 @@ pub struct BeginRebootsRequest {
     /// Node names. Empty for all nodes.
     #[prost(string, repeated, tag = "1")]
     pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "2")]
+    pub accepted_downtime: ::core::option::Option<AcceptedDowntime>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginRebootsReply {
@@ -579,6 +654,8 @@ pub struct RemoveNodeRequest {
     /// Abandon the volumes on the node.
     #[prost(bool, tag = "3")]
     pub abandon_volumes: bool,
+    #[prost(message, optional, tag = "4")]
+    pub accepted_downtime: ::core::option::Option<AcceptedDowntime>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeReply {
@@ -1046,6 +1123,8 @@ pub struct SetAvailabilityRequest {
     /// Abandon the volumes on the node.
     #[prost(bool, tag = "3")]
     pub abandon_volumes: bool,
+    #[prost(message, optional, tag = "4")]
+    pub accepted_downtime: ::core::option::Option<AcceptedDowntime>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAvailabilityReply {
@@ -1712,6 +1791,29 @@ pub mod api_client {
             let path = http::uri::PathAndQuery::from_static("/blixard.api.v1.Api/Plan");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "Plan"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns what a request would do, or the error with which it would be refused. Changes nothing. Requires the role
+        /// that the request itself requires.
+        pub async fn plan_operation(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanOperationRequest>,
+        ) -> std::result::Result<tonic::Response<super::OperationPlan>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/PlanOperation",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "PlanOperation"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn apply(
@@ -2909,6 +3011,12 @@ pub mod api_server {
             &self,
             request: tonic::Request<super::ManifestRequest>,
         ) -> std::result::Result<tonic::Response<super::PlanReply>, tonic::Status>;
+        /// Returns what a request would do, or the error with which it would be refused. Changes nothing. Requires the role
+        /// that the request itself requires.
+        async fn plan_operation(
+            &self,
+            request: tonic::Request<super::PlanOperationRequest>,
+        ) -> std::result::Result<tonic::Response<super::OperationPlan>, tonic::Status>;
         async fn apply(
             &self,
             request: tonic::Request<super::ManifestRequest>,
@@ -3446,6 +3554,49 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PlanSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/PlanOperation" => {
+                    #[allow(non_camel_case_types)]
+                    struct PlanOperationSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::PlanOperationRequest>
+                    for PlanOperationSvc<T> {
+                        type Response = super::OperationPlan;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PlanOperationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::plan_operation(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PlanOperationSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -14,6 +14,30 @@ pub const ERROR_CODE: &str = "blixard-code";
 /// Maximum response size that clients accept. The status of a large cluster exceeds tonic's default of 4 MiB.
 pub const MAX_REPLY_BYTES: usize = 64 << 20;
 
+impl PlanStep {
+    /// The action of an instance that is stopped or removed on purpose.
+    pub const STOP: &str = "stop";
+    /// The action of an instance that should run, but is stopped and cannot start elsewhere.
+    pub const DOWN: &str = "down";
+}
+
+impl OperationPlan {
+    /// Returns the downtime that a user accepts by proceeding with this plan.
+    pub fn accepted_downtime(&self) -> AcceptedDowntime {
+        AcceptedDowntime { vms: self.down_vms.clone() }
+    }
+}
+
+impl From<PlanReply> for OperationPlan {
+    /// Converts the plan of a manifest, which is destructive if it removes an instance.
+    fn from(reply: PlanReply) -> Self {
+        let step = |Planned { instance, action, why }| PlanStep { instance, action, host: String::new(), why };
+        let steps: Vec<_> = reply.planned.into_iter().map(step).collect();
+        let destructive = steps.iter().any(|step| step.action == PlanStep::STOP);
+        Self { steps, notes: reply.settings, destructive, ..Self::default() }
+    }
+}
+
 impl Worker {
     /// Returns the host's CPUs before overcommit. Agents without overcommit send no `max_vcpus`.
     pub fn cpus_before_overcommit(&self) -> u64 {

@@ -12,6 +12,8 @@ use crate::api::{Instance, Task};
 pub const ABOUT_TO_BE_PLACED: &str = "about to be placed";
 /// Part of the message of every error that [`mark_outdated_agent`] marks.
 pub const RUNS_OLDER_AGENT: &str = "runs an older Blixard";
+/// Part of the message with which a released agent denies a user an RPC that it does not know.
+const UNKNOWN_RPC_DENIED: &str = "the call PlanOperation ";
 /// The status metadata that [`mark_outdated_agent`] sets.
 const OUTDATED_AGENT: &str = "blixard-outdated-agent";
 
@@ -48,6 +50,14 @@ pub fn is_outdated_agent(status: &Status) -> bool {
         || status.message().contains(RUNS_OLDER_AGENT)
 }
 
+/// Returns whether `PlanOperation` failed because an agent on its route does not implement it.
+///
+/// A released agent denies users every RPC that it does not know.
+pub fn lacks_plans(status: &Status) -> bool {
+    is_outdated_agent(status)
+        || (status.code() == Code::PermissionDenied && status.message().contains(UNKNOWN_RPC_DENIED))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -64,6 +74,13 @@ mod tests {
             let task = Task { about_to_be_placed, reason: reason.to_owned(), ..Task::default() };
             assert_eq!([instance.is_about_to_be_placed(), task.is_about_to_be_placed()], [expected; 2], "{reason}");
         }
+    }
+
+    #[test]
+    fn only_the_denial_of_the_plan_rpc_itself_means_that_it_is_missing() {
+        let denied = |text| lacks_plans(&Status::permission_denied(text));
+        assert!(denied("the call PlanOperation is for hosts only, or is newer than this agent"));
+        assert!(!denied("the call RemoveVm requires the role admin, but ada has the role operator"));
     }
 
     #[test]

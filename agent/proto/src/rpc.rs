@@ -92,6 +92,8 @@ impl Rpc {
             Self::Status => (Some(Viewer), Server, Safe, NotAudited),
             Self::WatchStatus => (Some(Viewer), Server, Safe, NotAudited),
             Self::Plan => (Some(Operator), Server, Safe, NotAudited),
+            // The handler also requires the role of the planned RPC.
+            Self::PlanOperation => (Some(Viewer), Server, Safe, NotAudited),
             Self::Apply => (Some(Admin), AnyHost, Unsafe, ByCommand),
             Self::ListManifests => (Some(Viewer), Server, Safe, NotAudited),
             Self::AcceptManifest => (Some(Admin), Server, Unsafe, ByCommand),

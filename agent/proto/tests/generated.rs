@@ -5,7 +5,7 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 22] = [
+const SHOWN: [&str; 24] = [
     "Amount",
     "BackupVolume",
     "Cluster",
@@ -16,6 +16,8 @@ const SHOWN: [&str; 22] = [
     "Loss",
     "MeasureReply",
     "Node",
+    "OperationPlan",
+    "PlanStep",
     "Problem",
     "ProblemSubject",
     "Reboots",

@@ -19,9 +19,7 @@ impl Api {
         let (handle, caller) = (self.handle()?, Caller::current());
         let (mut record, mut trace) = (None, None);
         if let Some(caller) = caller {
-            if abandons_volumes(&command) {
-                caller.require_role(Some(permissions::ABANDON_VOLUMES), "abandoning volumes")?;
-            }
+            authorise_command(&caller, &command)?;
             // An audit record alone must not raise the feature level, which would prevent downgrades.
             let may_record = |state: &State| state.level().max(Some(command.since())) >= Some(AuditAction::SINCE);
             let action = self.read(|state, _| command_action(state, &command).filter(|_| may_record(state)))?;
@@ -64,6 +62,14 @@ pub fn cluster_action(words: impl Into<String>) -> AuditAction {
 /// Returns an audit record whose description ends with the name of `instance`.
 pub fn instance_action(operation: &str, instance: &InstanceId) -> AuditAction {
     AuditAction { instance: Some(instance.clone()), ..cluster_action(format!("{operation} {instance}")) }
+}
+
+/// Rejects a command that requires a higher role than its RPC, unless the caller has that role.
+pub(super) fn authorise_command(caller: &Caller, command: &Command) -> Result<(), Status> {
+    if abandons_volumes(command) {
+        caller.require_role(Some(permissions::ABANDON_VOLUMES), "abandoning volumes")?;
+    }
+    Ok(())
 }
 
 fn abandons_volumes(command: &Command) -> bool {

@@ -4,7 +4,7 @@ use blixard_core::command::Command;
 use blixard_core::schedule::admission::BUDGETED_REQUESTS_SINCE;
 use blixard_core::schedule::{Capacity, UnfitReason};
 use blixard_core::state::Downtime;
-use blixard_core::types::{Availability, InstanceId};
+use blixard_core::types::{Availability, Generation, InstanceId};
 use blixard_proto::api as proto;
 use tonic::Status;
 
@@ -15,12 +15,7 @@ impl Api {
         &self,
         request: proto::SetAvailabilityRequest,
     ) -> Result<proto::SetAvailabilityReply, Status> {
-        let availability = match request.availability() {
-            proto::Availability::Active => Availability::Active,
-            proto::Availability::Cordoned => Availability::Cordoned,
-            proto::Availability::Draining => Availability::Draining,
-            proto::Availability::Rebooting => Availability::Rebooting,
-        };
+        let availability = availability(&request);
         let node = self.find_node(&request.name).await?;
         let abandon_volumes = request.abandon_volumes;
         let shown = None;
@@ -53,6 +48,13 @@ impl Api {
     }
 
     pub(super) async fn move_instance(&self, request: proto::MoveRequest) -> Result<proto::MoveReply, Status> {
+        let (command, generation) = self.move_command(&request).await?;
+        let index = self.change(command).await?;
+        Ok(proto::MoveReply { index, generation: generation.0 })
+    }
+
+    /// Checks that the target can run the instance. Returns the command, and the instance's current generation.
+    pub(super) async fn move_command(&self, request: &proto::MoveRequest) -> Result<(Command, Generation), Status> {
         let instance: InstanceId = parse(&request.instance)?;
         let to = self.find_node(&request.to).await?;
         let (generation, obstacle) = self.read(|state, _| {
@@ -73,8 +75,16 @@ impl Api {
         }
         let abandon_volumes = request.abandon_volumes;
         let force = request.force && self.is_budgeted()?;
-        let index = self.change(Command::Move { instance, to, abandon_volumes, force }).await?;
-        Ok(proto::MoveReply { index, generation: generation.0 })
+        Ok((Command::Move { instance, to, abandon_volumes, force }, generation))
+    }
+}
+
+pub(super) fn availability(request: &proto::SetAvailabilityRequest) -> Availability {
+    match request.availability() {
+        proto::Availability::Active => Availability::Active,
+        proto::Availability::Cordoned => Availability::Cordoned,
+        proto::Availability::Draining => Availability::Draining,
+        proto::Availability::Rebooting => Availability::Rebooting,
     }
 }
 

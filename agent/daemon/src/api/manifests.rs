@@ -2,6 +2,7 @@
 
 use blixard_core::command::{Command, CommandResponse, ManifestReply, Reply};
 use blixard_core::limits;
+use blixard_core::manifest::Manifest;
 use blixard_core::types::NodeId;
 use blixard_proto::api as proto;
 use tonic::{Response, Status};
@@ -46,4 +47,8 @@ impl Api {
             (None, _) => Err(Status::failed_precondition(format!("{name} has no pending manifest"))),
         }
     }
+}
+
+pub(super) fn parse_manifest(json: &[u8]) -> Result<Manifest, Status> {
+    Manifest::parse(json).map_err(|error| Status::invalid_argument(error.to_string()))
 }

@@ -4,17 +4,17 @@ use std::pin::Pin;
 
 use blixard_core::command::{Command, CommandResponse, ManifestOrigin, Presence, Reply};
 use blixard_core::limits;
-use blixard_core::manifest::{Manifest, VmSpec};
+use blixard_core::manifest::VmSpec;
 use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_core::state::Downtime;
-use blixard_core::types::{InstanceId, VmName};
 use blixard_core::unit::Usage;
 use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tokio_stream::{Stream, StreamExt as _};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
+use super::manifests::parse_manifest;
 use super::status::status;
 use super::{Api, audit, check_size, parse, routing, tasks, to_status, view};
 
@@ -48,6 +48,13 @@ impl proto::api_server::Api for Api {
     async fn plan(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::PlanReply>, Status> {
         let manifest = parse_manifest(&request.into_inner().json)?;
         Ok(Response::new(self.plan_manifest(&manifest).await?))
+    }
+
+    async fn plan_operation(
+        &self,
+        request: Request<proto::PlanOperationRequest>,
+    ) -> Result<Response<proto::OperationPlan>, Status> {
+        self.plan_request(request.into_inner()).await.map(Response::new)
     }
 
     async fn apply(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::ApplyReply>, Status> {
@@ -168,7 +175,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::RemoveNodeRequest>,
     ) -> Result<Response<proto::RemoveNodeReply>, Status> {
-        let proto::RemoveNodeRequest { name, dead, abandon_volumes } = request.into_inner();
+        let proto::RemoveNodeRequest { name, dead, abandon_volumes, .. } = request.into_inner();
         let node = self.find_node(&name).await?;
         let downtime =
             if dead { Downtime::None } else { self.planned_downtime(None, &[node].into(), abandon_volumes)? };
@@ -473,25 +480,4 @@ impl proto::api_server::Api for Api {
         self.receive_volume_report(request.into_inner())?;
         Ok(Response::new(proto::ReportVolumeStatusReply {}))
     }
-}
-
-impl Api {
-    /// Changes an existing VM. If `name` is an instance name, as shown in tables, the error names its VM.
-    async fn change_vm(&self, name: &VmName, command: Command) -> Result<u64, Status> {
-        let changed = self.change(command).await;
-        // Any other error may mean that the change was applied, and carries its own advice.
-        let is_refused = changed.as_ref().is_err_and(|error| error.code() == Code::FailedPrecondition);
-        let Some(instance) = name.as_str().parse::<InstanceId>().ok().filter(|_| is_refused) else { return changed };
-        match self.read(|state, _| state.vm(name).is_none() && state.vm(&instance.vm).is_some()) {
-            Ok(true) => Err(Status::failed_precondition(format!(
-                "{name} is an instance, not a VM; hint: specify the VM {}",
-                instance.vm
-            ))),
-            _ => changed,
-        }
-    }
-}
-
-fn parse_manifest(json: &[u8]) -> Result<Manifest, Status> {
-    Manifest::parse(json).map_err(|error| Status::invalid_argument(error.to_string()))
 }

@@ -16,6 +16,7 @@ mod health;
 mod instances;
 mod maintenance;
 mod nodes;
+pub mod plans;
 mod problems;
 mod redundancy;
 mod rollouts;

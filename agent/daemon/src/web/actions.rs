@@ -1,6 +1,7 @@
 //! The actions behind the web UI's buttons.
 
 use axum::{Extension, Json};
+use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::api::{self as proto, Availability};
 use serde::Deserialize;
 use tonic::Status;
@@ -12,11 +13,30 @@ use crate::api::AuthenticatedApi;
 #[derive(Deserialize)]
 #[serde(tag = "action", rename_all = "lowercase")]
 pub(super) enum Action {
-    Cordon { host: String },
-    Drain { host: String },
-    Uncordon { host: String },
-    Restart { instance: String },
-    Move { instance: String, to: String },
+    Cordon {
+        host: String,
+    },
+    /// `down_vms` is that of the plan that the user was shown.
+    Drain {
+        host: String,
+        down_vms: Option<Vec<String>>,
+    },
+    Uncordon {
+        host: String,
+    },
+    Restart {
+        instance: String,
+    },
+    Move {
+        instance: String,
+        to: String,
+    },
+    Start {
+        vm: String,
+    },
+    Stop {
+        vm: String,
+    },
 }
 
 /// Responds once the cluster has accepted the action. The web UI sees its effect through live updates.
@@ -25,18 +45,57 @@ pub(super) async fn act(
     Json(action): Json<Action>,
 ) -> Result<(), WebError> {
     Ok(match action {
-        Action::Cordon { host } => set(&api, host, Availability::Cordoned).await,
-        Action::Drain { host } => set(&api, host, Availability::Draining).await,
-        Action::Uncordon { host } => set(&api, host, Availability::Active).await,
+        Action::Cordon { host } => set(&api, host, Availability::Cordoned, None).await,
+        Action::Drain { host, down_vms } => set(&api, host, Availability::Draining, down_vms).await,
+        Action::Uncordon { host } => set(&api, host, Availability::Active, None).await,
         Action::Restart { instance } => {
             api.client().restart_instance(proto::RestartInstanceRequest { instance, force: false }).await.map(drop)
         }
         Action::Move { instance, to } => move_instance(&api, instance, to).await,
+        Action::Start { vm } => api.client().set_vm_running(set_running(vm, true)).await.map(drop),
+        Action::Stop { vm } => api.client().set_vm_running(set_running(vm, false)).await.map(drop),
     }?)
 }
 
-async fn set(api: &AuthenticatedApi, name: String, availability: Availability) -> Result<(), Status> {
-    let request = proto::SetAvailabilityRequest { name, availability: availability.into(), abandon_volumes: false };
+/// Responds with the plan of an action, as the CLI shows it.
+pub(super) async fn plan(
+    Extension(api): Extension<AuthenticatedApi>,
+    Json(action): Json<Action>,
+) -> Result<Json<proto::OperationPlan>, WebError> {
+    let operation = match action {
+        Action::Drain { host, .. } => Operation::SetAvailability(set_availability(host, Availability::Draining)),
+        Action::Move { instance, to } => {
+            Operation::Move(proto::MoveRequest { instance, to, ..proto::MoveRequest::default() })
+        }
+        Action::Stop { vm } => Operation::SetVmRunning(set_running(vm, false)),
+        Action::Cordon { .. } | Action::Uncordon { .. } | Action::Restart { .. } | Action::Start { .. } => {
+            return Err(Status::invalid_argument("only drain, move and stop have a plan").into());
+        }
+    };
+    let request = proto::PlanOperationRequest { operation: Some(operation) };
+    Ok(Json(api.client().plan_operation(request).await?.into_inner()))
+}
+
+fn set_running(name: String, running: bool) -> proto::SetVmRunningRequest {
+    proto::SetVmRunningRequest { name, running }
+}
+
+fn set_availability(name: String, availability: Availability) -> proto::SetAvailabilityRequest {
+    proto::SetAvailabilityRequest {
+        name,
+        availability: availability.into(),
+        ..proto::SetAvailabilityRequest::default()
+    }
+}
+
+async fn set(
+    api: &AuthenticatedApi,
+    name: String,
+    availability: Availability,
+    down_vms: Option<Vec<String>>,
+) -> Result<(), Status> {
+    let accepted_downtime = down_vms.map(|vms| proto::AcceptedDowntime { vms });
+    let request = proto::SetAvailabilityRequest { accepted_downtime, ..set_availability(name, availability) };
     api.client().set_availability(request).await.map(drop)
 }
 

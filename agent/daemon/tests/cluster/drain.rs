@@ -8,7 +8,7 @@ use super::{apply, assert_no_vm_runs_twice, instance, node, start, wait_for_runn
 
 async fn set_availability(agent: &Api, name: &str, availability: proto::Availability) -> Result<(), tonic::Status> {
     let (name, availability) = (name.to_owned(), availability.into());
-    let request = proto::SetAvailabilityRequest { name, availability, abandon_volumes: false };
+    let request = proto::SetAvailabilityRequest { name, availability, abandon_volumes: false, accepted_downtime: None };
     agent.client().await.set_availability(request).await.map(|_| ())
 }
 

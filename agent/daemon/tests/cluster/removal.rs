@@ -9,7 +9,7 @@ use super::{
 };
 
 pub async fn remove(api: &Api, name: &str, dead: bool) -> Result<RemoveNodeReply, Status> {
-    let request = RemoveNodeRequest { name: name.to_owned(), dead, abandon_volumes: false };
+    let request = RemoveNodeRequest { name: name.to_owned(), dead, abandon_volumes: false, accepted_downtime: None };
     api.client().await.remove_node(request).await.map(tonic::Response::into_inner)
 }
 

@@ -225,7 +225,12 @@ async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers()
     }
     // The bootstrap host cannot be configured as a worker, so remove it.
     let delta = agents[3].as_ref().unwrap();
-    let request = proto::RemoveNodeRequest { name: "alpha".to_owned(), dead: false, abandon_volumes: false };
+    let request = proto::RemoveNodeRequest {
+        name: "alpha".to_owned(),
+        dead: false,
+        abandon_volumes: false,
+        accepted_downtime: None,
+    };
     delta.client().await.remove_node(request).await.unwrap();
     let gone =
         |status: &StatusReply| cluster(status).servers == 3 && status.nodes.iter().all(|node| node.name != "alpha");
@@ -307,7 +312,12 @@ async fn a_server_returns_as_a_worker_through_configured_servers_when_all_known_
 async fn a_removed_worker_stops_its_vms_and_exits() {
     let (hosts, mut agents) = three_servers_and_worker("").await;
     let delta = agents[3].take().unwrap();
-    let request = proto::RemoveNodeRequest { name: "delta".to_owned(), dead: false, abandon_volumes: false };
+    let request = proto::RemoveNodeRequest {
+        name: "delta".to_owned(),
+        dead: false,
+        abandon_volumes: false,
+        accepted_downtime: None,
+    };
     agents[0].as_ref().unwrap().client().await.remove_node(request).await.unwrap();
     let ended = delta.wait_for_exit().await.unwrap_err();
     assert!(ended.contains("was removed from the cluster"), "{ended}");
@@ -359,8 +369,12 @@ async fn of_two_hosts_either_may_be_removed() {
             wait_for_servers(agent, 1, 2).await;
         }
         let stays = &agents[1 - removed];
-        let request =
-            proto::RemoveNodeRequest { name: hosts[removed].name.to_owned(), dead: false, abandon_volumes: false };
+        let request = proto::RemoveNodeRequest {
+            name: hosts[removed].name.to_owned(),
+            dead: false,
+            abandon_volumes: false,
+            accepted_downtime: None,
+        };
         stays.client().await.remove_node(request).await.unwrap();
         wait_for_servers(stays, 1, 1).await;
     }

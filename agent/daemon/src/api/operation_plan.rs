@@ -1,0 +1,145 @@
+//! Plans a request without carrying it out.
+//!
+//! The request's command is applied to a copy of the state, so the plan is refused for the same reasons as the request.
+//! Nothing is proposed, so a plan leaves no event.
+
+use std::collections::BTreeSet;
+
+use blixard_cluster::server::{RaftStatus, now};
+use blixard_core::command::{Command, Entry};
+use blixard_core::manifest::Manifest;
+use blixard_core::membership::check_removal;
+use blixard_core::refusal::RefusalReason;
+use blixard_core::state::State;
+use blixard_core::types::VmName;
+use blixard_proto::api::plan_operation_request::Operation;
+use blixard_proto::api::{self as proto, OperationPlan};
+use blixard_proto::rpc::Rpc;
+use tonic::Status;
+
+use super::manifests::parse_manifest;
+use super::view::plans;
+use super::{Api, Caller, audit, drain, parse, refusal_status, to_status};
+
+impl Api {
+    pub(super) async fn plan_request(&self, request: proto::PlanOperationRequest) -> Result<OperationPlan, Status> {
+        // An operation that is newer than this agent decodes as none.
+        let operation = request.operation.ok_or_else(|| Status::unimplemented("cannot plan an unknown operation"))?;
+        if let Some(caller) = Caller::current() {
+            let rpc = rpc_of(&operation);
+            caller.require_role(rpc.policy().role, format_args!("the call {}", rpc.name()))?;
+        }
+        match operation {
+            Operation::Apply(request) => self.plan_of_manifest(&parse_manifest(&request.json)?).await,
+            Operation::AcceptManifest(request) => {
+                let node = self.find_pending(&request.node).await?;
+                self.plan_of_stored_manifest(Command::AcceptManifest { node }).await
+            }
+            Operation::RollBackManifest(request) => {
+                self.plan_of_stored_manifest(Command::RollBackManifest { from: request.from }).await
+            }
+            Operation::SetAvailability(request) => {
+                let (node, availability) = (self.find_node(&request.name).await?, drain::availability(&request));
+                let abandon_volumes = request.abandon_volumes;
+                self.plan_of(Command::SetAvailability { node, availability, abandon_volumes }).await
+            }
+            Operation::BeginReboots(request) => {
+                let mut nodes = BTreeSet::new();
+                for name in BTreeSet::from_iter(request.nodes) {
+                    nodes.insert(self.find_node(&name).await?);
+                }
+                self.plan_of(Command::BeginReboots { nodes }).await
+            }
+            Operation::RemoveNode(proto::RemoveNodeRequest { name, dead, abandon_volumes, .. }) => {
+                self.plan_of(Command::RemoveNode { node: self.find_node(&name).await?, dead, abandon_volumes }).await
+            }
+            Operation::ConfirmDead(proto::ConfirmDeadRequest { name, abandon_volumes }) => {
+                self.plan_of(Command::ConfirmDead { node: self.find_node(&name).await?, abandon_volumes }).await
+            }
+            Operation::Move(request) => self.plan_of(self.move_command(&request).await?.0).await,
+            Operation::RemoveVm(request) => {
+                let name: VmName = parse(&request.name)?;
+                let command = Command::RemoveVm { name: name.clone() };
+                self.plan_of(command).await.map_err(|error| self.vm_error(&name, error))
+            }
+            Operation::SetVmRunning(request) => {
+                let name: VmName = parse(&request.name)?;
+                let command = Command::SetVmRunning { name: name.clone(), running: request.running };
+                self.plan_of(command).await.map_err(|error| self.vm_error(&name, error))
+            }
+        }
+    }
+
+    async fn plan_of(&self, command: Command) -> Result<OperationPlan, Status> {
+        if let Some(caller) = Caller::current() {
+            audit::authorise_command(&caller, &command)?;
+        }
+        self.with_copy(move |state, raft_status| {
+            let plan = plans::of_command(state, raft_status, &command);
+            rehearse(state, raft_status, command).map(|()| plan)
+        })
+        .await
+    }
+
+    /// Plans a command that makes a stored manifest current.
+    async fn plan_of_stored_manifest(&self, command: Command) -> Result<OperationPlan, Status> {
+        let manifest = self.with_copy(move |state, raft_status| {
+            rehearse(state, raft_status, command)?;
+            let manifest = state.current_manifest().and_then(|current| current.manifest.clone());
+            Ok(manifest.expect("the current manifest is stored in full"))
+        });
+        self.plan_of_manifest(&manifest.await?).await
+    }
+
+    async fn plan_of_manifest(&self, manifest: &Manifest) -> Result<OperationPlan, Status> {
+        let changes = self.plan_manifest(manifest).await?;
+        self.read(|state, _| plans::of_manifest(state, changes))
+    }
+
+    /// Runs `work` on a copy of the latest state and on another thread, so that it does not delay applying entries.
+    async fn with_copy<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut State, &RaftStatus) -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        let handle = self.handle()?;
+        let result = tokio::task::spawn_blocking(move || {
+            let copy = handle.read(|state, raft_status| (state.clone(), raft_status.clone()));
+            let (mut state, raft_status) = copy.map_err(|error| to_status(&error))?;
+            work(&mut state, &raft_status)
+        });
+        result.await.map_err(|error| Status::internal(format!("cannot compute the plan: {error}")))?
+    }
+}
+
+/// Applies `command` to a copy of the state, and returns its refusal as an error.
+fn rehearse(copy: &mut State, raft_status: &RaftStatus, command: Command) -> Result<(), Status> {
+    // The leader raises the feature level for such a command, or says which hosts prevent that.
+    if copy.level() < Some(command.since()) {
+        return Ok(());
+    }
+    // The leader makes this check before it proposes the command.
+    if let Command::RemoveNode { node, .. } = command
+        && let Some(why) = check_removal(copy, node, &raft_status.voters, |other| copy.is_alive(other))
+    {
+        return Err(refusal_status(RefusalReason::Text(&why)));
+    }
+    let entry = Entry { at: now(), decided_in: Some(raft_status.term), request: None, command };
+    let reply = copy.apply(raft_status.applied + 1, raft_status.term, &entry).answer.reply;
+    reply.refusal().map_or(Ok(()), |reason| Err(refusal_status(reason)))
+}
+
+fn rpc_of(operation: &Operation) -> Rpc {
+    match operation {
+        Operation::Apply(_) => Rpc::Apply,
+        Operation::AcceptManifest(_) => Rpc::AcceptManifest,
+        Operation::RollBackManifest(_) => Rpc::RollBackManifest,
+        Operation::SetAvailability(_) => Rpc::SetAvailability,
+        Operation::BeginReboots(_) => Rpc::BeginReboots,
+        Operation::RemoveNode(_) => Rpc::RemoveNode,
+        Operation::ConfirmDead(_) => Rpc::ConfirmDead,
+        Operation::Move(_) => Rpc::Move,
+        Operation::RemoveVm(_) => Rpc::RemoveVm,
+        Operation::SetVmRunning(_) => Rpc::SetVmRunning,
+    }
+}
