@@ -85,6 +85,10 @@ pub enum CliError {
     Confirm(#[source] std::io::Error),
     #[error("not confirmed, so nothing was changed\nhint: type {cluster} at the prompt, or add --confirm {cluster}")]
     NotConfirmed { cluster: String },
+    #[error("cannot {what}: not confirmed, so nothing was changed\nhint: answer y at the prompt, or add --yes")]
+    Declined { what: String },
+    #[error("cannot show the plan: the agent is too old; nothing was changed\nhint: upgrade the agent and the servers")]
+    NoPlan,
     #[error(
         "{name} is not empty after {seconds} s; the drain continues\n\
          hint: wait again with `blixard node drain {name}`, or cancel it with \

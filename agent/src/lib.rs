@@ -8,6 +8,7 @@ pub mod cli;
 mod client;
 mod commands;
 mod completion;
+mod confirm;
 mod error;
 mod help;
 mod hooks;

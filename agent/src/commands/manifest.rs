@@ -1,14 +1,18 @@
 //! `blixard manifest`, `blixard apply` and `blixard plan`.
 
 use std::path::Path;
+use std::process::ExitCode;
 
 use blixard_proto::api as proto;
+use blixard_proto::api::plan_operation_request::Operation;
 use clap::Subcommand;
 
-use crate::client::connect;
+use crate::client::{Client, connect};
+use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::manifest_file::read_manifest;
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
+use crate::output::plan::{section, write_err};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::{json, text};
@@ -38,6 +42,8 @@ Examples:
         #[arg(value_name = "HOST")]
         node: Option<String>,
         #[command(flatten)]
+        confirm: ConfirmOptions,
+        #[command(flatten)]
         options: WriteOptions,
     },
     /// Roll back to the previous manifest
@@ -45,6 +51,8 @@ Examples:
 Examples:
   blixard manifest rollback")]
     Rollback {
+        #[command(flatten)]
+        confirm: ConfirmOptions,
         #[command(flatten)]
         options: WriteOptions,
     },
@@ -58,27 +66,42 @@ pub async fn run(command: ManifestCommand) -> CliResult {
             let reply = client.list_manifests(request).await.map_err(CliError::Rpc)?.into_inner();
             print(&if options.output.json { json::manifests(reply) } else { text::manifests(&reply, current_style()) })
         }
-        ManifestCommand::Accept { node, options } => {
+        ManifestCommand::Accept { node, confirm, options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             let request = proto::AcceptManifestRequest { node: node.unwrap_or_default() };
+            let operation = Operation::AcceptManifest(request.clone());
+            if confirm.confirm(&mut client, "accept the manifest", operation, options.output).await?.is_none() {
+                return Ok(ExitCode::SUCCESS);
+            }
             let reply = client.accept_manifest(request).await.map_err(CliError::Rpc)?;
-            print_applied(options.output, reply.get_ref())
+            print_applied(&mut client, options.output, reply.get_ref()).await
         }
-        ManifestCommand::Rollback { options } => {
+        ManifestCommand::Rollback { confirm, options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             let request = proto::RollBackManifestRequest { from: requester() };
+            let operation = Operation::RollBackManifest(request.clone());
+            if confirm.confirm(&mut client, "roll back the manifest", operation, options.output).await?.is_none() {
+                return Ok(ExitCode::SUCCESS);
+            }
             let reply = client.roll_back_manifest(request).await.map_err(CliError::Rpc)?;
-            print_applied(options.output, reply.get_ref())
+            print_applied(&mut client, options.output, reply.get_ref()).await
         }
     }
 }
 
-pub async fn apply(options: &WriteOptions, file: &Path) -> CliResult {
+pub async fn apply(options: &WriteOptions, confirm: ConfirmOptions, file: &Path) -> CliResult {
     let (json, _) = read_manifest(file)?;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ManifestRequest { json, from: requester() };
+    if confirm
+        .confirm(&mut client, "apply the manifest", Operation::Apply(request.clone()), options.output)
+        .await?
+        .is_none()
+    {
+        return Ok(ExitCode::SUCCESS);
+    }
     let reply = client.apply(request).await.map_err(CliError::Rpc)?;
-    print_applied(options.output, reply.get_ref())
+    print_applied(&mut client, options.output, reply.get_ref()).await
 }
 
 pub async fn plan(options: &WriteOptions, file: &Path) -> CliResult {
@@ -89,11 +112,28 @@ pub async fn plan(options: &WriteOptions, file: &Path) -> CliResult {
     print(&if options.output.json { json::plan(reply) } else { text::plan(&reply, current_style()) })
 }
 
-fn print_applied(output: OutputFormat, reply: &proto::ApplyReply) -> CliResult {
+async fn print_applied(client: &mut Client, output: OutputFormat, reply: &proto::ApplyReply) -> CliResult {
     let short = reply.hash.get(..12).unwrap_or(&reply.hash);
     let was_current = reply.result == "equal";
+    if !was_current {
+        print_changes(client, &reply.hash).await;
+    }
     let text = format!("manifest {short} {}", if was_current { "is already current" } else { "is now current" });
     output.print_result(&text, || serde_json::json!({ "hash": reply.hash, "changed": !was_current }))
+}
+
+/// Prints the changes that the history records for the manifest that was just applied.
+async fn print_changes(client: &mut Client, hash: &str) {
+    let request = proto::ListManifestsRequest { freshness: proto::Freshness::Linearizable.into() };
+    // The manifest is current, so the command has succeeded even if this read fails.
+    let changes = match client.list_manifests(request).await {
+        Ok(reply) => reply.into_inner().heads.into_iter().rfind(|head| head.hash == hash).map(|head| head.diff),
+        Err(_) => None,
+    };
+    let changes = changes.unwrap_or_else(|| vec!["unknown; see `blixard manifest ls`".to_owned()]);
+    if !changes.is_empty() {
+        write_err(&section("Changed:", changes));
+    }
 }
 
 /// Returns `USER at HOST` for the manifest history.

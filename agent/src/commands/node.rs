@@ -1,11 +1,14 @@
 //! `blixard node`.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use blixard_core::types::NodeName;
 use blixard_proto::api as proto;
+use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::state::{Availability, InstanceState};
 use clap::{Args, Subcommand};
 
@@ -13,6 +16,7 @@ use super::rollout;
 use crate::client::lookup::get_status;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
+use crate::confirm::{ConfirmOptions, Confirmed};
 use crate::error::{CliError, CliResult};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::stdout::print;
@@ -76,8 +80,11 @@ Examples:
     /// VMs are stopped one at a time. Each then starts on another host, or waits for capacity. At least `minAvailable`
     /// replicas of a VM keep running (by default all but one). VMs with volumes on the host remain stopped. Tasks run
     /// to completion. The host remains drained until `blixard node uncordon`.
+    ///
+    /// The command prints its plan first. On a terminal, it asks if a VM would stay down or lose its volumes.
     #[command(after_long_help = "\
 Examples:
+  blixard node drain alpha --dry-run
   blixard node drain alpha
   blixard node drain alpha --until-boot --timeout 10m
   blixard node uncordon alpha")]
@@ -94,6 +101,8 @@ Examples:
         /// Hosts to reboot
         #[arg(value_name = "HOST", required = true)]
         hosts: Vec<NodeName>,
+        #[command(flatten)]
+        confirm: ConfirmOptions,
         #[command(flatten)]
         options: WriteOptions,
     },
@@ -143,6 +152,8 @@ pub struct DrainArgs {
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
     #[command(flatten)]
+    confirm: ConfirmOptions,
+    #[command(flatten)]
     options: WriteOptions,
 }
 
@@ -153,6 +164,8 @@ pub struct ConfirmDeadArgs {
     /// Also start VMs with volumes on other hosts, without their data
     #[arg(long)]
     abandon_volumes: bool,
+    #[command(flatten)]
+    confirm: ConfirmOptions,
     #[command(flatten)]
     options: WriteOptions,
 }
@@ -173,6 +186,8 @@ pub struct RemoveArgs {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
+    confirm: ConfirmOptions,
+    #[command(flatten)]
     options: WriteOptions,
 }
 
@@ -183,6 +198,8 @@ pub struct ReplaceArgs {
     /// Abandon the volumes on the old host: their VMs start without their data
     #[arg(long)]
     abandon_volumes: bool,
+    #[command(flatten)]
+    confirm: ConfirmOptions,
     #[command(flatten)]
     options: WriteOptions,
 }
@@ -195,18 +212,18 @@ pub async fn run(command: NodeCommand) -> CliResult {
         }
         NodeCommand::Show { name, options } => show_one(&options, &name).await,
         NodeCommand::Cordon { name, options } => {
-            set_availability(&name, options.path(), proto::Availability::Cordoned, false).await?;
+            set_availability(&name, options.path(), proto::Availability::Cordoned).await?;
             options
                 .output
                 .print_message(&format!("{name} is cordoned: it accepts no new VMs or tasks, and its VMs keep running"))
         }
         NodeCommand::Uncordon { name, options } => {
-            set_availability(&name, options.path(), proto::Availability::Active, false).await?;
+            set_availability(&name, options.path(), proto::Availability::Active).await?;
             options.output.print_message(&format!("{name} is uncordoned"))
         }
         NodeCommand::Drain(args) => drain(&args).await,
-        NodeCommand::Reboot { hosts, options } => {
-            rollout::reboot(hosts.iter().map(ToString::to_string).collect(), &options).await
+        NodeCommand::Reboot { hosts, confirm, options } => {
+            rollout::reboot(hosts.iter().map(ToString::to_string).collect(), confirm, &options).await
         }
         NodeCommand::ConfirmDead(args) => confirm_dead(&args).await,
         NodeCommand::Remove(args) => remove(&args).await,
@@ -229,19 +246,30 @@ async fn set_availability(
     name: &NodeName,
     socket: &Path,
     availability: proto::Availability,
-    abandon_volumes: bool,
 ) -> Result<Client, CliError> {
     let mut client = connect(socket).await.map_err(CliError::Connect)?;
     let (name, availability) = (name.to_string(), availability.into());
-    let request = proto::SetAvailabilityRequest { name, availability, abandon_volumes };
+    let request = proto::SetAvailabilityRequest { name, availability, ..proto::SetAvailabilityRequest::default() };
     client.set_availability(request).await.map_err(CliError::Rpc)?;
     Ok(client)
 }
 
 async fn drain(args: &DrainArgs) -> CliResult {
-    let DrainArgs { name, abandon_volumes, until_boot, timeout, no_wait, options } = args;
+    let DrainArgs { name, abandon_volumes, until_boot, timeout, no_wait, confirm, options } = args;
     let wanted = if *until_boot { proto::Availability::Rebooting } else { proto::Availability::Draining };
-    let client = set_availability(name, options.path(), wanted, *abandon_volumes).await?;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let mut request = proto::SetAvailabilityRequest {
+        name: name.to_string(),
+        availability: wanted.into(),
+        abandon_volumes: *abandon_volumes,
+        accepted_downtime: None,
+    };
+    let (what, operation) = (format!("drain {name}"), Operation::SetAvailability(request.clone()));
+    let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    request.accepted_downtime = plan.accepted_downtime();
+    client.set_availability(request).await.map_err(CliError::Rpc)?;
     if *no_wait {
         return options.output.print_message(&format!("{name} is being drained"));
     }
@@ -250,7 +278,7 @@ async fn drain(args: &DrainArgs) -> CliResult {
         client,
         options.path(),
         options.output,
-        |status| drain_summary(name, status),
+        |status| drain_summary(name, Some(&plan), status),
     );
     let Some(limit) = timeout else { return watched.await };
     let too_long = |_| CliError::NotDrained { name: name.to_string(), seconds: limit.as_secs() };
@@ -263,12 +291,12 @@ pub async fn drain_until_boot(name: &NodeName, socket: &Path) -> Result<CliResul
     // Without a quorum, a proposal would block for longer and delay the shutdown.
     let without_quorum = |_| Err(CliError::Aborted(NO_QUORUM.to_owned()));
     tokio::time::timeout(QUORUM_TIMEOUT, wait_for_quorum(socket)).await.unwrap_or_else(without_quorum)?;
-    let client = set_availability(name, socket, proto::Availability::Rebooting, false).await?;
+    let client = set_availability(name, socket, proto::Availability::Rebooting).await?;
     let progress = |status: &proto::StatusReply| match &status.cluster {
         Some(cluster) if cluster.quorum => drain_progress(name, status),
         _ => WaitState::Failed(NO_QUORUM.to_owned()),
     };
-    Ok(watch(progress, client, socket, OutputFormat::TEXT, |status| drain_summary(name, status)).await)
+    Ok(watch(progress, client, socket, OutputFormat::TEXT, |status| drain_summary(name, None, status)).await)
 }
 
 /// Waits until the local agent reports a quorum.
@@ -284,14 +312,23 @@ async fn wait_for_quorum(socket: &Path) -> Result<(), CliError> {
     Err(CliError::AgentStopped { path: socket.to_owned() })
 }
 
-/// Returns the final message of a drain, preceded by all pending instances, whichever host they were on.
-fn drain_summary(name: &NodeName, status: &proto::StatusReply) -> String {
-    let waits = |instance: &&proto::Instance| {
-        instance.state() == Some(InstanceState::Pending) && !instance.is_about_to_be_placed()
+/// Returns the final message of a drain. It names all VMs with a pending instance, whichever host that was on.
+/// `plan` is `None` for the drain of a host that is shutting down.
+fn drain_summary(name: &NodeName, plan: Option<&Confirmed>, status: &proto::StatusReply) -> String {
+    // Several instances can be about to be placed although only some of them fit.
+    let is_down = |instance: &&proto::Instance| {
+        instance.state() == Some(InstanceState::Pending)
+            && (!instance.is_about_to_be_placed() || plan.is_some_and(|plan| plan.leaves_down(&instance.name)))
     };
-    let waiting = status.instances.iter().filter(waits);
-    let lines = waiting.map(|instance| format!("{} is pending: {}\n", instance.name, instance.reason));
-    lines.chain([format!("{name} is empty")]).collect()
+    let down = status.instances.iter().filter(is_down);
+    let vms = Vec::from_iter(down.clone().map(|instance| instance.vm.as_str()).collect::<BTreeSet<_>>()).join(", ");
+    let but = if vms.is_empty() || plan.is_none() {
+        String::new()
+    } else {
+        format!(", but these VMs have instances that are down: {vms}")
+    };
+    let lines = down.map(|instance| format!("{} is pending: {}\n", instance.name, instance.reason));
+    lines.chain([format!("{name} is empty{but}")]).collect()
 }
 
 /// Returns the progress of a drain.
@@ -321,19 +358,40 @@ fn remaining_workloads(member: &proto::Node, status: &proto::StatusReply) -> Opt
 }
 
 async fn confirm_dead(args: &ConfirmDeadArgs) -> CliResult {
-    let ConfirmDeadArgs { name, abandon_volumes, options } = args;
+    let ConfirmDeadArgs { name, abandon_volumes, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ConfirmDeadRequest { name: name.to_string(), abandon_volumes: *abandon_volumes };
+    let (what, operation) = (format!("confirm that {name} is dead"), Operation::ConfirmDead(request.clone()));
+    if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
+        return Ok(ExitCode::SUCCESS);
+    }
     client.confirm_dead(request).await.map_err(CliError::Rpc)?;
     let but = if *abandon_volumes { "" } else { ", except those that have volumes on it or are pinned to it" };
     options.output.print_message(&format!("{name} is confirmed dead: its VMs fail over to other hosts{but}"))
 }
 
+/// Starts removing a host once that is confirmed. Returns its node id, or `None` after a dry run.
+async fn begin_removal(
+    client: &mut Client,
+    name: &NodeName,
+    dead: bool,
+    abandon_volumes: bool,
+    confirm: ConfirmOptions,
+    output: OutputFormat,
+) -> Result<Option<u64>, CliError> {
+    let mut request =
+        proto::RemoveNodeRequest { name: name.to_string(), dead, abandon_volumes, accepted_downtime: None };
+    let (what, operation) = (format!("remove the host {name}"), Operation::RemoveNode(request.clone()));
+    let Some(plan) = confirm.confirm(client, &what, operation, output).await? else { return Ok(None) };
+    request.accepted_downtime = plan.accepted_downtime();
+    Ok(Some(client.remove_node(request).await.map_err(CliError::Rpc)?.into_inner().node))
+}
+
 async fn remove(args: &RemoveArgs) -> CliResult {
-    let RemoveArgs { name, dead, abandon_volumes, no_wait, options } = args;
+    let RemoveArgs { name, dead, abandon_volumes, no_wait, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::RemoveNodeRequest { name: name.to_string(), dead: *dead, abandon_volumes: *abandon_volumes };
-    let node = client.remove_node(request).await.map_err(CliError::Rpc)?.into_inner().node;
+    let removal = begin_removal(&mut client, name, *dead, *abandon_volumes, *confirm, options.output);
+    let Some(node) = removal.await? else { return Ok(ExitCode::SUCCESS) };
     if *no_wait {
         return options.output.print_message(&format!("{name} is being removed"));
     }
@@ -348,10 +406,10 @@ async fn remove(args: &RemoveArgs) -> CliResult {
 }
 
 async fn replace(args: &ReplaceArgs) -> CliResult {
-    let ReplaceArgs { name, abandon_volumes, options } = args;
+    let ReplaceArgs { name, abandon_volumes, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::RemoveNodeRequest { name: name.to_string(), dead: true, abandon_volumes: *abandon_volumes };
-    let old = client.remove_node(request).await.map_err(CliError::Rpc)?.into_inner().node;
+    let removal = begin_removal(&mut client, name, true, *abandon_volumes, *confirm, options.output);
+    let Some(old) = removal.await? else { return Ok(ExitCode::SUCCESS) };
     let progress = |status: &proto::StatusReply| {
         let new = status.nodes.iter().find(|member| member.name == name.as_str() && member.id != old);
         match new.map(|member| &member.worker) {

@@ -1,9 +1,13 @@
 //! `blixard rollout`: rolling reboots of hosts.
 
+use std::process::ExitCode;
+
 use blixard_proto::api as proto;
+use blixard_proto::api::plan_operation_request::Operation;
 use clap::Subcommand;
 
 use crate::client::connect;
+use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 
@@ -13,7 +17,7 @@ pub enum RolloutCommand {
     ///
     /// Each host is drained first. The next host waits until the previous host is back and the VMs are running. The
     /// command returns immediately, and the rolling reboot continues even when the leader reboots. `blixard status`
-    /// shows the progress.
+    /// shows the progress. The command prints its plan first, and asks on a terminal.
     #[command(after_long_help = "\
 Examples:
   blixard rollout reboot
@@ -23,6 +27,8 @@ Examples:
         /// Hosts to reboot [default: all]
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
+        #[command(flatten)]
+        confirm: ConfirmOptions,
         #[command(flatten)]
         options: WriteOptions,
     },
@@ -41,7 +47,7 @@ Examples:
 
 pub async fn run(command: RolloutCommand) -> CliResult {
     match command {
-        RolloutCommand::Reboot { hosts, options } => reboot(hosts, &options).await,
+        RolloutCommand::Reboot { hosts, confirm, options } => reboot(hosts, confirm, &options).await,
         RolloutCommand::End { options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.end_reboots(proto::EndRebootsRequest {}).await.map_err(CliError::Rpc)?;
@@ -51,10 +57,17 @@ pub async fn run(command: RolloutCommand) -> CliResult {
 }
 
 /// Starts a rolling reboot of `hosts`, or of all hosts if `hosts` is empty.
-pub async fn reboot(hosts: Vec<String>, options: &WriteOptions) -> CliResult {
+pub async fn reboot(hosts: Vec<String>, confirm: ConfirmOptions, options: &WriteOptions) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let which = if hosts.is_empty() { "all hosts".to_owned() } else { hosts.join(", ") };
-    client.begin_reboots(proto::BeginRebootsRequest { nodes: hosts }).await.map_err(CliError::Rpc)?;
+    let what = if hosts.is_empty() { "reboot the hosts".to_owned() } else { format!("reboot {which}") };
+    let mut request = proto::BeginRebootsRequest { nodes: hosts, accepted_downtime: None };
+    let operation = Operation::BeginReboots(request.clone());
+    let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    request.accepted_downtime = plan.accepted_downtime();
+    client.begin_reboots(request).await.map_err(CliError::Rpc)?;
     options
         .output
         .print_message(&format!("rolling reboot of {which} started; run `blixard status` to see its progress"))

@@ -16,6 +16,7 @@ use blixard_core::types::{
     Failover, HealthCheck, Hypervisor, Labels, NodeName, Priority, RestartPolicy, StorePath, VmName,
 };
 use blixard_proto::api as proto;
+use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::state::InstanceState;
 use clap::{Args, Subcommand};
 use move_instance::{MoveArgs, move_one};
@@ -25,6 +26,7 @@ use super::{logs, ssh, volume};
 use crate::client::follow::run_until_stdout_closed;
 use crate::client::lookup::{find, get_status, named};
 use crate::client::{Client, connect};
+use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::{ReadOptions, WriteOptions};
 use crate::output::stdout::print;
@@ -207,6 +209,8 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
+        confirm: ConfirmOptions,
+        #[command(flatten)]
         options: WriteOptions,
     },
 }
@@ -342,7 +346,7 @@ pub async fn run(command: VmCommand) -> CliResult {
         VmCommand::Rollback { name, volumes: true, options } => volume::snapshot::undo_update(&name, &options).await,
         VmCommand::Rollback { name, volumes: false, options } => update_or_roll_back(&options, &name, true).await,
         VmCommand::Move(args) => move_one(&args).await,
-        VmCommand::Rm { name, options } => remove(&options, &name).await,
+        VmCommand::Rm { name, confirm, options } => remove(&options, confirm, &name).await,
     }
 }
 
@@ -417,8 +421,13 @@ async fn update_or_roll_back(options: &WriteOptions, vm: &VmName, back: bool) ->
         .print_message(&format!("{vm} is being {to} configuration, one instance at a time; see `blixard status`"))
 }
 
-async fn remove(options: &WriteOptions, name: &VmName) -> CliResult {
+async fn remove(options: &WriteOptions, confirm: ConfirmOptions, name: &VmName) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    client.remove_vm(proto::RemoveVmRequest { name: name.to_string() }).await.map_err(CliError::Rpc)?;
+    let request = proto::RemoveVmRequest { name: name.to_string() };
+    let (what, operation) = (format!("remove the VM {name}"), Operation::RemoveVm(request.clone()));
+    if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    client.remove_vm(request).await.map_err(CliError::Rpc)?;
     options.output.print_message(&format!("{name} was removed; its instances are being stopped"))
 }

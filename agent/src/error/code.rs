@@ -85,8 +85,8 @@ impl CliError {
             Self::Recovery(_) => ErrorCode::RecoveryFailed,
             Self::Fence(_) | Self::EndFence(_) => ErrorCode::FenceFailed,
             Self::User(_) => ErrorCode::IdentityFailed,
-            Self::NoWebUi { .. } => ErrorCode::Unsupported,
-            Self::NotConfirmed { .. } => ErrorCode::NotConfirmed,
+            Self::NoWebUi { .. } | Self::NoPlan => ErrorCode::Unsupported,
+            Self::NotConfirmed { .. } | Self::Declined { .. } => ErrorCode::NotConfirmed,
             Self::NotDrained { .. } => ErrorCode::Timeout,
             Self::Aborted(_) => ErrorCode::Aborted,
             Self::ReadManifest { .. }

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use blixard_core::types::Exit;
 use blixard_testkit::agents::{Agent, Host, manifest, runner, wait_for};
 
-use super::{blixard, decode_output, expect_error, is_one_error, run, write};
+use super::{blixard, decode_output, expect_error, is_one_error, run, without_plan, write};
 
 /// An in-process single-node cluster. The CLI runs as a separate process.
 pub struct Fixture {
@@ -50,7 +50,7 @@ impl Fixture {
     /// Runs a command, asserts that it succeeds and returns standard output.
     pub fn ok(&self, arguments: &[&str]) -> String {
         let (code, out, err) = self.run(arguments);
-        assert_eq!((code, &*err), (0, ""), "{arguments:?}: {out}");
+        assert_eq!((code, &*without_plan(&err)), (0, ""), "{arguments:?}: {out}");
         assert!(!out.contains('\u{1b}'), "colour codes without a terminal: {out}");
         assert!(out.lines().all(|line| line.trim_end() == line), "{out}");
         out
@@ -58,6 +58,7 @@ impl Fixture {
 
     pub fn fails(&self, arguments: &[&str]) -> String {
         let (code, out, err) = self.run(arguments);
+        let err = without_plan(&err);
         assert_eq!((code, &*out), (1, ""), "{arguments:?}: {err}");
         assert!(is_one_error(&err), "{err}");
         err

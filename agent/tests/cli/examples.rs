@@ -61,7 +61,7 @@ fn an_invalid_example_is_detected_in_every_context() {
 }
 
 /// Parses each `blixard` command in `page` and returns its line number and parse result.
-fn parse_page(page: &str) -> Vec<(usize, Result<(), String>)> {
+pub fn parse_page(page: &str) -> Vec<(usize, Result<(), String>)> {
     let mut results = Vec::new();
     for example in examples(page).into_iter().filter(|example| !is_synopsis(&example.text)) {
         let commands = blixard_commands(&example.text).into_iter();

@@ -3,7 +3,7 @@
 use blixard_testkit::agents::{Host, manifest, runner};
 use serde_json::Value;
 
-use super::{run, write};
+use super::{run, without_plan, write};
 
 const EXAMPLE: &str = include_str!("status.json");
 
@@ -83,7 +83,7 @@ async fn other_commands_print_the_documented_fields() {
     let run_json = |subcommand: &str| -> Value {
         let words: Vec<_> = subcommand.split(' ').chain(["--json", "--socket", &socket]).collect();
         let (code, out, err) = run(&words);
-        assert_eq!((code, &*err, out.lines().count()), (0, "", 1), "{subcommand}: {out}");
+        assert_eq!((code, &*without_plan(&err), out.lines().count()), (0, "", 1), "{subcommand}: {out}");
         serde_json::from_str(&out).unwrap()
     };
     for (subcommand, fields) in [

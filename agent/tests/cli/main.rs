@@ -1,6 +1,7 @@
 //! End-to-end tests of the `blixard` binary: standard output, standard error and exit status.
 
 mod activation;
+mod advice;
 mod agent_commands;
 mod aliases;
 mod check;
@@ -14,6 +15,7 @@ mod json;
 mod manual;
 mod output_format;
 mod page;
+mod plans;
 mod promise;
 mod shutdown_drain;
 mod suggestions;
@@ -60,6 +62,16 @@ fn is_one_error(stderr: &str) -> bool {
         [error, hint] => error.starts_with("error: ") && hint.starts_with("hint: "),
         _ => false,
     }
+}
+
+/// Returns `stderr` without a plan and a list of changes. Each is a heading followed by indented lines.
+fn without_plan(stderr: &str) -> String {
+    let mut is_skipped = false;
+    let lines = stderr.split_inclusive('\n').filter(|line| {
+        is_skipped = line.starts_with("Plan to ") || *line == "Changed:\n" || (is_skipped && line.starts_with("  "));
+        !is_skipped
+    });
+    lines.collect()
 }
 
 fn write(dir: &Path, name: &str, content: impl AsRef<[u8]>) -> String {

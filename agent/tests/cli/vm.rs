@@ -245,7 +245,8 @@ async fn cordon_drain_and_uncordon_report_the_resulting_state() {
     assert!(message.contains("web-0 is already on host alpha"), "{message}");
 
     let message = fixture.ok(&["node", "drain", "alpha"]);
-    let waits = "\nweb-0 is pending: no eligible host: alpha: is drained\nalpha is empty\n";
+    let waits = "\nweb-0 is pending: no eligible host: alpha: is drained\n\
+                 alpha is empty, but these VMs have instances that are down: db, web\n";
     assert!(message.ends_with(waits), "{message}");
     assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "drained");
     let message = fixture.ok(&["explain", "web"]);

@@ -1,9 +1,11 @@
 //! `blixard vm move`.
 
+use std::process::ExitCode;
 use std::time::Duration;
 
 use blixard_core::types::NodeName;
 use blixard_proto::api as proto;
+use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::state::InstanceState;
 use clap::Args;
 
@@ -11,6 +13,7 @@ use super::budget::within_budget;
 use crate::client::lookup::only_instance;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
+use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 
@@ -34,18 +37,26 @@ pub struct MoveArgs {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
+    confirm: ConfirmOptions,
+    #[command(flatten)]
     options: WriteOptions,
 }
 
 pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
-    let MoveArgs { instance, to, abandon_volumes, force, no_wait, options } = args;
+    let MoveArgs { instance, to, abandon_volumes, force, no_wait, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let found = only_instance(&mut client, instance).await?;
     let (name, abandon_volumes) = (found.name.clone(), *abandon_volumes);
+    let request = proto::MoveRequest { instance: name.clone(), to: to.to_string(), abandon_volumes, force: *force };
+    if abandon_volumes || confirm.dry_run {
+        let (what, operation) = (format!("move {name} to {to}"), Operation::Move(request.clone()));
+        if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
     if !no_wait {
         prefetch_runner(&mut client, found, to).await?;
     }
-    let request = proto::MoveRequest { instance: name.clone(), to: to.to_string(), abandon_volumes, force: *force };
     let generation = within_budget(options.output, async || client.r#move(request.clone()).await).await?.generation;
     if *no_wait {
         return options.output.print_message(&format!("{name} is being moved to {to}"));

@@ -24,7 +24,7 @@ with subtest("its manual one runs nowhere, and status says what to do"):
     assert not any(is_active(host, "db-0") for host in others)
 
 with subtest("a person says that the host is dead"):
-    others[0].succeed(f"blixard node confirm-dead {lost.name}", timeout=MAX_WAIT)
+    others[0].succeed(f"blixard node confirm-dead {lost.name} --yes", timeout=MAX_WAIT)
     wait_for_vm(others, "db-0")
 
 with subtest("the host comes back, and starts nothing that is not its own any more"):

@@ -51,7 +51,7 @@ with subtest("what is collected while it starts is stopped again, and runs once 
     where.succeed("journalctl --boot --unit=blixard-auto@idle-0.service --grep=Started")
     where.succeed(f"umount {NIX_STORE}", "nix-store --add /run/idle")
     wait_for_state(where, "idle-0", "running")
-    where.succeed(f"test -e {gc_root('idle-0')}", "blixard vm rm idle")
+    where.succeed(f"test -e {gc_root('idle-0')}", "blixard vm rm idle --yes")
     wait_until_gone([where], "idle-0", ["web-0", "web-1"])
     for host in others:
         where.succeed(f"blixard node uncordon {host.name}")

@@ -1,0 +1,122 @@
+//! Shows the plan of an operation, and asks on a terminal before a destructive one.
+//!
+//! The plan comes from its own read-only RPC, so a dry run never sends the request that it plans.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead as _, IsTerminal as _, Read as _};
+
+use blixard_proto::api::plan_operation_request::Operation;
+use blixard_proto::api::{AcceptedDowntime, OperationPlan, PlanOperationRequest, PlanStep};
+use blixard_proto::compat::lacks_plans;
+use clap::Args;
+
+use crate::client::Client;
+use crate::error::CliError;
+use crate::options::OutputFormat;
+use crate::output::plan::{self, write_err};
+
+/// Maximum length of an answer. A terminal passes on at most this many bytes per line.
+const MAX_ANSWER_BYTES: u64 = 4096;
+const DRY_RUN: &str = "dry run: nothing was changed";
+
+/// The options of a command that shows a plan.
+#[derive(Args, Debug, Clone, Copy)]
+pub struct ConfirmOptions {
+    /// Do not ask for confirmation on a terminal
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Print the plan and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// The plan with which a command proceeds. `None` if the agent is too old to compute one.
+pub struct Confirmed(Option<OperationPlan>);
+
+impl Confirmed {
+    pub fn accepted_downtime(&self) -> Option<AcceptedDowntime> {
+        self.0.as_ref().map(OperationPlan::accepted_downtime)
+    }
+
+    /// Returns whether the plan leaves this instance down.
+    pub fn leaves_down(&self, instance: &str) -> bool {
+        let mut steps = self.0.iter().flat_map(|plan| &plan.steps);
+        steps.any(|step| step.action == PlanStep::DOWN && step.instance == instance)
+    }
+}
+
+impl ConfirmOptions {
+    /// Shows the plan of `operation`, and asks if necessary. `what` is the operation in words, such as "drain alpha".
+    /// Returns `None` after a dry run.
+    ///
+    /// # Errors
+    /// The operation would be refused, or the user has declined.
+    pub async fn confirm(
+        self,
+        client: &mut Client,
+        what: &str,
+        operation: Operation,
+        output: OutputFormat,
+    ) -> Result<Option<Confirmed>, CliError> {
+        let mut shown = fetch(client, &operation).await?;
+        if self.dry_run {
+            let shown = shown.ok_or(CliError::NoPlan)?;
+            write_err(&plan::text(what, Some(&shown)));
+            return output.print_result(DRY_RUN, || plan::json(DRY_RUN, &shown)).map(|_| None);
+        }
+        loop {
+            write_err(&plan::text(what, shown.as_ref()));
+            let is_destructive = shown.as_ref().is_none_or(|plan| plan.destructive);
+            if self.yes || !is_destructive || !std::io::stdin().is_terminal() {
+                return Ok(Some(Confirmed(shown)));
+            }
+            if !ask(what).await? {
+                return Err(CliError::Declined { what: what.to_owned() });
+            }
+            // The prompt may have been open for a long time.
+            match fetch(client, &operation).await? {
+                Some(latest) if adds_harm(shown.as_ref(), &latest) => shown = Some(latest),
+                _ => return Ok(Some(Confirmed(shown))),
+            }
+            write_err("The cluster has changed, and so has the plan.\n");
+        }
+    }
+}
+
+/// Returns the plan, or `None` if the agent is too old to compute it.
+async fn fetch(client: &mut Client, operation: &Operation) -> Result<Option<OperationPlan>, CliError> {
+    let request = PlanOperationRequest { operation: Some(operation.clone()) };
+    match (client.plan_operation(request).await, operation) {
+        (Ok(plan), _) => Ok(Some(plan.into_inner())),
+        (Err(status), Operation::Apply(manifest)) if lacks_plans(&status) => {
+            Ok(Some(client.plan(manifest.clone()).await.map_err(CliError::Rpc)?.into_inner().into()))
+        }
+        (Err(status), _) if lacks_plans(&status) => Ok(None),
+        (Err(status), _) => Err(CliError::Rpc(status)),
+    }
+}
+
+/// Returns whether `latest` has a warning, or leaves an instance stopped, that the user has not seen.
+fn adds_harm(shown: Option<&OperationPlan>, latest: &OperationPlan) -> bool {
+    fn harm(plan: &OperationPlan) -> BTreeSet<&String> {
+        let stops = plan.steps.iter().filter(|step| [PlanStep::STOP, PlanStep::DOWN].contains(&step.action.as_str()));
+        stops.map(|step| &step.instance).chain(&plan.warnings).collect()
+    }
+    !harm(latest).is_subset(&shown.map(harm).unwrap_or_default())
+}
+
+/// Asks whether to proceed. Anything but a line with `y` or `yes` declines, including the end of input.
+async fn ask(what: &str) -> Result<bool, CliError> {
+    write_err(&format!("Proceed to {}? [y/N] ", plan::printable(what)));
+    // The runtime must keep serving the connection to the agent.
+    let answer = tokio::task::spawn_blocking(|| {
+        let mut answer = Vec::new();
+        std::io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer).map(|_| answer)
+    });
+    let answer = answer.await.expect("reading a line does not panic").map_err(CliError::Confirm)?;
+    if !answer.ends_with(b"\n") {
+        write_err("\n");
+        return Ok(false);
+    }
+    Ok(matches!(answer.trim_ascii().to_ascii_lowercase().as_slice(), b"y" | b"yes"))
+}

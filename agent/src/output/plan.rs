@@ -1,0 +1,56 @@
+//! The plan of an operation, as text for standard error and as JSON.
+
+use std::io::Write as _;
+
+use blixard_proto::api::{OperationPlan, PlanStep};
+use serde_json::{Value, json};
+
+use super::table::{Cell, render};
+pub use super::volumes::plain as printable;
+
+/// Returns a heading and the indented plan. `None` stands for the plan of an agent that cannot compute one.
+pub fn text(what: &str, plan: Option<&OperationPlan>) -> String {
+    let heading = format!("Plan to {what}:");
+    let Some(plan) = plan else {
+        return section(
+            &heading,
+            ["warning: the agent is too old to predict which VMs stop or lose volumes".to_owned()],
+        );
+    };
+    let row = |step: &PlanStep| -> Vec<Cell> {
+        let host = if step.host.is_empty() { "-" } else { &step.host };
+        [&step.action, &step.instance, host, &step.why]
+            .into_iter()
+            .map(|text| printable(text).as_str().into())
+            .collect()
+    };
+    let rows: Vec<_> = plan.steps.iter().map(row).collect();
+    let table = if rows.is_empty() {
+        "no instance is affected".to_owned()
+    } else {
+        render(&["ACTION", "VM", "HOST", "DETAILS"], &rows, false)
+    };
+    let warnings = plan.warnings.iter().map(|warning| format!("warning: {warning}"));
+    section(&heading, table.lines().map(str::to_owned).chain(plan.notes.iter().cloned()).chain(warnings))
+}
+
+/// Returns a heading followed by indented lines.
+pub fn section(heading: &str, lines: impl IntoIterator<Item = String>) -> String {
+    let lines = lines.into_iter().map(|line| format!("  {}\n", printable(&line)));
+    std::iter::once(format!("{}\n", printable(heading))).chain(lines).collect()
+}
+
+pub fn json(message: &str, plan: &OperationPlan) -> Value {
+    let step = |PlanStep { instance, action, host, why }: &PlanStep| json!({ "instance": instance, "action": action, "node": (!host.is_empty()).then_some(host), "why": why });
+    let OperationPlan { steps, notes, warnings, down_vms, destructive } = plan;
+    let steps: Vec<_> = steps.iter().map(step).collect();
+    json!({
+        "message": message, "steps": steps, "notes": notes, "warnings": warnings, "down": down_vms,
+        "destructive": destructive,
+    })
+}
+
+/// Writes to standard error. A command must not fail because nobody reads its plan.
+pub fn write_err(text: &str) {
+    let _ = std::io::stderr().write_all(text.as_bytes());
+}

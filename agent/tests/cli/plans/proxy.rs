@@ -1,0 +1,65 @@
+//! A proxy in front of an agent. It records requests, and responds to some RPCs like an agent that lacks them.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use blixard_testkit::agents::Host;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Bytes, Incoming};
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::net::UnixListener;
+use tonic::body::Body;
+use tower::Service as _;
+
+/// The length of the header of a gRPC message.
+const FRAME_HEADER_BYTES: usize = 5;
+
+pub struct Proxy {
+    socket: PathBuf,
+    /// The last request of each RPC.
+    requests: Arc<Mutex<BTreeMap<String, Bytes>>>,
+}
+
+impl Proxy {
+    pub async fn start(host: &Host, unimplemented: &'static [&'static str]) -> Self {
+        let agent = blixard_proto::unix::connect(&host.dir.path().join("run/api.sock")).await.unwrap();
+        let proxy = Self { socket: host.dir.path().join("proxy.sock"), requests: Arc::default() };
+        let (listener, requests) = (UnixListener::bind(&proxy.socket).unwrap(), proxy.requests.clone());
+        let service = service_fn(move |request: http::Request<Incoming>| {
+            let (mut agent, requests) = (agent.clone(), requests.clone());
+            async move {
+                let (head, body) = request.into_parts();
+                let rpc = head.uri.path().rsplit('/').next().unwrap().to_owned();
+                let body = body.collect().await.unwrap().to_bytes();
+                requests.lock().unwrap().insert(rpc.clone(), body.slice(FRAME_HEADER_BYTES..));
+                if unimplemented.contains(&rpc.as_str()) {
+                    return Ok(tonic::Status::unimplemented("").into_http());
+                }
+                std::future::poll_fn(|context| agent.poll_ready(context)).await?;
+                agent.call(http::Request::from_parts(head, Body::new(Full::new(body)))).await
+            }
+        });
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(
+                    http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service.clone()),
+                );
+            }
+        });
+        proxy
+    }
+
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = crate::blixard();
+        command.args(arguments).arg("--socket").arg(&self.socket);
+        command
+    }
+
+    pub fn last(&self, rpc: &str) -> Bytes {
+        self.requests.lock().unwrap()[rpc].clone()
+    }
+}
