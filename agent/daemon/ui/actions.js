@@ -1,10 +1,13 @@
 // Action buttons. Each requires confirmation, and is shown only if the user's role allows its RPC.
 
-import { AgentError, request } from "./agent.js";
+import { AgentError, explain, request } from "./agent.js";
 import { cluster, linked } from "./cluster.js";
-import { h, update } from "./dom.js";
+import { h, lines, update } from "./dom.js";
 
-/** @type {Record<string, {title: string, call: string, of: string, effect: string}>} */
+/** Maximum number of steps that a dialog lists. */
+const MAX_PLAN_STEPS = 50;
+
+/** @type {Record<string, {title: string, call: string, of: string, effect: string, hasPlan?: boolean}>} */
 const ACTIONS = {
   cordon: {
     title: "Cordon",
@@ -16,7 +19,8 @@ const ACTIONS = {
     title: "Drain",
     call: "SetAvailability",
     of: "host",
-    effect: "The VMs on this host will stop one at a time and start on other hosts.",
+    effect: "No new VMs will be placed on this host. Its VMs will stop one at a time.",
+    hasPlan: true,
   },
   uncordon: {
     title: "Uncordon",
@@ -35,10 +39,24 @@ const ACTIONS = {
     call: "Move",
     of: "instance",
     effect: "The instance will stop once the target host has fetched its runner, then start there.",
+    hasPlan: true,
+  },
+  start: {
+    title: "Start",
+    call: "SetVmRunning",
+    of: "vm",
+    effect: "All instances of this VM will start.",
+  },
+  stop: {
+    title: "Stop",
+    call: "SetVmRunning",
+    of: "vm",
+    effect: "All instances of this VM will shut down.",
+    hasPlan: true,
   },
 };
 
-/** @param {string} name of a host or an instance @param {string[]} actions */
+/** @param {string} name of a host, a VM or an instance @param {string[]} actions */
 export function buttons(name, actions) {
   const allowed = actions.filter((action) => cluster.visitor.calls.includes(ACTIONS[action].call));
   return allowed.map((action) => h("button", { "data-action": action, "data-name": name }, ACTIONS[action].title));
@@ -52,15 +70,17 @@ document.addEventListener("click", ({ target }) => {
 
 /** @param {string} action @param {string} name */
 function confirm(action, name) {
-  const { title, of, effect } = ACTIONS[action];
+  const { title, of, effect, hasPlan } = ACTIONS[action];
   const [cancel, proceed] = [h("button", { type: "button", class: "last" }, "Cancel"), h("button", "first", title)];
   const [to, refusal] = [h("select", { required: "required" }), h("p", { class: "bad words", role: "alert" })];
+  const shownPlan = h("div", { class: "stack", role: "status" });
   const form = h(
     "form",
     "",
     h("h2", "", `${title} ${name}?`),
     h("p", "", effect),
     action === "move" && h("label", "stack", "Target host", to),
+    shownPlan,
     refusal,
     h("div", "row", cancel, proceed),
   );
@@ -71,19 +91,45 @@ function confirm(action, name) {
     update(refusal, linked(error instanceof AgentError ? error.message : unknown));
     proceed.disabled = cancel.disabled = false;
   };
-  if (action === "move") targets(name).then((options) => to.append(...options), refuse);
-  if (action === "drain") checkCapacity(name).catch(refuse);
+  /** @type {OperationPlan | null} */
+  let plan = null;
+  /** @param {string} path */
+  const post = (path) => {
+    const body = JSON.stringify({ action, [of]: name, to: to.value, down_vms: plan?.down_vms });
+    return request(path, { method: "POST", headers: { "content-type": "application/json" }, body });
+  };
+  // The action is possible without a plan, because servers of an earlier release have none.
+  const loadPlan = async () => {
+    const target = to.value;
+    proceed.disabled = true;
+    update(shownPlan, "Computing the plan…");
+    update(refusal);
+    plan = null;
+    const [loaded, fault] = await post("plans")
+      .then(async (response) => [await response.json(), ""])
+      .catch((error) => [null, `No plan: ${explain(error)}`]);
+    // The plan for a newer choice is on its way.
+    if (to.value !== target) return;
+    plan = loaded;
+    update(shownPlan, plan && planLines(plan));
+    update(refusal, fault && linked(fault));
+    proceed.disabled = false;
+  };
+  if (action === "move") {
+    proceed.disabled = true;
+    to.onchange = loadPlan;
+    targets(name).then((options) => {
+      to.append(...options);
+      return loadPlan();
+    }, refuse);
+  } else if (hasPlan) loadPlan();
   addEventListener("hashchange", () => dialog.close(), { once: true });
   cancel.onclick = () => dialog.close();
   dialog.onclose = () => dialog.remove();
   form.onsubmit = (event) => {
     event.preventDefault();
     proceed.disabled = cancel.disabled = true;
-    const body = JSON.stringify({ action, [of]: name, to: to.value });
-    request("actions", { method: "POST", headers: { "content-type": "application/json" }, body }).then(
-      () => dialog.close(),
-      refuse,
-    );
+    post("actions").then(() => dialog.close(), refuse);
   };
   document.body.append(dialog);
   dialog.showModal();
@@ -105,10 +151,11 @@ async function targets(instance) {
   );
 }
 
-/** Throws a warning if some VMs of a host do not fit on other hosts. @param {string} host */
-async function checkCapacity(host) {
-  /** @type {HostDetails} */
-  const { loss } = await (await request(`hosts/${host}`)).json();
-  if (loss?.stranded.length)
-    throw new AgentError(0, `No other host can run ${loss.stranded.join(", ")}. Draining may leave VMs stopped.`);
+/** Renders a plan, with the instances that stay down first. @param {OperationPlan} plan */
+function planLines({ steps, notes, warnings }) {
+  const sorted = steps.toSorted((one, other) => Number(other.action === "down") - Number(one.action === "down"));
+  const listed = sorted.slice(0, MAX_PLAN_STEPS).map(({ action, instance, why }) => `${instance} (${action}): ${why}`);
+  if (steps.length > listed.length) listed.push(`and ${steps.length - listed.length} more`);
+  if (steps.length === 0) listed.push("No instance is affected.");
+  return [...warnings.map((warning) => h("p", "bad words", `Warning: ${warning}`)), lines([...listed, ...notes])];
 }

@@ -15,9 +15,10 @@ export function oneHost(place) {
     const { details, fault } = read(shown);
     const history = details && panel("History", "", eventList(details.history));
     if (!shown) return update(root, h("h1", "", name), h("p", "", "Host not found."), history);
-    const offered = { active: ["cordon", "drain"], cordoned: ["uncordon", "drain"] }[shown.availability] ?? [
-      "uncordon",
-    ];
+    // Draining again shows the current plan, and accepts its downtime.
+    const mayDrain = shown.availability === "cordoned" || (shown.availability === "draining" && shown.held > 0);
+    const offered =
+      shown.availability === "active" ? ["cordon", "drain"] : mayDrain ? ["uncordon", "drain"] : ["uncordon"];
     update(
       root,
       h("div", "row", h("h1", "", name), hostBadge(shown), h("div", "row last", buttons(name, offered))),

@@ -36,10 +36,8 @@ export function oneInstance(place) {
         "row",
         h("h1", "", name),
         shown && badge(tone, shown.state),
-        shown?.node && [
-          h("span", "", "on ", hostLink(shown.node), `, for ${since(shown.since)}`),
-          h("div", "row last", buttons(name, ["restart", "move"])),
-        ],
+        shown?.node && h("span", "", "on ", hostLink(shown.node), `, for ${since(shown.since)}`),
+        shown && h("div", "row last", instanceButtons(shown)),
       ),
       !shown && h("p", "", "Instance not found."),
       shown?.reason &&
@@ -53,6 +51,12 @@ export function oneInstance(place) {
     );
     log.read(shown?.node ?? "", details?.history.map((event) => event.node) ?? []);
   };
+}
+
+/** Returns the buttons of an instance and of its VM. @param {Instance} shown */
+function instanceButtons({ name, vm, node, state }) {
+  if (node) return [...buttons(name, ["restart", "move"]), ...buttons(vm, ["stop"])];
+  return buttons(vm, [state === "stopped" ? "start" : "stop"]);
 }
 
 /**

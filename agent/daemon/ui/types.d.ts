@@ -88,6 +88,13 @@ interface HostDetails {
   loss: { moved: string[]; stranded: string[]; waiting: string[]; ends_quorum: boolean } | null;
 }
 
+interface OperationPlan {
+  steps: { instance: string; action: string; host: string; why: string }[];
+  notes: string[];
+  warnings: string[];
+  down_vms: string[];
+}
+
 /** The context of a view. Its signal aborts when the user navigates away. */
 type ViewContext = { root: HTMLElement; name: string; signal: AbortSignal; redraw: () => void };
 /** A view returns its render function, which shows only the rows that match the filter. */

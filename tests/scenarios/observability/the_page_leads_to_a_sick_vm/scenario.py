@@ -1,5 +1,6 @@
 """In a real browser: finding an unhealthy VM with its reason and log, operator actions, and a live host failure."""
 
+import json
 import re
 
 from browser import Browser, expect, photograph
@@ -26,12 +27,14 @@ def card(name):
     return viewer.get_by_role("article", name=name)
 
 
-def act(path, button, to=None):
+def act(path, button, to=None, plan=None):
     operator.goto(f"{PAGE}/#/{path}")
     expect(operator.get_by_role("heading", level=1)).to_have_text(path.split("/")[1])
     operator.get_by_role("button", name=button, exact=True).click()
     if to:
         operator.get_by_role("dialog").get_by_role("combobox").select_option(to)
+    if plan:
+        expect(operator.get_by_role("dialog")).to_contain_text(plan)
     operator.get_by_role("dialog").get_by_role("button", name=button).click()
     expect(operator.get_by_role("dialog")).to_have_count(0)
 
@@ -69,6 +72,8 @@ with subtest("a viewer has no buttons, and the agent refuses their requests"):
     assert viewer.get_by_role("main").get_by_role("button").count() == 0
     own = {"authorization": "Bearer " + viewer.evaluate("sessionStorage['blixard-key']")}
     assert viewer.request.post(f"{PAGE}/page/actions", headers=own, data={"action": "drain", "host": "beta"}).status == 403
+    assert viewer.request.post(f"{PAGE}/page/actions", headers=own, data={"action": "stop", "vm": "db"}).status == 403
+    assert viewer.request.post(f"{PAGE}/page/plans", headers=own, data={"action": "drain", "host": "beta"}).status == 403
     assert viewer.request.get(f"{PAGE}/page/instances/web-0/console", headers=own).status == 403
     alpha.succeed("blixard vm rm mail")
 
@@ -82,19 +87,23 @@ with subtest("a VM is reachable by keyboard alone, through a plain table"):
     expect(viewer.get_by_role("heading", level=1)).to_have_text("web-1")
     viewer.keyboard.press("o")
 
-with subtest("an operator restarts, moves and drains, and the events name the user"):
+with subtest("an operator restarts, stops, starts, moves and drains, and the events name the user"):
     before = wait_for_answer(alpha, "db-0")
     act("vms/db-0", "Restart")
     wait_for("another boot", lambda: answer(alpha, "db-0"), lambda seen: seen and seen != before)
+    act("vms/db-0", "Stop", plan="db-0 (stop)")
+    wait_for_state(alpha, "db-0", "stopped")
+    act("vms/db-0", "Start")
+    wait_for_vm(hosts, "db-0")
     act("hosts/beta", "Drain")
     expect(card("beta")).to_contain_text("drained")
     act("hosts/beta", "Uncordon")
     wait_for_health(alpha)
-    act("vms/web-0", "Move", to="beta")
+    act("vms/web-0", "Move", to="beta", plan="web-0 (move): restarts on beta")
     expect(card("beta").get_by_role("link", name="web-0", exact=True)).to_be_visible()
     orders = re.findall("by oncall: (.*)", alpha.succeed("blixard events"))
     orders = [order for order in orders if not order.startswith("fetch the runner")]
-    assert orders == ["restart db-0", "drain beta", "uncordon beta", "move web-0 to beta"], orders
+    assert orders == ["restart db-0", "stop db", "start db", "drain beta", "uncordon beta", "move web-0 to beta"], orders
 
 with subtest("an operator types into the console of a VM on another host, until the user is removed"):
     wait_for_answer(alpha, "web-0")
@@ -130,11 +139,15 @@ with subtest("the impact of losing a host is predicted, and the loss is shown li
     card("gamma").get_by_role("link", name="gamma").click()
     expect(region(viewer, "If this host is lost")).to_contain_text("The cluster loses quorum")
 
-with subtest("a drain that would leave a VM without capacity shows a warning"):
+with subtest("a drain that would leave a VM without capacity shows the plan of the CLI"):
     operator = visit("night", "operator")
     operator.get_by_role("article", name="gamma").get_by_role("link", name="gamma").click()
     operator.get_by_role("button", name="Drain").click()
-    expect(operator.get_by_role("dialog")).to_contain_text("No other host can run")
+    plan = json.loads(alpha.succeed("blixard node drain gamma --dry-run --json"))
+    assert plan["down"], plan
+    for text in plan["warnings"] + [f"{step['instance']} ({step['action']}): {step['why']}" for step in plan["steps"]]:
+        expect(operator.get_by_role("dialog")).to_contain_text(text)
+    photograph(operator, "drain-plan", "dialog")
     operator.close()
 
 with subtest("the web UI reports an unreachable agent and reconnects, even without a quorum"):
