@@ -303,7 +303,7 @@ pub enum Command {
         #[serde(default, with = "format::since_7")]
         force: bool,
     },
-    /// Decision: stops a task that has exceeded its timeout.
+    /// Decision: stops a task that has exceeded its timeout, or restarts the timeout after the clock was set back.
     ExpireTask {
         task: TaskId,
     },

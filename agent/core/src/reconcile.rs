@@ -250,6 +250,12 @@ pub fn report(
         (is_new_exit || known != (now.phase, now.restarts, &now.message, now.ends)).then_some(now)
     });
     let tasks = tasks_here(node, state).filter_map(|(id, task)| {
+        if task.stopping.is_some() {
+            // A start that is in progress may not be observable yet.
+            let is_gone = !attempts.in_progress.contains(&id.to_string())
+                && observed.tasks.get(id).is_none_or(|unit| unit.phase == UnitPhase::Inactive);
+            return task.phase.filter(|_| is_gone).map(|phase| TaskReport { task: *id, phase, message: String::new() });
+        }
         let message = attempts.failure(&id.to_string());
         let claimed = attempts.claimed.contains(id);
         let phase = task_phase(observed.tasks.get(id), task.phase.is_none() || claimed, !message.is_empty());

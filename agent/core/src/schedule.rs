@@ -171,7 +171,8 @@ impl Pass {
                     None => Cursor::Due,
                 },
                 Cursor::Due => {
-                    let overdue = state.timed_out_tasks(clock.now).map(|task| Command::ExpireTask { task });
+                    let overdue = state.timed_out_tasks(clock.now).chain(state.tasks_started_in_future(clock.now));
+                    let overdue = overdue.map(|task| Command::ExpireTask { task });
                     let outdated = state.prunable_tasks(clock.now).map(|task| Command::RemoveTask { task });
                     decisions.extend(overdue.chain(outdated).take(SLICE_BUDGET));
                     Cursor::Tasks(None)
@@ -180,7 +181,7 @@ impl Pass {
                     Some(task) => {
                         let known = state.tasks().get(&task).expect("a queued task exists");
                         let node =
-                            state.is_task_eligible(known, clock.now).then(|| search.for_task(&known.spec)).flatten();
+                            state.is_task_eligible(task, clock.now).then(|| search.for_task(&known.spec)).flatten();
                         decisions.extend(node.map(|node| Command::PlaceTask { task, node }));
                         Cursor::Tasks(Some(task))
                     }

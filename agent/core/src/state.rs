@@ -57,7 +57,10 @@ pub use workload::manifests::{ManifestRecord, PendingManifest};
 pub use workload::placement::Placement;
 pub use workload::rollouts::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
 pub use workload::runners::StartBlocker;
-pub use workload::tasks::{AbortReason, MAX_COMMAND_BYTES as MAX_TASK_COMMAND_BYTES, MAX_TASKS, Task, TaskOrdering};
+pub use workload::tasks::ordering::{LastRun, MAX_QUEUED_RUNS};
+pub use workload::tasks::{
+    AbortReason, AfterStop, MAX_COMMAND_BYTES as MAX_TASK_COMMAND_BYTES, MAX_TASKS, Task, TaskOrdering, is_in_future,
+};
 pub use workload::vms::MAX_VMS;
 
 /// The cluster state, identical on all servers.
@@ -72,8 +75,8 @@ pub struct State {
     runners: BTreeMap<workload::vms::RunnerKey, VmName>,
     instances: BTreeMap<InstanceId, Instance>,
     tasks: BTreeMap<TaskId, Task>,
-    /// The scheduled time of the last submitted run of each scheduled task.
-    last_scheduled: BTreeMap<TaskName, Timestamp>,
+    /// The last submitted run of each scheduled task.
+    last_scheduled: BTreeMap<TaskName, LastRun>,
     /// The manifest history, keyed by the index of the log entry that made each manifest current.
     manifests: BTreeMap<u64, ManifestRecord>,
     pending_manifests: BTreeMap<NodeId, PendingManifest>,

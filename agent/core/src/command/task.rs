@@ -3,14 +3,14 @@
 use serde::{Deserialize, Serialize};
 
 use crate::format;
-use crate::types::{Labels, Resources, TaskName, Timestamp};
+use crate::types::{Hash, Labels, Level, Resources, TaskName, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskSpec {
     /// The program and its arguments, executed without a shell.
     pub command: Vec<String>,
     pub request: Resources,
-    #[serde(default, with = "format::since_4")]
+    #[serde(default, with = "format::grown_since_4")]
     pub terms: TaskOptions,
 }
 
@@ -38,6 +38,12 @@ pub struct TaskOptions {
     pub due: Option<ScheduledRun>,
 }
 
+impl format::MinLevel for TaskOptions {
+    fn since(&self) -> Level {
+        Level(if self.due.is_some_and(|due| due.calendar.is_some()) { 7 } else { 4 })
+    }
+}
+
 /// One run of a schedule. Every host may submit the task that is due, and only one submission takes effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ScheduledRun {
@@ -46,4 +52,7 @@ pub struct ScheduledRun {
     pub last: Timestamp,
     /// Whether to queue behind the previous run. If false, this run is skipped while the previous one is active.
     pub waits: bool,
+    /// The hash of the schedule's calendar expression, by which hosts detect a changed schedule.
+    #[serde(default, with = "format::since_7")]
+    pub calendar: Option<Hash>,
 }

@@ -9,7 +9,11 @@ use super::rows::Dirty;
 use super::storage::disk_ledger::DiskLedger;
 use super::workload::runners::UndeclaredRunners;
 use super::{Instance, Rollout, State, Task, Vm};
-use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
+use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, VmName};
+
+mod tasks;
+
+use tasks::TaskQueues;
 
 /// Indexes derived from nodes, VMs, instances and tasks, updated after every entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -23,13 +27,7 @@ pub(super) struct Indexes {
     /// The provisionally placed instances.
     provisional: BTreeSet<InstanceId>,
     runners: UndeclaredRunners,
-    pending_tasks: BTreeSet<TaskId>,
-    /// Tasks with a deadline: a delayed retry or a timeout.
-    task_deadlines: TaskTimeIndex,
-    /// Finished tasks, by finish time.
-    finished_tasks: TaskTimeIndex,
-    /// The size of each task's command line and labels, and the total.
-    task_bytes: (BTreeMap<TaskId, usize>, usize),
+    task_queues: TaskQueues,
     pub servers: BTreeSet<NodeId>,
     /// The nodes that have a fence.
     fenced: BTreeSet<NodeId>,
@@ -71,33 +69,6 @@ impl PlacementQueue {
 
     fn compact(self) -> Self {
         Self(self.0.into_iter().map(|(priority, ids)| (priority, ids.into_iter().collect())).collect())
-    }
-}
-
-/// Tasks ordered by a timestamp.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct TaskTimeIndex {
-    times: BTreeMap<TaskId, Timestamp>,
-    tasks: BTreeSet<(Timestamp, TaskId)>,
-}
-
-impl TaskTimeIndex {
-    fn set(&mut self, id: TaskId, at: Option<Timestamp>) {
-        if let Some(before) = self.times.remove(&id) {
-            self.tasks.remove(&(before, id));
-        }
-        if let Some(at) = at {
-            self.times.insert(id, at);
-            self.tasks.insert((at, id));
-        }
-    }
-
-    fn until(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
-        self.tasks.range(..=(now, TaskId(u64::MAX))).map(|(_, id)| *id)
-    }
-
-    fn compact(self) -> Self {
-        Self { times: self.times.into_iter().collect(), tasks: self.tasks.into_iter().collect() }
     }
 }
 
@@ -205,7 +176,7 @@ impl State {
         &self.index.runners
     }
 
-    /// Returns the unfinished tasks placed on `node`.
+    /// Returns the active tasks placed on `node`.
     pub fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = TaskId> {
         self.index.tasks.on(node).copied()
     }
@@ -232,46 +203,13 @@ impl State {
     pub fn is_settled(&self) -> bool {
         self.index.outdated.is_empty()
             && self.index.unplaced.0.is_empty()
-            && self.index.pending_tasks.is_empty()
+            && self.pending_tasks(None).next().is_none()
             && !self.has_active_rollout()
     }
 
     /// Returns whether any node has a fence.
     pub fn has_fence(&self) -> bool {
         !self.index.fenced.is_empty()
-    }
-
-    /// Returns the unplaced tasks, starting after the cursor `after`.
-    pub fn pending_tasks(&self, after: Option<TaskId>) -> impl Iterator<Item = TaskId> {
-        self.index.pending_tasks.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)).copied()
-    }
-
-    /// Returns the total size of all tasks' command lines and labels, as of the previous entry.
-    pub(super) fn task_bytes(&self) -> usize {
-        self.index.task_bytes.1
-    }
-
-    /// Returns the tasks that have exceeded their timeout. Tasks on unreachable nodes cannot be stopped and are
-    /// skipped.
-    pub fn timed_out_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
-        let is_alive = |node| self.is_alive(node);
-        let is_running = move |id: &TaskId| self.tasks.get(id).and_then(|task| task.node).is_some_and(is_alive);
-        self.index.task_deadlines.until(now).filter(is_running)
-    }
-
-    /// Returns the finished tasks whose retention period has expired.
-    pub fn prunable_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
-        let keep = u64::from(self.settings().keep_tasks_seconds.0) * 1000;
-        let from = if self.level() >= Some(super::workload::tasks::SINCE) { now.0.checked_sub(keep) } else { None };
-        from.into_iter().flat_map(|from| self.index.finished_tasks.until(Timestamp(from)))
-    }
-
-    /// Returns whether any task is due for a timeout, a retry or pruning at `now`.
-    pub fn has_due_tasks(&self, now: Timestamp) -> bool {
-        let waits = |id| self.tasks.get(&id).is_some_and(|task| task.node.is_none());
-        self.timed_out_tasks(now).next().is_some()
-            || self.index.task_deadlines.until(now).any(waits)
-            || self.prunable_tasks(now).next().is_some()
     }
 
     /// Returns the instances of `vm`, including those being removed.
@@ -356,10 +294,7 @@ impl Indexes {
             unplaced,
             provisional,
             runners,
-            pending_tasks: waiting,
-            task_deadlines: due,
-            finished_tasks,
-            task_bytes,
+            task_queues,
             servers,
             fenced,
             active_rollouts: rolling,
@@ -372,10 +307,7 @@ impl Indexes {
             unplaced: unplaced.compact(),
             provisional,
             runners,
-            pending_tasks: waiting.into_iter().collect(),
-            task_deadlines: due.compact(),
-            finished_tasks: finished_tasks.compact(),
-            task_bytes: (task_bytes.0.into_iter().collect(), task_bytes.1),
+            task_queues: task_queues.compact(),
             servers,
             fenced,
             active_rollouts: rolling,
@@ -419,18 +351,9 @@ impl Indexes {
     }
 
     fn set_task(&mut self, id: TaskId, task: Option<&Task>) {
-        let open = task.filter(|task| !task.is_finished());
-        let reserved = open.and_then(|task| Some((task.node?, task.spec.request)));
-        set(&mut self.pending_tasks, &id, open.is_some() && reserved.is_none());
-        self.tasks.set(&id, reserved);
-        let (bytes, sum) = &mut self.task_bytes;
-        *sum -= bytes.remove(&id).unwrap_or_default();
-        if let Some(task) = task {
-            bytes.insert(id, task.bytes());
-            *sum += task.bytes();
-        }
-        self.task_deadlines.set(id, task.and_then(Task::due_at));
-        self.finished_tasks.set(id, task.filter(|task| task.is_finished()).map(|task| task.phase_since));
+        let active = task.filter(|task| task.is_active());
+        self.tasks.set(&id, active.and_then(|task| Some((task.node?, task.spec.request))));
+        self.task_queues.set(id, task);
     }
 
     fn set_node(&mut self, id: NodeId, node: Option<&super::Node>) {

@@ -33,7 +33,7 @@ fn log() -> Vec<Entry> {
             timeout_seconds: 1,
             retries: 2,
             failed: 0,
-            due: Some(ScheduledRun { at: Timestamp(at), last: Timestamp(at - 1), waits }),
+            due: Some(ScheduledRun { at: Timestamp(at), last: Timestamp(at - 1), waits, calendar: None }),
         };
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
         Command::RunTask(TaskSpec { terms, ..TaskSpec::new(vec!["true".to_owned()], request) })

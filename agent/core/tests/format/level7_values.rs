@@ -94,7 +94,15 @@ fn the_encoding_of_each_stored_value_is_stable() {
         lines("violation", &violations()),
         lines("difference", &differences()),
         lines("vm-difference", &vm_differences()),
-        lines("abort", &[AbortReason::Timeout(60), AbortReason::NodeConfirmedDead, AbortReason::NodeRemoved]),
+        lines(
+            "abort",
+            &[
+                AbortReason::Timeout(60),
+                AbortReason::NodeConfirmedDead,
+                AbortReason::NodeRemoved,
+                AbortReason::Superseded,
+            ],
+        ),
     ]
     .concat();
     assert!(

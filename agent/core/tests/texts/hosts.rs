@@ -11,7 +11,7 @@ use blixard_core::types::{
 use serde_json::json;
 
 use super::cluster::{ALPHA, BETA, Cluster, GAMMA, SEALED_KEY, offer, parse, put};
-use super::tasks::run_on;
+use super::tasks::{report, run_on};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -113,7 +113,8 @@ pub fn removal(cluster: &mut Cluster) {
             cluster.refusal("remove a host with volumes", remove(BETA, false));
         }
     }
-    run_on(cluster, GAMMA);
+    let task = run_on(cluster, GAMMA);
+    report(cluster, task, blixard_core::command::TaskPhase::Running);
     for node in [BETA, GAMMA] {
         cluster.apply(Command::SetNodeAlive { node, alive: false });
     }

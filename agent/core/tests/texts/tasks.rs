@@ -26,9 +26,10 @@ pub fn run_on(cluster: &mut Cluster, node: NodeId) -> TaskId {
     task
 }
 
-fn report(cluster: &mut Cluster, task: TaskId, phase: TaskPhase) {
+pub fn report(cluster: &mut Cluster, task: TaskId, phase: TaskPhase) {
     let tasks = vec![TaskReport { task, phase, message: String::new() }];
-    cluster.apply(Command::Report { node: ALPHA, vms: Vec::new(), tasks });
+    let node = cluster.state.tasks()[&task].node.expect("the task is placed");
+    cluster.apply(Command::Report { node, vms: Vec::new(), tasks });
 }
 
 fn reason(cluster: &mut Cluster, case: &str, task: TaskId) {
@@ -50,7 +51,7 @@ pub fn submission(cluster: &mut Cluster) {
     cluster.refusal("task with long labels", with(TaskOptions { requires, ..TaskOptions::default() }));
 
     let due = |at| {
-        let due = Some(ScheduledRun { at, last: Timestamp(0), waits: false });
+        let due = Some(ScheduledRun { at, last: Timestamp(0), waits: false, calendar: None });
         with(TaskOptions { name: Some(parse("nightly")), due, ..TaskOptions::default() })
     };
     cluster.refusal("task submitted early", due(Timestamp(cluster.now.0 + 60_001)));
@@ -72,6 +73,7 @@ pub fn ends(cluster: &mut Cluster) {
 
     let [on_beta, on_gamma] = [BETA, GAMMA].map(|node| {
         let task = run_on(cluster, node);
+        report(cluster, task, TaskPhase::Running);
         cluster.apply(Command::SetNodeAlive { node, alive: false });
         task
     });

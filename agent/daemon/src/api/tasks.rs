@@ -16,7 +16,12 @@ pub fn spec(request: proto::RunTaskRequest) -> Result<TaskSpec, Status> {
         timeout_seconds,
         retries,
         failed: 0,
-        due: due.map(|due| ScheduledRun { at: Timestamp(due.at), last: Timestamp(due.last), waits: due.waits }),
+        due: due.map(|due| ScheduledRun {
+            at: Timestamp(due.at),
+            last: Timestamp(due.last),
+            waits: due.waits,
+            calendar: None,
+        }),
     };
     Ok(TaskSpec { command, request: Resources { cpus, memory_mib, disk_mib: 0 }, terms })
 }

@@ -94,6 +94,9 @@ impl State {
             *status = NodeLiveness { alive, since: at };
             self.dirty.node_liveness.insert(node);
             self.record_node_event(node, if alive { NodeEvent::Reachable } else { NodeEvent::Unreachable });
+            if !alive {
+                self.requeue_unstarted_tasks(node, at);
+            }
         }
         Ok(Reply::Done)
     }

@@ -124,7 +124,9 @@ impl State {
     pub(in crate::state) fn end_tasks(&mut self, node: NodeId, reason: AbortReason, at: Timestamp) {
         let tasks: Vec<_> = self.tasks_on(node).collect();
         for id in tasks {
-            self.abort_task(id, Exit::HostRestarted, reason, at);
+            if !self.confirm_task_stop(id) {
+                self.abort_task(id, Exit::HostRestarted, reason, at);
+            }
         }
     }
 
@@ -149,7 +151,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, InstancePhase, TaskSpec};
+    use crate::command::{Command, InstancePhase, TaskPhase, TaskReport, TaskSpec};
     use crate::manifest::VmSpec;
     use crate::state::tests::{Fixture, assert_refused, id, new_node, vm};
     use crate::types::{RaftId, Resources, TaskId};
@@ -212,6 +214,8 @@ mod tests {
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
         fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
         fixture.decide(Command::PlaceTask { task: TaskId(1), node: NodeId(1) });
+        let running = TaskReport { task: TaskId(1), phase: TaskPhase::Running, message: String::new() };
+        fixture.propose(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![running] });
         assert_refused(&fixture.propose(remove_dead(1)), &["node1 is reachable", "--dead"]);
         mark_unreachable(&mut fixture, 1);
         assert_refused(&fixture.propose(remove(1)), &["node1 is unreachable", "web-0", "--dead"]);

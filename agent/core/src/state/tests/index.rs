@@ -10,7 +10,7 @@ pub fn usage_is_the_sum_of_placements(state: &State) {
     for node in state.nodes.keys() {
         let placed = state.instances.values().filter_map(|instance| instance.placement.as_ref());
         let instances = placed.filter(|placement| placement.node == *node).map(|placement| placement.reserved);
-        let tasks = state.tasks.values().filter(|task| task.node == Some(*node) && !task.is_finished());
+        let tasks = state.tasks.values().filter(|task| task.node == Some(*node) && task.is_active());
         let parts = instances.chain(tasks.map(|task| task.spec.request));
         let sum =
             parts.fold(Resources::default(), |sum, part| sum.checked_add(part).expect("the sum does not overflow"));

@@ -7,17 +7,21 @@
 //! ```
 //!
 //! A schedule is a systemd timer on every host. Each host submits the task for the same scheduled time, and the first
-//! submission wins.
+//! submission wins; see [`ordering`].
+//!
+//! From feature level 7, a task that is cancelled or times out while it runs is finished at once, but stays *active*
+//! until its host reports that its processes are gone. Until then it keeps its resources and holds back later runs.
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{MAX_MESSAGE_CHARS, Reply, ScheduledRun, TaskPhase, TaskReport, TaskSpec};
+use crate::command::{MAX_MESSAGE_CHARS, Reply, TaskPhase, TaskReport, TaskSpec};
 use crate::format::{self, VALUES_SINCE};
 use crate::refusal::Refusal;
 use crate::state::State;
-use crate::types::{Exit, Level, NodeId, TaskId, TaskName, Timestamp};
+use crate::types::{Exit, Level, NodeId, TaskId, Timestamp};
 
 mod legacy;
+pub(in crate::state) mod ordering;
 
 /// Maximum number of stored tasks, including finished ones. The oldest finished task is evicted first.
 pub const MAX_TASKS: usize = 100_000;
@@ -25,14 +29,16 @@ pub const MAX_TASKS: usize = 100_000;
 const LEGACY_MAX_TASKS: usize = 1_000;
 /// The feature level that introduced `TaskOptions`.
 pub const SINCE: Level = Level(4);
+/// The feature level from which hosts confirm stops, and schedules recover from wrong clocks and unplaceable runs.
+const RECOVERY_SINCE: Level = Level(7);
 /// Maximum size of a task's command line.
 pub const MAX_COMMAND_BYTES: usize = 64 << 10;
 /// Maximum total size of all tasks' command lines and labels, from feature level 4 on.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
 const MAX_RETRIES: u32 = 100;
-/// How far ahead the clock of a host that submits a scheduled task may be.
+/// How far the clocks of two hosts may differ. A recorded time that is further in the future stems from a wrong clock.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
-/// Time for a cancelled or timed-out task to stop before its next run: the unit's stop timeout plus a margin.
+/// Below feature level 7, the time for a cancelled or timed-out task to stop: the unit's stop timeout plus a margin.
 const STOP_TIMEOUT_MS: u64 = 40_000;
 /// The delay before the first retry. It doubles with each retry, up to `MAX_RETRY_DELAY_MS`.
 const RETRY_DELAY_MS: u64 = 10_000;
@@ -52,6 +58,17 @@ pub struct Task {
     pub ordering: TaskOrdering,
     #[serde(default, with = "format::since_7")]
     pub aborted: Option<AbortReason>,
+    /// Set while the processes of a cancelled or timed-out task may still exist.
+    #[serde(default, with = "format::since_7")]
+    pub stopping: Option<AfterStop>,
+}
+
+/// What happens to a task once its host has confirmed the stop.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AfterStop {
+    Keep,
+    /// A user has removed the task, so it is no longer listed.
+    Remove,
 }
 
 /// Why the cluster ended a task. Append new variants at the end: the position is part of the encoding.
@@ -61,6 +78,8 @@ pub enum AbortReason {
     Timeout(u32),
     NodeConfirmedDead,
     NodeRemoved,
+    /// A later run of the schedule needs other resources or labels.
+    Superseded,
 }
 
 /// A task's ordering constraints and its link to its retry.
@@ -68,7 +87,7 @@ pub enum AbortReason {
 pub struct TaskOrdering {
     /// The earliest time at which the task may be placed.
     pub not_before: Timestamp,
-    /// The task that must finish first. If that task is retried, this points to the retry.
+    /// The task that must stop first: the previous attempt or, below feature level 7, the previous run or its retry.
     pub after: Option<TaskId>,
     /// The retry of this task, if it failed and is retried.
     pub retry: Option<TaskId>,
@@ -79,23 +98,24 @@ impl Task {
         matches!(self.phase, Some(TaskPhase::Ended(_)))
     }
 
+    /// Returns whether the task waits to run, or may have processes.
+    pub fn is_active(&self) -> bool {
+        !self.is_finished() || self.stopping.is_some()
+    }
+
+    /// Returns whether a user has removed the task, which is kept only until it has stopped.
+    pub fn is_removed(&self) -> bool {
+        self.stopping == Some(AfterStop::Remove)
+    }
+
     /// Returns the reason for an abort, or else the message that the node reported. The result is never stored.
     pub fn status_message(&self) -> String {
         match self.aborted {
             Some(AbortReason::Timeout(seconds)) => format!("the task exceeded its timeout of {seconds} s"),
             Some(AbortReason::NodeConfirmedDead) => "an operator confirmed that the host is dead".to_owned(),
             Some(AbortReason::NodeRemoved) => "the host was removed as dead".to_owned(),
+            Some(AbortReason::Superseded) => "replaced by a later run with other requirements".to_owned(),
             None => self.message.clone(),
-        }
-    }
-
-    /// Returns whether the task's processes are presumed to have exited.
-    fn has_stopped(&self, now: Timestamp) -> bool {
-        match self.phase {
-            Some(TaskPhase::Ended(Exit::TimedOut | Exit::Cancelled)) if self.node.is_some() => {
-                now.0 >= self.phase_since.0.saturating_add(STOP_TIMEOUT_MS)
-            }
-            _ => self.is_finished(),
         }
     }
 
@@ -113,51 +133,22 @@ impl Task {
             _ => None,
         }
     }
+
+    /// Returns the time from which [`Self::due_at`] counts.
+    pub(in crate::state) fn deadline_origin(&self) -> Timestamp {
+        if self.phase.is_some() { self.phase_since } else { self.submitted_at }
+    }
+}
+
+/// Returns whether `time` is later than any host's clock should be at `now`.
+pub fn is_in_future(time: Timestamp, now: Timestamp) -> bool {
+    time.0 > now.0.saturating_add(MAX_CLOCK_SKEW_MS)
 }
 
 impl State {
-    /// Returns the scheduled time of the last submitted run of each scheduled task.
-    pub fn last_scheduled(&self) -> impl Iterator<Item = (&TaskName, Timestamp)> {
-        self.last_scheduled.iter().map(|(name, at)| (name, *at))
-    }
-
-    /// Returns whether the task's ordering constraints allow placing it at `now`.
-    pub fn is_task_eligible(&self, task: &Task, now: Timestamp) -> bool {
-        let before = task.ordering.after.and_then(|before| self.tasks.get(&before));
-        task.ordering.not_before <= now && before.is_none_or(|before| before.has_stopped(now))
-    }
-
-    pub(in crate::state) fn run_task(&mut self, spec: &TaskSpec, at: Timestamp) -> Result<Reply, Refusal> {
-        validate_spec(spec)?;
-        let terms = &spec.terms;
-        let occurrence = terms.name.as_ref().zip(terms.due);
-        if let Some((name, due)) = occurrence {
-            let last = self.last_scheduled.get(name).copied().unwrap_or_default();
-            if due.last != last || due.at <= last {
-                return Err(Refusal::TaskAlreadySubmitted { name: name.clone() });
-            }
-            if due.at.0 > at.0.saturating_add(MAX_CLOCK_SKEW_MS) {
-                return Err(Refusal::TaskNotDue { name: name.clone() });
-            }
-        }
-        self.evict_tasks(bytes(spec))?;
-        let mut ordering = TaskOrdering::default();
-        let mut skips = false;
-        if let Some((name, ScheduledRun { at: due, waits, .. })) = occurrence {
-            self.last_scheduled.insert(name.clone(), due);
-            self.dirty.last_scheduled.insert(name.clone());
-            let is_unfinished = |task: &&Task| !task.is_finished() && task.spec.terms.name.as_ref() == Some(name);
-            let before =
-                self.tasks.iter().rfind(|(_, task)| is_unfinished(task)).map(|(id, task)| (*id, task.ordering.after));
-            // At most one run is queued.
-            skips = before.is_some_and(|(_, after)| !waits || after.is_some());
-            ordering.after = before.map(|(id, _)| id).filter(|_| !skips);
-        }
-        let id = self.add_task(spec.clone(), ordering, at);
-        if skips {
-            self.end_task(id, Exit::Skipped, "", at);
-        }
-        Ok(Reply::Task(id))
+    /// Returns whether the feature level has confirmed stops, and schedules that recover by themselves.
+    pub fn recovers_tasks(&self) -> bool {
+        self.level() >= Some(RECOVERY_SINCE)
     }
 
     /// Evicts the oldest finished tasks until a new task of `more` bytes fits within the count and size limits.
@@ -167,7 +158,7 @@ impl State {
         }
         let (mut count, mut bytes) = (self.tasks.len() + 1, self.task_bytes() + more);
         let is_too_much = |count, bytes| count > MAX_TASKS || bytes > MAX_TOTAL_BYTES;
-        let (mut finished, mut evicted) = (self.tasks.iter().filter(|(_, task)| task.is_finished()), Vec::new());
+        let (mut finished, mut evicted) = (self.tasks.iter().filter(|(_, task)| !task.is_active()), Vec::new());
         while is_too_much(count, bytes)
             && let Some((id, task)) = finished.next()
         {
@@ -202,8 +193,17 @@ impl State {
         self.dirty.counters = true;
         let id = TaskId(self.counters.task);
         let message = String::new();
-        let task =
-            Task { spec, submitted_at: at, node: None, phase: None, phase_since: at, message, ordering, aborted: None };
+        let task = Task {
+            spec,
+            submitted_at: at,
+            node: None,
+            phase: None,
+            phase_since: at,
+            message,
+            ordering,
+            aborted: None,
+            stopping: None,
+        };
         self.tasks.insert(id, task);
         self.dirty.tasks.insert(id);
         id
@@ -220,7 +220,13 @@ impl State {
 
     /// Records the end of a task, and queues a retry if it failed and has retries left.
     pub(in crate::state) fn end_task(&mut self, id: TaskId, exit: Exit, reason: &str, at: Timestamp) {
+        let confirms_stops = self.recovers_tasks();
         let task = self.tasks.get_mut(&id).expect("the caller checked that the task exists");
+        // A host starts a task only after it was recorded as running.
+        let is_stopping = confirms_stops
+            && task.phase == Some(TaskPhase::Running)
+            && matches!(exit, Exit::Cancelled | Exit::TimedOut);
+        task.stopping = is_stopping.then_some(AfterStop::Keep);
         (task.phase, task.phase_since) = (Some(TaskPhase::Ended(exit)), at);
         task.message = reason.chars().take(MAX_MESSAGE_CHARS).collect();
         self.dirty.tasks.insert(id);
@@ -233,16 +239,17 @@ impl State {
         if self.evict_tasks(bytes(&spec)).is_err() {
             return;
         }
-        let least = if exit == Exit::TimedOut { STOP_TIMEOUT_MS } else { 0 };
+        let least = if exit == Exit::TimedOut && !confirms_stops { STOP_TIMEOUT_MS } else { 0 };
         let wait = RETRY_DELAY_MS.saturating_mul(1 << spec.terms.failed.min(10)).clamp(least, MAX_RETRY_DELAY_MS);
         spec.terms.retries -= 1;
         spec.terms.failed += 1;
-        let ordering = TaskOrdering { not_before: Timestamp(at.0.saturating_add(wait)), ..TaskOrdering::default() };
+        let not_before = Timestamp(at.0.saturating_add(wait));
+        let ordering = TaskOrdering { not_before, after: is_stopping.then_some(id), retry: None };
         let retry = self.add_task(spec, ordering, at);
         if let Some(task) = self.tasks.get_mut(&id) {
             task.ordering.retry = Some(retry);
         }
-        if self.tasks[&retry].spec.terms.due.is_some() {
+        if !confirms_stops && self.tasks[&retry].spec.terms.due.is_some() {
             let waiting = self.tasks.iter().filter(|(_, task)| task.ordering.after == Some(id)).map(|(id, _)| *id);
             for waiting in waiting.collect::<Vec<_>>() {
                 self.tasks.get_mut(&waiting).expect("the task was looked up above").ordering.after = Some(retry);
@@ -266,6 +273,29 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Returns to the queue the tasks that an unreachable node has not started.
+    pub(in crate::state) fn requeue_unstarted_tasks(&mut self, node: NodeId, at: Timestamp) {
+        if !self.recovers_tasks() {
+            return;
+        }
+        for id in self.tasks_on(node).collect::<Vec<_>>() {
+            if let Some(task) = self.tasks.get_mut(&id).filter(|task| task.phase.is_none()) {
+                (task.node, task.phase_since) = (None, at);
+                self.dirty.tasks.insert(id);
+            }
+        }
+    }
+
+    /// Records that a stopping task has no processes any more. Returns whether the task was stopping.
+    pub(in crate::state) fn confirm_task_stop(&mut self, id: TaskId) -> bool {
+        let Some(after) = self.tasks.get_mut(&id).and_then(|task| task.stopping.take()) else { return false };
+        if after == AfterStop::Remove {
+            self.tasks.remove(&id);
+        }
+        self.dirty.tasks.insert(id);
+        true
+    }
+
     /// Cancels a queued or running task. Its node then stops the unit.
     pub(in crate::state) fn cancel_task(&mut self, id: TaskId, at: Timestamp) -> Result<Reply, Refusal> {
         let task = self.tasks.get(&id).ok_or_else(|| unknown(id))?;
@@ -277,10 +307,16 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Ends a task that has exceeded its timeout.
+    /// Ends a task that has exceeded its timeout. If the clock was set back to before its start, restarts the timeout.
     pub(in crate::state) fn expire_task(&mut self, id: TaskId, at: Timestamp) -> Result<Reply, Refusal> {
         let task = self.tasks.get(&id).ok_or_else(|| unknown(id))?;
-        if task.phase != Some(TaskPhase::Running) || task.due_at().is_none_or(|due| due > at) {
+        let is_running = task.phase == Some(TaskPhase::Running);
+        if is_running && is_in_future(task.phase_since, at) && self.recovers_tasks() {
+            self.tasks.get_mut(&id).expect("the task was looked up above").phase_since = at;
+            self.dirty.tasks.insert(id);
+            return Ok(Reply::Done);
+        }
+        if !is_running || task.due_at().is_none_or(|due| due > at) {
             return Err(Refusal::TaskNotTimedOut { task: id });
         }
         let reason = AbortReason::Timeout(task.spec.terms.timeout_seconds);
@@ -289,10 +325,15 @@ impl State {
     }
 
     pub(in crate::state) fn remove_task(&mut self, id: TaskId) -> Result<Reply, Refusal> {
-        if !self.tasks.get(&id).ok_or_else(|| unknown(id))?.is_finished() {
+        let task = self.tasks.get_mut(&id).filter(|task| !task.is_removed()).ok_or_else(|| unknown(id))?;
+        if !task.is_finished() {
             return Err(Refusal::TaskNotFinished { task: id });
         }
-        self.tasks.remove(&id);
+        if task.stopping.is_some() {
+            task.stopping = Some(AfterStop::Remove);
+        } else {
+            self.tasks.remove(&id);
+        }
         self.dirty.tasks.insert(id);
         Ok(Reply::Done)
     }
@@ -300,6 +341,10 @@ impl State {
     /// Applies a node's report on one task. A report for an unknown task or another node's task is ignored.
     pub(in crate::state) fn report_task(&mut self, node: NodeId, report: &TaskReport, at: Timestamp) {
         let Some(task) = self.tasks.get_mut(&report.task) else { return };
+        if task.node == Some(node) && task.stopping.is_some() && matches!(report.phase, TaskPhase::Ended(_)) {
+            self.confirm_task_stop(report.task);
+            return;
+        }
         if task.node != Some(node) || task.is_finished() || task.phase == Some(report.phase) {
             return;
         }
@@ -345,117 +390,6 @@ fn unknown(id: TaskId) -> Refusal {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::command::{Command, TaskOptions};
-    use crate::state::tests::{Fixture, assert_refused};
-    use crate::types::Resources;
-
-    #[test]
-    fn a_queued_or_running_task_can_be_cancelled_and_then_removed() {
-        let mut fixture = Fixture::of_nodes(1);
-        let request = Resources { cpus: 3, memory_mib: 1, disk_mib: 0 };
-        for _ in 0..2 {
-            fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
-        }
-        fixture.settle();
-        let [runs, waits] = [1, 2].map(TaskId);
-        let cancel = |fixture: &mut Fixture, task| fixture.propose(Command::CancelTask { task });
-        assert_refused(
-            &fixture.propose(Command::RemoveTask { task: runs }),
-            &["task-1 has not finished", "blixard task cancel task-1"],
-        );
-        assert_eq!(cancel(&mut fixture, waits), Reply::Done);
-        assert_eq!(cancel(&mut fixture, runs), Reply::Done);
-        assert_refused(&cancel(&mut fixture, runs), &["task-1 has already finished: cancelled by a user"]);
-        fixture.settle();
-        assert_eq!((fixture.state.workload_count(NodeId(1)), fixture.state.tasks()[&waits].node), (0, None));
-        assert_eq!(fixture.propose(Command::RemoveTask { task: runs }), Reply::Done);
-        assert_refused(&fixture.propose(Command::RemoveTask { task: runs }), &["there is no task-1"]);
-    }
-
-    /// Returns a one-node cluster that supports task terms.
-    fn fixture() -> Fixture {
-        let mut fixture = Fixture::of_nodes(1);
-        fixture.settle();
-        fixture
-    }
-
-    fn run(fixture: &mut Fixture, terms: TaskOptions) -> Reply {
-        let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
-        fixture.propose(Command::RunTask(TaskSpec { terms, ..TaskSpec::new(vec!["true".to_owned()], request) }))
-    }
-
-    fn end(fixture: &mut Fixture, task: u64, exit: Exit) {
-        for phase in [TaskPhase::Running, TaskPhase::Ended(exit)] {
-            let report = TaskReport { task: TaskId(task), phase, message: String::new() };
-            fixture.propose(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report] });
-        }
-    }
-
-    #[test]
-    fn a_failed_task_is_retried_as_a_new_task_after_a_delay() {
-        let mut fixture = fixture();
-        run(&mut fixture, TaskOptions { retries: 1, ..TaskOptions::default() });
-        fixture.settle();
-        end(&mut fixture, 1, Exit::Exited(3));
-        assert_eq!(fixture.state.tasks()[&TaskId(1)].ordering.retry, Some(TaskId(2)));
-        fixture.run_after(1);
-        assert_eq!(fixture.state.tasks()[&TaskId(2)].node, None, "not at once");
-        fixture.run_after(60);
-        assert_eq!(fixture.state.tasks()[&TaskId(2)].node, Some(NodeId(1)));
-        end(&mut fixture, 2, Exit::Exited(3));
-        assert_eq!(fixture.state.tasks().len(), 2, "no attempts remain");
-        run(&mut fixture, TaskOptions { retries: 1, ..TaskOptions::default() });
-        fixture.settle();
-        fixture.propose(Command::CancelTask { task: TaskId(3) });
-        assert_eq!(fixture.state.tasks().len(), 3, "a cancelled task is not retried");
-    }
-
-    #[test]
-    fn a_task_times_out_and_is_pruned_after_the_retention_period() {
-        let mut fixture = fixture();
-        run(&mut fixture, TaskOptions { timeout_seconds: 60, ..TaskOptions::default() });
-        fixture.settle();
-        let report = TaskReport { task: TaskId(1), phase: TaskPhase::Running, message: String::new() };
-        fixture.propose(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report] });
-        fixture.run_after(30);
-        assert_refused(&fixture.decide(Command::ExpireTask { task: TaskId(1) }), &["has not exceeded its timeout"]);
-        fixture.run_after(90);
-        assert_eq!(fixture.state.tasks()[&TaskId(1)].phase, Some(TaskPhase::Ended(Exit::TimedOut)));
-        assert_eq!(fixture.state.tasks()[&TaskId(1)].status_message(), "the task exceeded its timeout of 60 s");
-        fixture.run_after(6 * 24 * 3600);
-        assert_eq!(fixture.state.tasks().len(), 1);
-        fixture.run_after(8 * 24 * 3600);
-        assert_eq!(fixture.state.tasks().len(), 0);
-    }
-
-    #[test]
-    fn a_scheduled_task_runs_once_per_occurrence_and_overlapping_runs_are_queued_or_skipped() {
-        let mut fixture = fixture();
-        let due = |last, at, waits| TaskOptions {
-            name: Some("backup".parse().unwrap()),
-            due: Some(ScheduledRun { at: Timestamp(at), last: Timestamp(last), waits }),
-            ..TaskOptions::default()
-        };
-        assert_eq!(run(&mut fixture, due(0, 10, false)), Reply::Task(TaskId(1)));
-        assert_refused(&run(&mut fixture, due(0, 10, false)), &["run of backup was already submitted"]);
-        fixture.settle();
-        assert_eq!(run(&mut fixture, due(10, 20, false)), Reply::Task(TaskId(2)));
-        assert_eq!(fixture.state.tasks()[&TaskId(2)].phase, Some(TaskPhase::Ended(Exit::Skipped)));
-        assert_eq!(run(&mut fixture, due(20, 30, true)), Reply::Task(TaskId(3)));
-        assert_eq!(run(&mut fixture, due(30, 40, true)), Reply::Task(TaskId(4)));
-        assert_eq!(
-            fixture.state.tasks()[&TaskId(4)].phase,
-            Some(TaskPhase::Ended(Exit::Skipped)),
-            "a task is already queued"
-        );
-        assert_refused(&run(&mut fixture, due(40, 9_000_000_000, true)), &["the clock of the host", "is ahead"]);
-        fixture.settle();
-        assert_eq!(fixture.state.tasks()[&TaskId(3)].node, None);
-        end(&mut fixture, 1, Exit::Exited(0));
-        fixture.settle();
-        assert_eq!(fixture.state.tasks()[&TaskId(3)].node, Some(NodeId(1)));
-        assert_eq!(fixture.state.last_scheduled().map(|(_, at)| at).collect::<Vec<_>>(), [Timestamp(40)]);
-    }
-}
+mod simulation;
+#[cfg(test)]
+mod tests;

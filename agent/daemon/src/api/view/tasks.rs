@@ -26,7 +26,7 @@ pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTas
     let mut reasons = Reasons::new();
     let mut tasks: Vec<_> = newest.map(|(id, inner)| task(state, &capacity, &mut reasons, *id, inner)).collect();
     tasks.reverse();
-    let occasions = state.last_scheduled().map(|(name, at)| (name.to_string(), at.0)).collect();
+    let occasions = state.last_scheduled().map(|(name, last)| (name.to_string(), last.at.0)).collect();
     proto::ListTasksReply { tasks, occasions }
 }
 

@@ -1,5 +1,5 @@
 use super::*;
-use crate::command::{Command, InstancePhase, NodeInfo, TaskSpec};
+use crate::command::{Command, InstancePhase, NodeInfo, TaskPhase, TaskReport, TaskSpec};
 use crate::state::InitialNode;
 use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, assert_refused, id, register, vm, worker};
 use crate::types::{Availability, Exit, NodeRole, Priority, RaftId, Resources, RestartPolicy, TaskId};
@@ -210,6 +210,9 @@ fn confirming_an_unreachable_node_dead_releases_all_its_workloads() {
     let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
     fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
     fixture.settle();
+    let started = TaskReport { task: TaskId(1), phase: TaskPhase::Running, message: String::new() };
+    let host = fixture.state.tasks()[&TaskId(1)].node.unwrap();
+    fixture.propose(Command::Report { node: host, vms: vec![], tasks: vec![started] });
     let lost = fixture.node_of("a-0").unwrap();
     assert_refused(&confirm_dead(&mut fixture, lost), &["node1 is reachable"]);
     assert_refused(&confirm_dead(&mut fixture, 9), &["not a member"]);

@@ -11,6 +11,7 @@ impl AbortReason {
             Self::Timeout(seconds) => format!("it ran for more than {seconds} s"),
             Self::NodeConfirmedDead => "a person has said that its node is dead".to_owned(),
             Self::NodeRemoved => "its node was removed as dead".to_owned(),
+            Self::Superseded => unreachable!("runs are superseded only from feature level 7 on"),
         }
     }
 }
