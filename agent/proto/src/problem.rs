@@ -100,6 +100,8 @@ problem_codes! {
     VolumeUnreserved = "volume-unreserved", Error;
     VolumeSizeMismatch = "volume-size-mismatch", Notice;
     SavedFilesTooLarge = "saved-files-too-large", Error;
+    TaskStuck = "task-stuck", Error;
+    TaskClockSkew = "task-clock-skew", Notice;
     Unclassified = "unclassified", Error;
 }
 
@@ -110,6 +112,8 @@ pub enum Subject<'a> {
     Host(&'a str),
     Vm(&'a str),
     Instance(&'a str),
+    /// A task's name, or its ID if it has none.
+    Task(&'a str),
 }
 
 impl From<Subject<'_>> for ProblemSubject {
@@ -119,6 +123,7 @@ impl From<Subject<'_>> for ProblemSubject {
             Subject::Host(name) => ("host", name),
             Subject::Vm(name) => ("vm", name),
             Subject::Instance(name) => ("instance", name),
+            Subject::Task(name) => ("task", name),
         };
         Self { kind: kind.to_owned(), name: name.to_owned() }
     }

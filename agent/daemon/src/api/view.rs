@@ -21,6 +21,7 @@ mod problems;
 mod redundancy;
 mod rollouts;
 mod secret;
+mod stuck_tasks;
 mod tasks;
 pub mod upgrade;
 mod volumes;

@@ -29,6 +29,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(maintenance::halted_reboots(state));
     problems.extend(volumes::late_backups(state, server::now()));
     problems.extend(volumes::unsaved_files(state));
+    problems.extend(super::stuck_tasks::problems(state, server::now()));
     problems.extend(pending_manifests(state));
     problems
 }
