@@ -43,7 +43,7 @@ let
       default = "skip";
       description = ''
         What happens if the task is due while its previous run is still active. "skip" skips the new run, and "wait"
-        queues it.
+        queues it, up to 100 runs.
       '';
     };
     cpus = mkOption {
@@ -114,16 +114,17 @@ in
       nameValuePair "blixard-due-${name}" {
         description = "Submission of the Blixard task ${name}";
         after = [ "blixard.service" ];
-        # systemd-analyze parses the schedule in the same way as the timer.
+        # systemd-analyze parses the schedule in the same way as the timer, and systemctl shows the timer.
         path = [ config.systemd.package ];
         startLimitIntervalSec = 0;
-        serviceConfig = {
+        serviceConfig = import ../lib/confined.nix // {
           Type = "oneshot";
           ExecStart = submission name task;
           # Retries until the cluster has a leader.
           Restart = "on-failure";
           RestartSec = "30s";
-          DynamicUser = true;
+          # Not a dynamic user, which D-Bus may refuse: the service reads the properties of its timer.
+          CapabilityBoundingSet = "";
           SupplementaryGroups = "blixard";
         };
       }
@@ -137,6 +138,9 @@ in
         timerConfig = {
           OnCalendar = task.schedule;
           Persistent = true;
+          # If the clock is set back while the service runs, systemd keeps the time of the last trigger, and waits for
+          # the first occurrence after it. Any trigger resets that time. The service submits only what is due.
+          OnUnitInactiveSec = "1h";
           AccuracySec = "1s";
         };
       }

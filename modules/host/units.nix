@@ -401,6 +401,38 @@ in
       };
     };
 
+    systemd.sockets.blixard-task-output = {
+      description = "Socket for the output of Blixard tasks";
+      wantedBy = [ "sockets.target" ];
+      listenStreams = [ "/run/blixard/task-output.sock" ];
+      socketConfig = {
+        Accept = true;
+        MaxConnections = 4096;
+        TriggerLimitIntervalSec = 0;
+        SocketGroup = "blixard";
+        SocketMode = "0600";
+        DirectoryMode = "0750";
+      };
+    };
+
+    # Writes one task's output to a file that it receives, so that the file's pages do not count as the task's memory.
+    systemd.services."blixard-task-output@" =
+      template
+      // drained
+      // {
+        description = "Output of a Blixard task";
+        unitConfig.CollectMode = "inactive-or-failed";
+        serviceConfig = confined // {
+          ExecStart = "${blixard} gate task-output";
+          StandardInput = "socket";
+          StandardOutput = "journal";
+          CapabilityBoundingSet = "";
+          # A private /tmp needs free disk space.
+          PrivateTmp = false;
+          SystemCallFilter = [ "@system-service" ];
+        };
+      };
+
     systemd.services."blixard-task@" =
       template
       // drained
@@ -417,6 +449,10 @@ in
           Slice = "blixard-tasks.slice";
           ExecStart = "${blixard} gate task %i";
           ExecStopPost = "${blixard} gate clean-task %i";
+          # A task reaches the journal only through its output, so it can choose neither a priority nor a name.
+          SyslogIdentifier = "%i";
+          SyslogLevelPrefix = false;
+          InaccessiblePaths = [ "-/run/systemd/journal" ];
           Restart = "no";
           TimeoutStopSec = "30s";
           UMask = "0077";

@@ -44,6 +44,7 @@ mod prefetch;
 mod routing;
 mod service;
 mod status;
+mod task_output;
 mod tasks;
 mod users;
 pub mod view;
@@ -58,6 +59,7 @@ pub use instance::{GuestStream, HostFuture, Instances};
 pub use local_facts::{MemberStatus, PortStatus};
 pub use routing::ApiRouter;
 use status::status;
+pub use task_output::TaskFiles;
 use volume_reports::VolumeReports;
 
 use crate::reconciler::forced_stops::ForcedStops;

@@ -25,6 +25,7 @@ mod exit;
 mod exit_cause;
 mod pause;
 pub mod ready;
+mod recorder;
 pub mod requirements;
 pub(crate) mod run;
 pub mod runner;
@@ -115,6 +116,8 @@ pub enum LauncherCommand {
     Task { name: String },
     /// Record a task's exit (`ExecStopPost=`)
     CleanTask { name: String },
+    /// Write the output of one task to its recording
+    TaskOutput,
 }
 
 /// Returns the systemd unit template for VMs with this failover mode.
@@ -158,6 +161,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         LauncherCommand::DiskWatch => disk_watch::run(&run_dir).map_err(LauncherError::DiskWatch),
         LauncherCommand::Task { name } => task(name).and_then(|id| task::start(&run_dir, id)),
         LauncherCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
+        LauncherCommand::TaskOutput => crate::task_output::service::run().map_err(LauncherError::TaskOutput),
         LauncherCommand::Access => requirements::access::serve().map_err(LauncherError::Access),
         LauncherCommand::Purge { data_dir, name } => {
             parse_instance(name).and_then(|id| workdir::purge(&run_dir, data_dir, &id).map_err(LauncherError::Purge))

@@ -13,4 +13,5 @@ pub mod net;
 pub mod nix;
 pub mod run_dir;
 pub mod systemd;
+pub mod task_output;
 pub mod volumes;

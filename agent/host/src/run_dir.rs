@@ -157,6 +157,10 @@ impl RunDir {
     pub fn vm_run(&self, instance: &InstanceId) -> RunFiles {
         RunFiles(self.vms().join(instance.to_string()))
     }
+    /// The socket of the service that writes the recordings of tasks.
+    pub fn task_output(&self) -> PathBuf {
+        self.0.join("task-output.sock")
+    }
     pub fn task_run(&self, task: TaskId) -> RunFiles {
         RunFiles(self.tasks().join(task.to_string()))
     }

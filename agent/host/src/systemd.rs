@@ -255,10 +255,13 @@ impl<N: NixStore> Systemd<N> {
     async fn start_task(&self, task: &TaskUnit) -> Result<(), UnitsError> {
         self.runners.prepare_task(task).await;
         let unit = task_unit(task.task);
+        let tasks_dir = self.settings.data_dir.join("tasks");
+        // A cluster that was restored from a backup assigns IDs again.
+        run_dir::remove(&crate::task_output::path(&tasks_dir, task.task)).map_err(file_error(&unit))?;
         let installed = InstalledTask {
             unit: task.clone(),
             account: self.settings.tasks.clone(),
-            work_dir: self.settings.data_dir.join("tasks").join(task.task.to_string()),
+            work_dir: tasks_dir.join(task.task.to_string()),
         };
         let installed = async { run_dir::write(&self.run_dir.task(task.task), &installed).map_err(file_error(&unit)) };
         let (job, limited) = self.services.begin_start(&unit, task.cpus, task.memory_max_mib, installed).await?;

@@ -1000,7 +1000,7 @@ pub struct RunTaskRequest {
     #[prost(message, optional, tag = "8")]
     pub due: ::core::option::Option<Due>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Due {
     /// Unix time in milliseconds. The task is refused unless this is later than the previous occurrence.
     #[prost(uint64, tag = "1")]
@@ -1011,6 +1011,9 @@ pub struct Due {
     /// The last occurrence known to the caller, or 0. The task is refused if there has been another since.
     #[prost(uint64, tag = "3")]
     pub last: u64,
+    /// The hash of the schedule's calendar expression. May be empty.
+    #[prost(string, tag = "4")]
+    pub calendar: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RunTaskReply {
@@ -1058,6 +1061,47 @@ pub struct ListTasksReply {
     /// The last submitted occurrence of each schedule, as Unix time in milliseconds, by title.
     #[prost(map = "string, uint64", tag = "2")]
     pub occasions: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// The hash of the calendar expression of each of these occurrences, if it is known.
+    #[prost(map = "string, string", tag = "3")]
+    pub calendars: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadTaskOutputRequest {
+    /// The name of the host that runs or ran the task.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// Such as task-7.
+    #[prost(string, tag = "2")]
+    pub task: ::prost::alloc::string::String,
+    /// 0, or `next` of an earlier reply.
+    #[prost(uint64, tag = "3")]
+    pub offset: u64,
+    /// Whether to wait up to two seconds for new output.
+    #[prost(bool, tag = "4")]
+    pub wait: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadTaskOutputReply {
+    #[prost(message, repeated, tag = "1")]
+    pub chunks: ::prost::alloc::vec::Vec<TaskOutputChunk>,
+    /// The offset for the next request.
+    #[prost(uint64, tag = "2")]
+    pub next: u64,
+    #[prost(enumeration = "TaskOutputEnd", tag = "3")]
+    pub end: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TaskOutputChunk {
+    #[prost(bool, tag = "1")]
+    pub is_stderr: bool,
+    /// Unix time in microseconds.
+    #[prost(uint64, tag = "2")]
+    pub at: u64,
+    #[prost(bytes = "vec", tag = "3")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Task {
@@ -1597,6 +1641,50 @@ impl Presence {
             "PRESENCE_ANY" => Some(Self::Any),
             "PRESENCE_ABSENT" => Some(Self::Absent),
             "PRESENCE_PRESENT" => Some(Self::Present),
+            _ => None,
+        }
+    }
+}
+/// What follows the chunks of a reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TaskOutputEnd {
+    /// There may be more output.
+    Open = 0,
+    Complete = 1,
+    /// The rest exceeds the size limit.
+    TooLarge = 2,
+    /// The rest could not be written to disk.
+    NoSpace = 3,
+    /// The recorder was killed, or the recording is damaged.
+    Interrupted = 4,
+    /// The host has no recording of this task.
+    Missing = 5,
+}
+impl TaskOutputEnd {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Open => "TASK_OUTPUT_END_OPEN",
+            Self::Complete => "TASK_OUTPUT_END_COMPLETE",
+            Self::TooLarge => "TASK_OUTPUT_END_TOO_LARGE",
+            Self::NoSpace => "TASK_OUTPUT_END_NO_SPACE",
+            Self::Interrupted => "TASK_OUTPUT_END_INTERRUPTED",
+            Self::Missing => "TASK_OUTPUT_END_MISSING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TASK_OUTPUT_END_OPEN" => Some(Self::Open),
+            "TASK_OUTPUT_END_COMPLETE" => Some(Self::Complete),
+            "TASK_OUTPUT_END_TOO_LARGE" => Some(Self::TooLarge),
+            "TASK_OUTPUT_END_NO_SPACE" => Some(Self::NoSpace),
+            "TASK_OUTPUT_END_INTERRUPTED" => Some(Self::Interrupted),
+            "TASK_OUTPUT_END_MISSING" => Some(Self::Missing),
             _ => None,
         }
     }
@@ -2497,6 +2585,31 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "RemoveTask"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the next part of a task's recorded output. Routed to the task's host.
+        pub async fn read_task_output(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadTaskOutputRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadTaskOutputReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ReadTaskOutput",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadTaskOutput"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns an instance's memory usage and CPU time. Routed to the instance's host.
         pub async fn measure(
             &mut self,
@@ -3207,6 +3320,14 @@ pub mod api_server {
             &self,
             request: tonic::Request<super::RemoveTaskRequest>,
         ) -> std::result::Result<tonic::Response<super::RemoveTaskReply>, tonic::Status>;
+        /// Returns the next part of a task's recorded output. Routed to the task's host.
+        async fn read_task_output(
+            &self,
+            request: tonic::Request<super::ReadTaskOutputRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadTaskOutputReply>,
+            tonic::Status,
+        >;
         /// Returns an instance's memory usage and CPU time. Routed to the instance's host.
         async fn measure(
             &self,
@@ -4864,6 +4985,51 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveTaskSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ReadTaskOutput" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadTaskOutputSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::ReadTaskOutputRequest>
+                    for ReadTaskOutputSvc<T> {
+                        type Response = super::ReadTaskOutputReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadTaskOutputRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::read_task_output(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadTaskOutputSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -123,6 +123,7 @@ impl Rpc {
             Self::ListTasks => (Some(Viewer), Server, Safe, NotAudited),
             Self::CancelTask => (Some(Operator), AnyHost, Unsafe, ByCommand),
             Self::RemoveTask => (Some(Operator), AnyHost, Unsafe, ByCommand),
+            Self::ReadTaskOutput => (Some(Viewer), NamedHost, Safe, NotAudited),
             Self::Measure => (Some(Viewer), InstanceHost, Safe, NotAudited),
             Self::MeasureHost => (Some(Viewer), NamedHost, Safe, NotAudited),
             Self::ListVolumes => (Some(Viewer), Server, Safe, NotAudited),

@@ -1,6 +1,8 @@
 //! `blixard task`.
 
-use std::io::IsTerminal as _;
+mod output;
+mod wait;
+
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -8,22 +10,16 @@ use blixard_core::types::{TaskId, TaskName};
 use blixard_proto::api as proto;
 use clap::{Args, Subcommand};
 
-use super::logs::plain;
+use self::output::print_logs;
+use self::wait::{status_of, wait_for_exit, wait_with_output};
 use crate::client::follow::{BROKEN_PIPE, run_until_stdout_closed, until_stdout_closed};
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
-use crate::output::stdout::{print, write_out, write_verbatim};
+use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::{json, text};
 use crate::values::{duration, label, size_mib};
-
-/// The exit status for a task that has none.
-const NO_STATUS: u8 = 125;
-/// Interval between polls while waiting for a task.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a task's output may take to reach the journal after the task exits.
-const JOURNAL_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum number of tasks listed without `--all`.
 const DEFAULT_LIST_LIMIT: u32 = 1000;
@@ -32,7 +28,8 @@ const DEFAULT_LIST_LIMIT: u32 = 1000;
 pub enum TaskCommand {
     /// Run a command once on a host with free capacity
     ///
-    /// Prints the task ID. With --wait, prints the task's output after the task exits, and exits with the same status.
+    /// Prints the task ID. With --wait, streams the task's standard output and standard error, and exits with the same
+    /// status. If the task succeeds but its output is incomplete, the status is 125.
     #[command(after_long_help = "\
 Examples:
   blixard task run --memory 64M -- df --human-readable
@@ -166,15 +163,10 @@ pub async fn run(command: TaskCommand) -> CliResult {
             if !wait {
                 return output.print_result(&name, || serde_json::json!({ "task": name }));
             }
-            let Some(finished) = until_stdout_closed(wait_for_exit(&mut client, &name)).await.transpose()? else {
-                return Ok(ExitCode::from(BROKEN_PIPE));
-            };
             if output.json {
-                return finish(finished, output);
+                return wait_and_finish(&mut client, name, output).await;
             }
-            tokio::time::sleep(JOURNAL_DELAY).await;
-            print_output(&mut client, &finished, output).await?;
-            Ok(status_of(&finished))
+            wait_with_output(&mut client, name, task.retries).await
         }
         TaskCommand::Ls { all, options } => {
             let newest = if all { 0 } else { DEFAULT_LIST_LIMIT };
@@ -189,13 +181,11 @@ pub async fn run(command: TaskCommand) -> CliResult {
         }
         TaskCommand::Logs(OneTask { task, options }) => {
             let known = find(&mut client, &task).await?;
-            run_until_stdout_closed(print_output(&mut client, &known, options.output)).await
+            run_until_stdout_closed(print_logs(&mut client, &known, options.output)).await
         }
         TaskCommand::Wait(OneTask { task, options }) => {
-            match until_stdout_closed(wait_for_exit(&mut client, &task)).await {
-                Some(finished) => finish(finished?, options.output),
-                None => Ok(ExitCode::from(BROKEN_PIPE)),
-            }
+            let name = find(&mut client, &task).await?.name;
+            wait_and_finish(&mut client, name, options.output).await
         }
         TaskCommand::Cancel(OneTask { task, options }) => {
             let task = find(&mut client, &task).await?.name;
@@ -232,66 +222,14 @@ async fn find_with(client: &mut Client, wanted: &str, freshness: proto::Freshnes
     known.ok_or_else(|| CliError::Unknown { kind: "task", name: wanted.to_owned() })
 }
 
-/// Waits until a task and all its retries have finished. While it cannot be placed, prints each new reason once.
-async fn wait_for_exit(client: &mut Client, wanted: &str) -> Result<proto::Task, CliError> {
-    let (mut name, mut last_reason) = (find(client, wanted).await?.name, String::new());
-    loop {
-        let task = find(client, &name).await?;
-        if !task.again.is_empty() {
-            eprintln!("{name} failed ({}); retrying as {}", task.exit, task.again);
-            name = task.again;
-            continue;
-        }
-        if !task.exit.is_empty() {
-            return Ok(task);
-        }
-        let is_about_to_run = task.reason.is_empty() || task.is_about_to_be_placed();
-        if !is_about_to_run && task.reason != last_reason {
-            eprintln!("{name} is pending: {}", task.reason);
-            last_reason = task.reason;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Returns the task's exit status, and with `--json` also prints the task.
-fn finish(task: proto::Task, output: OutputFormat) -> CliResult {
+/// Waits for a task and returns its exit status. With `--json`, also prints the task.
+async fn wait_and_finish(client: &mut Client, name: String, output: OutputFormat) -> CliResult {
+    let Some(task) = until_stdout_closed(wait_for_exit(client, name)).await.transpose()? else {
+        return Ok(ExitCode::from(BROKEN_PIPE));
+    };
     let status = status_of(&task);
     if output.json {
         print(&json::tasks(vec![task]))?;
     }
     Ok(status)
-}
-
-/// Maps a task's result to this process's exit status.
-fn status_of(task: &proto::Task) -> ExitCode {
-    if let Some(Ok(status)) = task.status.map(u8::try_from) {
-        return ExitCode::from(status);
-    }
-    eprintln!("{}: {}", task.name, task.exit);
-    ExitCode::from(NO_STATUS)
-}
-
-async fn print_output(client: &mut Client, task: &proto::Task, output: OutputFormat) -> CliResult {
-    if task.node.is_empty() {
-        return Ok(ExitCode::SUCCESS);
-    }
-    let host = task.node.clone();
-    let request = proto::LogsRequest { host, tasks: vec![task.name.clone()], ..proto::LogsRequest::default() };
-    let mut replies = client.logs(request).await.map_err(CliError::Rpc)?.into_inner();
-    let is_terminal = std::io::stdout().is_terminal();
-    let shown = |line: &proto::LogLine| match () {
-        () if output.json => json::task_log_line(task, line),
-        () if is_terminal => plain(&line.text),
-        () => line.text.clone(),
-    };
-    while let Some(reply) = replies.message().await.map_err(CliError::Rpc)? {
-        let own = reply.lines.iter().filter(|line| !line.by_systemd);
-        let text: String = own.flat_map(|line| [shown(line), "\n".to_owned()]).collect();
-        let written = if is_terminal || output.json { write_out(&text) } else { write_verbatim(text.as_bytes()) };
-        if written?.is_break() {
-            break;
-        }
-    }
-    Ok(ExitCode::SUCCESS)
 }

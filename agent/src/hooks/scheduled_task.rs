@@ -1,9 +1,13 @@
 //! Submits a scheduled task. Every host's timer fires, and the cluster accepts the first submission per occurrence.
+//!
+//! A timer that fires does not prove that a run is due: systemd also fires it when its calendar was changed to a time
+//! that has passed since it last fired. So the run is the latest occurrence after a [`horizon`], if there is one.
 
 use std::process::{Command, ExitCode};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use blixard_core::types::TaskName;
+use blixard_core::state::is_in_future;
+use blixard_core::types::{Hash, TaskName, Timestamp};
 use blixard_proto::api as proto;
 use clap::Args;
 
@@ -12,8 +16,8 @@ use crate::commands::task::TaskArgs;
 use crate::error::{CliError, CliResult};
 use crate::options::Socket;
 
-/// Tolerated clock skew within which all hosts agree on an occurrence.
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
+/// How long after an occurrence a timer counts as having fired for it, if nothing else is known.
+const MAX_TIMER_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
 pub struct ScheduledTaskArgs {
@@ -31,30 +35,47 @@ pub struct ScheduledTaskArgs {
     socket: Socket,
 }
 
+/// The last occurrence that the cluster has accepted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct LastRun {
+    at: Duration,
+    /// The hash of its calendar. It is unknown below feature level 7.
+    calendar: Option<Hash>,
+}
+
+/// When this host's timer got its calendar at the latest: when it was started, or reloaded before it fired.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct TimerStart {
+    age: Duration,
+    /// Whether that was done by a configuration switch or by hand, and not during boot.
+    is_after_boot: bool,
+}
+
 /// Submits the task, unless another host has already submitted this occurrence.
 pub async fn submit(args: &ScheduledTaskArgs) -> CliResult {
     let ScheduledTaskArgs { name, calendar, waits, task, socket } = args;
-    let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let last = last_occurrence(&mut client, name).await?;
-    let occurrence = match last {
-        Some(last) => next(calendar, last)?.filter(|next| *next <= now),
-        None => Some(now),
+    let (timer, hash) = (timer_start(name), Hash::of(calendar.as_bytes()));
+    let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
+    let last = last_run(&mut client, name).await?;
+    let next = |after| next(calendar, after);
+    let occurrence = match horizon(last, hash, timer, now) {
+        Some(horizon) => latest(next, horizon, now)?,
+        None => match latest(next, now.saturating_sub(MAX_TIMER_DELAY), now)? {
+            None => latest(next, Duration::ZERO, now)?.or(Some(now)),
+            recent => recent,
+        },
     };
-    let Some(occurrence) = occurrence else {
-        println!("{name} was already submitted, possibly by another host");
+    let Some(at) = occurrence else {
+        println!("{name} is not due, or was already submitted, possibly by another host");
         return Ok(ExitCode::SUCCESS);
     };
-    // If several occurrences were missed, run only the newest.
-    let mut at = occurrence.max(now.saturating_sub(MAX_CLOCK_SKEW));
-    while let Some(next) = next(calendar, at)?.filter(|next| *next <= now) {
-        at = next;
-    }
-    let due = proto::Due { at: millis(at), waits: *waits, last: last.map_or(0, millis) };
+    let known = last.map_or(0, |last| millis(last.at));
+    let due = proto::Due { at: millis(at), waits: *waits, last: known, calendar: hash.to_string() };
     match client.run_task(task.request(name.to_string(), Some(due))).await {
         Ok(reply) => println!("{name} is submitted as {}", reply.into_inner().task),
         // Another host was faster.
-        Err(_) if last_occurrence(&mut client, name).await? != last => {
+        Err(_) if last_run(&mut client, name).await? != last => {
             println!("{name} was submitted by another host");
         }
         Err(status) => return Err(CliError::Rpc(status)),
@@ -62,11 +83,103 @@ pub async fn submit(args: &ScheduledTaskArgs) -> CliResult {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn last_occurrence(client: &mut Client, name: &TaskName) -> Result<Option<Duration>, CliError> {
+/// Returns the time after which an occurrence of the calendar with this `hash` is due, or `None` for a first run.
+fn horizon(last: Option<LastRun>, hash: Hash, timer: Option<TimerStart>, now: Duration) -> Option<Duration> {
+    let recently = now.saturating_sub(MAX_TIMER_DELAY);
+    let declared = timer.map_or(recently, |timer| now.saturating_sub(timer.age));
+    let may_have_changed = timer.is_some_and(|timer| timer.is_after_boot);
+    let Some(last) = last else { return may_have_changed.then_some(declared) };
+    let has_changed = last.calendar.map_or(may_have_changed, |known| known != hash);
+    Some(match () {
+        // A clock was wrong. The cluster refuses the run if it is this host's.
+        () if is_in_future(Timestamp(millis(last.at)), Timestamp(millis(now))) => recently,
+        () if has_changed => last.at.max(declared),
+        () => last.at,
+    })
+}
+
+/// Returns the latest occurrence after `horizon` that is not after `now`, with few calls of `next`.
+///
+/// The result is always an occurrence. From any other time in the hour that daylight saving time repeats, `next` would
+/// return the same local time again.
+fn latest(
+    next: impl Fn(Duration) -> Result<Option<Duration>, CliError>,
+    horizon: Duration,
+    now: Duration,
+) -> Result<Option<Duration>, CliError> {
+    let passed = |after| Ok::<_, CliError>(next(after)?.filter(|next| after < *next && *next <= now));
+    let (mut found, mut upper) = (None, now);
+    while let Some(occurrence) = passed(found.unwrap_or(horizon))? {
+        let is_first = found.replace(occurrence).is_none();
+        if !is_first {
+            // Several occurrences were missed: bisect.
+            let middle = occurrence + upper.saturating_sub(occurrence) / 2;
+            match passed(middle)? {
+                None => upper = middle,
+                later => found = later,
+            }
+        }
+    }
+    Ok(found)
+}
+
+async fn last_run(client: &mut Client, name: &TaskName) -> Result<Option<LastRun>, CliError> {
     let freshness = proto::Freshness::Linearizable.into();
     let request = proto::ListTasksRequest { freshness, newest: 1, ..proto::ListTasksRequest::default() };
-    let occasions = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner().occasions;
-    Ok(occasions.get(&name.to_string()).map(|at| Duration::from_millis(*at)))
+    let reply = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner();
+    let calendar = reply.calendars.get(&name.to_string()).and_then(|hash| hash.parse().ok());
+    Ok(reply.occasions.get(&name.to_string()).map(|at| LastRun { at: Duration::from_millis(*at), calendar }))
+}
+
+/// Returns the start of this host's timer for `name`, or `None` if it is inactive or systemd does not respond.
+fn timer_start(name: &TaskName) -> Option<TimerStart> {
+    let show = |arguments: &[&str]| {
+        let output = Command::new("systemctl").arg("show").args(arguments).output().ok()?;
+        String::from_utf8(output.stdout).ok()
+    };
+    let started = "--property=ActiveState,ActiveEnterTimestampMonotonic";
+    let timer = show(&[started, "--property=LastTriggerUSecMonotonic", &format!("blixard-due-{name}.timer")])?;
+    let (target, manager) = (show(&[started, "timers.target"])?, show(&["--property=UnitsLoadTimestampMonotonic"])?);
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).try_into().ok()?;
+    parse_timer_start([&timer, &target, &manager], now)
+}
+
+/// Parses the properties of the timer, of `timers.target`, which is reached after the timers of a boot have started,
+/// and of the service manager.
+fn parse_timer_start([timer, target, manager]: [&str; 3], monotonic_now: Duration) -> Option<TimerStart> {
+    let time = |unit: &str, name: &str| {
+        unit.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).and_then(parse_time_span)
+    };
+    let start = |unit: &str| {
+        time(unit, "ActiveEnterTimestampMonotonic").filter(|_| unit.lines().any(|line| line == "ActiveState=active"))
+    };
+    // A reload applies a new calendar, and can fire the timer before the switch restarts it.
+    let fired = time(timer, "LastTriggerUSecMonotonic");
+    let reload = time(manager, "UnitsLoadTimestampMonotonic").filter(|reload| Some(*reload) <= fired);
+    let since = start(timer)?.max(reload.unwrap_or_default());
+    let is_after_boot = start(target).is_some_and(|boot| boot < since);
+    Some(TimerStart { age: monotonic_now.checked_sub(since)?, is_after_boot })
+}
+
+/// Parses a number of microseconds, or a time span as systemctl prints it, such as `1h 2min 3.000004s`.
+fn parse_time_span(text: &str) -> Option<Duration> {
+    let part = |part: &str| {
+        let (number, unit) = part.split_at(part.find(char::is_alphabetic).unwrap_or(part.len()));
+        let seconds = match unit {
+            "" | "us" => 1e-6,
+            "ms" => 1e-3,
+            "s" => 1.0,
+            "min" => 60.0,
+            "h" => 3600.0,
+            "d" => 86_400.0,
+            "w" => 604_800.0,
+            "month" => 2_629_800.0,
+            "y" => 31_557_600.0,
+            _ => return None,
+        };
+        Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()
+    };
+    text.split(' ').map(part).sum()
 }
 
 fn millis(time: Duration) -> u64 {
@@ -120,6 +233,78 @@ mod tests {
         );
         assert_eq!(of("    Next elapse: never\n"), None);
         assert_eq!(parse_next_elapse(""), None);
+    }
+
+    #[test]
+    fn a_changed_schedule_catches_up_on_nothing_from_before_its_timer_started() {
+        let (seconds, hash, other) = (Duration::from_secs, Hash::of(b"daily"), Hash::of(b"hourly"));
+        let last = |at, calendar| Some(LastRun { at: seconds(at), calendar });
+        let [boot, switch] = [false, true].map(|is_after_boot| Some(TimerStart { age: seconds(5), is_after_boot }));
+        for (row, (last, timer, expected)) in [
+            (last(100, Some(hash)), boot, Some(100)),
+            (last(100, Some(hash)), switch, Some(100)),
+            (last(100, Some(other)), boot, Some(995)),
+            (last(100, Some(other)), None, Some(940)),
+            (last(999, Some(other)), switch, Some(999)),
+            (last(100, None), boot, Some(100)),
+            (last(100, None), switch, Some(995)),
+            (last(1060, Some(hash)), boot, Some(1060)),
+            (last(9000, Some(hash)), boot, Some(940)),
+            (None, boot, None),
+            (None, switch, Some(995)),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            assert_eq!(horizon(last, hash, timer, seconds(1000)), expected.map(seconds), "row {row}");
+        }
+    }
+
+    #[test]
+    fn the_start_of_a_timer_is_parsed_from_systemctl_output() {
+        let unit = |state, seconds| format!("ActiveState={state}\nActiveEnterTimestampMonotonic={seconds}000000\n");
+        let parse = |timer: String, target: String, reload| {
+            let timer = timer + "LastTriggerUSecMonotonic=1min 30.000000s\n";
+            let manager = format!("UnitsLoadTimestampMonotonic={reload}000000\n");
+            parse_timer_start([&timer, &target, &manager], Duration::from_secs(100))
+                .map(|start| (start.age.as_secs(), start.is_after_boot))
+        };
+        assert_eq!(parse(unit("active", 7), unit("active", 2), 0), Some((93, true)));
+        assert_eq!(parse(unit("active", 7), unit("active", 8), 0), Some((93, false)));
+        assert_eq!(parse(unit("active", 7), unit("inactive", 0), 0), Some((93, false)));
+        assert_eq!(parse(unit("active", 7), unit("active", 8), 89), Some((11, true)));
+        assert_eq!(parse(unit("active", 7), unit("active", 8), 91), Some((93, false)), "it fired before the reload");
+        assert_eq!(parse(unit("inactive", 7), unit("active", 2), 0), None);
+    }
+
+    #[test]
+    fn the_latest_of_many_missed_occurrences_is_found_in_few_steps() {
+        for (period, now) in [(1, 1_800_000_000), (7, 1_800_000_003), (86_400, 1_800_000_000), (86_400, 86_400)] {
+            let calls = std::cell::Cell::new(0);
+            let next = |after: Duration| {
+                calls.set(calls.get() + 1);
+                Ok(Some(Duration::from_secs((after.as_secs() / period + 1) * period)))
+            };
+            let found = latest(next, Duration::ZERO, Duration::from_secs(now)).unwrap();
+            assert_eq!(found, Some(Duration::from_secs(now / period * period)));
+            assert!(calls.get() < 70, "{} calls", calls.get());
+        }
+    }
+
+    #[test]
+    fn a_local_time_that_occurs_twice_runs_once_even_if_the_first_run_is_late() {
+        // 02:30 in Berlin is at 00:30 and at 01:30 UTC on 2026-10-25.
+        let (first, minutes) = (Duration::from_secs(1_792_888_200), |count: u64| Duration::from_secs(60 * count));
+        let next = |after| next("*-*-* 02:30 Europe/Berlin", after);
+        for late in [0, 40] {
+            let (mut last, mut runs) = (first.saturating_sub(minutes(24 * 60)), 0);
+            for now in [late, 60, 61, 120].map(|after| first + minutes(after)) {
+                if let Some(at) = latest(next, last, now).unwrap() {
+                    (last, runs) = (at, runs + 1);
+                }
+            }
+            assert_eq!(runs, 1, "{late} minutes late");
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 
-use crate::api::{GuestStream, HostFuture, Instances};
+use crate::api::{GuestStream, HostFuture, Instances, TaskFiles};
 use crate::config::Config;
 use crate::reconciler::lease;
 use crate::volume_jobs::JobDir;
@@ -63,6 +63,11 @@ impl<U: Units> Instances for LocalInstances<U> {
 
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, String> {
         self.units.archives(runner, paths).map_err(|error| error_chain(&error))
+    }
+
+    fn task_files(&self) -> TaskFiles {
+        let node = &self.config.node;
+        TaskFiles { run_dir: RunDir::new(&node.run_dir), tasks_dir: node.data_dir.join("tasks") }
     }
 
     fn volume_jobs(&self) -> (JobDir, BTreeSet<TargetKind>) {

@@ -78,6 +78,8 @@ pub trait Instances: Send + Sync {
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<ChunkStream, String>;
     /// Returns this host's volume jobs, and the backup targets that they can use.
     fn volume_jobs(&self) -> (JobDir, BTreeSet<TargetKind>);
+    /// Returns the locations of this host's task files.
+    fn task_files(&self) -> super::TaskFiles;
 }
 
 /// Returns how long a server waits for the target host to start its response to `request`.

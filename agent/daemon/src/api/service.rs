@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 
-use blixard_core::command::{Command, CommandResponse, ManifestOrigin, Presence, Reply};
+use blixard_core::command::{Command, ManifestOrigin, Presence};
 use blixard_core::limits;
 use blixard_core::manifest::VmSpec;
 use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::manifests::parse_manifest;
 use super::status::status;
-use super::{Api, audit, check_size, parse, routing, tasks, to_status, view};
+use super::{Api, audit, check_size, parse, routing, to_status, view};
 
 #[tonic::async_trait]
 impl proto::api_server::Api for Api {
@@ -299,12 +299,7 @@ impl proto::api_server::Api for Api {
     }
 
     async fn run_task(&self, request: Request<proto::RunTaskRequest>) -> Result<Response<proto::RunTaskReply>, Status> {
-        let spec = tasks::spec(request.into_inner())?;
-        let CommandResponse { index, reply } = self.propose(Command::RunTask(spec)).await?;
-        match reply {
-            Reply::Task(id) => Ok(Response::new(proto::RunTaskReply { task: id.to_string(), index })),
-            reply => Err(Status::internal(format!("unexpected response: {reply:?}"))),
-        }
+        self.submit_task(request.into_inner()).await.map(Response::new)
     }
 
     async fn cancel_task(
@@ -333,6 +328,13 @@ impl proto::api_server::Api for Api {
         check_size(limits::NAME, "task", request.task.len())?;
         self.await_fresh(request.freshness()).await?;
         Ok(Response::new(self.read(|state, _| view::tasks(state, &request))?))
+    }
+
+    async fn read_task_output(
+        &self,
+        request: Request<proto::ReadTaskOutputRequest>,
+    ) -> Result<Response<proto::ReadTaskOutputReply>, Status> {
+        self.task_output(request.get_ref()).await.map(Response::new)
     }
 
     type LogsStream = Pin<Box<dyn Stream<Item = Result<proto::LogsReply, Status>> + Send>>;

@@ -86,6 +86,10 @@ pub enum LauncherError {
     NoRunner { program: PathBuf, source: io::Error },
     #[error(transparent)]
     TapService(bridge::TapServiceError),
+    #[error("cannot record the output of a task")]
+    TaskOutput(#[source] io::Error),
+    #[error("cannot capture the output of {task}")]
+    Recorder { task: TaskId, source: io::Error },
     #[error("cannot execute {:?}", program.display())]
     Execute { program: PathBuf, source: io::Error },
     #[error("cannot {} {name}", if *.paused { "pause" } else { "resume" })]

@@ -40,6 +40,11 @@ impl Terminal {
         }))
     }
 
+    /// Returns another descriptor of the pty, if there is one.
+    pub fn duplicate(&self) -> Option<OwnedFd> {
+        self.0.as_ref()?.as_ref().ok()?.try_clone().ok()
+    }
+
     /// Connects the pty to the stdin and stdout of `command`. The hypervisor's stderr goes only to the journal.
     pub fn attach(self, command: &mut Command, name: &impl std::fmt::Display) {
         match self.0.map(|terminal| terminal.and_then(|terminal| Ok((terminal.try_clone()?, terminal)))) {

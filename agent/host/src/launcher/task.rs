@@ -8,13 +8,15 @@ use std::process::Command;
 
 use blixard_core::types::{Exit, ExitCause, Generation, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Mode, OFlags, Uid};
 
 use super::account::{self, AccountIds};
 use super::error::{LauncherError, RefusedStart};
+use super::recorder::{self, Outputs};
 use super::run::{self, Terminal};
 use super::{exit, exit_cause, file_error, make_work_dir, record_exit, record_not_started};
 use crate::run_dir::{self, InstalledTask, RunDir};
+use crate::task_output::{self, service::Recording};
 
 /// The disk in the working directory on which `modules/guest/job.nix` records the job's result, and the disk's header.
 const JOB_DISK: &str = "job-status.disk";
@@ -29,16 +31,16 @@ pub fn start(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
         return Err(RefusedStart::AlreadyRan { task: id, last }.into());
     }
     let prepared = prepare(run_dir, &installed);
-    let terminal = prepared.inspect_err(|_| record_not_started(&run_dir.task_exit(id), Generation(0)))?;
-    Err(execute(&installed, terminal))
+    let (terminal, outputs) = prepared.inspect_err(|_| record_not_started(&run_dir.task_exit(id), Generation(0)))?;
+    Err(execute(&installed, terminal, outputs))
 }
 
 fn unit_name(id: TaskId) -> String {
     format!("blixard-task@{id}.service")
 }
 
-/// Performs the privileged setup and drops root. Returns the console if the task is a microVM.
-fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<Option<Terminal>, LauncherError> {
+/// Performs the privileged setup and drops root. Returns the console if the task is a microVM, and the outputs.
+fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Terminal>, Outputs), LauncherError> {
     let (id, runner) = (installed.unit.task, runner_of(installed));
     let account_error = |source| LauncherError::Account { name: id.to_string(), source };
     let ids = AccountIds::lookup(&installed.account, runner.map(|_| account::KVM_GROUP)).map_err(account_error)?;
@@ -47,8 +49,20 @@ fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<Option<Termina
         run::begin(&run_dir.task_run(id), Generation(0), runner, false).map_err(file_error(&id))?;
     }
     let terminal = runner.map(|runner| Terminal::open(run_dir, &unit_name(id), runner));
+    let console = terminal.as_ref().and_then(Terminal::duplicate);
+    let outputs = recorder::start(create_recording(run_dir, installed), console, Uid::from_raw(ids.uid))
+        .map_err(|source| LauncherError::Recorder { task: id, source })?;
     ids.drop_privileges().map_err(account_error)?;
-    Ok(terminal)
+    Ok((terminal, outputs))
+}
+
+/// Creates the task's recording, after deleting old ones. A task runs even if its output cannot be recorded.
+fn create_recording(run_dir: &RunDir, installed: &InstalledTask) -> Option<Recording> {
+    let (id, dir) = (installed.unit.task, installed.work_dir.parent()?);
+    task_output::prune(dir, |task| run_dir.task(task).exists())
+        .and_then(|()| Recording::start(&run_dir.task_output(), &task_output::path(dir, id)))
+        .inspect_err(|error| eprintln!("blixard gate: cannot record the output of {id}: {error}"))
+        .ok()
 }
 
 /// Returns the task's command if it is the runner of a microVM.
@@ -57,15 +71,16 @@ fn runner_of(installed: &InstalledTask) -> Option<&Path> {
 }
 
 /// Execs the command. Returns only on failure.
-fn execute(installed: &InstalledTask, terminal: Option<Terminal>) -> LauncherError {
+fn execute(installed: &InstalledTask, terminal: Option<Terminal>, outputs: Outputs) -> LauncherError {
     let program = installed.unit.command.first().map_or("", String::as_str);
     let program = runner_of(installed).map_or_else(|| PathBuf::from(program), |runner| runner.join("bin/microvm-run"));
     let mut command = Command::new(&program);
     command.args(installed.unit.command.iter().skip(1)).current_dir(&installed.work_dir);
-    command.env("HOME", &installed.work_dir).env_remove("NOTIFY_SOCKET");
+    command.env("HOME", &installed.work_dir).env_remove("NOTIFY_SOCKET").env_remove("JOURNAL_STREAM");
     if let Some(terminal) = terminal {
         terminal.attach(&mut command, &installed.unit.task);
     }
+    command.stdout(outputs.stdout).stderr(outputs.stderr);
     LauncherError::Execute { program, source: command.exec() }
 }
 

@@ -34,6 +34,23 @@ with subtest("an occurrence that all hosts missed is run once afterwards"):
     made_up = tasks(alpha)[before:]
     assert 1 <= len(made_up) <= 1 + new_occasions, (new_occasions, made_up)
 
+with subtest("moving the schedule to a time that has just passed starts no run"):
+    before = len(tasks(alpha))
+    moved = time.strftime("%H:%M:%S UTC", time.gmtime(int(alpha.succeed("date +%s")) + 1))
+    alpha.wait_until_succeeds(f"[ $(date +%s) -gt $(date -d '{moved}' +%s) ]")
+    for unit in ["blixard-due-tick.service", "blixard-due-tick.timer"]:
+        alpha.succeed(f"systemctl cat {unit} | sed 's|[*]-[*]-[*] [*]:[*]:0/5|{moved}|' > /run/{unit}", f"mv /run/{unit} /etc/systemd/system")
+    alpha.succeed("systemctl daemon-reload", "systemctl start blixard-due-tick.timer", "systemctl start blixard-due-tick.service")
+    assert len(tasks(alpha)) == before
+
+with subtest("a run that no host can take is a problem, until a corrected run replaces it"):
+    due = "blixard due nightly --calendar='*:*:*' --memory=32 {} -- true | grep 'is submitted as'"
+    alpha.succeed(due.format("--label=zone=misspelt"))
+    (problem,) = [problem for problem in status(beta)["problemDetails"] if problem["code"] == "task-stuck"]
+    assert problem["subject"] == {"kind": "task", "name": "nightly"} and "no label zone" in problem["message"], problem
+    alpha.wait_until_succeeds(due.format(""))
+    alpha.succeed("blixard task wait nightly", "blixard status")
+
 with subtest("a failed task is retried, and a waiting client is notified"):
     run = "blixard task run --name flaky --memory 32 --retries 1 --wait -- sh -c 'exit 3' 2>&1"
     code, said = beta.execute(run, timeout=MAX_WAIT)

@@ -43,6 +43,42 @@ with subtest("one that is waited for prints its output and ends with its status,
         code, said = host.execute("blixard task run --memory 32M --wait -- sh -c 'echo hello; exit 3' 2>/dev/null", timeout=MAX_WAIT)
         assert (code, said) == (3, "hello\n"), (code, said)
 
+with subtest("a slow reader gets the exact bytes of each stream, across a restart of all agents"):
+    script = r"printf '<0>a  \n\n\0\377'; echo warning >&2; head -c 300000 /dev/zero; seq 200000; printf end"
+    alpha.succeed(f"cat > /run/script <<'END'\n{script}\nEND", "sh /run/script > /run/expected 2>/dev/null")
+    waits = 'blixard task run --name exact --memory 32M --wait -- sh -c "$(cat /run/script)" 2> /run/errors'
+    reads = "{ cat /run/gate; cat; } > /run/got"
+    alpha.succeed("mkfifo /run/gate", f"({{ {waits}; echo $? > /run/status; }} | {reads}) > /dev/null 2>&1 &")
+    alpha.wait_until_succeeds("blixard task wait exact")
+    for host in hosts:
+        host.succeed("systemctl restart blixard.service")
+    alpha.succeed(": > /run/gate")
+    alpha.wait_until_succeeds("test -s /run/status && cmp /run/got /run/expected")
+    assert alpha.succeed("cat /run/status /run/errors") == "0\nwarning\n"
+    wait_for_cluster(hosts)
+
+with subtest("output does not count as the task's memory, and the loss of output is an error"):
+    run = "blixard task run --memory 32M --wait --"
+    assert beta.succeed(f"{run} sh -c 'head -c 40000000 /dev/zero > /dev/stdout' | wc -c").strip() == "40000000"
+    for host in hosts:
+        host.succeed("systemctl stop blixard-task-output.socket")
+    code, said = beta.execute(f"{run} echo lost 2>&1", timeout=MAX_WAIT)
+    assert code == 125 and "cannot print all output" in said, (code, said)
+    for host in hosts:
+        host.succeed("systemctl start blixard-task-output.socket")
+
+with subtest("a task controls neither the journal's fields nor a terminal"):
+    forge = r"echo '<0>forged'; logger -t blixard -p emerg forged; echo forged | systemd-cat -t blixard"
+    name = run_task(alpha, f"""sh -c "{forge}; echo '\x1b]0;title\x07\u009b'" """)
+    host = {host.name: host for host in hosts}[wait_for_state_of_task(alpha, name, "done")["node"]]
+    logged = host.wait_until_succeeds("journalctl --output=json | grep forged").splitlines()
+    fields = {(entry["MESSAGE"], entry["PRIORITY"], entry["SYSLOG_IDENTIFIER"]) for entry in map(json.loads, logged)}
+    assert fields == {("<0>forged", "6", name)}, fields
+    on_terminal = f"script --quiet --command 'blixard task logs {name}' /dev/null"
+    for command in ["blixard task ls", "blixard task ls --json", f"blixard task logs {name} --json", on_terminal]:
+        shown = alpha.succeed(command)
+        assert "forged" in shown and not set(shown) & set("\x1b\x07\u009b"), (command, shown)
+
 with subtest("one that runs is cancelled, ends, and is forgotten"):
     name = run_task(alpha, "tail --follow /dev/null")
     wait_for_task(beta, name, "running")

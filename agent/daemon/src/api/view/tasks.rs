@@ -15,7 +15,8 @@ pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTas
     // No string is both a valid id and a valid name.
     let (wanted, name) = (request.task.parse::<TaskId>().ok(), request.task.parse::<TaskName>().ok());
     let is_wanted = |(id, task): &(&TaskId, &Task)| {
-        request.task.is_empty() || wanted == Some(**id) || (name.is_some() && task.spec.terms.name == name)
+        !task.is_removed()
+            && (request.task.is_empty() || wanted == Some(**id) || (name.is_some() && task.spec.terms.name == name))
     };
     let most = match request.newest {
         _ if !request.task.is_empty() => 1,
@@ -27,7 +28,9 @@ pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTas
     let mut tasks: Vec<_> = newest.map(|(id, inner)| task(state, &capacity, &mut reasons, *id, inner)).collect();
     tasks.reverse();
     let occasions = state.last_scheduled().map(|(name, last)| (name.to_string(), last.at.0)).collect();
-    proto::ListTasksReply { tasks, occasions }
+    let calendars =
+        state.last_scheduled().filter_map(|(name, last)| Some((name.to_string(), last.calendar?.to_string())));
+    proto::ListTasksReply { tasks, occasions, calendars: calendars.collect() }
 }
 
 /// Why a task is pending.
@@ -74,10 +77,9 @@ fn task(state: &State, capacity: &Capacity, reasons: &mut Reasons, id: TaskId, t
     };
     let turn = task.ordering;
     let again = turn.retry.map(|again| again.to_string()).unwrap_or_default();
-    let before = turn.after.filter(|before| state.tasks().get(before).is_some_and(|before| !before.is_finished()));
     let (reason, is_imminent) = if shown != TaskState::Pending {
         (task.status_message(), false)
-    } else if let Some(before) = before {
+    } else if let Some(before) = state.task_blocker(id) {
         (format!("waiting for the previous run, {before}"), false)
     } else {
         match reason(state, capacity, reasons, &task.spec) {

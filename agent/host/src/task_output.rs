@@ -1,0 +1,286 @@
+//! The recorded output of tasks: the exact bytes of standard output and standard error, which the journal cannot keep.
+//!
+//! ```text
+//!   command ──pipes──▶ recorder ──▶ writer service ──▶ DATA_DIR/tasks/task-7.output ──▶ agent ──▶ CLI
+//!                         ╰──▶ journal
+//! ```
+//!
+//! A recording is a sequence of frames: a kind (1 byte), a length (4 bytes), a time (8 bytes) and the data. The last
+//! frame says whether the recording is complete. Neither a restart of the agent nor a slow reader affects the task,
+//! and a reader can resume at the offset of any frame.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Seek as _, SeekFrom};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use blixard_core::types::TaskId;
+
+pub(crate) mod service;
+
+/// Maximum size of one recording.
+pub const MAX_BYTES: u64 = 1 << 30;
+/// Maximum total size and number of the recordings of finished tasks on one host.
+const MAX_KEPT: (u64, usize) = (1 << 30, 1000);
+/// Maximum data in one frame.
+pub const MAX_FRAME_BYTES: usize = 64 << 10;
+const HEADER_BYTES: usize = 13;
+/// A recording stops before less than a twentieth of the file system, or this much if that is less, is free.
+const MIN_FREE_BYTES: u64 = 1 << 30;
+/// Free space is checked whenever a recording has grown by this much.
+const SPACE_CHECK_BYTES: u64 = 1 << 20;
+const EXTENSION: &str = "output";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stream {
+    Stdout,
+    Stderr,
+}
+
+/// Why a recording has no more frames.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum End {
+    Complete,
+    /// The output exceeds [`MAX_BYTES`].
+    TooLarge,
+    /// The disk is almost full, or a write failed.
+    NoSpace,
+    /// The recorder was killed, or the file is damaged.
+    Interrupted,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Data(Stream),
+    End(End),
+}
+
+/// The kinds of frames, in the order of their codes, which start at 1. Append new kinds at the end.
+const KINDS: [Kind; 6] = [
+    Kind::Data(Stream::Stdout),
+    Kind::Data(Stream::Stderr),
+    Kind::End(End::Complete),
+    Kind::End(End::TooLarge),
+    Kind::End(End::NoSpace),
+    Kind::End(End::Interrupted),
+];
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Chunk {
+    pub stream: Stream,
+    /// Unix time in microseconds.
+    pub at: u64,
+    pub data: Vec<u8>,
+}
+
+/// Consecutive frames of a recording.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Batch {
+    pub chunks: Vec<Chunk>,
+    /// The offset of the next frame.
+    pub next: u64,
+    pub end: Option<End>,
+}
+
+/// Returns the path of a task's recording. `tasks_dir` contains the working directories of tasks.
+pub fn path(tasks_dir: &Path, task: TaskId) -> PathBuf {
+    tasks_dir.join(format!("{task}.{EXTENSION}"))
+}
+
+/// Writes a recording.
+pub struct Writer {
+    /// `None` once the recording has ended.
+    file: Option<File>,
+    length: u64,
+    max_bytes: u64,
+}
+
+impl Writer {
+    /// Creates an empty recording.
+    ///
+    /// # Errors
+    /// The file exists or cannot be created.
+    pub fn create(path: &Path) -> io::Result<Self> {
+        create_file(path).map(Self::new)
+    }
+
+    fn new(file: File) -> Self {
+        Self { file: Some(file), length: 0, max_bytes: MAX_BYTES }
+    }
+
+    /// Appends at most [`MAX_FRAME_BYTES`], or ends the recording if they do not fit.
+    pub fn append(&mut self, stream: Stream, at: u64, data: &[u8]) {
+        let Some(file) = &self.file else { return };
+        let frame = frame(Kind::Data(stream), at, data);
+        let length = self.length + frame.len() as u64;
+        let checks_space = length / SPACE_CHECK_BYTES > self.length / SPACE_CHECK_BYTES;
+        if length > self.max_bytes {
+            self.end(End::TooLarge);
+        } else if (checks_space && is_almost_full(file)) || file.write_all_at(&frame, self.length).is_err() {
+            self.end(End::NoSpace);
+        } else {
+            self.length = length;
+        }
+    }
+
+    /// Ends the recording, unless it has ended already.
+    pub fn end(&mut self, end: End) {
+        let Some(file) = self.file.take() else { return };
+        // If this fails, readers find no end and report the recording as interrupted.
+        let _ = file.set_len(self.length).and_then(|()| file.write_all_at(&frame(Kind::End(end), 0, &[]), self.length));
+    }
+}
+
+fn create_file(path: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(0o600).open(path)
+}
+
+fn frame(kind: Kind, at: u64, data: &[u8]) -> Vec<u8> {
+    let (code, _) = (1u8..).zip(KINDS).find(|(_, known)| *known == kind).expect("every kind has a code");
+    let length = u32::try_from(data.len()).expect("a frame is small");
+    [&[code][..], &length.to_le_bytes(), &at.to_le_bytes(), data].concat()
+}
+
+fn is_almost_full(file: &File) -> bool {
+    rustix::fs::fstatvfs(file)
+        .is_ok_and(|disk| disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES.min(disk.f_blocks * disk.f_frsize / 20))
+}
+
+/// Reads about `max_bytes` of whole frames from `offset`. A frame that is still being written is left for a later call.
+///
+/// # Errors
+/// The file does not exist or cannot be read.
+pub fn read(path: &Path, offset: u64, max_bytes: u64) -> io::Result<Batch> {
+    let mut file = BufReader::new(File::open(path)?);
+    file.seek(SeekFrom::Start(offset))?;
+    let mut batch = Batch { next: offset, ..Batch::default() };
+    while batch.end.is_none() && batch.next - offset < max_bytes {
+        match read_frame(&mut file)? {
+            Some(Frame::Data(chunk)) => {
+                batch.next += (HEADER_BYTES + chunk.data.len()) as u64;
+                batch.chunks.push(chunk);
+            }
+            Some(Frame::End(end)) => batch.end = Some(end),
+            None => break,
+        }
+    }
+    Ok(batch)
+}
+
+enum Frame {
+    Data(Chunk),
+    End(End),
+}
+
+/// Reads one frame. Returns `None` if the input ends first.
+fn read_frame(input: &mut impl io::Read) -> io::Result<Option<Frame>> {
+    let mut read = || -> io::Result<Frame> {
+        let mut header = [0; HEADER_BYTES];
+        input.read_exact(&mut header)?;
+        let [code, l0, l1, l2, l3, at @ ..] = header;
+        let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
+        Ok(match usize::from(code).checked_sub(1).and_then(|index| KINDS.get(index)) {
+            Some(&Kind::Data(stream)) if length <= MAX_FRAME_BYTES => {
+                let mut data = vec![0; length];
+                input.read_exact(&mut data)?;
+                Frame::Data(Chunk { stream, at: u64::from_le_bytes(at), data })
+            }
+            Some(&Kind::End(end)) if length == 0 => Frame::End(end),
+            _ => Frame::End(End::Interrupted),
+        })
+    };
+    match read() {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
+        frame => frame.map(Some),
+    }
+}
+
+/// Deletes the oldest recordings of finished tasks, beyond the total size and number that a host keeps.
+///
+/// # Errors
+/// The directory cannot be listed.
+pub fn prune(tasks_dir: &Path, is_running: impl Fn(TaskId) -> bool) -> io::Result<()> {
+    prune_to(tasks_dir, is_running, MAX_KEPT)
+}
+
+fn prune_to(dir: &Path, is_running: impl Fn(TaskId) -> bool, (max_bytes, max_count): (u64, usize)) -> io::Result<()> {
+    let finished = |entry: fs::DirEntry| {
+        let task = entry.file_name().to_str()?.strip_suffix(EXTENSION)?.strip_suffix('.')?.parse().ok()?;
+        let metadata = entry.metadata().ok().filter(|_| !is_running(task))?;
+        Some((metadata.modified().ok()?, task, metadata.len()))
+    };
+    let mut recordings: Vec<_> = fs::read_dir(dir)?.flatten().filter_map(finished).collect();
+    recordings.sort_unstable();
+    let (mut bytes, mut count) = (0, 0);
+    for (_, task, length) in recordings.into_iter().rev() {
+        // The newest recording stays, because its reader may not have finished.
+        if count == 0 || (bytes + length <= max_bytes && count < max_count) {
+            (bytes, count) = (bytes + length, count + 1);
+        } else {
+            // Another launcher may have deleted it.
+            let _ = fs::remove_file(path(dir, task));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn recording(dir: &Path, task: u64) -> (PathBuf, Writer) {
+        let path = path(dir, TaskId(task));
+        (path.clone(), Writer::create(&path).unwrap())
+    }
+
+    #[test]
+    fn a_reader_resumes_at_any_frame_and_gets_the_exact_bytes_of_each_stream() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, mut writer) = recording(dir.path(), 1);
+        let chunks = [(Stream::Stdout, b"a  \n\n\0\xff".to_vec()), (Stream::Stderr, vec![7; MAX_FRAME_BYTES])]
+            .map(|(stream, data)| Chunk { stream, at: 5, data });
+        for Chunk { stream, at, data } in &chunks {
+            writer.append(*stream, *at, data);
+        }
+        let first = read(&path, 0, 1).unwrap();
+        let second = read(&path, first.next, u64::MAX).unwrap();
+        assert_eq!(([first.chunks, second.chunks].concat(), second.end), (chunks.to_vec(), None));
+        writer.end(End::Complete);
+        assert_eq!(read(&path, second.next, 1).unwrap().end, Some(End::Complete));
+    }
+
+    #[test]
+    fn a_recording_that_is_cut_truncated_or_damaged_is_never_complete() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, mut writer) = recording(dir.path(), 1);
+        writer.max_bytes = 40;
+        for data in [&b"kept"[..], &[0; 40], b"x"] {
+            writer.append(Stream::Stdout, 0, data);
+        }
+        writer.end(End::Complete);
+        let cut = read(&path, 0, u64::MAX).unwrap();
+        assert_eq!((cut.chunks.len(), cut.end), (1, Some(End::TooLarge)));
+        let bytes = fs::read(&path).unwrap();
+        for length in 0..bytes.len() {
+            fs::write(&path, &bytes[..length]).unwrap();
+            let batch = read(&path, 0, u64::MAX).unwrap();
+            assert!(batch.end.is_none() && cut.chunks.starts_with(&batch.chunks), "{length}");
+        }
+        for damage in [[0; 20], [1; 20], [3; 20]] {
+            fs::write(&path, damage).unwrap();
+            assert_eq!(read(&path, 0, u64::MAX).unwrap().end, Some(End::Interrupted));
+        }
+    }
+
+    #[test]
+    fn pruning_keeps_the_newest_recordings_and_those_of_running_tasks() {
+        let dir = tempfile::tempdir().unwrap();
+        for task in 1..=5 {
+            recording(dir.path(), task).1.append(Stream::Stdout, 0, &[0; 87]);
+        }
+        for (limits, kept) in [((1000, 3), vec![1, 3, 4, 5]), ((250, 3), vec![1, 4, 5]), ((0, 3), vec![1, 5])] {
+            prune_to(dir.path(), |task| task == TaskId(1), limits).unwrap();
+            assert_eq!((1..=5).filter(|task| path(dir.path(), TaskId(*task)).exists()).collect::<Vec<_>>(), kept);
+        }
+    }
+}

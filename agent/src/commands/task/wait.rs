@@ -1,0 +1,153 @@
+//! Waits for a task and its retries, across restarts of the agent.
+
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use blixard_proto::api as proto;
+use blixard_proto::state::TaskState;
+
+use super::find;
+use super::output::{self, LostOutput, Streamed};
+use crate::client::Client;
+use crate::client::follow::{BROKEN_PIPE, stdout_closed};
+use crate::error::{CliError, CliResult};
+use crate::output::text::escape_controls;
+
+/// The exit status for a task that has none, and for a successful task whose output is incomplete.
+const NO_STATUS: u8 = 125;
+/// Interval between polls while waiting for a task.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long requests are retried while an agent is unreachable or the cluster has no leader.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Consecutive failed requests.
+#[derive(Default)]
+pub struct Outage {
+    since: Option<Instant>,
+}
+
+impl Outage {
+    /// Waits before the next attempt, or returns `error` if it is permanent or the outage has lasted too long.
+    pub async fn pause(&mut self, error: CliError) -> Result<(), CliError> {
+        use tonic::Code::{Cancelled, DeadlineExceeded, ResourceExhausted};
+        let code = if let CliError::Rpc(status) = &error { Some(status.code()) } else { None };
+        let is_transient =
+            error.is_unreachable() || matches!(code, Some(Cancelled | DeadlineExceeded | ResourceExhausted));
+        if !is_transient || self.since.get_or_insert_with(Instant::now).elapsed() >= OUTAGE_TIMEOUT {
+            return Err(error);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
+
+    /// Restarts the timeout.
+    pub fn extend(&mut self) {
+        self.since = None;
+    }
+}
+
+/// Like [`find`], and retries during an outage.
+pub async fn find_patiently(client: &mut Client, name: &str) -> Result<proto::Task, CliError> {
+    let mut outage = Outage::default();
+    loop {
+        match find(client, name).await {
+            Err(error) => outage.pause(error).await?,
+            found => return found,
+        }
+    }
+}
+
+/// Waits until a task has finished or, with `or_running`, is running. While it is pending, prints each new reason once.
+async fn wait_for(client: &mut Client, name: &str, or_running: bool) -> Result<proto::Task, CliError> {
+    let mut last_reason = String::new();
+    loop {
+        let task = find_patiently(client, name).await?;
+        if !task.exit.is_empty() || (or_running && task.state() == Some(TaskState::Running)) {
+            return Ok(task);
+        }
+        let is_about_to_run = task.reason.is_empty() || task.is_about_to_be_placed();
+        if !is_about_to_run && task.reason != last_reason {
+            eprintln!("{name} is pending: {}", escape_controls(&task.reason));
+            last_reason = task.reason;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the retry of a finished task, if it has one, and announces it.
+fn retry_of(task: &proto::Task) -> Option<String> {
+    (!task.again.is_empty()).then(|| {
+        eprintln!("{} failed ({}); retrying as {}", task.name, task.exit, task.again);
+        task.again.clone()
+    })
+}
+
+/// Waits until the task with the ID `name` and all its retries have finished.
+pub async fn wait_for_exit(client: &mut Client, mut name: String) -> Result<proto::Task, CliError> {
+    loop {
+        let task = wait_for(client, &name, false).await?;
+        let Some(retry) = retry_of(&task) else { return Ok(task) };
+        name = retry;
+    }
+}
+
+/// Prints the output of a new task's last attempt, and returns its exit status.
+pub async fn wait_with_output(client: &mut Client, name: String, retries: u32) -> CliResult {
+    let has_printed = AtomicBool::new(false);
+    let closed_early = async {
+        stdout_closed().await;
+        // A reader that has had all the output may leave, as `head` does. Otherwise the next write fails.
+        if has_printed.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
+    };
+    let on_output = || has_printed.store(true, Ordering::Relaxed);
+    tokio::select! {
+        biased;
+        status = Box::pin(follow(client, name, retries, on_output)) => status,
+        () = closed_early => Ok(ExitCode::from(BROKEN_PIPE)),
+    }
+}
+
+async fn follow(client: &mut Client, mut name: String, mut retries: u32, on_output: impl Fn()) -> CliResult {
+    // The output of an attempt that may be retried is held back, so that a file gets the output of one attempt only.
+    let task = loop {
+        let task = wait_for(client, &name, retries == 0).await?;
+        let Some(retry) = retry_of(&task) else { break task };
+        (name, retries) = (retry, retries.saturating_sub(1));
+    };
+    if task.node.is_empty() {
+        return Ok(status_of(&task));
+    }
+    let streamed = output::stream(client, &task, on_output).await?;
+    if matches!(streamed, Streamed::Closed) {
+        return Ok(ExitCode::from(BROKEN_PIPE));
+    }
+    let task = wait_for(client, &name, false).await?;
+    match streamed {
+        Streamed::Unsupported => {
+            output::print_finished_journal(client, &task).await?;
+            eprintln!("warning: the output of {name} is from the journal and may be incomplete: an agent is too old");
+        }
+        // The task may never have started.
+        Streamed::Lost(LostOutput::Missing) if task.status.is_none() => {}
+        Streamed::Lost(lost) => {
+            eprintln!("error: cannot print all output of {name}: {lost}");
+            if task.status == Some(0) {
+                return Ok(ExitCode::from(NO_STATUS));
+            }
+        }
+        Streamed::Complete | Streamed::Closed => {}
+    }
+    Ok(status_of(&task))
+}
+
+/// Maps a task's result to this process's exit status.
+pub fn status_of(task: &proto::Task) -> ExitCode {
+    if let Some(Ok(status)) = task.status.map(u8::try_from) {
+        return ExitCode::from(status);
+    }
+    eprintln!("{}: {}", task.name, task.exit);
+    ExitCode::from(NO_STATUS)
+}
