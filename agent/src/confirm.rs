@@ -3,11 +3,13 @@
 //! The plan comes from its own read-only RPC, so a dry run never sends the request that it plans.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead as _, IsTerminal as _, Read as _};
+use std::io::IsTerminal as _;
 
+use blixard_core::{limits, untrusted};
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::api::{AcceptedDowntime, OperationPlan, PlanOperationRequest, PlanStep};
 use blixard_proto::compat::lacks_plans;
+use blixard_sys::input;
 use clap::Args;
 
 use crate::client::Client;
@@ -15,8 +17,6 @@ use crate::error::CliError;
 use crate::options::OutputFormat;
 use crate::output::plan::{self, write_err};
 
-/// Maximum length of an answer. A terminal passes on at most this many bytes per line.
-const MAX_ANSWER_BYTES: u64 = 4096;
 const DRY_RUN: &str = "dry run: nothing was changed";
 
 /// The options of a command that shows a plan.
@@ -107,16 +107,13 @@ fn adds_harm(shown: Option<&OperationPlan>, latest: &OperationPlan) -> bool {
 
 /// Asks whether to proceed. Anything but a line with `y` or `yes` declines, including the end of input.
 async fn ask(what: &str) -> Result<bool, CliError> {
-    write_err(&format!("Proceed to {}? [y/N] ", plan::printable(what)));
+    write_err(&format!("Proceed to {}? [y/N] ", untrusted::escape(what)));
     // The runtime must keep serving the connection to the agent.
-    let answer = tokio::task::spawn_blocking(|| {
-        let mut answer = Vec::new();
-        std::io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer).map(|_| answer)
-    });
+    let answer = tokio::task::spawn_blocking(|| input::read_line(std::io::stdin().lock(), limits::ANSWER));
     let answer = answer.await.expect("reading a line does not panic").map_err(CliError::Confirm)?;
-    if !answer.ends_with(b"\n") {
+    if !answer.ends_with('\n') {
         write_err("\n");
         return Ok(false);
     }
-    Ok(matches!(answer.trim_ascii().to_ascii_lowercase().as_slice(), b"y" | b"yes"))
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }

@@ -318,7 +318,6 @@ macro_rules! grown_since {
 }
 
 grown_since!(grown_since_3, since_3);
-grown_since!(grown_since_4, since_4);
 grown_since!(grown_since_5, since_5);
 
 #[cfg(test)]

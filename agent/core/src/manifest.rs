@@ -26,7 +26,7 @@ mod violation;
 
 pub use cluster::{AdoptionPolicy, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
 use difference::changed;
-pub use difference::{Difference, VmDifference};
+pub use difference::{Difference, VmDifference, differences};
 pub use encoding::strip_bom;
 pub use json::with_upgrade_hint;
 use json::{ROOT_PATH, from_json, unique_keys};
@@ -400,40 +400,6 @@ impl VmSpec {
         })
     }
 
-    /// Returns the differences between this declaration and `after`. If `replica` is given, the runners of other
-    /// replicas are ignored.
-    ///
-    /// Without `replica`, the result is stored with each manifest, so servers of all releases must compute the same.
-    pub fn differences(&self, after: &Self, replica: Option<u16>) -> Vec<VmDifference> {
-        let runners = match replica.map(usize::from) {
-            Some(replica) => (self.runners.get(replica) != after.runners.get(replica)).then_some(VmDifference::Runner),
-            None => changed(self.runners.len(), after.runners.len())
-                .map(VmDifference::Replicas)
-                .or_else(|| (self.runners != after.runners).then_some(VmDifference::Runners)),
-        };
-        let memory = |spec: &Self| spec.request(STORED_SIZING).memory_mib;
-        let is_supervision_changed = (self.restart, self.notifies, &self.ready, &self.live, self.checks)
-            != (after.restart, after.notifies, &after.ready, &after.live, after.checks);
-        let updates = |spec: &Self| (spec.update_policy, spec.min_healthy_seconds, spec.probation_seconds);
-        let least = |spec: &Self| spec.runners.len() - spec.max_unavailable();
-        let timeouts = |spec: &Self| (spec.start_timeout_seconds, spec.stop_timeout_seconds);
-        let parts = [
-            runners,
-            changed(self.vcpus, after.vcpus).map(VmDifference::Vcpus),
-            changed(memory(self), memory(after)).map(VmDifference::MemoryMib),
-            changed(self.disk_mib, after.disk_mib).map(VmDifference::DiskMib),
-            is_supervision_changed.then_some(VmDifference::Supervision),
-            (self.constraints() != after.constraints()).then_some(VmDifference::Constraints),
-            changed(self.failover, after.failover).map(VmDifference::Failover),
-            changed(self.priority, after.priority).map(VmDifference::Priority),
-            (updates(self) != updates(after)).then_some(VmDifference::UpdateSettings),
-            (self.min_available != after.min_available)
-                .then(|| VmDifference::MinAvailable([least(self), least(after)])),
-            (timeouts(self) != timeouts(after)).then_some(VmDifference::Timeouts),
-        ];
-        parts.into_iter().flatten().collect()
-    }
-
     fn validate(&self, vm: &VmName) -> Result<(), InvalidField> {
         let wrong = |field: &str, reason| Err(InvalidField::new(format!("vms.{vm}.{field}"), reason));
         if self.runners.is_empty() {
@@ -473,20 +439,6 @@ impl VmSpec {
         }
         Ok(())
     }
-}
-
-/// Returns one difference for each VM that differs between `before` and `after`.
-pub fn differences(
-    before: &BTreeMap<VmName, VmSpec>,
-    after: &BTreeMap<VmName, VmSpec>,
-) -> impl Iterator<Item = Difference> {
-    let added = after.keys().filter(|name| !before.contains_key(*name)).cloned().map(Difference::VmAdded);
-    let removed = before.keys().filter(|name| !after.contains_key(*name)).cloned().map(Difference::VmRemoved);
-    let changed = before.iter().filter_map(|(name, spec)| {
-        let parts = spec.differences(after.get(name)?, None);
-        (!parts.is_empty()).then(|| Difference::VmChanged(name.clone(), parts))
-    });
-    added.chain(removed).chain(changed)
 }
 
 fn default_true() -> bool {

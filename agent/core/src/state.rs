@@ -334,7 +334,7 @@ impl State {
             Command::AddUser { name, user } => self.add_user(name, user),
             Command::RemoveUser { name } => self.remove_user(name),
             Command::RecordAction => Ok(Reply::Done),
-            Command::AcceptDowntime { node, downtime } => self.accept_downtime(*node, downtime),
+            Command::AcceptDowntime { node, downtime } => Ok(self.accept_downtime(*node, downtime)),
             #[cfg(feature = "next-level")]
             Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
         }

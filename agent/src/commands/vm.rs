@@ -392,7 +392,7 @@ async fn measure_one(mut client: Client, instance: String) -> Result<proto::Meas
 }
 
 async fn create(args: &CreateArgs) -> CliResult {
-    let json = serde_json::to_vec(&args.spec()?).expect("a VM spec contains only strings and numbers");
+    let json = args.spec()?.to_minimal_json();
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let must = proto::Presence::Absent.into();
     let request = proto::PutVmRequest { name: args.name.to_string(), json, running: !args.stopped, must };

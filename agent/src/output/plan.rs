@@ -2,11 +2,12 @@
 
 use std::io::Write as _;
 
+use blixard_core::untrusted::escape;
 use blixard_proto::api::{OperationPlan, PlanStep};
 use serde_json::{Value, json};
 
 use super::table::{Cell, render};
-pub use super::volumes::plain as printable;
+use super::terminal::sanitise;
 
 /// Returns a heading and the indented plan. `None` stands for the plan of an agent that cannot compute one.
 pub fn text(what: &str, plan: Option<&OperationPlan>) -> String {
@@ -19,10 +20,7 @@ pub fn text(what: &str, plan: Option<&OperationPlan>) -> String {
     };
     let row = |step: &PlanStep| -> Vec<Cell> {
         let host = if step.host.is_empty() { "-" } else { &step.host };
-        [&step.action, &step.instance, host, &step.why]
-            .into_iter()
-            .map(|text| printable(text).as_str().into())
-            .collect()
+        [&step.action, &step.instance, host, &step.why].into_iter().map(|text| escape(text).as_str().into()).collect()
     };
     let rows: Vec<_> = plan.steps.iter().map(row).collect();
     let table = if rows.is_empty() {
@@ -36,8 +34,8 @@ pub fn text(what: &str, plan: Option<&OperationPlan>) -> String {
 
 /// Returns a heading followed by indented lines.
 pub fn section(heading: &str, lines: impl IntoIterator<Item = String>) -> String {
-    let lines = lines.into_iter().map(|line| format!("  {}\n", printable(&line)));
-    std::iter::once(format!("{}\n", printable(heading))).chain(lines).collect()
+    let lines = lines.into_iter().map(|line| format!("  {}\n", escape(&line)));
+    std::iter::once(format!("{}\n", escape(heading))).chain(lines).collect()
 }
 
 pub fn json(message: &str, plan: &OperationPlan) -> Value {
@@ -52,5 +50,5 @@ pub fn json(message: &str, plan: &OperationPlan) -> Value {
 
 /// Writes to standard error. A command must not fail because nobody reads its plan.
 pub fn write_err(text: &str) {
-    let _ = std::io::stderr().write_all(text.as_bytes());
+    let _ = std::io::stderr().write_all(sanitise(text).as_bytes());
 }

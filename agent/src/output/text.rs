@@ -334,15 +334,6 @@ pub fn volumes(volumes: &[proto::Volumes], style: Style) -> String {
     render(&["DIRECTORY", "HOST", "STATE", "LAST BACKUP"], &rows, style.coloured)
 }
 
-/// Replaces each control character with its escape sequence, such as `\n`.
-pub fn escape_controls(text: &str) -> String {
-    let mut escaped = String::new();
-    for character in text.chars() {
-        if character.is_control() { escaped.extend(character.escape_default()) } else { escaped.push(character) }
-    }
-    escaped
-}
-
 pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {
     let has_titles = reply.tasks.iter().any(|task| !task.title.is_empty());
     let row = |task: &proto::Task| -> Vec<Cell> {
@@ -353,8 +344,8 @@ pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {
             Cell::new(task.state.as_str(), task_colour(task.state())),
             or_dash(&task.node).into(),
             style.since(task.since).into(),
-            escape_controls(&format!("{result}{again}")).into(),
-            escape_controls(&task.command.join(" ")).into(),
+            escape(&format!("{result}{again}")).into(),
+            escape(&task.command.join(" ")).into(),
         ];
         if has_titles {
             row.insert(1, or_dash(&task.title).into());

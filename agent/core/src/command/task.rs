@@ -3,14 +3,14 @@
 use serde::{Deserialize, Serialize};
 
 use crate::format;
-use crate::types::{Hash, Labels, Level, Resources, TaskName, Timestamp};
+use crate::types::{Hash, Labels, Resources, TaskName, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskSpec {
     /// The program and its arguments, executed without a shell.
     pub command: Vec<String>,
     pub request: Resources,
-    #[serde(default, with = "format::grown_since_4")]
+    #[serde(default, with = "format::since_4")]
     pub terms: TaskOptions,
 }
 
@@ -36,12 +36,6 @@ pub struct TaskOptions {
     pub failed: u32,
     /// The scheduled run, if a schedule submitted the task.
     pub due: Option<ScheduledRun>,
-}
-
-impl format::MinLevel for TaskOptions {
-    fn since(&self) -> Level {
-        Level(if self.due.is_some_and(|due| due.calendar.is_some()) { 7 } else { 4 })
-    }
 }
 
 /// One run of a schedule. Every host may submit the task that is due, and only one submission takes effect.

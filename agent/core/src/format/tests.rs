@@ -97,3 +97,15 @@ fn human_readable_formats_include_the_fields_of_all_levels() {
 fn versioned_fields_cannot_be_encoded_outside_this_module() {
     assert!(postcard::to_stdvec(&extended(None, 0)).is_err());
 }
+
+#[test]
+fn a_field_inside_a_field_of_an_earlier_level_is_stored() {
+    #[derive(Default, PartialEq, Debug, Serialize, Deserialize)]
+    struct Inner(u8, #[serde(default, with = "since_7")] u8);
+    #[derive(PartialEq, Debug, Serialize, Deserialize)]
+    struct Outer(u8, #[serde(default, with = "since_3")] Inner);
+    for (inner, level) in [(Inner(1, 0), 3), (Inner(1, 5), 7)] {
+        let value = Outer(1, inner);
+        assert_eq!((level_of(&value), decode_row(&encode_row(&value))), (Level(level), Ok(value)));
+    }
+}

@@ -7,7 +7,9 @@ use std::marker::PhantomData;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use super::{ManifestError, invalid};
+use serde_json::Value;
+
+use super::{ManifestError, VmSpec, invalid};
 use crate::untrusted::abbreviate;
 
 /// Maximum lengths of the path and the reason in an error, both of which quote the input.
@@ -23,6 +25,21 @@ pub fn with_upgrade_hint(error: String) -> String {
         );
     }
     error
+}
+
+impl VmSpec {
+    /// Returns the spec as JSON without the fields that have their default, which an older agent may not know.
+    pub fn to_minimal_json(&self) -> Vec<u8> {
+        let fields = |spec: &Self| match serde_json::to_value(spec) {
+            Ok(Value::Object(fields)) => fields,
+            _ => unreachable!("a spec is a struct of strings and numbers"),
+        };
+        let (mut own, defaults) = (fields(self), fields(&Self::new(Vec::new(), "", self.hypervisor, 0, 0)));
+        own.retain(|name, value| {
+            ["hypervisor", "vcpus", "memoryMiB"].contains(&name.as_str()) || defaults.get(name) != Some(&*value)
+        });
+        Value::Object(own).to_string().into_bytes()
+    }
 }
 
 /// The path of the manifest's outermost object.

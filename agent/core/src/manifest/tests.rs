@@ -143,3 +143,11 @@ fn page_tables_and_hotplug_memory_count_from_level_2() {
     assert_eq!(growing.request(Level::OLDEST).memory_mib, old);
     assert_eq!(growing.request(Level(2)).memory_mib, 2 * ((20 << 10) + 80) + 32);
 }
+
+#[test]
+fn minimal_json_omits_defaults_and_loses_nothing() {
+    let spec = VmSpec { probation_seconds: Some(0), ..crate::state::tests::vm("web", 1) };
+    let json = spec.to_minimal_json();
+    assert_eq!(VmSpec::parse(&json).unwrap(), spec);
+    assert!(!String::from_utf8(json).unwrap().contains("sharesStore"));
+}

@@ -323,3 +323,15 @@ fn an_uncordon_halts_the_reboot_and_a_cancellation_restores_a_cordon() {
         (Availability::Cordoned, false)
     );
 }
+
+#[test]
+fn a_vm_that_is_declared_again_has_no_release_to_return_to() {
+    let mut fixture = updated(&vm("b", 2));
+    fixture.declare(&[]);
+    ["web-0", "web-1"].into_iter().for_each(|instance| fixture.report(instance, InstancePhase::Stopped));
+    fixture.declare(&[("web", vm("b", 2))]);
+    fixture.run();
+    report_exit(&mut fixture, "web-0", Exit::Exited(1));
+    fixture.run();
+    assert_eq!((&*releases(&fixture), fixture.state.rollback_spec(&web())), ("bb", None));
+}

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use blixard_core::command::Command;
 use blixard_core::manifest::UpdatePolicy;
-use blixard_core::types::Availability;
+use blixard_core::types::{Availability, RestartPolicy};
 use blixard_testkit::random::Random;
 
 use super::invariants::{Counts, Invariant};
@@ -39,6 +39,7 @@ pub fn simulate(seed: u64, mutation: Mutation, traces: bool) -> World {
     let mut world = STARTS[random.index(STARTS.len())].clone();
     (world.mutation, world.trace) = (mutation, traces.then(|| format!("{:?}\n", world.declared)));
     world.checker.ignores_retries = mutation == Mutation::RetriesAfterAnyChange;
+    world.slice_budget = if random.percent(30) { 2 } else { usize::MAX };
     for _ in 0..random.between(2, 8) {
         world.disturb(random);
         match random.below(10) {
@@ -105,6 +106,7 @@ impl World {
         self.come_to_rest(random);
         for (declared, runners) in self.declared.iter_mut().zip([16, 17]) {
             (declared.release, declared.policy) = (Release::new(runners), UpdatePolicy::Rolling);
+            declared.restart = RestartPolicy::Always;
         }
         self.declare();
         self.come_to_rest(random);

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use blixard_core::command::{Command, NodeInfo};
 use blixard_core::reconcile::{self, KnownAttempts, UnitChange};
 use blixard_core::state::State;
-use blixard_core::types::{Exit, Failover, Hash, Hypervisor, InstanceId, Level, NodeId, NodeRole, Nonce, Resources};
+use blixard_core::types::{
+    Exit, Failover, Hash, Hypervisor, InstanceId, Level, NodeId, NodeRole, Nonce, Resources, RestartPolicy,
+};
 use blixard_core::unit::{ExitRecord, Observed, ObservedVm, UnitPhase, Unready, VmUnit};
 
 use super::releases::{Behaviour, CPUS};
@@ -24,6 +26,8 @@ pub enum Stage {
     Serving,
     Unready,
     Backoff,
+    /// The guest has exited, and its policy does not restart it.
+    Exited,
     Stopping,
 }
 
@@ -57,8 +61,12 @@ impl Guest {
     }
 
     pub fn crash(&mut self, now: u64) {
-        self.restarts += 1;
         self.last_exit = Some(ExitRecord { generation: self.unit.generation, exit: Exit::Exited(1) });
+        if self.unit.restart == RestartPolicy::Never {
+            (self.stage, self.until, self.up_since) = (Stage::Exited, None, None);
+            return;
+        }
+        self.restarts += 1;
         let is_broken = matches!(Behaviour::of(&self.unit.runner), Behaviour::CrashesAtBoot | Behaviour::CrashesLater);
         let retries = !is_broken || self.restarts < MAX_RESTARTS;
         (self.stage, self.until, self.up_since) = (Stage::Backoff, retries.then_some(now + 1_000), None);
@@ -67,7 +75,7 @@ impl Guest {
     /// Ends the current stage. Returns whether the guest still exists.
     fn advance(&mut self, now: u64) -> bool {
         match (self.stage, Behaviour::of(&self.unit.runner)) {
-            (Stage::Stopping, _) => return false,
+            (Stage::Stopping | Stage::Exited, _) => return false,
             (Stage::Backoff, _) => self.boot(now),
             (Stage::Booting, Behaviour::CrashesAtBoot) | (Stage::Serving, Behaviour::CrashesLater) => self.crash(now),
             (Stage::Booting, behaviour) => {
@@ -199,12 +207,18 @@ impl Host {
 
     fn perform(&mut self, change: UnitChange, now: u64) {
         match change {
+            UnitChange::StopVm(id) if self.guests.get(&id).is_some_and(|guest| guest.stage == Stage::Exited) => {
+                self.guests.remove(&id);
+                self.is_dirty = true;
+            }
             UnitChange::StopVm(id) => {
                 if let Some(guest) = self.guests.get_mut(&id).filter(|guest| guest.stage != Stage::Stopping) {
                     (guest.stage, guest.until, guest.up_since) = (Stage::Stopping, Some(now + STOP_MS), None);
                 }
             }
-            UnitChange::StartVm(unit, ..) if !self.guests.contains_key(&unit.instance) => {
+            UnitChange::StartVm(unit, ..)
+                if self.guests.get(&unit.instance).is_none_or(|guest| guest.stage == Stage::Exited) =>
+            {
                 self.guests.insert(unit.instance.clone(), Guest::new(unit, now));
                 self.is_dirty = true;
             }
@@ -223,6 +237,7 @@ impl Host {
             let phase = match guest.stage {
                 Stage::Stopping => UnitPhase::Stopping,
                 Stage::Backoff => UnitPhase::Starting,
+                Stage::Exited => UnitPhase::Inactive,
                 _ => UnitPhase::Running,
             };
             if phase == UnitPhase::Running && guest.up_since.is_none() {

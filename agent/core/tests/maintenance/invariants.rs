@@ -8,7 +8,7 @@ use blixard_core::command::{Command, InstancePhase, RolloutStep, VmReport};
 use blixard_core::state::{Placement, RolloutPhase, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, StorePath, VmName};
 
-use super::host::Host;
+use super::host::{Host, Stage};
 use super::releases::{CPUS, Declaration, NAMES, PROBATION_SECONDS};
 use super::world::Appended;
 
@@ -159,7 +159,7 @@ impl Checker {
         Knowledge { up, has_capacity, reported: Vec::new() }
     }
 
-    /// Returns whether a CPU is left for `id` once the other instances that need one have taken theirs.
+    /// Returns whether `id` has exited for good, or a CPU is left for it once the other instances that need one have taken theirs.
     fn has_capacity(state: &State, id: &InstanceId) -> bool {
         let can_move = |id: &InstanceId| {
             let spec = state.desired_spec(id);
@@ -168,10 +168,13 @@ impl Checker {
         };
         // An automatic instance cannot take a CPU of a host that has no lease, so such CPUs may be left for others.
         let all_armed = state.nodes().values().all(|node| node.lease.arming().is_some());
-        let is_waiting = |other: &&InstanceId| placement(state, other).is_none_or(|placed| placed.stopping);
+        let is_waiting = |other: &&InstanceId| match placement(state, other) {
+            Some(placed) => placed.stopping && !placed.is_finished(),
+            None => state.unplaced_instances(None).any(|(_, unplaced)| unplaced == *other),
+        };
         let waiting = state.instances().keys().filter(is_waiting).filter(|other| all_armed && can_move(other)).count();
         let free: u32 = state.nodes().keys().map(|node| free_cpus(state, *node)).sum();
-        can_move(id) && free as usize > waiting
+        placement(state, id).is_some_and(Placement::is_finished) || (can_move(id) && free as usize > waiting)
     }
 
     /// Returns the node and the runner of the instance that a command may stop, unless it is stopping already.
@@ -358,7 +361,8 @@ impl Checker {
     }
 
     pub fn check_runners(&mut self, hosts: &[Host]) {
-        let units = || hosts.iter().flat_map(|host| host.guests.values()).map(|guest| &guest.unit);
+        let guests = || hosts.iter().flat_map(|host| host.guests.values());
+        let units = || guests().filter(|guest| guest.stage != Stage::Exited).map(|guest| &guest.unit);
         let twice =
             units().enumerate().find(|(place, unit)| units().take(*place).any(|other| other.runner == unit.runner));
         self.require(twice.is_none(), Invariant::RunnerOnce, || {

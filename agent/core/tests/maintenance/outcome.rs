@@ -50,7 +50,10 @@ impl World {
         for (id, instance) in state.instances() {
             let wait = DrainWaits::new(state, clock).of(id);
             let is_explained = match (&instance.placement, &wait) {
-                (None, _) => fits_nowhere(state, id),
+                (None, _) => {
+                    fits_nowhere(state, id)
+                        || state.desired_spec(id).is_some_and(|spec| instance.final_exit(id, &spec).is_some())
+                }
                 (Some(placed), _) if !state.is_evacuating(placed.node) => !placed.stopping,
                 (_, Some(DrainWait::Budget(shortfall))) => is_real(state, shortfall),
                 (_, Some(DrainWait::NoHost)) => fits_nowhere(state, id),

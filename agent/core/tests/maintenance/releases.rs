@@ -83,7 +83,7 @@ impl Declaration {
             replicas,
             min_available,
             priority: 500,
-            restart: RestartPolicy::Always,
+            restart: if random.percent(10) { RestartPolicy::Never } else { RestartPolicy::Always },
             policy: random
                 .one_of(&[UpdatePolicy::Manual, UpdatePolicy::OnRestart])
                 .filter(|_| random.percent(20))

@@ -38,6 +38,10 @@ pub struct Appended {
 struct Leader {
     monitor: ClockMonitor,
     in_flight: InFlight,
+    /// The scheduler's unfinished pass.
+    pass: Option<Pass>,
+    /// Whether anything has changed since that pass began.
+    is_dirty: bool,
     /// The index of the last decision, or of the last entry of an earlier term.
     awaited: u64,
     /// The index of the last entry of an earlier term.
@@ -57,6 +61,8 @@ pub struct World {
     /// The leader's wall clock at true time 0.
     pub wall_offset: u64,
     pub trace: Option<String>,
+    /// The work of one slice of the scheduler. Entries commit between slices.
+    pub slice_budget: usize,
     log: VecDeque<Appended>,
     applied: u64,
     term: Term,
@@ -79,6 +85,7 @@ impl World {
             now: 0,
             wall_offset: EPOCH_MS,
             trace: None,
+            slice_budget: usize::MAX,
             log: VecDeque::new(),
             applied: 0,
             term: Term(1),
@@ -169,7 +176,7 @@ impl World {
             host.is_dirty |= concerns_all || sender == Some(host.id) || outcome.nodes.contains(&host.id);
             host.is_waiting &= sender != Some(host.id);
         }
-        (self.leader.is_idle, self.last_change) = (false, self.now);
+        (self.leader.is_idle, self.leader.is_dirty, self.last_change) = (false, true, self.now);
     }
 
     /// Elects another leader. Of the unapplied entries, only the first `kept` survive.
@@ -252,16 +259,34 @@ impl World {
             decisions.extend(reboots::next(&self.state, leader, |_| true, clock));
         }
         if decisions.is_empty() {
-            decisions = Pass::at(clock).decide(&self.state, usize::MAX);
-            self.mutation.change_decisions(&self.state, &mut decisions);
-            if decisions.is_empty() && self.log.is_empty() {
-                self.checker.check_probations(&self.state);
-            }
+            decisions = self.schedule(clock);
         }
         decisions.retain(|decision| !self.leader.in_flight.delays(decision));
         for decision in decisions {
             self.append(decision);
         }
+    }
+
+    /// Returns the decisions of the scheduler's next slices, up to the first that has any.
+    fn schedule(&mut self, clock: Clock) -> Vec<Command> {
+        let mut pass = self.leader.pass.take().unwrap_or_else(|| {
+            self.leader.is_dirty = false;
+            Pass::at(clock)
+        });
+        pass.set_clock(clock);
+        let mut decisions = Vec::new();
+        while decisions.is_empty() && !pass.is_finished() {
+            decisions = pass.decide(&self.state, self.slice_budget);
+        }
+        self.mutation.change_decisions(&self.state, &mut decisions);
+        if !pass.is_finished() {
+            self.leader.pass = Some(pass);
+        }
+        self.leader.is_idle = self.leader.pass.is_none() && !self.leader.is_dirty;
+        if self.leader.is_idle && decisions.is_empty() && self.log.is_empty() {
+            self.checker.check_probations(&self.state);
+        }
+        decisions
     }
 
     fn detect_failure(&self, host: usize) -> Option<Command> {

@@ -1,4 +1,4 @@
-//! Starts drains and rolling reboots, and records which VMs they may leave down.
+//! Starts drains, removals and rolling reboots, and records which VMs they may leave down.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,7 @@ use super::{Api, check_size, parse};
 
 impl Api {
     pub(super) async fn start_reboots(&self, request: proto::BeginRebootsRequest) -> Result<u64, Status> {
-        check_size(limits::REBOOT_HOSTS, "nodes", request.nodes.len())?;
-        let mut nodes = BTreeSet::new();
-        for name in BTreeSet::from_iter(&request.nodes) {
-            nodes.insert(self.find_node(name).await?);
-        }
+        let nodes = self.find_nodes(&request.nodes).await?;
         let (nodes, affected) = self.read(|state, _| {
             let reboots = state.rolling_reboot();
             let remaining = reboots.into_iter().flat_map(|reboots| reboots.pending.iter().chain(&reboots.current));
@@ -31,14 +27,40 @@ impl Api {
             }
             (nodes, affected)
         })?;
-        let downtime = self.planned_downtime(None, &affected, false)?;
+        let downtime = self.planned_downtime(request.accepted_downtime.as_ref(), &affected, false)?;
         self.change_with_downtime(Command::BeginReboots { nodes }, None, downtime).await
+    }
+
+    /// Returns the hosts that a request for a rolling reboot names.
+    pub(super) async fn find_nodes(&self, names: &[String]) -> Result<BTreeSet<NodeId>, Status> {
+        check_size(limits::REBOOT_HOSTS, "nodes", names.len())?;
+        let mut nodes = BTreeSet::new();
+        for name in BTreeSet::from_iter(names) {
+            nodes.insert(self.find_node(name).await?);
+        }
+        Ok(nodes)
+    }
+
+    pub(super) async fn start_removal(
+        &self,
+        request: proto::RemoveNodeRequest,
+    ) -> Result<proto::RemoveNodeReply, Status> {
+        let proto::RemoveNodeRequest { name, dead, abandon_volumes, accepted_downtime } = request;
+        let node = self.find_node(&name).await?;
+        let downtime = if dead {
+            Downtime::None
+        } else {
+            self.planned_downtime(accepted_downtime.as_ref(), &[node].into(), abandon_volumes)?
+        };
+        let command = Command::RemoveNode { node, dead, abandon_volumes };
+        let index = self.change_with_downtime(command, Some(node), downtime).await?;
+        Ok(proto::RemoveNodeReply { index, node: node.0 })
     }
 
     /// Returns the VMs that the client's plan leaves down. For a client that shows no plan, the current plan applies.
     pub(super) fn planned_downtime(
         &self,
-        shown: Option<&[String]>,
+        shown: Option<&proto::AcceptedDowntime>,
         nodes: &BTreeSet<NodeId>,
         abandon_volumes: bool,
     ) -> Result<Downtime, Status> {
@@ -47,7 +69,10 @@ impl Api {
             outcomes.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect()
         };
         let vms: BTreeSet<_> = match shown {
-            Some(names) => names.iter().map(|name| parse(name)).collect::<Result<_, _>>()?,
+            Some(shown) => {
+                check_size(limits::VMS, "accepted_downtime", shown.vms.len())?;
+                shown.vms.iter().map(|name| parse(name)).collect::<Result<_, _>>()?
+            }
             None => self.read(|state, _| current(state))?,
         };
         Ok(if vms.is_empty() { Downtime::None } else { Downtime::Vms(vms) })

@@ -18,7 +18,7 @@ impl Api {
         let availability = availability(&request);
         let node = self.find_node(&request.name).await?;
         let abandon_volumes = request.abandon_volumes;
-        let shown = None;
+        let shown = request.accepted_downtime.as_ref();
         let downtime = match availability {
             Availability::Active | Availability::Cordoned => Downtime::None,
             // A host that is shutting down shows no plan.

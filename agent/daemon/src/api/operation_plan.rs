@@ -3,13 +3,12 @@
 //! The request's command is applied to a copy of the state, so the plan is refused for the same reasons as the request.
 //! Nothing is proposed, so a plan leaves no event.
 
-use std::collections::BTreeSet;
-
 use blixard_cluster::server::{RaftStatus, now};
 use blixard_core::command::{Command, Entry};
 use blixard_core::manifest::Manifest;
 use blixard_core::membership::check_removal;
-use blixard_core::refusal::RefusalReason;
+use blixard_core::refusal::{Refusal, RefusalReason};
+use blixard_core::schedule::admission::check_request;
 use blixard_core::state::State;
 use blixard_core::types::VmName;
 use blixard_proto::api::plan_operation_request::Operation;
@@ -44,11 +43,7 @@ impl Api {
                 self.plan_of(Command::SetAvailability { node, availability, abandon_volumes }).await
             }
             Operation::BeginReboots(request) => {
-                let mut nodes = BTreeSet::new();
-                for name in BTreeSet::from_iter(request.nodes) {
-                    nodes.insert(self.find_node(&name).await?);
-                }
-                self.plan_of(Command::BeginReboots { nodes }).await
+                self.plan_of(Command::BeginReboots { nodes: self.find_nodes(&request.nodes).await? }).await
             }
             Operation::RemoveNode(proto::RemoveNodeRequest { name, dead, abandon_volumes, .. }) => {
                 self.plan_of(Command::RemoveNode { node: self.find_node(&name).await?, dead, abandon_volumes }).await
@@ -123,6 +118,11 @@ fn rehearse(copy: &mut State, raft_status: &RaftStatus, command: Command) -> Res
         && let Some(why) = check_removal(copy, node, &raft_status.voters, |other| copy.is_alive(other))
     {
         return Err(refusal_status(RefusalReason::Text(&why)));
+    }
+    // The command waits for replicas that are only warming up.
+    let refusal = check_request(copy, &command, now().into()).err();
+    if let Some(refusal) = refusal.filter(|refusal| !matches!(refusal, Refusal::ReplicaWarmingUp { .. })) {
+        return Err(refusal_status(RefusalReason::Typed(&refusal)));
     }
     let entry = Entry { at: now(), decided_in: Some(raft_status.term), request: None, command };
     let reply = copy.apply(raft_status.applied + 1, raft_status.term, &entry).answer.reply;

@@ -6,7 +6,6 @@ use blixard_core::command::{Command, ManifestOrigin, Presence};
 use blixard_core::limits;
 use blixard_core::manifest::VmSpec;
 use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
-use blixard_core::state::Downtime;
 use blixard_core::unit::Usage;
 use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
@@ -175,13 +174,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::RemoveNodeRequest>,
     ) -> Result<Response<proto::RemoveNodeReply>, Status> {
-        let proto::RemoveNodeRequest { name, dead, abandon_volumes, .. } = request.into_inner();
-        let node = self.find_node(&name).await?;
-        let downtime =
-            if dead { Downtime::None } else { self.planned_downtime(None, &[node].into(), abandon_volumes)? };
-        let command = Command::RemoveNode { node, dead, abandon_volumes };
-        let index = self.change_with_downtime(command, Some(node), downtime).await?;
-        Ok(Response::new(proto::RemoveNodeReply { index, node: node.0 }))
+        self.start_removal(request.into_inner()).await.map(Response::new)
     }
 
     async fn set_availability(

@@ -15,7 +15,8 @@ use crate::commands::logs::plain;
 use crate::error::{CliError, CliResult};
 use crate::options::OutputFormat;
 use crate::output::json;
-use crate::output::stdout::write_out;
+use crate::output::stdout::{write_out, write_verbatim};
+use crate::output::terminal::sanitise;
 
 /// How long a task's output may take to reach the journal after the task exits.
 const JOURNAL_DELAY: Duration = Duration::from_millis(500);
@@ -101,12 +102,10 @@ pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn(
 }
 
 fn write(to_stderr: bool, data: &[u8]) -> Result<ControlFlow<()>, CliError> {
-    let written = if to_stderr {
-        std::io::stderr().write_all(data)
-    } else {
-        std::io::stdout().write_all(data).and_then(|()| std::io::stdout().flush())
-    };
-    match written {
+    if !to_stderr {
+        return write_verbatim(data);
+    }
+    match std::io::stderr().write_all(data) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(ControlFlow::Break(())),
         written => written.map(ControlFlow::Continue).map_err(CliError::Print),
     }
@@ -124,7 +123,7 @@ impl TerminalFilter {
         let mut bytes = [&self.incomplete, data].concat();
         let tail = bytes.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
         self.incomplete = bytes.split_off(bytes.len() - tail);
-        String::from_utf8_lossy(&bytes).split('\n').map(plain).collect::<Vec<_>>().join("\n")
+        sanitise(&String::from_utf8_lossy(&bytes).split('\n').map(plain).collect::<Vec<_>>().join("\n"))
     }
 }
 
@@ -220,7 +219,8 @@ fn print_lines(
         () if is_terminal => plain(&line.text),
         () => line.text.clone(),
     };
-    write_out(&lines.iter().flat_map(|line| [shown(line), "\n".to_owned()]).collect::<String>())
+    let text: String = lines.iter().flat_map(|line| [shown(line), "\n".to_owned()]).collect();
+    if is_terminal || output.json { write_out(&text) } else { write_verbatim(text.as_bytes()) }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use blixard_core::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::state::TaskState;
 
@@ -12,7 +13,6 @@ use super::output::{self, LostOutput, Streamed};
 use crate::client::Client;
 use crate::client::follow::{BROKEN_PIPE, stdout_closed};
 use crate::error::{CliError, CliResult};
-use crate::output::text::escape_controls;
 
 /// The exit status for a task that has none, and for a successful task whose output is incomplete.
 const NO_STATUS: u8 = 125;
@@ -68,7 +68,7 @@ async fn wait_for(client: &mut Client, name: &str, or_running: bool) -> Result<p
         }
         let is_about_to_run = task.reason.is_empty() || task.is_about_to_be_placed();
         if !is_about_to_run && task.reason != last_reason {
-            eprintln!("{name} is pending: {}", escape_controls(&task.reason));
+            eprintln!("{name} is pending: {}", escape(&task.reason));
             last_reason = task.reason;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -8,9 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::command::Reply;
-use crate::refusal::Refusal;
 use crate::state::State;
-use crate::state::cluster::nodes::not_a_member;
 use crate::types::{Level, NodeId, VmName};
 
 /// The feature level from which accepted downtime is recorded. At earlier levels, a drain stops every instance.
@@ -47,24 +45,20 @@ impl State {
 
     /// Records the accepted downtime of the drain of `node`, or of the rolling reboot. It replaces that of an earlier
     /// plan. If the operation has ended meanwhile, nothing is recorded.
-    pub(in crate::state) fn accept_downtime(
-        &mut self,
-        node: Option<NodeId>,
-        downtime: &Downtime,
-    ) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn accept_downtime(&mut self, node: Option<NodeId>, downtime: &Downtime) -> Reply {
         let Some(node) = node else {
             if let Some(reboots) = &mut self.rolling_reboot {
                 reboots.accepted_downtime.clone_from(downtime);
                 self.dirty.rolling_reboot = true;
             }
-            return Ok(Reply::Done);
+            return Reply::Done;
         };
         let is_evacuating = self.is_evacuating(node);
-        let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
-        if is_evacuating && member.accepted_downtime != Downtime::All {
+        let member = self.nodes.get_mut(&node).filter(|_| is_evacuating);
+        if let Some(member) = member.filter(|member| member.accepted_downtime != Downtime::All) {
             member.accepted_downtime.clone_from(downtime);
             self.dirty.nodes.insert(node);
         }
-        Ok(Reply::Done)
+        Reply::Done
     }
 }

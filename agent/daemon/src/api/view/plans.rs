@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use blixard_cluster::server::RaftStatus;
 use blixard_core::command::{Command, InstancePhase};
 use blixard_core::schedule::{DrainOutcome, drain_plan};
-use blixard_core::state::State;
+use blixard_core::state::{Node, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanReply, PlanStep};
 
@@ -185,6 +185,9 @@ impl Planner<'_> {
         let state = self.state;
         let Some((first, _)) = outcomes.first() else { return };
         let host = host_of(state, first);
+        let is_open =
+            |node: &Node| node.availability == Availability::Active && !node.leaving && node.name.as_str() != host;
+        let is_any_open = state.nodes().values().any(is_open);
         let down: BTreeSet<_> = outcomes.iter().filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id).collect();
         let stopped = outcomes.iter().filter(|(id, _)| is_up(state, id)).map(|(id, _)| &id.vm);
         for name in stopped.collect::<BTreeSet<_>>() {
@@ -193,7 +196,17 @@ impl Planner<'_> {
             let least = vm.spec.min_available.map_or(replicas.saturating_sub(1), usize::from);
             let up = || state.instances_of(name).map(|(id, _)| id).filter(|id| is_up(state, id));
             let staying = up().filter(|id| !down.contains(id)).count();
-            if staying < up().count() && staying < least {
+            let is_tied = |(id, outcome): &&(InstanceId, DrainOutcome)| {
+                id.vm == *name && outcome.is_down() && (*outcome != DrainOutcome::DownNoHost || !is_any_open)
+            };
+            // The disruption budget does not wait for replicas that can run only on this host.
+            let awaited = least.min(replicas - outcomes.iter().filter(is_tied).count());
+            if staying < up().count() && staying < awaited {
+                self.plan.warnings.push(format!(
+                    "{name} would fall below minAvailable ({least}) without {host}, so {host} keeps a replica until \
+                     enough others are ready"
+                ));
+            } else if staying < up().count() && staying < least {
                 self.plan.warnings.push(format!(
                     "{name} falls below minAvailable ({least}) without {host}: {staying} of {replicas} replicas stay up"
                 ));
