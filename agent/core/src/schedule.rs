@@ -11,6 +11,7 @@
 //! each slice sees the effects of the previous ones.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use crate::command::{Command, InstancePhase};
 use crate::state::{Placement, State};
@@ -68,6 +69,8 @@ pub struct Pass {
     clock: Clock,
     /// Requests that no node can satisfy.
     infeasible: InfeasibleCache,
+    /// The draining nodes whose next eviction is decided.
+    drained: BTreeSet<NodeId>,
 }
 
 /// The position of a pass: its stage, and the last item that it has examined in that stage.
@@ -89,7 +92,12 @@ enum Cursor {
 impl Pass {
     /// Creates a pass that starts at `now`.
     pub fn at(now: impl Into<Clock>) -> Self {
-        Self { next: Cursor::Rollouts(None), clock: now.into(), infeasible: InfeasibleCache::new() }
+        Self {
+            next: Cursor::Rollouts(None),
+            clock: now.into(),
+            infeasible: InfeasibleCache::new(),
+            drained: BTreeSet::new(),
+        }
     }
 
     /// Creates a completed pass.
@@ -137,7 +145,7 @@ impl Pass {
                 },
                 Cursor::Changed(after) => match state.outdated_instances(after.as_ref()).next() {
                     Some(id) => {
-                        decisions.extend(stops.change(&mut search, id));
+                        decisions.extend(stops.change(&mut search, &mut self.drained, id));
                         Cursor::Changed(Some(id.clone()))
                     }
                     None if spread::is_due(state, clock) => Cursor::Provisional(None),
@@ -195,9 +203,10 @@ impl Pass {
     }
 }
 
-/// Returns the node on which a running instance would start if it were stopped now, and the runner it would use.
+/// Returns the node and the runner with which a running instance would start if `decision` stopped it now.
 #[must_use]
-pub fn failover_target(state: &State, id: &InstanceId) -> Option<(NodeId, StorePath)> {
+pub fn prefetch_target(state: &State, decision: &Command) -> Option<(NodeId, StorePath)> {
+    let (Command::Unplace { instance: id, .. } | Command::Place { instance: id, .. }) = decision else { return None };
     let placement = state.instances().get(id)?.placement.as_ref()?;
     let runs = matches!(placement.phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused);
     let is_over = placement.stopping || state.has_outlived_its_epoch(placement);
@@ -205,6 +214,10 @@ pub fn failover_target(state: &State, id: &InstanceId) -> Option<(NodeId, StoreP
         return None;
     }
     let runner = state.desired_spec(id)?.runners.get(usize::from(id.replica))?.clone();
+    if matches!(decision, Command::Place { .. }) {
+        // The host would fetch the runner itself, but then stop the instance on a check of the budget that is stale.
+        return (runner != placement.unit.runner && state.replicas(&id.vm) > 1).then_some((placement.node, runner));
+    }
     let node = Search::new(state, InfeasibleCache::new()).for_leaving(id)?;
     (node != placement.node).then_some((node, runner))
 }

@@ -90,9 +90,10 @@ pub struct Rollout {
     /// Start of the rollout, as Unix time in milliseconds.
     #[prost(uint64, tag = "5")]
     pub since: u64,
-    /// Why the rollout has halted or is rolling back. Empty if there is no problem.
+    /// Why the rollout has halted, is rolling back or cannot continue. Empty if there is no problem.
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
+    /// What the rollout's next step is waiting for, such as "web-0 to become ready".
     #[prost(string, tag = "7")]
     pub waiting_for: ::prost::alloc::string::String,
 }
@@ -582,6 +583,7 @@ pub struct SetVmRunningRequest {
 pub struct RestartInstanceRequest {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
+    /// Restart even if that leaves fewer than minAvailable replicas ready.
     #[prost(bool, tag = "2")]
     pub force: bool,
 }
@@ -592,6 +594,7 @@ pub struct RestartInstanceReply {
     /// The generation before the restart. The instance has restarted once its generation is higher.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
+    /// Whether the cluster checks restarts against the disruption budget. If not, the client must pace them.
     #[prost(bool, tag = "3")]
     pub budgeted: bool,
 }
@@ -1186,6 +1189,7 @@ pub struct MoveRequest {
     /// Abandon the instance's volumes, if it has any.
     #[prost(bool, tag = "3")]
     pub abandon_volumes: bool,
+    /// Move even if that leaves fewer than minAvailable replicas ready.
     #[prost(bool, tag = "4")]
     pub force: bool,
 }

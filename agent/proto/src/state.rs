@@ -7,7 +7,6 @@
 //! the field (`instance.state`), and branch on the method of the same name (`instance.state()`). The method returns
 //! `None` for such a state.
 
-pub use blixard_core::state::RolloutPhase;
 pub use blixard_core::types::Availability;
 
 use crate::api::{Instance, Node, Rollout, Task, Token, Volumes};
@@ -136,7 +135,8 @@ states! {
     }
 }
 
-labels! {
+states! {
+    /// The phase of a rollout that is not complete.
     RolloutPhase {
         Waiting => "waiting",
         OnRestart => "on-restart",
@@ -144,8 +144,6 @@ labels! {
         Halted => "halted",
         RollingBack => "returning",
         RolledBack => "returned",
-        // Status omits such a rollout, because it is complete.
-        Probation => "probation",
     }
 }
 

@@ -124,7 +124,7 @@ fn rollout(rollout: &proto::Rollout) -> String {
         Some(RolloutPhase::RolledBack) => {
             format!("rolled back; retry the update with `blixard vm update {vm}`")
         }
-        Some(RolloutPhase::Progressing | RolloutPhase::Probation) | None => format!("updating, {so_far}"),
+        Some(RolloutPhase::Progressing) | None => format!("updating, {so_far}"),
     }
 }
 

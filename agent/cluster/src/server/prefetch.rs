@@ -1,4 +1,4 @@
-//! Runner prefetch: a running instance is not stopped for a move until the target node has its runner.
+//! Runner prefetch: a running instance is not stopped for a move or an update until the target node has its runner.
 //!
 //! ```text
 //!  decision to stop ──▶ target node fetches the runner; instance keeps running ──▶ same decision, now proposed
@@ -55,14 +55,16 @@ impl Prefetcher {
 impl Server {
     /// Returns whether a decision must wait for a prefetch. If so, the scheduler repeats the decision afterwards.
     pub(super) fn waits_for_runner(&mut self, decision: &Command) -> bool {
-        let Command::Unplace { instance, generation } = decision else { return false };
-        let before = self.prefetcher.prefetches.get(instance).filter(|prefetch| prefetch.generation == *generation);
+        let (Command::Unplace { instance, .. } | Command::Place { instance, .. }) = decision else { return false };
+        let view = self.view.read();
+        let state = &view.state;
+        let generation_of = |id: &InstanceId| Some(state.instances().get(id)?.placement.as_ref()?.unit.generation);
+        let Some(generation) = generation_of(instance) else { return false };
+        let before = self.prefetcher.prefetches.get(instance).filter(|prefetch| prefetch.generation == generation);
         if before.is_some_and(|prefetch| prefetch.done.is_some()) {
             return true;
         }
-        let view = self.view.read();
-        let state = &view.state;
-        let Some(at) = schedule::failover_target(state, instance) else { return false };
+        let Some(at) = schedule::prefetch_target(state, decision) else { return false };
         let tries = before.map_or(0, |prefetch| prefetch.tries);
         if before.is_some_and(|prefetch| prefetch.target == at) || tries >= MAX_TRIES {
             self.prefetcher.prefetches.remove(instance);
@@ -72,14 +74,13 @@ impl Server {
             return true;
         }
         let Some(host) = state.nodes().get(&at.0).map(|node| node.name.clone()) else { return false };
-        let generation_of = |id: &InstanceId| Some(state.instances().get(id)?.placement.as_ref()?.unit.generation);
         self.prefetcher.prefetches.retain(|id, prefetch| generation_of(id) == Some(prefetch.generation));
         drop(view);
 
-        tracing::info!(%instance, %host, "prefetching the runner on the target host before moving the instance");
+        tracing::info!(%instance, %host, "prefetching the runner on the target host before stopping the instance");
         let (fetch, handle, (sender, done)) =
             (self.prefetcher.fetcher.fetch(&host, &at.1), self.handle.clone(), oneshot::channel());
-        let prefetch = Prefetch { generation: *generation, target: at, tries: tries + 1, done: Some(done) };
+        let prefetch = Prefetch { generation, target: at, tries: tries + 1, done: Some(done) };
         self.prefetcher.prefetches.insert(instance.clone(), prefetch);
         tokio::spawn(async move {
             if tokio::time::timeout(PREFETCH_TIMEOUT, fetch).await.is_err() {

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::budget::Budget;
+use super::unfit::check_constraints;
 use super::{Capacity, Clock, PlacementChange};
 use crate::command::Command;
 use crate::refusal::Refusal;
@@ -97,19 +98,19 @@ pub fn check_request(state: &State, command: &Command, clock: Clock) -> Result<(
     })
 }
 
-/// Returns whether an instance runs an earlier spec, and could not start with the one that it would get.
+/// Returns whether an instance could not start again, because its spec or its host has changed since it was placed.
 fn would_stay_down(state: &State, id: &InstanceId, is_restart: bool) -> bool {
     let placement = state.instances().get(id).and_then(|instance| instance.placement.as_deref());
     let (Some(placement), Some(spec)) = (placement, state.desired_spec(id)) else { return false };
     let capacity = Capacity::new(state);
+    let fits_here = match capacity.change(state, id, placement, &spec) {
+        // `apply` refuses a restart on a drained node.
+        Some(PlacementChange::Blocked(unfit) | PlacementChange::Move(unfit)) => unfit.evicts(),
+        _ => {
+            state.nodes().get(&placement.node).is_some_and(|node| check_constraints(node, &spec.constraints()).is_ok())
+        }
+    };
     // A move has its own check of the target.
-    let fits = !is_restart
-        || match capacity.change(state, id, placement, &spec) {
-            Some(PlacementChange::Blocked(_)) => false,
-            Some(PlacementChange::Move(unfit)) if !unfit.evicts() => {
-                capacity.explain_if_infeasible(state, id, &spec).is_none()
-            }
-            _ => true,
-        };
+    let fits = !is_restart || fits_here || capacity.explain_if_infeasible(state, id, &spec).is_none();
     !fits || state.start_blocker(id, &spec).is_some()
 }

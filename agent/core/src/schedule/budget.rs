@@ -13,10 +13,12 @@ use super::Clock;
 use crate::command::InstancePhase;
 use crate::manifest::VmSpec;
 use crate::state::{Instance, Placement, State};
-use crate::types::{InstanceId, NodeId, VmName};
+use crate::types::{InstanceId, NodeId, Timestamp, VmName};
 
 /// How long a guest is assumed to keep serving while its host applies a change that needs no restart.
 const IN_PLACE_TIMEOUT_MS: u64 = 60 * 1000;
+/// The time that a host has after its return to correct its earlier reports.
+const REPORT_TIMEOUT_MS: u64 = 10 * 1000;
 
 /// Whether a replica counts towards its VM's `minAvailable`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -36,13 +38,8 @@ pub fn readiness(state: &State, id: &InstanceId, declared: &VmSpec, clock: Clock
         return Readiness::Down;
     };
     let min_healthy_ms = running_spec(state, id, placement, declared).min_healthy_ms();
-    // A host registers its boot before it reports that its instances have restarted.
-    let booted_at = state.nodes().get(&placement.node).and_then(|node| node.booted_at);
-    let is_long_ago = |since| clock.least_elapsed_ms(since) >= min_healthy_ms;
     match placement.phase {
-        InstancePhase::Running if is_long_ago(placement.phase_since) && booted_at.is_none_or(is_long_ago) => {
-            Readiness::Ready
-        }
+        InstancePhase::Running if has_run_for(state, placement, min_healthy_ms, clock) => Readiness::Ready,
         InstancePhase::Running => Readiness::WarmingUp,
         InstancePhase::Starting
             if placement.keeps_running && clock.least_elapsed_ms(placement.placed_at) < IN_PLACE_TIMEOUT_MS =>
@@ -51,6 +48,18 @@ pub fn readiness(state: &State, id: &InstanceId, declared: &VmSpec, clock: Clock
         }
         _ => Readiness::Down,
     }
+}
+
+/// Returns whether an instance that was reported as running has certainly been running for `least_ms`.
+fn has_run_for(state: &State, placement: &Placement, least_ms: u64, clock: Clock) -> bool {
+    // A host that returns is reachable before it has reported which of its instances have stopped.
+    let is_confirmed = |(returned, least_ms): (Timestamp, u64)| {
+        clock.elapsed_ms(returned) > clock.elapsed_ms(placement.phase_since)
+            || clock.least_elapsed_ms(returned) >= least_ms.max(REPORT_TIMEOUT_MS)
+    };
+    let booted = state.nodes().get(&placement.node).and_then(|node| Some((node.booted_at?, least_ms)));
+    let reachable = state.node_liveness(placement.node).map(|liveness| (liveness.since, 0));
+    clock.least_elapsed_ms(placement.phase_since) >= least_ms && booted.into_iter().chain(reachable).all(is_confirmed)
 }
 
 /// Returns the spec whose runner a placement has: during a rollout, that may be the previous one.

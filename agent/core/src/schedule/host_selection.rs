@@ -15,6 +15,8 @@ pub(super) type InfeasibleCache = Vec<(Constraints, Failover, Resources)>;
 
 /// Maximum number of cached infeasible requests.
 const MAX_INFEASIBLE: usize = 32;
+/// Maximum number of unplaced instances whose capacity a move leaves free. More would take most of each slice.
+const MAX_RESERVED_UNPLACED: usize = 100;
 
 /// The searches of one slice. Each search sees the results of the previous ones.
 pub(super) struct Search<'a> {
@@ -95,6 +97,7 @@ impl<'a> Search<'a> {
         if self.infeasible_tasks.iter().any(|(other, least)| least.fits_in(request) && other == requires) {
             return None;
         }
+        self.reserve_for_evictions();
         let (found, examined) = self.first(Demand::OfTask(requires), request, |_| 0, 0);
         self.examined += examined;
         match found {
@@ -120,6 +123,20 @@ impl<'a> Search<'a> {
         let node = self.first(Demand::OfInstance(&constraints, self.state.failover(spec)), request, |_| 0, 0).0?;
         self.take(node, request);
         Some(node)
+    }
+
+    /// Reserves the capacity that the instances which are leaving drained nodes were promised.
+    fn reserve_for_evictions(&mut self) {
+        if !std::mem::replace(&mut self.has_reserved, true) {
+            let state = self.state;
+            let drained = state.nodes().keys().filter(|node| state.is_evacuating(**node) && state.is_alive(**node));
+            let is_stopping = |id: &&InstanceId| {
+                state.instances()[*id].placement.as_ref().is_some_and(|placement| placement.stopping)
+            };
+            for id in drained.flat_map(|node| state.placed_on(*node)).filter(is_stopping) {
+                self.for_instance(id);
+            }
+        }
     }
 
     pub fn has_reserved(&self) -> bool {
@@ -150,7 +167,10 @@ impl<'a> Search<'a> {
                 stops && self.state.is_desired(id)
             };
             let leaving: Vec<_> = self.state.instances().iter().filter(leaves).map(|(id, _)| id).collect();
-            for other in leaving.into_iter().chain(self.state.unplaced_instances(None).map(|(_, id)| id)) {
+            for other in leaving
+                .into_iter()
+                .chain(self.state.unplaced_instances(None).take(MAX_RESERVED_UNPLACED).map(|(_, id)| id))
+            {
                 self.for_instance(other);
             }
         }

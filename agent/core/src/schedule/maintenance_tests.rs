@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use super::admission::check_request;
 use super::*;
-use crate::command::{Reply, VmReport};
+use crate::command::{Reply, TaskSpec, VmReport};
 use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::reconcile::should_reboot;
 use crate::state::tests::{Fixture, NEXT_BOOT, id, vm};
 use crate::state::{Downtime, RolloutPhase, StartBlocker};
-use crate::types::{Availability, Exit};
+use crate::types::{Availability, Exit, Resources};
 use crate::unit::Observed;
 
 fn running(nodes: u64, vms: &[(&str, VmSpec)]) -> Fixture {
@@ -294,6 +294,9 @@ fn a_server_checks_the_quorum_just_before_it_reboots() {
     assert_eq!(reboots::wait(&fixture.state, fixture.later().into()), Some(reboots::RebootWait::Server(NodeId(3))));
     fixture.decide(Command::SetNodeAlive { node: NodeId(3), alive: true });
     assert!(reboots_now(&fixture));
+    set(&mut fixture, 3, Availability::Rebooting);
+    fixture.propose(Command::AcceptDowntime { node: Some(NodeId(3)), downtime: Downtime::All });
+    assert!(!reboots_now(&fixture), "another server is shutting down");
 }
 
 #[test]
@@ -328,10 +331,55 @@ fn an_uncordon_halts_the_reboot_and_a_cancellation_restores_a_cordon() {
 fn a_vm_that_is_declared_again_has_no_release_to_return_to() {
     let mut fixture = updated(&vm("b", 2));
     fixture.declare(&[]);
-    ["web-0", "web-1"].into_iter().for_each(|instance| fixture.report(instance, InstancePhase::Stopped));
+    fixture.report("web-0", InstancePhase::Stopped);
+    fixture.report("web-1", InstancePhase::Stopped);
     fixture.declare(&[("web", vm("b", 2))]);
     fixture.run();
     report_exit(&mut fixture, "web-0", Exit::Exited(1));
     fixture.run();
     assert_eq!((&*releases(&fixture), fixture.state.rollback_spec(&web())), ("bb", None));
+}
+
+#[test]
+fn a_replica_on_a_host_that_has_just_returned_is_not_relied_on() {
+    let mut fixture = running(2, &[("web", VmSpec { notifies: true, ..vm("a", 2) })]);
+    fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
+    set(&mut fixture, 1, Availability::Draining);
+    fixture.start_agent(2, NEXT_BOOT);
+    fixture.run_after(1);
+    assert_eq!(stopping(&fixture), [""; 0]);
+    fixture.run_after(10);
+    assert_eq!(stopping(&fixture), ["web-0"]);
+}
+
+#[test]
+fn a_task_does_not_take_the_capacity_of_an_instance_that_is_being_evicted() {
+    let mut fixture = running(2, &[("web", VmSpec { vcpus: 4, ..vm("a", 1) })]);
+    set(&mut fixture, 1, Availability::Draining);
+    fixture.settle();
+    let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
+    fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+    fixture.settle();
+    fixture.report("web-0", InstancePhase::Stopped);
+    fixture.settle();
+    assert_eq!(fixture.node_of("web-0"), Some(2));
+}
+
+#[test]
+fn a_rollback_that_cannot_finish_can_be_retried_as_an_update() {
+    let mut fixture = updated(&vm("b", 2));
+    fixture.propose(Command::ControlRollout { vm: web(), back: true });
+    fixture.settle();
+    assert_eq!(fixture.propose(Command::ControlRollout { vm: web(), back: false }), Reply::Done);
+    (0..3).for_each(|_| fixture.run());
+    assert_eq!(releases(&fixture), "bb");
+}
+
+#[test]
+fn a_replicas_new_runner_is_fetched_before_the_decision_to_restart_it() {
+    let mut fixture = running(2, &[("web", vm("a", 2))]);
+    fixture.declare(&[("web", vm("b", 2))]);
+    fixture.run_after(30);
+    let [decision] = schedule(&fixture.state, fixture.later()).try_into().unwrap();
+    assert_eq!(prefetch_target(&fixture.state, &decision), Some((NodeId(1), vm("b", 2).runners[0].clone())));
 }

@@ -7,7 +7,7 @@
 use super::Clock;
 use super::budget::{Readiness, readiness};
 use crate::command::Command;
-use crate::state::State;
+use crate::state::{Downtime, Node, State};
 use crate::types::{Availability, InstanceId, NodeId};
 
 /// Timeout from a host's reboot decision until it has booted, including its drain.
@@ -22,7 +22,7 @@ pub enum RebootWait {
     Server(NodeId),
     /// This instance is not ready.
     Instance(InstanceId),
-    /// This host is being removed, and is the only kind left.
+    /// All remaining hosts are being removed; this is the first.
     Removal(NodeId),
     /// The selected host still has instances or tasks.
     Drain(NodeId),
@@ -101,10 +101,12 @@ pub fn quorum_blocker(state: &State, node: NodeId) -> Option<NodeId> {
 
 /// Returns whether a server is reachable and is not shutting down outside the rolling reboot.
 fn is_up(state: &State, server: NodeId) -> bool {
-    let is_shutting_down = state.nodes().get(&server).is_some_and(|node| node.availability == Availability::Rebooting);
     // An operator may have drained a server for the reboot that it is now queued for.
     let is_queued = state.rolling_reboot().is_some_and(|reboots| reboots.pending.contains(&server));
-    state.is_alive(server) && (!is_shutting_down || is_queued)
+    let is_shutting_down = |node: &Node| {
+        node.accepted_downtime == Downtime::All || (node.availability == Availability::Rebooting && !is_queued)
+    };
+    state.is_alive(server) && !state.nodes().get(&server).is_some_and(is_shutting_down)
 }
 
 /// Returns an instance that should be running and is not ready.

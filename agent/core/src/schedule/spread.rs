@@ -2,7 +2,8 @@
 //!
 //! The first host to return would get all replicas. So a second replica briefly waits for the other hosts. If it is
 //! placed beside the first one nevertheless, the placement is provisional: it moves once a host with fewer replicas has
-//! booted. No other placement is ever moved for balance.
+//! booted. So does one that has stayed beside another through its host's reboot. No other placement is ever moved for
+//! balance.
 
 use super::Clock;
 use super::budget::Budget;
@@ -54,24 +55,22 @@ pub(super) fn next_move(
 ) -> Option<Command> {
     let state = search.state;
     let placement = state.instances().get(id)?.placement.as_ref()?;
-    let is_updated = state.rollout(&id.vm).is_some_and(Rollout::is_changing_replicas);
+    let beside = state.replicas_on(placement.node, &id.vm);
+    let improves =
+        |node| has_booted_within(state, node, WINDOW_MS, clock) && state.replicas_on(node, &id.vm) + 1 < beside;
     // Moves are sequential, so that each one sees the spread that the previous one left.
     let is_moving =
         |(_, instance): (_, &Instance)| instance.placement.as_ref().is_none_or(|placement| placement.stopping);
     if placement.phase != InstancePhase::Running
         || !state.is_alive(placement.node)
-        || state.replicas_on(placement.node, &id.vm) < 2
-        || is_updated
+        || !state.nodes().keys().copied().any(improves)
+        || state.rollout(&id.vm).is_some_and(Rollout::is_changing_replicas)
         || state.instances_of(&id.vm).any(is_moving)
     {
         return None;
     }
     budget.check(id).ok()?;
-    let target = search.for_leaving(id)?;
-    let improves = state.replicas_on(target, &id.vm) + 1 < state.replicas_on(placement.node, &id.vm);
-    if !improves || !has_booted_within(state, target, WINDOW_MS, clock) {
-        return None;
-    }
+    search.for_leaving(id).filter(|target| improves(*target))?;
     budget.take(id).ok()?;
     Some(Command::Unplace { instance: id.clone(), generation: placement.unit.generation })
 }

@@ -15,19 +15,23 @@ const MAX_RUNNER_CYCLE: usize = 64;
 /// The voluntary stops of one slice.
 pub(super) struct Stops<'a> {
     budget: Budget<'a>,
-    /// The draining nodes whose next eviction is decided.
-    drained: BTreeSet<NodeId>,
     /// The VMs of which an instance moves for a better spread.
     spread: BTreeSet<VmName>,
 }
 
 impl<'a> Stops<'a> {
     pub fn new(state: &'a State, clock: Clock) -> Self {
-        Self { budget: Budget::new(state, clock), drained: BTreeSet::new(), spread: BTreeSet::new() }
+        Self { budget: Budget::new(state, clock), spread: BTreeSet::new() }
     }
 
-    /// Returns the decision for a placed instance that differs from its declaration or must leave its node.
-    pub fn change(&mut self, search: &mut Search<'_>, id: &InstanceId) -> Option<Command> {
+    /// Returns the decision for a placed instance that differs from its declaration or must leave its node. `drained`
+    /// has the nodes whose eviction this pass has decided.
+    pub fn change(
+        &mut self,
+        search: &mut Search<'_>,
+        drained: &mut BTreeSet<NodeId>,
+        id: &InstanceId,
+    ) -> Option<Command> {
         let state = search.state;
         let instance = state.instances().get(id)?;
         let placement = instance.placement.as_ref()?;
@@ -37,7 +41,7 @@ impl<'a> Stops<'a> {
             if !state.is_alive(node) {
                 return state.has_outlived_its_epoch(placement).then_some(unplace);
             }
-            return self.drained.insert(node).then(|| drains::next_eviction(search, &mut self.budget, node))?;
+            return drained.insert(node).then(|| drains::next_eviction(search, &mut self.budget, node))?;
         }
         if instance.should_move_for_crash_loop() && state.is_alive(node) && self.may_move(search, id) {
             return Some(unplace);

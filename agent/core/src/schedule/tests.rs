@@ -135,11 +135,12 @@ fn instances_on_an_unreachable_node_stay_placed() {
 }
 
 #[test]
-fn the_failover_target_of_a_running_instance_is_known_before_it_stops() {
+fn the_target_of_a_running_instance_is_known_before_it_stops() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
-    let next = |fixture: &Fixture| failover_target(&fixture.state, &id("web-0"));
+    let stop = Command::Unplace { instance: id("web-0"), generation: Generation(1) };
+    let next = |fixture: &Fixture| prefetch_target(&fixture.state, &stop);
     assert_eq!(next(&fixture), None, "the instance is not running yet");
     fixture.report("web-0", InstancePhase::Running);
     fixture.propose(Command::SetAvailability {

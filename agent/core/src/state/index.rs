@@ -347,7 +347,7 @@ impl Indexes {
         self.unplaced.set(id, waits.map(|spec| if has_target { Priority::MAX } else { spec.priority }));
         set(&mut self.outdated, id, is_outdated);
         set(&mut self.provisional, id, placement.is_some_and(|placement| placement.is_provisional));
-        self.runners.set(id, placement, vm.map(|(vm, _)| &vm.spec), rollout);
+        self.runners.set(id, placement, vm.map(|(vm, _)| &vm.spec), instance.and(rollout));
     }
 
     fn set_task(&mut self, id: TaskId, task: Option<&Task>) {

@@ -54,6 +54,8 @@ fn spec(name: &str, vm: Vm) -> VmSpec {
         memory_overhead_mib: Some(0),
         kvm: false,
         failover: vm.failover,
+        // Otherwise drains and updates would wait for most of a history.
+        min_healthy_seconds: Some(0),
         ..VmSpec::new(
             (0..vm.replicas).map(|replica| path(replica).parse().expect("a store path")).collect(),
             "x86_64-linux",

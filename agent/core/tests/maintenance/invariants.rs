@@ -339,6 +339,7 @@ impl Checker {
             Command::HaltReboots { why: None } => self.may_reboot.clear(),
             Command::RegisterNode { node, boot, .. } if self.boots.insert(*node, *boot) != Some(*boot) => {
                 self.may_reboot.remove(node);
+                self.up.retain(|id, _| placement(state, id).is_some_and(|placed| placed.node != *node));
             }
             _ => {}
         }

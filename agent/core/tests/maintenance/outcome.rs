@@ -4,7 +4,7 @@ use blixard_core::command::InstancePhase;
 use blixard_core::schedule::reboots::{self, RebootWait};
 use blixard_core::schedule::{Capacity, DrainWait, DrainWaits, RolloutWait, Shortfall, rollout_wait};
 use blixard_core::state::{RolloutPhase, State};
-use blixard_core::types::{Failover, InstanceId};
+use blixard_core::types::InstanceId;
 
 use super::invariants::{Invariant, free_cpus, placement};
 use super::releases::NAMES;
@@ -90,8 +90,7 @@ impl World {
     /// Checks that no host has two more replicas of a VM than a host with free capacity.
     pub fn check_spread(&mut self) {
         let state = &self.state;
-        let movable =
-            NAMES.iter().zip(self.declared).filter(|(_, vm)| vm.failover == Failover::Automatic && !vm.has_volumes);
+        let movable = NAMES.iter().zip(self.declared).filter(|(_, vm)| !vm.has_volumes);
         for (name, _) in movable {
             let nodes = || state.nodes().keys().copied();
             let most = nodes().map(|node| state.replicas_on(node, name)).max().unwrap_or_default();

@@ -87,8 +87,11 @@ impl Api {
         downtime: Downtime,
     ) -> Result<u64, Status> {
         let index = self.change(command).await?;
-        let is_recorded = self.read(|state, _| state.level() >= Some(ACCEPTED_DOWNTIME_SINCE))?;
-        if is_recorded && downtime != Downtime::None {
+        let is_needed = |state: &State| {
+            let is_empty = downtime == Downtime::None && *state.accepted_downtime(node) == Downtime::None;
+            state.level() >= Some(ACCEPTED_DOWNTIME_SINCE) && !is_empty
+        };
+        if self.read(|state, _| is_needed(state))? {
             return self.change(Command::AcceptDowntime { node, downtime }).await;
         }
         Ok(index)

@@ -66,5 +66,5 @@ async fn restart_one(mut client: Client, args: &RestartArgs, instance: &str) -> 
         move_progress(instance, &node.unwrap_or_default(), generation, status)
     };
     watch(progress, client, args.options.path(), args.options.output, |_| format!("{instance} was restarted")).await?;
-    Ok(budgeted)
+    Ok(budgeted && !args.force)
 }

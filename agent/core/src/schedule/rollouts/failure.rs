@@ -112,7 +112,8 @@ impl Rollouts<'_> {
         let ready_ms = READY_TIMEOUT_MS + declared.map(|seconds| u64::from(seconds.get()) * 1000).sum::<u64>();
         let message = &placement.message;
         match placement.phase {
-            InstancePhase::Running | InstancePhase::Paused | InstancePhase::Stopped => None,
+            InstancePhase::Running | InstancePhase::Stopped => None,
+            InstancePhase::Paused if start.is_none() => None,
             _ if placement.is_finished() => None,
             InstancePhase::Unready => {
                 let timeout_ms = match start {
@@ -124,7 +125,7 @@ impl Rollouts<'_> {
                 let is_late = start.is_some() && elapsed_ms(placement.placed_at) >= ready_ms;
                 (is_late || elapsed_ms(placement.phase_since) >= timeout_ms).then(|| format!("is not ready: {message}"))
             }
-            InstancePhase::Starting | InstancePhase::Ended(_) => {
+            InstancePhase::Starting | InstancePhase::Paused | InstancePhase::Ended(_) => {
                 let since = if start.is_some() { placement.placed_at } else { placement.phase_since };
                 let colon = if message.is_empty() { "" } else { ": " };
                 (elapsed_ms(since) >= ready_ms)

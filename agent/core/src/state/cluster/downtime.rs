@@ -43,6 +43,15 @@ impl State {
             || reboots.is_some_and(|reboots| reboots.accepted_downtime.includes(vm))
     }
 
+    /// Returns the accepted downtime of the drain of `node`, or of the rolling reboot.
+    pub fn accepted_downtime(&self, node: Option<NodeId>) -> &Downtime {
+        let accepted = match node {
+            Some(node) => self.nodes.get(&node).map(|member| &member.accepted_downtime),
+            None => self.rolling_reboot.as_ref().map(|reboots| &reboots.accepted_downtime),
+        };
+        accepted.unwrap_or(&Downtime::None)
+    }
+
     /// Records the accepted downtime of the drain of `node`, or of the rolling reboot. It replaces that of an earlier
     /// plan. If the operation has ended meanwhile, nothing is recorded.
     pub(in crate::state) fn accept_downtime(&mut self, node: Option<NodeId>, downtime: &Downtime) -> Reply {

@@ -74,7 +74,26 @@ impl State {
         if is_uncordoned {
             self.record_node_event(node, NodeEvent::Availability(Availability::Active));
         }
+        if records_time && !is_first {
+            self.mark_provisional(node);
+        }
         self.end_reboot(node, at);
+    }
+
+    /// Lets the scheduler spread the replicas that share a node which has just booted. Drains during a shutdown of all
+    /// hosts collect them on the last one.
+    fn mark_provisional(&mut self, node: NodeId) {
+        let pairs = self.placed_on(node).zip(self.placed_on(node).skip(1));
+        let crowded: Vec<_> = pairs.filter(|(first, next)| first.vm == next.vm).map(|(_, id)| id.clone()).collect();
+        for id in crowded {
+            let placement = self.instances.get_mut(&id).and_then(|instance| instance.placement.as_mut());
+            if let Some(placement) =
+                placement.filter(|placed| placed.request.disk_mib == 0 && placed.constraints.host.is_none())
+            {
+                placement.is_provisional = true;
+                self.dirty.instances.insert(id);
+            }
+        }
     }
 
     /// Stops an instance and records `to` as its target. Once stopped, the instance is placed there, or elsewhere if

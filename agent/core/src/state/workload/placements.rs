@@ -9,6 +9,7 @@ use crate::manifest::UpdatePolicy;
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
+use crate::state::workload::vms::key_of;
 use crate::state::{CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason};
 use crate::types::{Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 
@@ -87,6 +88,8 @@ impl State {
         };
         if let Some(before) = before.as_ref().filter(|_| self.level() >= Some(REPLACED_RUNNERS_SINCE)) {
             placement.inherit(before);
+            // A live update would keep a runner that another VM is waiting for.
+            placement.in_place &= self.runners.get(&key_of(before.unit.runner.as_str())).is_none_or(|vm| *vm == id.vm);
         }
         let earlier_restarts = self.carry_restarts(&self.instances[id], &mut placement);
         let location = self.assign_volumes(id, &placement, before.as_deref());

@@ -1,16 +1,16 @@
 //! Rollouts: a VM's instances are updated one after another, and rolled back if one does not become ready.
 //!
 //! ```text
-//!   spec changed ─────▶ progressing ── all instances are ready ──▶ complete, on probation ──▶ the row is deleted
+//!   spec changed ─────▶ progressing ── all are ready ──▶ complete, on probation ──▶ the row is deleted
 //!     │                     ▲ │ an instance does not become ready, or crashes on probation
 //!     ▼  a user resumes     │ ├── without volumes ──▶ rolling back ── all run the old spec ──▶ rolled back
 //!   waiting, or on restart ─┘ └── with volumes ─────▶ halted
 //! ```
 //!
 //! The last known good spec, which all instances ran, is stored beside the newest. An instance that is placed again
-//! before its update uses the good spec, and a failed release is not retried until it changes. An instance with volumes is
-//! never rolled back automatically, because the newer guest may have changed its data. After a rollout completes, the
-//! previous spec is kept for manual rollback.
+//! before its update uses the good spec, and a failed release is not retried until it changes. An instance with volumes
+//! is never rolled back automatically, because the newer guest may have changed its data. After a rollout completes,
+//! the previous spec is kept for manual rollback.
 //!
 //! The leader drives the steps; see `schedule::rollouts`. Rollouts require feature level 3. At earlier levels, all
 //! instances of a VM are replaced at once.
@@ -155,8 +155,14 @@ impl State {
         };
         let has_failed =
             matches!(known.phase, RolloutPhase::Halted | RolloutPhase::RollingBack | RolloutPhase::RolledBack);
-        let keeps_policy = before.update_policy == spec.update_policy || known.phase == RolloutPhase::Probation;
-        let is_kept = before.is_same_release(spec) && (has_failed || (keeps_policy && !known.is_idle()));
+        let keeps_policy = before.update_policy == spec.update_policy;
+        // New checks need no rollout, so they must not end the probation of the same guest.
+        let with_checks =
+            || VmSpec { ready: spec.ready.clone(), live: spec.live.clone(), checks: spec.checks, ..before.clone() };
+        let is_kept = match known.phase {
+            RolloutPhase::Probation => with_checks().is_same_release(spec),
+            _ => before.is_same_release(spec) && (has_failed || (keeps_policy && !known.is_idle())),
+        };
         if is_kept {
             let mut last_good = known.last_good.operated_as(spec);
             // The default depends on the release's checks.
@@ -228,15 +234,23 @@ impl State {
         if back { self.roll_back(name, at) } else { self.resume_rollout(name, at) }
     }
 
-    /// Starts or resumes an idle rollout at a user's request.
+    /// Returns whether a user can start or retry this rollout. A rollback may never end, so it can be interrupted.
+    pub fn can_resume(&self, rollout: &Rollout) -> bool {
+        rollout.is_idle() || (rollout.phase == RolloutPhase::RollingBack && self.level() >= Some(RELEASES_SINCE))
+    }
+
+    /// Starts or resumes a rollout at a user's request.
     fn resume_rollout(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
-        let Some(known) = self.rollouts.get(name).filter(|known| known.is_idle()).cloned() else {
+        let Some(known) = self.rollouts.get(name).filter(|known| self.can_resume(known)).cloned() else {
             return Err(Refusal::NoPendingUpdate { vm: name.clone() });
         };
         if known.phase != RolloutPhase::Halted {
             let has_volumes = vm.spec.disk_mib > 0 || known.last_good.disk_mib > 0;
-            self.reset_replica_phases(name, has_volumes && known.phase != RolloutPhase::RolledBack);
+            self.reset_replica_phases(
+                name,
+                has_volumes && !matches!(known.phase, RolloutPhase::RollingBack | RolloutPhase::RolledBack),
+            );
         }
         self.record_rollout_event(name, RolloutEvent::Started);
         self.set_rollout(

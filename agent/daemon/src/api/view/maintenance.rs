@@ -26,7 +26,7 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
         }
         DrainWait::NoHost => {
             let hint = format!(
-                "see `blixard explain {id}`, or run `blixard {}` again to accept that the VM will be down",
+                "see `blixard explain {id}`, or run {} again to accept that the VM will be down",
                 drain_command(state, node)
             );
             ("another host that can run it".to_owned(), Some(hint))
@@ -43,10 +43,14 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
 fn drain_command(state: &State, node: NodeId) -> String {
     let host = state.name_of(node);
     match state.nodes().get(&node) {
-        Some(member) if member.leaving => format!("node remove {host}"),
-        _ if state.rolling_reboot().is_some_and(|reboots| reboots.current == Some(node)) => "rollout reboot".to_owned(),
-        Some(member) if member.availability == Availability::Rebooting => format!("node drain {host} --until-boot"),
-        _ => format!("node drain {host}"),
+        Some(member) if member.leaving => format!("`blixard node remove {host}`"),
+        _ if state.rolling_reboot().is_some_and(|reboots| reboots.current == Some(node)) => {
+            "`blixard rollout reboot`".to_owned()
+        }
+        Some(member) if member.availability == Availability::Rebooting => {
+            format!("`blixard node drain {host} --until-boot`")
+        }
+        _ => format!("`blixard node drain {host}`"),
     }
 }
 

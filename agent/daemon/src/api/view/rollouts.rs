@@ -5,7 +5,7 @@ use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
 use blixard_core::types::{InstanceId, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
-use blixard_proto::state::Label as _;
+use blixard_proto::state::RolloutPhase as ShownPhase;
 
 use super::count;
 use super::maintenance::shortfall_text;
@@ -21,7 +21,7 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         let wait = rollout_wait(state, &capacity, vm, clock).map(|wait| describe(state, vm, &wait));
         let (waiting_for, hint) = wait.unwrap_or_default();
         let is_blocked = rollout.reason.is_empty() && hint.is_some();
-        problems.extend(failure(vm, rollout));
+        problems.extend(failure(state, vm, rollout));
         problems.extend(hint.map(|hint| {
             let operation = if rollout.phase == RolloutPhase::RollingBack { "rollback" } else { "update" };
             let message = format!("the {operation} of {vm} is waiting for {waiting_for}");
@@ -29,7 +29,7 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         }));
         proto::Rollout {
             vm: vm.to_string(),
-            state: rollout.phase.label().to_owned(),
+            state: shown_phase(rollout.phase).to_string(),
             replicas: count(replicas),
             ready: count(state.instances_of(vm).filter(ready).count()),
             since: rollout.started_at.0,
@@ -38,6 +38,17 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         }
     };
     (state.rollouts().map(shown).collect(), problems)
+}
+
+fn shown_phase(phase: RolloutPhase) -> ShownPhase {
+    match phase {
+        RolloutPhase::Waiting => ShownPhase::Waiting,
+        RolloutPhase::OnRestart => ShownPhase::OnRestart,
+        RolloutPhase::Progressing | RolloutPhase::Probation => ShownPhase::Progressing,
+        RolloutPhase::Halted => ShownPhase::Halted,
+        RolloutPhase::RollingBack => ShownPhase::RollingBack,
+        RolloutPhase::RolledBack => ShownPhase::RolledBack,
+    }
 }
 
 /// Returns what a rollout is waiting for, and a next step unless the wait is part of its normal progress.
@@ -63,14 +74,16 @@ fn describe(state: &State, vm: &VmName, wait: &RolloutWait) -> (String, Option<S
         RolloutWait::Placement(id) => (format!("a host that can run {id}"), explain(id)),
         RolloutWait::Runner(id, user) => (
             format!("{user} to release the runner of {id}"),
-            Some(format!("update or restart {user}, or give {id} a runner of its own")),
+            Some(format!("stop {user} or let it finish its update, or give {id} a runner of its own")),
         ),
         RolloutWait::VmStopped => (format!("{vm} to be started"), Some(format!("run `blixard vm start {vm}`"))),
     }
 }
 
 /// Returns a problem if the VM's latest declaration failed to roll out.
-fn failure(vm: &VmName, Rollout { phase, reason, .. }: &Rollout) -> Option<Problem> {
+fn failure(state: &State, vm: &VmName, rollout: &Rollout) -> Option<Problem> {
+    let Rollout { phase, reason, .. } = rollout;
+    let when = if state.can_resume(rollout) { "" } else { " once the rollback is complete" };
     let (code, what, hint) = match phase {
         _ if reason.is_empty() => return None,
         RolloutPhase::Halted => (
@@ -78,7 +91,7 @@ fn failure(vm: &VmName, Rollout { phase, reason, .. }: &Rollout) -> Option<Probl
             "has halted",
             format!("run `blixard vm rollback {vm}` to start the previous one on the same volumes"),
         ),
-        _ => (ProblemCode::UpdateRolledBack, "was rolled back", format!("retry with `blixard vm update {vm}`")),
+        _ => (ProblemCode::UpdateRolledBack, "was rolled back", format!("retry with `blixard vm update {vm}`{when}")),
     };
     let message = format!("the update of {vm} {what}: {reason}");
     Some(Problem::new(code, Subject::Vm(vm.as_str()), message, format!("fix its configuration, or {hint}")))
