@@ -109,6 +109,12 @@ in
   };
 
   config = mkIf cfg.enable {
+    users.users.blixard-due = mkIf (cfg.tasks != { }) {
+      isSystemUser = true;
+      group = "blixard";
+      description = "Submission of Blixard's scheduled tasks";
+    };
+
     systemd.services = mapAttrs' (
       name: task:
       nameValuePair "blixard-due-${name}" {
@@ -124,8 +130,8 @@ in
           Restart = "on-failure";
           RestartSec = "30s";
           # Not a dynamic user, which D-Bus may refuse: the service reads the properties of its timer.
+          User = "blixard-due";
           CapabilityBoundingSet = "";
-          SupplementaryGroups = "blixard";
         };
       }
     ) cfg.tasks;

@@ -83,12 +83,13 @@ top=/usr/lib/virtiofsd
 exec $top/virtiofsd --library-path $top $top/program "$@"
 """
 
-# What services.blixard makes on NixOS: the group that may use the agent's socket, and who runners and tasks run as.
+# What services.blixard makes on NixOS: the group that may use the agent's socket, and the users of its services.
 ACCOUNTS = """
     getent group kvm >/dev/null || groupadd --system kvm
     groupadd --system blixard
     useradd --system --gid kvm --no-create-home --home-dir /var/empty --shell /usr/sbin/nologin blixard-vm
     useradd --system --user-group --no-create-home --home-dir /var/empty --shell /usr/sbin/nologin blixard-task
+    useradd --system --gid blixard --no-create-home --home-dir /var/empty --shell /usr/sbin/nologin blixard-due
 """
 
 # In dependency order: the guest's /init inserts them as they come.

@@ -20,6 +20,7 @@ with subtest("each host submits what is due, and it runs once"):
     first, second = [task["since"] for task in ticks[:2]]
     assert second - first >= 3000, f"two for one occasion: {ticks}"
     assert "tick 100%" in beta.succeed("blixard task logs tick")
+    assert alpha.succeed("systemctl show --value --property User blixard-due-tick.service").strip() == "blixard-due"
 
 with subtest("an occurrence that all hosts missed is run once afterwards"):
     for host in hosts:
