@@ -8,7 +8,7 @@ use std::io::IsTerminal as _;
 use blixard_core::{limits, untrusted};
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::api::{AcceptedDowntime, OperationPlan, PlanOperationRequest, PlanStep};
-use blixard_proto::compat::lacks_plans;
+use blixard_proto::compat::is_outdated_agent;
 use blixard_sys::input;
 use clap::Args;
 
@@ -88,10 +88,10 @@ async fn fetch(client: &mut Client, operation: &Operation) -> Result<Option<Oper
     let request = PlanOperationRequest { operation: Some(operation.clone()) };
     match (client.plan_operation(request).await, operation) {
         (Ok(plan), _) => Ok(Some(plan.into_inner())),
-        (Err(status), Operation::Apply(manifest)) if lacks_plans(&status) => {
+        (Err(status), Operation::Apply(manifest)) if is_outdated_agent(&status) => {
             Ok(Some(client.plan(manifest.clone()).await.map_err(CliError::Rpc)?.into_inner().into()))
         }
-        (Err(status), _) if lacks_plans(&status) => Ok(None),
+        (Err(status), _) if is_outdated_agent(&status) => Ok(None),
         (Err(status), _) => Err(CliError::Rpc(status)),
     }
 }

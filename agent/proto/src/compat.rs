@@ -12,8 +12,8 @@ use crate::api::{Instance, Task};
 pub const ABOUT_TO_BE_PLACED: &str = "about to be placed";
 /// Part of the message of every error that [`mark_outdated_agent`] marks.
 pub const RUNS_OLDER_AGENT: &str = "runs an older Blixard";
-/// Part of the message with which a released agent denies a user an RPC that it does not know.
-const UNKNOWN_RPC_DENIED: &str = "the call PlanOperation ";
+/// Part of the message with which an agent denies a remote user an RPC that it does not know.
+const UNKNOWN_RPC_DENIED: &str = ", or is newer than this agent";
 /// The status metadata that [`mark_outdated_agent`] sets.
 const OUTDATED_AGENT: &str = "blixard-outdated-agent";
 
@@ -48,13 +48,6 @@ pub fn is_outdated_agent(status: &Status) -> bool {
     status.code() == Code::Unimplemented
         || status.metadata().contains_key(OUTDATED_AGENT)
         || status.message().contains(RUNS_OLDER_AGENT)
-}
-
-/// Returns whether `PlanOperation` failed because an agent on its route does not implement it.
-///
-/// A released agent denies users every RPC that it does not know.
-pub fn lacks_plans(status: &Status) -> bool {
-    is_outdated_agent(status)
         || (status.code() == Code::PermissionDenied && status.message().contains(UNKNOWN_RPC_DENIED))
 }
 
@@ -77,9 +70,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_denial_of_the_plan_rpc_itself_means_that_it_is_missing() {
-        let denied = |text| lacks_plans(&Status::permission_denied(text));
+    fn only_the_denial_of_an_unknown_rpc_means_that_the_agent_is_outdated() {
+        let denied = |text| is_outdated_agent(&Status::permission_denied(text));
         assert!(denied("the call PlanOperation is for hosts only, or is newer than this agent"));
+        assert!(denied("the call ReadTaskOutput is for hosts only, or is newer than this agent"));
         assert!(!denied("the call RemoveVm requires the role admin, but ada has the role operator"));
     }
 
