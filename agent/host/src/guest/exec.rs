@@ -119,31 +119,35 @@ pub async fn run(
     }
 }
 
-/// Connects to the first of these addresses that accepts. While none responds, they are tried again with more time for
+/// Connects to the first of these addresses that accepts. Those that do not respond are tried again with more time for
 /// each, until `timeout` has passed.
 ///
 /// # Errors
 /// The error of the first address, which is the most likely to be correct.
 pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> io::Result<(TcpStream, SocketAddr)> {
     let (began, mut attempt) = (Instant::now(), FIRST_ATTEMPT_TIMEOUT);
-    loop {
-        let share = timeout.saturating_sub(began.elapsed()) / u32::try_from(addresses.len().max(1)).unwrap_or(u32::MAX);
+    let mut remaining: Vec<_> = addresses.iter().copied().enumerate().collect();
+    let mut first_error = None;
+    while !remaining.is_empty() {
+        let share = timeout.saturating_sub(began.elapsed()) / u32::try_from(remaining.len()).unwrap_or(u32::MAX);
         // The last attempt gets all remaining time, so that it is never shorter than the one before.
         let is_last = share < attempt * 5 / 2;
-        let mut errors = Vec::new();
-        for mut at in addresses.iter().copied() {
+        for (rank, mut at) in std::mem::take(&mut remaining) {
             at.set_port(port);
             let connected = tokio::time::timeout(if is_last { share } else { attempt }, TcpStream::connect(at)).await;
-            match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            let error = match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => return Ok((stream, at)),
-                Err(error) => errors.push(io::Error::new(error.kind(), format!("{at}: {error}"))),
+                Err(error) => error,
+            };
+            if !is_last && error.kind() == io::ErrorKind::TimedOut {
+                remaining.push((rank, at));
+            } else if rank == 0 {
+                first_error = Some(io::Error::new(error.kind(), format!("{at}: {error}")));
             }
-        }
-        if is_last || errors.is_empty() || errors.iter().any(|error| error.kind() != io::ErrorKind::TimedOut) {
-            return Err(errors.into_iter().next().unwrap_or_else(|| io::Error::other(UNKNOWN)));
         }
         attempt *= 2;
     }
+    Err(first_error.unwrap_or_else(|| io::Error::other(UNKNOWN)))
 }
 
 async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), ExecError> {
@@ -247,6 +251,25 @@ mod tests {
         let noisy = r"seq 100000 >&2; printf '  it is\033[2J\tbroken\r\n\n' >&2; exit 4";
         assert_eq!(outcome(noisy).await, "exit status 4: it is [2J broken");
         assert_eq!(outcome("echo secret; false").await, "exit status 1");
+    }
+
+    #[tokio::test]
+    async fn an_address_that_refuses_does_not_end_the_wait_for_a_slow_one() {
+        let [slow, refusing] = [(); 2].map(|()| tokio::net::TcpSocket::new_v4().unwrap());
+        slow.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let at = slow.local_addr().unwrap();
+        refusing.bind(SocketAddr::from(([127, 0, 0, 2], at.port()))).unwrap();
+        // Linux queues one connection more than the backlog, and then drops each SYN.
+        let listener = slow.listen(0).unwrap();
+        let _queued = TcpStream::connect(at).await.unwrap();
+        let addresses = [refusing.local_addr().unwrap(), at];
+        let error = connect(&addresses, at.port(), Duration::from_millis(200)).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused, "the first address determines the error");
+        let mut connected = std::pin::pin!(connect(&addresses, at.port(), Duration::from_secs(30)));
+        let early = tokio::time::timeout(FIRST_ATTEMPT_TIMEOUT * 5 / 4, &mut connected).await;
+        assert!(early.is_err(), "{early:?}");
+        listener.accept().await.unwrap();
+        assert_eq!(connected.await.unwrap().1, at);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long a guest may fail its check if it declares no threshold.
 pub const DEFAULT_WINDOW: Duration = Duration::from_secs(30);
-/// The default timeout of the check that confirms such a long run of failures.
+/// The shortest default timeout of the check that confirms such a long run of failures.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest timeout of a check whose predecessors were interrupted.
 const MIN_RESUMED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,9 +24,17 @@ pub struct Failures {
     pub last: BootTime,
     /// How long earlier agents waited for checks that they did not finish.
     pub interrupted: Duration,
+    /// How long the last successful check took.
+    #[serde(default)]
+    pub response_time: Duration,
 }
 
 impl Failures {
+    /// Returns the record after a check has passed.
+    pub fn after_success(response_time: Duration) -> Self {
+        Self { response_time, ..Self::default() }
+    }
+
     /// Returns the record after the check that started at `began` has failed.
     pub fn after_failure(self, began: BootTime) -> Self {
         Self { count: self.count.saturating_add(1), since: self.since_or(began), last: began, ..self }
@@ -49,7 +57,8 @@ impl Failures {
     pub fn timeout(self, timing: CheckTiming, now: BootTime, is_first: bool) -> Duration {
         let is_default = timing.timeout_seconds.is_none() && timing.failure_threshold.is_none();
         let confirms = is_default && self.count > 0 && self.since.until(now) >= DEFAULT_WINDOW;
-        let timeout = if confirms { CONFIRMATION_TIMEOUT } else { timing.timeout() };
+        let confirmation = (self.response_time * 2).max(CONFIRMATION_TIMEOUT).min(timing.timeout());
+        let timeout = if confirms { confirmation } else { timing.timeout() };
         let waited = if is_first { self.interrupted } else { Duration::ZERO };
         (timeout * 2).saturating_sub(waited).clamp(MIN_RESUMED_TIMEOUT.min(timeout), timeout)
     }
@@ -100,6 +109,16 @@ mod tests {
     fn a_failing_or_unresponsive_guest_is_restarted_and_a_slow_one_is_not() {
         let restarted = |guest| restarted_at(CheckTiming::default(), guest, NEVER);
         assert_eq!([(0, false), (NEVER, true), (3, true), (29, true)].map(restarted), [Some(30), Some(45), None, None]);
+    }
+
+    #[test]
+    fn the_confirming_check_allows_twice_the_last_response_time() {
+        let (began, seconds) = (BootTime(1), Duration::from_secs);
+        let timeout = |response_time| {
+            let failures = Failures::after_success(seconds(response_time)).after_failure(began);
+            failures.timeout(CheckTiming::default(), began.after(seconds(35)), false).as_secs()
+        };
+        assert_eq!([0, 5, 12, 29].map(timeout), [10, 10, 24, 30]);
     }
 
     #[test]

@@ -200,7 +200,8 @@ async fn watch_liveness(
                 // If this fails, the next agent waits for a first success again, and reports that.
                 let _ = fs::write(&files.alive, &text);
             }
-            status = Status { has_passed: true, passed_at: now, ..Status::default() };
+            let failures = Failures::after_success(began.until(now));
+            status = Status { has_passed: true, passed_at: now, failures, ..Status::default() };
         }
         status_tx.send_replace(status.clone());
         let is_failing = |status: &Status| status.has_passed && status.failures.count > 0;
