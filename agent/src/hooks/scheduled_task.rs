@@ -49,6 +49,8 @@ struct TimerStart {
     age: Duration,
     /// Whether that was done by a configuration switch or by hand, and not during boot.
     is_after_boot: bool,
+    /// The time since the timer was started, if that was after boot. A reload does not count.
+    restart_age: Option<Duration>,
 }
 
 /// Submits the task, unless another host has already submitted this occurrence.
@@ -94,7 +96,8 @@ fn horizon(last: Option<LastRun>, hash: Hash, timer: Option<TimerStart>, now: Du
         // A clock was wrong. The cluster refuses the run if it is this host's.
         () if is_in_future(Timestamp(millis(last.at)), Timestamp(millis(now))) => recently,
         () if has_changed => last.at.max(declared),
-        () => last.at,
+        // The calendar may have been changed and changed back, or removed and declared again, without a run between.
+        () => last.at.max(timer.and_then(|timer| now.checked_sub(timer.restart_age?)).unwrap_or_default()),
     })
 }
 
@@ -156,9 +159,14 @@ fn parse_timer_start([timer, target, manager]: [&str; 3], monotonic_now: Duratio
     // A reload applies a new calendar, and can fire the timer before the switch restarts it.
     let fired = time(timer, "LastTriggerUSecMonotonic");
     let reload = time(manager, "UnitsLoadTimestampMonotonic").filter(|reload| Some(*reload) <= fired);
-    let since = start(timer)?.max(reload.unwrap_or_default());
-    let is_after_boot = start(target).is_some_and(|boot| boot < since);
-    Some(TimerStart { age: monotonic_now.checked_sub(since)?, is_after_boot })
+    let started = start(timer)?;
+    let since = started.max(reload.unwrap_or_default());
+    let is_after_boot = |time| start(target).is_some_and(|boot| boot < time);
+    Some(TimerStart {
+        age: monotonic_now.checked_sub(since)?,
+        is_after_boot: is_after_boot(since),
+        restart_age: monotonic_now.checked_sub(started).filter(|_| is_after_boot(started)),
+    })
 }
 
 /// Parses a number of microseconds, or a time span as systemctl prints it, such as `1h 2min 3.000004s`.
@@ -239,10 +247,13 @@ mod tests {
     fn a_changed_schedule_catches_up_on_nothing_from_before_its_timer_started() {
         let (seconds, hash, other) = (Duration::from_secs, Hash::of(b"daily"), Hash::of(b"hourly"));
         let last = |at, calendar| Some(LastRun { at: seconds(at), calendar });
-        let [boot, switch] = [false, true].map(|is_after_boot| Some(TimerStart { age: seconds(5), is_after_boot }));
+        let [boot, reload, switch] = [(false, None), (true, None), (true, Some(seconds(5)))]
+            .map(|(is_after_boot, restart_age)| Some(TimerStart { age: seconds(5), is_after_boot, restart_age }));
         for (row, (last, timer, expected)) in [
             (last(100, Some(hash)), boot, Some(100)),
-            (last(100, Some(hash)), switch, Some(100)),
+            (last(100, Some(hash)), reload, Some(100)),
+            (last(100, Some(hash)), switch, Some(995)),
+            (last(999, Some(hash)), switch, Some(999)),
             (last(100, Some(other)), boot, Some(995)),
             (last(100, Some(other)), None, Some(940)),
             (last(999, Some(other)), switch, Some(999)),
@@ -267,13 +278,17 @@ mod tests {
             let timer = timer + "LastTriggerUSecMonotonic=1min 30.000000s\n";
             let manager = format!("UnitsLoadTimestampMonotonic={reload}000000\n");
             parse_timer_start([&timer, &target, &manager], Duration::from_secs(100))
-                .map(|start| (start.age.as_secs(), start.is_after_boot))
+                .map(|start| (start.age.as_secs(), start.is_after_boot, start.restart_age.map(|age| age.as_secs())))
         };
-        assert_eq!(parse(unit("active", 7), unit("active", 2), 0), Some((93, true)));
-        assert_eq!(parse(unit("active", 7), unit("active", 8), 0), Some((93, false)));
-        assert_eq!(parse(unit("active", 7), unit("inactive", 0), 0), Some((93, false)));
-        assert_eq!(parse(unit("active", 7), unit("active", 8), 89), Some((11, true)));
-        assert_eq!(parse(unit("active", 7), unit("active", 8), 91), Some((93, false)), "it fired before the reload");
+        assert_eq!(parse(unit("active", 7), unit("active", 2), 0), Some((93, true, Some(93))));
+        assert_eq!(parse(unit("active", 7), unit("active", 8), 0), Some((93, false, None)));
+        assert_eq!(parse(unit("active", 7), unit("inactive", 0), 0), Some((93, false, None)));
+        assert_eq!(parse(unit("active", 7), unit("active", 8), 89), Some((11, true, None)));
+        assert_eq!(
+            parse(unit("active", 7), unit("active", 8), 91),
+            Some((93, false, None)),
+            "it fired before the reload"
+        );
         assert_eq!(parse(unit("inactive", 7), unit("active", 2), 0), None);
     }
 
