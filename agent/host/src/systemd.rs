@@ -49,6 +49,7 @@ use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
 use crate::nix::{Archives, NixError, NixStore, StorePeers};
 use crate::run_dir::{self, Account, FileError, InstalledTask, InstalledVm, RunDir, RunRecord};
+use crate::task_output::retention::Pruner;
 use crate::volumes::VolumeDir;
 use crate::volumes::backup_history::{BackupSchedule, TargetKind};
 
@@ -98,6 +99,7 @@ pub struct Systemd<N> {
     services: Services,
     volumes: VolumeDir,
     stopped: RecentExits,
+    pruner: Pruner,
 }
 
 impl<N: NixStore> Systemd<N> {
@@ -111,8 +113,8 @@ impl<N: NixStore> Systemd<N> {
             .map_err(|source| UnitsError::Connect { source })?;
         let services = Services { bus, control_dir: settings.control_dir.clone() };
         let volumes = VolumeDir::new(&settings.data_dir);
-        let (run_dir, stopped) = (RunDir::new(&settings.run_dir), RecentExits::default());
-        Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped })
+        let (run_dir, stopped, pruner) = (RunDir::new(&settings.run_dir), RecentExits::default(), Pruner::default());
+        Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped, pruner })
     }
 
     async fn start_vm(&self, vm: &VmUnit, epoch: NodeEpoch, volumes: Option<Volumes>) -> Result<(), UnitsError> {
@@ -330,6 +332,7 @@ impl<N: NixStore> Units for Systemd<N> {
             UnitChange::StartTask(task) => self.start_task(task).await,
             UnitChange::StopTask(task) => {
                 self.stop(&task_unit(*task), &self.run_dir.task(*task), &self.run_dir.task_exit(*task), None).await?;
+                self.pruner.schedule(self.settings.data_dir.join("tasks"), self.run_dir.clone());
                 // Remove the GC root last, as for a VM.
                 self.runners.release_task(*task).await
             }

@@ -1,27 +1,27 @@
 //! The recorded output of tasks: the exact bytes of standard output and standard error, which the journal cannot keep.
 //!
 //! ```text
-//!   command ──pipes──▶ recorder ──▶ writer service ──▶ DATA_DIR/tasks/task-7.output ──▶ agent ──▶ CLI
-//!                         ╰──▶ journal
+//!   command -> recorder -> writer service -> DATA_DIR/tasks/task-7.output -> agent -> CLI
+//!                 `-> journal
 //! ```
 //!
 //! A recording is a sequence of frames: a kind (1 byte), a length (4 bytes), a time (8 bytes) and the data. The last
 //! frame says whether the recording is complete. Neither a restart of the agent nor a slow reader affects the task,
 //! and a reader can resume at the offset of any frame.
 
-use std::fs::{self, File};
+use std::fs::{File, FileTimes};
 use std::io::{self, BufReader, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use blixard_core::types::TaskId;
 
+pub(crate) mod retention;
 pub(crate) mod service;
 
 /// Maximum size of one recording.
 pub const MAX_BYTES: u64 = 1 << 30;
-/// Maximum total size and number of the recordings of finished tasks on one host.
-const MAX_KEPT: (u64, usize) = (1 << 30, 1000);
 /// Maximum data in one frame.
 pub const MAX_FRAME_BYTES: usize = 64 << 10;
 const HEADER_BYTES: usize = 13;
@@ -151,7 +151,10 @@ fn is_almost_full(file: &File) -> bool {
 /// # Errors
 /// The file does not exist or cannot be read.
 pub fn read(path: &Path, offset: u64, max_bytes: u64) -> io::Result<Batch> {
-    let mut file = BufReader::new(File::open(path)?);
+    let file = File::open(path)?;
+    // Protects the recording from pruning, whatever the mount options are. A read-only disk is not pruned anyway.
+    let _ = file.set_times(FileTimes::new().set_accessed(SystemTime::now()));
+    let mut file = BufReader::new(file);
     file.seek(SeekFrom::Start(offset))?;
     let mut batch = Batch { next: offset, ..Batch::default() };
     while batch.end.is_none() && batch.next - offset < max_bytes {
@@ -195,37 +198,10 @@ fn read_frame(input: &mut impl io::Read) -> io::Result<Option<Frame>> {
     }
 }
 
-/// Deletes the oldest recordings of finished tasks, beyond the total size and number that a host keeps.
-///
-/// # Errors
-/// The directory cannot be listed.
-pub fn prune(tasks_dir: &Path, is_running: impl Fn(TaskId) -> bool) -> io::Result<()> {
-    prune_to(tasks_dir, is_running, MAX_KEPT)
-}
-
-fn prune_to(dir: &Path, is_running: impl Fn(TaskId) -> bool, (max_bytes, max_count): (u64, usize)) -> io::Result<()> {
-    let finished = |entry: fs::DirEntry| {
-        let task = entry.file_name().to_str()?.strip_suffix(EXTENSION)?.strip_suffix('.')?.parse().ok()?;
-        let metadata = entry.metadata().ok().filter(|_| !is_running(task))?;
-        Some((metadata.modified().ok()?, task, metadata.len()))
-    };
-    let mut recordings: Vec<_> = fs::read_dir(dir)?.flatten().filter_map(finished).collect();
-    recordings.sort_unstable();
-    let (mut bytes, mut count) = (0, 0);
-    for (_, task, length) in recordings.into_iter().rev() {
-        // The newest recording stays, because its reader may not have finished.
-        if count == 0 || (bytes + length <= max_bytes && count < max_count) {
-            (bytes, count) = (bytes + length, count + 1);
-        } else {
-            // Another launcher may have deleted it.
-            let _ = fs::remove_file(path(dir, task));
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn recording(dir: &Path, task: u64) -> (PathBuf, Writer) {
@@ -269,18 +245,6 @@ mod tests {
         for damage in [[0; 20], [1; 20], [3; 20]] {
             fs::write(&path, damage).unwrap();
             assert_eq!(read(&path, 0, u64::MAX).unwrap().end, Some(End::Interrupted));
-        }
-    }
-
-    #[test]
-    fn pruning_keeps_the_newest_recordings_and_those_of_running_tasks() {
-        let dir = tempfile::tempdir().unwrap();
-        for task in 1..=5 {
-            recording(dir.path(), task).1.append(Stream::Stdout, 0, &[0; 87]);
-        }
-        for (limits, kept) in [((1000, 3), vec![1, 3, 4, 5]), ((250, 3), vec![1, 4, 5]), ((0, 3), vec![1, 5])] {
-            prune_to(dir.path(), |task| task == TaskId(1), limits).unwrap();
-            assert_eq!((1..=5).filter(|task| path(dir.path(), TaskId(*task)).exists()).collect::<Vec<_>>(), kept);
         }
     }
 }

@@ -16,7 +16,7 @@ use super::recorder::{self, Outputs};
 use super::run::{self, Terminal};
 use super::{exit, exit_cause, file_error, make_work_dir, record_exit, record_not_started};
 use crate::run_dir::{self, InstalledTask, RunDir};
-use crate::task_output::{self, service::Recording};
+use crate::task_output::{self, retention, service::Recording};
 
 /// The disk in the working directory on which `modules/guest/job.nix` records the job's result, and the disk's header.
 const JOB_DISK: &str = "job-status.disk";
@@ -59,8 +59,8 @@ fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Termin
 /// Creates the task's recording, after deleting old ones. A task runs even if its output cannot be recorded.
 fn create_recording(run_dir: &RunDir, installed: &InstalledTask) -> Option<Recording> {
     let (id, dir) = (installed.unit.task, installed.work_dir.parent()?);
-    task_output::prune(dir, |task| run_dir.task(task).exists())
-        .and_then(|()| Recording::start(&run_dir.task_output(), &task_output::path(dir, id)))
+    retention::prune(dir, run_dir)
+        .and_then(|_| Recording::start(&run_dir.task_output(), &task_output::path(dir, id)))
         .inspect_err(|error| eprintln!("blixard gate: cannot record the output of {id}: {error}"))
         .ok()
 }
