@@ -174,8 +174,8 @@ Examples:
     },
     /// Roll back a VM to its previous configuration
     ///
-    /// The instances are restarted one at a time. The rollback stays in effect until the VM's runners, resources or checks change, or
-    /// you run `blixard vm update`.
+    /// The instances are restarted one at a time. The rollback stays in effect until the VM's runners, resources or
+    /// checks change, or you run `blixard vm update`.
     #[command(after_long_help = "\
 Examples:
   blixard vm rollback web")]

@@ -39,7 +39,10 @@ pub fn section(heading: &str, lines: impl IntoIterator<Item = String>) -> String
 }
 
 pub fn json(message: &str, plan: &OperationPlan) -> Value {
-    let step = |PlanStep { instance, action, host, why }: &PlanStep| json!({ "instance": instance, "action": action, "node": (!host.is_empty()).then_some(host), "why": why });
+    let step = |PlanStep { instance, action, host, why }: &PlanStep| {
+        let node = (!host.is_empty()).then_some(host);
+        json!({ "instance": instance, "action": action, "node": node, "why": why })
+    };
     let OperationPlan { steps, notes, warnings, down_vms, destructive } = plan;
     let steps: Vec<_> = steps.iter().map(step).collect();
     json!({

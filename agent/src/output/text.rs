@@ -344,8 +344,8 @@ pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {
             Cell::new(task.state.as_str(), task_colour(task.state())),
             or_dash(&task.node).into(),
             style.since(task.since).into(),
-            escape(&format!("{result}{again}")).into(),
-            escape(&task.command.join(" ")).into(),
+            format!("{result}{again}").into(),
+            task.command.join(" ").into(),
         ];
         if has_titles {
             row.insert(1, or_dash(&task.title).into());

@@ -113,7 +113,8 @@ impl ClusterSecret {
     /// Decrypts the output of [`Self::seal`].
     ///
     /// # Errors
-    /// `Other` or `Lookalike` if it was sealed with another secret. `Damaged` if it was sealed for another purpose or modified.
+    /// `Other` or `Lookalike` if it was sealed with another secret. `Damaged` if it was sealed for another purpose
+    /// or modified.
     pub fn open(&self, purpose: &'static str, sealed: &[u8]) -> Result<Vec<u8>, SecretError> {
         if SecretId::of_sealed(sealed) != Some(self.id()) {
             return Err(match self.invisible_difference(|other| SecretId::of_sealed(sealed) == Some(other.id())) {

@@ -26,8 +26,8 @@ pub async fn admit(handle: &Handle, request: &ReplayRequest) -> Result<(), Statu
     }
     let caller = Caller::read(request.headers());
     let Some(vm) = vm else {
-        let person = caller.map(|caller| caller.person);
-        tracing::warn!(person, host, %runner, "refused to fetch a runner that belongs to no VM");
+        let user = caller.map(|caller| caller.person);
+        tracing::warn!(user, host, %runner, "refused to fetch a runner that belongs to no VM");
         return Err(Status::failed_precondition(format!(
             "cannot fetch {runner} on {host}: it is not a runner of a declared VM\nhint: {LIST_VMS_HINT}"
         )));

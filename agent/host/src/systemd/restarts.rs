@@ -6,8 +6,8 @@ use blixard_core::unit::VmUnit;
 
 use crate::run_dir::{self, FileError, InstalledVm, RunDir, RunRecord};
 
-/// Discards what the installed release has earned, before `vm` replaces it: its backoff, and its restart count if the
-/// runner differs.
+/// Resets the backoff of the installed release before `vm` replaces it, and also its restart count if the runner
+/// differs.
 pub fn prepare_release(run_dir: &RunDir, vm: &VmUnit) -> Result<(), FileError> {
     let installed = run_dir::read::<InstalledVm>(&run_dir.vm(&vm.instance)).unwrap_or_default();
     if !installed.is_some_and(|installed| installed.unit.is_same_release(vm)) {

@@ -9,7 +9,7 @@ use blixard_host::task_output::MAX_BYTES;
 use blixard_proto::api::{self as proto, TaskOutputEnd};
 use blixard_proto::compat::is_outdated_agent;
 
-use super::wait::{Outage, find_patiently};
+use super::wait::{Outage, find_with_retry};
 use crate::client::Client;
 use crate::commands::logs::plain;
 use crate::error::{CliError, CliResult};
@@ -75,7 +75,7 @@ pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn(
             Err(status) if is_outdated_agent(&status) => return Ok(Streamed::Unsupported),
             Err(status) => {
                 let error = CliError::Rpc(status);
-                if error.is_unreachable() && find_patiently(client, &task.name).await?.exit.is_empty() {
+                if error.is_unreachable() && find_with_retry(client, &task.name).await?.exit.is_empty() {
                     outage.extend();
                 }
                 match outage.pause(error).await {

@@ -48,7 +48,7 @@ impl Outage {
 }
 
 /// Like [`find`], and retries during an outage.
-pub async fn find_patiently(client: &mut Client, name: &str) -> Result<proto::Task, CliError> {
+pub async fn find_with_retry(client: &mut Client, name: &str) -> Result<proto::Task, CliError> {
     let mut outage = Outage::default();
     loop {
         match find(client, name).await {
@@ -62,7 +62,7 @@ pub async fn find_patiently(client: &mut Client, name: &str) -> Result<proto::Ta
 async fn wait_for(client: &mut Client, name: &str, or_running: bool) -> Result<proto::Task, CliError> {
     let mut last_reason = String::new();
     loop {
-        let task = find_patiently(client, name).await?;
+        let task = find_with_retry(client, name).await?;
         if !task.exit.is_empty() || (or_running && task.state() == Some(TaskState::Running)) {
             return Ok(task);
         }

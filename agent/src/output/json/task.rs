@@ -42,17 +42,10 @@ pub fn tasks(tasks: Vec<proto::Task>) -> String {
         memory_mib: task.memory_mib,
         command: task.command,
     };
-    without_controls(&serde_json::json!({ "tasks": tasks.into_iter().map(task).collect::<Vec<_>>() })) + "\n"
+    serde_json::json!({ "tasks": tasks.into_iter().map(task).collect::<Vec<_>>() }).to_string() + "\n"
 }
 
 /// Renders one line of a task's output, without a trailing newline.
 pub fn task_log_line(task: &proto::Task, line: &proto::LogLine) -> String {
-    without_controls(&serde_json::json!({ "at": line.at, "task": task.name, "node": task.node, "text": line.text }))
-}
-
-/// Renders a value, and also escapes the control characters that JSON allows in strings: DEL and the C1 range.
-fn without_controls(value: &serde_json::Value) -> String {
-    let escape = |c: char| if c.is_control() { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
-    let text = value.to_string();
-    if text.contains(char::is_control) { text.chars().map(escape).collect() } else { text }
+    serde_json::json!({ "at": line.at, "task": task.name, "node": task.node, "text": line.text }).to_string()
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use blixard_core::schedule::{Capacity, UnfitReason};
 use blixard_core::state::{LastRun, MAX_QUEUED_RUNS, State, Task, is_in_future};
 use blixard_core::types::{TaskId, TaskName, Timestamp};
+use blixard_core::untrusted::escape;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 
@@ -76,7 +77,7 @@ fn stuck(state: &State, id: TaskId, last: Option<LastRun>, now: Timestamp) -> Op
         ),
         Some(_) => return None,
         None => (
-            format!("{id} cannot be placed: {}", placement_obstacle(state, id, task, last, now)?),
+            format!("{id} cannot be placed: {}", unfit_reason(state, id, task, last, now)?),
             format!("provide a host that meets its requirements, or run `blixard task cancel {id}` and correct them"),
         ),
     };
@@ -86,12 +87,12 @@ fn stuck(state: &State, id: TaskId, last: Option<LastRun>, now: Timestamp) -> Op
 }
 
 /// Returns why no host takes a task, unless the hosts have only been busy for a short time.
-fn placement_obstacle(state: &State, id: TaskId, task: &Task, last: Option<LastRun>, now: Timestamp) -> Option<String> {
+fn unfit_reason(state: &State, id: TaskId, task: &Task, last: Option<LastRun>, now: Timestamp) -> Option<String> {
     if !state.is_task_eligible(id, now) {
         return None;
     }
     let verdicts = Capacity::new(state).explain_task(state, &task.spec);
-    let is_busy = verdicts.iter().any(|(_, obstacle)| match obstacle {
+    let is_busy = verdicts.iter().any(|(_, reason)| match reason {
         Some(UnfitReason::Cpus { needs, total, .. } | UnfitReason::OvercommittedCpus { needs, total, .. }) => {
             needs <= total
         }
@@ -101,9 +102,7 @@ fn placement_obstacle(state: &State, id: TaskId, task: &Task, last: Option<LastR
     let is_overtaken = last.is_some_and(|last| task.spec.terms.due.is_none_or(|due| due.at != last.at));
     let may_wait = is_busy && !is_overtaken && age_ms(task.submitted_at, now) <= CAPACITY_TIMEOUT_MS;
     // The reason quotes the task's labels.
-    let printable = |character: char| if character.is_control() { char::REPLACEMENT_CHARACTER } else { character };
-    (!may_wait && !is_about_to_be_placed(state, &verdicts))
-        .then(|| pending_reason(state, &verdicts).chars().map(printable).collect())
+    (!may_wait && !is_about_to_be_placed(state, &verdicts)).then(|| escape(&pending_reason(state, &verdicts)))
 }
 
 /// Returns the distance between two times, in either direction, so that a wrong clock cannot hide a problem.
