@@ -160,7 +160,6 @@ impl Pass {
                 },
                 // Searches for moves have reserved capacity for the unplaced instances, which are next.
                 Cursor::Moved if search.has_reserved() && !decisions.is_empty() => {
-                    search.infeasible.clear();
                     self.next = Cursor::Unplaced(None);
                     break;
                 }
@@ -168,7 +167,6 @@ impl Pass {
                     if search.has_reserved() {
                         search = Search::new(state, InfeasibleCache::new());
                     }
-                    search.infeasible.clear();
                     Cursor::Unplaced(None)
                 }
                 Cursor::Unplaced(after) => match state.unplaced_instances(after.as_ref()).next() {
@@ -198,7 +196,10 @@ impl Pass {
                 Cursor::Done => Cursor::Done,
             };
         }
-        self.infeasible = search.infeasible;
+        // Reservations end with the slice, and so does the lack of capacity that they cause.
+        if !search.has_reserved() {
+            self.infeasible = search.infeasible;
+        }
         decisions
     }
 }

@@ -154,7 +154,14 @@ impl Checker {
         let min_healthy_ms = u64::from(self.declared[vm_index(&id.vm)].min_healthy_seconds) * 1000;
         let is_reachable = |id: &InstanceId| placement(state, id).is_some_and(|placed| state.is_alive(placed.node));
         let up = self.up.iter().filter(|(other, _)| other.vm == id.vm && is_reachable(other));
-        let up = up.map(|(other, since)| (other.replica, now - since >= min_healthy_ms)).collect();
+        let up = up.map(|(other, since)| (other.replica, now - since >= min_healthy_ms));
+        // If a host's report of a restart was lost and the guest is back, the cluster rightly sees no change.
+        let guests = hosts.iter().flat_map(|host| &host.guests).filter(|(other, guest)| {
+            let is_running = |placed: &Placement| placed.phase == InstancePhase::Running && placed.unit == guest.unit;
+            other.vm == id.vm && !self.up.contains_key(*other) && placement(state, other).is_some_and(is_running)
+        });
+        let back = guests.filter_map(|(other, guest)| Some((other.replica, now - guest.up_since? >= min_healthy_ms)));
+        let up = up.chain(back).collect();
         let has_capacity = matches!(command, Command::Unplace { .. }) && Self::has_capacity(state, id);
         Knowledge { up, has_capacity, reported: Vec::new() }
     }
