@@ -11,7 +11,7 @@ pub fn print(text: &str) -> CliResult {
     write_out(text).map(|_| ExitCode::SUCCESS)
 }
 
-/// Writes `text` with its control characters escaped. Returns `Break` if the reader has closed the pipe, as `head` does.
+/// Writes `text` with its control characters escaped. Returns `Break` if the reader has closed the pipe.
 pub fn write_out(text: &str) -> Result<ControlFlow<()>, CliError> {
     write_verbatim(sanitise(text).as_bytes())
 }

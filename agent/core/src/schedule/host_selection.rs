@@ -125,7 +125,7 @@ impl<'a> Search<'a> {
         Some(node)
     }
 
-    /// Reserves the capacity that the instances which are leaving drained nodes were promised.
+    /// Reserves the capacity that the instances which are leaving drained nodes will need.
     fn reserve_for_evictions(&mut self) {
         if !std::mem::replace(&mut self.has_reserved, true) {
             let state = self.state;

@@ -1,8 +1,8 @@
 //! Rolling reboots: a host reboots once the previous hosts are back.
 //!
 //! No host is selected while a server is down. The drain can take long, so the selected host checks the quorum again
-//! just before it reboots. The VMs of the previous host get a limited time to become ready. That wait is bounded because
-//! a VM may be down for an unrelated reason; the disruption budget protects each VM in any case.
+//! just before it reboots. The VMs of the previous host get a limited time to become ready. That wait is bounded
+//! because a VM may be down for an unrelated reason; the disruption budget protects each VM in any case.
 
 use super::Clock;
 use super::budget::{Readiness, readiness};
@@ -41,7 +41,7 @@ pub fn next(
     step(state, Some(leader), is_caught_up, clock.into())?.ok()
 }
 
-/// Returns what the rolling reboot is waiting for. Only the leader knows whether a server is lagging, so that is ignored.
+/// Returns what the rolling reboot is waiting for. Lagging servers, which only the leader knows, are ignored.
 #[must_use]
 pub fn wait(state: &State, clock: Clock) -> Option<RebootWait> {
     step(state, None, |_| true, clock)?.err()

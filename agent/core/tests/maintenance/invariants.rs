@@ -166,7 +166,7 @@ impl Checker {
         Knowledge { up, has_capacity, reported: Vec::new() }
     }
 
-    /// Returns whether `id` has exited for good, or a CPU is left for it once the other instances that need one have taken theirs.
+    /// Returns whether `id` has exited for good, or a CPU is left for it after the other instances that need one.
     fn has_capacity(state: &State, id: &InstanceId) -> bool {
         let can_move = |id: &InstanceId| {
             let spec = state.desired_spec(id);

@@ -56,8 +56,8 @@ impl State {
         self.nodes.get(&node).is_some_and(|node| node.reboot_requested && node.availability.is_draining())
     }
 
-    /// Queues `nodes` for a reboot, and resumes a halted rolling reboot. The empty set means all nodes, unless a rolling
-    /// reboot is in progress.
+    /// Queues `nodes` for a reboot, and resumes a halted rolling reboot. The empty set means all nodes, unless a
+    /// rolling reboot is in progress.
     pub(in crate::state) fn begin_reboots(
         &mut self,
         nodes: &BTreeSet<NodeId>,
