@@ -42,7 +42,9 @@ with subtest("a changed VM is updated, and no two replicas are down at once"):
         wait_for_vm(hosts, instance)
     assert events() == ["updating", "updated"]
     earlier = alpha.succeed("readlink /nix/var/nix/gcroots/blixard/earlier/*").split()
-    assert len(earlier) == 1 and earlier[0] in first["vms"]["web"]["runners"], "it could go back without a substituter"
+    # The prefetch of the new runner is retained there too.
+    [previous] = set(earlier) - set(second["vms"]["web"]["runners"])
+    assert previous in first["vms"]["web"]["runners"], "a rollback needs no substituter"
 
 with subtest("a failing guest is tried on one replica, which is rolled back"):
     broken = change(first, "printf '#!/bin/sh\\nexit 7\\n' > bin/microvm-run")

@@ -10,6 +10,9 @@ cluster {
     beta = host;
     gamma = host;
   };
-  vms.web.replicas = 2;
+  vms.web = {
+    replicas = 2;
+    minHealthySeconds = 0;
+  };
   vms.db = { };
 }

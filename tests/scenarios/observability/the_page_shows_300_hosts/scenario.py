@@ -47,7 +47,9 @@ with subtest("an unreachable host is highlighted, with the drain and the update 
     (scratch / "changed.json").write_text(json.dumps(declared))
     crowd.run("apply", str(scratch / "changed.json"))
     progress = page.get_by_role("region", name="In progress")
-    expect(progress).to_contain_text(re.compile(f"{sibling['node']} is being drained.*once {stuck['instance']} is running"))
+    expect(progress).to_contain_text(
+        re.compile(f"{sibling['node']} is being drained.*for {stuck['instance']} to become ready")
+    )
     expect(progress).to_contain_text(f"{stuck['name']} is being updated")
     photograph(page, "300-hosts", subject=".tiles")
 

@@ -40,8 +40,13 @@ with subtest("moving the schedule to a time that has just passed starts no run")
     moved = time.strftime("%H:%M:%S UTC", time.gmtime(int(alpha.succeed("date +%s")) + 1))
     alpha.wait_until_succeeds(f"[ $(date +%s) -gt $(date -d '{moved}' +%s) ]")
     for unit in ["blixard-due-tick.service", "blixard-due-tick.timer"]:
-        alpha.succeed(f"systemctl cat {unit} | sed 's|[*]-[*]-[*] [*]:[*]:0/5|{moved}|' > /run/{unit}", f"mv /run/{unit} /etc/systemd/system")
-    alpha.succeed("systemctl daemon-reload", "systemctl start blixard-due-tick.timer", "systemctl start blixard-due-tick.service")
+        alpha.succeed(
+            f"systemctl cat {unit} | sed 's|[*]-[*]-[*] [*]:[*]:0/5|{moved}|' > /run/{unit}",
+            f"mv /run/{unit} /etc/systemd/system",
+        )
+    alpha.succeed(
+        "systemctl daemon-reload", "systemctl start blixard-due-tick.timer", "systemctl start blixard-due-tick.service"
+    )
     assert len(tasks(alpha)) == before
 
 with subtest("a run that no host can take is a problem, until a corrected run replaces it"):
