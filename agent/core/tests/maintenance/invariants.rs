@@ -175,11 +175,22 @@ impl Checker {
         };
         // An automatic instance cannot take a CPU of a host that has no lease, so such CPUs may be left for others.
         let all_armed = state.nodes().values().all(|node| node.lease.arming().is_some());
+        // The previous specs of two VMs may have the same runner, which only one of their instances will get.
+        let runner = |id: &InstanceId| state.desired_spec(id)?.runners.get(usize::from(id.replica)).cloned();
+        let is_contested = |id: &InstanceId| {
+            let mut others = state.instances().keys().filter(|other| other.vm != id.vm);
+            state.uses_previous_spec(id) && others.any(|other| runner(other) == runner(id))
+        };
         let is_waiting = |other: &&InstanceId| match placement(state, other) {
             Some(placed) => placed.stopping && !placed.is_finished(),
             None => state.unplaced_instances(None).any(|(_, unplaced)| unplaced == *other),
         };
-        let waiting = state.instances().keys().filter(is_waiting).filter(|other| all_armed && can_move(other)).count();
+        let waiting = state
+            .instances()
+            .keys()
+            .filter(is_waiting)
+            .filter(|other| all_armed && can_move(other) && !is_contested(other))
+            .count();
         let free: u32 = state.nodes().keys().map(|node| free_cpus(state, *node)).sum();
         placement(state, id).is_some_and(Placement::is_finished) || (can_move(id) && free as usize > waiting)
     }
