@@ -200,8 +200,20 @@ impl Pass {
         if !search.has_reserved() {
             self.infeasible = search.infeasible;
         }
+        drop_shared_runners(state, &mut decisions);
         decisions
     }
+}
+
+/// Keeps only the first placement with each runner. The previous specs of two VMs may have the same one.
+fn drop_shared_runners(state: &State, decisions: &mut Vec<Command>) {
+    let mut placed = BTreeSet::new();
+    decisions.retain(|decision| {
+        let Command::Place { instance, .. } = decision else { return true };
+        let rollout = state.rollout(&instance.vm).filter(|_| state.uses_previous_spec(instance));
+        let runner = rollout.and_then(|rollout| rollout.last_good.runners.get(usize::from(instance.replica)));
+        runner.is_none_or(|runner| placed.insert(runner))
+    });
 }
 
 /// Returns the node and the runner with which a running instance would start if `decision` stopped it now.

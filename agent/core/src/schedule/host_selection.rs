@@ -8,7 +8,7 @@ use super::unfit::unschedulable_reason;
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
 use crate::state::{Instance, State};
-use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, StorePath, VmName};
+use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, VmName};
 
 /// Requests that no node can satisfy. Larger requests also fail until capacity is freed, which the next pass sees.
 pub(super) type InfeasibleCache = Vec<(Constraints, Failover, Resources)>;
@@ -33,8 +33,6 @@ pub(super) struct Search<'a> {
     infeasible_tasks: Vec<(Labels, Resources)>,
     /// Whether capacity has been reserved for the instances that are stopping in order to move, or are unplaced.
     has_reserved: bool,
-    /// The instance to which this slice has given each runner of a previous spec.
-    claimed_runners: BTreeMap<StorePath, InstanceId>,
 }
 
 struct LastVm {
@@ -67,7 +65,6 @@ impl<'a> Search<'a> {
             infeasible,
             infeasible_tasks: Vec::new(),
             has_reserved: false,
-            claimed_runners: BTreeMap::new(),
         }
     }
 
@@ -148,12 +145,6 @@ impl<'a> Search<'a> {
         self.has_reserved = true;
     }
 
-    /// Claims the runner of an instance for this slice. Returns false if the previous specs of two VMs have it.
-    pub fn claim_runner(&mut self, id: &InstanceId, spec: &VmSpec) -> bool {
-        let previous = spec.runners.get(usize::from(id.replica)).filter(|_| self.state.uses_previous_spec(id));
-        previous.is_none_or(|runner| self.claimed_runners.entry(runner.clone()).or_insert_with(|| id.clone()) == id)
-    }
-
     /// Returns the number of replicas on `node` of the VM that was searched last, including those just selected.
     pub fn last_replicas_on(&self, node: NodeId) -> u32 {
         self.last.as_ref().map_or(0, |last| last.spread.on(node))
@@ -205,7 +196,7 @@ impl<'a> Search<'a> {
     fn node(&mut self, id: &InstanceId, spec: &VmSpec, request: Resources, spread: &Spread) -> Option<NodeId> {
         let state = self.state;
         state.addresses_for(id, spec).ok()?;
-        if state.start_blocker(id, spec).is_some() || !self.claim_runner(id, spec) {
+        if state.start_blocker(id, spec).is_some() {
             return None;
         }
         let (constraints, failover) = (spec.constraints(), state.failover(spec));

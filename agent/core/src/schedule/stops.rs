@@ -57,7 +57,7 @@ impl<'a> Stops<'a> {
             // Do not stop an instance for a change that no node has capacity for.
             PlacementChange::Move(_) => self.may_move(search, id).then_some(unplace),
             _ if !may_change(state, placement) => None,
-            PlacementChange::Restart if !search.claim_runner(id, &spec) || self.budget.take(id).is_err() => None,
+            PlacementChange::Restart if self.budget.take(id).is_err() => None,
             PlacementChange::Restart | PlacementChange::InPlace => {
                 let request = spec.request(placement.sizing_level);
                 search.take(node, placement.reserved.max(request).saturating_sub(placement.reserved));

@@ -59,6 +59,13 @@ fn invariants_hold_for_seed_shard_3() {
 }
 
 #[test]
+fn invariants_hold_for_seeds_that_once_failed() {
+    for seed in [91_057, 214_868, 330_993, 479_547] {
+        check(seed);
+    }
+}
+
+#[test]
 fn same_seed_gives_the_same_trace() {
     let traces = [11, 11, 12].map(|seed| simulate(seed, Mutation::None, true).trace);
     assert_eq!(traces[0], traces[1]);
