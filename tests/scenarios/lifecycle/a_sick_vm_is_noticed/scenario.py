@@ -19,6 +19,9 @@ with subtest("three VMs: one exits immediately, one is unresponsive, and one is 
     alpha.succeed(f"blixard vm create sick --runner {ends} --vcpus 1 --memory 32M --memory-overhead 32M --no-kvm")
     first = wait_for("a host for it", lambda: shown("sick-0"), lambda vm: vm.get("node"))["node"]
     before = {instance: wait_for_answer(alpha, instance) for instance in where}
+    # A guest that has never passed its liveness check is not restarted.
+    for instance, host in where.items():
+        host.wait_until_succeeds(f"test -e /run/blixard/vms/{instance}.alive", timeout=MAX_WAIT)
     where["web-1"].succeed("echo 'ip link set eth0 down' | blixard console web-1 > /dev/null")
     alpha.succeed("blixard vm pause web-0")
     wait_for_state(alpha, "web-0", "paused")
