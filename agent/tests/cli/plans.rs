@@ -43,9 +43,9 @@ fn filled<'a>(arguments: &[&'a str], empty: &'a str) -> Vec<&'a str> {
 /// Returns the audit events, of which every change by a user has one.
 fn audit_trail(fixture: &Fixture) -> Vec<String> {
     let events = fixture.ok(&["events", "--json"]);
-    let asked: Vec<_> = events.lines().filter(|line| line.contains(r#""asked""#)).map(str::to_owned).collect();
-    assert!(!asked.is_empty(), "{events}");
-    asked
+    let audited: Vec<_> = events.lines().filter(|line| line.contains(r#""asked""#)).map(str::to_owned).collect();
+    assert!(!audited.is_empty(), "{events}");
+    audited
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,6 +17,7 @@ mod level5;
 mod level6;
 mod level7;
 mod level7_exits;
+mod level7_maintenance;
 mod level7_needs;
 mod level7_refusals;
 mod level7_tasks;
