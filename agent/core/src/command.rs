@@ -6,18 +6,21 @@
 //! It is never forwarded, and `apply` rejects it in any other term.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
 use crate::format::{self, Unreadable};
 use crate::manifest::{Manifest, VmSpec};
+use crate::replication::{CopyReport, StandbyDecision};
 use crate::state::Downtime;
 use crate::types::{
-    Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId, NodeRole,
-    Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
+    Address, Attempt, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId,
+    NodeRole, Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
 };
 
 mod host;
+mod properties;
 mod reply;
 mod report;
 mod request;
@@ -327,6 +330,35 @@ pub enum Command {
         node: Option<NodeId>,
         downtime: Downtime,
     },
+    /// Decision: changes an instance's standby.
+    DecideStandby {
+        instance: InstanceId,
+        decision: StandbyDecision,
+    },
+    /// Reports on the copy of an instance's volumes, from its primary or its standby.
+    ReportCopy {
+        node: NodeId,
+        instance: InstanceId,
+        attempt: Attempt,
+        report: CopyReport,
+    },
+    /// Moves an instance with its volumes. A move to their current node cancels a move in progress.
+    MoveVolumes {
+        instance: InstanceId,
+        to: NodeId,
+        /// Makes the stop ignore the disruption budget.
+        force: bool,
+        bandwidth_mib: Option<NonZeroU32>,
+    },
+    /// Lets an instance continue from its standby's last complete copy, and so loses all later writes.
+    AcceptCopy {
+        instance: InstanceId,
+        complete_at: Timestamp,
+    },
+    /// Makes the drain of `node`, or else the rolling reboot, move unreplicated volumes.
+    DrainVolumes {
+        node: Option<NodeId>,
+    },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]
     UpgradeProbe {
@@ -382,112 +414,6 @@ impl Entry {
             later if later > Level::NEWEST => Err(Unreadable::Newer(later)),
             _ => Ok(entry),
         }
-    }
-}
-
-impl Command {
-    /// Returns the feature level that introduced this command. Individual fields may require a later level.
-    pub fn since(&self) -> Level {
-        match self {
-            Self::Bootstrap { .. }
-            | Self::Admit(_)
-            | Self::RegisterNode { .. }
-            | Self::OfferManifest { .. }
-            | Self::AcceptManifest { .. }
-            | Self::RollBackManifest { .. }
-            | Self::Report { .. }
-            | Self::RunTask(_)
-            | Self::SetNodeAlive { .. }
-            | Self::Place { .. }
-            | Self::Unplace { .. }
-            | Self::PlaceTask { .. }
-            | Self::PutVm { .. }
-            | Self::SetVmRunning { .. }
-            | Self::RemoveVm { .. }
-            | Self::CheckState
-            | Self::StateHash { .. }
-            | Self::RemoveNode { .. }
-            | Self::ForgetNode { .. }
-            | Self::Rejoin { .. }
-            | Self::ReturnNode { .. }
-            | Self::CreateToken { .. }
-            | Self::RevokeToken { .. }
-            | Self::RedeemToken { .. }
-            | Self::AddServer { .. }
-            | Self::AdmitDeclared { .. }
-            | Self::RotateAuthority { .. }
-            | Self::ReportRotation { .. }
-            | Self::Reseal { .. }
-            | Self::SetAvailability { .. }
-            | Self::Move { .. }
-            | Self::Arm { .. }
-            | Self::Fence { .. }
-            | Self::ConfirmDead { .. }
-            | Self::SetFailoverFrozen { .. }
-            | Self::ResumeFailover => Level::OLDEST,
-            Self::ReportVolumes { .. } => Level(2),
-            Self::BeginReboots { .. }
-            | Self::HaltReboots { .. }
-            | Self::RebootNode { .. }
-            | Self::StepRollout { .. }
-            | Self::ControlRollout { .. }
-            | Self::CancelTask { .. }
-            | Self::RemoveTask { .. }
-            | Self::Restart { .. } => Level(3),
-            Self::ExpireTask { .. } => Level(4),
-            Self::SaveFiles { .. } => Level(5),
-            Self::AddUser { .. } | Self::RemoveUser { .. } | Self::RecordAction => Level(6),
-            Self::AcceptDowntime { .. } => Level(7),
-            // An older agent must stop at this entry.
-            Self::RaiseLevel { level } => *level,
-            #[cfg(feature = "next-level")]
-            Self::UpgradeProbe { .. } => Level(8),
-        }
-    }
-
-    /// Returns the only node that may send this command, if the command is a node's report about itself.
-    pub fn required_sender(&self) -> Option<NodeId> {
-        match self {
-            #[cfg(feature = "next-level")]
-            Self::UpgradeProbe { node, .. } => Some(*node),
-            Self::RegisterNode { node, .. }
-            | Self::Report { node, .. }
-            | Self::ReportVolumes { node, .. }
-            | Self::SaveFiles { node, .. }
-            | Self::StateHash { node, .. }
-            | Self::ReturnNode { node }
-            | Self::ReportRotation { node, .. }
-            | Self::Arm { node, .. }
-            | Self::OfferManifest { from: ManifestOrigin::Host { node, .. }, .. } => Some(*node),
-            _ => None,
-        }
-    }
-
-    /// Returns whether the command asserts that nothing of a node's epoch still runs. The leader accepts such a command
-    /// only once the node can no longer act on its lease.
-    pub fn ends_epoch(&self) -> bool {
-        matches!(self, Self::Arm { .. } | Self::ConfirmDead { .. } | Self::RemoveNode { dead: true, .. })
-    }
-
-    /// Returns whether only the leader may propose the command, and only in the term in which it made the decision.
-    pub fn is_decision(&self) -> bool {
-        matches!(
-            self,
-            Self::SetNodeAlive { .. }
-                | Self::Place { .. }
-                | Self::Unplace { .. }
-                | Self::PlaceTask { .. }
-                | Self::RaiseLevel { .. }
-                | Self::CheckState
-                | Self::ForgetNode { .. }
-                | Self::AddServer { .. }
-                | Self::Fence { .. }
-                | Self::SetFailoverFrozen { .. }
-                | Self::StepRollout { .. }
-                | Self::RebootNode { .. }
-                | Self::ExpireTask { .. }
-                | Self::Bootstrap { .. }
-        )
     }
 }
 

@@ -11,6 +11,7 @@ pub mod membership;
 pub mod plan;
 pub mod reconcile;
 pub mod refusal;
+pub mod replication;
 pub mod schedule;
 pub mod state;
 pub mod types;

@@ -23,6 +23,7 @@ pub mod networks;
 pub mod nodes;
 mod release;
 mod violation;
+mod volumes;
 
 pub use cluster::{AdoptionPolicy, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
 use difference::changed;
@@ -33,6 +34,7 @@ use json::{ROOT_PATH, from_json, unique_keys};
 pub use networks::Networks;
 pub use nodes::DeclaredNode;
 pub use violation::{InvalidField, Violation};
+pub use volumes::VolumePolicy;
 
 /// The only manifest version that this agent reads.
 pub const VERSION: u32 = 1;
@@ -153,6 +155,8 @@ pub struct VmSpec {
     /// How long after becoming ready an updated replica can still fail its release. See [`Self::probation_ms`].
     #[serde(default, with = "format::since_7")]
     pub probation_seconds: Option<u16>,
+    #[serde(default, with = "format::since_7")]
+    pub volumes: VolumePolicy,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
     #[serde(default, with = "format::since_8")]
@@ -315,6 +319,7 @@ impl VmSpec {
             start_timeout_seconds: None,
             stop_timeout_seconds: None,
             probation_seconds: None,
+            volumes: VolumePolicy::default(),
             #[cfg(feature = "next-level")]
             motto: None,
         }
@@ -437,7 +442,7 @@ impl VmSpec {
         if self.needs.len() > MAX_USES {
             return wrong("needs", Violation::TooManyNeeds);
         }
-        Ok(())
+        self.volumes.violation(self).map_or(Ok(()), |violation| wrong("volumes.replicas", violation))
     }
 }
 

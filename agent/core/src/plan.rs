@@ -110,6 +110,13 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
             None => {}
             Some(PlacementChange::InPlace) => add(&id, PlannedAction::Update, differences()),
             Some(PlacementChange::Restart) => add(&id, PlannedAction::Restart, differences()),
+            Some(PlacementChange::Replace) => {
+                add(
+                    &id,
+                    PlannedAction::Restart,
+                    format!("{}; failover becomes {}", differences(), state.failover(spec)),
+                );
+            }
             Some(PlacementChange::Move(unfit))
                 if !unfit.evicts() && capacity.explain_if_infeasible(state, &id, spec).is_some() =>
             {

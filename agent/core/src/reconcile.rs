@@ -64,6 +64,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
                 starts.push(UnitAction { change, reason });
             }
         } else if may_start(placement)
+            && state.instances()[id].incoming_copy().is_none()
             && final_exit(placement, vm).is_none()
             && health::crash_loop(id, placement, observed).is_none_or(|failing| failing.backoff_seconds == 0)
         {
@@ -132,7 +133,7 @@ pub fn report_volumes(node: NodeId, state: &State, found: &[VolumeDirectory]) ->
     let (known, found) = (state.directories_on(node), &found[..found.len().min(MAX_DIRECTORIES)]);
     let knows_backups = state.level() >= Some(BACKUPS_SINCE);
     let size_mib = |found: &VolumeDirectory| if state.level() >= Some(SIZES_SINCE) { found.size_mib } else { 0 };
-    // `abandoned` is set by the cluster, so it is not compared.
+    // `abandoned` and `fate` are set by the cluster, so they are not compared.
     let is_same = |(known, found): (&VolumeDirectory, &VolumeDirectory)| {
         (&known.name, known.since, known.written) == (&found.name, found.since, found.written)
             && (!knows_backups || (known.backed_up, known.backup_due) == (found.backed_up, found.backup_due))

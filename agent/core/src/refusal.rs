@@ -21,9 +21,11 @@ use crate::types::{
 };
 
 mod code;
+mod copy;
 mod legacy;
 mod message;
 
+pub use copy::CopyRefusal;
 pub use message::{LIST_VMS_HINT, vm_not_found};
 
 /// Maximum number of instances named in a refusal.
@@ -170,6 +172,7 @@ pub enum Refusal {
     BelowMinAvailable { instance: InstanceId, ready: usize, min_available: usize, awaited: InstanceId },
     ReplicaWarmingUp { instance: InstanceId, awaited: InstanceId },
     WouldStayDown { instance: InstanceId },
+    Copy { instance: InstanceId, why: CopyRefusal },
 }
 
 /// A node's id, and its name if the node is a member.

@@ -5,7 +5,7 @@
 //! lowest utilisation, then the lowest ID.
 //!
 //! Every decision that stops an instance passes the disruption budget; see `budget`. The reasons for such a stop are in
-//! `rollouts`, `drains` and `spread`.
+//! `rollouts`, `drains`, `standbys` and `spread`.
 //!
 //! The leader has other work, such as sending heartbeats. So a [`Pass`] over all unsettled items runs in slices, and
 //! each slice sees the effects of the previous ones.
@@ -28,13 +28,14 @@ mod loss;
 pub mod reboots;
 mod rollouts;
 mod spread;
+mod standbys;
 mod stops;
 mod unfit;
 
 pub use budget::{Budget, Readiness, Shortfall, readiness};
 pub use capacity::{Capacity, PlacementChange};
 pub use clock::{Clock, ClockMonitor};
-pub use drain_plan::{DrainOutcome, drain_plan};
+pub use drain_plan::{DrainOutcome, DrainedVolumes, drain_plan};
 pub use drains::{DrainWait, DrainWaits};
 use host_selection::{InfeasibleCache, Search};
 pub use loss::{LossEstimate, LossEstimator};
@@ -58,6 +59,7 @@ pub fn depends_on_time(state: &State, clock: Clock) -> bool {
     state.has_active_rollout()
         || state.has_due_tasks(clock.now)
         || state.outdated_instances(None).next().is_some()
+        || state.unsettled_standbys(None).next().is_some()
         || spread::is_due(state, clock)
         || (state.unplaced_instances(None).next().is_some() && spread::may_be_waiting(state, clock))
 }
@@ -82,6 +84,8 @@ enum Cursor {
     /// All moves are decided.
     Moved,
     Unplaced(Option<(Reverse<Priority>, InstanceId)>),
+    /// After the unplaced instances, which need capacity more urgently.
+    Standbys(Option<InstanceId>),
     /// Tasks that have timed out or are due for removal.
     Due,
     Tasks(Option<TaskId>),
@@ -120,7 +124,12 @@ impl Pass {
     pub fn decide(&mut self, state: &State, budget: usize) -> Vec<Command> {
         let mut decisions = Vec::new();
         let clock = self.clock;
-        let is_idle = || state.is_settled() && !state.has_due_tasks(clock.now) && !spread::is_due(state, clock);
+        let is_idle = || {
+            state.is_settled()
+                && state.unsettled_standbys(None).next().is_none()
+                && !state.has_due_tasks(clock.now)
+                && !spread::is_due(state, clock)
+        };
         if !state.absent().is_empty() || is_idle() {
             *self = Self::finished();
             return decisions;
@@ -173,6 +182,13 @@ impl Pass {
                     Some((priority, id)) => {
                         decisions.extend(place(&mut search, id, clock));
                         Cursor::Unplaced(Some((priority, id.clone())))
+                    }
+                    None => Cursor::Standbys(None),
+                },
+                Cursor::Standbys(after) => match state.unsettled_standbys(after.as_ref()).next() {
+                    Some(id) => {
+                        decisions.extend(stops.standby(&mut search, id, clock));
+                        Cursor::Standbys(Some(id.clone()))
                     }
                     None => Cursor::Due,
                 },

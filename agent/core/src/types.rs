@@ -179,6 +179,10 @@ number_newtype!(
     Generation
 );
 number_newtype!(
+    /// Identifies one attempt to bring a standby's copy in sync: the index of the log entry that began it.
+    Attempt
+);
+number_newtype!(
     /// The feature level, which determines how `apply` handles each command and which rows it writes. All servers
     /// operate at the level stored in the state. An agent supports every level up to [`Level::NEWEST`].
     Level

@@ -16,12 +16,14 @@ mod backups;
 mod limits;
 mod overcommit;
 mod ports;
+mod relay;
 mod validation;
 
 pub use backups::Backups;
 use blixard_host::run_dir::Account;
 use overcommit::Overcommit;
 pub use ports::{Collector, Metrics, Traces, Web};
+pub use relay::Relay;
 use validation::Fault;
 
 /// Maximum length of a line of a syntax error, which quotes the input.
@@ -43,6 +45,8 @@ pub struct Config {
     pub fence: Fence,
     #[serde(default)]
     pub backups: Backups,
+    #[serde(default)]
+    pub relay: Relay,
     /// Absent on a host that declares no manifest.
     pub manifest: Option<ManifestFile>,
     /// The web UI, metrics and traces are each disabled if their section is absent.

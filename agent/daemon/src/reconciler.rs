@@ -25,6 +25,7 @@ pub mod forced_stops;
 pub mod lease;
 pub mod liveness;
 pub mod manifest_offer;
+pub mod relay;
 pub mod saved_files;
 pub mod start_order;
 mod start_timeout;
@@ -36,6 +37,7 @@ use cleanup::{Cleanup, HasDeparted};
 use forced_stops::ForcedStops;
 use lease::HeldLease;
 use liveness::LivenessRestarts;
+use relay::RelayLink;
 use start_order::StartOrder;
 use start_timeout::StartTimers;
 
@@ -88,7 +90,7 @@ pub async fn run<U: Units>(
     order: StartOrder,
     has_departed: HasDeparted,
     forced_stops: ForcedStops,
-    liveness: LivenessRestarts,
+    (liveness, relay): (LivenessRestarts, RelayLink),
 ) {
     loop {
         match handle.barrier().await {
@@ -121,8 +123,9 @@ pub async fn run<U: Units>(
         liveness,
         starts: StartTimers::default(),
         forced_stops,
+        relay: relay.clone(),
     };
-    worker.run().await;
+    tokio::join!(worker.run(), relay.run());
 }
 
 /// Stops all units on a host that was removed from the cluster.
@@ -221,6 +224,7 @@ struct Reconciler<U> {
     liveness: LivenessRestarts,
     starts: StartTimers,
     forced_stops: ForcedStops,
+    relay: RelayLink,
 }
 
 impl<U: Units> Reconciler<U> {
@@ -244,10 +248,11 @@ impl<U: Units> Reconciler<U> {
                             reconcile::liveness_checks(node, state, &observed),
                         )
                     };
-                    let Ok((checks, liveness)) = self.handle.read(|state, _| checks(state)) else {
+                    let Ok((checks, mut liveness)) = self.handle.read(|state, _| checks(state)) else {
                         // The agent is shutting down.
                         return;
                     };
+                    self.relay.remove_stalled(&mut liveness);
                     self.checks.set_targets(checks);
                     self.checks.liveness.set_targets(liveness);
                     // A failed live switch takes precedence over the check.
@@ -370,6 +375,10 @@ impl<U: Units> Reconciler<U> {
         }
         if actions.iter().any(|action| matches!(action.change, UnitChange::SetAside(..))) {
             self.next_volume_scan = Instant::now();
+        }
+        if self.relay.write_orders().is_err() {
+            // Without current orders, the launcher cannot know that a copy is in sync. The link logs the error.
+            actions.retain(|action| !matches!(action.change, UnitChange::StartVm(_, _, Some(_))));
         }
         let priority_of = |id: &InstanceId| self.handle.read(|state, _| state.priority_of(&id.vm)).unwrap_or_default();
         self.order.hold_back(&mut actions, (observed, &known), priority_of, Instant::now());

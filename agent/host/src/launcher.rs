@@ -273,6 +273,9 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
     let volumes = installed.work_dir.ancestors().nth(2).map(VolumeDir::new);
     let noted_images = volumes.map(|volumes| volumes.verify(&installed.unit.instance, runner));
     let noted_images = noted_images.transpose().map_err(LauncherError::Volumes)?.unwrap_or_default();
+    // The guest writes before the relay can mirror its disks. Missing volumes must leave the copy in sync.
+    crate::relay::diverge(run_dir, &installed.unit.instance)
+        .map_err(|source| RefusedStart::CopyInSync { name: name(), source })?;
     make_work_dir(&installed.work_dir, &ids)?;
     run_dir::write(&run_dir.vm_booted(&installed.unit.instance), &installed.unit.runner)
         .map_err(file_error(&name()))?;

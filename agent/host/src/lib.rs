@@ -11,6 +11,7 @@ pub mod inventory;
 pub mod launcher;
 pub mod net;
 pub mod nix;
+pub mod relay;
 pub mod run_dir;
 pub mod systemd;
 pub mod task_output;

@@ -69,6 +69,9 @@ impl RunDir {
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
     }
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
     pub fn vms(&self) -> PathBuf {
         self.0.join("vms")
     }

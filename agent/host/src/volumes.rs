@@ -5,6 +5,7 @@
 //!   vms/db-0.given-up-1/data.img  abandoned volumes, which only an operator removes
 //!   vms/.volumes/db-0.json        the note: the generation that created them, their ids and their backups
 //!   vms/.gathered-db-0/           new volumes that are being restored or adopted
+//!   vms/.standby/db-0/            the copy of volumes whose primary is another host
 //!   vms/.snapshots/db-0/NAME/     a snapshot
 //! ```
 
@@ -47,6 +48,7 @@ pub mod runner_script;
 pub mod snapshots;
 pub mod space;
 pub mod staging;
+mod standby;
 mod start_check;
 pub mod store;
 pub mod verify;
@@ -166,9 +168,9 @@ impl VolumeDir {
                 name,
                 since: *since,
                 written: *written,
-                abandoned: false,
                 backed_up: *backed_up,
                 backup_due,
+                ..VolumeDirectory::default()
             });
         }
         found.sort_by(|one, other| one.name.cmp(&other.name));

@@ -243,7 +243,8 @@ impl Server {
 
     /// Returns whether the leader must apply more entries before it can check `command`.
     pub(super) fn must_delay(&self, command: &Command) -> bool {
-        let stops_instance = matches!(command, Command::Move { .. } | Command::Restart { .. });
+        let stops_instance =
+            matches!(command, Command::Move { .. } | Command::MoveVolumes { .. } | Command::Restart { .. });
         // A new leader may not know yet which node epoch the command would end, or which replicas are stopping.
         let needs_state = stops_instance || command.ends_epoch();
         (needs_state && !self.may_decide()) || (stops_instance && self.lead.in_flight.delays(command))

@@ -50,6 +50,9 @@ pub struct NodeInfo {
     /// The IP addresses of the host's interfaces. The cluster never assigns them to a VM.
     #[serde(default, with = "format::since_7")]
     pub addresses: BTreeSet<IpAddr>,
+    /// The `HOST:PORT` at which other hosts reach the node's relay.
+    #[serde(default, with = "format::since_7")]
+    pub relay: Option<Address>,
 }
 
 impl NodeInfo {
@@ -67,6 +70,7 @@ impl NodeInfo {
             port_faults: Vec::new(),
             max_vcpus: None,
             addresses: BTreeSet::new(),
+            relay: None,
         }
     }
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::format;
+use crate::replication::Fate;
 use crate::types::{Exit, Generation, InstanceId, TaskId, Timestamp};
 
 /// A directory on a node that contains volumes.
@@ -25,6 +26,9 @@ pub struct VolumeDirectory {
     /// The size to which the images can fill up, or the allocated size if they were set aside.
     #[serde(default, with = "format::since_7")]
     pub size_mib: u64,
+    /// Set by the cluster, not by the node.
+    #[serde(default, with = "format::since_7")]
+    pub fate: Fate,
 }
 
 /// The state of an instance, as reported by the node on which it was placed.

@@ -6,6 +6,7 @@ use super::{
     check_vm,
 };
 use crate::command::{Command, Entry, ManifestOrigin, NodeInfo};
+use crate::replication::CopyReport;
 use crate::state::Downtime;
 use crate::types::{Labels, NodeId};
 
@@ -71,6 +72,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         }
         Command::BeginReboots { nodes } => REBOOT_HOSTS.check("nodes", nodes.len()),
         Command::AcceptDowntime { downtime: Downtime::Vms(vms), .. } => VMS.check("accepted_downtime", vms.len()),
+        Command::ReportCopy { report: CopyReport::Failed(why), .. } => MESSAGE.check("the reason", why.len()),
         Command::HaltReboots { why } => MESSAGE.check("the reason", why.as_ref().map_or(0, String::len)),
         Command::SaveFiles { saved, .. } => SAVED_FILES.check("the saved files", saved.archive.len()),
         #[cfg(feature = "next-level")]
@@ -111,12 +113,18 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::AddUser { .. }
         | Command::RemoveUser { .. }
         | Command::AcceptDowntime { .. }
+        | Command::DecideStandby { .. }
+        | Command::ReportCopy { .. }
+        | Command::MoveVolumes { .. }
+        | Command::AcceptCopy { .. }
+        | Command::DrainVolumes { .. }
         | Command::RecordAction => Ok(()),
     }
 }
 
 fn check_host(host: &NodeInfo) -> Result<(), Excess> {
     SYSTEM.check("the host's system", host.system.len())?;
+    ADDRESS.check("relay.address", host.relay.as_ref().map_or(0, |address| address.as_str().len()))?;
     CONFIG_ENTRIES.check("resources.hypervisors", host.hypervisors.len())?;
     HOST_FACTS.check("the host's IP addresses", host.addresses.len())?;
     HOST_FACTS.check("the host's port errors", host.port_faults.len())?;

@@ -49,6 +49,9 @@ pub enum VmDifference {
     UpdateSettings,
     MinAvailable([usize; 2]),
     Timeouts,
+    VolumeReplicas([u8; 2]),
+    /// Any other field of `volumes`.
+    VolumeSettings,
 }
 
 impl VmDifference {
@@ -102,6 +105,8 @@ impl fmt::Display for VmDifference {
             Self::UpdateSettings => f.write_str("new update settings"),
             Self::MinAvailable([before, after]) => write!(f, "minimum available {before} → {after}"),
             Self::Timeouts => f.write_str("new timeouts"),
+            Self::VolumeReplicas([before, after]) => write!(f, "volume replicas {before} → {after}"),
+            Self::VolumeSettings => f.write_str("new volume settings"),
         }
     }
 }
@@ -155,6 +160,9 @@ impl VmSpec {
             (self.min_available != after.min_available)
                 .then(|| VmDifference::MinAvailable([least(self), least(after)])),
             (timeouts(self) != timeouts(after)).then_some(VmDifference::Timeouts),
+            changed(self.volumes.replicas, after.volumes.replicas)
+                .map(VmDifference::VolumeReplicas)
+                .or_else(|| (self.volumes != after.volumes).then_some(VmDifference::VolumeSettings)),
         ];
         parts.into_iter().flatten().collect()
     }

@@ -17,6 +17,7 @@ impl VmSpec {
             update_policy: other.update_policy,
             stop_timeout_seconds: other.stop_timeout_seconds,
             probation_seconds: other.probation_seconds,
+            volumes: other.volumes,
             ..self.clone()
         }
     }

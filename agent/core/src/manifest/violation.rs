@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::cluster::MIN_REPLACE_AFTER_SECONDS;
 use super::networks::MAX_INTERFACES;
 use super::{MAX_LABEL_KEY_BYTES, MAX_REPLICAS, MAX_USE_BYTES, MAX_USES};
-use crate::types::{NodeName, StorePath};
+use crate::types::{Hypervisor, NodeName, StorePath};
 use crate::unit::MAX_STOP_TIMEOUT_SECONDS;
 
 /// The first field of a manifest that fails validation.
@@ -53,6 +53,10 @@ pub enum Violation {
     UsesTooLarge,
     TooManyNeeds,
     StopTimeout,
+    VolumeReplicas(u8),
+    ReplicationNeedsQemu(Hypervisor),
+    NothingToReplicate,
+    PinnedReplication,
 }
 
 impl Violation {
@@ -106,6 +110,12 @@ impl fmt::Display for Violation {
             }
             Self::TooManyNeeds => write!(f, "must have at most {MAX_USES} entries"),
             Self::StopTimeout => write!(f, "must be at most {MAX_STOP_TIMEOUT_SECONDS}"),
+            Self::VolumeReplicas(replicas) => write!(f, "must be 1 or 2, not {replicas}"),
+            Self::ReplicationNeedsQemu(hypervisor) => {
+                write!(f, "{hypervisor} cannot mirror writes; use QEMU, or backups and volumes.moveOnDrain")
+            }
+            Self::NothingToReplicate => f.write_str("must be 1 for a VM without volumes"),
+            Self::PinnedReplication => f.write_str("must be 1 for a VM that is pinned to a host"),
         }
     }
 }

@@ -122,6 +122,7 @@ impl Refusal {
             Self::BelowMinAvailable { .. } => "below-min-available",
             Self::ReplicaWarmingUp { .. } => "replica-warming-up",
             Self::WouldStayDown { .. } => "would-stay-down",
+            Self::Copy { why, .. } => why.code(),
         }
     }
 }

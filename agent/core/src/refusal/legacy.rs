@@ -255,7 +255,8 @@ impl Refusal {
             Self::TooManyVcpus { .. }
             | Self::BelowMinAvailable { .. }
             | Self::ReplicaWarmingUp { .. }
-            | Self::WouldStayDown { .. } => self.code().to_owned(),
+            | Self::WouldStayDown { .. }
+            | Self::Copy { .. } => self.code().to_owned(),
         }
     }
 }

@@ -157,6 +157,7 @@ impl Refusal {
                 "cannot stop {instance} yet: {awaited} has not been running for minHealthySeconds\nhint: try again \
                  after that time"
             ),
+            Self::Copy { instance, why } => why.message(instance),
             Self::WouldStayDown { instance } => format!(
                 "cannot stop {instance}: it could not start with its current configuration\nhint: see `blixard explain \
                  {instance}`; to accept the downtime, move or restart it with --force"
@@ -298,6 +299,7 @@ impl Refusal {
             Self::TaskQueueFull | Self::TooManyTasks { .. } => "try again when a task has finished".to_owned(),
             Self::TaskNotFound { .. } => "list the tasks with `blixard task ls`".to_owned(),
             Self::TaskNotFinished { task } => format!("cancel it first with `blixard task cancel {task}`"),
+            Self::Copy { instance, why } => return why.hint(instance),
             _ => return None,
         })
     }

@@ -41,7 +41,11 @@ impl InFlight {
             | Command::BeginReboots { .. }
             | Command::HaltReboots { .. }
             | Command::RebootNode { .. }
+            | Command::DrainVolumes { .. }
             | Command::AcceptDowntime { .. } => self.all = Some(index),
+            Command::ReportCopy { instance, .. } | Command::AcceptCopy { instance, .. } => {
+                self.vms.insert(instance.vm.clone(), index);
+            }
             _ => self.vms.extend(checked_vm(command).map(|vm| (vm.clone(), index))),
         }
     }
@@ -67,6 +71,8 @@ fn checked_vm(command: &Command) -> Option<&VmName> {
         Command::Place { instance, .. }
         | Command::Unplace { instance, .. }
         | Command::Move { instance, .. }
+        | Command::MoveVolumes { instance, .. }
+        | Command::DecideStandby { instance, .. }
         | Command::Restart { instance, .. } => Some(&instance.vm),
         Command::StepRollout { vm, .. } => Some(vm),
         _ => None,

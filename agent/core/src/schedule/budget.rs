@@ -195,7 +195,9 @@ fn attainable(state: &State, name: &VmName, drained: NodeId) -> usize {
     let is_any_open = state.nodes().values().any(|node| super::unfit::unschedulable_reason(node).is_none());
     let stays = |node: NodeId| !state.is_evacuating(node);
     let can_run = |(other, instance): &(&InstanceId, &Instance)| {
-        node_of(instance).is_some_and(stays) || (is_any_open && state.required_node(other, &vm.spec) != Some(drained))
+        node_of(instance).is_some_and(stays)
+            || instance.standby().is_some_and(|standby| standby.copy.is_current() && stays(standby.node))
+            || (is_any_open && state.required_node(other, &vm.spec) != Some(drained))
     };
     state
         .instances_of(name)

@@ -15,6 +15,8 @@ pub enum PlacementChange {
     InPlace,
     /// The instance restarts with a different runner on the same node.
     Restart,
+    /// The instance stops and is placed again, because volume replication changes its failover mode.
+    Replace,
     /// The node no longer fits.
     Move(UnfitReason),
     /// The node no longer fits, but it has the volumes, or only its fence is too old. The instance runs unchanged.
@@ -96,11 +98,17 @@ impl Capacity {
         if unit.failover == Failover::Automatic && worker.fence < constraints.fence {
             return Some(PlacementChange::Blocked(UnfitReason::OldFence));
         }
+        let failover = state.failover(spec);
+        let changes_failover = spec.volumes.is_replicated() != placement.is_replicated && failover != unit.failover;
+        if changes_failover && failover == Failover::Automatic && node.lease.arming().is_none() {
+            return Some(PlacementChange::Blocked(UnfitReason::NotArmed));
+        }
         let suits = if constraints == placement.constraints { Ok(()) } else { check_constraints(node, &constraints) };
         let free = self.available(placement.node).unwrap_or_default();
         Some(match suits.and_then(|()| check_capacity(worker, request.cpus, growth, free)) {
             Err(reason) if placement.request.disk_mib > 0 => PlacementChange::Blocked(reason),
             Err(reason) => PlacementChange::Move(reason),
+            Ok(()) if changes_failover => PlacementChange::Replace,
             Ok(()) if unit.runner != placement.unit.runner => PlacementChange::Restart,
             Ok(()) => PlacementChange::InPlace,
         })
@@ -114,8 +122,17 @@ impl Capacity {
         let verdict = |node: &NodeId| (*node, self.check_instance(state, id, *node, needs, request).err());
         let mut verdicts: Vec<_> = state.nodes().keys().map(verdict).collect();
         if let Some((home, member)) = state.volumes_on(id).and_then(|home| Some((home, state.nodes().get(&home)?))) {
-            for (_, unfit) in verdicts.iter_mut().filter(|(node, _)| *node != home) {
-                *unfit = Some(UnfitReason::Volumes { on: member.name.clone() });
+            let standby = state.standby(id);
+            for (node, unfit) in &mut verdicts {
+                match standby.filter(|standby| standby.node == *node) {
+                    Some(standby) if standby.copy.is_current() => {}
+                    Some(_) => *unfit = unfit.take().or(Some(UnfitReason::CopyOutOfSync)),
+                    None if *node != home => *unfit = Some(UnfitReason::Volumes { on: member.name.clone() }),
+                    None if standby.is_some_and(|standby| standby.handover.is_some()) => {
+                        *unfit = unfit.take().or(Some(UnfitReason::VolumesLeaving));
+                    }
+                    None => {}
+                }
             }
         }
         if let Err(network) = state.addresses_for(id, spec) {
@@ -177,7 +194,8 @@ impl Capacity {
         let member = state.nodes().get(&node).ok_or(UnfitReason::NotRegistered)?;
         let existing_mib = state.existing_volumes_mib(id, node);
         if existing_mib == 0 {
-            return self.check_fit(state, node, member, needs, request);
+            let growth = request.saturating_sub(state.standby_reservation(id, node));
+            return self.check_fit(state, node, member, needs, growth);
         }
         self.check_fit(state, node, member, needs, Resources { disk_mib: 0, ..request })?;
         let worker = member.info.as_ref().ok_or(UnfitReason::NotRegistered)?;

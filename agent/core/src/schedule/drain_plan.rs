@@ -11,12 +11,23 @@ pub enum DrainOutcome {
     Moves(NodeId),
     /// The instance restarts on this node with empty volumes.
     MovesWithoutVolumes(NodeId),
+    /// The instance restarts on this node once its volumes have been copied there.
+    MovesWithVolumes(NodeId),
     /// The instance stays down until the node returns, because its volumes are there.
     DownWithVolumes,
     /// The instance stays down until the node returns, because it is pinned there.
     DownPinned,
     /// The instance stays down until some node can run it.
     DownNoHost,
+}
+
+/// What a drain does with volumes that have no standby.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DrainedVolumes {
+    /// They stay, unless their VM has `moveOnDrain`.
+    Stay,
+    Move,
+    Abandon,
 }
 
 impl DrainOutcome {
@@ -29,7 +40,7 @@ impl DrainOutcome {
 ///
 /// The plan uses the scheduler's own search, so it holds unless the cluster changes.
 #[must_use]
-pub fn drain_plan(state: &State, node: NodeId, abandon_volumes: bool) -> Vec<(InstanceId, DrainOutcome)> {
+pub fn drain_plan(state: &State, node: NodeId, volumes: DrainedVolumes) -> Vec<(InstanceId, DrainOutcome)> {
     let mut search = Search::new(state, InfeasibleCache::new());
     search.close(node);
     let outcome = |id: &InstanceId| {
@@ -39,8 +50,16 @@ pub fn drain_plan(state: &State, node: NodeId, abandon_volumes: bool) -> Vec<(In
             DrainOutcome::DownPinned
         } else if state.volumes_on(id).is_none() {
             search.for_leaving(id).map_or(DrainOutcome::DownNoHost, DrainOutcome::Moves)
-        } else if abandon_volumes {
+        } else if volumes == DrainedVolumes::Abandon && !state.has_current_copy(id) {
             search.for_new_volumes(&spec).map_or(DrainOutcome::DownNoHost, DrainOutcome::MovesWithoutVolumes)
+        } else if let Some(standby) = state.standby(id) {
+            match (search.fits_on_standby(id), standby.copy.is_current()) {
+                (true, true) => DrainOutcome::Moves(standby.node),
+                (true, false) => DrainOutcome::MovesWithVolumes(standby.node),
+                (false, _) => DrainOutcome::DownWithVolumes,
+            }
+        } else if volumes == DrainedVolumes::Move || spec.volumes.move_on_drain || state.drain_moves_volumes(node) {
+            search.for_standby(id, &spec, node).map_or(DrainOutcome::DownWithVolumes, DrainOutcome::MovesWithVolumes)
         } else {
             DrainOutcome::DownWithVolumes
         };
@@ -60,7 +79,7 @@ mod tests {
         let mut fixture = Fixture::of_nodes(3);
         fixture.declare(&[("web", vm("web", 9))]);
         fixture.run();
-        let plan = drain_plan(&fixture.state, NodeId(1), false);
+        let plan = drain_plan(&fixture.state, NodeId(1), DrainedVolumes::Stay);
         let outcomes: Vec<_> = plan.iter().map(|(_, outcome)| *outcome).collect();
         assert_eq!(
             outcomes,
@@ -73,8 +92,8 @@ mod tests {
         let mut fixture = Fixture::of_nodes(2);
         fixture.declare(&[("db", VmSpec { disk_mib: 10, ..vm("db", 1) })]);
         fixture.run();
-        let plan = |abandon| drain_plan(&fixture.state, NodeId(1), abandon);
-        assert_eq!(plan(false), [(id("db-0"), DrainOutcome::DownWithVolumes)]);
-        assert_eq!(plan(true), [(id("db-0"), DrainOutcome::MovesWithoutVolumes(NodeId(2)))]);
+        let plan = |volumes| drain_plan(&fixture.state, NodeId(1), volumes);
+        assert_eq!(plan(DrainedVolumes::Stay), [(id("db-0"), DrainOutcome::DownWithVolumes)]);
+        assert_eq!(plan(DrainedVolumes::Abandon), [(id("db-0"), DrainOutcome::MovesWithoutVolumes(NodeId(2)))]);
     }
 }

@@ -4,11 +4,11 @@
 //! that must wait does not hold up the others. An instance that no other node can run stops only if an operator has
 //! accepted its downtime; see [`drain_plan`](super::drain_plan).
 
-use super::Clock;
 use super::budget::{Budget, Shortfall};
 use super::host_selection::{InfeasibleCache, Search};
+use super::{Clock, standbys};
 use crate::command::Command;
-use crate::state::{Placement, State};
+use crate::state::{Downtime, Placement, State};
 use crate::types::{InstanceId, NodeId};
 
 /// Why an instance stays on a node that is being drained.
@@ -17,6 +17,8 @@ pub enum DrainWait {
     Budget(Shortfall),
     /// No other node can run the instance, and no plan has announced that.
     NoHost,
+    /// The copy of the instance's volumes is not ready.
+    Copy,
 }
 
 /// Returns the next eviction from `node`, if one is allowed now.
@@ -41,10 +43,27 @@ fn check(
     placement: &Placement,
 ) -> Result<(), DrainWait> {
     budget.check(id).map_err(DrainWait::Budget)?;
-    let may_stop = placement.is_finished()
-        || search.for_leaving(id).is_some()
-        || search.state.accepts_downtime(placement.node, &id.vm);
-    if may_stop { Ok(()) } else { Err(DrainWait::NoHost) }
+    if placement.is_finished() || search.for_leaving(id).is_some() {
+        return Ok(());
+    }
+    let state = search.state;
+    let is_accepted = state.accepts_downtime(placement.node, &id.vm);
+    // A shutdown accepts all downtime, but has a timeout of its own.
+    let is_announced = is_accepted && *state.accepted_downtime(Some(placement.node)) != Downtime::All;
+    if !is_announced && awaits_copy(search, id, placement) {
+        return Err(DrainWait::Copy);
+    }
+    if is_accepted { Ok(()) } else { Err(DrainWait::NoHost) }
+}
+
+/// Returns whether an instance will be able to leave with a copy of its volumes.
+fn awaits_copy(search: &Search<'_>, id: &InstanceId, placement: &Placement) -> bool {
+    let state = search.state;
+    if state.standby(id).is_some() || placement.request.disk_mib == 0 {
+        return search.fits_on_standby(id);
+    }
+    let spec = state.desired_spec(id).filter(|spec| standbys::moves_for_drain(state, id, spec));
+    spec.is_some_and(|spec| search.standby_candidate(id, &spec, placement.node).0.is_some())
 }
 
 /// Explains why instances stay on draining nodes. It examines each VM only once.

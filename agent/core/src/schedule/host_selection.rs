@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::capacity::{Capacity, Demand};
+use super::standbys;
 use super::unfit::unschedulable_reason;
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
@@ -122,6 +123,40 @@ impl<'a> Search<'a> {
         Some(node)
     }
 
+    /// Selects a standby for an instance of `spec` whose volumes are on `primary`, and reserves its capacity.
+    pub fn for_standby(&mut self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> Option<NodeId> {
+        self.reserve_for_evictions();
+        let (found, examined) = self.standby_candidate(id, spec, primary);
+        self.examined += examined;
+        self.take(found?, self.state.request(spec));
+        found
+    }
+
+    /// Returns the node that would become an instance's standby, and the number of nodes examined.
+    pub fn standby_candidate(&self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> (Option<NodeId>, usize) {
+        let (state, constraints, request) = (self.state, spec.constraints(), self.state.request(spec));
+        let replicas = |node| match u32::try_from(state.replicas_on(node, &id.vm)) {
+            Ok(replicas) if node != primary => replicas,
+            _ => u32::MAX,
+        };
+        let (found, examined) =
+            self.first(Demand::OfInstance(&constraints, state.failover(spec)), request, replicas, 0);
+        (found.filter(|node| *node != primary), examined)
+    }
+
+    /// Returns whether an instance could start on its standby, if the copy there were sealed.
+    pub fn fits_on_standby(&self, id: &InstanceId) -> bool {
+        let state = self.state;
+        let Some((standby, spec)) = state.standby(id).zip(state.next_spec(id)) else { return false };
+        let constraints = spec.constraints();
+        self.fits(id, standby.node, Demand::OfInstance(&constraints, state.failover(&spec)), state.request(&spec))
+    }
+
+    fn fits(&self, id: &InstanceId, node: NodeId, needs: Demand<'_>, request: Resources) -> bool {
+        self.schedulable.contains(&(self.capacity.utilisation(self.state, node), node))
+            && self.capacity.check_instance(self.state, id, node, needs, request).is_ok()
+    }
+
     /// Reserves the capacity that the instances which are leaving drained nodes will need.
     fn reserve_for_evictions(&mut self) {
         if !std::mem::replace(&mut self.has_reserved, true) {
@@ -186,7 +221,8 @@ impl<'a> Search<'a> {
         let request = self.state.request(&last.spec);
         let found = self.node(id, &last.spec, request, &last.spread);
         if let Some(node) = found {
-            self.take_with_volumes(node, request, self.state.existing_volumes_mib(id, node));
+            let growth = request.saturating_sub(self.state.standby_reservation(id, node));
+            self.take_with_volumes(node, growth, self.state.existing_volumes_mib(id, node));
             last.spread.add(node);
         }
         self.last = Some(last);
@@ -203,12 +239,14 @@ impl<'a> Search<'a> {
         let avoided =
             state.instances().get(id).and_then(|one| one.avoided_node(spec.runners.get(usize::from(id.replica))));
         let needs = Demand::OfInstance(&constraints, failover);
-        let fits = |node: &NodeId| {
-            self.schedulable.contains(&(self.capacity.utilisation(state, *node), *node))
-                && self.capacity.check_instance(state, id, *node, needs, request).is_ok()
-        };
+        let fits = |node: &NodeId| self.fits(id, *node, needs, request);
         if let Some(home) = state.required_node(id, spec) {
-            return Some(home).filter(fits);
+            let Some(standby) = state.standby(id) else { return Some(home).filter(fits) };
+            // For a placed instance, the question is where it would start after a stop.
+            let is_placed = state.instances()[id].placement.is_some();
+            let is_usable = if is_placed { standbys::is_ready(standby) } else { state.is_promotable(id, standby.node) };
+            let candidates = [standby.handover.is_none().then_some(home), is_usable.then_some(standby.node)];
+            return candidates.into_iter().flatten().find(fits);
         }
         let bound_for = state.instances().get(id).and_then(Instance::target_node);
         if let Some(node) = bound_for.filter(fits) {

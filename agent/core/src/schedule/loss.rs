@@ -45,6 +45,16 @@ impl LossEstimator {
         placed.sort_by_key(|(_, _, spec)| Reverse(spec.priority));
         let (mut loss, mut taken, mut next) = (LossEstimate::default(), Vec::new(), 0);
         for (id, failover, spec) in placed {
+            let standby = state.standby(id).filter(|standby| standby.copy.is_current() && state.is_alive(standby.node));
+            if let Some(standby) = standby.filter(|_| failover == Failover::Automatic) {
+                let constraints = spec.constraints();
+                let needs = Demand::OfInstance(&constraints, state.failover(&spec));
+                match self.capacity.check_instance(state, id, standby.node, needs, state.request(&spec)) {
+                    Ok(()) => loss.moved.push(id.clone()),
+                    Err(_) => loss.stranded.push(id.clone()),
+                }
+                continue;
+            }
             if failover == Failover::Manual || state.volumes_on(id).is_some() {
                 loss.waiting.push(id.clone());
                 continue;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::budget::Budget;
 use super::host_selection::Search;
-use super::{Clock, PlacementChange, drains, may_change, next, spread};
+use super::{Clock, PlacementChange, drains, may_change, next, spread, standbys};
 use crate::command::Command;
 use crate::state::State;
 use crate::types::{InstanceId, NodeId, VmName};
@@ -56,6 +56,7 @@ impl<'a> Stops<'a> {
             _ if state.runner_user(id, &spec).is_some() => self.breaks_runner_cycle(state, id).then_some(unplace),
             // Do not stop an instance for a change that no node has capacity for.
             PlacementChange::Move(_) => self.may_move(search, id).then_some(unplace),
+            PlacementChange::Replace => self.budget.take(id).is_ok().then_some(unplace),
             _ if !may_change(state, placement) => None,
             PlacementChange::Restart if self.budget.take(id).is_err() => None,
             PlacementChange::Restart | PlacementChange::InPlace => {
@@ -75,6 +76,11 @@ impl<'a> Stops<'a> {
         let decision = spread::next_move(search, &mut self.budget, id, clock)?;
         self.spread.insert(id.vm.clone());
         Some(decision)
+    }
+
+    /// Returns the decision about an instance's standby.
+    pub fn standby(&mut self, search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
+        standbys::decide(search, &mut self.budget, id, clock)
     }
 
     /// Returns whether the budget allows a stop and another node can run the instance. If so, both are reserved.

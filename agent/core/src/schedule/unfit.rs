@@ -80,6 +80,10 @@ pub enum UnfitReason {
     Volumes {
         on: NodeName,
     },
+    /// The node is the standby, and its copy may lack writes.
+    CopyOutOfSync,
+    /// The instance's volumes are being moved away from the node.
+    VolumesLeaving,
     Blocked(StartBlocker),
 }
 
@@ -124,6 +128,8 @@ impl fmt::Display for UnfitReason {
             Self::Disk { needs, free, total } => write!(f, "{free} of {total} MiB disk free, needs {needs} MiB"),
             Self::NoAddress { network } => write!(f, "network {network} has no free address; extend its address range"),
             Self::Volumes { on } => write!(f, "the instance's volumes are on {on}"),
+            Self::CopyOutOfSync => write!(f, "its copy of the instance's volumes is not in sync"),
+            Self::VolumesLeaving => write!(f, "the instance's volumes are moving to another host"),
         }
     }
 }

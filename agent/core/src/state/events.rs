@@ -13,8 +13,10 @@ use super::packed::Packed;
 use crate::command::Entry;
 use crate::types::{InstanceId, NodeId, Timestamp};
 
+mod copy;
 mod kind;
 
+pub use copy::CopyEvent;
 pub use kind::{
     ClusterEvent, EventKind, InstanceEvent, LostReason, NodeEvent, PlacementReason, RolloutEvent, StopReason,
 };

@@ -9,10 +9,13 @@ use super::rows::Dirty;
 use super::storage::disk_ledger::DiskLedger;
 use super::workload::runners::UndeclaredRunners;
 use super::{Instance, Rollout, State, Task, Vm};
+use crate::replication::Fate;
 use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, VmName};
 
+mod standbys;
 mod tasks;
 
+use standbys::Standbys;
 use tasks::TaskQueues;
 
 /// Indexes derived from nodes, VMs, instances and tasks, updated after every entry.
@@ -21,6 +24,7 @@ pub(super) struct Indexes {
     instances: ResourceLedger<InstanceId>,
     tasks: ResourceLedger<TaskId>,
     disks: DiskLedger,
+    standbys: Standbys,
     /// The placed instances that need updating or moving.
     outdated: BTreeSet<InstanceId>,
     unplaced: PlacementQueue,
@@ -138,10 +142,12 @@ impl<K: Ord + Clone> ResourceLedger<K> {
 }
 
 impl State {
-    /// Returns the resources reserved on `node` by instances and tasks, including instances that are stopping.
+    /// Returns the resources reserved on `node` by instances, standbys and tasks, including instances that are stopping.
     pub fn used(&self, node: NodeId) -> Resources {
-        let tasks = self.index.tasks.used(node);
-        self.index.instances.used(node).checked_add(tasks).expect("the resources placed on a node do not overflow")
+        let mut others = [self.index.tasks.used(node), self.index.standbys.reserved.used(node)].into_iter();
+        others
+            .try_fold(self.index.instances.used(node), Resources::checked_add)
+            .expect("the resources placed on a node do not overflow")
     }
 
     /// Returns the disk space that volume directories take on `node` beyond [`Self::used`]: images that are larger than
@@ -260,7 +266,16 @@ impl State {
         self.index_needs(dirty.vms.iter().chain(&dirty.rollouts).chain(&dirty.previous_specs));
         dirty.tasks.iter().for_each(|id| self.index.set_task(*id, self.tasks.get(id)));
         dirty.nodes.iter().chain(&dirty.node_infos).for_each(|id| self.index.set_node(*id, self.nodes.get(id)));
-        before.into_iter().chain(self.nodes_of(dirty)).chain(dirty.leases.iter().copied()).collect()
+        // A primary needs the address of its standby's relay.
+        let copies = dirty.nodes.iter().chain(&dirty.node_infos).flat_map(|node| self.copies_on(*node));
+        let peers = copies.flat_map(|id| self.index.standbys.nodes_of(id));
+        let with_fates = dirty
+            .directories
+            .iter()
+            .copied()
+            .filter(|node| self.directories_on(*node).iter().any(|directory| directory.fate != Fate::Kept));
+        let others = peers.chain(with_fates).chain(dirty.leases.iter().copied());
+        before.into_iter().chain(self.nodes_of(dirty)).chain(others).collect()
     }
 
     fn index_directories(&mut self, nodes: &BTreeSet<NodeId>) {
@@ -274,7 +289,8 @@ impl State {
     /// Returns the nodes of the dirty instances and tasks, according to the current indexes.
     fn nodes_of(&self, dirty: &Dirty) -> BTreeSet<NodeId> {
         let instances = dirty.instances.iter().filter_map(|id| self.index.instances.node_of(id));
-        instances.chain(dirty.tasks.iter().filter_map(|id| self.index.tasks.node_of(id))).collect()
+        let copies = dirty.instances.iter().flat_map(|id| self.index.standbys.nodes_of(id));
+        instances.chain(copies).chain(dirty.tasks.iter().filter_map(|id| self.index.tasks.node_of(id))).collect()
     }
 
     /// Returns whether the instance is on a node that is being evacuated.
@@ -290,6 +306,7 @@ impl Indexes {
             instances,
             tasks,
             disks,
+            standbys,
             outdated: changed,
             unplaced,
             provisional,
@@ -303,6 +320,7 @@ impl Indexes {
             instances: instances.compact(),
             tasks: tasks.compact(),
             disks,
+            standbys,
             outdated: changed.into_iter().collect(),
             unplaced: unplaced.compact(),
             provisional,
@@ -347,6 +365,7 @@ impl Indexes {
         self.unplaced.set(id, waits.map(|spec| if has_target { Priority::MAX } else { spec.priority }));
         set(&mut self.outdated, id, is_outdated);
         set(&mut self.provisional, id, placement.is_some_and(|placement| placement.is_provisional));
+        self.standbys.set(id, instance, vm.map(|(vm, _)| &vm.spec), must_evacuate);
         self.runners.set(id, placement, vm.map(|(vm, _)| &vm.spec), instance.and(rollout));
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_core::command::{Command, ManifestOrigin};
 use blixard_core::manifest::Manifest;
+use blixard_core::schedule::DrainedVolumes;
 use blixard_core::schedule::drain_plan;
 use blixard_core::state::Downtime;
 use blixard_core::types::{Availability, InstanceId, NodeId, RestartPolicy};
@@ -94,7 +95,7 @@ impl World {
 
     /// Shows the plan for these nodes, and returns the downtime that it announces.
     fn show_plan(&mut self, nodes: &[NodeId]) -> Downtime {
-        let outcomes = nodes.iter().flat_map(|node| drain_plan(&self.state, *node, false));
+        let outcomes = nodes.iter().flat_map(|node| drain_plan(&self.state, *node, DrainedVolumes::Stay));
         let down: BTreeSet<_> = outcomes.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect();
         self.checker.announce(nodes, &down);
         if self.mutation == Mutation::AcceptsAnyDowntime { Downtime::All } else { Downtime::Vms(down) }

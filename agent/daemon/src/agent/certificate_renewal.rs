@@ -47,6 +47,8 @@ pub fn load_identity(dir: &Path, joined: &NodeIdentity) -> NodeIdentity {
 /// Renews a node's certificate.
 pub struct Renewer {
     pub dir: PathBuf,
+    /// The file from which the relay reads the identity for each new connection.
+    pub relay_file: PathBuf,
     pub clock: Clock,
     pub handle: Handle,
     pub inbound: Arc<InboundHandler>,
@@ -67,6 +69,7 @@ impl Renewer {
         let (mut changes, mut reported) = (self.handle.assignments(), String::new());
         // The identity on disk. After a failed write it differs from the identity in use.
         let mut stored = identity.clone();
+        self.share_with_relay(&identity);
         loop {
             changes.mark_unchanged();
             let delay = match self.reconcile(&mut identity, &mut stored).await {
@@ -119,6 +122,7 @@ impl Renewer {
         if let Some(next) = next {
             self.transport.set_identity(&next).map_err(|error| text(&error))?;
             tracing::info!(node = %next.node, "this host's certificate or trusted CAs changed");
+            self.share_with_relay(&next);
             *identity = next;
         }
         if *stored != *identity {
@@ -186,6 +190,15 @@ impl Renewer {
         let response = self.handle.propose(Command::ReportRotation { node: self.handle.node(), step }).await;
         let reply = response.map_err(|error| blixard_sys::error_chain(&error))?.reply;
         reply.refusal().map_or(Ok(()), |reason| Err(reason.one_line()))
+    }
+
+    fn share_with_relay(&self, identity: &NodeIdentity) {
+        if let Err(error) = blixard_host::run_dir::write(&self.relay_file, identity) {
+            tracing::error!(
+                error = blixard_sys::error_chain(&error),
+                "cannot pass this host's certificate to the relay"
+            );
+        }
     }
 
     fn persist(&self, identity: &NodeIdentity) -> io::Result<()> {

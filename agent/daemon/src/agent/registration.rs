@@ -6,10 +6,12 @@ use std::time::Duration;
 use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::Handle;
 use blixard_core::command::{Command, NodeInfo};
+use blixard_core::replication;
 use blixard_host::inventory;
 use blixard_host::net::host_addresses;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::Units;
+use blixard_host::volumes::VolumeDir;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -21,6 +23,7 @@ use super::role::HostContext;
 use crate::api::PortStatus;
 use crate::reconciler;
 use crate::reconciler::lease::HeldLease;
+use crate::reconciler::relay::RelayLink;
 use crate::reconciler::start_order::StartOrder;
 use crate::volume_status;
 
@@ -45,6 +48,9 @@ pub fn start_reconciler<U: Units, F>(
     let (own, address, role, secrets) =
         (handle.clone(), config.advertised().address, config.role(), secrets.as_ref().map(Secrets::ids));
     let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
+    let relay_address = config.relay_address();
+    let relay =
+        RelayLink::new(handle.clone(), RunDir::new(&config.node.run_dir), VolumeDir::new(&config.node.data_dir), boot);
     let mut ports = api.ports().subscribe();
     let (node, fences, served) = (handle.node(), held.clone(), ports.clone());
     let account = config.vm_account();
@@ -69,7 +75,8 @@ pub fn start_reconciler<U: Units, F>(
         let fence = NodeInfo::fence_at(understands, fence);
         let port_faults = NodeInfo::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
         let addresses = NodeInfo::addresses_at(understands, host_addresses::read(&run_dir));
-        let worker = NodeInfo { no_fence, fence, capabilities: has, port_faults, addresses, ..offered.clone() };
+        let relay = (understands >= replication::SINCE).then(|| relay_address.clone());
+        let worker = NodeInfo { no_fence, fence, capabilities: has, port_faults, addresses, relay, ..offered.clone() };
         let worker = overcommit.apply(understands, worker);
         Command::RegisterNode { node, address: address.clone(), understands, role, worker, secrets, boot }
     };
@@ -90,7 +97,7 @@ pub fn start_reconciler<U: Units, F>(
         let again = async { tokio::join!(again, reconciler::upgrade_probe::run(&own)) };
         tokio::join!(
             reconciler::saved_files::upload_periodically(own.clone(), units.clone()),
-            reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops, liveness),
+            reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops, (liveness, relay)),
             again
         );
     });

@@ -151,7 +151,8 @@ where
             let (dir, api, inbound, transport) = (dir.clone(), self.api.clone(), inbound.clone(), transport.clone());
             renewing.spawn(ApiCertificate { dir, clock, api, inbound, transport }.run());
         }
-        let renewer = Renewer { dir, clock, handle: handle.clone(), inbound, transport: transport.clone() };
+        let relay_file = blixard_host::run_dir::RunDir::new(&self.config.node.run_dir).relay_identity();
+        let renewer = Renewer { dir, relay_file, clock, handle: handle.clone(), inbound, transport: transport.clone() };
         renewing.spawn(renewer.run(identity));
         let role_state = RoleState { handle, ended, enrollment, store, directories };
         let result = self.supervise(role_state, control).await;

@@ -102,10 +102,14 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         Command::RemoveVm { name } => of_vm("remove", name),
         Command::ControlRollout { vm, back } => of_vm(if *back { "roll back" } else { "update" }, vm),
         Command::Restart { instance, .. } => instance_action("restart", instance),
-        Command::Move { instance, to, .. } => AuditAction {
+        Command::MoveVolumes { instance, to, .. } if state.volumes_on(instance) == Some(*to) => {
+            instance_action("cancel the move of", instance)
+        }
+        Command::Move { instance, to, .. } | Command::MoveVolumes { instance, to, .. } => AuditAction {
             instance: Some(instance.clone()),
             ..cluster_action(format!("move {instance} to {}", state.name_of(*to)))
         },
+        Command::AcceptCopy { instance, .. } => instance_action("accept an older copy of", instance),
         Command::SetAvailability { node, availability: Availability::Active, .. } => of_node("uncordon", node),
         Command::SetAvailability { node, availability: Availability::Cordoned, .. } => of_node("cordon", node),
         Command::SetAvailability { node, availability: Availability::Draining | Availability::Rebooting, .. } => {
@@ -160,6 +164,9 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         | Command::SaveFiles { .. }
         | Command::RecordAction
         | Command::AcceptDowntime { .. }
+        | Command::DecideStandby { .. }
+        | Command::ReportCopy { .. }
+        | Command::DrainVolumes { .. }
         | Command::RunTask(_) => return None,
         #[cfg(feature = "next-level")]
         Command::UpgradeProbe { .. } => return None,
@@ -167,7 +174,12 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
     if abandons_volumes(command) {
         record.description.push_str(", and abandon its volumes");
     }
-    if matches!(command, Command::Move { force: true, .. } | Command::Restart { force: true, .. }) {
+    if matches!(
+        command,
+        Command::Move { force: true, .. }
+            | Command::MoveVolumes { force: true, .. }
+            | Command::Restart { force: true, .. }
+    ) {
         record.description.push_str(", regardless of minAvailable");
     }
     Some(record)

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_core::command::Command;
 use blixard_core::limits;
+use blixard_core::schedule::DrainedVolumes;
 use blixard_core::schedule::drain_plan;
 use blixard_core::state::{ACCEPTED_DOWNTIME_SINCE, Downtime, State};
 use blixard_core::types::NodeId;
@@ -65,7 +66,9 @@ impl Api {
         abandon_volumes: bool,
     ) -> Result<Downtime, Status> {
         let current = |state: &State| {
-            let outcomes = nodes.iter().flat_map(|node| drain_plan(state, *node, abandon_volumes));
+            let outcomes = nodes.iter().flat_map(|node| {
+                drain_plan(state, *node, if abandon_volumes { DrainedVolumes::Abandon } else { DrainedVolumes::Stay })
+            });
             outcomes.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect()
         };
         let vms: BTreeSet<_> = match shown {

@@ -15,6 +15,7 @@ use crate::guest::credentials::CredentialsError;
 use crate::guest::shares;
 use crate::net::bridge;
 use crate::net::tap::TapError;
+use crate::relay::RelayError;
 use crate::run_dir::FileError;
 use crate::volumes::VolumesError;
 
@@ -38,6 +39,8 @@ pub enum RefusedStart {
     Fenced { name: String, source: fence::FenceRefusal },
     #[error("cannot start {name}: the fence is unreachable")]
     FenceUnreachable { name: String, source: FenceClientError },
+    #[error("cannot start {name} yet")]
+    CopyInSync { name: String, source: RelayError },
     #[error("not restarting {name}: its last run ended with {}, and its restart policy is {policy:?}", last.exit)]
     Finished { name: String, last: ExitRecord, policy: RestartPolicy },
     #[error("not restarting {name} yet: crash loop: exited {ends} times, next restart in {seconds} s")]

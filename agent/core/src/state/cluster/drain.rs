@@ -38,7 +38,7 @@ impl State {
         if member.availability != availability {
             member.availability = availability;
             if !availability.is_draining() {
-                member.accepted_downtime = Downtime::None;
+                (member.accepted_downtime, member.moves_volumes) = (Downtime::None, false);
             }
             self.dirty.nodes.insert(node);
             self.record_node_event(node, NodeEvent::Availability(availability));
@@ -47,6 +47,31 @@ impl State {
             self.abandon_volumes(node);
         }
         Ok(Reply::Done)
+    }
+
+    /// Returns whether the drain of `node` moves the volumes of all instances.
+    pub fn drain_moves_volumes(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|member| member.moves_volumes)
+            || self.rolling_reboot().is_some_and(|reboots| reboots.moves_volumes && reboots.current == Some(node))
+    }
+
+    /// Makes the drain of `node`, or the rolling reboot, move volumes. Nothing is recorded if it has ended meanwhile.
+    pub(in crate::state) fn drain_volumes(&mut self, node: Option<NodeId>) -> Reply {
+        match node {
+            Some(node) => {
+                if let (true, Some(member)) = (self.is_evacuating(node), self.nodes.get_mut(&node)) {
+                    member.moves_volumes = true;
+                    self.dirty.nodes.insert(node);
+                }
+            }
+            None => {
+                if let Some(reboots) = &mut self.rolling_reboot {
+                    reboots.moves_volumes = true;
+                    self.dirty.rolling_reboot = true;
+                }
+            }
+        }
+        Reply::Done
     }
 
     /// Records the host boot in which a node's agent runs. After a new boot the node has no lease until it arms, and a
@@ -66,7 +91,7 @@ impl State {
         }
         let is_uncordoned = member.availability == Availability::Rebooting;
         if is_uncordoned {
-            member.availability = Availability::Active;
+            (member.availability, member.moves_volumes) = (Availability::Active, false);
         }
         if !is_first {
             self.record_node_event(node, NodeEvent::Booted);

@@ -88,6 +88,7 @@ impl State {
         let cluster = self.cluster.as_mut().ok_or(BeginEpochError::NoCluster)?;
         // All other members get a certificate from the issuing CA when they rejoin.
         cluster.rotation = None;
+        self.invalidate_all_copies();
         let first = match initial_node {
             InitialNode::Survivor(node) => {
                 if !self.nodes.contains_key(&node) {

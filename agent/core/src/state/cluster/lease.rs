@@ -17,7 +17,7 @@
 //!
 //! An instance is placed with **automatic** or **manual** failover and keeps that mode until its placement ends:
 //! later decisions must not change what a partitioned node runs. It is manual if it is declared so, is pinned to a host
-//! or has volumes, if fewer than three servers are configured, or if no host has a fence. Hosts listed in the bootstrap
+//! or has unreplicated volumes, if fewer than three servers are configured, or if no host has a fence. Hosts listed in the bootstrap
 //! configuration count as configured before they join, so a lone bootstrap host does not place everything as manual.
 //!
 //! An automatic instance belongs to one epoch of its node and is started, confirmed stopped and released only in that
@@ -87,7 +87,7 @@ pub enum FailoverState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ManualFailoverReason {
     Declared,
-    /// The VM has volumes.
+    /// The VM has unreplicated volumes.
     LocalState,
     /// The VM is pinned to a host.
     Pinned,
@@ -130,7 +130,7 @@ impl State {
             Some(ManualFailoverReason::Pinned)
         } else if spec.failover == Failover::Manual {
             Some(ManualFailoverReason::Declared)
-        } else if spec.disk_mib > 0 {
+        } else if spec.disk_mib > 0 && !spec.volumes.is_replicated() {
             Some(ManualFailoverReason::LocalState)
         } else if servers < MIN_SERVERS {
             Some(ManualFailoverReason::FewServers { servers })

@@ -49,6 +49,7 @@ impl State {
                 reboot_requested: false,
                 booted_at: None,
                 accepted_downtime: Downtime::None,
+                moves_volumes: false,
             },
         );
         self.node_liveness.insert(node, NodeLiveness { alive: true, since: at });

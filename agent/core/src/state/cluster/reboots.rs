@@ -43,6 +43,9 @@ pub struct RollingReboot {
     /// Whether the current node was cordoned when it was selected.
     #[serde(default, with = "format::since_7")]
     pub was_cordoned: bool,
+    /// Whether the drains move unreplicated volumes.
+    #[serde(default, with = "format::since_7")]
+    pub moves_volumes: bool,
 }
 
 impl State {

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use crate::command::Reply;
-use crate::refusal::{InstanceList, Refusal};
+use crate::refusal::{CopyRefusal, InstanceList, Refusal};
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{AbortReason, InstanceEvent, LostReason, NodeEvent, State};
 use crate::types::{Exit, InstanceId, NodeId, Timestamp};
@@ -67,6 +67,12 @@ impl State {
         }
         let with_volumes: BTreeSet<_> =
             self.instances_with_volumes_on(node).chain(self.retained_volumes_on(node).cloned()).collect();
+        if let Some(instance) = with_volumes.iter().find(|id| self.has_current_copy(id)) {
+            return Err(Refusal::Copy {
+                instance: instance.clone(),
+                why: CopyRefusal::NotPromoted(self.node_ref(node)),
+            });
+        }
         if !with_volumes.is_empty() && !abandon_volumes {
             return Err(Refusal::RemovalLosesVolumes { node: name, instances: InstanceList::new(&with_volumes) });
         }
@@ -91,8 +97,9 @@ impl State {
         self.instances.keys().filter(move |id| self.volumes_on(id) == Some(node)).cloned()
     }
 
+    /// Abandons the volumes on `node`, except those from whose copy the instance can continue.
     pub(in crate::state) fn abandon_volumes(&mut self, node: NodeId) {
-        for id in self.instances_with_volumes_on(node).collect::<Vec<_>>() {
+        for id in self.instances_with_volumes_on(node).filter(|id| !self.has_current_copy(id)).collect::<Vec<_>>() {
             self.abandon_instance_volumes(&id);
         }
     }
@@ -142,6 +149,7 @@ impl State {
         if self.pending_manifests.remove(&node).is_some() {
             self.dirty.pending_manifests.insert(node);
         }
+        self.drop_standbys_on(node);
         self.forget_directories(node);
         self.set_absence(node, None);
         self.advance_rotation();

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Event;
+use super::{CopyEvent, Event};
 use crate::command::AuditAction;
 use crate::state::EpochOrigin;
 use crate::types::{
@@ -26,12 +26,18 @@ pub enum EventKind {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum InstanceEvent {
     /// The instance was placed on the node.
-    Placed { generation: Generation, failover: Failover, because: PlacementReason },
+    Placed {
+        generation: Generation,
+        failover: Failover,
+        because: PlacementReason,
+    },
     /// The instance is running for the first time since it was placed.
     Started,
     /// The instance has restarted on the same node `times` times since it was placed. Recorded only when the count
     /// doubles: 1, 2, 4, 8, …
-    Restarted { times: u32 },
+    Restarted {
+        times: u32,
+    },
     /// The instance exited and will not restart.
     Exited(Exit),
     /// A stop was requested.
@@ -45,11 +51,15 @@ pub enum InstanceEvent {
     /// The instance is ready again.
     Ready,
     /// [`Self::Restarted`], with the exit that led to it. From feature level 7 on, as are the following.
-    RestartedAfter { times: u32, exit: Exit },
+    RestartedAfter {
+        times: u32,
+        exit: Exit,
+    },
     /// [`Self::Stopped`], with the exit of its last run.
     StoppedAfter(Exit),
     /// The instance was killed during a restart for an update.
     Killed(ExitCause),
+    Copy(CopyEvent),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -82,10 +92,12 @@ pub enum StopReason {
     Restart,
     /// The instance is in a crash loop and will be tried on another node.
     CrashLoop,
-    /// The instance moves away from another replica. From feature level 7 on, as is the following.
+    /// The instance moves away from another replica. From feature level 7 on, as are the following.
     Spread,
     /// The spec that the VM was rolled back to has no such replica.
     RolledBack,
+    /// Volume replication was switched on or off, which changes the failover mode.
+    FailoverChange,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -184,6 +196,7 @@ impl Event {
                 InstanceEvent::Lost(_) => "lost",
                 InstanceEvent::Unready => "unready",
                 InstanceEvent::Ready => "ready",
+                InstanceEvent::Copy(what) => what.kind(),
             },
             EventKind::Node { what, .. } => match what {
                 NodeEvent::Joined => "joined",
@@ -284,6 +297,7 @@ impl InstanceEvent {
             Self::Restarted { times } => format!("exited and was restarted {times} times"),
             Self::RestartedAfter { times, exit } => format!("{exit} (restart {times})"),
             Self::Exited(exit) | Self::StoppedAfter(exit) => exit.to_string(),
+            Self::Copy(what) => what.reason(),
             Self::Killed(cause) => cause.to_string(),
             Self::Stopping(because) => because.to_string(),
             Self::Lost(because) => because.to_string(),
@@ -318,6 +332,7 @@ impl fmt::Display for StopReason {
             Self::CrashLoop => f.write_str("crash loop; moving to another host"),
             Self::Spread => f.write_str("spreading the replicas after a restart of the hosts"),
             Self::RolledBack => f.write_str("the previous configuration has no such replica"),
+            Self::FailoverChange => f.write_str("volume replication changes the failover mode"),
         }
     }
 }

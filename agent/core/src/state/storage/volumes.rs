@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::{Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
 use crate::refusal::Refusal;
+use crate::replication::Fate;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Instance, Placement, State};
 use crate::types::{Generation, InstanceId, Level, NodeId};
@@ -149,7 +150,10 @@ impl State {
         let location = self.volume_location(id);
         self.clear_retained_volumes(id);
         let abandoned = |instance: &mut Instance| {
-            instance.update_extras(|extras| (extras.volumes_on, extras.history.volumes) = (None, Volumes::default()))
+            instance.update_extras(|extras| {
+                (extras.volumes_on, extras.history.volumes) = (None, Volumes::default());
+                (extras.standby, extras.incoming_copy) = (None, None);
+            })
         };
         if self.instances.get_mut(id).is_some_and(abandoned) {
             self.dirty.instances.insert(id.clone());
@@ -157,19 +161,21 @@ impl State {
         if !self.tracks_volumes() {
             return;
         }
-        let (Some(VolumeLocation { node, volumes }), name) = (location, id.to_string()) else { return };
-        let directories = self.directories.entry(node).or_default();
-        match directories.iter_mut().find(|directory| directory.name == name) {
-            Some(directory) => directory.abandoned = true,
-            // The node has not reported the volumes yet.
-            None => directories.push(VolumeDirectory {
-                name,
-                since: volumes.since,
-                abandoned: true,
-                ..VolumeDirectory::default()
-            }),
+        if let Some(VolumeLocation { node, volumes }) = location {
+            self.directory_entry(node, id, volumes.since).abandoned = true;
         }
+    }
+
+    /// Returns the record of an instance's directory on `node` for a change. It is created, with the generation
+    /// `since`, if the node has not reported the directory yet.
+    pub(super) fn directory_entry(&mut self, node: NodeId, id: &InstanceId, since: Generation) -> &mut VolumeDirectory {
         self.dirty.directories.insert(node);
+        let (directories, name) = (self.directories.entry(node).or_default(), id.to_string());
+        let position = directories.iter().position(|directory| directory.name == name).unwrap_or_else(|| {
+            directories.push(VolumeDirectory { name, since, ..VolumeDirectory::default() });
+            directories.len() - 1
+        });
+        &mut directories[position]
     }
 
     /// Returns whether `node` has volumes that an operator added for an instance whose own volumes are elsewhere.
@@ -201,13 +207,16 @@ impl State {
         }
         let before = self.directories.remove(&node).unwrap_or_default();
         let known: BTreeMap<_, _> = before.iter().map(|directory| (&directory.name, directory)).collect();
-        let abandoned = |found: &VolumeDirectory| {
-            known.get(&found.name).is_some_and(|before| before.abandoned && before.since == found.since)
+        let with_marks = |found: &VolumeDirectory| {
+            let before = known.get(&found.name).filter(|before| before.since == found.since);
+            let (abandoned, fate) = before.map(|before| (before.abandoned, before.fate)).unwrap_or_default();
+            VolumeDirectory { abandoned, fate, ..found.clone() }
         };
-        let now: Vec<_> =
-            reported.iter().map(|found| VolumeDirectory { abandoned: abandoned(found), ..found.clone() }).collect();
+        let now: Vec<_> = reported.iter().map(with_marks).collect();
         // An unchanged directory has already been matched to its instance, or abandoned.
-        let is_changed = |found: &&VolumeDirectory| !found.abandoned && known.get(&found.name) != Some(found);
+        let is_changed = |found: &&VolumeDirectory| {
+            !found.abandoned && found.fate == Fate::Kept && known.get(&found.name) != Some(found)
+        };
         for directory in now.iter().filter(is_changed) {
             if let Ok(id) = directory.name.parse() {
                 self.record_reported_volumes(&id, node, directory);

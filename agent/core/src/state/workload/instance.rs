@@ -8,10 +8,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::command::InstancePhase;
 use crate::format;
 use crate::manifest::VmSpec;
+use crate::replication::Standby;
 use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::restarts::EarlierRestarts;
 use crate::state::{Placement, ReplicaPhase, Volumes};
-use crate::types::{Exit, Generation, InstanceId, NodeId, StorePath, Timestamp};
+use crate::types::{Attempt, Exit, Generation, InstanceId, NodeId, StorePath, Timestamp};
 
 /// One replica of a VM, which may be in the process of removal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -36,6 +37,9 @@ pub(in crate::state) struct InstanceExtras {
     pub addresses: Vec<AssignedAddresses>,
     pub last_exit: Option<Exit>,
     pub earlier_restarts: Option<EarlierRestarts>,
+    pub standby: Option<Box<Standby>>,
+    /// The attempt whose sealed copy `volumes_on` has yet to install. The instance does not start before that.
+    pub incoming_copy: Option<Attempt>,
 }
 
 /// The node that an instance left because of a crash loop. An instance moves for this reason only once per runner.
@@ -82,6 +86,15 @@ impl Instance {
 
     pub fn volumes(&self) -> Volumes {
         self.extras.as_ref().map(|extras| extras.history.volumes).unwrap_or_default()
+    }
+
+    pub fn standby(&self) -> Option<&Standby> {
+        self.extras.as_ref()?.standby.as_deref()
+    }
+
+    /// Returns the attempt whose sealed copy the node of the volumes has yet to install.
+    pub fn incoming_copy(&self) -> Option<Attempt> {
+        self.extras.as_ref()?.incoming_copy
     }
 
     /// Returns the instance's phase in its VM's rollout.
@@ -156,6 +169,10 @@ struct InstanceRowRef<'a> {
     last_exit: Option<Exit>,
     #[serde(with = "format::since_7")]
     earlier_restarts: Option<EarlierRestarts>,
+    #[serde(with = "format::since_7")]
+    standby: Option<Standby>,
+    #[serde(with = "format::since_7")]
+    incoming_copy: Option<Attempt>,
 }
 
 impl Serialize for Instance {
@@ -176,6 +193,8 @@ impl Serialize for Instance {
             addresses: self.addresses().to_vec(),
             last_exit: self.last_exit(),
             earlier_restarts: self.extras.as_ref().and_then(|extras| extras.earlier_restarts),
+            standby: self.standby().copied(),
+            incoming_copy: self.incoming_copy(),
         };
         row.serialize(serializer)
     }
@@ -201,6 +220,10 @@ impl<'de> Deserialize<'de> for Instance {
             last_exit: Option<Exit>,
             #[serde(with = "format::since_7")]
             earlier_restarts: Option<EarlierRestarts>,
+            #[serde(with = "format::since_7")]
+            standby: Option<Box<Standby>>,
+            #[serde(with = "format::since_7")]
+            incoming_copy: Option<Attempt>,
         }
         let InstanceRow {
             generation,
@@ -213,6 +236,8 @@ impl<'de> Deserialize<'de> for Instance {
             addresses,
             last_exit,
             earlier_restarts,
+            standby,
+            incoming_copy,
         } = InstanceRow::deserialize(deserializer)?;
         let mut instance = Self { generation, placement, extras: None };
         let history = history.unwrap_or_default();
@@ -226,6 +251,8 @@ impl<'de> Deserialize<'de> for Instance {
                 addresses,
                 last_exit,
                 earlier_restarts,
+                standby,
+                incoming_copy,
             }
         });
         Ok(instance)

@@ -48,6 +48,9 @@ pub struct Placement {
     /// Whether the instance joined another replica on a host that had just booted; see `schedule::spread`.
     #[serde(default, with = "format::since_7")]
     pub is_provisional: bool,
+    /// Whether the spec had replicated volumes, on which the failover mode depends.
+    #[serde(default, with = "format::since_7")]
+    pub is_replicated: bool,
 }
 
 impl Placement {
@@ -57,6 +60,7 @@ impl Placement {
         unit.is_none_or(|unit| VmUnit { addresses: self.unit.addresses.clone(), ..unit } == self.unit)
             && spec.request(self.sizing_level) == self.request
             && spec.constraints() == self.constraints
+            && spec.volumes.is_replicated() == self.is_replicated
     }
 
     /// Returns all runners that the node may be running for this placement.

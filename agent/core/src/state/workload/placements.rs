@@ -6,12 +6,13 @@
 
 use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
 use crate::manifest::UpdatePolicy;
-use crate::refusal::Refusal;
+use crate::refusal::{CopyRefusal, Refusal};
+use crate::replication::Handover;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
 use crate::state::workload::vms::key_of;
 use crate::state::{CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason};
-use crate::types::{Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
+use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 
 /// A replica that joins another one this soon after their host's boot is placed provisionally.
 const PROVISIONAL_MS: u64 = 10 * 60 * 1000;
@@ -23,6 +24,7 @@ impl State {
         node: NodeId,
         generation: Generation,
         at: Timestamp,
+        attempt: Attempt,
     ) -> Result<Reply, Refusal> {
         let Some(spec) = self.desired_spec(id) else {
             return Err(Refusal::InstanceNotDesired { instance: id.clone() });
@@ -44,9 +46,7 @@ impl State {
         if let Some(before) = before.as_ref().filter(|before| before.stopping || before.node != node) {
             return Err(Refusal::InstanceStillPlaced { instance: id.clone(), node: self.node_ref(before.node) });
         }
-        if let Some(location) = self.volumes_on(id).filter(|location| *location != node) {
-            return Err(Refusal::VolumesElsewhere { instance: id.clone(), node: self.node_ref(location) });
-        }
+        let promotes = self.check_volumes(id, node)?;
         let failover = before.as_ref().map_or_else(|| self.failover(&spec), |before| before.unit.failover);
         let epoch = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?.lease.epoch;
         if failover == Failover::Automatic {
@@ -55,7 +55,8 @@ impl State {
         let sizing_level = before.as_ref().map_or_else(|| self.sizing_level(), |before| before.sizing_level);
         let request = spec.request(sizing_level);
         let reserved = before.as_ref().map_or(request, |before| before.reserved.max(request));
-        let already_reserved = before.as_ref().map_or(Resources::default(), |before| before.reserved);
+        let already_reserved =
+            before.as_ref().map_or_else(|| self.standby_reservation(id, node), |before| before.reserved);
         if before.is_none() {
             self.check_schedulable(node)?;
         }
@@ -85,6 +86,7 @@ impl State {
             replaced_runners: Box::default(),
             keeps_running: false,
             is_provisional: is_provisional && self.required_node(id, &spec).is_none() && spec.disk_mib == 0,
+            is_replicated: spec.volumes.is_replicated(),
         };
         if let Some(before) = before.as_ref().filter(|_| self.level() >= Some(REPLACED_RUNNERS_SINCE)) {
             placement.inherit(before);
@@ -92,12 +94,19 @@ impl State {
             placement.in_place &= self.runners.get(&key_of(before.unit.runner.as_str())).is_none_or(|vm| *vm == id.vm);
         }
         let earlier_restarts = self.carry_restarts(&self.instances[id], &mut placement);
+        if promotes {
+            self.promote(id, generation, attempt);
+        }
         let location = self.assign_volumes(id, &placement, before.as_deref());
+        let copied = self.instances.get(id).filter(|_| location.is_some());
+        let (standby, incoming_copy) =
+            (copied.and_then(Instance::standby).copied(), copied.and_then(Instance::incoming_copy));
         let mut instance = Instance::new(generation, Some(placement));
         instance.update_extras(|extras| {
             (extras.replica_phase, extras.crash_loop, extras.addresses, extras.last_exit) =
                 (replica_phase, crash_loop, assigned, last_exit);
-            extras.earlier_restarts = earlier_restarts;
+            (extras.earlier_restarts, extras.standby, extras.incoming_copy) =
+                (earlier_restarts, standby.map(Box::new), incoming_copy);
             extras.volumes_on = location.map(|location| location.node);
             extras.history.volumes = location.map(|location| location.volumes).unwrap_or_default();
         });
@@ -108,6 +117,19 @@ impl State {
             self.record_rollout_restart(id);
         }
         Ok(Reply::Done)
+    }
+
+    /// Refuses a node without the instance's volumes. Returns whether the node has them as a sealed copy.
+    fn check_volumes(&self, id: &InstanceId, node: NodeId) -> Result<bool, Refusal> {
+        let is_leaving = self.standby(id).is_some_and(|standby| standby.handover == Some(Handover::OlderCopy));
+        match self.volumes_on(id) {
+            Some(_) if self.is_promotable(id, node) => Ok(true),
+            Some(primary) if primary != node => {
+                Err(Refusal::VolumesElsewhere { instance: id.clone(), node: self.node_ref(primary) })
+            }
+            Some(_) if is_leaving => Err(Refusal::Copy { instance: id.clone(), why: CopyRefusal::Installing }),
+            _ => Ok(false),
+        }
     }
 
     /// Returns whether `node` has just booted and already has a replica of the instance's VM. Boots are recorded only
@@ -129,15 +151,20 @@ impl State {
             Some(placement) if placement.unit.generation == generation => {
                 let is_crash_looping = self.instances.get(id).is_some_and(Instance::should_move_for_crash_loop);
                 let (node, runner) = (placement.node, placement.unit.runner.clone());
+                let moving = self.standby(id).filter(|standby| matches!(standby.handover, Some(Handover::Move { .. })));
+                let is_replicated = self.desired_spec(id).is_some_and(|spec| spec.volumes.is_replicated());
                 let reason = match self.nodes.get(&placement.node) {
                     Some(node) if node.leaving => StopReason::Leaving,
                     Some(node) if node.availability.is_draining() => StopReason::Draining,
+                    _ if is_replicated != placement.is_replicated && moving.is_none() => StopReason::FailoverChange,
                     _ if is_crash_looping => StopReason::CrashLoop,
                     _ if placement.is_provisional && !self.is_outdated(id) && !self.is_withheld(id) => {
                         StopReason::Spread
                     }
                     _ if self.level() >= Some(REPLACED_RUNNERS_SINCE) && self.is_withheld(id) => StopReason::RolledBack,
-                    _ => StopReason::Unsuitable,
+                    _ => moving.map_or(StopReason::Unsuitable, |standby| StopReason::Moved {
+                        to: self.nodes[&standby.node].name.clone(),
+                    }),
                 };
                 self.begin_stop(id, reason, at);
                 if is_crash_looping && let Some(instance) = self.instances.get_mut(id) {
@@ -259,10 +286,10 @@ impl State {
         self.record_instance_event(id, node, InstanceEvent::Stopping(reason));
     }
 
-    /// Deletes an instance that is neither declared nor placed.
+    /// Deletes an instance that is neither declared nor placed, once any promoted copy is installed.
     pub(in crate::state) fn drop_if_removed(&mut self, id: &InstanceId) {
         let Some(instance) = self.instances.get(id) else { return };
-        if instance.placement.is_none() && !self.is_declared(id) {
+        if instance.placement.is_none() && instance.incoming_copy().is_none() && !self.is_declared(id) {
             if instance.generation > self.counters.generation_floor {
                 self.counters.generation_floor = instance.generation;
                 self.dirty.counters = true;

@@ -127,7 +127,7 @@ impl State {
                 // An instance that grows may have to move.
                 let grows = !vm.spec.request(placement.sizing_level).fits_in(placement.reserved);
                 let is_same = runner == Some(&placement.unit.runner) && vm.spec.constraints() == placement.constraints;
-                runner.is_some() && (grows || !is_same)
+                runner.is_some() && (grows || !is_same || vm.spec.volumes.is_replicated() != placement.is_replicated)
             })
         };
         if !vm.running || !self.instances_of(name).any(is_restarted) {

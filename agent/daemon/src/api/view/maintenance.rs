@@ -24,6 +24,7 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
             let hint = format!("see `blixard explain {awaited}`, or lower minAvailable");
             (shortfall_text(&shortfall), (!shortfall.is_temporary).then_some(hint))
         }
+        DrainWait::Copy => ("the copy of its volumes".to_owned(), None),
         DrainWait::NoHost => {
             let hint = format!(
                 "see `blixard explain {id}`, or run {} again to accept that the VM will be down",

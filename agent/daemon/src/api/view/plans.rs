@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use blixard_cluster::server::RaftStatus;
 use blixard_core::command::{Command, InstancePhase};
+use blixard_core::schedule::DrainedVolumes;
 use blixard_core::schedule::{DrainOutcome, drain_plan};
 use blixard_core::state::{Node, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
@@ -163,12 +164,16 @@ impl Planner<'_> {
     /// Adds a step for each instance on `node`. Instances that are tied to the node stay down `until` some event.
     fn evacuate(&mut self, node: NodeId, abandon_volumes: bool, until: &str) {
         let state = self.state;
-        let outcomes = drain_plan(state, node, abandon_volumes);
+        let outcomes =
+            drain_plan(state, node, if abandon_volumes { DrainedVolumes::Abandon } else { DrainedVolumes::Stay });
         for (id, outcome) in &outcomes {
             let why = match outcome {
                 DrainOutcome::Moves(to) => format!("restarts on {}", state.name_of(*to)),
                 DrainOutcome::MovesWithoutVolumes(to) => {
                     format!("restarts on {} with empty volumes", state.name_of(*to))
+                }
+                DrainOutcome::MovesWithVolumes(to) => {
+                    format!("restarts on {} after its volumes are copied", state.name_of(*to))
                 }
                 DrainOutcome::DownWithVolumes => format!("its volumes stay on this host; down {until}"),
                 DrainOutcome::DownPinned => format!("it is pinned to this host; down {until}"),

@@ -15,7 +15,8 @@ fn set(fixture: &mut Fixture, node: u64, availability: Availability) -> Reply {
 
 /// Drains a node, and accepts the downtime of its plan.
 fn drain(fixture: &mut Fixture, node: u64, availability: Availability) {
-    let plan = crate::schedule::drain_plan(&fixture.state, NodeId(node), false).into_iter();
+    let plan =
+        crate::schedule::drain_plan(&fixture.state, NodeId(node), crate::schedule::DrainedVolumes::Stay).into_iter();
     let down = plan.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect();
     assert_eq!(set(fixture, node, availability), Reply::Done);
     fixture.propose(Command::AcceptDowntime { node: Some(NodeId(node)), downtime: Downtime::Vms(down) });
@@ -25,7 +26,7 @@ fn drain(fixture: &mut Fixture, node: u64, availability: Availability) {
 fn eviction_blocker(fixture: &Fixture, id: &InstanceId) -> Option<InstanceId> {
     match DrainWaits::new(&fixture.state, fixture.later().into()).of(id)? {
         DrainWait::Budget(shortfall) => Some(shortfall.awaited),
-        DrainWait::NoHost => panic!("{id} has no host"),
+        DrainWait::NoHost | crate::schedule::DrainWait::Copy => panic!("{id} has no host"),
     }
 }
 

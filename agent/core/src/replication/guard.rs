@@ -1,0 +1,88 @@
+//! The primary's rule for when its volumes may differ from the standby's copy.
+
+use serde::{Deserialize, Serialize};
+
+use super::{CopyReport, CopyState};
+use crate::types::Attempt;
+
+/// The primary's claim that an attempt is in sync.
+///
+/// A report may be committed at any time after it was sent. So a claim binds the primary from before its report until
+/// it has seen the attempt end. The primary stores the guard until its host reboots, before it acts on any change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Guard {
+    /// No claim: the primary may acknowledge writes alone, and start a hypervisor.
+    Free,
+    /// The host has no record, so it may have claimed this attempt before it booted.
+    Inherited(Attempt),
+    /// The copies were equal. The primary has yet to check that no hypervisor has started or exited since.
+    Prepared(Attempt),
+    Held(Attempt),
+    /// The primary needs to diverge, and waits for the attempt to end.
+    Broken(Attempt),
+}
+
+impl Guard {
+    /// Returns the guard of a process that starts with the `stored` guard, while the cluster is at `attempt`.
+    pub fn recover(stored: Option<Self>, attempt: Option<Attempt>) -> Self {
+        let mut guard = match stored {
+            None => attempt.map_or(Self::Free, Self::Inherited),
+            Some(Self::Prepared(claimed)) => Self::Broken(claimed),
+            Some(guard) => guard,
+        };
+        guard.observe(attempt);
+        guard
+    }
+
+    fn claimed(self) -> Option<Attempt> {
+        match self {
+            Self::Free => None,
+            Self::Inherited(attempt) | Self::Prepared(attempt) | Self::Held(attempt) | Self::Broken(attempt) => {
+                Some(attempt)
+            }
+        }
+    }
+
+    /// Records the committed attempt, which is `None` without a standby. The caller's view must never go back, also
+    /// across reboots.
+    pub fn observe(&mut self, attempt: Option<Attempt>) {
+        if self.claimed() != attempt {
+            *self = Self::Free;
+        }
+    }
+
+    /// Returns whether the volumes may change without the copy.
+    pub fn may_diverge(self) -> bool {
+        self == Self::Free
+    }
+
+    /// Begins a claim, once the standby has confirmed a complete copy on a connection that carries every write.
+    pub fn prepare(&mut self, attempt: Attempt) {
+        if *self == Self::Free {
+            *self = Self::Prepared(attempt);
+        }
+    }
+
+    /// Completes a claim, after it was stored and the primary has found the same hypervisor, or still none.
+    pub fn hold(&mut self) {
+        if let Self::Prepared(attempt) = *self {
+            *self = Self::Held(attempt);
+        }
+    }
+
+    /// Requests the end of the claimed attempt.
+    pub fn invalidate(&mut self) {
+        *self = self.claimed().map_or(Self::Free, Self::Broken);
+    }
+
+    /// Returns what to report while the cluster records the copy as `copy`.
+    pub fn report(self, copy: CopyState) -> Option<(Attempt, CopyReport)> {
+        let is_behind = matches!(copy, CopyState::OutOfSync | CopyState::Precopied);
+        match self {
+            Self::Held(attempt) if is_behind => Some((attempt, CopyReport::InSync)),
+            Self::Inherited(attempt) if is_behind => Some((attempt, CopyReport::Invalidate)),
+            Self::Broken(attempt) => Some((attempt, CopyReport::Invalidate)),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The standby's rules for its copy: who may write it, when it is sealed, and what a power loss leaves of it.
+
+use serde::{Deserialize, Serialize};
+
+use super::{CopyReport, CopyState, StandbyOrder};
+use crate::types::{Attempt, Hash, NodeId, Timestamp};
+
+/// What a standby knows about its copy. It syncs every change to disk before it acts on it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CopyRecord {
+    /// The attempt that wrote or sealed the copy last.
+    pub attempt: Attempt,
+    pub content: Content,
+    /// The boot in which the kernel may hold acknowledged writes that the disk lacks.
+    pub unsynced_in: Option<Hash>,
+    /// When the last complete copy was current. While the content is partial, an undo log can restore that copy.
+    pub complete_at: Option<Timestamp>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Content {
+    /// A mixture of old and new blocks.
+    #[default]
+    Partial,
+    Complete,
+    Sealed,
+}
+
+/// Why a standby refuses a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum Denial {
+    /// This is temporary if one of the hosts has yet to see the latest entry.
+    #[error("the standby expects another primary or attempt")]
+    Unexpected,
+    #[error("the standby has sealed its copy")]
+    Sealed,
+    #[error("the standby may have lost writes")]
+    Lost,
+}
+
+/// A standby's next step.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StandbyStep {
+    /// End the connection, restore the last complete copy if the content is partial, sync, and call
+    /// [`CopyRecord::seal`].
+    Seal,
+    Report(CopyReport),
+}
+
+impl CopyRecord {
+    /// Accounts for writes that were lost with an earlier boot. Returns whether there may have been any.
+    pub fn recover(&mut self, boot: Hash) -> bool {
+        let is_lost = self.unsynced_in.is_some_and(|written_in| written_in != boot);
+        if is_lost {
+            self.lose_writes();
+        }
+        is_lost
+    }
+
+    /// Records that an unknown subset of the unsynced writes is missing.
+    pub fn lose_writes(&mut self) {
+        if self.content != Content::Partial {
+            self.complete_at = None;
+        }
+        (self.content, self.unsynced_in) = (Content::Partial, None);
+    }
+
+    /// Checks a connection from the node `from`. A primary `resumes` while it holds a claim, and otherwise resyncs.
+    ///
+    /// # Errors
+    /// See [`Denial`].
+    pub fn admit(&self, order: &StandbyOrder, from: NodeId, attempt: Attempt, resumes: bool) -> Result<(), Denial> {
+        if (from, attempt) != (order.primary, order.attempt) {
+            return Err(Denial::Unexpected);
+        }
+        let is_own = self.attempt == attempt;
+        match order.copy {
+            CopyState::Sealed | CopyState::Restoring => Err(Denial::Sealed),
+            _ if is_own && self.content == Content::Sealed => Err(Denial::Sealed),
+            _ if resumes && !(is_own && self.content == Content::Complete) => Err(Denial::Lost),
+            // A request that was delayed in the network must not reopen a copy that has become current.
+            CopyState::InSync if !resumes => Err(Denial::Unexpected),
+            _ => Ok(()),
+        }
+    }
+
+    /// Begins a resync. Whatever complete copy there was has been synced.
+    pub fn begin(&mut self, attempt: Attempt, boot: Hash) {
+        (self.attempt, self.content, self.unsynced_in) = (attempt, Content::Partial, Some(boot));
+    }
+
+    /// Ends a resync after a sync, or resumes. `unsynced_in` is this boot, unless every write will be synced.
+    pub fn complete(&mut self, unsynced_in: Option<Hash>, now: Timestamp) {
+        (self.content, self.unsynced_in, self.complete_at) = (Content::Complete, unsynced_in, Some(now));
+    }
+
+    /// Records that the connection, last used at `at`, has ended and the files are synced.
+    pub fn close(&mut self, at: Timestamp) {
+        self.unsynced_in = None;
+        if self.content == Content::Complete {
+            self.complete_at = Some(at);
+        }
+    }
+
+    pub fn seal(&mut self, attempt: Attempt) {
+        (self.attempt, self.content, self.unsynced_in) = (attempt, Content::Sealed, None);
+    }
+
+    /// Returns whether this is the sealed copy of `attempt`.
+    pub fn is_sealed(&self, attempt: Attempt) -> bool {
+        (self.attempt, self.content) == (attempt, Content::Sealed)
+    }
+
+    /// Returns the next step under `order`, if there is one.
+    pub fn step(&self, order: &StandbyOrder) -> Option<StandbyStep> {
+        let report = |report| Some(StandbyStep::Report(report));
+        let is_complete = (self.attempt, self.content) == (order.attempt, Content::Complete);
+        match order.copy {
+            CopyState::OutOfSync | CopyState::Precopied if self.complete_at == order.complete_at => None,
+            CopyState::OutOfSync | CopyState::Precopied => report(CopyReport::Holds(self.complete_at)),
+            CopyState::Sealed if self.is_sealed(order.attempt) => None,
+            _ if self.is_sealed(order.attempt) => report(CopyReport::Sealed),
+            CopyState::InSync if is_complete => order.is_stopped.then_some(StandbyStep::Seal),
+            CopyState::Restoring if self.complete_at == order.complete_at => Some(StandbyStep::Seal),
+            _ => report(CopyReport::Invalidate),
+        }
+    }
+}

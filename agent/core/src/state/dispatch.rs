@@ -1,0 +1,90 @@
+//! Passes each command to the method that applies it.
+
+use super::State;
+use crate::command::{Command, Reply};
+use crate::refusal::Refusal;
+use crate::types::{Attempt, Timestamp};
+
+impl State {
+    pub(super) fn dispatch(&mut self, index: u64, at: Timestamp, command: &Command) -> Result<Reply, Refusal> {
+        let attempt = Attempt(index);
+        match command {
+            Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers } => {
+                self.bootstrap(*cluster, (ca_certificate, sealed_ca_key), first, *listed_servers, at)
+            }
+            Command::Admit(host) => self.check_undeclared(&host.name).and_then(|()| self.admit(host, at)),
+            Command::RegisterNode { node, address, understands, role, worker, secrets, boot } => {
+                let reply = self.register_node(*node, address, *understands, *role, worker, at);
+                reply.inspect(|_| self.record_secrets(*node, *secrets)).inspect(|_| self.record_boot(*node, *boot, at))
+            }
+            Command::SetNodeAlive { node, alive } => self.set_node_alive(*node, *alive, at),
+            Command::OfferManifest { manifest, from } => self.offer_manifest(index, manifest, from, at),
+            Command::AcceptManifest { node } => self.accept_manifest(index, *node, at),
+            Command::RollBackManifest { from } => self.roll_back_manifest(index, from, at),
+            Command::Report { node, vms, tasks } => self.report(*node, vms, tasks, at),
+            Command::RunTask(spec) => self.run_task(spec, at),
+            Command::Place { instance, node, generation } => self.place(instance, *node, *generation, at, attempt),
+            Command::Unplace { instance, generation } => self.unplace(instance, *generation, at),
+            Command::PlaceTask { task, node } => self.place_task(*task, *node, at),
+            Command::PutVm { name, spec, running, must } => self.put_vm(name, spec, *running, *must, at),
+            Command::SetVmRunning { name, running } => self.set_vm_running(name, *running, at),
+            Command::RemoveVm { name } => self.remove_vm(name, at),
+            Command::RaiseLevel { level } => self.raise_level(*level),
+            Command::CheckState => Ok(self.begin_consistency_check(index)),
+            Command::StateHash { node, at, hash } => self.record_state_hash(*node, *at, *hash),
+            Command::RemoveNode { node, dead, abandon_volumes } => self.remove_node(*node, *dead, *abandon_volumes, at),
+            Command::ForgetNode { node } => self.forget_node(*node),
+            Command::Rejoin { host, was_in } => self.rejoin_by_secret(host, *was_in),
+            Command::ReturnNode { node } => self.return_node(*node),
+            Command::CreateToken { token, secret, ttl_ms, role } => {
+                self.create_token(*token, *secret, (*ttl_ms, *role), at)
+            }
+            Command::RevokeToken { token } => self.revoke_token(*token, at),
+            Command::RedeemToken { token, secret, expires, host, was_in } => {
+                self.redeem(*token, (*secret, *expires), (host, *was_in), at)
+            }
+            Command::AddServer { node } => self.add_server(*node),
+            Command::AdmitDeclared { key, host, was_in } => self.admit_declared(key, host, *was_in, at),
+            Command::RotateAuthority { certificate, sealed_key: key } => self.rotate_authority(index, certificate, key),
+            Command::ReportRotation { node, step } => self.record_rotation_step(*node, *step),
+            Command::Reseal { keys } => self.reseal(keys),
+            Command::SetAvailability { node, availability, abandon_volumes } => {
+                self.set_availability(*node, *availability, *abandon_volumes)
+            }
+            Command::Move { instance, to, abandon_volumes, .. } => {
+                self.move_instance(instance, *to, *abandon_volumes, at)
+            }
+            Command::Arm { node, expected, nonce, machine } => self.arm(*node, *expected, *nonce, *machine),
+            Command::Fence { node, epoch } => self.fence(*node, *epoch),
+            Command::ConfirmDead { node, abandon_volumes } => self.confirm_dead(*node, *abandon_volumes, at),
+            Command::SetFailoverFrozen { is_frozen } => Ok(self.set_failover_frozen(*is_frozen, at)),
+            Command::ResumeFailover => self.resume_failover(),
+            Command::ReportVolumes { node, directories } => self.report_volumes(*node, directories),
+            Command::StepRollout { vm, began, step } => self.step_rollout(vm, *began, step, at),
+            Command::ControlRollout { vm, back } => self.steer_rollout(vm, *back, at),
+            Command::Restart { instance, .. } => self.restart(instance, at),
+            Command::BeginReboots { nodes } => self.begin_reboots(nodes, at),
+            Command::HaltReboots { why: reason } => self.halt_reboots(reason.as_deref()),
+            Command::RebootNode { node } => self.reboot_node(*node, at),
+            Command::CancelTask { task } => self.cancel_task(*task, at),
+            Command::RemoveTask { task } => self.remove_task(*task),
+            Command::ExpireTask { task } => self.expire_task(*task, at),
+            Command::SaveFiles { node, instance, saved } => self.save_files(*node, instance, saved),
+            Command::AddUser { name, user } => self.add_user(name, user),
+            Command::RemoveUser { name } => self.remove_user(name),
+            Command::RecordAction => Ok(Reply::Done),
+            Command::AcceptDowntime { node, downtime } => Ok(self.accept_downtime(*node, downtime)),
+            Command::DecideStandby { instance, decision } => self.decide_standby(instance, *decision, attempt),
+            Command::ReportCopy { node, instance, attempt: reported, report } => {
+                Ok(self.report_copy((*node, instance), *reported, report, attempt))
+            }
+            Command::MoveVolumes { instance, to, force, bandwidth_mib } => {
+                self.move_volumes(instance, *to, (*force, *bandwidth_mib), attempt)
+            }
+            Command::AcceptCopy { instance, complete_at } => self.accept_copy(instance, *complete_at, attempt),
+            Command::DrainVolumes { node } => Ok(self.drain_volumes(*node)),
+            #[cfg(feature = "next-level")]
+            Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
+        }
+    }
+}

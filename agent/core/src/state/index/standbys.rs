@@ -1,0 +1,57 @@
+//! The index of instances with a second copy of their volumes.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use super::{ResourceLedger, set};
+use crate::manifest::VmSpec;
+use crate::replication::{CopyState, Standby};
+use crate::state::{Instance, State};
+use crate::types::{InstanceId, Level, NodeId, Resources};
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Standbys {
+    /// The reservations on the standbys.
+    pub reserved: ResourceLedger<InstanceId>,
+    /// The primaries that have a standby or are installing a copy. They reserve nothing here.
+    primaries: ResourceLedger<InstanceId>,
+    /// The instances whose standby may need a decision.
+    unsettled: BTreeSet<InstanceId>,
+}
+
+impl Standbys {
+    pub fn set(&mut self, id: &InstanceId, instance: Option<&Instance>, spec: Option<&VmSpec>, must_evacuate: bool) {
+        let (standby, primary) = (instance.and_then(Instance::standby), instance.and_then(Instance::volumes_on));
+        let is_copying = standby.is_some() || instance.and_then(Instance::incoming_copy).is_some();
+        self.reserved.set(id, standby.map(|standby| (standby.node, standby.reserved)));
+        self.primaries.set(id, primary.filter(|_| is_copying).map(|node| (node, Resources::default())));
+        let is_unsettled = spec.filter(|_| primary.is_some()).is_some_and(|spec| match standby {
+            None => spec.volumes.is_replicated() || must_evacuate,
+            Some(standby) => !is_steady(standby, spec),
+        });
+        set(&mut self.unsettled, id, is_unsettled);
+    }
+
+    /// Returns the primary and the standby of an instance that is being copied.
+    pub fn nodes_of(&self, id: &InstanceId) -> impl Iterator<Item = NodeId> + use<> {
+        self.primaries.node_of(id).into_iter().chain(self.reserved.node_of(id))
+    }
+}
+
+fn is_steady(standby: &Standby, spec: &VmSpec) -> bool {
+    (standby.copy, standby.handover, standby.mode) == (CopyState::InSync, None, spec.volumes.copy_mode())
+        && spec.volumes.is_replicated()
+        && standby.reserved == spec.request(Level::NEWEST)
+}
+
+impl State {
+    /// Returns the instances whose volumes are copied from or to `node`.
+    pub fn copies_on(&self, node: NodeId) -> impl Iterator<Item = &InstanceId> {
+        self.index.standbys.primaries.on(node).chain(self.index.standbys.reserved.on(node))
+    }
+
+    /// Returns the instances whose standby may need a decision, starting after the cursor `after`.
+    pub fn unsettled_standbys(&self, after: Option<&InstanceId>) -> impl Iterator<Item = &InstanceId> {
+        self.index.standbys.unsettled.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    }
+}

@@ -1,0 +1,347 @@
+//! The cluster's record of standbys: their assignment, the reports on their copies, and their promotion. The protocol
+//! is described in [`crate::replication`].
+
+use std::num::NonZeroU32;
+
+use crate::command::{MAX_MESSAGE_CHARS, Reply};
+use crate::manifest::VmSpec;
+use crate::refusal::{CopyRefusal, Refusal};
+use crate::replication::{CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision};
+use crate::state::{CopyEvent, InstanceEvent, State, Volumes};
+use crate::types::{Attempt, Generation, InstanceId, NodeId, Resources, Timestamp};
+
+fn refuse(id: &InstanceId, why: CopyRefusal) -> Refusal {
+    Refusal::Copy { instance: id.clone(), why }
+}
+
+impl State {
+    pub fn standby(&self, id: &InstanceId) -> Option<&Standby> {
+        self.instances.get(id)?.standby()
+    }
+
+    /// Returns whether an instance's standby has every acknowledged write, or a copy that an operator has accepted.
+    pub fn has_current_copy(&self, id: &InstanceId) -> bool {
+        self.standby(id).is_some_and(|standby| standby.copy.is_current())
+    }
+
+    /// Returns what is reserved for an instance on `node` as its standby.
+    pub fn standby_reservation(&self, id: &InstanceId, node: NodeId) -> Resources {
+        self.standby(id).filter(|standby| standby.node == node).map(|standby| standby.reserved).unwrap_or_default()
+    }
+
+    /// Returns the spec with which an instance would start, even if its VM is stopped.
+    pub fn next_spec(&self, id: &InstanceId) -> Option<VmSpec> {
+        self.desired_spec(id).or_else(|| self.declaring_vm(id).map(|vm| vm.spec))
+    }
+
+    /// Returns the mode that the declaration requires of an instance's standby, and its reservation.
+    pub fn standby_terms(&self, id: &InstanceId) -> Option<(CopyMode, Resources)> {
+        let spec = self.declaring_vm(id)?.spec;
+        Some((spec.volumes.copy_mode(), self.request(&spec)))
+    }
+
+    /// Returns whether the free resources of `node` cover `growth`, whether or not the node is reachable.
+    pub fn has_room(&self, node: NodeId, growth: Resources) -> bool {
+        let info = self.nodes.get(&node).and_then(|member| member.info.as_ref());
+        info.is_some_and(|info| growth.fits_in(info.resources.saturating_sub(self.used(node))))
+    }
+
+    /// Returns the primary of an instance whose volumes can be copied.
+    fn primary_of(&self, id: &InstanceId) -> Result<NodeId, Refusal> {
+        let instance = self.instances.get(id).filter(|_| self.volumes_on(id).is_some());
+        let instance = instance.filter(|instance| instance.volumes().exist);
+        match instance.and_then(|instance| Some((instance.volumes_on()?, instance.incoming_copy()))) {
+            Some((primary, None)) => Ok(primary),
+            Some((_, Some(_))) => Err(refuse(id, CopyRefusal::Installing)),
+            None => Err(refuse(id, CopyRefusal::NoVolumes)),
+        }
+    }
+
+    fn set_standby(&mut self, id: &InstanceId, standby: Option<Standby>) {
+        let Some(instance) = self.instances.get_mut(id) else { return };
+        if instance.update_extras(|extras| extras.standby = standby.map(Box::new)) {
+            self.dirty.instances.insert(id.clone());
+        }
+    }
+
+    fn record_copy_event(&mut self, id: &InstanceId, node: NodeId, what: CopyEvent) {
+        self.record_instance_event(id, node, InstanceEvent::Copy(what));
+    }
+
+    pub(in crate::state) fn decide_standby(
+        &mut self,
+        id: &InstanceId,
+        decision: StandbyDecision,
+        next: Attempt,
+    ) -> Result<Reply, Refusal> {
+        let primary = self.primary_of(id)?;
+        let (mode, request) = self.standby_terms(id).expect("an instance with volumes is declared");
+        let stale = || refuse(id, CopyRefusal::Stale);
+        let is_placed = self.instances[id].placement.is_some();
+        match (decision, self.standby(id).copied()) {
+            (StandbyDecision::Assign(node), known) => {
+                // The copy may have become the only one since the decision.
+                let is_needed =
+                    |known: Standby| known.node == node || known.handover.is_some() || !self.is_alive(primary);
+                if node == primary || known.is_some_and(is_needed) {
+                    return Err(stale());
+                }
+                self.assign_standby(id, node, (mode == CopyMode::Move).then_some(Handover::Drain), next)?;
+            }
+            (_, None) => return Err(stale()),
+            (StandbyDecision::Update, Some(mut standby)) => {
+                if self.has_room(standby.node, request.saturating_sub(standby.reserved)) {
+                    standby.reserved = request;
+                }
+                let is_mode_changed = std::mem::replace(&mut standby.mode, mode) != mode;
+                // Only a new connection syncs every write. The copy of a lost primary stays as it is.
+                if is_mode_changed && mode == CopyMode::SyncedReplica && self.is_alive(primary) {
+                    self.invalidate_copy(id, standby, next);
+                } else {
+                    self.set_standby(id, Some(standby));
+                }
+            }
+            (StandbyDecision::Release, Some(standby)) => self.release_standby(id, standby, mode, next),
+            (StandbyDecision::Promote(attempt), Some(standby)) => {
+                self.check_none_absent()?;
+                if is_placed || (standby.attempt, standby.copy) != (attempt, CopyState::Sealed) {
+                    return Err(stale());
+                }
+                let instance = self.instances.get_mut(id).expect("the instance has a standby");
+                instance.generation = Generation(instance.generation.0 + 1);
+                let since = instance.generation;
+                self.promote(id, since, next);
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    fn assign_standby(
+        &mut self,
+        id: &InstanceId,
+        node: NodeId,
+        handover: Option<Handover>,
+        attempt: Attempt,
+    ) -> Result<(), Refusal> {
+        let (mode, reserved) = self.standby_terms(id).expect("an instance with volumes is declared");
+        self.check_schedulable(node)?;
+        self.check_capacity(node, reserved)?;
+        let standby =
+            Standby { node, mode, reserved, attempt, copy: CopyState::OutOfSync, complete_at: None, handover };
+        self.set_standby(id, Some(standby));
+        self.record_copy_event(id, node, CopyEvent::Assigned);
+        Ok(())
+    }
+
+    /// Ends a move, and drops the standby unless `mode` is that of a replica.
+    fn release_standby(&mut self, id: &InstanceId, standby: Standby, mode: CopyMode, next: Attempt) {
+        if mode == CopyMode::Move {
+            self.set_standby(id, None);
+            self.record_copy_event(id, standby.node, CopyEvent::Dropped);
+            self.release_superseded(id);
+        } else if standby.handover == Some(Handover::OlderCopy) {
+            // The sealed copy is not current.
+            self.invalidate_copy(id, standby, next);
+        } else {
+            self.set_standby(id, Some(Standby { handover: None, ..standby }));
+        }
+    }
+
+    fn invalidate_copy(&mut self, id: &InstanceId, standby: Standby, attempt: Attempt) {
+        if standby.copy.is_current() {
+            self.record_copy_event(id, standby.node, CopyEvent::OutOfSync);
+        }
+        let handover = standby.handover.filter(|handover| *handover != Handover::OlderCopy);
+        self.set_standby(id, Some(Standby { attempt, copy: CopyState::OutOfSync, handover, ..standby }));
+    }
+
+    /// Applies a host's report. One that is stale, or not that host's to make, is ignored.
+    pub(in crate::state) fn report_copy(
+        &mut self,
+        (node, id): (NodeId, &InstanceId),
+        attempt: Attempt,
+        report: &CopyReport,
+        next: Attempt,
+    ) -> Reply {
+        let Some(instance) = self.instances.get(id) else { return Reply::Done };
+        let (is_primary, is_placed) = (instance.volumes_on() == Some(node), instance.placement.is_some());
+        if *report == CopyReport::Installed && is_primary && instance.incoming_copy() == Some(attempt) {
+            self.confirm_installation(id);
+            return Reply::Done;
+        }
+        let standby = instance.standby().filter(|standby| standby.attempt == attempt);
+        let Some(standby) = standby.copied() else { return Reply::Done };
+        let is_standby = standby.node == node;
+        let is_behind = matches!(standby.copy, CopyState::OutOfSync | CopyState::Precopied);
+        match report {
+            CopyReport::InSync if is_primary && is_behind => {
+                self.record_copy_event(id, standby.node, CopyEvent::InSync);
+                self.set_standby(id, Some(Standby { copy: CopyState::InSync, complete_at: None, ..standby }));
+                self.release_superseded(id);
+            }
+            CopyReport::Precopied if is_primary && is_behind => {
+                self.set_standby(id, Some(Standby { copy: CopyState::Precopied, ..standby }));
+            }
+            CopyReport::Invalidate if is_primary || is_standby => self.invalidate_copy(id, standby, next),
+            CopyReport::Failed(why) if is_primary && is_behind && standby.may_fail(is_placed) => {
+                let why = why.chars().take(MAX_MESSAGE_CHARS).collect();
+                self.record_copy_event(id, standby.node, CopyEvent::MoveFailed(why));
+                let mode = standby.mode;
+                self.release_standby(id, standby, mode, next);
+            }
+            CopyReport::Sealed if is_standby && !is_behind => {
+                self.set_standby(id, Some(Standby { copy: CopyState::Sealed, ..standby }));
+            }
+            CopyReport::Holds(complete_at) if is_standby && is_behind => {
+                self.set_standby(id, Some(Standby { complete_at: *complete_at, ..standby }));
+            }
+            _ => {}
+        }
+        Reply::Done
+    }
+
+    fn confirm_installation(&mut self, id: &InstanceId) {
+        let instance = self.instances.get_mut(id).expect("the caller has found the instance");
+        instance.update_extras(|extras| extras.incoming_copy = None);
+        self.dirty.instances.insert(id.clone());
+        if self.standby(id).is_none() {
+            self.release_superseded(id);
+        }
+        self.drop_if_removed(id);
+    }
+
+    /// Starts moving an instance with its volumes. A move to the primary cancels a move in progress.
+    pub(in crate::state) fn move_volumes(
+        &mut self,
+        id: &InstanceId,
+        to: NodeId,
+        (force, bandwidth_mib): (bool, Option<NonZeroU32>),
+        next: Attempt,
+    ) -> Result<Reply, Refusal> {
+        self.check_none_absent()?;
+        let primary = self.primary_of(id)?;
+        let (handover, standby) = (Some(Handover::Move { force, bandwidth_mib }), self.standby(id).copied());
+        match standby {
+            Some(standby) if to == primary && standby.handover.is_some() => {
+                let mode = standby.mode;
+                self.release_standby(id, standby, mode, next);
+            }
+            _ if to == primary => {
+                return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
+            }
+            Some(standby) if standby.handover == Some(Handover::OlderCopy) => {
+                return Err(refuse(id, CopyRefusal::Installing));
+            }
+            _ if !self.is_alive(primary) && !self.is_current_copy_on(id, to) => {
+                return Err(refuse(id, CopyRefusal::PrimaryUnreachable(self.node_ref(primary))));
+            }
+            Some(standby) if standby.node == to => {
+                self.check_schedulable(to)?;
+                self.check_capacity(to, Resources::default())?;
+                self.set_standby(id, Some(Standby { handover, ..standby }));
+            }
+            _ => self.assign_standby(id, to, handover, next)?,
+        }
+        Ok(Reply::Done)
+    }
+
+    fn is_current_copy_on(&self, id: &InstanceId, node: NodeId) -> bool {
+        self.standby(id).is_some_and(|standby| standby.node == node && standby.copy.is_current())
+    }
+
+    /// Lets an unplaced instance continue from its standby's last complete copy, which must be that of `complete_at`.
+    pub(in crate::state) fn accept_copy(
+        &mut self,
+        id: &InstanceId,
+        complete_at: Timestamp,
+        attempt: Attempt,
+    ) -> Result<Reply, Refusal> {
+        self.check_none_absent()?;
+        self.primary_of(id)?;
+        let standby = self.standby(id).copied().ok_or_else(|| refuse(id, CopyRefusal::NoCompleteCopy))?;
+        let why = match standby.complete_at {
+            _ if self.instances[id].placement.is_some() => CopyRefusal::MayBeRunning,
+            _ if standby.handover == Some(Handover::OlderCopy) => CopyRefusal::Installing,
+            _ if standby.copy.is_current() => CopyRefusal::Current,
+            None => CopyRefusal::NoCompleteCopy,
+            Some(held) if held != complete_at => CopyRefusal::OtherDate,
+            Some(_) => {
+                self.check_capacity(standby.node, Resources::default())?;
+                self.record_copy_event(id, standby.node, CopyEvent::OlderCopyAccepted);
+                let handover = Some(Handover::OlderCopy);
+                self.set_standby(id, Some(Standby { attempt, copy: CopyState::Restoring, handover, ..standby }));
+                return Ok(Reply::Done);
+            }
+        };
+        Err(refuse(id, why))
+    }
+
+    /// Returns whether an unplaced instance may start on `node` from a sealed copy.
+    pub fn is_promotable(&self, id: &InstanceId, node: NodeId) -> bool {
+        let instance = self.instances.get(id).filter(|instance| instance.placement.is_none());
+        let standby = instance.and_then(|instance| instance.standby());
+        standby.is_some_and(|standby| (standby.node, standby.copy) == (node, CopyState::Sealed))
+    }
+
+    /// Makes the standby the primary, with volumes of generation `since`. A replicated VM's previous primary becomes
+    /// the standby, because its volumes differ least.
+    pub(in crate::state) fn promote(&mut self, id: &InstanceId, since: Generation, attempt: Attempt) {
+        let instance = self.instances.get_mut(id).expect("the caller has found the instance");
+        let standby = instance.standby().copied().expect("the caller has found the standby");
+        let (previous, volumes) = (instance.volumes_on().expect("a standby has a primary"), instance.volumes());
+        let next = (standby.mode != CopyMode::Move).then(|| Standby {
+            node: previous,
+            reserved: Resources::default(),
+            attempt,
+            copy: CopyState::OutOfSync,
+            complete_at: None,
+            handover: None,
+            mode: standby.mode,
+        });
+        instance.update_extras(|extras| {
+            (extras.volumes_on, extras.history.volumes) = (Some(standby.node), Volumes { since, exist: true });
+            (extras.standby, extras.incoming_copy) = (next.map(Box::new), Some(standby.attempt));
+        });
+        self.dirty.instances.insert(id.clone());
+        let directory = self.directory_entry(previous, id, volumes.since);
+        // The record may still be that of volumes which an earlier promotion superseded.
+        directory.since = volumes.since;
+        if standby.handover == Some(Handover::OlderCopy) {
+            directory.abandoned = true;
+        } else {
+            directory.fate = Fate::Superseded;
+        }
+        let from = self.nodes[&previous].name.clone();
+        self.record_copy_event(id, standby.node, CopyEvent::Promoted(from));
+    }
+
+    /// Lets all nodes remove the volumes that an instance has left behind.
+    fn release_superseded(&mut self, id: &InstanceId) {
+        let name = id.to_string();
+        for (node, directories) in &mut self.directories {
+            let superseded = directories.iter_mut().find(|found| found.fate == Fate::Superseded && found.name == name);
+            if let Some(directory) = superseded {
+                directory.fate = Fate::Removable;
+                self.dirty.directories.insert(*node);
+            }
+        }
+    }
+
+    /// Drops the standbys on a node that is no longer a member.
+    pub(in crate::state) fn drop_standbys_on(&mut self, node: NodeId) {
+        let own = self.copies_on(node).filter(|id| self.standby(id).is_some_and(|standby| standby.node == node));
+        for id in own.cloned().collect::<Vec<_>>() {
+            self.set_standby(&id, None);
+        }
+    }
+
+    /// Marks all copies as out of sync, because a recovered or restored state may lack the entries that said so.
+    pub(in crate::state) fn invalidate_all_copies(&mut self) {
+        for instance in self.instances.values_mut().filter(|instance| instance.standby().is_some()) {
+            instance.update_extras(|extras| {
+                let standby = extras.standby.as_mut().expect("the instance has a standby");
+                (standby.attempt, standby.copy, standby.handover) = (Attempt(0), CopyState::OutOfSync, None);
+            });
+        }
+    }
+}

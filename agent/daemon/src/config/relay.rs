@@ -1,0 +1,46 @@
+//! Settings of the relay, which copies volumes between hosts.
+
+use std::net::{IpAddr, SocketAddr};
+use std::num::{NonZeroU16, NonZeroU32};
+
+use blixard_core::types::Address;
+use serde::Deserialize;
+
+use super::Config;
+
+const DEFAULT_PORT: NonZeroU16 = NonZeroU16::new(7424).expect("the port is not zero");
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Relay {
+    pub port: NonZeroU16,
+    /// This host's address on a storage network. Default: the addresses of the agent.
+    pub address: Option<IpAddr>,
+    /// The limit of each background copy, in MiB/s.
+    pub bandwidth_mib: Option<NonZeroU32>,
+}
+
+impl Default for Relay {
+    fn default() -> Self {
+        Self { port: DEFAULT_PORT, address: None, bandwidth_mib: None }
+    }
+}
+
+impl Config {
+    /// Returns the address that the relay listens on.
+    pub fn relay_listen(&self) -> SocketAddr {
+        SocketAddr::new(self.relay.address.unwrap_or(self.node.listen.ip()), self.relay.port.get())
+    }
+
+    /// Returns the address at which other hosts reach the relay.
+    pub fn relay_address(&self) -> Address {
+        let agent = self.advertised().address;
+        let address = match self.relay.address.filter(|address| !address.is_unspecified()) {
+            Some(_) => self.relay_listen().to_string(),
+            None => {
+                format!("{}:{}", agent.as_str().rsplit_once(':').expect("an address has a port").0, self.relay.port)
+            }
+        };
+        address.parse().expect("the host and the port are valid")
+    }
+}

@@ -1,0 +1,152 @@
+//! Connects this host's relay to the cluster: passes it orders, and proposes its reports.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use blixard_cluster::server::Handle;
+use blixard_core::command::Command;
+use blixard_core::replication::{self, CopyReport, Order};
+use blixard_core::types::{Attempt, Hash, InstanceId};
+use blixard_host::relay::{self, OrdersFile, Request};
+use blixard_host::run_dir::{self, FileError, RunDir};
+use blixard_host::volumes::VolumeDir;
+use blixard_sys::error_chain;
+use futures_util::future::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+
+/// The delay before a failed connection or report is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The agent's link to the relay. It must be used only after a read barrier, because orders must never go back.
+#[derive(Clone)]
+pub struct RelayLink {
+    handle: Handle,
+    run_dir: RunDir,
+    volumes: VolumeDir,
+    boot: Hash,
+    /// The orders that were written last. The lock keeps older ones from being written after newer ones.
+    written: Arc<Mutex<Option<OrdersFile>>>,
+}
+
+impl RelayLink {
+    pub fn new(handle: Handle, run_dir: RunDir, volumes: VolumeDir, boot: Hash) -> Self {
+        Self { handle, run_dir, volumes, boot, written: Arc::default() }
+    }
+
+    /// Writes the current orders, and returns them. The launcher reads them, so this must precede every start.
+    pub(super) fn write_orders(&self) -> Result<replication::Orders, FileError> {
+        let mut written = self.written.lock().expect("writing orders does not panic");
+        // The read fails if the agent is shutting down.
+        if let Ok(orders) = self.handle.read(|state, _| replication::orders(self.handle.node(), state)) {
+            let file = OrdersFile { boot: self.boot, orders };
+            if written.as_ref() != Some(&file) {
+                run_dir::write(&self.run_dir.relay_orders(), &file)?;
+                *written = Some(file);
+            }
+        }
+        Ok(written.as_ref().map(|file| file.orders.clone()).unwrap_or_default())
+    }
+
+    /// Removes the instances whose guests wait for a write, and so are not hung although they may fail their checks.
+    pub(super) fn remove_stalled<T>(&self, checks: &mut BTreeMap<InstanceId, T>) {
+        if !checks.is_empty() {
+            let statuses = relay::statuses(&self.run_dir);
+            checks.retain(|id, _| !statuses.get(id).is_some_and(|status| status.writes_wait));
+        }
+    }
+
+    /// Runs until the node stops. A connection starts the relay, which exits once it has neither orders nor clients.
+    pub(super) async fn run(self) {
+        let (mut changes, mut socket, mut announced) = (self.handle.assignments(), None, None);
+        // Copies may have lost their orders while the host was down.
+        let mut has_leftovers = !self.volumes.standby_copies().is_empty();
+        loop {
+            changes.mark_unchanged();
+            let orders = self.write_orders().inspect_err(|error| {
+                tracing::warn!(error = error_chain(error), "cannot write the relay's orders");
+            });
+            let orders = orders.ok();
+            let is_needed = has_leftovers || orders.as_ref().is_some_and(|orders| !orders.is_empty());
+            let is_outdated = announced != orders;
+            if (is_outdated && (is_needed || announced.is_some())) || (is_needed && socket.is_none()) {
+                match self.announce(socket.take()).await {
+                    Ok(connected) => (socket, has_leftovers) = (Some(connected).filter(|_| is_needed), false),
+                    Err(error) if is_outdated => tracing::warn!(%error, "cannot reach the relay"),
+                    Err(_) => {}
+                }
+            }
+            let has_proposed = self.report(orders.as_ref()).await;
+            let retries = has_proposed || orders.is_none() || (is_needed && socket.is_none());
+            announced = orders.filter(|_| is_needed);
+            tokio::select! {
+                changed = changes.changed() => if changed.is_err() { return },
+                () = status_changed(&mut socket) => {}
+                () = tokio::time::sleep(RETRY_DELAY), if retries => {}
+            }
+        }
+    }
+
+    async fn announce(&self, socket: Option<UnixStream>) -> io::Result<UnixStream> {
+        if let Some(mut socket) = socket {
+            // A relay that is stuck must not block the agent. It has unread bytes then, so it will read the orders.
+            return match socket.try_write(b"\n") {
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+                _ => socket.flush().await.map(|()| socket),
+            };
+        }
+        let mut socket = UnixStream::connect(self.run_dir.relay_socket()).await?;
+        socket.write_all((serde_json::to_string(&Request::Watch)? + "\n\n").as_bytes()).await?;
+        Ok(socket)
+    }
+
+    /// Proposes the relay's reports on the ordered attempts. Returns whether there were any.
+    async fn report(&self, orders: Option<&replication::Orders>) -> bool {
+        let Some(orders) = orders.filter(|orders| !orders.is_empty()) else { return false };
+        let reports = relay::statuses(&self.run_dir).into_iter().filter_map(|(instance, status)| {
+            let (attempt, report) = status.report?;
+            is_news(orders.get(&instance)?, attempt, &report).then(|| Command::ReportCopy {
+                node: self.handle.node(),
+                instance,
+                attempt,
+                report,
+            })
+        });
+        let results = join_all(reports.map(|report| self.handle.propose(report))).await;
+        if let Some(Err(error)) = results.iter().find(|result| result.is_err()) {
+            tracing::warn!(error = error_chain(error), "cannot report on the copy of a VM's volumes");
+        }
+        !results.is_empty()
+    }
+}
+
+/// Returns whether a report concerns the ordered attempt and is not recorded yet. The relay may lag behind its orders.
+fn is_news(order: &Order, attempt: Attempt, report: &CopyReport) -> bool {
+    use replication::CopyState::{OutOfSync, Sealed};
+    match (order, report) {
+        (Order::Install { attempt: ordered, .. }, CopyReport::Installed) => *ordered == attempt,
+        (Order::Primary(order), _) if order.attempt == attempt => match report {
+            CopyReport::InSync => !order.copy.is_current(),
+            CopyReport::Precopied => order.copy == OutOfSync,
+            CopyReport::Failed(_) => order.may_fail,
+            _ => *report == CopyReport::Invalidate,
+        },
+        (Order::Standby(order), _) if order.attempt == attempt => match report {
+            CopyReport::Sealed => order.copy != Sealed,
+            CopyReport::Holds(complete_at) => !order.copy.is_current() && order.complete_at != *complete_at,
+            _ => *report == CopyReport::Invalidate,
+        },
+        _ => false,
+    }
+}
+
+/// Returns once the relay signals a changed status, or has exited.
+async fn status_changed(socket: &mut Option<UnixStream>) {
+    let Some(connected) = socket else { return std::future::pending().await };
+    if !matches!(connected.read(&mut [0; 256]).await, Ok(1..)) {
+        *socket = None;
+        tokio::time::sleep(RETRY_DELAY / 5).await;
+    }
+}

@@ -1,0 +1,195 @@
+//! The interface of this host's relay: its files in the run directory, and its control socket.
+//!
+//! The relay outlives upgrades, so either side may be the older one. New fields need defaults.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use blixard_core::replication::{CopyReport, Order, Orders};
+use blixard_core::types::{Attempt, Hash, InstanceId};
+use serde::{Deserialize, Serialize};
+
+use crate::run_dir::{self, FileError, RunDir};
+
+/// How long a start waits for the cluster to record a copy as out of sync.
+const DIVERGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The relay reports the progress of a verification every second.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The agent's orders to the relay.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct OrdersFile {
+    /// Identifies the current boot of the host.
+    pub boot: Hash,
+    pub orders: Orders,
+}
+
+/// What the relay is doing for one instance.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    /// The report that the agent should propose.
+    pub report: Option<(Attempt, CopyReport)>,
+    /// The primary's resync in progress.
+    pub progress: Option<Progress>,
+    /// The volume data that the current or last resync has sent.
+    pub sent_bytes: u64,
+    /// Whether the guest's writes wait, because neither the standby nor a quorum responds.
+    pub writes_wait: bool,
+    /// The last error, with a hint on a line of its own. It stays until the copy is in sync.
+    pub error: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Progress {
+    /// The bytes that have yet to be compared or sent.
+    pub remaining_bytes: u64,
+    /// The size of all volumes.
+    pub total_bytes: u64,
+}
+
+/// The first line of a connection to the control socket.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// From here on, the client sends a byte after it has changed the orders, and the relay after any [`Status`] has
+    /// changed.
+    Watch,
+    /// Responds once the instance's volumes may change without their copy.
+    Diverge(InstanceId),
+    /// Compares the instance's volumes with their copy. Closing the connection cancels the comparison.
+    Verify(InstanceId),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Response {
+    Done,
+    Progress(Progress),
+    Verified(Comparison),
+    Failed(String),
+}
+
+/// The result of comparing volumes with their copy. If they differ, the relay resyncs the copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Comparison {
+    pub total_bytes: u64,
+    pub differing_bytes: u64,
+    /// The bytes that could not be compared, because the guest kept writing them.
+    pub busy_bytes: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RelayError {
+    #[error(transparent)]
+    Orders(FileError),
+    #[error("cannot reach the relay\nhint: see `journalctl --unit blixard-relay.service`")]
+    Unreachable(#[source] io::Error),
+    #[error("the cluster has not recorded its copy as out of sync\nhint: check that the cluster has a quorum")]
+    NotRecorded,
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl RunDir {
+    fn relay(&self) -> PathBuf {
+        self.path().join("relay")
+    }
+    pub fn relay_socket(&self) -> PathBuf {
+        self.path().join("relay.sock")
+    }
+    /// Holds an [`OrdersFile`], once the agent is up to date.
+    pub fn relay_orders(&self) -> PathBuf {
+        self.relay().join("orders.json")
+    }
+    /// Holds the host's current certificates and its key.
+    pub fn relay_identity(&self) -> PathBuf {
+        self.relay().join("identity.json")
+    }
+    /// Holds a [`Status`].
+    pub fn relay_status(&self, instance: &InstanceId) -> PathBuf {
+        self.relay().join(format!("status/{instance}.json"))
+    }
+    /// Holds what a primary must remember across restarts of the relay.
+    pub fn relay_primary(&self, instance: &InstanceId) -> PathBuf {
+        self.relay().join(format!("primary/{instance}.json"))
+    }
+    /// Returns the instances that have a [`Self::relay_primary`] file.
+    pub fn relay_primaries(&self) -> Vec<InstanceId> {
+        self.relay_instances("primary")
+    }
+
+    fn relay_instances(&self, directory: &str) -> Vec<InstanceId> {
+        let entries = fs::read_dir(self.relay().join(directory)).into_iter().flatten().flatten();
+        entries.filter_map(|entry| run_dir::owner(entry.file_name().to_str()?)).collect()
+    }
+}
+
+/// Returns the status of each instance that the relay works on.
+pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, Status> {
+    let read = |id: InstanceId| run_dir::read(&run_dir.relay_status(&id)).ok().flatten().map(|status| (id, status));
+    run_dir.relay_instances("status").into_iter().filter_map(read).collect()
+}
+
+/// Returns once an instance's volumes may change without their standby's copy, which is at once if they have none.
+///
+/// # Errors
+/// See [`RelayError`].
+pub fn diverge(run_dir: &RunDir, instance: &InstanceId) -> Result<(), RelayError> {
+    let file = run_dir::read::<OrdersFile>(&run_dir.relay_orders()).map_err(RelayError::Orders)?;
+    if !matches!(file.as_ref().and_then(|file| file.orders.get(instance)), Some(Order::Primary(_))) {
+        return Ok(());
+    }
+    let mut responses = send(run_dir, &Request::Diverge(instance.clone()), DIVERGE_TIMEOUT)?;
+    match receive(&mut responses) {
+        Ok(Response::Done) => Ok(()),
+        Ok(Response::Failed(why)) => Err(RelayError::Failed(why)),
+        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(RelayError::Unreachable(error)),
+        _ => Err(RelayError::NotRecorded),
+    }
+}
+
+/// Compares an instance's volumes on this host with their copy. Returns `None` once `on_progress` returns false.
+///
+/// # Errors
+/// `Failed` if the copy is not in sync, or does not stay so; `Unreachable`.
+pub fn verify(
+    run_dir: &RunDir,
+    instance: &InstanceId,
+    mut on_progress: impl FnMut(Progress) -> bool,
+) -> Result<Option<Comparison>, RelayError> {
+    let mut responses = send(run_dir, &Request::Verify(instance.clone()), PROGRESS_TIMEOUT)?;
+    loop {
+        match receive(&mut responses).map_err(RelayError::Unreachable)? {
+            Response::Verified(comparison) => return Ok(Some(comparison)),
+            Response::Failed(why) => return Err(RelayError::Failed(why)),
+            Response::Progress(progress) if !on_progress(progress) => return Ok(None),
+            Response::Progress(_) | Response::Done => {}
+        }
+    }
+}
+
+/// Writes a request or a response.
+///
+/// # Errors
+/// Returns the socket's error.
+pub fn write_line(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
+    socket.write_all((serde_json::to_string(message)? + "\n").as_bytes())
+}
+
+fn send(run_dir: &RunDir, request: &Request, timeout: Duration) -> Result<BufReader<UnixStream>, RelayError> {
+    let attempt = || {
+        let socket = UnixStream::connect(run_dir.relay_socket())?;
+        socket.set_read_timeout(Some(timeout))?;
+        write_line(&socket, request).map(|()| BufReader::new(socket))
+    };
+    attempt().map_err(RelayError::Unreachable)
+}
+
+fn receive(responses: &mut BufReader<UnixStream>) -> io::Result<Response> {
+    let mut line = String::new();
+    responses.read_line(&mut line)?;
+    Ok(serde_json::from_str(&line)?)
+}
