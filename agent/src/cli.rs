@@ -14,7 +14,7 @@ use crate::commands::{
     top, user, vm, volume, web,
 };
 use crate::confirm::ConfirmOptions;
-use crate::hooks::{activation, fence, scheduled_task, shutdown_drain, volume_job};
+use crate::hooks::{activation, fence, relay, scheduled_task, shutdown_drain, volume_job};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::error::ErrorReport;
 use crate::output::format::{self, Layout};
@@ -315,6 +315,13 @@ Examples:
     /// Run or stop this host's fence (internal, used by blixard-fence.service)
     #[command(hide = true, subcommand)]
     Fence(fence::FenceCommand),
+    /// Run this host's volume relay (internal, used by blixard-relay.service)
+    #[command(hide = true)]
+    Relay {
+        /// Configuration file of this host
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+    },
     /// Connect standard input and output to a guest's port (internal, used by ssh)
     #[command(hide = true)]
     Way(ssh::ProxyArgs),
@@ -364,6 +371,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Agent { config } => agent::run(&config, AgentOptions::for_this_machine(), agent::systemd),
         Command::Gate(args) => blixard_host::launcher::run(&args),
         Command::Fence(subcommand) => finish(fence::run(&subcommand)),
+        Command::Relay { config } => finish(relay::run(&config)),
         Command::Restore(args) => finish(backup::restore(&args)),
         Command::CheckConfig { file, output } => finish(check::check_config(&file, output)),
         Command::CheckManifest { file, output } => finish(check::check_manifest(&file, output)),
@@ -416,6 +424,7 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         Command::Agent { .. }
         | Command::Gate(_)
         | Command::Fence(_)
+        | Command::Relay { .. }
         | Command::Restore(_)
         | Command::CheckConfig { .. }
         | Command::CheckManifest { .. }

@@ -69,6 +69,8 @@ pub enum CliError {
     Fence(FenceError),
     #[error(transparent)]
     EndFence(fence::FenceClientError),
+    #[error("cannot run the relay")]
+    Relay(#[source] std::io::Error),
     #[error(transparent)]
     User(UserError),
     #[error("cannot write {path}, so no user was added\nhint: specify a new file with --out")]

@@ -64,12 +64,12 @@ impl ControlSocket {
     }
 
     /// Presses QEMU's ACPI power button. Its runners send Ctrl-Alt-Del, which only the `microvm` machine receives.
-    pub fn power_down(&self) -> io::Result<()> {
+    pub(crate) fn power_down(&self) -> io::Result<()> {
         self.qmp("system_powerdown", POWERDOWN_TIMEOUT)
     }
 
     /// Pauses or resumes the guest. Succeeds if the guest is already in that state.
-    pub fn set_paused(&self, paused: bool) -> io::Result<()> {
+    pub(crate) fn set_paused(&self, paused: bool) -> io::Result<()> {
         let choose = |pause, resume| if paused { pause } else { resume };
         match &self.protocol {
             Protocol::Qmp => self.qmp(choose("stop", "cont"), PAUSE_TIMEOUT),
@@ -114,6 +114,9 @@ impl ControlSocket {
     }
 
     /// Connects to QEMU's monitor. Other clients wait until the connection is dropped.
+    ///
+    /// # Errors
+    /// QEMU does not respond within `timeout`.
     pub fn monitor(&self, timeout: Duration) -> io::Result<Monitor> {
         Monitor::handshake(self.connect(timeout)?, self.socket.clone()).map_err(io::Error::other)
     }

@@ -6,7 +6,7 @@ pub mod disk_watch;
 pub mod fence;
 pub mod guest;
 pub mod health;
-mod hypervisor;
+pub mod hypervisor;
 pub mod inventory;
 pub mod launcher;
 pub mod net;

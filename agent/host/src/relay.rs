@@ -2,7 +2,7 @@
 //!
 //! The relay outlives upgrades, so either side may be the older one. New fields need defaults.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
@@ -73,10 +73,11 @@ pub enum Response {
 }
 
 /// The result of comparing volumes with their copy. If they differ, the relay resyncs the copy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Comparison {
     pub total_bytes: u64,
     pub differing_bytes: u64,
+    pub differing_images: BTreeSet<String>,
     /// The bytes that could not be compared, because the guest kept writing them.
     pub busy_bytes: u64,
 }

@@ -99,7 +99,8 @@ impl CliError {
             | Self::Listen(_)
             | Self::Confirm(_)
             | Self::Manual { .. }
-            | Self::Print(_) => ErrorCode::Io,
+            | Self::Print(_)
+            | Self::Relay(_) => ErrorCode::Io,
         }
     }
 }

@@ -82,7 +82,7 @@ impl RelayLink {
             let retries = has_proposed || orders.is_none() || (is_needed && socket.is_none());
             announced = orders.filter(|_| is_needed);
             tokio::select! {
-                changed = changes.changed() => if changed.is_err() { return },
+                result = changes.changed() => if result.is_err() { return },
                 () = status_changed(&mut socket) => {}
                 () = tokio::time::sleep(RETRY_DELAY), if retries => {}
             }

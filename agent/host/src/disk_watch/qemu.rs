@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
+use crate::volumes::qemu::drives::image_path;
 use crate::volumes::qemu::qmp::{Monitor, MonitorError};
 
 /// Returns whether a command line of QEMU declares a disk that the guest can write.
@@ -25,13 +26,6 @@ pub fn full_images(monitor: &mut Monitor) -> Result<Vec<PathBuf>, MonitorError> 
     let disks = monitor.execute("query-block", &json!({}))?;
     let full = disks.as_array().into_iter().flatten().filter(|disk| disk["io-status"] == "nospace");
     Ok(full.map(|disk| image_path(disk["inserted"]["file"].as_str().unwrap_or_default())).collect())
-}
-
-/// While a filter such as a backup's is attached, QEMU names an image by the JSON options of its whole chain.
-fn image_path(name: &str) -> PathBuf {
-    let options = name.strip_prefix("json:").and_then(|text| serde_json::from_str::<Value>(text).ok());
-    let mut chain = std::iter::successors(options.as_ref(), |node| node.get("file"));
-    chain.find_map(|node| node["filename"].as_str()).unwrap_or(name).into()
 }
 
 #[cfg(test)]

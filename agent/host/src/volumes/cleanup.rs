@@ -20,6 +20,11 @@ pub(super) const RUNTIME_DISKS: [&str; 5] =
     [SCRATCH, ".saved-files", ".saved-files.tmp", "credentials.disk", "login.pub"];
 
 impl VolumeDir {
+    /// Returns whether a file of this name is created for each run.
+    pub fn is_runtime_disk(name: &str) -> bool {
+        RUNTIME_DISKS.contains(&name)
+    }
+
     /// Returns the instances that have a directory here, current or set aside.
     pub fn instances(&self) -> Vec<InstanceId> {
         let names = self.names();

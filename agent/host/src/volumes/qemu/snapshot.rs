@@ -11,6 +11,7 @@ use std::{fs, io, thread};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::drives::{self, Drive};
 use super::nbd::Export;
 use super::qmp::{Monitor, MonitorError, connect};
 use crate::volumes::anonymous_file;
@@ -40,26 +41,6 @@ pub enum SnapshotError {
     Timeout,
     #[error("cannot read the disk from QEMU\nhint: check whether the VM has exited")]
     Read(#[source] io::Error),
-}
-
-#[derive(Deserialize)]
-struct Drive {
-    inserted: Option<Inserted>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Inserted {
-    file: PathBuf,
-    node_name: String,
-    drv: String,
-    image: Image,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Image {
-    virtual_size: u64,
 }
 
 #[derive(Deserialize)]
@@ -127,20 +108,20 @@ impl Snapshot {
 
     fn begin(&self) -> Result<BTreeMap<String, String>, SnapshotError> {
         let mut monitor = self.monitor()?;
-        let drives: Vec<Drive> = serde_json::from_value(monitor.execute("query-block", &json!({}))?)?;
         let mut exports = BTreeMap::new();
         let mut actions = Vec::new();
-        for (number, drive) in drives.into_iter().filter_map(|drive| drive.inserted).enumerate() {
-            // Disks outside the working directory belong to the host.
-            let Some(image) = self.image(&drive.file) else { continue };
+        for (number, drive) in drives::list(&mut monitor, &self.directory)?.into_iter().enumerate() {
             // The export has the guest's view of a disk, which equals the file only in this format.
-            if drive.drv != "raw" {
+            let Drive { image, bytes, file_node: Some(node), format, .. } = drive else {
+                return Err(SnapshotError::NotRaw);
+            };
+            if format != "raw" {
                 return Err(SnapshotError::NotRaw);
             }
             let own = format!("{NAME_PREFIX}{number}");
-            self.add_overlay(&mut monitor, number, &own, &drive)?;
+            self.add_overlay(&mut monitor, number, &own, (&node, bytes))?;
             let save = json!({
-                "job-id": own, "device": drive.node_name, "target": own, "sync": "none", "auto-dismiss": false
+                "job-id": own, "device": node, "target": own, "sync": "none", "auto-dismiss": false
             });
             actions.push(json!({ "type": "blockdev-backup", "data": save }));
             exports.insert(image, own);
@@ -155,19 +136,13 @@ impl Snapshot {
         Ok(exports)
     }
 
-    /// Returns the image name of `file`, if it is in the working directory.
-    fn image(&self, file: &Path) -> Option<String> {
-        let file = self.directory.join(file);
-        (file.parent() == Some(&self.directory)).then(|| file.file_name()?.to_str().map(str::to_owned)).flatten()
-    }
-
     /// Adds an overlay that receives the old contents of overwritten blocks. Its unnamed file disappears with QEMU.
     fn add_overlay(
         &self,
         monitor: &mut Monitor,
         number: usize,
         own: &str,
-        drive: &Inserted,
+        (node, bytes): (&str, u64),
     ) -> Result<(), SnapshotError> {
         let volumes = self.directory.parent().unwrap_or(&self.directory);
         let overlay = anonymous_file(volumes).map_err(SnapshotError::Overlay)?;
@@ -175,7 +150,7 @@ impl Snapshot {
         monitor.add_fd(set, &overlay)?;
         let lent = format!("/dev/fdset/{set}");
         monitor.execute("blockdev-add", &json!({ "driver": "file", "node-name": file, "filename": lent }))?;
-        let format = json!({ "driver": "qcow2", "file": file, "size": drive.image.virtual_size });
+        let format = json!({ "driver": "qcow2", "file": file, "size": bytes });
         monitor.execute("blockdev-create", &json!({ "job-id": own, "options": format }))?;
         let began = Instant::now();
         loop {
@@ -187,7 +162,7 @@ impl Snapshot {
             }
         }
         monitor.execute("job-dismiss", &json!({ "id": own }))?;
-        let overlay = json!({ "driver": "qcow2", "node-name": own, "file": file, "backing": drive.node_name });
+        let overlay = json!({ "driver": "qcow2", "node-name": own, "file": file, "backing": node });
         monitor.execute("blockdev-add", &overlay)?;
         Ok(())
     }

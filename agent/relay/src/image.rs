@@ -1,0 +1,106 @@
+//! Reads and writes of disk images, with their holes.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use blixard_host::volumes::checksum::is_zero;
+use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom, fallocate, open, seek};
+use rustix::io::Errno;
+
+use crate::chunks::CHUNK_BYTES;
+use crate::wire::Digest;
+
+/// The alignment of direct IO, and the size of the smallest hole.
+const PAGE_BYTES: usize = 4096;
+
+/// Returns a number of bytes that fits into a buffer.
+pub fn size(bytes: u64) -> usize {
+    usize::try_from(bytes).expect("the size of a buffer fits into memory")
+}
+
+/// Opens a regular file. A hypervisor controls the names in its directory, so a symlink is not followed.
+pub fn open_file(path: &Path, flags: OFlags) -> io::Result<File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(open(path, flags, Mode::RUSR | Mode::WUSR)?);
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is not a regular file")) }
+}
+
+/// Opens an image for reads that bypass the page cache, if its file system can.
+///
+/// A cached read that races with a hypervisor's direct write can leave stale data in the cache. A direct read also
+/// shows what a disk has really stored.
+pub fn open_direct(path: &Path) -> io::Result<File> {
+    match open_file(path, OFlags::RDONLY | OFlags::DIRECT) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => open_file(path, OFlags::RDONLY),
+        opened => opened,
+    }
+}
+
+/// Returns the first offset from `offset` that is not in a hole, or `u64::MAX`.
+pub fn next_data(file: &File, offset: u64) -> u64 {
+    match seek(file, SeekFrom::Data(offset)) {
+        Err(Errno::NXIO) => u64::MAX,
+        found => found.unwrap_or(offset),
+    }
+}
+
+/// Returns the digest of a chunk, or `None` if it has only zeros.
+pub fn digest(chunk: &[u8]) -> Option<Digest> {
+    (!is_zero(chunk)).then(|| *blake3::hash(chunk).as_bytes())
+}
+
+/// Turns a range into a hole, or fills it with zeros on a file system without holes.
+pub fn zero(file: &File, offset: u64, bytes: u64) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes) {
+        Err(Errno::OPNOTSUPP) => {
+            let (zeros, end) = (vec![0; size(bytes.min(CHUNK_BYTES))], offset + bytes);
+            (offset..end)
+                .step_by(size(CHUNK_BYTES))
+                .try_for_each(|at| file.write_all_at(&zeros[..size(CHUNK_BYTES.min(end - at))], at))
+        }
+        punched => Ok(punched?),
+    }
+}
+
+/// Writes `data`, with holes in place of its pages of zeros.
+pub fn write_sparse(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
+    let mut start = 0;
+    while start < data.len() {
+        let mut pages = data[start..].chunks(PAGE_BYTES).map(is_zero);
+        let is_hole = pages.next() == Some(true);
+        let end = data.len().min(start + (1 + pages.take_while(|page| *page == is_hole).count()) * PAGE_BYTES);
+        let (at, bytes) = (offset + start as u64, (end - start) as u64);
+        if !is_hole {
+            file.write_all_at(&data[start..end], at)?;
+        } else if next_data(file, at) < at + bytes {
+            zero(file, at, bytes)?;
+        }
+        start = end;
+    }
+    Ok(())
+}
+
+/// A buffer for reading one chunk at a time.
+pub struct ChunkBuffer(Vec<u8>);
+
+impl ChunkBuffer {
+    pub fn new() -> Self {
+        Self(vec![0; size(CHUNK_BYTES) + PAGE_BYTES])
+    }
+
+    /// Reads `bytes` bytes from the start of the chunk at `offset`.
+    pub fn read(&mut self, file: &File, offset: u64, bytes: u64) -> io::Result<&[u8]> {
+        let start = self.0.as_ptr().addr().next_multiple_of(PAGE_BYTES) - self.0.as_ptr().addr();
+        let aligned = &mut self.0[start..start + size(bytes).next_multiple_of(PAGE_BYTES)];
+        let mut filled = 0;
+        while filled < size(bytes) {
+            match file.read_at(&mut aligned[filled..], offset + filled as u64)? {
+                0 => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file has shrunk")),
+                read => filled += read,
+            }
+        }
+        Ok(&aligned[..size(bytes)])
+    }
+}

@@ -1,0 +1,301 @@
+//! Follows the instance's hypervisor, and so knows whether every change of the volumes is accounted for.
+//!
+//! | hypervisor | changes are seen by | a copy can become |
+//! | --- | --- | --- |
+//! | QEMU with mirror jobs | the NBD server | in sync |
+//! | none, and none may start | the files' [`Stamp`] | in sync |
+//! | any other | nothing | precopied |
+
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::time::{Duration, Instant};
+
+use blixard_core::replication::Guard;
+use blixard_host::volumes::note::Note;
+use blixard_sys::error_chain;
+use serde::{Deserialize, Serialize};
+
+use super::Primary;
+use super::nbd::Server;
+use super::source::{Source, SourceError, Stamp, survey};
+use crate::qemu::{Activity, MirrorError};
+use crate::wire::ImageSpec;
+
+/// A placed instance that has had no QEMU for this long is precopied.
+const PRECOPY_DELAY: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A QEMU that has just started may not respond yet. Its errors are shown after this long.
+const STARTUP_TIME: Duration = Duration::from_secs(10);
+/// The interval at which QEMU is asked whether its jobs still exist. Only an operator can end them.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A QEMU that may have mirror jobs.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Mirrors {
+    pid: i32,
+    /// The images as the NBD server offers them. QEMU does not reconnect to an image of another size.
+    images: Vec<ImageSpec>,
+    /// The images whose writes are all mirrored; `None` until every job is ready.
+    active: Option<Vec<String>>,
+}
+
+/// The result of a request to QEMU.
+enum Outcome {
+    Attached(Result<Vec<String>, MirrorError>),
+    Counted(Result<usize, MirrorError>),
+    Detached(Result<(), MirrorError>),
+}
+
+/// How changes of the volumes are seen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Tracking {
+    Mirrored,
+    Stopped,
+    Untracked,
+}
+
+#[derive(Default)]
+pub struct Guest {
+    pub server: Option<Server>,
+    /// Why the hypervisor is not mirrored.
+    pub error: Option<String>,
+    /// The last activity, and when it began.
+    activity: Option<(Activity, Instant)>,
+    request: Option<Receiver<Outcome>>,
+    next_request: Option<Instant>,
+    /// Whether this hypervisor can never be mirrored.
+    is_unsupported: bool,
+}
+
+impl Guest {
+    pub fn is_starting(&self) -> bool {
+        matches!(self.activity, Some((Activity::Other, since)) if since.elapsed() < STARTUP_TIME)
+    }
+}
+
+impl Primary<'_> {
+    pub(super) fn is_mirrored(&self) -> bool {
+        self.state.mirrors.as_ref().is_some_and(|mirrors| mirrors.active.is_some())
+    }
+
+    /// Returns how a resync would see changes, or `None` if it should wait for a hypervisor that is starting.
+    pub(super) fn tracking(&self) -> Option<Tracking> {
+        let (activity, since) = self.guest.activity?;
+        match activity {
+            _ if self.is_mirrored() => Some(Tracking::Mirrored),
+            _ if self.state.mirrors.is_some() => None,
+            // Without a placement the launcher refuses to start, even if this process cannot see the unit.
+            Activity::Idle if !self.order.as_ref()?.is_placed => Some(Tracking::Stopped),
+            Activity::Qemu(_) => self.guest.is_unsupported.then_some(Tracking::Untracked),
+            _ => (since.elapsed() >= PRECOPY_DELAY).then_some(Tracking::Untracked),
+        }
+    }
+
+    /// Returns whether no write can have bypassed the relay since the resync began.
+    pub(super) fn is_accounted_for(&self) -> bool {
+        match (&self.state.mirrors, self.worker.activity()) {
+            (Some(mirrors), activity) => mirrors.active.is_some() && activity == Activity::Qemu(mirrors.pid),
+            (None, Activity::Idle) => self.state.stamp.is_some() && self.stamp().ok() == self.state.stamp,
+            (None, _) => false,
+        }
+    }
+
+    pub(super) fn note(&self) -> Result<Note, SourceError> {
+        survey(&self.worker.settings().volumes, &self.worker.instance, self.state.since)
+    }
+
+    fn directory(&self) -> std::path::PathBuf {
+        self.worker.settings().volumes.path(&self.worker.instance.to_string())
+    }
+
+    fn stamp(&self) -> Result<Stamp, SourceError> {
+        Stamp::of(&self.directory(), &self.note()?)
+    }
+
+    /// Opens the volumes again. All chunks are dirty unless the files are as they were when they were last tracked.
+    pub(super) fn reopen(&mut self, tracking: Tracking) -> Result<(), SourceError> {
+        let note = self.note()?;
+        // A replacement between these two steps changes the stamp again.
+        let (stamp, source) = (Stamp::of(&self.directory(), &note)?, Source::open(&self.directory(), &note)?);
+        let is_known = self.source.replace(source).is_some() && self.state.stamp.as_ref() == Some(&stamp);
+        if !is_known || tracking == Tracking::Untracked {
+            self.mark_all_dirty();
+        }
+        self.state.stamp = (tracking != Tracking::Untracked).then_some(stamp);
+        Ok(())
+    }
+
+    pub(super) fn watch_guest(&mut self) {
+        let activity = self.worker.activity();
+        if self.guest.activity.is_none_or(|(before, _)| before != activity) {
+            self.guest = Guest {
+                server: self.guest.server.take(),
+                activity: Some((activity, Instant::now())),
+                ..Guest::default()
+            };
+        }
+        if self.state.mirrors.as_ref().is_some_and(|mirrors| activity != Activity::Qemu(mirrors.pid)) {
+            self.end_run();
+        }
+        if let Err(error) = self.serve_mirrors() {
+            self.guest.error = Some(error);
+        }
+        if let Some(outcome) = self.guest.request.as_ref().and_then(|request| request.try_recv().ok()) {
+            self.guest.request = None;
+            self.complete(outcome);
+        }
+        match activity {
+            Activity::Qemu(pid) => self.watch_qemu(pid),
+            Activity::Idle => self.watch_files(),
+            Activity::Other => {}
+        }
+    }
+
+    /// Listens for the jobs that an earlier process has added.
+    fn serve_mirrors(&mut self) -> Result<(), String> {
+        let Some(images) =
+            self.state.mirrors.as_ref().filter(|_| self.guest.server.is_none()).map(|mirrors| mirrors.images.clone())
+        else {
+            return Ok(());
+        };
+        if self.source.is_none() {
+            let note = Note { images: images.iter().map(|image| image.name.clone()).collect(), ..Note::default() };
+            self.source = Source::open(&self.directory(), &note).ok().filter(|source| source.specs() == images);
+            self.mark_all_dirty();
+        }
+        if self.source.is_none() {
+            // The files have changed under the hypervisor. Its writes must still be acknowledged.
+            self.deactivate();
+        }
+        let bound = Server::bind(&self.directory(), &self.worker.settings().owner, images);
+        self.guest.server = Some(bound.map_err(|error| format!("cannot listen for QEMU's writes: {error}"))?);
+        Ok(())
+    }
+
+    /// Records that some writes may bypass the relay.
+    fn deactivate(&mut self) {
+        if let Some(mirrors) = &mut self.state.mirrors {
+            mirrors.active = None;
+        }
+        self.state.stamp = None;
+        self.state.guard.invalidate();
+        self.disconnect();
+    }
+
+    /// Accounts for the exit of a mirrored QEMU. A claim stays: the standby has every acknowledged write.
+    fn end_run(&mut self) {
+        self.disconnect();
+        let (server, mirrors) = (self.guest.server.take(), self.state.mirrors.take());
+        let is_clean = server.zip(mirrors.and_then(|mirrors| mirrors.active)).is_some_and(|(mut server, active)| {
+            let mut has_writes = false;
+            server.receive(|_, _, _| has_writes = true);
+            !has_writes && self.unanswered.is_empty() && server.has_closed(&active)
+        });
+        (self.unanswered, self.stalled_since) = (Vec::new(), None);
+        // The next hypervisor cannot have written yet if a claim has kept it from starting.
+        let is_unchanged = !self.state.guard.may_diverge() || self.worker.activity() == Activity::Idle;
+        let stamp = self.source.as_ref().map_or_else(|| self.stamp().ok(), Source::stamp).filter(|_| is_unchanged);
+        self.state.stamp = self.state.stamp.take().or(stamp);
+        if !is_clean {
+            // QEMU writes the image first, so the image may have writes that never reached the relay.
+            self.mark_all_dirty();
+        }
+    }
+
+    /// Ends a claim if the files of a stopped instance change. Missing files do not, because the copy is all that is left.
+    fn watch_files(&mut self) {
+        let Guard::Held(_) = self.state.guard else { return };
+        if self.stamp().is_ok_and(|stamp| self.state.stamp.as_ref() != Some(&stamp)) {
+            self.state.guard.invalidate();
+        }
+    }
+
+    fn watch_qemu(&mut self, pid: i32) {
+        if !self.is_mirrored() {
+            self.state.guard.invalidate();
+        }
+        let active = self.state.mirrors.as_ref().and_then(|mirrors| mirrors.active.as_ref());
+        if self.guest.server.as_ref().zip(active).is_some_and(|(server, active)| server.has_closed(active)) {
+            // QEMU is exiting, and nothing else can have changed the files yet.
+            self.state.stamp = self.state.stamp.take().or_else(|| self.source.as_ref()?.stamp());
+        }
+        if self.guest.request.is_some()
+            || self.guest.next_request.is_some_and(|at| Instant::now() < at && self.order.is_some())
+        {
+            return;
+        }
+        let (hypervisors, instance) = (Arc::clone(&self.worker.settings().hypervisors), self.worker.instance.clone());
+        let mailbox = Arc::clone(&self.worker.mailbox);
+        self.guest.request = if self.state.mirrors.is_some() && (self.order.is_none() || self.guest.is_unsupported) {
+            Some(mailbox.spawn(move || {
+                // The delay keeps a monitor that fails at once from being polled in a loop.
+                Outcome::Detached(hypervisors.detach(&instance, pid).inspect_err(|_| std::thread::sleep(RETRY_DELAY)))
+            }))
+        } else if self.is_mirrored() {
+            Some(mailbox.spawn(move || Outcome::Counted(hypervisors.count_mirrors(&instance, pid))))
+        } else if self.order.is_some() && self.state.guard.may_diverge() && !self.guest.is_unsupported {
+            let images = self.prepare_mirrors(pid);
+            images.map(|images| mailbox.spawn(move || Outcome::Attached(hypervisors.attach(&instance, pid, &images))))
+        } else {
+            None
+        };
+    }
+
+    /// Opens the volumes and the NBD server for new jobs, and returns the images.
+    fn prepare_mirrors(&mut self, pid: i32) -> Option<Vec<(String, u64)>> {
+        self.disconnect();
+        if let Err(error) = self.reopen(Tracking::Mirrored) {
+            self.fail(error_chain(&error));
+            self.guest.next_request = Some(Instant::now() + CHECK_INTERVAL);
+            return None;
+        }
+        let images = self.source.as_ref()?.specs();
+        match &self.state.mirrors {
+            // Existing jobs need the server that they know, until they are removed.
+            Some(mirrors) if mirrors.images != images => self.guest.is_unsupported = true,
+            Some(_) => {}
+            None => self.state.mirrors = Some(Mirrors { pid, images: images.clone(), active: None }),
+        }
+        if self.guest.is_unsupported {
+            self.source = None;
+            self.guest.error =
+                Some("the images have changed while the VM was running\nhint: restart the VM".to_owned());
+            return None;
+        }
+        self.guest.error = self.serve_mirrors().err().or(self.guest.error.take());
+        // Jobs that the next process does not know would make the guest wait forever.
+        (self.guest.server.is_some() && self.store())
+            .then(|| images.into_iter().map(|image| (image.name, image.bytes)).collect())
+    }
+
+    fn complete(&mut self, outcome: Outcome) {
+        self.guest.next_request = Some(Instant::now() + if self.is_mirrored() { CHECK_INTERVAL } else { RETRY_DELAY });
+        let active = self.state.mirrors.as_ref().and_then(|mirrors| mirrors.active.as_ref());
+        match outcome {
+            Outcome::Attached(Ok(active)) => {
+                // From here on, every write passes the relay. An earlier one has changed the stamp.
+                if self.stamp().ok() != self.state.stamp.take() {
+                    self.mark_all_dirty();
+                }
+                self.state.mirrors.iter_mut().for_each(|mirrors| mirrors.active = Some(active.clone()));
+                (self.guest.error, self.is_precopied) = (None, false);
+            }
+            Outcome::Attached(Err(error)) => {
+                self.guest.is_unsupported = error.is_permanent();
+                let is_late = self.guest.activity.is_some_and(|(_, since)| since.elapsed() >= STARTUP_TIME);
+                self.guest.error = (error.is_permanent() || is_late).then(|| error_chain(&error));
+            }
+            Outcome::Counted(Ok(jobs)) if active.is_some_and(|active| jobs < active.len()) => {
+                tracing::error!(instance = %self.worker.instance, "a mirror job has ended while its guest was running");
+                self.deactivate();
+                self.guest.next_request = None;
+            }
+            Outcome::Detached(Ok(())) => {
+                (self.state.mirrors, self.guest.server) = (None, None);
+                _ = std::fs::remove_file(self.directory().join(crate::qemu::NBD_SOCKET));
+            }
+            // Another client may be using the monitor.
+            Outcome::Counted(_) | Outcome::Detached(Err(_)) => {}
+        }
+    }
+}

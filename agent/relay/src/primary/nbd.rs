@@ -1,0 +1,251 @@
+//! The NBD server that receives QEMU's mirrored writes. It offers neither reads nor flushes, and never reports an error.
+//!
+//! It implements the `fixed newstyle` handshake with `NBD_OPT_GO`, and simple replies.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::time::Duration;
+
+use blixard_host::launcher::account::AccountIds;
+use rustix::event::{PollFd, PollFlags};
+use rustix::net::{RecvFlags, recv};
+
+use crate::image::size;
+use crate::qemu::NBD_SOCKET;
+use crate::wire::{Extent, ImageSpec, MAX_PAYLOAD_BYTES};
+
+/// The greeting, with `NBD_FLAG_FIXED_NEWSTYLE | NBD_FLAG_NO_ZEROES`.
+const GREETING: &[u8] = b"NBDMAGICIHAVEOPT\0\x03";
+const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
+const OPTION_GO: u32 = 7;
+const REPLY_ACK: u32 = 1;
+const REPLY_INFO: u32 = 3;
+const REPLY_UNSUPPORTED: u32 = 1 << 31 | 1;
+const INFO_EXPORT: u16 = 0;
+const INFO_BLOCK_SIZE: u16 = 3;
+/// `NBD_FLAG_HAS_FLAGS | NBD_FLAG_SEND_TRIM | NBD_FLAG_SEND_WRITE_ZEROES`.
+const EXPORT_FLAGS: u16 = 1 | 1 << 5 | 1 << 6;
+const REQUEST: u32 = 0x2560_9513;
+const REPLY: u32 = 0x6744_6698;
+const REQUEST_BYTES: usize = 28;
+const MAX_OPTIONS: usize = 8;
+const MAX_OPTION_BYTES: u32 = 8192;
+/// QEMU performs the handshake and reads replies at once.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The size of a read while the size of the next request is unknown.
+const READ_BYTES: usize = 128 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    Data,
+    Zeros,
+    /// The guest no longer needs the data. The primary's image may or may not have dropped it.
+    Discard,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Write {
+    pub kind: Kind,
+    pub extent: Extent,
+}
+
+/// Identifies a write until it is acknowledged. It is void once its connection has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Ticket {
+    image: usize,
+    connection: u64,
+    cookie: [u8; 8],
+}
+
+struct Client {
+    socket: UnixStream,
+    number: u64,
+    /// The first `filled` bytes are the start of the next request.
+    input: Vec<u8>,
+    filled: usize,
+    replies: Vec<u8>,
+}
+
+pub struct Server {
+    listener: UnixListener,
+    images: Vec<ImageSpec>,
+    /// The newest connection to each image.
+    clients: BTreeMap<usize, Client>,
+    connections: u64,
+    /// The images whose last connection QEMU has ended in order, so that no write was in progress.
+    closed: Vec<usize>,
+}
+
+fn invalid() -> io::Error {
+    io::ErrorKind::InvalidData.into()
+}
+
+impl Server {
+    /// Listens in a VM's working directory, for its `owner` only.
+    pub fn bind(directory: &Path, owner: &AccountIds, images: Vec<ImageSpec>) -> io::Result<Self> {
+        // The real path may exceed the length limit of a socket address.
+        let directory = File::open(directory)?;
+        let path = format!("/proc/self/fd/{}/{NBD_SOCKET}", directory.as_raw_fd());
+        _ = fs::remove_file(&path);
+        let listener = UnixListener::bind(&path)?;
+        listener.set_nonblocking(true)?;
+        owner.chown(Path::new(&path))?;
+        Ok(Self { listener, images, clients: BTreeMap::new(), connections: 0, closed: Vec::new() })
+    }
+
+    pub fn poll_fds(&self, reads_writes: bool) -> impl Iterator<Item = PollFd<'_>> {
+        let clients = self.clients.values().filter(move |_| reads_writes).map(|client| client.socket.as_fd());
+        clients.chain([self.listener.as_fd()]).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
+    }
+
+    /// Returns whether QEMU has ended the connections to all of these images in order.
+    pub fn has_closed(&self, images: &[String]) -> bool {
+        images.iter().all(|name| self.closed.iter().any(|image| self.images[*image].name == *name))
+    }
+
+    pub fn has_clients(&self) -> bool {
+        !self.clients.is_empty()
+    }
+
+    /// Ends all connections, which makes QEMU send its unacknowledged writes again.
+    pub fn disconnect(&mut self) {
+        self.flush();
+        self.clients.clear();
+    }
+
+    pub fn accept(&mut self) {
+        while let Ok((mut socket, _)) = self.listener.accept() {
+            let Ok(image) = self.negotiate(&mut socket) else { continue };
+            self.connections += 1;
+            self.closed.retain(|closed| *closed != image);
+            let client =
+                Client { socket, number: self.connections, input: vec![0; READ_BYTES], filled: 0, replies: Vec::new() };
+            self.clients.insert(image, client);
+        }
+    }
+
+    /// Performs the handshake, and returns the image that the client has chosen.
+    fn negotiate(&self, socket: &mut UnixStream) -> io::Result<usize> {
+        socket.set_read_timeout(Some(CLIENT_TIMEOUT))?;
+        socket.set_write_timeout(Some(CLIENT_TIMEOUT))?;
+        socket.write_all(GREETING)?;
+        socket.read_exact(&mut [0; 4])?;
+        for _ in 0..MAX_OPTIONS {
+            let mut header = [0; 16];
+            socket.read_exact(&mut header)?;
+            let (option, bytes) = (u32::from_be_bytes(field(&header, 8)), u32::from_be_bytes(field(&header, 12)));
+            let mut data = vec![0; if bytes <= MAX_OPTION_BYTES { bytes as usize } else { return Err(invalid()) }];
+            socket.read_exact(&mut data)?;
+            let reply = |kind: u32, parts: &[&[u8]]| {
+                let bytes = u32::try_from(parts.concat().len()).expect("replies are small");
+                [
+                    &OPTION_REPLY.to_be_bytes()[..],
+                    &option.to_be_bytes(),
+                    &kind.to_be_bytes(),
+                    &bytes.to_be_bytes(),
+                    &parts.concat(),
+                ]
+                .concat()
+            };
+            if option != OPTION_GO {
+                socket.write_all(&reply(REPLY_UNSUPPORTED, &[]))?;
+                continue;
+            }
+            let (length, rest) = data.split_first_chunk().ok_or_else(invalid)?;
+            let name = rest.get(..u32::from_be_bytes(*length) as usize).ok_or_else(invalid)?;
+            let image = self.images.iter().position(|image| image.name.as_bytes() == name).ok_or_else(invalid)?;
+            let export: [&[u8]; 3] =
+                [&INFO_EXPORT.to_be_bytes(), &self.images[image].bytes.to_be_bytes(), &EXPORT_FLAGS.to_be_bytes()];
+            let [least, preferred, most] = [1, 4096, MAX_PAYLOAD_BYTES].map(u32::to_be_bytes);
+            let sizes: [&[u8]; 4] = [&INFO_BLOCK_SIZE.to_be_bytes(), &least, &preferred, &most];
+            socket
+                .write_all(&[reply(REPLY_INFO, &export), reply(REPLY_INFO, &sizes), reply(REPLY_ACK, &[])].concat())?;
+            return Ok(image);
+        }
+        Err(invalid())
+    }
+
+    /// Reads from each connection once, and passes on the writes that are complete. A client that breaks the protocol
+    /// is disconnected.
+    pub fn receive(&mut self, mut on_write: impl FnMut(Ticket, Write, &[u8])) {
+        self.clients.retain(|image, client| match client.receive(*image, self.images[*image].bytes, &mut on_write) {
+            Ok(is_open) => {
+                self.closed.extend((!is_open).then_some(*image));
+                is_open
+            }
+            Err(_) => false,
+        });
+    }
+
+    /// Queues the reply to a write for [`Self::flush`].
+    pub fn acknowledge(&mut self, ticket: Ticket) {
+        if let Some(client) = self.clients.get_mut(&ticket.image).filter(|client| client.number == ticket.connection) {
+            client.replies.extend([REPLY.to_be_bytes(), [0; 4]].as_flattened().iter().chain(&ticket.cookie));
+        }
+    }
+
+    pub fn flush(&mut self) {
+        self.clients.retain(|_, client| {
+            let written = client.socket.write_all(&client.replies);
+            client.replies.clear();
+            written.is_ok()
+        });
+    }
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    *bytes[at..].first_chunk().expect("the header has this field")
+}
+
+impl Client {
+    /// Returns false once the client has sent `NBD_CMD_DISC`.
+    fn receive(
+        &mut self,
+        image: usize,
+        image_bytes: u64,
+        on_write: &mut impl FnMut(Ticket, Write, &[u8]),
+    ) -> io::Result<bool> {
+        match recv(&self.socket, &mut self.input[self.filled..], RecvFlags::DONTWAIT) {
+            Ok((0, _)) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok((bytes, _)) => self.filled += bytes,
+            Err(rustix::io::Errno::AGAIN) => return Ok(true),
+            Err(error) => return Err(error.into()),
+        }
+        let (mut start, mut needed) = (0, 0);
+        while let Some(header) = self.input[start..self.filled].first_chunk::<REQUEST_BYTES>() {
+            let (offset, bytes) =
+                (u64::from_be_bytes(field(header, 16)), u64::from(u32::from_be_bytes(field(header, 24))));
+            let kind = match (u32::from_be_bytes(field(header, 0)), u16::from_be_bytes(field(header, 6))) {
+                (REQUEST, 1) if bytes <= MAX_PAYLOAD_BYTES.into() => Kind::Data,
+                (REQUEST, 2) => return Ok(false),
+                (REQUEST, 4) => Kind::Discard,
+                (REQUEST, 6) => Kind::Zeros,
+                _ => return Err(invalid()),
+            };
+            if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > image_bytes) {
+                return Err(invalid());
+            }
+            let length = REQUEST_BYTES + if kind == Kind::Data { size(bytes) } else { 0 };
+            if start + length > self.filled {
+                needed = length;
+                break;
+            }
+            let ticket = Ticket { image, connection: self.number, cookie: field(header, 8) };
+            let write = Write { kind, extent: Extent { image, offset, bytes } };
+            on_write(ticket, write, &self.input[start + REQUEST_BYTES..start + length]);
+            start += length;
+        }
+        if start > 0 {
+            self.input.copy_within(start..self.filled, 0);
+            self.filled -= start;
+        }
+        if self.input.len() < needed {
+            self.input.resize(needed, 0);
+        }
+        Ok(true)
+    }
+}

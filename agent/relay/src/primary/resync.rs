@@ -1,0 +1,116 @@
+//! A resync: compares the dirty chunks by their digests, and sends those that differ.
+//!
+//! The guest keeps writing, and its writes travel on the same connection. QEMU writes the image before it passes a write
+//! on, so a chunk that is read here is at least as new as every write that was sent before it, and any write that it
+//! lacks is sent after it. One pass is therefore enough.
+
+use std::num::NonZeroU32;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use super::Primary;
+use super::guest::Tracking;
+use super::link::{Link, Purpose};
+use super::source::{Source, SourceError};
+use crate::chunks::Chunks;
+use crate::image::digest;
+use crate::wire::Request;
+
+/// Chunks are compared ahead until this many differ, so that the standby can save them with one sync.
+const BATCH_CHUNKS: u64 = 32;
+
+/// Returns the number of requests that a resync or verification may have pending. A guest's writes queue behind them.
+pub const fn window(tracking: Tracking) -> usize {
+    if matches!(tracking, Tracking::Mirrored) { 4 } else { 8 }
+}
+
+pub struct Resync {
+    /// The chunks that are known to differ.
+    pub differing: Chunks,
+    /// Whether the copy began as holes, so that nothing needs comparing.
+    is_blank: bool,
+    is_repairing: bool,
+    is_finishing: bool,
+    pending: usize,
+    bandwidth_mib: Option<NonZeroU32>,
+    /// When the bandwidth limit allows the next request.
+    not_before: Instant,
+}
+
+impl Resync {
+    pub fn new(is_blank: bool, bandwidth_mib: Option<NonZeroU32>) -> Self {
+        let (differing, not_before) = (Chunks::default(), Instant::now());
+        Self { differing, is_blank, is_repairing: false, is_finishing: false, pending: 0, bandwidth_mib, not_before }
+    }
+
+    /// Returns about how many chunks remain, apart from the dirty ones.
+    pub fn remaining(&self) -> u64 {
+        self.differing.count() + self.pending as u64
+    }
+
+    /// Returns when the next request can be sent, or `None` if that depends on a response.
+    pub fn next_step(&self, dirty: &Chunks, tracking: Tracking) -> Option<Instant> {
+        let has_work = dirty.count() + self.differing.count() > 0 || self.pending == 0;
+        (has_work && !self.is_finishing && self.pending < window(tracking)).then_some(self.not_before)
+    }
+
+    /// Records the response to a comparison or a repair.
+    pub fn complete(&mut self, differing: Option<Range<u64>>) {
+        self.pending -= 1;
+        self.differing.insert(differing.unwrap_or_default());
+    }
+
+    fn throttle(&mut self, bytes: usize) {
+        let Some(mib) = self.bandwidth_mib else { return };
+        let nanos = (bytes as u64 * 1_000_000_000) / (u64::from(mib.get()) << 20);
+        // Time that was spent on the request counts, but a long pause earns no burst.
+        let earliest = Instant::now().checked_sub(Duration::from_millis(100)).unwrap_or(self.not_before);
+        self.not_before = self.not_before.max(earliest) + Duration::from_nanos(nanos);
+    }
+}
+
+impl Primary<'_> {
+    /// Sends the next request of the resync, if one is due. It reads at most one chunk, so the guest waits little.
+    pub(super) fn step_resync(&mut self) -> Result<(), SourceError> {
+        let (Some(link), Some(source)) = (self.connection.link_mut(), &mut self.source) else { return Ok(()) };
+        let is_due =
+            |resync: &mut Resync| resync.next_step(&self.dirty, link.tracking).is_some_and(|at| at <= Instant::now());
+        let Some(mut resync) = link.resync.take_if(is_due) else { return Ok(()) };
+        let sent = step(&mut resync, &mut self.dirty, source, link);
+        link.resync = Some(resync);
+        self.sent_bytes += sent? as u64;
+        Ok(())
+    }
+}
+
+/// Returns the number of data bytes sent.
+fn step(resync: &mut Resync, dirty: &mut Chunks, source: &mut Source, link: &mut Link) -> Result<usize, SourceError> {
+    if resync.is_blank {
+        resync.differing.append(dirty);
+    }
+    let differing = resync.differing.count();
+    resync.is_repairing = differing > 0 && (resync.is_repairing || differing >= BATCH_CHUNKS || dirty.count() == 0);
+    let chunks = if resync.is_repairing { &mut resync.differing } else { dirty };
+    let Some(range) = chunks.first() else {
+        resync.is_finishing = true;
+        // A precopy is no state that the volumes ever had, so the standby must not take it as complete.
+        link.send(
+            if link.tracking == Tracking::Untracked { Request::Ping } else { Request::Finish },
+            &[],
+            Purpose::Finish,
+        );
+        return Ok(0);
+    };
+    let piece = source.piece(&range);
+    let data = source.read(&piece)?;
+    chunks.remove_before(piece.chunks.end);
+    resync.pending += 1;
+    let (request, payload, purpose) = match (resync.is_repairing, digest(data)) {
+        (false, digest) => (Request::Compare(piece.extent, digest), &[][..], Purpose::Compare(piece.chunks)),
+        (true, None) => (Request::Zero(piece.extent), &[][..], Purpose::Repair(piece.chunks)),
+        (true, Some(digest)) => (Request::Repair(piece.extent, digest), data, Purpose::Repair(piece.chunks)),
+    };
+    link.send(request, payload, purpose);
+    resync.throttle(payload.len());
+    Ok(payload.len())
+}

@@ -1,0 +1,191 @@
+//! The primary's volumes, as one sequence of chunks.
+
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use blixard_core::types::{Generation, InstanceId};
+use blixard_host::volumes::cleanup::SCRATCH;
+use blixard_host::volumes::declared::word;
+use blixard_host::volumes::note::Note;
+use blixard_host::volumes::{VolumeDir, VolumesError};
+use serde::{Deserialize, Serialize};
+
+use crate::chunks::{CHUNK_BYTES, covering};
+use crate::image::{ChunkBuffer, next_data, open_direct};
+use crate::wire::{Extent, ImageSpec, MAX_IMAGE_BYTES, MAX_IMAGES};
+
+/// Maximum number of chunks of a hole that one request covers.
+const MAX_HOLE_CHUNKS: u64 = 64;
+
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    #[error("cannot copy the volumes: {} is missing\nhint: put it back, or move the VM to a copy that is in sync", word(.0))]
+    Missing(PathBuf),
+    #[error(
+        "cannot copy the volumes: {} is a directory or a symlink, and only images are copied\n\
+         hint: keep all data in images directly in the VM's directory",
+        word(.0)
+    )]
+    Unsupported(PathBuf),
+    #[error("cannot copy the volumes: the limits are {MAX_IMAGES} images of {} TiB each", MAX_IMAGE_BYTES >> 40)]
+    TooLarge,
+    #[error("cannot read {}\nhint: check the disk", word(path))]
+    Read { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Volumes(#[from] VolumesError),
+}
+
+/// The identity and the last change of each image. Any write, resize or replacement changes it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Stamp(Vec<(String, u64, u64, [i64; 2])>);
+
+struct Image {
+    spec: ImageSpec,
+    file: File,
+    first_chunk: u64,
+}
+
+pub struct Source {
+    directory: PathBuf,
+    images: Vec<Image>,
+    buffer: ChunkBuffer,
+}
+
+/// The start of a range of chunks: either a hole, or one chunk that may have data.
+pub struct Piece {
+    pub chunks: Range<u64>,
+    pub extent: Extent,
+    pub is_hole: bool,
+}
+
+/// Returns the note of the volumes of generation `since`, with their current images. None may be missing.
+pub fn survey(volumes: &VolumeDir, instance: &InstanceId, since: Generation) -> Result<Note, SourceError> {
+    let name = instance.to_string();
+    let directory = volumes.path(&name);
+    let mut note = volumes.note_since(instance, since).ok_or_else(|| SourceError::Missing(directory.clone()))?;
+    let images = volumes.images(&name)?.unwrap_or_default();
+    let is_used =
+        |image: &&String| note.declared.as_ref().is_none_or(|all| all.iter().any(|volume| volume.image == **image));
+    if let Some(missing) = note.images.difference(&images).find(is_used) {
+        return Err(SourceError::Missing(directory.join(missing)));
+    }
+    note.images = images.into_iter().filter(|image| !VolumeDir::is_runtime_disk(image)).collect();
+    if note.images.is_empty() { Err(SourceError::Missing(directory)) } else { Ok(note) }
+}
+
+impl Stamp {
+    pub fn of(directory: &Path, note: &Note) -> Result<Self, SourceError> {
+        let stamp = |name: &String| {
+            let path = directory.join(name);
+            let file = fs::symlink_metadata(&path).map_err(|source| SourceError::Read { path, source })?;
+            Ok(Self::entry(name, &file))
+        };
+        note.images.iter().map(stamp).collect::<Result<_, _>>().map(Self)
+    }
+
+    fn entry(name: &str, file: &fs::Metadata) -> (String, u64, u64, [i64; 2]) {
+        (name.to_owned(), file.ino(), file.len(), [file.ctime(), file.ctime_nsec()])
+    }
+}
+
+impl Source {
+    /// Opens the images in `note`. It refuses a directory with data that a copy would leave behind.
+    pub fn open(directory: &Path, note: &Note) -> Result<Self, SourceError> {
+        let failed = |path: PathBuf| move |source| SourceError::Read { path, source };
+        for entry in fs::read_dir(directory).map_err(failed(directory.to_owned()))?.flatten() {
+            let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            let has_files = || name != SCRATCH && fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
+            let is_image = note.images.contains(&name);
+            if entry.file_type().is_ok_and(|kind| {
+                (kind.is_symlink() && is_image) || (kind.is_dir() && has_files()) || (is_image && name.starts_with('.'))
+            }) {
+                return Err(SourceError::Unsupported(path));
+            }
+        }
+        let mut source = Self { directory: directory.to_owned(), images: Vec::new(), buffer: ChunkBuffer::new() };
+        for name in &note.images {
+            let path = directory.join(name);
+            let (bytes, file) =
+                open_direct(&path).and_then(|file| Ok((file.metadata()?.len(), file))).map_err(failed(path))?;
+            if source.images.len() == MAX_IMAGES || bytes > MAX_IMAGE_BYTES {
+                return Err(SourceError::TooLarge);
+            }
+            source.images.push(Image {
+                spec: ImageSpec { name: name.clone(), bytes },
+                file,
+                first_chunk: source.chunks(),
+            });
+        }
+        Ok(source)
+    }
+
+    /// Returns the stamp of the open files, which a restore may have replaced in the directory.
+    pub fn stamp(&self) -> Option<Stamp> {
+        let entry = |image: &Image| Some(Stamp::entry(&image.spec.name, &image.file.metadata().ok()?));
+        self.images.iter().map(entry).collect::<Option<_>>().map(Stamp)
+    }
+
+    pub fn specs(&self) -> Vec<ImageSpec> {
+        self.images.iter().map(|image| image.spec.clone()).collect()
+    }
+
+    pub fn chunks(&self) -> u64 {
+        self.images.last().map_or(0, |last| last.first_chunk + last.spec.bytes.div_ceil(CHUNK_BYTES))
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.images.iter().map(|image| image.spec.bytes).sum()
+    }
+
+    pub fn allocated_bytes(&self) -> u64 {
+        let allocated =
+            |image: &Image| image.file.metadata().map_or(0, |file| file.blocks() * 512).min(image.spec.bytes);
+        self.images.iter().map(allocated).sum()
+    }
+
+    pub fn chunks_of(&self, extent: Extent) -> Range<u64> {
+        let (chunks, first) = (covering(extent.offset, extent.bytes), self.images[extent.image].first_chunk);
+        first + chunks.start..first + chunks.end
+    }
+
+    fn image_of(&self, chunk: u64) -> usize {
+        self.images.partition_point(|image| image.first_chunk <= chunk) - 1
+    }
+
+    pub fn name_of(&self, chunk: u64) -> &str {
+        &self.images[self.image_of(chunk)].spec.name
+    }
+
+    /// Returns the first piece of a non-empty range.
+    pub fn piece(&self, chunks: &Range<u64>) -> Piece {
+        let image = self.image_of(chunks.start);
+        let Image { spec, file, first_chunk } = &self.images[image];
+        let offset = (chunks.start - first_chunk) * CHUNK_BYTES;
+        let data = next_data(file, offset);
+        let holes = if data >= spec.bytes {
+            (spec.bytes - offset).div_ceil(CHUNK_BYTES)
+        } else {
+            (data - offset) / CHUNK_BYTES
+        };
+        let count = holes.clamp(1, MAX_HOLE_CHUNKS.min(chunks.end - chunks.start));
+        let extent = Extent { image, offset, bytes: (count * CHUNK_BYTES).min(spec.bytes - offset) };
+        Piece { chunks: chunks.start..chunks.start + count, extent, is_hole: holes > 0 }
+    }
+
+    /// Returns whether all whole pages of an extent are holes.
+    pub fn is_discarded(&self, Extent { image, offset, bytes }: Extent) -> bool {
+        const PAGE_BYTES: u64 = 4096;
+        let (start, end) = (offset.next_multiple_of(PAGE_BYTES), (offset + bytes) / PAGE_BYTES * PAGE_BYTES);
+        start >= end || next_data(&self.images[image].file, start) >= end
+    }
+
+    /// Reads a piece, which is empty for a hole.
+    pub fn read(&mut self, piece: &Piece) -> Result<&[u8], SourceError> {
+        let Image { spec, file, .. } = &self.images[piece.extent.image];
+        let read = self.buffer.read(file, piece.extent.offset, if piece.is_hole { 0 } else { piece.extent.bytes });
+        read.map_err(|source| SourceError::Read { path: self.directory.join(&spec.name), source })
+    }
+}

@@ -1,0 +1,124 @@
+//! The standby's role: keeps a copy for the ordered primary, and seals it once the instance has stopped.
+
+use std::time::Duration;
+
+use blixard_core::replication::{Denial, Order, StandbyOrder, StandbyStep};
+use blixard_host::relay::Status;
+use blixard_sys::error_chain;
+
+use crate::mailbox::Incoming;
+use crate::service::lock;
+use crate::wire::Response;
+use crate::worker::Worker;
+
+mod copy;
+mod flusher;
+mod session;
+mod undo;
+
+pub use copy::{Copy, CopyError};
+use session::{Session, SessionError};
+
+const TICK: Duration = Duration::from_secs(1);
+
+/// Runs until the order is no longer that of a standby, or the relay stops.
+pub fn run(worker: &mut Worker) -> Result<(), CopyError> {
+    let mut standby = Standby { copy: Copy::load(worker)?, session: None, error: None };
+    let result = standby.serve(worker);
+    standby.close();
+    result
+}
+
+struct Standby {
+    copy: Copy,
+    session: Option<Session>,
+    /// Why the last session or step failed.
+    error: Option<String>,
+}
+
+impl Standby {
+    fn serve(&mut self, worker: &mut Worker) -> Result<(), CopyError> {
+        loop {
+            let (order, incoming) = {
+                let mut inbox = worker.mailbox.lock();
+                let (Some(Order::Standby(order)), false) = (inbox.order.clone(), inbox.is_stopping) else {
+                    return Ok(());
+                };
+                (order, inbox.incoming.take())
+            };
+            if self.session.as_ref().is_some_and(|session| session.attempt != order.attempt) {
+                self.close();
+            }
+            let is_ready = self.copy.take_base(worker, &order)?;
+            if let Some(incoming) = incoming {
+                self.admit(&order, incoming, is_ready);
+            }
+            if self.copy.record().step(&order) == Some(StandbyStep::Seal) {
+                self.close();
+            }
+            // Closing may have revealed a write error.
+            if self.copy.record().step(&order) == Some(StandbyStep::Seal) {
+                self.error = self.copy.seal(order.attempt).err().map(|error| error_chain(&error));
+            }
+            let report = match self.copy.record().step(&order) {
+                Some(StandbyStep::Report(report)) => Some((order.attempt, report)),
+                _ => None,
+            };
+            let error = lock(&worker.shared.listen_error).clone().or_else(|| self.error.clone());
+            worker.publish(Status { report, error, ..Status::default() });
+            self.exchange(worker);
+        }
+    }
+
+    /// Serves the session until something other than the copy's data may have changed.
+    fn exchange(&mut self, worker: &Worker) {
+        let Some(session) = &mut self.session else {
+            worker.mailbox.wait([], TICK);
+            return;
+        };
+        let before = self.copy.record();
+        while self.copy.record() == before {
+            let is_woken = worker.mailbox.wait([session.poll_fd()], TICK);
+            match session.serve(&mut self.copy) {
+                Ok(()) if is_woken => return,
+                Ok(()) => {}
+                Err(error) => {
+                    if let SessionError::Copy(error) = &error {
+                        self.error = Some(error_chain(error));
+                    }
+                    tracing::info!(instance = %worker.instance, reason = error_chain(&error), "the primary's connection ended");
+                    return self.close();
+                }
+            }
+        }
+    }
+
+    fn admit(&mut self, order: &StandbyOrder, mut incoming: Incoming, is_ready: bool) {
+        let verdict = |copy: &Copy| {
+            if is_ready {
+                copy.record().admit(order, incoming.from, incoming.hello.attempt, incoming.hello.resumes)
+            } else {
+                Err(Denial::Unexpected)
+            }
+        };
+        // Requests that are still queued on the previous connection must not overwrite newer data.
+        if verdict(&self.copy).is_ok() {
+            self.close();
+        }
+        if let Err(denial) = verdict(&self.copy) {
+            incoming.channel.send(&Response::Denied(denial), &[]);
+            _ = incoming.channel.flush();
+            return;
+        }
+        match Session::open(&mut self.copy, order.mode, incoming) {
+            Ok(session) => (self.session, self.error) = (Some(session), None),
+            Err(error) => self.error = Some(error_chain(&error)),
+        }
+    }
+
+    fn close(&mut self) {
+        if let Some(Err(error)) = self.session.take().map(|session| session.close(&mut self.copy)) {
+            self.error = Some(error_chain(&error));
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! A standby's copy on disk.
+//!
+//! ```text
+//!   vms/.standby/db-0/copy.json   the record
+//!                     images/     the images, which become vms/db-0 at a promotion
+//!                     undo/       the last complete copy's version of the chunks that a resync has overwritten
+//! ```
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use blixard_core::replication::{Content, CopyMode, CopyRecord, StandbyOrder};
+use blixard_core::types::{Attempt, Generation, Hash, Timestamp};
+use blixard_host::volumes::VolumesError;
+use blixard_host::volumes::note::Note;
+use blixard_host::volumes::space::SpaceError;
+use blixard_sys::wall_clock;
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use super::undo;
+use crate::image::open_file;
+use crate::qemu::Activity;
+use crate::wire::{ImageSpec, Lineage};
+use crate::worker::Worker;
+
+const RECORD: &str = "copy.json";
+
+#[derive(Debug, thiserror::Error)]
+pub enum CopyError {
+    #[error("cannot write the copy in {}\nhint: check the standby's disk and its free space", path.display())]
+    Write { path: PathBuf, source: io::Error },
+    #[error("cannot read {}\nhint: upgrade this host, or remove the directory to start a new copy", path.display())]
+    Record { path: PathBuf, source: io::Error },
+    #[error("the copy in {} differs from the data that was written to it\nhint: check the standby's disk", path.display())]
+    Differs { path: PathBuf },
+    #[error("the sealed copy is missing from {}\nhint: check that the disk is mounted", path.display())]
+    Missing { path: PathBuf },
+    #[error("cannot remove the volumes of a VM that has moved")]
+    Remove(#[source] io::Error),
+    #[error(transparent)]
+    Space(#[from] SpaceError),
+    #[error(transparent)]
+    Volumes(#[from] VolumesError),
+}
+
+/// The content of `copy.json`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Stored {
+    pub record: CopyRecord,
+    pub lineage: Option<Lineage>,
+    /// The images and the note of the last complete copy.
+    pub images: Vec<ImageSpec>,
+    pub note: Note,
+    /// Whether the copy exists only for a move, so that the primary's volumes make it redundant.
+    pub is_temporary: bool,
+}
+
+pub struct Copy {
+    directory: PathBuf,
+    boot: Hash,
+    stored: Stored,
+}
+
+impl Copy {
+    /// Loads an instance's copy, which need not exist, and completes what a crash has interrupted.
+    pub fn load(worker: &Worker) -> Result<Self, CopyError> {
+        let directory = worker.settings().volumes.standby_path(&worker.instance);
+        let path = directory.join(RECORD);
+        let stored = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
+            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+        };
+        let mut copy =
+            Self { directory, boot: worker.boot, stored: stored.map_err(|source| CopyError::Record { path, source })? };
+        let has_files = copy.stored.images.iter().all(|image| copy.images().join(&image.name).exists());
+        if !has_files {
+            fs::remove_file(copy.directory.join(RECORD)).map_err(copy.error())?;
+            copy.stored = Stored::default();
+        } else if copy.stored.record.recover(worker.boot) {
+            copy.stored.lineage = None;
+        } else if copy.record().content != Content::Sealed && copy.images().exists() {
+            let used_at = copy.modified_at().max(copy.record().complete_at.unwrap_or_default());
+            // A full disk leaves the record unchanged, which is safe.
+            _ = copy.close(used_at);
+        }
+        Ok(copy)
+    }
+
+    pub fn record(&self) -> CopyRecord {
+        self.stored.record
+    }
+
+    pub fn boot(&self) -> Hash {
+        self.boot
+    }
+
+    pub fn lineage(&self) -> Option<Lineage> {
+        self.stored.lineage
+    }
+
+    /// Returns the images of the last complete copy, if there is one.
+    pub fn complete_images(&self) -> &[ImageSpec] {
+        if self.record().complete_at.is_some() { &self.stored.images } else { &[] }
+    }
+
+    pub fn images(&self) -> PathBuf {
+        self.directory.join("images")
+    }
+
+    pub fn undo(&self) -> PathBuf {
+        self.directory.join("undo")
+    }
+
+    pub fn error(&self) -> impl Fn(io::Error) -> CopyError + use<> {
+        let path = self.directory.clone();
+        move |source| CopyError::Write { path: path.clone(), source }
+    }
+
+    pub fn create(&self) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(self.images())?;
+        self.directory.ancestors().take(3).try_for_each(sync_directory)
+    }
+
+    /// Durably changes the record. If that fails, the record stays as it was.
+    pub fn update(&mut self, change: impl FnOnce(&mut Stored)) -> Result<(), CopyError> {
+        let mut stored = self.stored.clone();
+        change(&mut stored);
+        let write = || {
+            let temporary = self.directory.join("copy.tmp");
+            let mut file = File::create(&temporary)?;
+            file.write_all(&serde_json::to_vec(&stored)?)?;
+            file.sync_all()?;
+            fs::rename(temporary, self.directory.join(RECORD))?;
+            sync_directory(&self.directory)
+        };
+        if stored != self.stored {
+            write().map_err(self.error())?;
+            self.stored = stored;
+        }
+        Ok(())
+    }
+
+    /// Syncs the images. After an error, the kernel may have dropped any of the unsynced writes.
+    pub fn sync(&mut self) -> Result<(), CopyError> {
+        let sync = |entry: io::Result<fs::DirEntry>| open_file(&entry?.path(), OFlags::RDONLY)?.sync_all();
+        let synced = fs::read_dir(self.images()).and_then(|mut entries| entries.try_for_each(sync));
+        synced.and_then(|()| sync_directory(&self.images())).map_err(|error| self.lose_writes(error))
+    }
+
+    /// Records that the disk has lost writes, and returns the `error` that shows it.
+    pub fn lose_writes(&mut self, error: io::Error) -> CopyError {
+        let lose = |stored: &mut Stored| {
+            stored.record.lose_writes();
+            stored.lineage = None;
+        };
+        if self.update(lose).is_err() {
+            _ = fs::remove_file(self.directory.join(RECORD));
+            lose(&mut self.stored);
+        }
+        self.error()(error)
+    }
+
+    /// Syncs the copy after its connection, last used at `used_at`, has ended.
+    pub fn close(&mut self, used_at: Timestamp) -> Result<(), CopyError> {
+        self.sync()?;
+        self.update(|stored| stored.record.close(used_at))
+    }
+
+    /// Makes the files those of the last complete copy, and closes them for good.
+    pub fn seal(&mut self, attempt: Attempt) -> Result<(), CopyError> {
+        if self.record().content == Content::Partial {
+            self.update(|stored| stored.lineage = None)?;
+            undo::roll_back(&self.undo(), &self.images(), &self.stored.images).map_err(self.error())?;
+        }
+        self.trim().map_err(self.error())?;
+        self.sync()?;
+        self.update(|stored| stored.record.seal(attempt))?;
+        self.remove_undo()
+    }
+
+    /// Removes the images, and the ends of images, that the complete copy does not have.
+    pub fn trim(&self) -> io::Result<()> {
+        for entry in fs::read_dir(self.images())? {
+            let entry = entry?;
+            match self.stored.images.iter().find(|image| entry.file_name() == *image.name) {
+                Some(image) if entry.metadata()?.len() == image.bytes => {}
+                Some(image) => open_file(&entry.path(), OFlags::WRONLY)?.set_len(image.bytes)?,
+                None => fs::remove_file(entry.path())?,
+            }
+        }
+        Ok(())
+    }
+
+    pub fn remove_undo(&self) -> Result<(), CopyError> {
+        remove_tree(&self.undo()).map_err(self.error())
+    }
+
+    fn modified_at(&self) -> Timestamp {
+        let entries = fs::read_dir(self.images()).into_iter().flatten().flatten();
+        let times = entries.filter_map(|entry| entry.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok());
+        Timestamp(times.max().and_then(|time| time.as_millis().try_into().ok()).unwrap_or_else(wall_clock::now))
+    }
+
+    /// Turns this host's superseded volumes into the copy, so that a resync sends only differences. Returns false
+    /// while a hypervisor still has them.
+    pub fn take_base(&mut self, worker: &Worker, order: &StandbyOrder) -> Result<bool, CopyError> {
+        let (volumes, instance) = (&worker.settings().volumes, &worker.instance);
+        let Some(note) = order.base.and_then(|since| volumes.note_since(instance, since)) else { return Ok(true) };
+        if worker.activity() != Activity::Idle {
+            return Ok(false);
+        }
+        if self.record().attempt == order.attempt && self.stored.lineage.is_some() {
+            if order.copy.is_current() {
+                volumes.remove_superseded(instance, &note, None).map_err(CopyError::Remove)?;
+            }
+            return Ok(true);
+        }
+        self.create().map_err(self.error())?;
+        self.update(|stored| *stored = Stored::default())?;
+        let source = volumes.path(&instance.to_string());
+        let spec = |name: &String| {
+            let file = fs::symlink_metadata(source.join(name)).ok().filter(fs::Metadata::is_file)?;
+            Some(ImageSpec { name: name.clone(), bytes: file.len() })
+        };
+        let images: Option<Vec<_>> = note.images.iter().map(spec).collect();
+        volumes.remove_superseded(instance, &note, Some(&self.images())).map_err(self.error())?;
+        self.sync()?;
+        // After an interruption, some images have been moved before, and it is unknown which.
+        let Some(images) = images.filter(|images| !images.is_empty()) else { return Ok(true) };
+        let (written_at, is_temporary) = (self.modified_at(), order.mode == CopyMode::Move);
+        self.update(|stored| {
+            stored.record.complete(None, written_at);
+            (stored.images, stored.note, stored.is_temporary) = (images, note, is_temporary);
+        })?;
+        Ok(true)
+    }
+
+    /// Turns the sealed copy of `attempt` into the instance's volumes of generation `since`, unless it already is.
+    pub fn install(worker: &Worker, attempt: Attempt, since: Generation) -> Result<(), CopyError> {
+        let (settings, instance) = (worker.settings(), &worker.instance);
+        let copy = Self::load(worker)?;
+        if copy.record().is_sealed(attempt) {
+            let note = Note { since, ..copy.stored.note.clone() };
+            settings.volumes.install_copy(instance, &copy.images(), &note, &settings.owner)?;
+            tracing::info!(%instance, "the copy has become the VM's volumes");
+        } else if settings.volumes.note_since(instance, since).is_none() {
+            return Err(CopyError::Missing { path: copy.directory });
+        }
+        remove_tree(&copy.directory).map_err(copy.error())
+    }
+
+    /// Removes a copy that the cluster no longer knows. A complete replica may be the only one left, so it is set aside.
+    pub fn discard(worker: &Worker) -> Result<(), CopyError> {
+        let (settings, instance) = (worker.settings(), &worker.instance);
+        if !settings.volumes.standby_path(instance).exists() {
+            return Ok(());
+        }
+        let mut copy = Self::load(worker)?;
+        if copy.record().complete_at.is_some() && !copy.stored.is_temporary {
+            copy.seal(Attempt(0))?;
+            settings.volumes.set_copy_aside(instance, &copy.images(), &copy.stored.note, &settings.owner)?;
+            tracing::info!(%instance, "set aside a copy that is no longer needed");
+        }
+        _ = fs::remove_file(copy.directory.join(RECORD));
+        remove_tree(&copy.directory).map_err(copy.error())
+    }
+}
+
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// Durably removes a directory, if it exists.
+fn remove_tree(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| sync_directory(path.parent().unwrap_or(path))),
+    }
+}

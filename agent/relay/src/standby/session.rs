@@ -1,0 +1,338 @@
+//! One connection from the primary: applies its requests to the copy, in order.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fs::{self, File};
+use std::io;
+use std::num::NonZeroU64;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::time::{Duration, Instant};
+
+use blixard_core::replication::{Content, CopyMode};
+use blixard_core::types::{Attempt, Timestamp};
+use blixard_host::volumes::copy::disable_copy_on_write;
+use blixard_host::volumes::note::Note;
+use blixard_host::volumes::space::ensure_free;
+use blixard_sys::{error_chain, wall_clock};
+use rustix::event::PollFd;
+use rustix::fs::{Advice, OFlags, fadvise};
+
+use super::copy::{Copy, CopyError};
+use super::flusher::Flusher;
+use super::undo::Undo;
+use crate::channel::Channel;
+use crate::chunks::{CHUNK_BYTES, covering};
+use crate::image::{self, ChunkBuffer, next_data, open_direct, open_file};
+use crate::mailbox::Incoming;
+use crate::wire::{self, Digest, Extent, Hello, ImageSpec, MAX_IMAGE_BYTES, MAX_IMAGES, Request, Response};
+
+/// The number of repaired chunks that the disk may be writing before the oldest is read back.
+const MAX_UNVERIFIED: usize = 32;
+/// The primary sends a request every second. Once it is gone, closing the copy makes it safe from a power loss.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, thiserror::Error)]
+pub enum SessionError {
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+    #[error("the primary sent an invalid request")]
+    Invalid,
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+}
+
+struct Image {
+    spec: ImageSpec,
+    file: File,
+    direct: File,
+    /// Present during a resync, if the last complete copy has this image.
+    undo: Option<Undo>,
+}
+
+/// The images of a session, and the state of its resync.
+struct Target {
+    images: Vec<Image>,
+    note: Note,
+    syncs_writes: bool,
+    /// The images with writes that must be synced before they are acknowledged.
+    unsynced: BTreeSet<usize>,
+    unverified: VecDeque<(Extent, Digest)>,
+    buffer: ChunkBuffer,
+    flusher: Flusher,
+}
+
+pub struct Session {
+    pub attempt: Attempt,
+    channel: Channel,
+    target: Target,
+    /// The last request, by the wall clock and by the monotonic one.
+    used_at: (Timestamp, Instant),
+}
+
+impl Session {
+    /// Prepares the copy for an admitted connection, and responds to its first message.
+    pub fn open(copy: &mut Copy, mode: CopyMode, incoming: Incoming) -> Result<Self, SessionError> {
+        let Incoming { mut channel, hello, note, .. } = incoming;
+        let opened = Target::open(copy, mode, &hello, &note);
+        let response = opened
+            .as_ref()
+            .map_or_else(|error| Response::Failed(error_chain(error)), |(_, content)| Response::Welcome(*content));
+        channel.send(&response, &[]);
+        // The next call of `serve` finds a broken connection.
+        _ = channel.flush();
+        Ok(Self { attempt: hello.attempt, channel, target: opened?.0, used_at: now() })
+    }
+
+    pub fn poll_fd(&self) -> PollFd<'_> {
+        self.channel.poll_fd()
+    }
+
+    /// Executes the requests that have arrived. After an error, the session must be closed.
+    pub fn serve(&mut self, copy: &mut Copy) -> Result<(), SessionError> {
+        let served = self.execute_all(copy);
+        if let Err(error @ (SessionError::Copy(_) | SessionError::Invalid)) = &served {
+            self.channel.send(&Response::Failed(error_chain(error)), &[]);
+        }
+        let flushed = self.channel.flush();
+        served.and(flushed.map_err(SessionError::from))
+    }
+
+    fn execute_all(&mut self, copy: &mut Copy) -> Result<(), SessionError> {
+        self.target.flusher.check().map_err(|error| copy.lose_writes(error))?;
+        self.channel.receive()?;
+        let mut responses = Vec::new();
+        while let Some((request, payload)) = self.channel.next()? {
+            responses.push(self.target.execute(copy, request, payload)?);
+        }
+        for image in std::mem::take(&mut self.target.unsynced) {
+            self.target.images[image].file.sync_data().map_err(|error| copy.lose_writes(error))?;
+        }
+        if !responses.is_empty() {
+            self.used_at = now();
+        } else if self.used_at.1.elapsed() > IDLE_TIMEOUT {
+            return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+        }
+        for response in &responses {
+            self.channel.send(response, &[]);
+        }
+        Ok(())
+    }
+
+    /// Ends the connection and syncs the copy.
+    pub fn close(mut self, copy: &mut Copy) -> Result<(), CopyError> {
+        drop(self.channel);
+        // Only the files that were open during a failed writeback learn of it.
+        self.target.sync(copy)?;
+        self.target.verify_while(copy, |unverified| !unverified.is_empty())?;
+        copy.close(self.used_at.0)
+    }
+}
+
+fn now() -> (Timestamp, Instant) {
+    (Timestamp(wall_clock::now()), Instant::now())
+}
+
+fn is_valid(images: &[ImageSpec]) -> bool {
+    let is_valid = |ImageSpec { name, bytes }: &ImageSpec| {
+        !name.is_empty() && !name.starts_with('.') && !name.contains(['/', '\0']) && *bytes <= MAX_IMAGE_BYTES
+    };
+    let names: BTreeSet<_> = images.iter().map(|image| &image.name).collect();
+    (1..=MAX_IMAGES).contains(&images.len()) && names.len() == images.len() && images.iter().all(is_valid)
+}
+
+impl Target {
+    fn open(
+        copy: &mut Copy,
+        mode: CopyMode,
+        hello: &Hello,
+        note: &[u8],
+    ) -> Result<(Self, wire::Content), SessionError> {
+        let note = serde_json::from_slice(note).map_err(|_| SessionError::Invalid)?;
+        if !is_valid(&hello.images) || (hello.resumes && hello.images != copy.complete_images()) {
+            return Err(SessionError::Invalid);
+        }
+        let (syncs_writes, failed) = (mode == CopyMode::SyncedReplica, copy.error());
+        let is_known = copy.lineage() == Some(hello.lineages[0]);
+        if !hello.resumes {
+            Self::prepare_resync(copy, hello)?;
+        }
+        let boot = copy.boot();
+        copy.update(|stored| {
+            if hello.resumes {
+                stored.record.complete((!syncs_writes).then_some(boot), Timestamp(wall_clock::now()));
+            } else {
+                stored.record.begin(hello.attempt, boot);
+            }
+            (stored.lineage, stored.is_temporary) = (Some(hello.lineages[1]), mode == CopyMode::Move);
+        })?;
+        let open = |spec: &ImageSpec| Image::open(copy, spec);
+        let images = hello.images.iter().map(open).collect::<io::Result<Vec<_>>>().map_err(&failed)?;
+        let content = match is_known {
+            true => wire::Content::Known,
+            false if images.iter().all(|image| next_data(&image.file, 0) == u64::MAX) => wire::Content::Blank,
+            false => wire::Content::Unknown,
+        };
+        let files = hello.images.iter().map(|spec| open_file(&copy.images().join(&spec.name), OFlags::RDONLY));
+        let flusher = files.collect::<io::Result<_>>().and_then(Flusher::start).map_err(failed)?;
+        let (unsynced, unverified, buffer) = (BTreeSet::new(), VecDeque::new(), ChunkBuffer::new());
+        Ok((Self { images, note, syncs_writes, unsynced, unverified, buffer, flusher }, content))
+    }
+
+    /// Makes sure that the last complete copy is on disk, that no other undo log remains, and that the images fit.
+    fn prepare_resync(copy: &mut Copy, hello: &Hello) -> Result<(), CopyError> {
+        copy.create().map_err(copy.error())?;
+        copy.sync()?;
+        if copy.record().content != Content::Partial || copy.record().complete_at.is_none() {
+            copy.remove_undo()?;
+        }
+        let files = fs::read_dir(copy.images()).into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok());
+        let present: u64 = files.map(|file| file.blocks() * 512).sum();
+        Ok(ensure_free(&copy.images(), hello.allocated_bytes.saturating_sub(present))?)
+    }
+
+    fn execute(&mut self, copy: &mut Copy, request: Request, payload: &[u8]) -> Result<Response, SessionError> {
+        let is_resyncing = copy.record().content == Content::Partial;
+        match request {
+            Request::Write(extent) if self.is_inside(extent) && extent.bytes == payload.len() as u64 => {
+                self.change(copy, extent, |file| file.write_all_at(payload, extent.offset))?;
+            }
+            Request::Zero(extent) if self.is_inside(extent) => {
+                if next_data(&self.images[extent.image].file, extent.offset) < extent.offset + extent.bytes {
+                    self.change(copy, extent, |file| image::zero(file, extent.offset, extent.bytes))?;
+                }
+            }
+            Request::Compare(extent, digest)
+                if self.is_chunks(extent) && (digest.is_none() || extent.bytes <= CHUNK_BYTES) =>
+            {
+                return Ok(self.compare(extent, digest).map_err(copy.error())?);
+            }
+            Request::Repair(extent, digest)
+                if is_resyncing
+                    && self.is_chunks(extent)
+                    && extent.bytes == payload.len() as u64
+                    && extent.bytes <= CHUNK_BYTES =>
+            {
+                self.change(copy, extent, |file| {
+                    image::write_sparse(file, extent.offset, payload)?;
+                    // This starts the writeback, so that it has finished when the chunk is read back.
+                    Ok(fadvise(file, extent.offset, NonZeroU64::new(extent.bytes), Advice::DontNeed)?)
+                })?;
+                self.unverified.push_back((extent, digest));
+                self.verify_while(copy, |unverified| unverified.len() > MAX_UNVERIFIED)?;
+            }
+            Request::Finish if is_resyncing => self.finish(copy)?,
+            Request::Note => {
+                self.note = serde_json::from_slice(payload).map_err(|_| SessionError::Invalid)?;
+                if !is_resyncing {
+                    copy.update(|stored| stored.note = self.note.clone())?;
+                }
+            }
+            Request::Ping => {}
+            _ => return Err(SessionError::Invalid),
+        }
+        Ok(Response::Done)
+    }
+
+    fn is_inside(&self, Extent { image, offset, bytes }: Extent) -> bool {
+        let end = offset.checked_add(bytes).filter(|_| bytes > 0);
+        self.images.get(image).zip(end).is_some_and(|(image, end)| end <= image.spec.bytes)
+    }
+
+    fn is_chunks(&self, extent: Extent) -> bool {
+        self.is_inside(extent) && extent.offset.is_multiple_of(CHUNK_BYTES)
+    }
+
+    fn change(
+        &mut self,
+        copy: &mut Copy,
+        extent: Extent,
+        write: impl FnOnce(&File) -> io::Result<()>,
+    ) -> Result<(), CopyError> {
+        let chunks = covering(extent.offset, extent.bytes);
+        let overlaps = |(other, _): &(Extent, Digest)| {
+            other.image == extent.image && chunks.contains(&(other.offset / CHUNK_BYTES))
+        };
+        self.verify_while(copy, |unverified| unverified.iter().any(overlaps))?;
+        let Image { file, undo, .. } = &mut self.images[extent.image];
+        let saved = undo.as_mut().map_or(Ok(()), |undo| undo.save(file, chunks, &mut self.buffer));
+        saved.and_then(|()| write(file)).map_err(|error| copy.error()(error))?;
+        // The end of a resync syncs everything, and nothing relies on the copy before that.
+        if self.syncs_writes && copy.record().content == Content::Complete {
+            self.unsynced.insert(extent.image);
+        } else {
+            self.flusher.notify();
+        }
+        Ok(())
+    }
+
+    fn compare(&mut self, extent: Extent, expected: Option<Digest>) -> io::Result<Response> {
+        let (Image { file, direct, undo, .. }, end) = (&mut self.images[extent.image], extent.offset + extent.bytes);
+        let (mut offset, mut found) = (extent.offset, None);
+        while found.is_none() && next_data(file, offset) < end {
+            offset = next_data(file, offset) / CHUNK_BYTES * CHUNK_BYTES;
+            found = image::digest(self.buffer.read(direct, offset, CHUNK_BYTES.min(end - offset))?);
+            offset += CHUNK_BYTES;
+        }
+        if found == expected {
+            return Ok(Response::Done);
+        }
+        if let Some(undo) = undo.as_mut().filter(|_| expected.is_some()) {
+            undo.stage(file, covering(extent.offset, extent.bytes), &mut self.buffer)?;
+        }
+        Ok(Response::Differs)
+    }
+
+    /// Reads repaired chunks back from the disk, oldest first, while `is_due`.
+    fn verify_while(
+        &mut self,
+        copy: &mut Copy,
+        is_due: impl Fn(&VecDeque<(Extent, Digest)>) -> bool,
+    ) -> Result<(), CopyError> {
+        while is_due(&self.unverified) {
+            let Some((extent, expected)) = self.unverified.pop_front() else { break };
+            let stored = self.buffer.read(&self.images[extent.image].direct, extent.offset, extent.bytes);
+            if image::digest(stored.map_err(|error| copy.lose_writes(error))?) != Some(expected) {
+                copy.lose_writes(io::ErrorKind::InvalidData.into());
+                return Err(CopyError::Differs { path: copy.images() });
+            }
+        }
+        Ok(())
+    }
+
+    fn sync(&self, copy: &mut Copy) -> Result<(), CopyError> {
+        self.images.iter().try_for_each(|image| image.file.sync_data()).map_err(|error| copy.lose_writes(error))
+    }
+
+    fn finish(&mut self, copy: &mut Copy) -> Result<(), CopyError> {
+        self.sync(copy)?;
+        self.verify_while(copy, |unverified| !unverified.is_empty())?;
+        copy.sync()?;
+        let unsynced_in = (!self.syncs_writes).then_some(copy.boot());
+        copy.update(|stored| {
+            stored.record.complete(unsynced_in, Timestamp(wall_clock::now()));
+            stored.images = self.images.iter().map(|image| image.spec.clone()).collect();
+            stored.note = self.note.clone();
+        })?;
+        self.images.iter_mut().for_each(|image| image.undo = None);
+        copy.trim().map_err(copy.error())?;
+        copy.remove_undo()
+    }
+}
+
+impl Image {
+    /// Opens or creates an image. It does not shrink before the resync ends.
+    fn open(copy: &Copy, spec: &ImageSpec) -> io::Result<Self> {
+        let path = copy.images().join(&spec.name);
+        let file = open_file(&path, OFlags::RDWR | OFlags::CREATE)?;
+        let bytes = file.metadata()?.len();
+        if bytes == 0 {
+            disable_copy_on_write(&file);
+        }
+        if bytes < spec.bytes {
+            file.set_len(spec.bytes)?;
+        }
+        let complete = copy.complete_images().iter().find(|image| image.name == spec.name);
+        let complete = complete.filter(|_| copy.record().content == Content::Partial);
+        let undo = complete.map(|complete| Undo::open(&copy.undo(), complete)).transpose()?;
+        Ok(Self { spec: spec.clone(), file, direct: open_direct(&path)?, undo })
+    }
+}

@@ -1,0 +1,84 @@
+//! The messages between relays. The standby responds to every request, in order.
+//!
+//! The protocol's version is its ALPN name. A change that an older relay cannot decode needs a new name.
+
+use blixard_core::replication::Denial;
+use blixard_core::types::{Attempt, InstanceId};
+use serde::{Deserialize, Serialize};
+
+pub const PROTOCOL: &[u8] = b"blixard-relay/1";
+/// Maximum size of a request's payload.
+pub const MAX_PAYLOAD_BYTES: u32 = 4 << 20;
+/// Maximum number of an instance's images.
+pub const MAX_IMAGES: usize = 64;
+/// Maximum size of an image: 1 PiB.
+pub const MAX_IMAGE_BYTES: u64 = 1 << 50;
+
+/// The BLAKE3 hash of a chunk.
+pub type Digest = [u8; 32];
+/// A random name for the content of a copy. A primary that recognises it knows which chunks may differ.
+pub type Lineage = [u8; 16];
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ImageSpec {
+    pub name: String,
+    pub bytes: u64,
+}
+
+/// The first message of a connection. Its payload is the volumes' note.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Hello {
+    pub instance: InstanceId,
+    pub attempt: Attempt,
+    /// Whether the primary claims that the copy is in sync.
+    pub resumes: bool,
+    pub images: Vec<ImageSpec>,
+    /// The disk space that the images take, without their holes.
+    pub allocated_bytes: u64,
+    /// The lineage that the primary knows, and the one that replaces it. If the response is lost, they no longer match.
+    pub lineages: [Lineage; 2],
+}
+
+/// A byte range of one of the images in [`Hello`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Extent {
+    pub image: usize,
+    pub offset: u64,
+    pub bytes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// A guest's write, with its data as the payload.
+    Write(Extent),
+    Zero(Extent),
+    /// Compares one chunk with its digest, or any number of chunks with zeros.
+    Compare(Extent, Option<Digest>),
+    /// Replaces one chunk with the payload. The standby reads it back from its disk before the resync ends.
+    Repair(Extent, Digest),
+    /// Ends a resync.
+    Finish,
+    /// The payload is the volumes' current note.
+    Note,
+    Ping,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Response {
+    Done,
+    Differs,
+    Welcome(Content),
+    Denied(Denial),
+    /// The standby's error message. The connection ends.
+    Failed(String),
+}
+
+/// What a primary may assume about the copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Content {
+    /// It has the lineage that the primary knows.
+    Known,
+    /// It consists of holes.
+    Blank,
+    Unknown,
+}

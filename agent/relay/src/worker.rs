@@ -1,0 +1,119 @@
+//! The thread of one instance. It takes one role at a time, so the roles never use the same files at once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_core::replication::{CopyReport, Order};
+use blixard_core::types::{Generation, Hash, InstanceId};
+use blixard_host::relay::{Response, Status, write_line};
+use blixard_host::run_dir;
+use blixard_sys::error_chain;
+
+use crate::Settings;
+use crate::mailbox::Mailbox;
+use crate::primary::Primary;
+use crate::qemu::Activity;
+use crate::service::Shared;
+use crate::standby::{self, Copy, CopyError};
+
+/// The delay before a failed change of the files is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub struct Worker {
+    pub shared: Arc<Shared>,
+    pub instance: InstanceId,
+    pub boot: Hash,
+    pub mailbox: Arc<Mailbox>,
+    published: Option<Status>,
+}
+
+impl Worker {
+    pub fn new(shared: Arc<Shared>, instance: InstanceId, boot: Hash, mailbox: Arc<Mailbox>) -> Self {
+        Self { shared, instance, boot, mailbox, published: None }
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.shared.settings
+    }
+
+    pub fn activity(&self) -> Activity {
+        self.settings().hypervisors.activity(&self.instance)
+    }
+
+    /// Runs until the instance has no order and has left nothing behind, or the relay stops.
+    pub fn run(mut self) {
+        while !self.mailbox.lock().is_stopping {
+            let order = self.mailbox.lock().order.clone();
+            // The mirrors of an earlier order may still be attached.
+            let was_primary = self.settings().run_dir.relay_primary(&self.instance).exists();
+            let result = match &order {
+                Some(Order::Primary(_)) => self.run_primary(),
+                _ if was_primary => self.run_primary(),
+                Some(Order::Standby(_)) => standby::run(&mut self).map(|()| None),
+                Some(Order::Install { attempt, since }) => {
+                    Copy::install(&self, *attempt, *since).map(|()| Some(Some((*attempt, CopyReport::Installed))))
+                }
+                Some(Order::Remove { since }) => self.remove(*since).map(|()| Some(None)),
+                None => Copy::discard(&self).map(|()| Some(None)),
+            };
+            self.refuse_clients();
+            match result {
+                Ok(None) => continue,
+                Ok(Some(_)) if order.is_none() => break,
+                Ok(Some(report)) => self.publish(Status { report, ..Status::default() }),
+                Err(error) => self.publish(Status { error: Some(error_chain(&error)), ..Status::default() }),
+            }
+            if self.mailbox.lock().order == order {
+                self.mailbox.wait([], RETRY_DELAY);
+            }
+        }
+        if let Err(error) = run_dir::remove(&self.settings().run_dir.relay_status(&self.instance)) {
+            tracing::warn!(instance = %self.instance, error = error_chain(&error), "cannot remove a status");
+        }
+    }
+
+    fn run_primary<T>(&mut self) -> Result<Option<T>, CopyError> {
+        // A copy from the time before the cluster was restored is not the primary's volumes.
+        let discarded = Copy::discard(self);
+        Primary::run(self);
+        discarded.map(|()| None)
+    }
+
+    /// Responds to the clients that arrived for a role that has ended.
+    fn refuse_clients(&self) {
+        let mut inbox = self.mailbox.lock();
+        if !matches!(inbox.order, Some(Order::Primary(_))) {
+            let response = Response::Failed(format!("the standby of {} has changed", self.instance));
+            let verifying = inbox.verifying.take();
+            inbox.diverging.drain(..).chain(verifying).for_each(|client| drop(write_line(&client, &response)));
+        }
+    }
+
+    fn remove(&self, since: Generation) -> Result<(), CopyError> {
+        Copy::discard(self)?;
+        let volumes = &self.settings().volumes;
+        if let Some(note) = volumes.note_since(&self.instance, since).filter(|_| self.activity() == Activity::Idle) {
+            volumes.remove_superseded(&self.instance, &note, None).map_err(CopyError::Remove)?;
+            tracing::info!(instance = %self.instance, "removed the volumes of a VM that has moved");
+        }
+        Ok(())
+    }
+
+    /// Writes the instance's status, if it has changed, and notifies the agent.
+    pub fn publish(&mut self, status: Status) {
+        if self.published.as_ref() == Some(&status) {
+            return;
+        }
+        let known = self.published.as_ref().and_then(|published| published.error.as_ref());
+        if let Some(error) = status.error.as_ref().filter(|error| known != Some(*error)) {
+            tracing::warn!(instance = %self.instance, error, "cannot copy a VM's volumes");
+        }
+        match run_dir::write(&self.settings().run_dir.relay_status(&self.instance), &status) {
+            Ok(()) => self.published = Some(status),
+            Err(error) => {
+                tracing::warn!(instance = %self.instance, error = error_chain(&error), "cannot write a status");
+            }
+        }
+        self.shared.notify_watchers();
+    }
+}
