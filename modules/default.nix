@@ -14,6 +14,8 @@
     ./cluster/networks.nix
     ./host/package.nix
     ./host/pinned.nix
+    ./host/relay.nix
+    ./cluster/replication.nix
     ./host/runners.nix
     ./host/secret.nix
     ./host/settings.nix

@@ -78,6 +78,7 @@ let
         if vm.ready == "exec:blixard-ready" then 30 else null
       ) vm.minHealthySeconds;
       checks = withoutNulls (mapAttrs (_: withoutNulls) vm.checks);
+      volumes = withoutNulls vm.volumePolicy;
       sharesStore = if vm.storeShare == null then null else true;
       inherit (vm)
         memoryOverheadMiB

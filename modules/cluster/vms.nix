@@ -49,6 +49,7 @@ let
       imports = [
         ./vm-checks.nix
         ./vm-devices.nix
+        ./vm-volumes.nix
         {
           # These exist only so that the build can name what to use instead.
           options = lib.mapAttrs (
@@ -199,8 +200,8 @@ let
           defaultText = literalMD "the sizes of the `config.microvm.volumes` in the VM's own directory, without {option}`scratchVolumes`";
           description = ''
             Disk space in MiB that a replica's volumes use on its host. If greater than 0, the VM stays on the host that
-            has its volumes, and its failover is manual. If 0, the VM can start on other hosts without its data, so set
-            this option for {option}`runners` that have volumes.
+            has its volumes, unless {option}`volumes` replicates or moves them. If 0, the VM can start on other hosts
+            without its data, so set this option for {option}`runners` that have volumes.
           '';
         };
         kvm = mkOption {
@@ -293,8 +294,8 @@ let
           description = ''
             Failover policy for when the VM's host is partitioned or lost. With "automatic", the host fences the VM and
             another host then starts it. With "manual", the VM keeps running where it is, and starts on another host
-            only after {command}`blixard node confirm-dead`. Failover is always manual for VMs with {option}`diskMiB`,
-            and in clusters with fewer than three servers.
+            only after {command}`blixard node confirm-dead`. Failover is always manual for VMs with {option}`diskMiB`
+            unless {option}`volumes.replicas` is 2, and in clusters with fewer than three servers.
           '';
         };
         priority = mkOption {

@@ -189,7 +189,7 @@ let
       isOverlooked = volume: builtins.match "([.]/)?[^./][^/]*" volume.image == null;
       # preStart may recreate an image on any host.
       withData = filter (volume: !volume.readOnly && !hasInfix volume.image microvm.preStart) local;
-      isPortable = vm.host == null && vm.failover == "automatic";
+      isPortable = vm.host == null && vm.failover == "automatic" && vm.volumes.replicas == 1;
     in
     map (volume: ''
       the volume "${volume.image}" is hidden or in a subdirectory, so it is not listed, backed up or checked before a start.

@@ -69,9 +69,10 @@ in
       type = types.bool;
       default = false;
       description = ''
-        Whether to open the TCP port of {option}`services.blixard.settings.node.listen` in this host's firewall. Agents
-        communicate over this port. While it is closed, the hosts cannot bootstrap a cluster, and this host cannot
-        become a server.
+        Whether to open the TCP ports of {option}`services.blixard.settings.node.listen` and
+        {option}`services.blixard.settings.relay.port` in this host's firewall. Agents communicate over the first. While it
+        is closed, the hosts cannot bootstrap a cluster, and this host cannot become a server. Volumes are moved and
+        replicated over the second.
       '';
     };
 

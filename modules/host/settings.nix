@@ -287,9 +287,16 @@ in
       internal = true;
       readOnly = true;
       description = ''
-        The settings as written to config.toml. Null values are omitted, so that the agent uses its defaults.
+        The settings as written to config.toml. Null values are omitted, so that the agent uses its defaults. So are the
+        relay's defaults, because earlier agents reject that table.
       '';
-      default = filterAttrsRecursive (_: value: value != null) cfg.settings;
+      default =
+        let
+          stated = filterAttrsRecursive (_: value: value != null) cfg.settings;
+        in
+        removeAttrs stated (
+          lib.optional (stated.relay == { port = import ../lib/relay-port.nix; }) "relay"
+        );
     };
   };
 

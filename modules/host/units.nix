@@ -65,6 +65,7 @@ let
     // {
       after = [
         "blixard-consoles.service"
+        "blixard-relay-shutdown.service"
         "network.target"
         "systemd-modules-load.service"
       ];

@@ -21,6 +21,7 @@ let
         ../cluster/manifest.nix
         ../cluster/networks.nix
         ../host/package.nix
+        ../cluster/replication.nix
         ../cluster/vms.nix
         ../cluster/warnings.nix
         {

@@ -13,6 +13,7 @@ let
     map (file: import file { inherit lib pkgs; }) [
       ./guests/machine.nix
       ./guests/network.nix
+      ./guests/replication.nix
       ./guests/storage.nix
     ]
   );
@@ -39,8 +40,8 @@ let
     };
 
   # A case has `vm`, the VM's options, and may have `host`, a module of its host. `refused` and `warned` are words of the only
-  # message of that kind; without them there is none. `holds` is given the manifest's entry, the first replica, the guest and
-  # the host's units.
+  # message of that kind; without them there is none. `holds` is given the manifest's entry, the first replica, the guest,
+  # the host's units and its whole configuration.
   check =
     name:
     {
@@ -68,6 +69,7 @@ let
         replica = import ../../modules/guest/replica.nix { inherit lib; } "web" blixard.vms.web 0;
         guest = blixard.vms.web.evaluated.config;
         units = evaluated.systemd.services;
+        host = evaluated;
       };
     in
     if !says refused refusals then
@@ -85,6 +87,8 @@ let
     package = pkgs.hello;
     modules = [
       (declaration {
+        volumes.moveOnDrain = true;
+        diskMiB = 64;
         config.networking.hostName = "mx1";
         config.microvm.interfaces = [ (tap "tap7") ];
       })

@@ -68,6 +68,11 @@ let
         snapshotBeforeUpdate = true;
       };
     };
+    "volumes.replicas = 2 is set, but the VM has no volumes" = {
+      vms.web = ready // {
+        volumes.replicas = 2;
+      };
+    };
     "cannot listen on port 443" = {
       web.enable = true;
       web.port = 443;

@@ -1,0 +1,59 @@
+# Per-VM options that control how its volumes are replicated and moved.
+{
+  config,
+  lib,
+  options,
+  ...
+}:
+let
+  inherit (lib) mkOption types;
+in
+{
+  options = {
+    volumes = {
+      replicas = mkOption {
+        type = types.ints.between 1 2;
+        default = 1;
+        example = 2;
+        description = ''
+          Number of hosts that have each instance's volumes. With 2, every write also goes to a standby host before the guest
+          sees it complete, and the VM can fail over to that host. The standby reserves the VM's disk space, memory and CPUs.
+          Requires QEMU 10.0 or newer, raw images with plain file names, and feature level 7.
+        '';
+      };
+      syncEveryWrite = mkOption {
+        type = types.bool;
+        default = false;
+        description = ''
+          Whether the standby host syncs every write to its disk before it acknowledges it. The standby's copy then stays
+          usable if both hosts lose power together, at the cost of one disk flush per write. Requires
+          {option}`volumes.replicas` = 2.
+        '';
+      };
+      moveOnDrain = mkOption {
+        type = types.bool;
+        default = false;
+        description = ''
+          Whether a drain, rolling reboot or shutdown of the host copies unreplicated volumes to another host and moves the
+          VM there, as `--with-volumes` does. Otherwise the VM waits for its host. Requires feature level 7.
+        '';
+      };
+      standbyTimeoutSeconds = mkOption {
+        type = types.ints.between 1 65535;
+        default = 300;
+        description = ''
+          Time in seconds after which an unreachable standby host is replaced by another host, which needs a full copy. If
+          this is shorter than a reboot, every reboot of the standby causes such a copy. Requires feature level 7.
+        '';
+      };
+    };
+
+    volumePolicy = mkOption {
+      type = types.attrs;
+      internal = true;
+      readOnly = true;
+      default = lib.filterAttrs (name: value: value != options.volumes.${name}.default) config.volumes;
+      description = "The options in `volumes` that differ from their defaults, as the manifest has them.";
+    };
+  };
+}

@@ -1,0 +1,178 @@
+# The relay, which copies and replicates volumes between hosts. It is started through its socket, and exits when it has no work.
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
+let
+  inherit (lib) mkOption types;
+  cfg = config.services.blixard;
+  inherit (cfg) settings;
+  inherit (settings.relay) port;
+  confined = import ../lib/confined.nix;
+  path = import ../lib/unit-path.nix { inherit lib; };
+  defaultPort = import ../lib/relay-port.nix;
+  directory = "/run/blixard/relay";
+
+  conflicts = lib.filter (table: lib.hasSuffix ":${toString port}" (settings.${table}.listen or "")) [
+    "node"
+    "web"
+    "metrics"
+  ];
+  conflict = ''
+    services.blixard on ${config.networking.hostName}: the relay and settings.${lib.head conflicts}.listen both use port ${toString port}, so this host cannot move or replicate volumes.
+    Set services.blixard.settings.relay.port to a free port.
+  '';
+  # A host that already uses the default port for something else must still build.
+  isRequired =
+    port != defaultPort
+    || lib.any (vm: vm.volumes.replicas > 1 || vm.volumes.moveOnDrain) (
+      lib.attrValues (lib.defaultTo { } cfg.vms)
+    );
+
+  # Replicated writes wait while the relay is down, so a switch leaves it running.
+  keptBySwitch = {
+    restartIfChanged = false;
+    stopIfChanged = false;
+  };
+in
+{
+  options.services.blixard.settings = mkOption {
+    type = types.submodule {
+      options.relay = {
+        port = mkOption {
+          type = types.port;
+          default = defaultPort;
+          description = ''
+            TCP port on which `blixard-relay.service` receives volumes from other hosts, over mutual TLS. It listens only
+            while it has work. {option}`services.blixard.openFirewall` opens the port.
+          '';
+        };
+        address = mkOption {
+          type = types.nullOr (types.strMatching "[0-9A-Fa-f:.]+");
+          default = null;
+          example = "10.1.0.1";
+          description = ''
+            IP address of this host on a separate storage network. The relay listens on it, and other hosts send volumes
+            to it. If null, they use the address at which they reach the agent.
+          '';
+        };
+        bandwidth_mib = mkOption {
+          type = types.nullOr types.ints.positive;
+          default = null;
+          example = 50;
+          description = ''
+            Bandwidth limit of each background copy, such as a move or a resync, in MiB/s. It does not apply to a guest's
+            own writes. If null, there is no limit.
+          '';
+        };
+      };
+    };
+  };
+
+  config = lib.mkIf cfg.enable {
+    assertions = [
+      {
+        assertion = port >= 1024;
+        message = ''
+          services.blixard on ${config.networking.hostName}: the relay has no capability to listen on port ${toString port}.
+          Set services.blixard.settings.relay.port to 1024 or higher.
+        '';
+      }
+      {
+        assertion = conflicts == [ ] || !isRequired;
+        message = conflict;
+      }
+    ];
+    warnings = lib.optional (conflicts != [ ] && !isRequired) conflict;
+
+    # In a conflict, the open port would expose the other service.
+    networking.firewall.allowedTCPPorts = lib.mkIf (cfg.openFirewall && conflicts == [ ]) [ port ];
+
+    # The drain before a shutdown may have to start the relay. systemd then neither activates a socket that is about to stop, nor
+    # starts a service that is ordered against a stopping unit. So these two units are not part of the shutdown transaction, and
+    # blixard-relay-shutdown.service stops them.
+    systemd.sockets.blixard-relay = {
+      description = "Socket of the Blixard volume relay";
+      wantedBy = [ "sockets.target" ];
+      after = [ "sysinit.target" ];
+      before = [ "blixard.service" ];
+      unitConfig.DefaultDependencies = false;
+      listenStreams = [ "/run/blixard/relay.sock" ];
+      socketConfig = {
+        SocketGroup = "blixard";
+        SocketMode = "0600";
+        DirectoryMode = "0750";
+        TriggerLimitIntervalSec = 0;
+        # The agent writes its orders there before it first connects.
+        ExecStartPost = "${pkgs.coreutils}/bin/mkdir -p -m 0700 ${directory}";
+      };
+    };
+
+    systemd.services.blixard-relay = keptBySwitch // {
+      description = "Blixard volume relay";
+      requires = [ "blixard-relay.socket" ];
+      after = [ "blixard-relay.socket" ];
+      startLimitIntervalSec = 0;
+      unitConfig.DefaultDependencies = false;
+      serviceConfig = confined // {
+        Type = "notify";
+        ExecStart = "${lib.getExe cfg.package} relay --config /etc/blixard/config.toml";
+        StandardInput = "socket";
+        StandardOutput = "journal";
+        Restart = "on-failure";
+        RestartSec = "100ms";
+        TimeoutStopSec = "30s";
+        OOMScoreAdjust = -1000;
+        LimitNOFILE = 65536;
+        UMask = "0077";
+        ReadWritePaths = map path [
+          directory
+          settings.node.data_dir
+        ];
+        # Volumes and QEMU's monitor belong to the VM user.
+        CapabilityBoundingSet = [
+          "CAP_CHOWN"
+          "CAP_DAC_OVERRIDE"
+          "CAP_FOWNER"
+        ];
+        # It finds QEMU's monitor on the command line.
+        ProtectProc = "default";
+        # An image may be a link to any file system.
+        ProtectHome = false;
+        # A private /tmp needs free disk space.
+        PrivateTmp = false;
+        PrivateDevices = true;
+        MemoryDenyWriteExecute = true;
+        SystemCallFilter = [
+          "@system-service"
+          "~@privileged @resources"
+          "@chown"
+        ];
+      };
+    };
+
+    # ExecStop does the work: after the drain, the agent and the VMs have stopped, and before the network does.
+    systemd.services.blixard-relay-shutdown = keptBySwitch // {
+      description = "Stop of the Blixard volume relay at shutdown";
+      wantedBy = [ "multi-user.target" ];
+      after = [ "network.target" ];
+      before = [
+        "blixard.service"
+        "blixard-drain.service"
+      ];
+      unitConfig.RequiresMountsFor = path settings.node.data_dir;
+      serviceConfig = confined // {
+        Type = "oneshot";
+        RemainAfterExit = true;
+        ExecStop = "${config.systemd.package}/bin/systemctl stop blixard-relay.socket blixard-relay.service";
+        CapabilityBoundingSet = "";
+        PrivateTmp = false;
+        PrivateDevices = true;
+        RestrictAddressFamilies = [ "AF_UNIX" ];
+        SystemCallFilter = [ "@system-service" ];
+      };
+    };
+  };
+}
