@@ -17,7 +17,7 @@ from cache import digest, obtain, tell
 SUITE = "bookworm"
 PACKAGES = """
     systemd systemd-sysv dbus iproute2 iputils-ping curl netcat-openbsd procps util-linux ca-certificates
-    nix-bin qemu-system-x86 socat busybox-static openssh-client dropbear-bin
+    nix-bin socat busybox-static openssh-client dropbear-bin sqlite3 e2fsprogs
     fdisk qemu-utils avahi-daemon libnss-mdns nftables restic
 """.split()
 KERNEL = "linux-image-amd64"
@@ -74,9 +74,12 @@ KillMode=process
     "etc/machine-id": "",  # filled in per host, from nspawn's --uuid
 }
 
-# SUITE has only the old virtiofsd, which takes other options and requires root. The current one comes with its own libraries, and
-# its loader is named after it, which gives the process its name.
-VIRTIOFSD_SUITE = "trixie"
+# SUITE has QEMU 7.2, which cannot replicate volumes, and the old virtiofsd, which takes other options and requires root.
+NEWER_SUITE = "trixie"
+NEWER_PACKAGES = ["qemu-system-x86", "virtiofsd"]
+LOADER = "/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2"
+
+# virtiofsd comes with its own libraries, and its loader is named after it, which gives the process its name.
 VIRTIOFSD_LIBRARIES = "libc.so.6 libm.so.6 libgcc_s.so.1 libcap-ng.so.0 libseccomp.so.2".split()
 VIRTIOFSD = """#!/bin/sh
 top=/usr/lib/virtiofsd
@@ -97,9 +100,11 @@ GUEST_MODULES = """
     virtio_ring virtio virtio_mmio virtio_blk failover net_failover virtio_net virtio-rng button evdev qemu_fw_cfg
     netfs fscache 9pnet 9pnet_virtio 9p fuse virtiofs
 """.split()
-# Only a guest whose volumes have a file system loads these, from the store. They would not fit in the initrd.
+# Only a guest whose volumes have a file system loads these. They would not fit in the initrd of a guest with the least memory.
 EXT4_MODULES = "crc32c_generic crc16 mbcache jbd2 ext4".split()
-GUEST_FIRMWARE = ["qboot.rom", "linuxboot_dma.bin", "pvh.bin", "kvmvapic.bin"]
+# For a guest that has a serial port to the rig.
+PORT_MODULES = ["virtio_console"]
+GUEST_FIRMWARE = ["qemu/qboot.rom", "qemu/linuxboot_dma.bin", "qemu/pvh.bin", "qemu/kvmvapic.bin", "seabios/bios-256k.bin"]
 
 # The hook runs outside of the new root, with apt set up as mmdebstrap has it (mirror, proxy, lists).
 DOWNLOAD_KERNEL = f"""
@@ -111,7 +116,7 @@ DOWNLOAD_KERNEL = f"""
 def image() -> Path:
     """The directory with `root` and `parts` in it."""
     recipe = (SUITE, PACKAGES, MASKED, FIRST_PROCESS, VIRTIOFSD, FILES, ACCOUNTS, GUEST_MODULES, GUEST_FIRMWARE, DOWNLOAD_KERNEL,
-              LAUNCHER, EXT4_MODULES, VIRTIOFSD_SUITE, VIRTIOFSD_LIBRARIES)
+              LAUNCHER, EXT4_MODULES, PORT_MODULES, NEWER_SUITE, NEWER_PACKAGES, VIRTIOFSD_LIBRARIES)
     return obtain("image", digest(recipe), _make)
 
 
@@ -135,7 +140,12 @@ def _make(into: Path) -> None:
     for path, text in FILES.items():
         put(root / path, text)
     put(root / "rig-init", FIRST_PROCESS, 0o755)
-    _add_virtiofsd(root, into / "virtiofsd")
+    newer = into / "newer"
+    subprocess.run(["mmdebstrap", "--quiet", "--mode=root", "--variant=extract", "--format=directory",
+                    "--include=" + ",".join(NEWER_PACKAGES), NEWER_SUITE, str(newer)], stdin=subprocess.DEVNULL, check=True)
+    _add_virtiofsd(root, newer)
+    _add_qemu(root, newer, parts / "qemu")
+    shutil.rmtree(newer)
     wanted = root / "etc/systemd/system/sockets.target.wants/nix-daemon.socket"
     wanted.parent.mkdir(exist_ok=True)
     wanted.symlink_to("../nix-daemon.socket")
@@ -146,8 +156,6 @@ def _make(into: Path) -> None:
 
 
 def _add_virtiofsd(root: Path, unpacked: Path) -> None:
-    subprocess.run(["mmdebstrap", "--quiet", "--mode=root", "--variant=extract", "--format=directory", "--include=virtiofsd",
-                    VIRTIOFSD_SUITE, str(unpacked)], stdin=subprocess.DEVNULL, check=True)
     top, libraries = root / "usr/lib/virtiofsd", unpacked / "usr/lib/x86_64-linux-gnu"
     top.mkdir()
     for library in VIRTIOFSD_LIBRARIES:
@@ -155,7 +163,17 @@ def _add_virtiofsd(root: Path, unpacked: Path) -> None:
     shutil.copy(libraries / "ld-linux-x86-64.so.2", top / "virtiofsd")
     shutil.copy(unpacked / "usr/libexec/virtiofsd", top / "program")
     put(root / "usr/bin/virtiofsd", VIRTIOFSD, 0o755)
-    shutil.rmtree(unpacked)
+
+
+def _add_qemu(root: Path, unpacked: Path, part: Path) -> None:
+    """Bundles QEMU in `part` for the runners, and installs the same files on the hosts."""
+    _bundle(unpacked, "/usr/bin/qemu-system-x86_64", part, "-L \"$top/share\"")
+    (part / "share").mkdir()
+    for rom in GUEST_FIRMWARE:
+        shutil.copy(unpacked / "usr/share" / rom, part / "share")
+    shutil.copy(part / "share/qboot.rom", part / "share/bios-microvm.bin")
+    shutil.copytree(part, root / "usr/lib/qemu-system", copy_function=os.link)
+    (root / "usr/bin/qemu-system-x86_64").symlink_to("../lib/qemu-system/bin/qemu-system-x86_64")
 
 
 def put(path: Path, text: str, mode: int = 0o644) -> None:
@@ -167,20 +185,14 @@ def put(path: Path, text: str, mode: int = 0o644) -> None:
 # ------------------------------------------------------------------------------------------- what a microVM is made of
 
 def _collect_parts(root: Path, parts: Path) -> None:
-    """Directories that microvm/default.nix imports one by one: `busybox`, `dropbear`, `kernel`, `qemu`, `socat`."""
+    """Directories that microvm/default.nix imports one by one, except for `qemu`."""
     (parts / "busybox/bin").mkdir(parents=True)
     shutil.copy2(root / "bin/busybox", parts / "busybox/bin/busybox")
     _collect_kernel(root, parts / "kernel")
-    qemu = parts / "qemu"
-    _bundle(root, "/usr/bin/qemu-system-x86_64", qemu, "-L \"$top/share\"")
-    # Debian's QEMU loads its accelerators as modules.
-    shutil.copy(root / "usr/lib/x86_64-linux-gnu/qemu/accel-tcg-x86_64.so", qemu / "lib")
-    (qemu / "share").mkdir()
-    for rom in GUEST_FIRMWARE:
-        shutil.copy(_inside(root, f"/usr/share/qemu/{rom}"), qemu / "share" / rom)
-    shutil.copy(qemu / "share/qboot.rom", qemu / "share/bios-microvm.bin")
     _bundle(root, "/usr/bin/socat", parts / "socat")
     _bundle(root, "/usr/sbin/dropbear", parts / "dropbear")
+    _bundle(root, "/usr/bin/sqlite3", parts / "sqlite")
+    _bundle(root, "/sbin/mke2fs", parts / "mke2fs")
 
 
 def _collect_kernel(root: Path, kernel: Path) -> None:
@@ -192,7 +204,8 @@ def _collect_kernel(root: Path, kernel: Path) -> None:
     (image_file,) = unpacked.glob("boot/vmlinuz-*")
     (kernel / "vmlinux").write_bytes(_unpacked(image_file.read_bytes()))
     found = {path.name: path for path in unpacked.glob("lib/modules/*/kernel/**/*.ko")}
-    for directory, modules in ((kernel / "modules", GUEST_MODULES), (kernel / "ext4-modules", EXT4_MODULES)):
+    for name, modules in {"modules": GUEST_MODULES, "ext4-modules": EXT4_MODULES, "port-modules": PORT_MODULES}.items():
+        directory = kernel / name
         directory.mkdir(exist_ok=True)
         for module in modules:
             shutil.copy2(found[f"{module}.ko"], directory)
@@ -212,7 +225,6 @@ def _unpacked(bzimage: bytes) -> bytes:
 # A program with its own loader and libraries: it runs from the store alone, whatever the host has.
 LAUNCHER = """#!/bin/sh
 top=$(dirname "$(dirname "$(readlink -f "$0")")")
-export QEMU_MODULE_DIR="$top/lib"
 exec "$top/lib/ld-linux-x86-64.so.2" --library-path "$top/lib" --argv0 {name} "$top/bin/.{name}" {arguments} "$@"
 """
 
@@ -220,7 +232,7 @@ exec "$top/lib/ld-linux-x86-64.so.2" --library-path "$top/lib" --argv0 {name} "$
 def _bundle(root: Path, program: str, into: Path, arguments: str = "") -> None:
     for sub in ("bin", "lib"):
         (into / sub).mkdir(parents=True)
-    linked = subprocess.run(["chroot", str(root), "ldd", program], check=True, stdout=subprocess.PIPE, text=True).stdout
+    linked = subprocess.run(["chroot", str(root), LOADER, "--list", program], check=True, stdout=subprocess.PIPE, text=True).stdout
     for library in re.findall(r"(/\S+) \(0x", linked):
         shutil.copy(_inside(root, library), into / "lib" / os.path.basename(library))
     name = os.path.basename(program)
@@ -229,9 +241,12 @@ def _bundle(root: Path, program: str, into: Path, arguments: str = "") -> None:
 
 
 def _inside(root: Path, path: str) -> Path:
-    """Where an absolute path of the root is, symbolic links followed as they would be in there."""
-    found = subprocess.run(["chroot", str(root), "readlink", "-f", path], check=True, stdout=subprocess.PIPE, text=True)
-    return root / found.stdout.strip().lstrip("/")
+    """Returns the file behind an absolute path of the root, following symbolic links as they would be in there."""
+    found = root / path.lstrip("/")
+    while found.is_symlink():
+        target = found.readlink()
+        found = root / target.relative_to("/") if target.is_absolute() else found.parent / target
+    return found
 
 
 if __name__ == "__main__":
