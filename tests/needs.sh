@@ -105,5 +105,6 @@ need_rig() {
     say "The hosts and their microVMs need Linux on x86_64; this is $(uname -s) on $(uname -m)."
     exit 1
   fi
-  need python3=python3 systemd-nspawn=systemd-container mmdebstrap=mmdebstrap nft=nftables ip=iproute2
+  need python3=python3 systemd-nspawn=systemd-container mmdebstrap=mmdebstrap nft=nftables ip=iproute2 \
+    cc="gcc libc6-dev" mkfs.ext4=e2fsprogs
 }

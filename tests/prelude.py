@@ -9,7 +9,7 @@ import shlex
 import time
 
 # Where guests answer HTTP; replica k of a VM is k further on. The guests of both stages are made so.
-ADDRESSES = {"web": 100, "db": 110, "huge": 120, "files": 130, "disks": 140}
+ADDRESSES = {"web": 100, "db": 110, "huge": 120, "files": 130, "disks": 140, "ledger": 150, "vault": 160, "shop": 170}
 
 # A guest in a NixOS VM has an emulated processor in an emulated or nested one, and takes minutes to boot.
 MAX_WAIT = int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "300"))
@@ -127,6 +127,30 @@ def wait_for_answer(host, instance):
     return wait_for(
         f"{instance} to answer HTTP at {address(instance)}", lambda: answer(host, instance), lambda text: instance in text
     )
+
+
+def sql(host, instance, statements):
+    """Runs SQL on a guest with a database, once that accepts requests. Returns the rows, one per line."""
+    post = f"curl --silent --show-error --fail-with-body http://{address(instance)}/cgi-bin/sql --data-binary"
+    host.wait_until_succeeds(f"{post} 'SELECT 1' --connect-timeout 1", timeout=MAX_WAIT)
+    return host.succeed(f"{post} {shlex.quote(statements)}", timeout=MAX_WAIT).strip()
+
+
+def standby_of(host, instance):
+    """Returns the standby of an instance in the host's status, or an empty table."""
+    return row(status(host)["vms"], "instance", instance).get("standby") or {}
+
+
+def wait_until_in_sync(hosts, instance):
+    """Waits until an instance runs on one of these hosts with a copy in sync on another. Returns the primary and the standby."""
+    names = {host.name for host in hosts}
+
+    def is_in_sync(vm):
+        standby = vm.get("standby") or {}
+        return vm.get("state") == "running" and standby.get("state") == "in-sync" and {vm["node"], standby["host"]} <= names
+
+    vm = wait_for(f"{instance} to be in sync", lambda: row(status(hosts[0])["vms"], "instance", instance), is_in_sync)
+    return named(hosts, vm["node"]), named(hosts, vm["standby"]["host"])
 
 
 def units(instance):

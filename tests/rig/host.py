@@ -33,6 +33,7 @@ class Host:
         self.root = self.directory / "root"
         self.files = self.directory / "files"  # the root of the running host, its own mounts included, over every reboot
         self.binds: list[tuple[Path, str]] = []  # (the machine's path, the host's path), read-only
+        self.writable_binds: list[tuple[Path, str]] = []
         self._process: subprocess.Popen[bytes] | None = None
         self._leader: int | None = None  # the host's PID 1 as the rig sees it
         self._connected = False
@@ -98,6 +99,7 @@ class Host:
             "--resolv-conf=off", "--timezone=off", f"--network-namespace-path=/run/netns/{self.name}",
             f"--bind={tun}:/dev/net/tun", "--capability=CAP_NET_ADMIN,CAP_BPF", "--system-call-filter=bpf",
             f"--bind={self.directory}/nix:/nix", *(f"--bind-ro={here}:{there}" for here, there in self.binds),
+            *(f"--bind={here}:{there}" for here, there in self.writable_binds),
             "/rig-init", "systemd.unit=multi-user.target",
         ]
         # The host has both versions of cgroups if the machine has: limits are on v1 then, and the fence kills by v2.

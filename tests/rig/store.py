@@ -22,17 +22,20 @@ from prelude import ADDRESSES, address  # noqa: E402 (scenarios know the guests'
 __all__ = ["address", "mac", "store"]
 
 GUEST_MEMORY_MIB = 96  # with 64 the kernel image no longer fits
-EXT4_MEMORY_MIB = 32
+EXTRA_MEMORY_MIB = 32  # for a guest with more modules and programs
 SHARES = {"files": "/srv/files"}  # VM → directory of its host that its guest has at /www/data
 DISKS = {"disks": 2}  # VM → number of volumes, to which its guest writes all the time
+WORKLOADS = {"ledger": "ledger", "vault": "ledger", "shop": "database"}  # VM → its entry in microvm/workloads.nix
 
 BUILD = """
     mount --bind "$1/nix" "$2/nix"
     mount -t tmpfs tmpfs "$2/mnt"; mkdir "$2/mnt/parts" "$2/mnt/microvm"
+    cc -O2 -static -s -o "$2/mnt/records" "$4/guest/records.c"
     mount --bind "$3" "$2/mnt/parts"; mount --bind "$4" "$2/mnt/microvm"
     mount -t proc proc "$2/proc"; mount -t tmpfs tmpfs "$2/tmp"; mount -t tmpfs tmpfs "$2/root"
     mount --rbind /dev "$2/dev"
-    exec chroot "$2" nix-build --quiet --no-out-link --option system x86_64-linux /mnt/microvm --arg parts /mnt/parts --arg guests "$5"
+    exec chroot "$2" nix-build --quiet --no-out-link --option system x86_64-linux /mnt/microvm \\
+      --arg parts /mnt/parts --arg records /mnt/records --arg guests "$5"
 """
 
 
@@ -55,8 +58,8 @@ def _guest(instance: str) -> dict[str, object]:
     if vm not in ADDRESSES:
         raise SystemExit(f"rig: no address for the guest {instance}: add VM {vm!r} to ADDRESSES in tests/prelude.py")
     return {"address": address(instance), "mac": mac(instance), "tap": f"vm-{instance}",
-            "memoryMiB": GUEST_MEMORY_MIB + (EXT4_MEMORY_MIB if vm in DISKS else 0), "observer": f"{LIVES}/{instance}",
-            "share": SHARES.get(vm, ""), "disks": DISKS.get(vm, 0)}
+            "memoryMiB": GUEST_MEMORY_MIB + (EXTRA_MEMORY_MIB if vm in DISKS | WORKLOADS else 0), "observer": f"{LIVES}/{instance}",
+            "share": SHARES.get(vm, ""), "disks": DISKS.get(vm, 0), "workload": WORKLOADS.get(vm, "none")}
 
 
 def _make(into: Path, built: Path, guests: dict[str, dict[str, object]]) -> None:

@@ -16,6 +16,8 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("rig/host.py", "waits until a host has booted or is frozen"),
     ("rig/machine.py", "waits for the conditions that a scenario names"),
     ("rig/isolation.py", "waits until a cgroup is empty"),
+    ("rig/ledger.py", "limits the rate at which a guest writes"),
+    ("rig/power.py", "waits until a loop device is released"),
     ("the_fence_needs_nobody/scenario.py", "what runs there writes down when it does, fifty times a second"),
 ];
 

@@ -7,10 +7,13 @@
 #
 # QEMU emulates the CPU (TCG) even if KVM is available, so that a test behaves the same everywhere.
 {
-  # Directories of programs: busybox, dropbear, kernel, qemu, socat (see ../image.py).
+  # Directories of programs: busybox, dropbear, kernel, mke2fs, qemu, socat, sqlite (see ../image.py).
   parts,
-  # { <instance> = { address, mac, tap, memoryMiB, observer, share, disks }; }: observer is a socket that stays connected while
-  # the guest runs, share is a host directory or "", and disks is the number of volumes.
+  # guest/records.c, compiled.
+  records,
+  # { <instance> = { address, mac, tap, memoryMiB, observer, share, disks, workload }; }: observer is a socket that stays
+  # connected while the guest runs, share is a host directory or "", disks is the number of volumes, and workload is a name
+  # in workloads.nix.
   guests,
 }:
 let
@@ -25,6 +28,8 @@ let
   kernel = part "kernel";
   qemu = part "qemu";
   socat = part "socat";
+
+  workloads = import ./workloads.nix { inherit part records; };
 
   build =
     name: environment: script:
@@ -48,28 +53,31 @@ let
     );
 
   # Sorted names, no timestamps and no inode numbers make the build reproducible.
-  initrd = build "guest-initrd" { } ''
-    mkdir -p root/bin root/etc/acpi/PWRF root/proc root/sys root/dev root/tmp root/var/log root/www
-    cp ${busybox}/bin/busybox root/bin/busybox
-    ln -s busybox root/bin/sh
-    cp -r ${kernel}/modules root/modules
-    ln -s ${kernel}/ext4-modules root/ext4-modules
-    mkdir -p root/etc/dropbear root/root/.ssh root/lib
-    cp ${dropbear}/bin/.dropbear root/bin/dropbear
-    cp ${dropbear}/lib/* root/lib
-    ln -s lib root/lib64
-    echo 'root::0:0::/root:/bin/sh' > root/etc/passwd
-    cp ${./guest/init} root/init
-    cp ${./guest/inittab} root/etc/inittab
-    cp ${./guest/count} root/bin/count
-    cp ${./guest/stop} root/bin/stop
-    chmod 755 root/init root/bin/count root/bin/stop
-    ln -s /bin/stop root/etc/acpi/PWRF/00000080
-    cd root
-    find . -exec touch -h -d @1 '{}' +
-    mkdir $out
-    find . | sort | cpio -o -H newc -R 0:0 --ignore-devno --renumber-inodes | gzip -n -1 > $out/initrd
-  '';
+  initrd =
+    workload:
+    build "guest-initrd" { } ''
+      mkdir -p root/bin root/etc/acpi/PWRF root/proc root/sys root/dev root/tmp root/var/log root/www
+      cp ${busybox}/bin/busybox root/bin/busybox
+      ln -s busybox root/bin/sh
+      cp -r ${kernel}/modules root/modules
+      ln -s ${kernel}/ext4-modules root/ext4-modules
+      mkdir -p root/etc/dropbear root/root/.ssh root/lib
+      cp ${dropbear}/bin/.dropbear root/bin/dropbear
+      cp ${dropbear}/lib/* root/lib
+      ln -s lib root/lib64
+      echo 'root::0:0::/root:/bin/sh' > root/etc/passwd
+      cp ${./guest/init} root/init
+      cp ${./guest/inittab} root/etc/inittab
+      cp ${./guest/count} root/bin/count
+      cp ${./guest/stop} root/bin/stop
+      chmod 755 root/init root/bin/count root/bin/stop
+      ln -s /bin/stop root/etc/acpi/PWRF/00000080
+      ${workload.install}
+      cd root
+      find . -exec touch -h -d @1 '{}' +
+      mkdir $out
+      find . | sort | cpio -o -H newc -R 0:0 --ignore-devno --renumber-inodes | gzip -n -1 > $out/initrd
+    '';
 
   # The guest system, which is the same for all guests. A switch to it is recorded in /www/system.
   system = build "guest-system" { } ''
@@ -85,7 +93,7 @@ let
   # 1 GHz, which must be passed to a guest without a PIT. If the CPU reports an always-running timer (arat), an idle guest
   # stops its tick and uses a tenth of the CPU time.
   machine =
-    memoryMiB: parameters:
+    workload: memoryMiB: parameters:
     let
       clock = "no_timer_check tsc_early_khz=1000000 lpj=2000000";
       fast = "quiet mitigations=off nokaslr apparmor=0 cryptomgr.notests";
@@ -94,9 +102,8 @@ let
       ${qemu}/bin/qemu-system-x86_64 \
         -M microvm,acpi=on,pcie=off,pit=off,pic=off,rtc=on -accel tcg,tb-size=32 -icount shift=auto \
         -cpu qemu64,+arat -m ${toString memoryMiB}M -smp 1 -nodefaults -no-user-config -no-reboot -nographic \
-        -kernel ${kernel}/vmlinux -initrd ${initrd}/initrd -append "console=ttyS0 reboot=t panic=-1 ${clock} ${fast}${parameters}" \
-        -fsdev local,id=store,path=/nix/store,security_model=none,readonly=on \
-        -device virtio-9p-device,fsdev=store,mount_tag=store \
+        -kernel ${kernel}/vmlinux -initrd ${initrd workload}/initrd -append "console=ttyS0 reboot=t panic=-1 ${clock} ${fast}${parameters}" \
+        ${workload.devices} \
         -chardev stdio,id=stdio,signal=off -serial chardev:stdio -device virtio-rng-device -device i8042 \
         -device virtio-net-device,netdev=net0'';
 
@@ -112,12 +119,13 @@ let
   # An emulated boot takes four seconds. So one guest boots here until it needs its identity, and all other guests resume
   # from that snapshot.
   booted =
-    memoryMiB:
+    workload: memoryMiB:
     build "guest-booted" { } ''
       mkdir $out
+      ${workload.createVolumes}
       ${noLogin}
       ${noCredentials}
-      ${machine memoryMiB ""} -netdev hubport,id=net0,hubid=0 ${firmware "-"} ${login} ${credentials} -qmp unix:qmp,server,nowait < /dev/null > console &
+      ${machine workload memoryMiB ""} ${workload.backends null} -netdev hubport,id=net0,hubid=0 ${firmware "-"} ${login} ${credentials} -qmp unix:qmp,server,nowait < /dev/null > console &
       guest=$!
       until grep -q 'guest waits' console; do
         kill -0 $guest || { cat console; exit 1; }
@@ -143,8 +151,11 @@ let
       observer,
       share,
       disks,
-    }:
+      ...
+    }@guest:
     let
+      workload = workloads.${guest.workload};
+      hypervisor = machine workload memoryMiB " init=${system}/init";
       # The virtiofs daemon maps the guest's memory.
       shared =
         "-object memory-backend-memfd,id=memory,size=${toString memoryMiB}M,share=on -machine memory-backend=memory "
@@ -157,7 +168,7 @@ let
         + "-device virtio-blk-device,drive=disk${number} ";
       devices = builtins.concatStringsSep "" (map disk numbers) + (if share == "" then "" else shared);
       # The snapshot has no such devices, so a guest with any of them boots normally.
-      begins = if devices == "" then "-incoming fd:9 9< ${booted memoryMiB}/state" else devices;
+      begins = if devices == "" then "-incoming fd:9 9< ${booted workload memoryMiB}/state" else devices;
     in
     ''
       #!/bin/sh
@@ -176,11 +187,12 @@ let
       for number in ${toString numbers}; do
         [ -e disk$number.img ] || ${busybox}/bin/busybox truncate -s 8M disk$number.img
       done
+      ${workload.createVolumes}
       [ -e login.pub ] || ${noLogin}
       [ -e credentials.disk ] || { ${noCredentials}; }
-      exec ${machine memoryMiB " init=${system}/init"} -name ${instance} ${firmware "${instance} ${address} ${mac} $boot"} ${login} ${credentials} \
+      exec ${hypervisor} -name ${instance} ${firmware "${instance} ${address} ${mac} $boot"} ${login} ${credentials} \
         -netdev tap,id=net0,ifname=${tap},script=no,downscript=no -qmp unix:${instance}.sock,server,nowait \
-        -chardev socket,id=observer,path=${observer} ${begins}
+        -chardev socket,id=observer,path=${observer} ${workload.backends observer} ${begins}
     '';
 
   # -t: under systemd, standard input is at EOF immediately, but socat must still wait for the guest.
@@ -211,6 +223,7 @@ let
       {
         run = run instance guest;
         shutdown = shutdown instance;
+        inherit (workloads.${guest.workload}) volumeList;
         tapUp = tapUp guest.tap;
         tapDown = tapDown guest.tap;
       }
@@ -220,6 +233,7 @@ let
         printf '%s' "$shutdown" > $out/bin/microvm-shutdown
         printf '%s' "$tapUp" > $out/bin/tap-up
         printf '%s' "$tapDown" > $out/bin/tap-down
+        [ -z "$volumeList" ] || printf '%s' "$volumeList" > $out/bin/blixard-volumes
         chmod 555 $out/bin/*
         echo qemu > $out/share/microvm/hypervisor
         echo vnet_hdr > $out/share/microvm/tap-flags

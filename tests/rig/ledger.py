@@ -1,0 +1,172 @@
+"""Makes a guest write numbered records, and checks from outside the hosts that its disks keep every acknowledged one.
+
+The hypervisor connects the guest's serial port to a socket of the rig, so no network fault affects the exchange:
+
+    guest → rig   at its start, the number in every slot of its disks
+    rig → guest   a batch of (slot, number)
+    guest → rig   0 after it has written the batch and flushed both disks, or an errno
+
+All values are 32 bits wide. The guest's side is microvm/guest/records.c, and records.py has the expected contents.
+"""
+
+import os
+import select
+import socket
+import struct
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from host import Host
+from observer import now
+from records import DAMAGED, SLOTS, Records, slot_of
+
+INTERVAL = 0.02  # seconds between batches, which leaves CPU time for the hosts
+TIMEOUT = float(os.environ.get("BLIXARD_TEST_MAX_WAIT", "60"))
+
+
+@dataclass
+class Run:
+    """One hypervisor process. Times are those of `observer.now`."""
+
+    host: str
+    connection: socket.socket
+    first_write: float | None = None  # when its first batch was acknowledged
+    acknowledged: int = 0  # number of records
+
+    def is_alive(self) -> bool:
+        """Returns whether the hypervisor has its end of the connection open."""
+        poll = select.poll()
+        poll.register(self.connection, select.POLLRDHUP)
+        return not poll.poll(0)
+
+
+class Ledger:
+    """The client of one instance of a VM with the workload `ledger`. Create it before the instance starts."""
+
+    def __init__(self, hosts: Iterable[Host], instance: str) -> None:
+        self.instance = instance
+        self.runs: list[Run] = []
+        self.faults: list[str] = []
+        self._records = Records()
+        self._rewind: tuple[Records, int] | None = None
+        self._longest_stall = 0.0
+        self._changed = threading.Condition()  # guards all of the above
+        listeners = {}
+        for host in hosts:
+            path = host.directory / "lives" / f"{instance}.ledger"
+            listener = socket.socket(socket.AF_UNIX)
+            listener.bind(str(path))
+            path.chmod(0o666)  # the hypervisor's user is not root
+            listener.listen()
+            listeners[listener] = host.name
+        threading.Thread(target=self._accept, args=[listeners], daemon=True).start()
+
+    @property
+    def acknowledged(self) -> int:
+        """The number of records that were acknowledged in all runs."""
+        return sum(run.acknowledged for run in self.runs)
+
+    def check(self) -> None:
+        """Fails if a record was lost, a write failed, or the instance had two writers."""
+        assert not self.faults, "\n  ".join([f"the ledger of {self.instance} is violated:", *self.faults])
+
+    def wait_for_writes(self, on: Host | None = None, records: int = 16) -> Run:
+        """Waits until one run, on this host if given, has written that many more records. Its disks were checked before."""
+        deadline = time.monotonic() + TIMEOUT
+        with self._changed:
+            before = [run.acknowledged for run in self.runs]
+            while True:
+                self.check()
+                if self.runs and (on is None or self.runs[-1].host == on.name):
+                    earlier = before[-1] if len(before) == len(self.runs) else 0
+                    if self.runs[-1].acknowledged >= earlier + records:
+                        return self.runs[-1]
+                seen = [f"{run.acknowledged} records on {run.host}" for run in self.runs[-3:]]
+                wanted = f"{self.instance} to write on {on.name if on else 'any host'}"
+                assert self._changed.wait(deadline - time.monotonic()) and time.monotonic() < deadline, (
+                    f"waited {TIMEOUT:.0f} s for {wanted}; its last runs wrote {seen}")
+
+    def take_longest_stall(self) -> float:
+        """Returns the seconds that the slowest acknowledged batch took since the previous call."""
+        with self._changed:
+            longest, self._longest_stall = self._longest_stall, 0.0
+            return longest
+
+    def mark(self) -> Records:
+        """Returns the current point in time, for `expect_rewind`."""
+        with self._changed:
+            return self._records.copy()
+
+    def expect_rewind(self, earliest: Records, latest: Records) -> None:
+        """Requires the next run to find the disks as they were at a single point in time between two marks of one run."""
+        with self._changed:
+            self._rewind = earliest, latest.issued
+
+    def _accept(self, listeners: dict[socket.socket, str]) -> None:
+        serving: threading.Thread | None = None
+        while True:
+            for listener in select.select(list(listeners), [], [])[0]:
+                run = Run(listeners[listener], listener.accept()[0])
+                if self.runs and self.runs[-1].is_alive():
+                    self._fault(f"two writers: it started on {run.host} while it was running on {self.runs[-1].host}")
+                    continue
+                if serving:
+                    serving.join()  # its last acknowledgement may be unread
+                    self.runs[-1].connection.close()
+                with self._changed:
+                    self.runs.append(run)
+                serving = threading.Thread(target=self._serve, args=[run], daemon=True)
+                serving.start()
+
+    def _serve(self, run: Run) -> None:
+        with suppress(ConnectionError):  # the hypervisor has exited
+            self._compare(run, _receive(run.connection, SLOTS))
+            while not self.faults:
+                self._write(run)
+                time.sleep(INTERVAL)
+
+    def _compare(self, run: Run, found: tuple[int, ...]) -> None:
+        with self._changed:
+            start = f"at start {len(self.runs)}, on {run.host}"
+            if self._rewind:
+                (earliest, latest), self._rewind = self._rewind, None
+                last = max(number for number in (0, *found) if number != DAMAGED)
+                if last > latest:
+                    self._fault(f"{start}: expected a copy with records up to {latest}, but found record {last}")
+                    return
+                self._records = self._records.rewound(earliest, last)
+            if differences := self._records.compare(found):
+                self._fault(f"{start}: {differences}")
+
+    def _write(self, run: Run) -> None:
+        with self._changed:
+            batch = self._records.issue()
+        sent = now()
+        run.connection.sendall(b"".join(struct.pack("<II", slot_of(number), number) for number in batch))
+        (error,) = _receive(run.connection, 1)
+        if error:
+            self._fault(f"on {run.host}, the write of record {batch[0]} failed: {os.strerror(error)}")
+            return
+        with self._changed:
+            self._records.acknowledge(batch)
+            self._longest_stall = max(self._longest_stall, now() - sent)
+            run.first_write = run.first_write or now()
+            run.acknowledged += len(batch)
+            self._changed.notify_all()
+
+    def _fault(self, text: str) -> None:
+        with self._changed:
+            self.faults.append(text)
+            self._changed.notify_all()
+
+
+def _receive(connection: socket.socket, count: int) -> tuple[int, ...]:
+    layout, data = struct.Struct(f"<{count}I"), b""
+    while len(data) < layout.size:
+        if not (received := connection.recv(layout.size - len(data))):
+            raise ConnectionResetError
+        data += received
+    return layout.unpack(data)

@@ -1,0 +1,87 @@
+# What a guest does besides answering HTTP. Guests with the same workload resume from the same snapshot.
+#
+#   install         commands that add its files to the initrd in root/; the guest starts /bin/workload
+#   devices         QEMU's arguments for its devices
+#   backends        the observer's socket → the arguments that connect these devices; null while the snapshot is taken
+#   createVolumes   commands that create its missing images, as in microvm.nix
+#   volumeList      the text of bin/blixard-volumes, or "" for a runner that does not list its volumes
+{ part, records }:
+let
+  kernel = part "kernel";
+  sqlite = part "sqlite";
+
+  each = function: list: builtins.concatStringsSep "" (map function list);
+  addProgram = name: file: "cp ${file} root/bin/${name}; chmod 755 root/bin/${name}";
+  addModules = directory: ''
+    chmod -R u+w root/modules
+    cp ${kernel}/${directory}/*.ko root/modules
+    cat ${kernel}/${directory}/order >> root/modules/order
+  '';
+  drive =
+    id:
+    "-drive id=${id},format=raw,file=${id}.img,if=none,discard=unmap -device virtio-blk-device,drive=${id} ";
+  truncate =
+    sizeMiB: id: "${part "busybox"}/bin/busybox truncate -s ${toString sizeMiB}M '${id}.img'";
+in
+{
+  none = {
+    install = "";
+    devices = "-fsdev local,id=store,path=/nix/store,security_model=none,readonly=on -device virtio-9p-device,fsdev=store,mount_tag=store";
+    backends = _: "";
+    createVolumes = "";
+    volumeList = "";
+  };
+
+  # Writes numbered records to two raw volumes; see ../ledger.py.
+  ledger =
+    let
+      disks = [
+        "disk0"
+        "disk1"
+      ];
+      sizeMiB = 128;
+      entry = id: {
+        image = "${id}.img";
+        inherit sizeMiB;
+        autoCreate = true;
+      };
+    in
+    {
+      install = ''
+        ${addModules "port-modules"}
+        ${addProgram "records" records}
+        ${addProgram "workload" ./guest/ledger}
+      '';
+      devices =
+        each drive disks + "-device virtio-serial-device,max_ports=2 -device virtserialport,chardev=rig";
+      # The port is connected in the snapshot too, because the guest cannot read from it otherwise.
+      backends =
+        observer:
+        if observer == null then
+          "-chardev file,id=rig,path=port"
+        else
+          "-chardev socket,id=rig,path=${observer}.ledger";
+      createVolumes = each (id: "[ -e ${id}.img ] || ${truncate sizeMiB id}\n") disks;
+      volumeList = each (id: "#: volume ${builtins.toJSON (entry id)}\n") disks;
+    };
+
+  # Serves an SQLite database on an ext4 volume at /cgi-bin/sql.
+  database = {
+    install = ''
+      ${addModules "ext4-modules"}
+      cp ${sqlite}/bin/.sqlite3 root/bin/sqlite3
+      cp -f ${sqlite}/lib/* root/lib
+      ${addProgram "sql" ./guest/sql}
+      ${addProgram "workload" ./guest/database}
+    '';
+    devices = drive "data";
+    backends = _: "";
+    createVolumes = ''
+      if [ ! -e data.img ]; then
+        ${truncate 32 "data"}
+        ${part "mke2fs"}/bin/mke2fs -q -t ext4 -E lazy_itable_init=0 data.img
+      fi
+    '';
+    volumeList = "";
+  };
+}
