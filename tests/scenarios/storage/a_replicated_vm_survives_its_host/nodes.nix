@@ -1,0 +1,15 @@
+# Two hosts with data, and a third server that runs no VMs.
+{ cluster }:
+cluster {
+  hosts = {
+    alpha = { };
+    beta = { };
+    gamma.services.blixard.settings.resources.reserve.cpus = 2;
+  };
+  settings.lease = "fast";
+  vms.ledger = {
+    diskMiB = 256;
+    memoryMiB = 128;
+    volumes.replicas = 2;
+  };
+}
