@@ -1,4 +1,4 @@
-"""Demo: three hosts, a VM with two replicas, a host power failure, and an update under load.
+"""Demo: three hosts, a VM with two replicas, a database on a replicated volume, a power failure, and an update under load.
 
     demo.py [--keep]                  run the demo; --keep leaves the hosts running in the background
     demo.py --shell HOST [COMMAND…]   open a root shell on a running host
@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 from cache import CACHE, tell
 from driver import Rig, prepare, show_hosts
@@ -25,6 +26,8 @@ import prelude  # noqa: E402 (found through store's path)
 
 CLAIM = "a_declared_vm_answers_http"
 REPLICAS = ["web-0", "web-1"]
+DATABASE = "shop-0"
+ORDERS = ["apples", "pears", "plums"]
 OWN = "web-2"  # a guest whose runner is on the hosts, and that the manifest doesn't declare
 KEPT = "all hosts keep running"  # in the first line of LOOK_AROUND
 LOOK_AROUND = f"""done; {KEPT} except {{lost}}, which is powered off. To explore:
@@ -58,43 +61,62 @@ def show(rig: Rig) -> None:
     web = prelude.manifest(rig.machines[0])["vms"]["web"]
     say(f"the manifest declares VM web: {len(web['runners'])} replicas, each with {web['vcpus']} vCPU, {web['memoryMiB']} MiB memory, "
         f"and {web['memoryOverheadMiB']} MiB for its hypervisor")
-    where = {}
     for instance in REPLICAS:
-        where[instance] = prelude.wait_for_vm(rig.machines, instance)
-        text = prelude.wait_for_answer(where[instance], instance).strip()
-        say(f"{instance} is running on {where[instance].name}; http://{prelude.address(instance)} responds: {text}")
+        host = prelude.wait_for_vm(rig.machines, instance)
+        text = prelude.wait_for_answer(host, instance).strip()
+        say(f"{instance} is running on {host.name}; http://{prelude.address(instance)} responds: {text}")
     prelude.wait_for_health(rig.machines[0])
-    lost, kept = where["web-0"], where["web-1"]
-    if lost is kept:  # a new cluster waits only ten seconds for its other hosts before it places VMs
-        kept = next(machine for machine in rig.machines if machine is not lost)
-        say(f"the other hosts joined after both replicas were placed: moving web-1 to {kept.name}")
-        lost.succeed(f"blixard vm move web-1 --to {kept.name}", timeout=prelude.MAX_WAIT)
-        prelude.wait_for_vm([kept], "web-1")
+    wanted = add_database(rig)
+    lost, kept = prelude.wait_until_in_sync(rig.machines, DATABASE)
+    say(f"{DATABASE} is running on {lost.name}, and the copy of its volume on {kept.name} is in sync")
+    # The power failure should affect the database and one replica.
+    failing, surviving = REPLICAS[::-1] if prelude.wait_for_vm(rig.machines, "web-1") is lost else REPLICAS
+    if prelude.wait_for_vm(rig.machines, failing) is not lost:
+        say(f"moving {failing} to {lost.name}")
+        kept.succeed(f"blixard vm move {failing} --to {lost.name}", timeout=prelude.MAX_WAIT)
+        prelude.wait_for_vm([lost], failing)
     show_status(kept)
-    say(f"cutting the power to {lost.name}")
+    values = ", ".join(f"('{order}')" for order in ORDERS)
+    prelude.sql(kept, DATABASE, f"CREATE TABLE orders (item); INSERT INTO orders VALUES {values}")
     lost.crash()
+    say(f"the database committed {len(ORDERS)} rows, and the power to {lost.name} was cut immediately afterwards")
     prelude.wait_for(
         f"{lost.name} to be reported unreachable",
         lambda: prelude.status(kept),
         lambda seen: prelude.row(seen["nodes"], "name", lost.name).get("alive") is False and seen["cluster"].get("quorum"),
     )
-    text = prelude.wait_for_answer(kept, "web-1").strip()
-    say(f"{lost.name} is unreachable; web-1 still responds: {text}")
+    text = prelude.wait_for_answer(kept, surviving).strip()
+    say(f"{lost.name} is unreachable; {surviving} still responds: {text}")
     show_status(kept)
     say(f"waiting for the lease of {lost.name} to expire, so that its VMs can fail over safely")
-    there = prelude.wait_for_vm([machine for machine in rig.machines if machine is not lost], "web-0")
-    text = prelude.wait_for_answer(there, "web-0").strip()
-    say(f"web-0 runs on {there.name}; http://{prelude.address('web-0')} responds: {text}")
-    update(rig, [machine for machine in rig.machines if machine is not lost])
+    there = prelude.wait_for_vm([machine for machine in rig.machines if machine is not lost], failing)
+    text = prelude.wait_for_answer(there, failing).strip()
+    say(f"{failing} runs on {there.name}; http://{prelude.address(failing)} responds: {text}")
+    prelude.wait_for_vm([kept], DATABASE)
+    rows = prelude.sql(kept, DATABASE, "SELECT item FROM orders").split()
+    say(f"{DATABASE} runs on {kept.name}; SELECT item FROM orders: {', '.join(rows)}")
+    assert rows == ORDERS, "a failover must not lose committed rows"
+    update(rig, [machine for machine in rig.machines if machine is not lost], wanted)
 
 
-def update(rig: Rig, hosts: list[Machine]) -> None:
+def add_database(rig: Rig) -> dict[str, Any]:
+    """Declares the VM of DATABASE, and returns the new manifest."""
+    say("adding VM shop: SQLite on an ext4 volume, with volumes.replicas = 2")
+    wanted = prelude.manifest(rig.machines[0])
+    # The lost host stays the standby, which leaves capacity for the user's own VM.
+    volumes = {"replicas": 2, "standbyTimeoutSeconds": 65535}
+    own = {"runners": [rig.runners[DATABASE]], "memoryMiB": 128, "diskMiB": 32, "volumes": volumes}
+    wanted["vms"]["shop"] = wanted["vms"]["web"] | own
+    prelude.apply(rig.machines[0], wanted)
+    return wanted
+
+
+def update(rig: Rig, hosts: list[Machine], wanted: dict[str, Any]) -> None:
     """Have the VM take a changed declaration while a client asks it all the time."""
     rig.network.attach_rig()
     client = Load(REPLICAS)
     client.start()
     say("updating web with a new runner and a readiness check, while a client sends requests continuously")
-    wanted = prelude.manifest(hosts[0])
     web = wanted["vms"]["web"]
     web["runners"] = [[prelude.add_changed_runner(host, runner) for host in hosts][0] for runner in web["runners"]]
     web["ready"] = f"http://{prelude.address('web-0')}/"
@@ -103,7 +125,7 @@ def update(rig: Rig, hosts: list[Machine]) -> None:
     prelude.wait_for(
         "all replicas to be updated",
         lambda: prelude.status(hosts[0]),
-        lambda seen: not seen["updates"] and {vm["runner"] for vm in seen["vms"]} == set(web["runners"]),
+        lambda seen: not seen["updates"] and {vm["runner"] for vm in seen["vms"]} >= set(web["runners"]),
     )
     client.end()
     show_status(hosts[0])
