@@ -1,6 +1,7 @@
 //! Connects to the local agent, or to the agent named by `--host`.
 
 pub mod follow;
+pub mod handover;
 pub mod lookup;
 pub mod remote;
 pub mod wait;

@@ -38,6 +38,11 @@ impl Confirmed {
         self.0.as_ref().map(OperationPlan::accepted_downtime)
     }
 
+    /// Fails if the agent is so old that it would ignore a request to move volumes.
+    pub fn check_moves_volumes(&self, with_volumes: bool) -> Result<(), CliError> {
+        if with_volumes && self.0.is_none() { Err(CliError::CannotCopy) } else { Ok(()) }
+    }
+
     /// Returns whether the plan leaves this instance down.
     pub fn leaves_down(&self, instance: &str) -> bool {
         let mut steps = self.0.iter().flat_map(|plan| &plan.steps);

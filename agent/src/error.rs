@@ -91,6 +91,10 @@ pub enum CliError {
     Declined { what: String },
     #[error("cannot show the plan: the agent is too old; nothing was changed\nhint: upgrade the agent and the servers")]
     NoPlan,
+    #[error("cannot move volumes: the agent is too old; nothing was changed\nhint: upgrade Blixard on all hosts")]
+    CannotCopy,
+    #[error("the volumes of {instance} were changed, but its standby may still have the previous ones")]
+    Diverge { instance: String, source: blixard_host::relay::RelayError },
     #[error(
         "{name} is not empty after {seconds} s; the drain continues\n\
          hint: wait again with `blixard node drain {name}`, or cancel it with \

@@ -7,6 +7,7 @@ mod error;
 mod operations;
 mod restart;
 mod restore;
+mod standby;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,10 +24,10 @@ use blixard_host::volumes::operation::Operation;
 use blixard_host::volumes::progress::{Progress, ProgressReport, Step};
 use blixard_host::volumes::{VolumeDir, VolumesError};
 use blixard_proto::api as proto;
-use blixard_proto::state::{JobState, VolumeState};
+use blixard_proto::state::{JobState, VolumeOperation, VolumeState};
 use blixard_sys::{ErrorText, error_chain, wall_clock};
 
-use crate::commands::volume::meter;
+use crate::commands::volume::{invalidate_copy, meter};
 use crate::error::CliError;
 use cluster::Cluster;
 use error::JobError;
@@ -228,6 +229,10 @@ impl Job {
         }
         self.discard_replacement()?;
         self.operation().clean_up()?;
+        // The job may have been killed just after it had replaced the volumes.
+        if matches!(self.spec.operation(), Some(VolumeOperation::Restore | VolumeOperation::Rollback)) {
+            invalidate_copy(&self.config, &self.instance)?;
+        }
         Err(JobError::Killed)
     }
 }

@@ -36,6 +36,7 @@ mod instance;
 mod local_facts;
 mod logs;
 mod manifests;
+mod moves;
 mod operation_plan;
 pub mod permissions;
 mod plan;

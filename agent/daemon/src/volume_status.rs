@@ -22,19 +22,20 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::Service;
-use crate::api::volume_reports::{MAX_ENTRIES, REFRESH_INTERVAL};
+use crate::api::volume_reports::{self, MAX_ENTRIES, REFRESH_INTERVAL};
 use crate::config::Config;
 use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob};
 
 mod backups;
 mod context;
+pub(crate) mod copies;
 mod declared;
 mod disk_full;
 
 use context::Context;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval while a job is running.
+/// The interval while a job is running, and at which the relay's statuses are read.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a job's unit is started, to run it or to clean up after it, before the job is given up.
 const MAX_STARTS: u32 = 4;
@@ -67,8 +68,9 @@ pub async fn run<U: Units>(
         report.problems.extend(other_problems.borrow_and_update().iter().cloned());
         report.problems.truncate(MAX_ENTRIES);
         supervisor.step(&observed, &mut starting);
-        let is_empty = report.jobs.is_empty() && report.problems.is_empty();
-        let has_changed = (&report.jobs, &report.problems) != (&sent.jobs, &sent.problems);
+        let is_empty = volume_reports::is_empty(&report);
+        let has_changed =
+            (&report.jobs, &report.problems, &report.copies) != (&sent.jobs, &sent.problems, &sent.copies);
         if has_changed || !is_empty && sent_at.elapsed() >= REFRESH_INTERVAL {
             api.publish_volume_report(&handle, &report).await;
             (sent, sent_at) = (report, Instant::now());
@@ -78,7 +80,7 @@ pub async fn run<U: Units>(
             Some(Ok((id, started))) = starting.join_next() => supervisor.record_start(&id, started),
             () = api.volume_job_added() => {}
             Ok(()) = other_problems.changed() => {}
-            () = tokio::time::sleep(if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL }) => {}
+            () = copies::changed(&run_dir, &sent.copies, if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
     }
 }
@@ -105,12 +107,14 @@ fn adopt_leftovers(jobs: &JobDir, volumes: &VolumeDir, host: &NodeName) -> Resul
 }
 
 fn report(context: &Context, jobs: &[ObservedJob]) -> proto::VolumeReport {
-    let mut problems = backups::problems(context, jobs);
+    let copies = copies::statuses(&context.run_dir);
+    let mut problems = copies::problems(&context.host, &copies);
+    problems.extend(backups::problems(context, jobs));
     problems.extend(disk_full::problems(context));
     problems.extend(declared::problems(context));
     let is_shown = |job: &&proto::VolumeJob| !job.is_finished() && !job.is_listing();
     let jobs = jobs.iter().map(|job| &job.record.job).filter(is_shown).take(MAX_ENTRIES).cloned().collect();
-    proto::VolumeReport { host: context.host.clone(), jobs, problems }
+    proto::VolumeReport { host: context.host.clone(), jobs, problems, copies }
 }
 
 /// Returns the queue of a backup or verification. The jobs of one queue run in turn, so that they do not saturate the

@@ -303,6 +303,51 @@ pub struct Instance {
     /// The part of `restarts` from before the instance's last update or stop.
     #[prost(uint32, tag = "20")]
     pub earlier_restarts: u32,
+    /// Absent unless a second host has, or is receiving, a copy of the instance's volumes.
+    #[prost(message, optional, tag = "21")]
+    pub standby: ::core::option::Option<Standby>,
+    /// Name of the node that has the instance's volumes. Empty if it has none.
+    #[prost(string, tag = "22")]
+    pub volumes_host: ::prost::alloc::string::String,
+    /// Whether that node has yet to turn its copy into the instance's volumes.
+    #[prost(bool, tag = "23")]
+    #[serde(skip)]
+    pub installing_copy: bool,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Standby {
+    /// Name of the node.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// replica or move (the instance is about to switch to the copy).
+    #[prost(string, tag = "2")]
+    pub purpose: ::prost::alloc::string::String,
+    /// in-sync, syncing or out-of-sync.
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
+    /// The date of the last complete copy while the copy is not in sync, as Unix time in milliseconds. 0 for none.
+    #[prost(uint64, tag = "4")]
+    pub complete_at: u64,
+    /// Absent unless volumes are being compared and sent.
+    #[prost(message, optional, tag = "5")]
+    pub progress: ::core::option::Option<CopyProgress>,
+    /// The volume data that the current or last resync has sent.
+    #[prost(uint64, tag = "6")]
+    pub sent_bytes: u64,
+    /// Whether the guest's writes wait, because neither the standby nor a quorum responds.
+    #[prost(bool, tag = "7")]
+    pub writes_wait: bool,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyProgress {
+    /// The bytes that have yet to be compared or sent.
+    #[prost(uint64, tag = "1")]
+    pub remaining_bytes: u64,
+    /// The size of all volumes.
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Held {
@@ -348,7 +393,7 @@ pub struct Planned {
 pub struct PlanOperationRequest {
     #[prost(
         oneof = "plan_operation_request::Operation",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
     )]
     pub operation: ::core::option::Option<plan_operation_request::Operation>,
 }
@@ -376,6 +421,8 @@ pub mod plan_operation_request {
         RemoveVm(super::RemoveVmRequest),
         #[prost(message, tag = "10")]
         SetVmRunning(super::SetVmRunningRequest),
+        #[prost(message, tag = "11")]
+        AcceptCopy(super::AcceptCopyRequest),
     }
 }
 /// The predicted effects of a request. The wording of its texts may change in any release.
@@ -487,6 +534,9 @@ pub struct Explained {
     /// Describes what happens to the instance when its node is lost, and why.
     #[prost(string, tag = "3")]
     pub failover: ::prost::alloc::string::String,
+    /// Like `verdicts`, for a move that takes the volumes along. Empty if the instance has no volumes.
+    #[prost(message, repeated, tag = "4")]
+    pub move_targets: ::prost::alloc::vec::Vec<Verdict>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -605,6 +655,9 @@ pub struct BeginRebootsRequest {
     pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "2")]
     pub accepted_downtime: ::core::option::Option<AcceptedDowntime>,
+    /// Move unreplicated volumes with their instances. Requires feature level 7; older agents ignore it.
+    #[prost(bool, tag = "3")]
+    pub with_volumes: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginRebootsReply {
@@ -736,7 +789,8 @@ pub struct Volumes {
     /// Name of the instance.
     #[prost(string, tag = "3")]
     pub instance: ::prost::alloc::string::String,
-    /// used, kept (for an instance that is not declared or currently has no volumes), unused, or given-up.
+    /// used, kept (for an instance that is not declared or currently has no volumes), unused, given-up,
+    /// standby (a second copy), or superseded (the instance has moved to a copy).
     #[prost(string, tag = "4")]
     pub state: ::prost::alloc::string::String,
     /// Time of the last backup, as Unix time in milliseconds. 0 before the first backup.
@@ -775,7 +829,8 @@ pub struct VolumeJobSpec {
     /// Such as db-0.
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
-    /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback or undo-update.
+    /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback, undo-update or
+    /// verify-standby.
     #[prost(string, tag = "2")]
     pub operation: ::prost::alloc::string::String,
     /// The host's configured target: directory or restic. Empty selects the first of these that the host has. In a job,
@@ -903,6 +958,23 @@ pub struct VolumeReport {
     pub jobs: ::prost::alloc::vec::Vec<VolumeJob>,
     #[prost(message, repeated, tag = "3")]
     pub problems: ::prost::alloc::vec::Vec<Problem>,
+    #[prost(message, repeated, tag = "4")]
+    pub copies: ::prost::alloc::vec::Vec<RelayStatus>,
+}
+/// What a host's relay is doing for one instance. See `Standby` for the fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RelayStatus {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub progress: ::core::option::Option<CopyProgress>,
+    #[prost(uint64, tag = "3")]
+    pub sent_bytes: u64,
+    #[prost(bool, tag = "4")]
+    pub writes_wait: bool,
+    /// The last error, with a hint on a line of its own. May be empty.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportVolumeStatusReply {}
@@ -1172,6 +1244,9 @@ pub struct SetAvailabilityRequest {
     pub abandon_volumes: bool,
     #[prost(message, optional, tag = "4")]
     pub accepted_downtime: ::core::option::Option<AcceptedDowntime>,
+    /// For a drain: move unreplicated volumes with their instances. Requires feature level 7; older agents ignore it.
+    #[prost(bool, tag = "5")]
+    pub with_volumes: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAvailabilityReply {
@@ -1192,15 +1267,43 @@ pub struct MoveRequest {
     /// Move even if that leaves fewer than minAvailable replicas ready.
     #[prost(bool, tag = "4")]
     pub force: bool,
+    /// The limit for copying the volumes, in MiB/s. 0 selects the setting of their host.
+    #[prost(uint32, tag = "5")]
+    pub bandwidth_mib: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelMoveRequest {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelMoveReply {
+    /// Log index of the change.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptCopyRequest {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    /// The `complete_at` of the instance's standby in UTC, to the second, such as 2026-12-21T02:00:05Z.
+    #[prost(string, tag = "2")]
+    pub date: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveReply {
-    /// Log index of the entry that stops the instance.
+    /// Log index of the entry that begins the move.
     #[prost(uint64, tag = "1")]
     pub index: u64,
     /// The instance's last generation before it is placed on the target node.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
+    /// Whether the instance switches to a copy of its volumes.
+    #[prost(bool, tag = "3")]
+    pub with_volumes: bool,
+    /// Number of the newest event before the move.
+    #[prost(uint64, tag = "4")]
+    pub last_event: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MeasureRequest {
@@ -1544,6 +1647,24 @@ pub struct Examination {
     /// Absent if the agent is too old to report it.
     #[prost(message, optional, tag = "21")]
     pub network: ::core::option::Option<HostNetwork>,
+    /// Absent if the agent is too old to report it.
+    #[prost(message, optional, tag = "22")]
+    pub relay: ::core::option::Option<HostRelay>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HostRelay {
+    /// Whether the socket that starts the relay exists.
+    #[prost(bool, tag = "1")]
+    pub has_socket: bool,
+    /// Whether volumes are copied from or to the host.
+    #[prost(bool, tag = "2")]
+    pub has_copies: bool,
+    /// The relays of standbys that the host cannot reach, by address, with the reason.
+    #[prost(message, repeated, tag = "3")]
+    pub unreached: ::prost::alloc::vec::Vec<Verdict>,
+    /// The copies that have an error and make no progress.
+    #[prost(message, repeated, tag = "4")]
+    pub failing: ::prost::alloc::vec::Vec<RelayStatus>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HostNetwork {
@@ -2254,7 +2375,8 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "SetAvailability"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves an instance to the given node. The instance is stopped on its current node first.
+        /// Moves an instance to the given node. The instance is stopped on its current node first. Unless its volumes are
+        /// abandoned, they are copied before that, which requires feature level 7.
         pub async fn r#move(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveRequest>,
@@ -3088,6 +3210,53 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ReportVolumeStatus"));
             self.inner.unary(req, path, codec).await
         }
+        /// Cancels the move of an instance with its volumes. Refused if there is none, or once the copy has replaced them.
+        pub async fn cancel_move(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelMoveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CancelMoveReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/CancelMove",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "CancelMove"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets an instance continue from its standby's last complete copy, and so loses all later writes.
+        pub async fn accept_copy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptCopyRequest>,
+        ) -> std::result::Result<tonic::Response<super::MoveReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/AcceptCopy",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "AcceptCopy"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3229,7 +3398,8 @@ pub mod api_server {
             tonic::Response<super::SetAvailabilityReply>,
             tonic::Status,
         >;
-        /// Moves an instance to the given node. The instance is stopped on its current node first.
+        /// Moves an instance to the given node. The instance is stopped on its current node first. Unless its volumes are
+        /// abandoned, they are copied before that, which requires feature level 7.
         async fn r#move(
             &self,
             request: tonic::Request<super::MoveRequest>,
@@ -3485,6 +3655,16 @@ pub mod api_server {
             tonic::Response<super::ReportVolumeStatusReply>,
             tonic::Status,
         >;
+        /// Cancels the move of an instance with its volumes. Refused if there is none, or once the copy has replaced them.
+        async fn cancel_move(
+            &self,
+            request: tonic::Request<super::CancelMoveRequest>,
+        ) -> std::result::Result<tonic::Response<super::CancelMoveReply>, tonic::Status>;
+        /// Lets an instance continue from its standby's last complete copy, and so loses all later writes.
+        async fn accept_copy(
+            &self,
+            request: tonic::Request<super::AcceptCopyRequest>,
+        ) -> std::result::Result<tonic::Response<super::MoveReply>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct ApiServer<T> {
@@ -5915,6 +6095,92 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportVolumeStatusSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/CancelMove" => {
+                    #[allow(non_camel_case_types)]
+                    struct CancelMoveSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::CancelMoveRequest>
+                    for CancelMoveSvc<T> {
+                        type Response = super::CancelMoveReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CancelMoveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::cancel_move(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CancelMoveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/AcceptCopy" => {
+                    #[allow(non_camel_case_types)]
+                    struct AcceptCopySvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::AcceptCopyRequest>
+                    for AcceptCopySvc<T> {
+                        type Response = super::MoveReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcceptCopyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::accept_copy(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AcceptCopySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -57,6 +57,8 @@ pub enum Rpc {
     ListVolumeJobs,
     CancelVolumeJob,
     ReportVolumeStatus,
+    CancelMove,
+    AcceptCopy,
 }
 
 impl Rpc {
@@ -116,6 +118,8 @@ impl Rpc {
         Self::ListVolumeJobs,
         Self::CancelVolumeJob,
         Self::ReportVolumeStatus,
+        Self::CancelMove,
+        Self::AcceptCopy,
     ];
 
     /// Returns the RPC's name in `api.proto`.
@@ -175,6 +179,8 @@ impl Rpc {
             Self::ListVolumeJobs => "ListVolumeJobs",
             Self::CancelVolumeJob => "CancelVolumeJob",
             Self::ReportVolumeStatus => "ReportVolumeStatus",
+            Self::CancelMove => "CancelMove",
+            Self::AcceptCopy => "AcceptCopy",
         }
     }
 

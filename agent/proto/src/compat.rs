@@ -22,6 +22,11 @@ impl Instance {
     pub fn is_about_to_be_placed(&self) -> bool {
         is_about_to_be_placed(self.about_to_be_placed, &self.reason)
     }
+
+    /// Returns whether an agent of feature level 6 or below has sent this. Such an agent cannot copy volumes.
+    pub fn is_from_outdated_agent(&self) -> bool {
+        self.about_to_be_placed.is_none()
+    }
 }
 
 impl Task {

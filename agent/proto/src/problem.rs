@@ -99,6 +99,14 @@ problem_codes! {
     VolumeTooSmall = "volume-too-small", Error;
     VolumeUnreserved = "volume-unreserved", Error;
     VolumeSizeMismatch = "volume-size-mismatch", Notice;
+    StandbyMissing = "standby-missing", Error;
+    StandbyOutOfSync = "standby-out-of-sync", Notice;
+    StandbyUnavailable = "standby-unavailable", Notice;
+    StandbyUnreserved = "standby-unreserved", Error;
+    PrimaryLost = "primary-lost", Error;
+    FailoverUnconfirmed = "failover-unconfirmed", Error;
+    WritesWaiting = "writes-waiting", Error;
+    MoveStuck = "move-stuck", Error;
     SavedFilesTooLarge = "saved-files-too-large", Error;
     TaskStuck = "task-stuck", Error;
     TaskClockSkew = "task-clock-skew", Notice;
@@ -145,6 +153,13 @@ impl Problem {
     #[must_use]
     pub fn is_error(&self) -> bool {
         self.severity != Severity::Notice.as_str()
+    }
+
+    /// Returns whether this is why the move of `instance` does not continue.
+    #[must_use]
+    pub fn is_stuck_move_of(&self, instance: &str) -> bool {
+        self.code == ProblemCode::MoveStuck.as_str()
+            && self.subject.as_ref().is_some_and(|about| about.name == instance)
     }
 
     /// Returns the message and the hint on one line.

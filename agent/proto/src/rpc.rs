@@ -144,6 +144,8 @@ impl Rpc {
             Self::ListVolumeJobs => (Some(Viewer), NamedHost, Safe, NotAudited),
             Self::CancelVolumeJob => (Some(Admin), NamedHost, Safe, ByRequest),
             Self::ReportVolumeStatus => (None, Server, Safe, NotAudited),
+            Self::CancelMove => (Some(Operator), Server, Unsafe, ByCommand),
+            Self::AcceptCopy => (Some(Admin), Server, Unsafe, ByCommand),
         };
         Policy { role, routing, retry, audit }
     }

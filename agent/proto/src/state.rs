@@ -9,7 +9,7 @@
 
 pub use blixard_core::types::Availability;
 
-use crate::api::{Instance, Node, Rollout, Task, Token, Volumes};
+use crate::api::{Instance, Node, Rollout, Standby, Task, Token, Volumes};
 
 /// An enum that the API sends as a string. A released label never changes.
 pub trait Label: Copy + 'static {
@@ -61,8 +61,10 @@ macro_rules! states {
 
 // Declared after the macros, which it uses.
 mod instance_state;
+mod standby;
 mod volume_job;
 pub use instance_state::InstanceState;
+pub use standby::{StandbyPurpose, SyncState, copy_date};
 pub use volume_job::{JobState, VolumeOperation};
 
 states! {
@@ -117,6 +119,10 @@ states! {
         Kept => "kept",
         Unused => "unused",
         Abandoned => "given-up",
+        /// A standby's copy.
+        Standby => "standby",
+        /// The instance has moved to a copy. The host removes the directory, or reuses it as a standby.
+        Superseded => "superseded",
     }
 }
 
@@ -174,6 +180,8 @@ accessors! {
     Node.availability: Availability,
     Node.lease: LeaseState,
     Volumes.state: VolumeState,
+    Standby.purpose: StandbyPurpose,
+    Standby.state: SyncState,
     Task.state: TaskState,
     Rollout.state: RolloutPhase,
     Token.state: TokenState,
@@ -183,6 +191,13 @@ impl Instance {
     /// Returns whether the instance should be running but is not. An unrecognised state counts as down.
     pub fn is_down(&self) -> bool {
         self.state().is_none_or(InstanceState::is_down)
+    }
+}
+
+impl Volumes {
+    /// Returns whether the cluster keeps this directory as a copy of volumes that are elsewhere.
+    pub fn is_copy(&self) -> bool {
+        matches!(self.state(), Some(VolumeState::Standby | VolumeState::Superseded))
     }
 }
 

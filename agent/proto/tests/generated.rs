@@ -5,10 +5,11 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 24] = [
+const SHOWN: [&str; 26] = [
     "Amount",
     "BackupVolume",
     "Cluster",
+    "CopyProgress",
     "Event",
     "Explained",
     "Instance",
@@ -22,6 +23,7 @@ const SHOWN: [&str; 24] = [
     "ProblemSubject",
     "Reboots",
     "Rollout",
+    "Standby",
     "Upgrade",
     "Verdict",
     "VolumeBackup",
@@ -33,10 +35,11 @@ const SHOWN: [&str; 24] = [
 ];
 
 /// Fields that the web UI does not show. They would make up a quarter of its initial status.
-const UNSHOWN: [&str; 8] = [
+const UNSHOWN: [&str; 9] = [
     "Instance.about_to_be_placed",
     "Instance.failover",
     "Instance.generation",
+    "Instance.installing_copy",
     "Instance.last_exit",
     "Instance.owner",
     "Instance.priority",

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use blixard_proto::api::{Instance, Node};
 use blixard_proto::state::{
-    Availability, InstanceState, JobState, Label, LeaseState, MemberRole, RolloutPhase, TaskState, TokenState,
-    VolumeOperation, VolumeState,
+    Availability, InstanceState, JobState, Label, LeaseState, MemberRole, RolloutPhase, StandbyPurpose, SyncState,
+    TaskState, TokenState, VolumeOperation, VolumeState,
 };
 
 fn read(path: &str) -> String {
@@ -39,6 +39,8 @@ fn the_comments_in_api_proto_list_every_state() {
         ("Volumes", "state", labels::<VolumeState>()),
         ("VolumeJob", "state", labels::<JobState>()),
         ("VolumeJobSpec", "operation", labels::<VolumeOperation>()),
+        ("Standby", "purpose", labels::<StandbyPurpose>()),
+        ("Standby", "state", labels::<SyncState>()),
         ("Task", "state", labels::<TaskState>()),
         ("Rollout", "state", labels::<RolloutPhase>()),
         ("Token", "state", labels::<TokenState>()),
@@ -60,6 +62,8 @@ fn the_json_reference_lists_every_state() {
         ("nodes[].availability", labels::<Availability>()),
         ("nodes[].lease", labels::<LeaseState>()),
         ("volumes[].state", labels::<VolumeState>()),
+        ("vms[].standby.purpose", labels::<StandbyPurpose>()),
+        ("vms[].standby.state", labels::<SyncState>()),
         ("tasks[].state", labels::<TaskState>()),
         ("updates[].state", labels::<RolloutPhase>()),
     ] {

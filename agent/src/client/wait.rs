@@ -8,6 +8,7 @@ use tokio_stream::StreamExt as _;
 
 use super::Client;
 use super::follow::stdout_closed;
+use crate::commands::volume::meter::Meter;
 use crate::error::{CliError, CliResult};
 use crate::options::OutputFormat;
 
@@ -23,6 +24,18 @@ pub enum WaitState {
 /// Watches the cluster status and prints `progress` until the operation completes, then prints `done`.
 pub async fn watch(
     progress: impl Fn(&proto::StatusReply) -> WaitState,
+    client: Client,
+    socket: &Path,
+    output: OutputFormat,
+    done: impl Fn(&proto::StatusReply) -> String,
+) -> CliResult {
+    watch_with_meter(progress, |_| None, client, socket, output, done).await
+}
+
+/// Like [`watch`], and shows the line that `measure` returns on a terminal.
+pub async fn watch_with_meter(
+    progress: impl Fn(&proto::StatusReply) -> WaitState,
+    measure: impl Fn(&proto::StatusReply) -> Option<String>,
     mut client: Client,
     socket: &Path,
     output: OutputFormat,
@@ -30,12 +43,13 @@ pub async fn watch(
 ) -> CliResult {
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
     let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
-    let mut last_message = String::new();
+    let (mut last_message, mut meter) = (String::new(), Meter::default());
     let mut gone = std::pin::pin!(stdout_closed());
     while let Some(reply) =
         tokio::select! { biased; reply = replies.next() => reply, () = &mut gone => return Ok(ExitCode::SUCCESS) }
     {
         let status = reply.map_err(CliError::Rpc)?;
+        meter.erase();
         let now = match progress(&status) {
             WaitState::Done => return output.print_message(&done(&status)),
             WaitState::Failed(why) => return Err(CliError::Aborted(why)),
@@ -45,6 +59,9 @@ pub async fn watch(
             return Ok(ExitCode::SUCCESS);
         }
         last_message = now;
+        if let Some(line) = measure(&status) {
+            meter.show(&line);
+        }
     }
     Err(CliError::AgentStopped { path: socket.to_owned() })
 }

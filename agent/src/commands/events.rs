@@ -144,8 +144,8 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
         (instance, node) => format!("{instance} on {node}"),
     };
     let colour = match &**kind {
-        "started" | "back" | "armed" | "joined" | "rejoined" | "uncordoned" => Colour::Good,
-        "lost" | "ended" | "silent" | "fenced" | "dead" | "frozen" => Colour::Bad,
+        "started" | "back" | "armed" | "joined" | "rejoined" | "uncordoned" | "in-sync" => Colour::Good,
+        "lost" | "ended" | "silent" | "fenced" | "dead" | "frozen" | "out-of-sync" | "move-failed" => Colour::Bad,
         _ => Colour::Waiting,
     };
     let description = match (&**person, &**reason) {

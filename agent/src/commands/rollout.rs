@@ -27,6 +27,9 @@ Examples:
         /// Hosts to reboot [default: all]
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
+        /// Copy unreplicated volumes to other hosts, so that their VMs move too
+        #[arg(long)]
+        with_volumes: bool,
         #[command(flatten)]
         confirm: ConfirmOptions,
         #[command(flatten)]
@@ -47,7 +50,9 @@ Examples:
 
 pub async fn run(command: RolloutCommand) -> CliResult {
     match command {
-        RolloutCommand::Reboot { hosts, confirm, options } => reboot(hosts, confirm, &options).await,
+        RolloutCommand::Reboot { hosts, with_volumes, confirm, options } => {
+            reboot(hosts, with_volumes, confirm, &options).await
+        }
         RolloutCommand::End { options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.end_reboots(proto::EndRebootsRequest {}).await.map_err(CliError::Rpc)?;
@@ -57,15 +62,21 @@ pub async fn run(command: RolloutCommand) -> CliResult {
 }
 
 /// Starts a rolling reboot of `hosts`, or of all hosts if `hosts` is empty.
-pub async fn reboot(hosts: Vec<String>, confirm: ConfirmOptions, options: &WriteOptions) -> CliResult {
+pub async fn reboot(
+    hosts: Vec<String>,
+    with_volumes: bool,
+    confirm: ConfirmOptions,
+    options: &WriteOptions,
+) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let which = if hosts.is_empty() { "all hosts".to_owned() } else { hosts.join(", ") };
     let what = if hosts.is_empty() { "reboot the hosts".to_owned() } else { format!("reboot {which}") };
-    let mut request = proto::BeginRebootsRequest { nodes: hosts, accepted_downtime: None };
+    let mut request = proto::BeginRebootsRequest { nodes: hosts, accepted_downtime: None, with_volumes };
     let operation = Operation::BeginReboots(request.clone());
     let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
         return Ok(ExitCode::SUCCESS);
     };
+    plan.check_moves_volumes(with_volumes)?;
     request.accepted_downtime = plan.accepted_downtime();
     client.begin_reboots(request).await.map_err(CliError::Rpc)?;
     options

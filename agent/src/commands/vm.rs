@@ -193,10 +193,15 @@ Examples:
     /// This is not a live migration. The target host fetches the runner, and then the instance is shut down and boots
     /// on the target host. The command waits until the instance is running. The instance is not pinned, so it can move
     /// again, for example when that host is drained.
+    ///
+    /// Volumes are copied first, while the instance keeps running. This also works for a stopped VM. The move continues
+    /// if the command is interrupted.
     #[command(visible_alias = "migrate")]
     #[command(after_long_help = "\
 Examples:
-  blixard vm move web-0 --to beta")]
+  blixard vm move web-0 --to beta
+  blixard vm move db --to beta --bandwidth-mib 50
+  blixard vm move db --cancel")]
     Move(MoveArgs),
     /// Remove a VM, stopping it first
     ///

@@ -8,11 +8,15 @@ pub mod meter;
 pub mod request;
 mod restore;
 pub mod snapshot;
+mod standby;
 
 use std::time::{Duration, Instant};
 
 use blixard_core::types::{InstanceId, NodeName};
+use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::JobId;
+use blixard_host::relay;
+use blixard_host::run_dir::RunDir;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeState;
 use clap::Subcommand;
@@ -72,14 +76,25 @@ Examples:
   blixard volume backups db
   blixard volume backups db --from /mnt/backup")]
     Backups(backup::BackupsArgs),
-    /// Read backups in full and compare them with their checksums
+    /// Read backups in full and compare them with their checksums, or compare volumes with their standby's copy
     ///
-    /// The exit status is 1 if a backup is damaged. `blixard status` then reports it too.
+    /// The exit status is 1 if a backup is damaged. `blixard status` then reports it too. With --standby, the exit
+    /// status is 1 if the copy differs, and a resync starts.
     #[command(after_long_help = "\
 Examples:
   blixard volume verify db
-  blixard volume verify --target restic --latest")]
+  blixard volume verify --target restic --latest
+  blixard volume verify db --standby")]
     Verify(backup::VerifyArgs),
+    /// Continue from a standby's older copy, after the host with the volumes is lost
+    ///
+    /// All writes after the date of the copy are lost. `blixard status` shows the date, if there is a complete copy.
+    /// The volumes on the lost host are set aside when it returns. The command prints its plan first, and asks on a
+    /// terminal.
+    #[command(after_long_help = "\
+Examples:
+  blixard volume accept-copy db --date 2026-12-21T02:00:05Z")]
+    AcceptCopy(standby::AcceptCopyArgs),
     /// Restore the volumes of a VM from a backup
     ///
     /// The backup is copied and verified first. The current volumes are then set aside and remain on disk. The VM must
@@ -150,6 +165,7 @@ impl VolumeCommand {
             Self::Verify(args) => args.directory.is_some(),
             Self::Restore(args) => args.directory.is_some(),
             Self::Ls { .. }
+            | Self::AcceptCopy(_)
             | Self::Snapshot(_)
             | Self::Snapshots(_)
             | Self::Rollback(_)
@@ -167,6 +183,7 @@ pub async fn run(command: VolumeCommand) -> CliResult {
         VolumeCommand::Backup(args) => backup::back_up(&args).await,
         VolumeCommand::Backups(args) => backup::list_backups(&args).await,
         VolumeCommand::Verify(args) => backup::verify(&args).await,
+        VolumeCommand::AcceptCopy(args) => standby::accept_copy(&args).await,
         VolumeCommand::Restore(args) => restore::restore(&args).await,
         VolumeCommand::Snapshot(args) => snapshot::take(&args).await,
         VolumeCommand::Snapshots(args) => snapshot::list(&args).await,
@@ -184,12 +201,12 @@ pub async fn list(options: &ReadOptions) -> CliResult {
     print(&if options.output.json { json::volumes(volumes) } else { text::volumes(&volumes, current_style()) })
 }
 
-/// Returns the cluster's volumes, except abandoned ones.
+/// Returns the cluster's volumes, except abandoned ones and other copies.
 async fn list_volumes(options: &WriteOptions, freshness: proto::Freshness) -> Result<Vec<proto::Volumes>, CliError> {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ListVolumesRequest { freshness: freshness.into() };
     let mut known = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
-    known.retain(|volumes| volumes.state() != Some(VolumeState::Abandoned));
+    known.retain(|volumes| volumes.state() != Some(VolumeState::Abandoned) && !volumes.is_copy());
     Ok(known)
 }
 
@@ -198,6 +215,12 @@ async fn volumes_of(options: &WriteOptions, instance: &InstanceId) -> Result<Vec
     let (mut known, name) = (list_volumes(options, proto::Freshness::Linearizable).await?, instance.to_string());
     known.retain(|volumes| volumes.instance == name);
     Ok(known)
+}
+
+/// Has the cluster record any copy of an instance's volumes as out of sync, after they have changed without a start.
+pub fn invalidate_copy(config: &Config, instance: &InstanceId) -> Result<(), CliError> {
+    relay::diverge(&RunDir::new(&config.node.run_dir), instance)
+        .map_err(|source| CliError::Diverge { instance: instance.to_string(), source })
 }
 
 /// Waits for the agent to report an instance's volumes on this host. Returns `false` after `REPORT_TIMEOUT`.

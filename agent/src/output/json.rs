@@ -220,6 +220,10 @@ struct Vm {
     addresses: Vec<String>,
     /// The cause of the last exit, such as shutdown or kernel-panic; null if unknown.
     last_exit: Option<String>,
+    /// The host that has the instance's volumes; null if it has none.
+    volumes_node: Option<String>,
+    /// The second copy of the volumes; null if there is none.
+    standby: Option<serde_json::Value>,
 }
 
 /// A VM as in the status, with its resource usage.
@@ -349,6 +353,8 @@ impl From<proto::Instance> for Vm {
             priority: instance.priority,
             addresses: instance.addresses,
             last_exit: some(instance.last_exit),
+            volumes_node: some(instance.volumes_host),
+            standby: instance.standby.as_ref().map(super::volumes::standby_json),
         }
     }
 }
@@ -365,7 +371,7 @@ struct Volumes {
     directory: String,
     instance: String,
     node: String,
-    /// used, kept, unused or given-up.
+    /// used, kept, unused, given-up, standby or superseded.
     state: String,
     /// Time of the last backup; 0 if there is none.
     backed_up: u64,

@@ -9,7 +9,7 @@ use blixard_sys::duration::age;
 use super::format::Layout;
 use super::table::{Colour, paint};
 use super::text::{Style, count, instance_table, node_table};
-use super::volumes::active_job;
+use super::volumes::{active_job, standby};
 use super::wrap::wrap;
 
 const WIDTH: usize = 80;
@@ -26,6 +26,13 @@ pub fn status(reply: &proto::StatusReply, style: Style, layout: Layout) -> Strin
     let _ = write!(text, "\n{}", hosts.render(style.coloured));
     if !reply.instances.is_empty() {
         let _ = write!(text, "\n{}", instances(&reply.instances, style, width));
+    }
+    let copies = reply.instances.iter().filter_map(|instance| {
+        Some(format!("{} on {}, {}", instance.name, instance.volumes_host, standby(instance.standby.as_ref()?)))
+    });
+    let copies: String = copies.map(|line| wrap(&line, 2, width)).collect();
+    if !copies.is_empty() {
+        let _ = write!(text, "\nvolume copies\n{copies}");
     }
     if !reply.rollouts.is_empty() {
         let _ = writeln!(text, "\n{}", paint("updates", Colour::Waiting, style.coloured));

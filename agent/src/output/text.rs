@@ -9,6 +9,7 @@ use blixard_sys::duration::age;
 use blixard_sys::wall_clock::now;
 
 use super::table::{Cell, Colour, Table, paint, render, wants_colour};
+use super::volumes::standby;
 use crate::output::usage::InstanceUsage;
 
 /// The inputs to rendering other than the reply.
@@ -206,11 +207,16 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         if instance.restarts > 0 {
             let _ = writeln!(text, "  restarted {} on this host", count(instance.restarts as usize, "time"));
         }
+        if !instance.volumes_host.is_empty() {
+            let copy = instance.standby.as_ref().map(|copy| format!(", {}", standby(copy)));
+            let _ = writeln!(text, "  volumes on {}{}", instance.volumes_host, copy.unwrap_or_default());
+        }
         if !explained.failover.is_empty() {
             let _ = writeln!(text, "  {}", escape(&explained.failover));
         }
         if instance.node.is_empty() {
-            if instance.state() == Some(InstanceState::Stopped) {
+            let awaits_copy = instance.installing_copy || instance.standby.is_some();
+            if instance.state() == Some(InstanceState::Stopped) || (awaits_copy && !instance.reason.is_empty()) {
                 let _ = writeln!(text, "  {}", escape(&instance.reason));
             }
             for verdict in &explained.verdicts {

@@ -1,9 +1,9 @@
-//! Renders backups, snapshots and volume jobs as text and JSON.
+//! Renders backups, snapshots, volume jobs and standbys as text and JSON.
 
 use std::fmt::Write as _;
 
 use blixard_proto::api as proto;
-use blixard_proto::state::JobState;
+use blixard_proto::state::{JobState, StandbyPurpose, SyncState, copy_date};
 use blixard_sys::duration::age;
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ pub fn plain(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }
 
-fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     let (unit, shift) =
         [("TiB", 40), ("GiB", 30)].into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("MiB", 20));
     let tenths = (u128::from(bytes) * 10) >> shift;
@@ -48,6 +48,44 @@ pub fn active_job(job: &proto::VolumeJob) -> String {
     let spec = job.spec.clone().unwrap_or_default();
     let state = job.progress.as_ref().map_or_else(|| job.state.clone(), progress);
     plain(&format!("{} of {} on {}: {state}", spec.operation, spec.instance, job.host))
+}
+
+/// Describes the copy of an instance's volumes, such as `replica on beta: in sync`.
+pub fn standby(standby: &proto::Standby) -> String {
+    let purpose = if standby.purpose() == Some(StandbyPurpose::Move) { "moving to" } else { "replica on" };
+    let state = match standby.state() {
+        Some(SyncState::InSync) => "in sync",
+        Some(SyncState::OutOfSync) => "out of sync",
+        Some(SyncState::Syncing) | None => &standby.state,
+    };
+    let mut text = format!("{purpose} {}: {state}", standby.host);
+    if let Some(proto::CopyProgress { remaining_bytes, total_bytes }) = standby.progress {
+        let (done, sent) = (size(total_bytes.saturating_sub(remaining_bytes)), size(standby.sent_bytes));
+        let _ = write!(text, ", {done} of {}, {sent} sent", size(total_bytes));
+    }
+    if standby.complete_at > 0 {
+        let _ = write!(text, "; complete copy of {}", copy_date(standby.complete_at));
+    }
+    plain(&(text + if standby.writes_wait { "; writes wait" } else { "" }))
+}
+
+/// Describes the progress of the copy of an instance's volumes, if one is being made.
+pub fn copy_progress(instance: &proto::Instance) -> Option<String> {
+    let copy = instance.standby.as_ref().filter(|standby| standby.progress.is_some())?;
+    Some(format!("{} {}", instance.name, standby(copy)))
+}
+
+pub fn standby_json(standby: &proto::Standby) -> Value {
+    json!({
+        "host": standby.host,
+        "purpose": standby.purpose,
+        "state": standby.state,
+        "completeAt": positive(standby.complete_at),
+        "remainingBytes": standby.progress.map(|progress| progress.remaining_bytes),
+        "totalBytes": standby.progress.map(|progress| progress.total_bytes),
+        "sentBytes": standby.sent_bytes,
+        "writesWait": standby.writes_wait,
+    })
 }
 
 pub fn jobs(jobs: &[proto::VolumeJob], style: Style) -> String {

@@ -64,11 +64,13 @@ impl Cluster {
         Ok(self.status()?.instances.into_iter().find(|shown| shown.name == id.to_string()))
     }
 
-    /// Returns the instance's volume directories on all hosts, except abandoned ones.
+    /// Returns the instance's volume directories on all hosts, except abandoned ones and other copies.
     pub fn volumes(&self, id: &InstanceId) -> Result<Vec<proto::Volumes>, CliError> {
         let request = proto::ListVolumesRequest { freshness: Freshness::Linearizable.into() };
         let mut volumes = self.call_until_answered(&async |api| api.list_volumes(request).await)?.volumes;
-        volumes.retain(|found| found.instance == id.to_string() && found.state() != Some(VolumeState::Abandoned));
+        volumes.retain(|found| {
+            found.instance == id.to_string() && found.state() != Some(VolumeState::Abandoned) && !found.is_copy()
+        });
         Ok(volumes)
     }
 
@@ -95,8 +97,12 @@ impl Cluster {
 
     /// Abandons the instance's volumes on their host, in favour of the copy on `to`.
     pub fn move_to(&self, id: &InstanceId, to: &NodeName) -> Result<(), CliError> {
-        let request =
-            proto::MoveRequest { instance: id.to_string(), to: to.to_string(), abandon_volumes: true, force: false };
+        let request = proto::MoveRequest {
+            instance: id.to_string(),
+            to: to.to_string(),
+            abandon_volumes: true,
+            ..<_>::default()
+        };
         self.call(async |api| api.r#move(request).await).map(drop)
     }
 

@@ -2,6 +2,7 @@
 
 use blixard_core::types::InstanceId;
 use blixard_host::launcher::account::AccountError;
+use blixard_host::relay::RelayError;
 use blixard_host::run_dir::FileError;
 use blixard_host::volumes::VolumesError;
 use blixard_host::volumes::error::OperationError;
@@ -59,6 +60,19 @@ pub enum JobError {
         "the volumes of {instance} were replaced, but it did not start: {reason}\nhint: run `blixard explain {instance}`"
     )]
     NotStarted { instance: InstanceId, reason: String },
+    #[error("it has no standby\nhint: set volumes.replicas = 2 for the VM")]
+    NoStandby,
+    #[error("its copy on {host} is not in sync\nhint: wait for the resync; `blixard status` shows its progress")]
+    OutOfSync { host: String },
+    #[error(
+        "the copy on {host} differs in up to {differing_bytes} bytes, so a resync has started\nhint: check the disks \
+         and the memory of both hosts; the resync overwrites the copy"
+    )]
+    CopyDiffers { host: String, differing_bytes: u64 },
+    #[error("{0} is moving to another host\nhint: wait for the move, or run `blixard vm move {0} --cancel`")]
+    Moving(InstanceId),
+    #[error(transparent)]
+    Relay(RelayError),
     #[error(transparent)]
     Account(#[from] AccountError),
     #[error(transparent)]

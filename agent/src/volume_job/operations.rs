@@ -24,7 +24,13 @@ use crate::output::text::count;
 
 /// Returns whether an operation needs exclusive use of the volumes, and may leave something behind if it is killed.
 pub fn needs_claim(operation: VolumeOperation) -> bool {
-    !matches!(operation, VolumeOperation::Verify | VolumeOperation::ListBackups | VolumeOperation::ListSnapshots)
+    !matches!(
+        operation,
+        VolumeOperation::Verify
+            | VolumeOperation::VerifyStandby
+            | VolumeOperation::ListBackups
+            | VolumeOperation::ListSnapshots
+    )
 }
 
 /// Returns whether `directory` is the one that this host's scheduled backups go to.
@@ -47,6 +53,7 @@ impl Job {
             VolumeOperation::Backup => self.back_up(),
             VolumeOperation::Restore => self.restore(&*self.target()?, "backup"),
             VolumeOperation::Verify => self.verify(),
+            VolumeOperation::VerifyStandby => self.verify_standby(),
             VolumeOperation::ListBackups => self.list(&*self.target()?),
             VolumeOperation::Snapshot => self.snapshot(),
             VolumeOperation::ListSnapshots => self.list(&operation.snapshots()),

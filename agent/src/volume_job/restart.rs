@@ -84,7 +84,8 @@ impl Job {
                 shown.is_none_or(|shown| shown.node.is_empty() && shown.state() == Some(InstanceState::Stopped))
             });
             if is_idle && suits_any_runner {
-                self.operation().replace_stopped(&self.run_dir)?;
+                self.replace_stopped()?;
+                self.ensure_not_moved()?;
             } else if is_idle {
                 return Err(JobError::NotRestarted(self.instance.clone()));
             }

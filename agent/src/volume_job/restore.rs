@@ -39,7 +39,12 @@ impl Job {
         if self.spec.restart && role == Role::Own && self.is_placed_here()? {
             self.replace_at_restart(&staged, None)?;
         } else {
-            operation.replace_stopped(&self.run_dir)?.ok_or_else(|| JobError::NotReplaced(self.instance.clone()))?;
+            if !self.replace_stopped()? {
+                return Err(JobError::NotReplaced(self.instance.clone()));
+            }
+            if role == Role::Own {
+                self.ensure_not_moved()?;
+            }
             self.wait_until_reported()?;
         }
         let mut warnings = std::mem::take(&mut staged.warnings);
@@ -122,6 +127,7 @@ impl Job {
             let is_new = self.volumes.images(&instance.to_string())?.is_some_and(|images| images.is_empty());
             return if is_new { Ok(Role::Copy) } else { Err(JobError::Exists(instance)) };
         }
+        self.ensure_not_moving()?;
         let mut homes =
             self.cluster.volumes(&instance)?.into_iter().filter(|found| found.state() != Some(VolumeState::Unused));
         let status = self.cluster.status()?;

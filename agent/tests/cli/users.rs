@@ -154,7 +154,7 @@ async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
             name: "beta".to_owned(),
             availability: 0,
             abandon_volumes,
-            accepted_downtime: None,
+            ..<_>::default()
         });
         for name in ["blixard-person", "blixard-role", proto::SUDO_USER] {
             request.metadata_mut().insert(name, "admin".parse().unwrap());

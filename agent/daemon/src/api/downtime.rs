@@ -4,14 +4,27 @@ use std::collections::BTreeSet;
 
 use blixard_core::command::Command;
 use blixard_core::limits;
-use blixard_core::schedule::DrainedVolumes;
-use blixard_core::schedule::drain_plan;
+use blixard_core::replication;
+use blixard_core::schedule::{DrainedVolumes, drain_plan};
 use blixard_core::state::{ACCEPTED_DOWNTIME_SINCE, Downtime, State};
 use blixard_core::types::NodeId;
 use blixard_proto::api as proto;
 use tonic::Status;
 
 use super::{Api, check_size, parse};
+
+pub(super) fn drained_volumes(moves: bool, abandons: bool) -> DrainedVolumes {
+    match (moves, abandons) {
+        (_, true) => DrainedVolumes::Abandon,
+        (true, false) => DrainedVolumes::Move,
+        (false, false) => DrainedVolumes::Stay,
+    }
+}
+
+/// Returns what a rolling reboot does with volumes. One that is extended or resumed keeps moving them.
+pub(super) fn rebooted_volumes(state: &State, request: &proto::BeginRebootsRequest) -> DrainedVolumes {
+    drained_volumes(request.with_volumes || state.rolling_reboot().is_some_and(|reboots| reboots.moves_volumes), false)
+}
 
 impl Api {
     pub(super) async fn start_reboots(&self, request: proto::BeginRebootsRequest) -> Result<u64, Status> {
@@ -28,8 +41,9 @@ impl Api {
             }
             (nodes, affected)
         })?;
-        let downtime = self.planned_downtime(request.accepted_downtime.as_ref(), &affected, false)?;
-        self.change_with_downtime(Command::BeginReboots { nodes }, None, downtime).await
+        let volumes = self.read(|state, _| rebooted_volumes(state, &request))?;
+        let downtime = self.planned_downtime(request.accepted_downtime.as_ref(), &affected, volumes)?;
+        self.change_with_downtime(Command::BeginReboots { nodes }, None, downtime, volumes).await
     }
 
     /// Returns the hosts that a request for a rolling reboot names.
@@ -48,13 +62,14 @@ impl Api {
     ) -> Result<proto::RemoveNodeReply, Status> {
         let proto::RemoveNodeRequest { name, dead, abandon_volumes, accepted_downtime } = request;
         let node = self.find_node(&name).await?;
+        let volumes = drained_volumes(false, abandon_volumes);
         let downtime = if dead {
             Downtime::None
         } else {
-            self.planned_downtime(accepted_downtime.as_ref(), &[node].into(), abandon_volumes)?
+            self.planned_downtime(accepted_downtime.as_ref(), &[node].into(), volumes)?
         };
         let command = Command::RemoveNode { node, dead, abandon_volumes };
-        let index = self.change_with_downtime(command, Some(node), downtime).await?;
+        let index = self.change_with_downtime(command, Some(node), downtime, volumes).await?;
         Ok(proto::RemoveNodeReply { index, node: node.0 })
     }
 
@@ -63,12 +78,10 @@ impl Api {
         &self,
         shown: Option<&proto::AcceptedDowntime>,
         nodes: &BTreeSet<NodeId>,
-        abandon_volumes: bool,
+        volumes: DrainedVolumes,
     ) -> Result<Downtime, Status> {
         let current = |state: &State| {
-            let outcomes = nodes.iter().flat_map(|node| {
-                drain_plan(state, *node, if abandon_volumes { DrainedVolumes::Abandon } else { DrainedVolumes::Stay })
-            });
+            let outcomes = nodes.iter().flat_map(|node| drain_plan(state, *node, volumes));
             outcomes.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect()
         };
         let vms: BTreeSet<_> = match shown {
@@ -88,8 +101,17 @@ impl Api {
         command: Command,
         node: Option<NodeId>,
         downtime: Downtime,
+        volumes: DrainedVolumes,
     ) -> Result<u64, Status> {
-        let index = self.change(command).await?;
+        let moves_volumes = volumes == DrainedVolumes::Move;
+        // At an earlier level, the drain would stop VMs with volumes at once. This raises the level, or is refused.
+        if moves_volumes && self.read(|state, _| state.level() < Some(replication::SINCE))? {
+            self.change(Command::DrainVolumes { node }).await?;
+        }
+        let mut index = self.change(command).await?;
+        if moves_volumes {
+            index = self.change(Command::DrainVolumes { node }).await?;
+        }
         let is_needed = |state: &State| {
             let is_empty = downtime == Downtime::None && *state.accepted_downtime(node) == Downtime::None;
             state.level() >= Some(ACCEPTED_DOWNTIME_SINCE) && !is_empty

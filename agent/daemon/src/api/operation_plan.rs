@@ -8,6 +8,7 @@ use blixard_core::command::{Command, Entry};
 use blixard_core::manifest::Manifest;
 use blixard_core::membership::check_removal;
 use blixard_core::refusal::{Refusal, RefusalReason};
+use blixard_core::schedule::DrainedVolumes;
 use blixard_core::schedule::admission::check_request;
 use blixard_core::state::State;
 use blixard_core::types::VmName;
@@ -16,6 +17,7 @@ use blixard_proto::api::{self as proto, OperationPlan};
 use blixard_proto::rpc::Rpc;
 use tonic::Status;
 
+use super::downtime::rebooted_volumes;
 use super::manifests::parse_manifest;
 use super::view::plans;
 use super::{Api, Caller, audit, drain, parse, refusal_status, to_status};
@@ -39,11 +41,13 @@ impl Api {
             }
             Operation::SetAvailability(request) => {
                 let (node, availability) = (self.find_node(&request.name).await?, drain::availability(&request));
-                let abandon_volumes = request.abandon_volumes;
-                self.plan_of(Command::SetAvailability { node, availability, abandon_volumes }).await
+                let command = Command::SetAvailability { node, availability, abandon_volumes: request.abandon_volumes };
+                self.plan_with_volumes(command, drain::volumes(&request)? == DrainedVolumes::Move).await
             }
             Operation::BeginReboots(request) => {
-                self.plan_of(Command::BeginReboots { nodes: self.find_nodes(&request.nodes).await? }).await
+                let command = Command::BeginReboots { nodes: self.find_nodes(&request.nodes).await? };
+                let volumes = self.read(|state, _| rebooted_volumes(state, &request))?;
+                self.plan_with_volumes(command, volumes == DrainedVolumes::Move).await
             }
             Operation::RemoveNode(proto::RemoveNodeRequest { name, dead, abandon_volumes, .. }) => {
                 self.plan_of(Command::RemoveNode { node: self.find_node(&name).await?, dead, abandon_volumes }).await
@@ -51,7 +55,8 @@ impl Api {
             Operation::ConfirmDead(proto::ConfirmDeadRequest { name, abandon_volumes }) => {
                 self.plan_of(Command::ConfirmDead { node: self.find_node(&name).await?, abandon_volumes }).await
             }
-            Operation::Move(request) => self.plan_of(self.move_command(&request).await?.0).await,
+            Operation::Move(request) => self.plan_of(self.move_command(&request).await?).await,
+            Operation::AcceptCopy(request) => self.plan_of(self.accept_command(&request).await?).await,
             Operation::RemoveVm(request) => {
                 let name: VmName = parse(&request.name)?;
                 let command = Command::RemoveVm { name: name.clone() };
@@ -66,11 +71,19 @@ impl Api {
     }
 
     async fn plan_of(&self, command: Command) -> Result<OperationPlan, Status> {
+        self.plan_with_volumes(command, false).await
+    }
+
+    /// Plans `command`. With `moves_volumes`, its drains take unreplicated volumes along.
+    async fn plan_with_volumes(&self, command: Command, moves_volumes: bool) -> Result<OperationPlan, Status> {
+        if moves_volumes {
+            self.check_copy_support()?;
+        }
         if let Some(caller) = Caller::current() {
             audit::authorise_command(&caller, &command)?;
         }
         self.with_copy(move |state, raft_status| {
-            let plan = plans::of_command(state, raft_status, &command);
+            let plan = plans::of_command(state, raft_status, &command, moves_volumes);
             rehearse(state, raft_status, command).map(|()| plan)
         })
         .await
@@ -139,6 +152,7 @@ fn rpc_of(operation: &Operation) -> Rpc {
         Operation::RemoveNode(_) => Rpc::RemoveNode,
         Operation::ConfirmDead(_) => Rpc::ConfirmDead,
         Operation::Move(_) => Rpc::Move,
+        Operation::AcceptCopy(_) => Rpc::AcceptCopy,
         Operation::RemoveVm(_) => Rpc::RemoveVm,
         Operation::SetVmRunning(_) => Rpc::SetVmRunning,
     }

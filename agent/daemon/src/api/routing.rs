@@ -77,6 +77,9 @@ impl ApiRouter {
                 (Stage::Member(handle) | Stage::Worker(handle), Routing::NamedHost | Routing::InstanceHost) => {
                     self.local.handle_host_scoped(handle, request).await
                 }
+                (Stage::Worker(handle), _) if method(&request) == Rpc::Status.name() => {
+                    forward_to_server(handle, request).await.map_err(|error| self.local.with_waiting_writes(error))?
+                }
                 (Stage::Worker(handle), Routing::Server | Routing::Leader) => {
                     forward_to_server(handle, request).await?
                 }

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::manifests::parse_manifest;
 use super::status::status;
-use super::{Api, audit, check_size, parse, routing, to_status, view};
+use super::{Api, audit, check_size, parse, routing, to_status, view, volume_reports};
 
 #[tonic::async_trait]
 impl proto::api_server::Api for Api {
@@ -94,9 +94,9 @@ impl proto::api_server::Api for Api {
         self.await_fresh(request.freshness()).await?;
         let name = request.vm;
         check_size(limits::NAME, "vm", name.len())?;
-        let mut instances = Vec::new();
+        let (mut instances, relays) = (Vec::new(), volume_reports::relays(&self.volume_reports.borrow()));
         // Explaining an instance scans every node, so yield between batches to let entries be applied.
-        while self.read(|state, _| view::explain(state, &name, &mut instances))? {
+        while self.read(|state, _| view::explain(state, &relays, &name, &mut instances))? {
             tokio::task::yield_now().await;
         }
         if instances.is_empty() {
@@ -186,6 +186,20 @@ impl proto::api_server::Api for Api {
 
     async fn r#move(&self, request: Request<proto::MoveRequest>) -> Result<Response<proto::MoveReply>, Status> {
         self.move_instance(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn cancel_move(
+        &self,
+        request: Request<proto::CancelMoveRequest>,
+    ) -> Result<Response<proto::CancelMoveReply>, Status> {
+        self.end_move(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn accept_copy(
+        &self,
+        request: Request<proto::AcceptCopyRequest>,
+    ) -> Result<Response<proto::MoveReply>, Status> {
+        self.accept_older_copy(request.into_inner()).await.map(Response::new)
     }
 
     async fn create_token(

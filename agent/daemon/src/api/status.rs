@@ -25,9 +25,10 @@ pub(super) async fn status(
     ports: &watch::Receiver<PortStatus>,
     reports: &watch::Sender<VolumeReports>,
 ) -> Result<proto::StatusReply, Status> {
+    let relays = volume_reports::relays(&reports.borrow());
     let page_after = |state: &State, after: Option<&InstanceId>| {
         let until = Instant::now() + MAX_READ_TIME;
-        view::page(state, after, |count| count < MIN_PAGE_SIZE || Instant::now() < until)
+        view::page(state, &relays, after, |count| count < MIN_PAGE_SIZE || Instant::now() < until)
     };
     let first = handle.read(|state, raft_status| (view::overview(state, raft_status), page_after(state, None)));
     let (mut reply, mut page) = first.map_err(|error| to_status(&error))?;

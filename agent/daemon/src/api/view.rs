@@ -21,6 +21,7 @@ mod problems;
 mod redundancy;
 mod rollouts;
 mod secret;
+pub mod standbys;
 mod stuck_tasks;
 mod tasks;
 pub mod upgrade;

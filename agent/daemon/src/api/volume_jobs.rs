@@ -126,6 +126,9 @@ fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
         VolumeOperation::Snapshot => "snapshot the volumes of",
         VolumeOperation::DeleteSnapshot => "delete a snapshot of",
         VolumeOperation::Rollback | VolumeOperation::UndoUpdate => "roll back the volumes of",
-        VolumeOperation::Verify | VolumeOperation::ListBackups | VolumeOperation::ListSnapshots => return None,
+        VolumeOperation::Verify
+        | VolumeOperation::VerifyStandby
+        | VolumeOperation::ListBackups
+        | VolumeOperation::ListSnapshots => return None,
     })
 }

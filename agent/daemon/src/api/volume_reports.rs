@@ -8,6 +8,7 @@ use blixard_cluster::transport::{API, ReplayBody};
 use blixard_core::limits;
 use blixard_core::types::NodeName;
 use blixard_proto::api as proto;
+use blixard_proto::problem::ProblemCode;
 use blixard_proto::rpc::Rpc;
 use futures_util::future::join_all;
 use prost::Message as _;
@@ -15,14 +16,15 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::instance::forward_with_timeout;
-use super::{Api, Service, Stage, parse};
+use super::view::standbys::Relays;
+use super::{Api, Service, parse};
 
 /// The interval at which a host repeats an unchanged report.
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// A report that is not repeated for this long is dropped, because its host is down or its last report was lost.
 const EXPIRY: Duration = Duration::from_secs(30);
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of jobs, and of problems, in one report.
+/// Maximum number of jobs, of problems and of copies in one report.
 pub const MAX_ENTRIES: usize = limits::VOLUME_JOBS.max;
 
 /// The latest report of each host that has something to report, and when it arrived.
@@ -36,12 +38,26 @@ pub(super) fn show(reports: &VolumeReports, now: Instant, reply: &mut proto::Sta
     }
 }
 
+/// Returns what the hosts' relays are doing, according to the reports that have not expired.
+pub(super) fn relays(reports: &VolumeReports) -> Relays {
+    let current = reports.iter().filter(|(_, (received, _))| received.elapsed() < EXPIRY);
+    let by_instance = |report: &proto::VolumeReport| {
+        report.copies.iter().filter_map(|copy| Some((copy.instance.parse().ok()?, copy.clone()))).collect()
+    };
+    current.map(|(host, (_, report))| (host.clone(), by_instance(report))).collect()
+}
+
+/// Returns whether a report has nothing to show.
+pub fn is_empty(report: &proto::VolumeReport) -> bool {
+    report.jobs.is_empty() && report.problems.is_empty() && report.copies.is_empty()
+}
+
 fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::VolumeReport) {
     reports.send_if_modified(|reports| {
         let count = reports.len();
         reports.retain(|_, (received, _)| received.elapsed() < EXPIRY);
         let has_expired = reports.len() < count;
-        if report.jobs.is_empty() && report.problems.is_empty() {
+        if is_empty(&report) {
             return reports.remove(&host).is_some() || has_expired;
         }
         let is_new = reports.get(&host).is_none_or(|(_, known)| *known != report);
@@ -53,7 +69,7 @@ fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::
 impl Api {
     pub(super) fn receive_volume_report(&self, report: proto::VolumeReport) -> Result<(), Status> {
         let host: NodeName = parse(&report.host)?;
-        if report.jobs.len().max(report.problems.len()) > MAX_ENTRIES {
+        if report.jobs.len().max(report.problems.len()).max(report.copies.len()) > MAX_ENTRIES {
             return Err(Status::invalid_argument(format!("a volume report has at most {MAX_ENTRIES} entries")));
         }
         if self.read(|state, _| state.node_named(&host).is_none())? {
@@ -65,10 +81,29 @@ impl Api {
 }
 
 impl Service {
+    /// Returns what the relay of `host` is doing. A host knows its own report even without a server.
+    pub fn relay_statuses(&self, host: &NodeName) -> Vec<proto::RelayStatus> {
+        self.volume_reports.borrow().get(host).map(|(_, report)| report.copies.clone()).unwrap_or_default()
+    }
+
+    /// Adds a worker's waiting writes to the error of a status request that no server has answered.
+    pub(super) fn with_waiting_writes(&self, error: Status) -> Status {
+        let reports = self.volume_reports.borrow();
+        let own = reports.values().filter(|(received, _)| received.elapsed() < EXPIRY);
+        let mut problems = own.flat_map(|(_, report)| &report.problems);
+        let Some(waiting) = problems.find(|problem| problem.code == ProblemCode::WritesWaiting.as_str()) else {
+            return error;
+        };
+        Status::with_metadata(
+            error.code(),
+            format!("{}; {}", error.message(), waiting.line()),
+            error.metadata().clone(),
+        )
+    }
+
     /// Sends this host's report to every server. A server that misses it gets the next one.
     pub async fn publish_volume_report(&self, handle: &Handle, report: &proto::VolumeReport) {
-        let is_server = matches!(*self.stage.borrow(), Stage::Member(_));
-        if let (true, Ok(host)) = (is_server, report.host.parse()) {
+        if let Ok(host) = report.host.parse() {
             store(&self.volume_reports, host, report.clone());
         }
         // A gRPC message starts with a flag for compression and its length.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use blixard_core::command::InstancePhase;
+use blixard_core::replication::Fate;
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_host::run_dir::RunDir;
@@ -27,7 +28,8 @@ pub struct StartedInstance {
 
 impl Context {
     pub fn gather(state: &State, node: NodeId, volumes: &VolumeDir, run_dir: &RunDir) -> Self {
-        let current = state.directories_on(node).iter().filter(|directory| !directory.abandoned);
+        let current =
+            state.directories_on(node).iter().filter(|directory| !directory.abandoned && directory.fate == Fate::Kept);
         let instances: Vec<InstanceId> = current.filter_map(|directory| directory.name.parse().ok()).collect();
         let started = instances.iter().filter_map(|id| {
             let placement = state.instances().get(id)?.placement.as_ref().filter(|placement| placement.node == node)?;

@@ -106,5 +106,5 @@ async fn move_instance(api: &AuthenticatedApi, instance: String, to: String) -> 
     if let Ok(response) = api.client().bring_runner(proto::BringRunnerRequest { host: to.clone(), runner }).await {
         response.into_inner().message().await?;
     }
-    api.client().r#move(proto::MoveRequest { instance, to, abandon_volumes: false, force: false }).await.map(drop)
+    api.client().r#move(proto::MoveRequest { instance, to, ..<_>::default() }).await.map(drop)
 }

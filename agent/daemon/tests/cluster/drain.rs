@@ -8,7 +8,7 @@ use super::{apply, assert_no_vm_runs_twice, instance, node, start, wait_for_runn
 
 async fn set_availability(agent: &Api, name: &str, availability: proto::Availability) -> Result<(), tonic::Status> {
     let (name, availability) = (name.to_owned(), availability.into());
-    let request = proto::SetAvailabilityRequest { name, availability, abandon_volumes: false, accepted_downtime: None };
+    let request = proto::SetAvailabilityRequest { name, availability, ..<_>::default() };
     agent.client().await.set_availability(request).await.map(|_| ())
 }
 
@@ -55,12 +55,7 @@ async fn an_instance_is_moved_to_the_requested_node() {
     let [to, other]: [&str; 2] =
         hosts.iter().map(|host| host.name).filter(|name| *name != from).collect::<Vec<_>>().try_into().unwrap();
     let move_to = async |to: &str, instance: &str| {
-        let request = proto::MoveRequest {
-            instance: instance.to_owned(),
-            to: to.to_owned(),
-            abandon_volumes: false,
-            force: false,
-        };
+        let request = proto::MoveRequest { instance: instance.to_owned(), to: to.to_owned(), ..<_>::default() };
         agents[0].client().await.r#move(request).await
     };
     move_to(to, "web-0").await.unwrap();
@@ -89,8 +84,12 @@ async fn volumes_are_not_abandoned_for_a_move_to_an_unfit_node() {
     let volumes = format!(r#", "diskMiB": 1, "requires": {{ "zone": "{zone}" }}"#);
     apply(&agents[0], manifest(&[("db", &volumes)])).await.unwrap();
     wait_for_running(&agents[0], 1).await;
-    let request =
-        proto::MoveRequest { instance: "db-0".to_owned(), to: "beta".to_owned(), abandon_volumes: true, force: false };
+    let request = proto::MoveRequest {
+        instance: "db-0".to_owned(),
+        to: "beta".to_owned(),
+        abandon_volumes: true,
+        ..<_>::default()
+    };
     let error = agents[0].client().await.r#move(request).await.unwrap_err();
     assert!(error.message().contains("beta cannot run db-0") && error.message().contains("label zone"), "{error}");
     assert_eq!(instance(&wait_for_running(&agents[0], 1).await, "db-0").unwrap().generation, 1);

@@ -18,7 +18,7 @@ async fn an_oversized_field_of_a_request_is_named_and_not_quoted() {
         long()
     );
     let put = proto::PutVmRequest { name: "web".to_owned(), json: spec.into_bytes(), ..Default::default() };
-    let reboots = proto::BeginRebootsRequest { accepted_downtime: None, nodes: vec!["alpha".to_owned(); 10_001] };
+    let reboots = proto::BeginRebootsRequest { nodes: vec!["alpha".to_owned(); 10_001], ..<_>::default() };
     for (field, result) in [
         ("vms.web.system", client.put_vm(put).await.map(drop)),
         ("from", client.apply(proto::ManifestRequest { json: manifest(&[]), from: long() }).await.map(drop)),

@@ -16,6 +16,8 @@ states! {
         Rollback => "rollback",
         /// Returns to the snapshot from before an update, together with the VM's previous declaration.
         UndoUpdate => "undo-update",
+        /// Compares the volumes with their standby's copy.
+        VerifyStandby => "verify-standby",
     }
 }
 
@@ -36,7 +38,12 @@ impl VolumeOperation {
     pub fn uses_target(self) -> bool {
         match self {
             Self::Backup | Self::Restore | Self::Verify | Self::ListBackups => true,
-            Self::Snapshot | Self::ListSnapshots | Self::DeleteSnapshot | Self::Rollback | Self::UndoUpdate => false,
+            Self::Snapshot
+            | Self::ListSnapshots
+            | Self::DeleteSnapshot
+            | Self::Rollback
+            | Self::UndoUpdate
+            | Self::VerifyStandby => false,
         }
     }
 }

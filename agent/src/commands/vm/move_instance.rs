@@ -1,5 +1,6 @@
 //! `blixard vm move`.
 
+use std::num::NonZeroU32;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use blixard_proto::state::InstanceState;
 use clap::Args;
 
 use super::budget::within_budget;
+use crate::client::handover::Handover;
 use crate::client::lookup::only_instance;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
@@ -21,13 +23,20 @@ use crate::options::WriteOptions;
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
 pub struct MoveArgs {
     /// Name of an instance, such as web-0, or of a VM that has one instance
     instance: String,
     /// Name of the target host
-    #[arg(long, value_name = "HOST")]
-    to: NodeName,
-    /// Move the instance even if it has volumes, leaving their data behind
+    #[arg(long, value_name = "HOST", required_unless_present = "cancel")]
+    to: Option<NodeName>,
+    /// Limit for copying the volumes, in MiB/s [default: the setting of their host]
+    #[arg(long, value_name = "N", conflicts_with = "abandon_volumes")]
+    bandwidth_mib: Option<NonZeroU32>,
+    /// Cancel a move whose volumes are still being copied
+    #[arg(long, conflicts_with_all = ["to", "bandwidth_mib", "abandon_volumes", "force", "dry_run"])]
+    cancel: bool,
+    /// Leave the volumes behind, and start the instance with empty ones
     #[arg(long)]
     abandon_volumes: bool,
     /// Move the instance even if that leaves fewer than minAvailable replicas ready
@@ -43,12 +52,25 @@ pub struct MoveArgs {
 }
 
 pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
-    let MoveArgs { instance, to, abandon_volumes, force, no_wait, confirm, options } = args;
+    let MoveArgs { instance, to, bandwidth_mib, abandon_volumes, force, no_wait, confirm, options, .. } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let found = only_instance(&mut client, instance).await?;
     let (name, abandon_volumes) = (found.name.clone(), *abandon_volumes);
-    let request = proto::MoveRequest { instance: name.clone(), to: to.to_string(), abandon_volumes, force: *force };
-    if abandon_volumes || confirm.dry_run {
+    let Some(to) = to else {
+        client.cancel_move(proto::CancelMoveRequest { instance: name.clone() }).await.map_err(CliError::Rpc)?;
+        return options.output.print_message(&format!("the move of {name} is cancelled"));
+    };
+    if found.disk_mib > 0 && !abandon_volumes && found.is_from_outdated_agent() {
+        return Err(CliError::CannotCopy);
+    }
+    let request = proto::MoveRequest {
+        instance: name.clone(),
+        to: to.to_string(),
+        abandon_volumes,
+        force: *force,
+        bandwidth_mib: bandwidth_mib.map_or(0, NonZeroU32::get),
+    };
+    if abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty() {
         let (what, operation) = (format!("move {name} to {to}"), Operation::Move(request.clone()));
         if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
             return Ok(ExitCode::SUCCESS);
@@ -57,11 +79,14 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
     if !no_wait {
         prefetch_runner(&mut client, found, to).await?;
     }
-    let generation = within_budget(options.output, async || client.r#move(request.clone()).await).await?.generation;
+    let begun = within_budget(options.output, async || client.r#move(request.clone()).await).await?;
     if *no_wait {
         return options.output.print_message(&format!("{name} is being moved to {to}"));
     }
-    let progress = |status: &proto::StatusReply| move_progress(&name, to.as_str(), generation, status);
+    if begun.with_volumes {
+        return Handover { name: &name, to: to.as_str(), begun }.wait(options).await;
+    }
+    let progress = |status: &proto::StatusReply| move_progress(&name, to.as_str(), begun.generation, status);
     watch(progress, client, options.path(), options.output, |_| format!("{name} is running on {to}")).await
 }
 

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::{InstanceId, NodeName, VmName};
+use blixard_core::types::{InstanceId, VmName};
 use blixard_daemon::config::Config;
 use blixard_host::launcher::account::AccountIds;
 use blixard_host::volumes::VolumeDir;
@@ -19,7 +19,7 @@ use clap::Args;
 
 use super::import::ensure_unused;
 use super::meter::with_meter;
-use super::wait_until_reported;
+use super::{invalidate_copy, wait_until_reported};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 
@@ -71,7 +71,7 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
     };
     let (stopped, copied) = with_meter(work).await.map_err(CliError::Adopt)?;
     let committed = match copied {
-        Ok(copied) => commit(copied, options, &instance, config.name()).await,
+        Ok(copied) => commit(copied, options, &instance, &config).await,
         Err(error) => Err(CliError::Adopt(error)),
     };
     let source = match committed {
@@ -125,14 +125,16 @@ async fn commit(
     Copied { adoption, source, warnings }: Copied,
     options: &WriteOptions,
     instance: &InstanceId,
-    own: &NodeName,
+    config: &Config,
 ) -> Result<Source, CliError> {
+    let own = config.name();
     if source.volume_names().is_empty() {
         return Ok(source);
     }
     // The VM may have been declared in the meantime.
     ensure_unused(options, instance, own.as_str()).await?;
     let previous = adoption.commit().map_err(CliError::Adopt)?;
+    invalidate_copy(config, instance)?;
     let moved = previous.map(|to| format!("the earlier volumes of {instance} were moved to {}", shell_word(&to)));
     for warning in warnings.into_iter().chain(moved) {
         eprintln!("warning: {warning}");

@@ -69,6 +69,9 @@ pub struct VerifyArgs {
     /// Verify only the latest backup
     #[arg(long, conflicts_with = "at")]
     latest: bool,
+    /// Compare the volumes with their standby's copy instead, while the VM keeps running
+    #[arg(long, requires = "names", conflicts_with_all = ["directory", "at", "latest", "target", "on"])]
+    standby: bool,
     /// Return once the jobs are started
     #[arg(long, conflicts_with = "directory")]
     no_wait: bool,
@@ -129,6 +132,10 @@ pub async fn print_listing(place: &Place, requests: Vec<Request>, field: &str, o
 
 pub async fn verify(args: &VerifyArgs) -> CliResult {
     let (place, options) = (args.target.place(args.directory.as_deref(), None)?, &args.options);
+    if args.standby {
+        let requests = place.requests(VolumeOperation::VerifyStandby, &args.names, options).await?;
+        return place.run_all(requests, args.no_wait, options).await;
+    }
     let mut requests = Vec::new();
     if args.names.is_empty() {
         requests = place.requests(VolumeOperation::Verify, &[], options).await?;

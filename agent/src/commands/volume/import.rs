@@ -13,7 +13,7 @@ use blixard_proto::state::VolumeState;
 use clap::Args;
 
 use super::meter::with_meter;
-use super::{volumes_of, wait_until_reported};
+use super::{invalidate_copy, volumes_of, wait_until_reported};
 use crate::client::connect;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
@@ -62,6 +62,7 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     ensure_unused(options, &instance, &own).await?;
     let (contents, target) = (prepared.contents.clone(), prepared.target.clone());
     prepared.commit().map_err(CliError::Import)?;
+    invalidate_copy(&config, &instance)?;
     for warning in &contents.warnings {
         eprintln!("warning: {warning}");
     }

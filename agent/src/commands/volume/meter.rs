@@ -29,13 +29,17 @@ impl Meter {
             _ = write!(io::stderr(), "\r{}\u{1b}[K", escape(text).chars().take(MAX_LINE_CHARS).collect::<String>());
         }
     }
+
+    pub fn erase(&mut self) {
+        if std::mem::take(&mut self.is_shown) {
+            _ = write!(io::stderr(), "\r\u{1b}[K");
+        }
+    }
 }
 
 impl Drop for Meter {
     fn drop(&mut self) {
-        if self.is_shown {
-            _ = write!(io::stderr(), "\r\u{1b}[K");
-        }
+        self.erase();
     }
 }
 

@@ -294,6 +294,7 @@ pub fn print_outcome(job: &proto::VolumeJob, output: OutputFormat) -> Result<boo
     let (action, code) = match spec.operation() {
         Some(VolumeOperation::Backup) | None => ("back up", ErrorCode::BackupFailed),
         Some(VolumeOperation::Verify) => ("verify the backups of", ErrorCode::BackupFailed),
+        Some(VolumeOperation::VerifyStandby) => ("verify the standby of", ErrorCode::BackupFailed),
         Some(VolumeOperation::ListBackups) => ("list the backups of", ErrorCode::BackupFailed),
         Some(VolumeOperation::Snapshot) => ("snapshot", ErrorCode::BackupFailed),
         Some(VolumeOperation::ListSnapshots) => ("list the snapshots of", ErrorCode::BackupFailed),

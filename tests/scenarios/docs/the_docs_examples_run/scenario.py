@@ -31,6 +31,8 @@ COVERED_ELSEWHERE = {
     "rollout reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "rotate-secret": ("a next secret", "agent/daemon/tests/cluster/secrets.rs"),
     " --volumes": ("a failed update", "tests/scenarios/storage/volume_jobs_run_on_any_host/scenario.py"),
+    "vm move db --cancel": ("a move in progress", "agent/tests/cli/copies.rs"),
+    "volume accept-copy": ("a lost host and a standby", "agent/tests/cli/copies.rs"),
     "volume cancel": ("a running job", "tests/scenarios/storage/volume_jobs_run_on_any_host/scenario.py"),
     "vm adopt": ("a VM of microvm.nix", "tests/scenarios/storage/a_vm_of_microvm_nix_moves_in/scenario.py"),
     "vm exec": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
@@ -230,7 +232,8 @@ def _(block):
     alpha.succeed("mkdir -p /mnt/backup")
     if "volume backup " not in block.text:
         alpha.succeed("blixard volume backup db")
-    run(block.replace("--target restic", "--target directory"))
+    # db has no standby here; agent/tests/cli/copies.rs verifies one.
+    run(block.replace("--target restic", "--target directory").replace(" --standby", ""))
 
 
 @prepares("volume restore")
@@ -247,17 +250,12 @@ def _(block):
     run(block)
 
 
-@prepares("vms/db-0 | ssh")
+@prepares("vm move db --to beta")
 def _(block):
-    """It runs on the reader's computer, and reaches two hosts."""
     alpha.succeed("blixard vm start db")
     wait_for_state(alpha, "db-0", "running")
-    names = "declare -A names=([root@10.0.0.1]=alpha [root@10.0.0.2]=beta)"
-    ssh = f'{names}; ssh() {{ python3 {TESTS}/rig --shell "${{names[$1]}}" "${{*:2}}"; }}'
-    done = subprocess.run(["bash", "-euo", "pipefail", "-c", f"{ssh}\n{block.text}"], text=True, check=False,
-                          stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=MAX_WAIT)
-    record(block, (done.returncode, done.stdout))
-    assert wait_for_state(alpha, "db-0", "running")["node"] == "beta", done.stdout
+    run(block)
+    assert wait_for_state(alpha, "db-0", "running")["node"] == "beta"
     beta.succeed("test -s /var/lib/blixard/vms/db-0/data.img")
 
 

@@ -5,7 +5,9 @@ use blixard_core::state::{EpochPhase, FailoverState, ManualFailoverReason, Node,
 use blixard_core::types::{Failover, InstanceId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
-use blixard_proto::state::LeaseState;
+use blixard_proto::state::{LeaseState, copy_date};
+
+use super::standbys::accept_command;
 
 /// Returns the state of a node's lease.
 pub fn lease(member: &Node) -> LeaseState {
@@ -69,11 +71,12 @@ pub fn is_known_stopped(state: &State, placement: &Placement) -> bool {
 pub fn unknown(state: &State, id: &InstanceId, placement: &Placement) -> String {
     let node = state.name_of(placement.node);
     let may_run = format!("{node} is unreachable, so the instance may still be running there");
+    let standby = state.standby(id).filter(|standby| standby.copy.is_current());
     match (placement.unit.failover, state.failover_state()) {
         (Failover::Manual, _) if placement.constraints.host.is_some() => {
             format!("{may_run}; it is pinned to {node}, so it waits for that host")
         }
-        (Failover::Manual, _) if state.volumes_on(id).is_some() => {
+        (_, _) if state.volumes_on(id).is_some() && standby.is_none() => {
             format!(
                 "{may_run}; it waits for {node}, which has its volumes; if {node} is lost, see `blixard explain {id}`"
             )
@@ -93,6 +96,27 @@ pub fn failover(state: &State, placement: Option<&Placement>, spec: Option<&VmSp
 
 /// Describes an instance's failover: what happens when its node is lost, why, and at what cost.
 pub fn explained(state: &State, id: &InstanceId, placement: Option<&Placement>, spec: Option<&VmSpec>) -> String {
+    let mode = explained_mode(state, id, placement, spec);
+    if !spec.is_some_and(|spec| spec.volumes.is_replicated()) {
+        return mode;
+    }
+    let Some(standby) = state.standby(id) else {
+        return format!("{mode}. That requires an in-sync copy of its volumes, and it has no standby yet");
+    };
+    let host = state.name_of(standby.node);
+    match standby.complete_at {
+        _ if standby.copy.is_current() => format!("{mode}. It then starts on its standby {host}, with its volumes"),
+        None => format!("{mode}. Until its copy on {host} is in sync, it waits for its host instead"),
+        Some(at) => format!(
+            "{mode}. Until its copy on {host} is in sync, it waits for its host instead, unless an operator accepts \
+             the copy of {} with {}",
+            copy_date(at.0),
+            accept_command(id, at)
+        ),
+    }
+}
+
+fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>, spec: Option<&VmSpec>) -> String {
     let node = placement.and_then(|placement| state.nodes().get(&placement.node));
     let manual_cause = spec.and_then(|spec| state.manual_failover_reason(spec));
     match failover(state, placement, spec) {
@@ -100,7 +124,7 @@ pub fn explained(state: &State, id: &InstanceId, placement: Option<&Placement>, 
         Some(Failover::Manual) if manual_cause == Some(ManualFailoverReason::Pinned) => {
             format!("no failover, {}: if that host is lost, the instance does not start elsewhere", pinned(spec))
         }
-        Some(Failover::Manual) if spec.is_some_and(|spec| spec.disk_mib > 0) => {
+        Some(Failover::Manual) if spec.is_some_and(|spec| spec.disk_mib > 0 && !spec.volumes.is_replicated()) => {
             let name = state.volumes_on(id).map_or_else(|| "NODE".to_owned(), |node| state.name_of(node));
             format!(
                 "manual failover, {}: if that host is unreachable, the instance waits for it. If the host is lost for \
@@ -265,7 +289,7 @@ mod tests {
         /// Returns the instance's displayed state and reason.
         fn shown(&self) -> (String, String) {
             let mut all = Vec::new();
-            crate::api::view::explain(&self.0, "web", &mut all);
+            crate::api::view::explain(&self.0, &[].into(), "web", &mut all);
             let shown = all.remove(0).instance.unwrap();
             (shown.state, shown.reason)
         }
@@ -400,7 +424,7 @@ mod tests {
         for (system, fits) in [("x86_64-linux", true), ("aarch64-linux", false)] {
             let mut cluster = Cluster::of(1, false);
             cluster.declare(VmSpec { system: system.to_owned(), ..manual() });
-            let shown = crate::api::view::page(&cluster.0, None, |_| true).instances.remove(0);
+            let shown = crate::api::view::page(&cluster.0, &[].into(), None, |_| true).instances.remove(0);
             assert_eq!(shown.about_to_be_placed, Some(fits), "{}", shown.reason);
             assert_eq!(shown.reason == "about to be placed", fits, "released CLIs compare the reason");
         }

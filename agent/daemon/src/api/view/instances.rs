@@ -13,6 +13,7 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 
+use super::standbys::{self, Copies, Relays};
 use super::{addresses, failover, health, is_about_to_be_placed, maintenance, pending_reason};
 
 /// A page of instances, ordered by name.
@@ -25,7 +26,7 @@ pub struct Page {
 }
 
 /// Returns the page following `after`, or the first page. `has_budget` gets the page's length and may end the page.
-pub fn page(state: &State, after: Option<&InstanceId>, has_budget: impl Fn(usize) -> bool) -> Page {
+pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budget: impl Fn(usize) -> bool) -> Page {
     let state = &CachedState::new(state);
     let capacity = Capacity::new(state);
     let reserved = state.reserved_addresses();
@@ -36,6 +37,10 @@ pub fn page(state: &State, after: Option<&InstanceId>, has_budget: impl Fn(usize
     for (id, inner) in state.instances().range::<InstanceId, _>((from, Bound::Unbounded)) {
         let mut shown = instance(state, id, inner);
         explain_pending(state, &capacity, id, &mut shown, &mut reasons);
+        if let Some(copies) = Copies::of(state, &capacity, relays, id) {
+            copies.show(&mut shown);
+            page.problems.extend(copies.problem());
+        }
         page.problems.extend(health::problem(&shown, inner.placement.as_deref(), problem_of(&shown)));
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
@@ -51,7 +56,7 @@ pub fn page(state: &State, after: Option<&InstanceId>, has_budget: impl Fn(usize
 }
 
 /// Appends the next batch of instances that match `name`, a VM or an instance. Returns whether more may follow.
-pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> bool {
+pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto::Explained>) -> bool {
     const BATCH_SIZE: usize = 16;
     let (state, before) = (&CachedState::new(state), known.len());
     let capacity = Capacity::new(state);
@@ -65,17 +70,21 @@ pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> 
         let verdicts = state.desired_spec(id).map(|spec| capacity.explain(state, id, &spec)).unwrap_or_default();
         // Skip the instance's current node, where it already consumes capacity.
         let others = verdicts.into_iter().filter(|(node, _)| Some(*node) != own);
-        let verdicts = others.map(|(node, obstacle)| proto::Verdict {
+        let verdict = |(node, obstacle): (NodeId, Option<UnfitReason>)| proto::Verdict {
             node: state.name_of(node),
             obstacle: obstacle.map(|obstacle| obstacle.to_string()).unwrap_or_default(),
-        });
-        let verdicts = verdicts.collect();
+        };
+        let verdicts = others.map(verdict).collect();
+        let move_targets = standbys::targets(state, &capacity, id).into_iter().map(verdict).collect();
         let mut instance = instance(state, id, inner);
         explain_pending(state, &capacity, id, &mut instance, &mut Reasons::default());
+        if let Some(copies) = Copies::of(state, &capacity, relays, id) {
+            copies.show(&mut instance);
+        }
         explain_drain(state, &mut drains, id, &mut instance);
         let placement = inner.placement.as_deref();
         let failover = failover::explained(state, id, placement, state.declaring_vm(id).as_deref().map(|vm| &vm.spec));
-        proto::Explained { instance: Some(instance), verdicts, failover }
+        proto::Explained { instance: Some(instance), verdicts, failover, move_targets }
     });
     known.extend(explained);
     known.len() == before + BATCH_SIZE
@@ -116,6 +125,9 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         priority: vm.map_or(0, |vm| vm.spec.priority.get().into()),
         last_exit: inner.last_exit().map(Exit::code).unwrap_or_default().to_owned(),
         about_to_be_placed: Some(false),
+        standby: None,
+        volumes_host: String::new(),
+        installing_copy: false,
     }
 }
 
@@ -180,7 +192,7 @@ fn shown_exit(exit: Exit, message: String) -> (InstanceState, String) {
 }
 
 /// Cached pending reasons, each with whether placement is imminent. All replicas of a VM share one, unless volumes tie
-/// them to different nodes or a replica cannot start anywhere.
+/// them to different nodes, or a replica has a standby or cannot start anywhere.
 type Reasons = BTreeMap<(VmName, Option<NodeId>, Option<u16>), (String, bool)>;
 
 /// Fills in the reason of a pending instance.
@@ -195,7 +207,8 @@ fn explain_pending(
         return;
     }
     let Some(spec) = state.desired_spec(id) else { return };
-    let key = (id.vm.clone(), state.volumes_on(id), state.start_blocker(id, &spec).map(|_| id.replica));
+    let is_unique = state.standby(id).is_some() || state.start_blocker(id, &spec).is_some();
+    let key = (id.vm.clone(), state.volumes_on(id), is_unique.then_some(id.replica));
     let (reason, is_imminent) = reasons.entry(key).or_insert_with(|| {
         let verdicts = capacity.explain(state, id, &spec);
         (pending_reason(state, &verdicts), is_about_to_be_placed(state, &verdicts))
@@ -329,11 +342,11 @@ pub mod tests {
                 Command::PutVm { name: name.parse().unwrap(), spec: spec(name, replicas), running: true, must: None };
             apply(&mut state, index, None, vm);
         }
-        let whole = page(&state, None, |_| true);
+        let whole = page(&state, &Relays::new(), None, |_| true);
         assert_eq!((whole.instances.len(), whole.problems.len(), whole.last), (6, 6, None));
         let (mut paged, mut after) = (Page::default(), None);
         loop {
-            let one = page(&state, after.as_ref(), |count| count < 2);
+            let one = page(&state, &Relays::new(), after.as_ref(), |count| count < 2);
             assert!(one.instances.len() <= 2, "the page respects its limit");
             paged.instances.extend(one.instances);
             paged.problems.extend(one.problems);
@@ -345,7 +358,7 @@ pub mod tests {
         let many = Command::PutVm { name: "many".parse().unwrap(), spec: spec("many", 40), running: true, must: None };
         apply(&mut state, 9, None, many);
         let mut explained = Vec::new();
-        while explain(&state, "many", &mut explained) {}
+        while explain(&state, &Relays::new(), "many", &mut explained) {}
         assert!(explained.iter().map(|one| one.instance.as_ref().unwrap().replica).eq(0..40));
     }
 }

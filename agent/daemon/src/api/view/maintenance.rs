@@ -24,7 +24,10 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
             let hint = format!("see `blixard explain {awaited}`, or lower minAvailable");
             (shortfall_text(&shortfall), (!shortfall.is_temporary).then_some(hint))
         }
-        DrainWait::Copy => ("the copy of its volumes".to_owned(), None),
+        DrainWait::Copy => {
+            let target = state.standby(id).map(|standby| format!(" to {}", state.name_of(standby.node)));
+            (format!("the copy of its volumes{}", target.unwrap_or_default()), None)
+        }
         DrainWait::NoHost => {
             let hint = format!(
                 "see `blixard explain {id}`, or run {} again to accept that the VM will be down",

@@ -7,12 +7,14 @@ use std::collections::BTreeSet;
 
 use blixard_cluster::server::RaftStatus;
 use blixard_core::command::{Command, InstancePhase};
-use blixard_core::schedule::DrainedVolumes;
-use blixard_core::schedule::{DrainOutcome, drain_plan};
+use blixard_core::schedule::{DrainOutcome, DrainedVolumes, drain_plan};
 use blixard_core::state::{Node, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanReply, PlanStep};
 
+use crate::api::downtime::drained_volumes;
+
+mod copies;
 mod quorum;
 
 use quorum::Voters;
@@ -20,14 +22,15 @@ use quorum::Voters;
 const MOVE: &str = "move";
 const START: &str = "start";
 
-/// Returns the plan of a command that a user issues. The caller checks whether the command would be refused.
-pub fn of_command(state: &State, raft_status: &RaftStatus, command: &Command) -> OperationPlan {
+/// Returns the plan of a command that a user issues. The caller checks whether the command would be refused. With
+/// `moves_volumes`, its drains take unreplicated volumes along.
+pub fn of_command(state: &State, raft_status: &RaftStatus, command: &Command, moves_volumes: bool) -> OperationPlan {
     let voters = Voters::new(state, raft_status);
     let mut planner = Planner { state, plan: OperationPlan::default(), down: BTreeSet::new() };
     match *command {
         Command::SetAvailability { node, availability, abandon_volumes, .. } => {
             if availability.is_draining() {
-                planner.drain(node, availability, abandon_volumes);
+                planner.drain(node, availability, drained_volumes(moves_volumes, abandon_volumes));
                 planner.plan.warnings.extend(voters.shutdown_warning(node));
             }
             if abandon_volumes {
@@ -37,7 +40,7 @@ pub fn of_command(state: &State, raft_status: &RaftStatus, command: &Command) ->
         }
         Command::BeginReboots { ref nodes, .. } => {
             let hosts = reboot_order(state, nodes, voters.leader);
-            planner.reboot(&hosts);
+            planner.reboot(&hosts, drained_volumes(moves_volumes, false));
             planner.plan.warnings.extend(voters.reboot_warnings(&hosts));
         }
         Command::RemoveNode { node, dead, abandon_volumes, .. } => {
@@ -46,6 +49,8 @@ pub fn of_command(state: &State, raft_status: &RaftStatus, command: &Command) ->
         }
         Command::ConfirmDead { node, abandon_volumes } => planner.confirm_dead(node, abandon_volumes),
         Command::Move { ref instance, to, abandon_volumes, .. } => planner.move_instance(instance, to, abandon_volumes),
+        Command::MoveVolumes { ref instance, to, .. } => planner.move_with_volumes(instance, to),
+        Command::AcceptCopy { ref instance, complete_at } => planner.accept_copy(instance, complete_at),
         Command::RemoveVm { ref name } => planner.stop_vm(name, "the VM is removed"),
         Command::SetVmRunning { ref name, running: false } => {
             planner.stop_vm(name, "stays stopped until it is started");
@@ -76,7 +81,7 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn drain(&mut self, node: NodeId, availability: Availability, abandon_volumes: bool) {
+    fn drain(&mut self, node: NodeId, availability: Availability, volumes: DrainedVolumes) {
         let (state, host) = (self.state, self.state.name_of(node));
         // A reboot does not uncordon a host that an operator has cordoned or drained.
         let is_cordoned = state
@@ -85,18 +90,22 @@ impl Planner<'_> {
             .is_some_and(|member| matches!(member.availability, Availability::Cordoned | Availability::Draining));
         let returns = availability == Availability::Rebooting && !is_cordoned;
         let until = if returns { format!("until {host} has rebooted") } else { format!("until {host} is uncordoned") };
-        self.evacuate(node, abandon_volumes, &until);
+        self.evacuate(node, volumes, &until);
+        self.lose_standbys(node, &until);
+        if volumes == DrainedVolumes::Move && availability == Availability::Draining {
+            self.leave_idle_volumes(node);
+        }
         self.await_tasks(node);
         if !state.is_alive(node) {
             self.plan.warnings.push(format!("{host} is unreachable, so it cannot be drained until it returns"));
         }
     }
 
-    fn reboot(&mut self, hosts: &[NodeId]) {
+    fn reboot(&mut self, hosts: &[NodeId], volumes: DrainedVolumes) {
         let names = self.names(hosts);
         self.plan.notes.push(format!("hosts reboot one at a time: {names}"));
         for node in hosts {
-            self.drain(*node, Availability::Rebooting, false);
+            self.drain(*node, Availability::Rebooting, volumes);
         }
         if hosts.len() > 1 {
             self.plan.notes.push("an instance that moves to a host that has yet to reboot moves again".to_owned());
@@ -106,7 +115,8 @@ impl Planner<'_> {
 
     fn remove_node(&mut self, node: NodeId, dead: bool, abandon_volumes: bool) {
         let (state, host) = (self.state, self.state.name_of(node));
-        self.evacuate(node, abandon_volumes, &format!("until another host joins as {host}"));
+        self.evacuate(node, drained_volumes(false, abandon_volumes), &format!("until another host joins as {host}"));
+        self.lose_standbys(node, "until another host has a copy");
         self.plan.notes.push(format!("{host} leaves the cluster"));
         if dead {
             self.assume_dead(node);
@@ -127,7 +137,9 @@ impl Planner<'_> {
     }
 
     fn confirm_dead(&mut self, node: NodeId, abandon_volumes: bool) {
-        self.evacuate(node, abandon_volumes, &format!("until {} returns", self.state.name_of(node)));
+        let until = format!("until {} returns", self.state.name_of(node));
+        self.evacuate(node, drained_volumes(false, abandon_volumes), &until);
+        self.lose_standbys(node, &format!("{until} or another host has a copy"));
         self.assume_dead(node);
         if abandon_volumes {
             self.abandon_volumes_on(node);
@@ -162,20 +174,26 @@ impl Planner<'_> {
     }
 
     /// Adds a step for each instance on `node`. Instances that are tied to the node stay down `until` some event.
-    fn evacuate(&mut self, node: NodeId, abandon_volumes: bool, until: &str) {
+    fn evacuate(&mut self, node: NodeId, volumes: DrainedVolumes, until: &str) {
         let state = self.state;
-        let outcomes =
-            drain_plan(state, node, if abandon_volumes { DrainedVolumes::Abandon } else { DrainedVolumes::Stay });
-        for (id, outcome) in &outcomes {
+        let (mut outcomes, is_lost) = (drain_plan(state, node, volumes), !state.is_alive(node));
+        for (id, outcome) in &mut outcomes {
+            if is_lost && matches!(outcome, DrainOutcome::MovesWithVolumes(_)) {
+                *outcome = DrainOutcome::DownWithVolumes;
+            }
             let why = match outcome {
+                DrainOutcome::Moves(to) if state.has_current_copy(id) => {
+                    format!("restarts on {} with the in-sync copy of its volumes", state.name_of(*to))
+                }
                 DrainOutcome::Moves(to) => format!("restarts on {}", state.name_of(*to)),
                 DrainOutcome::MovesWithoutVolumes(to) => {
                     format!("restarts on {} with empty volumes", state.name_of(*to))
                 }
                 DrainOutcome::MovesWithVolumes(to) => {
+                    self.describe_copy(id);
                     format!("restarts on {} after its volumes are copied", state.name_of(*to))
                 }
-                DrainOutcome::DownWithVolumes => format!("its volumes stay on this host; down {until}"),
+                DrainOutcome::DownWithVolumes => format!("{}; down {until}", self.why_tied(id, is_lost)),
                 DrainOutcome::DownPinned => format!("it is pinned to this host; down {until}"),
                 DrainOutcome::DownNoHost => "no other host can run it; down until one can".to_owned(),
             };
@@ -238,10 +256,12 @@ impl Planner<'_> {
         }
     }
 
-    /// Adds the volumes on `node`, including those of instances that are stopped or already wait for it.
+    /// Adds the volumes on `node`, including those of instances that are stopped or already wait for it. Volumes with an
+    /// in-sync copy are never abandoned with their host.
     fn abandon_volumes_on(&mut self, node: NodeId) {
         let state = self.state;
-        for (id, instance) in state.instances().iter().filter(|(id, _)| state.volumes_on(id) == Some(node)) {
+        let is_abandoned = |id| state.volumes_on(id) == Some(node) && !state.has_current_copy(id);
+        for (id, instance) in state.instances().iter().filter(|(id, _)| is_abandoned(id)) {
             if instance.placement.is_none() && state.desired_spec(id).is_some_and(|spec| spec.host.is_none()) {
                 self.step(id, START, "starts with empty volumes once a host can run it".to_owned());
             }
@@ -252,6 +272,9 @@ impl Planner<'_> {
     fn abandon(&mut self, id: &InstanceId) {
         let host = self.state.volumes_on(id).map(|node| self.state.name_of(node)).unwrap_or_default();
         self.plan.warnings.push(format!("the volumes of {id} on {host} are abandoned: it loses their data"));
+        if let Some(standby) = self.state.standby(id) {
+            self.plan.warnings.push(format!("the copy of {id} on {} is dropped too", self.state.name_of(standby.node)));
+        }
     }
 
     fn step(&mut self, id: &InstanceId, action: &str, why: String) {

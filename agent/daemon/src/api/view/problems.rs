@@ -48,16 +48,24 @@ fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
     let name = &node.name;
     let has_volumes = |directory: &VolumeDirectory| {
         let Ok(id) = directory.name.parse() else { return false };
-        state.volumes_on(&id).or_else(|| Some(state.retained_volumes(&id)?.node)) == Some(NodeId(node.id))
+        let home = state.volumes_on(&id).or_else(|| Some(state.retained_volumes(&id)?.node));
+        home == Some(NodeId(node.id)) && !state.has_current_copy(&id)
     };
     let remove = if state.directories_on(NodeId(node.id)).iter().any(has_volumes) {
         format!("`blixard node remove {name} --dead --abandon-volumes` (restore its volumes elsewhere first)")
     } else {
         format!("`blixard node remove {name} --dead`")
     };
+    let awaits_promotion = |id| state.volumes_on(id) == Some(NodeId(node.id)) && state.has_current_copy(id);
     let phase = state.nodes().get(&NodeId(node.id)).map(|member| member.lease.phase);
     let (code, what, hint) = if matches!(phase, Some(EpochPhase::ConfirmedDead)) {
         (ProblemCode::HostDead, "was confirmed dead", format!("remove it from the cluster with {remove}"))
+    } else if state.copies_on(NodeId(node.id)).any(awaits_promotion) {
+        let hint = format!(
+            "start it; if it is permanently lost, run `blixard node confirm-dead {name}`, and then {remove} once its VMs \
+             have switched to their standbys"
+        );
+        (ProblemCode::HostUnreachable, "is unreachable", hint)
     } else {
         (ProblemCode::HostUnreachable, "is unreachable", format!("start it, or run {remove} if it is permanently lost"))
     };

@@ -1,6 +1,7 @@
 //! The volume view for `blixard vm volumes`.
 
 use blixard_core::command::{MAX_SAVED_BYTES, VolumeDirectory};
+use blixard_core::replication::Fate;
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
@@ -18,8 +19,23 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
         rollback_runner: rollback_runner(state, &directory.name).unwrap_or_default(),
     });
     let mut shown: Vec<_> = shown.collect();
+    shown.extend(state.nodes().keys().flat_map(|node| state.copies_on(*node).filter_map(|id| copy(state, *node, id))));
     shown.sort_by(|one, other| (&one.directory, &one.node).cmp(&(&other.directory, &other.node)));
     shown
+}
+
+/// Returns the copy that `node` has as an instance's standby, or has yet to report as its volumes.
+fn copy(state: &State, node: NodeId, id: &InstanceId) -> Option<proto::Volumes> {
+    let instance = id.to_string();
+    let is_reported = |directory: &VolumeDirectory| directory.name == instance && !directory.abandoned;
+    let (directory, shown) = if state.standby(id).is_some_and(|standby| standby.node == node) {
+        (format!(".standby/{id}"), VolumeState::Standby)
+    } else if state.directories_on(node).iter().any(is_reported) {
+        return None;
+    } else {
+        (instance.clone(), VolumeState::Used)
+    };
+    Some(proto::Volumes { node: state.name_of(node), directory, instance, state: shown.to_string(), ..<_>::default() })
 }
 
 fn rollback_runner(state: &State, directory: &str) -> Option<String> {
@@ -70,6 +86,7 @@ fn volume_state(state: &State, node: NodeId, directory: &VolumeDirectory) -> Vol
     match state.retained_volumes(&id) {
         _ if directory.abandoned => VolumeState::Abandoned,
         _ if is_own => VolumeState::Used,
+        _ if directory.fate != Fate::Kept => VolumeState::Superseded,
         Some(home) if home.node == node => VolumeState::Kept,
         _ => VolumeState::Unused,
     }

@@ -1,0 +1,143 @@
+//! Moves instances, with or without their volumes, and switches them to an older copy.
+
+use std::num::NonZeroU32;
+
+use blixard_core::command::Command;
+use blixard_core::limits;
+use blixard_core::refusal::{CopyRefusal, Refusal, RefusalReason};
+use blixard_core::replication::{self, Handover};
+use blixard_core::schedule::{Capacity, UnfitReason};
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId, Timestamp};
+use blixard_proto::api as proto;
+use blixard_proto::state::copy_date;
+use tonic::Status;
+
+use super::drain::unknown;
+use super::view::standbys::target_obstacle;
+use super::{Api, check_size, parse, refusal_status};
+
+impl Api {
+    pub(super) async fn move_instance(&self, request: proto::MoveRequest) -> Result<proto::MoveReply, Status> {
+        let command = self.move_command(&request).await?;
+        self.begin_move(&parse(&request.instance)?, command).await
+    }
+
+    pub(super) async fn accept_older_copy(
+        &self,
+        request: proto::AcceptCopyRequest,
+    ) -> Result<proto::MoveReply, Status> {
+        let command = self.accept_command(&request).await?;
+        self.begin_move(&parse(&request.instance)?, command).await
+    }
+
+    async fn begin_move(&self, id: &InstanceId, command: Command) -> Result<proto::MoveReply, Status> {
+        let (generation, last_event) =
+            self.read(|state, _| (state.instances().get(id).map(|known| known.generation), state.newest_event()))?;
+        let (generation, with_volumes) = (generation.unwrap_or_default().0, !matches!(command, Command::Move { .. }));
+        Ok(proto::MoveReply { index: self.change(command).await?, generation, with_volumes, last_event })
+    }
+
+    /// Checks that the target can run the instance, and returns the command that moves it there.
+    pub(super) async fn move_command(&self, request: &proto::MoveRequest) -> Result<Command, Status> {
+        let proto::MoveRequest { abandon_volumes, force, bandwidth_mib, .. } = *request;
+        let instance: InstanceId = parse(&request.instance)?;
+        let to = self.find_node(&request.to).await?;
+        let with_volumes = self.read(|state, _| {
+            let with_volumes = !abandon_volumes && state.volumes_on(&instance).is_some();
+            check_move(state, &instance, to, with_volumes).map(|()| with_volumes)
+        })??;
+        if with_volumes {
+            self.check_copy_support()?;
+            return Ok(Command::MoveVolumes { instance, to, force, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
+        }
+        Ok(Command::Move { instance, to, abandon_volumes, force: force && self.is_budgeted()? })
+    }
+
+    /// Refuses if some agents are known to be too old to copy volumes. The leader checks this again.
+    pub(super) fn check_copy_support(&self) -> Result<(), Status> {
+        let lacking = self.handle()?.outlook().map(|upgrade| upgrade.lacking).unwrap_or_default();
+        self.read(|state, _| {
+            if lacking.is_empty() || state.level() >= Some(replication::SINCE) {
+                return Ok(());
+            }
+            Err(Status::failed_precondition(format!(
+                "cannot move volumes: that requires feature level {}; hint: upgrade Blixard on {}; start or remove \
+                 any host that is down",
+                replication::SINCE,
+                state.names_of(&lacking)
+            )))
+        })?
+    }
+
+    pub(super) async fn end_move(&self, request: proto::CancelMoveRequest) -> Result<proto::CancelMoveReply, Status> {
+        let instance: InstanceId = parse(&request.instance)?;
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        let to = self.read(|state, _| source_of_move(state, &instance))??;
+        let index = self.change(Command::MoveVolumes { instance, to, force: false, bandwidth_mib: None }).await?;
+        Ok(proto::CancelMoveReply { index })
+    }
+
+    pub(super) async fn accept_command(&self, request: &proto::AcceptCopyRequest) -> Result<Command, Status> {
+        let instance: InstanceId = parse(&request.instance)?;
+        check_size(limits::NAME, "date", request.date.len())?;
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        let standby = self.read(|state, _| state.instances().get(&instance).map(|known| known.standby().copied()))?;
+        let standby = standby.ok_or_else(|| unknown(&instance))?;
+        // This must not reach the leader, which would raise the feature level first.
+        let standby = standby.ok_or_else(|| refuse_copy(&instance, CopyRefusal::NoCompleteCopy))?;
+        // No copy is of time 0, so `apply` refuses any other date, unless it has a more important reason.
+        let complete_at = standby.complete_at.filter(|at| copy_date(at.0) == request.date).unwrap_or(Timestamp(0));
+        Ok(Command::AcceptCopy { instance, complete_at })
+    }
+}
+
+fn refuse_copy(id: &InstanceId, why: CopyRefusal) -> Status {
+    refusal_status(RefusalReason::Typed(&Refusal::Copy { instance: id.clone(), why }))
+}
+
+fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) -> Result<(), Status> {
+    let (instance, target) = (state.instances().get(id).ok_or_else(|| unknown(id))?, state.name_of(to));
+    let obstacle = if with_volumes {
+        // The command would cancel the move instead.
+        if state.volumes_on(id) == Some(to) && instance.standby().is_some_and(|standby| standby.handover.is_some()) {
+            return Err(Status::failed_precondition(format!(
+                "cannot move {id} to {target}: it is moving away from there; hint: run `blixard vm move {id} --cancel`"
+            )));
+        }
+        if state.volumes_on(id) == Some(to) {
+            let refusal = Refusal::MoveToSameNode { instance: id.clone(), node: state.node_ref(to) };
+            return Err(refusal_status(RefusalReason::Typed(&refusal)));
+        }
+        target_obstacle(state, &Capacity::new(state), id, to)
+    } else {
+        // Skip the check on the instance's current node, where it already consumes capacity.
+        let is_there = instance.placement.as_ref().is_some_and(|placed| placed.node == to);
+        let spec = state.desired_spec(id).filter(|_| !is_there);
+        spec.and_then(|spec| Capacity::new(state).unfit_reason(state, to, &spec))
+    };
+    match obstacle {
+        None if with_volumes && !instance.volumes().exist => Err(refuse_copy(id, CopyRefusal::NoVolumes)),
+        // The command checks the node's availability when it is applied.
+        None | Some(UnfitReason::Cordoned | UnfitReason::Draining | UnfitReason::Rebooting) => Ok(()),
+        Some(obstacle) => Err(Status::failed_precondition(format!("{target} cannot run {id}: {obstacle}"))),
+    }
+}
+
+/// Returns the primary of an instance whose move can be cancelled.
+fn source_of_move(state: &State, id: &InstanceId) -> Result<NodeId, Status> {
+    let instance = state.instances().get(id).ok_or_else(|| unknown(id))?;
+    let why = match (state.volumes_on(id), instance.standby().and_then(|standby| standby.handover)) {
+        // The drain would start the move again.
+        (Some(primary), Some(Handover::Drain)) if instance.placement.is_some() => {
+            let host = state.name_of(primary);
+            format!("it is part of the drain of {host}; hint: run `blixard node uncordon {host}`")
+        }
+        (Some(primary), Some(_)) => return Ok(primary),
+        (Some(primary), None) if instance.incoming_copy().is_some() => {
+            format!("it has already switched to {}; hint: move it back once it has arrived", state.name_of(primary))
+        }
+        _ => format!("no move of its volumes is in progress; hint: run `blixard explain {id}` to see its state"),
+    };
+    Err(Status::failed_precondition(format!("cannot cancel the move of {id}: {why}")))
+}

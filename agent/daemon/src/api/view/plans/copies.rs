@@ -1,0 +1,99 @@
+//! The parts of plans that concern the copies of volumes.
+
+use blixard_core::replication::CopyMode;
+use blixard_core::schedule::DrainOutcome;
+use blixard_core::types::{Hypervisor, InstanceId, NodeId, Timestamp};
+use blixard_proto::state::copy_date;
+
+use super::super::standbys::accept_command;
+use super::{MOVE, Planner, START, host_of};
+
+impl Planner<'_> {
+    pub(super) fn move_with_volumes(&mut self, id: &InstanceId, to: NodeId) {
+        let (state, target) = (self.state, self.state.name_of(to));
+        let standby = state.standby(id);
+        let is_copied = standby.is_some_and(|standby| standby.node == to && standby.copy.is_current());
+        let why = match (host_of(state, id).is_empty(), is_copied) {
+            (true, true) => format!("switches to the in-sync copy of its volumes on {target}"),
+            (true, false) => format!("its volumes are copied to {target}; it does not run meanwhile"),
+            (false, true) => format!("restarts on {target} with the in-sync copy of its volumes"),
+            (false, false) => format!("restarts on {target} after its volumes are copied"),
+        };
+        self.step(id, MOVE, why);
+        self.check_min_available(&[(id.clone(), DrainOutcome::MovesWithVolumes(to))]);
+        if !is_copied {
+            self.describe_copy(id);
+        }
+        let Some(replaced) = standby.filter(|standby| standby.node != to) else { return };
+        let host = state.name_of(replaced.node);
+        if replaced.mode == CopyMode::Move {
+            self.plan.notes.push(format!("the move of {id} to {host} is cancelled"));
+        } else {
+            self.plan.warnings.push(format!(
+                "{target} replaces {host} as the standby of {id}, which is unprotected until the new copy is in sync"
+            ));
+            self.plan.destructive = true;
+        }
+    }
+
+    /// Says what is copied for a move, and how long the instance is down.
+    pub(super) fn describe_copy(&mut self, id: &InstanceId) {
+        let state = self.state;
+        let (Some(primary), Some(spec)) = (state.volumes_on(id), state.next_spec(id)) else { return };
+        let downtime = match spec.hypervisor {
+            _ if host_of(state, id).is_empty() => "",
+            Hypervisor::Qemu => " while it runs; it is then down for a reboot",
+            _ => " while it runs; it is then down for a reboot and a checksum pass over its volumes",
+        };
+        let (mib, host) = (spec.disk_mib, state.name_of(primary));
+        self.plan.notes.push(format!("the volumes of {id} (up to {mib} MiB) are copied from {host}{downtime}"));
+    }
+
+    pub(super) fn accept_copy(&mut self, id: &InstanceId, complete_at: Timestamp) {
+        let state = self.state;
+        let (Some(primary), Some(standby)) = (state.volumes_on(id), state.standby(id)) else { return };
+        let (host, date) = (state.name_of(standby.node), copy_date(complete_at.0));
+        let action = if state.is_desired(id) { START } else { MOVE };
+        self.step(id, action, format!("continues on {host} from the copy of {date}"));
+        self.plan.warnings.push(format!("{id} loses every write after {date}"));
+        self.plan.notes.push(format!("the volumes of {id} on {} are set aside", state.name_of(primary)));
+        self.plan.destructive = true;
+    }
+
+    /// Returns why an instance with volumes cannot leave its host.
+    pub(super) fn why_tied(&mut self, id: &InstanceId, is_lost: bool) -> String {
+        let Some(standby) = self.state.standby(id) else { return "its volumes stay on this host".to_owned() };
+        let host = self.state.name_of(standby.node);
+        if standby.copy.is_current() || !is_lost {
+            return format!("its standby {host} cannot run it");
+        }
+        let accept = |at| format!("to continue from the older copy of {id}, then run {}", accept_command(id, at));
+        self.plan.notes.extend(standby.complete_at.map(accept));
+        format!("its copy on {host} is not in sync")
+    }
+
+    /// Warns about the instances whose standby is `node`. They lack its protection `until` some event.
+    pub(super) fn lose_standbys(&mut self, node: NodeId, until: &str) {
+        let (state, host) = (self.state, self.state.name_of(node));
+        for id in state.copies_on(node) {
+            let Some(standby) = state.standby(id).filter(|standby| standby.node == node) else { continue };
+            self.plan.warnings.push(if standby.mode == CopyMode::Move {
+                format!("{host} is the target of the move of {id}, which cannot complete")
+            } else {
+                format!("{host} is the standby of {id}, which cannot fail over {until}")
+            });
+        }
+    }
+
+    /// Names the volumes that a drain does not move, because their instances do not run.
+    pub(super) fn leave_idle_volumes(&mut self, node: NodeId) {
+        let (state, host) = (self.state, self.state.name_of(node));
+        for (id, instance) in state.instances().iter().filter(|(id, _)| state.volumes_on(id) == Some(node)) {
+            if instance.placement.is_none() && instance.standby().is_none() {
+                self.plan.notes.push(format!(
+                    "{id} is not running, so its volumes stay on {host}; move them with `blixard vm move {id} --to HOST`"
+                ));
+            }
+        }
+    }
+}

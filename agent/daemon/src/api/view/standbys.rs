@@ -1,0 +1,146 @@
+//! The second copy of an instance's volumes: its state, and what the instance waits for.
+
+use std::collections::BTreeMap;
+
+use blixard_cluster::server;
+use blixard_core::replication::{CopyState, Handover, Standby};
+use blixard_core::schedule::{Budget, Capacity, Shortfall, UnfitReason};
+use blixard_core::state::{Instance, State};
+use blixard_core::types::{InstanceId, NodeId, NodeName};
+use blixard_proto::api::{self as proto, RelayStatus};
+use blixard_proto::state::{StandbyPurpose, SyncState};
+use blixard_sys::ErrorText;
+
+use super::maintenance::shortfall_text;
+
+mod problems;
+
+pub use problems::accept_command;
+
+/// What each host's relay has reported.
+pub type Relays = BTreeMap<NodeName, BTreeMap<InstanceId, RelayStatus>>;
+
+/// Returns why `node` could not run an instance if it had a copy of the volumes. A standby's reservation counts.
+pub fn target_obstacle(state: &State, capacity: &Capacity, id: &InstanceId, node: NodeId) -> Option<UnfitReason> {
+    use UnfitReason::{Cpus, Disk, Memory, OvercommittedCpus};
+    let spec = state.next_spec(id)?;
+    let is_standby = state.standby(id).is_some_and(|standby| standby.node == node);
+    let growth = state.request(&spec).saturating_sub(state.standby_reservation(id, node));
+    match capacity.unfit_reason(state, node, &spec)? {
+        Cpus { .. } | OvercommittedCpus { .. } | Memory { .. } | Disk { .. }
+            if is_standby && state.has_room(node, growth) =>
+        {
+            None
+        }
+        obstacle => Some(obstacle),
+    }
+}
+
+/// Returns each node other than the primary, with its [`target_obstacle`]. Returns none without volumes.
+pub fn targets(state: &State, capacity: &Capacity, id: &InstanceId) -> Vec<(NodeId, Option<UnfitReason>)> {
+    let Some(primary) = state.volumes_on(id) else { return Vec::new() };
+    let others = state.nodes().keys().filter(|node| **node != primary);
+    others.map(|node| (*node, target_obstacle(state, capacity, id, *node))).collect()
+}
+
+/// An instance with volumes, and what is known about their copy.
+pub(super) struct Copies<'a> {
+    state: &'a State,
+    capacity: &'a Capacity,
+    relays: &'a Relays,
+    id: &'a InstanceId,
+    instance: &'a Instance,
+    primary: NodeId,
+}
+
+impl<'a> Copies<'a> {
+    pub fn of(state: &'a State, capacity: &'a Capacity, relays: &'a Relays, id: &'a InstanceId) -> Option<Self> {
+        let instance = state.instances().get(id)?;
+        Some(Self { state, capacity, relays, id, instance, primary: instance.volumes_on()? })
+    }
+
+    /// Adds the copy to an instance's view.
+    pub fn show(&self, shown: &mut proto::Instance) {
+        shown.volumes_host = self.state.name_of(self.primary);
+        shown.installing_copy = self.instance.incoming_copy().is_some();
+        shown.standby = self.instance.standby().map(|standby| self.standby(standby));
+        if let Some(reason) = self.wait().filter(|_| shown.reason.is_empty() || self.instance.placement.is_none()) {
+            shown.reason = reason;
+        }
+    }
+
+    fn standby(&self, standby: &Standby) -> proto::Standby {
+        let is_in_sync = standby.copy.is_current() && standby.handover != Some(Handover::OlderCopy);
+        let (relay, progress) = (self.relay(self.primary), self.progress().filter(|_| !is_in_sync));
+        let state = match progress {
+            _ if is_in_sync => SyncState::InSync,
+            None if standby.copy != CopyState::Precopied => SyncState::OutOfSync,
+            _ => SyncState::Syncing,
+        };
+        let purpose = if standby.handover.is_some() { StandbyPurpose::Move } else { StandbyPurpose::Replica };
+        proto::Standby {
+            host: self.state.name_of(standby.node),
+            purpose: purpose.to_string(),
+            state: state.to_string(),
+            complete_at: standby.complete_at.map_or(0, |at| at.0),
+            progress,
+            sent_bytes: relay.map_or(0, |relay| relay.sent_bytes),
+            writes_wait: relay.is_some_and(|relay| relay.writes_wait),
+        }
+    }
+
+    /// Returns the report of a reachable node's relay.
+    fn relay(&self, node: NodeId) -> Option<&'a RelayStatus> {
+        let member = self.state.nodes().get(&node).filter(|_| self.state.is_alive(node))?;
+        self.relays.get(&member.name)?.get(self.id)
+    }
+
+    fn progress(&self) -> Option<proto::CopyProgress> {
+        self.relay(self.primary)?.progress
+    }
+
+    /// Returns the last error of the primary's relay or else the standby's, unless the copy is making progress.
+    fn error(&self) -> Option<ErrorText> {
+        let nodes = [self.primary].into_iter().chain(self.instance.standby().map(|standby| standby.node));
+        nodes.filter(|_| self.progress().is_none()).find_map(|node| {
+            let error = &self.relay(node).filter(|relay| !relay.error.is_empty())?.error;
+            let (host, ErrorText { message, hint }) = (self.state.name_of(node), ErrorText::parse(error));
+            Some(ErrorText { message: format!("{host} reports: {message}"), hint })
+        })
+    }
+
+    /// Returns what keeps a running instance from stopping for its move, once the copy is ready.
+    fn shortfall(&self, standby: &Standby) -> Option<Shortfall> {
+        let is_running = self.instance.placement.as_ref().is_some_and(|placement| !placement.stopping);
+        let is_budgeted = matches!(standby.handover, Some(Handover::Move { force: false, .. }));
+        let is_due = is_running && is_budgeted && standby.copy != CopyState::OutOfSync;
+        is_due.then(|| Budget::new(self.state, server::now().into()).check(self.id).err())?
+    }
+
+    /// Returns the instance's reason while it waits for a copy or for its installation.
+    fn wait(&self) -> Option<String> {
+        let Self { state, id, instance, primary, .. } = *self;
+        if instance.incoming_copy().is_some() {
+            return Some(format!("waiting for {} to install the copy of its volumes", state.name_of(primary)));
+        }
+        let (standby, is_placed) = (instance.standby()?, instance.placement.is_some());
+        let host = state.name_of(standby.node);
+        let what = match (standby.handover, standby.copy) {
+            // The drain has its own reason.
+            (None | Some(Handover::Drain), _) if is_placed => return None,
+            (None, CopyState::InSync) if !state.is_alive(primary) && state.is_alive(standby.node) => {
+                return state.is_desired(id).then(|| format!("waiting for {host} to sync and close its copy"));
+            }
+            (None, _) => return None,
+            (_, CopyState::OutOfSync) => "the copy of its volumes".to_owned(),
+            (_, CopyState::Restoring) => format!("{host} to restore the older copy"),
+            _ if is_placed => {
+                self.shortfall(standby).map_or_else(|| "its stop".to_owned(), |lack| shortfall_text(&lack))
+            }
+            (_, CopyState::Precopied) => "the final pass over its volumes".to_owned(),
+            (_, CopyState::InSync) => format!("{host} to sync and close its copy"),
+            (_, CopyState::Sealed) => "its placement there".to_owned(),
+        };
+        Some(format!("moving to {host}; waiting for {what}"))
+    }
+}

@@ -1,0 +1,193 @@
+//! The problems of standbys and of moves. Writes that wait are reported by their host, which needs no quorum for that.
+
+use blixard_core::replication::{CopyState, Handover, Standby};
+use blixard_core::schedule::UnfitReason;
+use blixard_core::types::{Failover, InstanceId, Timestamp};
+use blixard_proto::api::Problem;
+use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_proto::state::copy_date;
+use blixard_sys::ErrorText;
+
+use super::super::maintenance::shortfall_text;
+use super::super::{failover, pending_reason};
+use super::{Copies, target_obstacle, targets};
+
+/// Returns the command that accepts the copy of this date.
+pub fn accept_command(id: &InstanceId, complete_at: Timestamp) -> String {
+    let date = copy_date(complete_at.0);
+    format!("`blixard volume accept-copy {id} --date {date}`")
+}
+
+impl Copies<'_> {
+    /// Returns the most important problem of the copy.
+    pub fn problem(&self) -> Option<Problem> {
+        if self.instance.incoming_copy().is_some() {
+            return self.failed_installation();
+        }
+        let Some(standby) = self.instance.standby() else { return self.missing() };
+        if !self.state.is_alive(self.primary) && standby.handover != Some(Handover::OlderCopy) {
+            return if standby.copy.is_current() { self.unconfirmed(standby) } else { Some(self.lost(Some(standby))) };
+        }
+        if standby.handover.is_some() {
+            return self.stuck_move(standby).or_else(|| self.out_of_sync(standby));
+        }
+        self.unreserved(standby).or_else(|| self.out_of_sync(standby)).or_else(|| self.unavailable(standby))
+    }
+
+    fn new_problem(&self, code: ProblemCode, message: String, hint: String) -> Problem {
+        Problem::new(code, Subject::Instance(&self.id.to_string()), message, hint)
+    }
+
+    fn is_replicated(&self) -> bool {
+        self.state.declaring_vm(self.id).is_some_and(|vm| vm.spec.volumes.is_replicated())
+    }
+
+    fn relay_hint(&self) -> String {
+        format!("run `blixard doctor`, and see `journalctl -u blixard-relay` on {}", self.state.name_of(self.primary))
+    }
+
+    fn missing(&self) -> Option<Problem> {
+        let Self { state, capacity, id, primary, .. } = *self;
+        if !self.instance.volumes().exist || !self.is_replicated() {
+            return None;
+        }
+        if !state.is_alive(primary) {
+            return Some(self.lost(None));
+        }
+        let verdicts = targets(state, capacity, id);
+        if verdicts.iter().any(|(_, obstacle)| obstacle.is_none()) {
+            let message = format!("{id} is about to get a standby");
+            return Some(self.new_problem(ProblemCode::StandbyOutOfSync, message, "wait for its copy".to_owned()));
+        }
+        let why =
+            if verdicts.is_empty() { "there is no other host".to_owned() } else { pending_reason(state, &verdicts) };
+        Some(self.new_problem(
+            ProblemCode::StandbyMissing,
+            format!("{id} has no standby, so its volumes are only on {}: {why}", state.name_of(primary)),
+            "add or free a second host that could run the VM, or set its volumes.replicas to 1".to_owned(),
+        ))
+    }
+
+    /// Describes a primary that is unreachable while no copy is in sync.
+    fn lost(&self, standby: Option<&Standby>) -> Problem {
+        let Self { state, id, .. } = *self;
+        let host = state.name_of(self.primary);
+        let confirm = format!("make sure that it is powered off, run `blixard node confirm-dead {host}`, and then");
+        let (copy, step) = match standby.and_then(|standby| Some((state.name_of(standby.node), standby.complete_at?))) {
+            Some((standby, at)) => (
+                format!("{standby} has a complete copy of {}", copy_date(at.0)),
+                format!(
+                    "{} run {}, which loses all later writes",
+                    if self.instance.placement.is_some() { &confirm } else { "" },
+                    accept_command(id, at)
+                ),
+            ),
+            None => (
+                "there is no complete copy".to_owned(),
+                format!("{confirm} restore a backup with `blixard volume restore {id} --restart --on HOST`"),
+            ),
+        };
+        self.new_problem(
+            ProblemCode::PrimaryLost,
+            format!("{id} waits for {host}, which has its volumes, because no copy is in sync; {copy}"),
+            format!("start {host}; if it is permanently lost, {}", step.trim_start()),
+        )
+    }
+
+    fn unconfirmed(&self, standby: &Standby) -> Option<Problem> {
+        let Self { state, id, .. } = *self;
+        let placement = self.instance.placement.as_deref();
+        let waits = placement.is_some_and(|placement| {
+            placement.unit.failover == Failover::Manual && !failover::is_known_stopped(state, placement)
+        });
+        if !waits {
+            return self.unreserved(standby).or_else(|| self.unavailable(standby));
+        }
+        let (host, standby) = (state.name_of(self.primary), state.name_of(standby.node));
+        Some(self.new_problem(
+            ProblemCode::FailoverUnconfirmed,
+            format!("{id} has an in-sync copy on {standby}, but its failover is manual and {host} is unreachable"),
+            format!("if {host} is powered off, run `blixard node confirm-dead {host}` to start {id} on {standby}"),
+        ))
+    }
+
+    fn failed_installation(&self) -> Option<Problem> {
+        let ErrorText { message, hint } = self.error()?;
+        let message = format!("the copy of the volumes of {} is not installed yet: {message}", self.id);
+        Some(self.new_problem(ProblemCode::MoveStuck, message, hint.unwrap_or_else(|| self.relay_hint())))
+    }
+
+    fn stuck_move(&self, standby: &Standby) -> Option<Problem> {
+        let Self { state, capacity, id, .. } = *self;
+        let host = state.name_of(standby.node);
+        let (why, hint) = if let Some(obstacle) = target_obstacle(state, capacity, id, standby.node) {
+            (format!("{host}: {obstacle}"), format!("fix that on {host}"))
+        } else if let Some(error) = self.error().filter(|_| standby.copy != CopyState::Sealed) {
+            (error.message, error.hint.unwrap_or_else(|| self.relay_hint()))
+        } else {
+            let shortfall = self.shortfall(standby).filter(|shortfall| !shortfall.is_temporary)?;
+            let why = format!("it is waiting for {}", shortfall_text(&shortfall));
+            (why, format!("see `blixard explain {}`, or repeat the move with --force", shortfall.awaited))
+        };
+        let cancel = if standby.handover == Some(Handover::Drain) && self.instance.placement.is_some() {
+            format!("`blixard node uncordon {}`", state.name_of(self.primary))
+        } else {
+            format!("`blixard vm move {id} --cancel`")
+        };
+        Some(self.new_problem(
+            ProblemCode::MoveStuck,
+            format!("the move of {id} to {host} is stuck: {why}"),
+            format!("{hint}; to end the move, run {cancel}"),
+        ))
+    }
+
+    fn unreserved(&self, standby: &Standby) -> Option<Problem> {
+        let Self { state, id, .. } = *self;
+        let lacking = state.standby_terms(id)?.1.saturating_sub(standby.reserved);
+        let host = state.name_of(standby.node);
+        (!state.has_room(standby.node, lacking)).then(|| {
+            self.new_problem(
+                ProblemCode::StandbyUnreserved,
+                format!(
+                    "{id} could not fail over: its standby {host} has no room to reserve another {} vCPUs, {} MiB \
+                     memory and {} MiB disk",
+                    lacking.cpus, lacking.memory_mib, lacking.disk_mib
+                ),
+                format!("move or stop other VMs on {host}; `blixard node show {host}` lists them"),
+            )
+        })
+    }
+
+    fn out_of_sync(&self, standby: &Standby) -> Option<Problem> {
+        let Self { state, id, .. } = *self;
+        if standby.copy.is_current() || standby.copy == CopyState::Restoring || !self.is_replicated() {
+            return None;
+        }
+        let host = state.name_of(standby.node);
+        let (why, hint) = match self.error() {
+            _ if !state.is_alive(standby.node) => (
+                format!("{host} is unreachable"),
+                format!("start {host}; after volumes.standbyTimeoutSeconds, another eligible host replaces it"),
+            ),
+            Some(error) => (error.message, error.hint.unwrap_or_else(|| self.relay_hint())),
+            None if self.progress().is_some() => {
+                ("a resync is in progress".to_owned(), "wait for it; `blixard status` shows its progress".to_owned())
+            }
+            None => ("its resync has not begun".to_owned(), format!("if this persists, {}", self.relay_hint())),
+        };
+        let message = format!("{id} cannot fail over, because its copy on {host} is out of sync: {why}");
+        Some(self.new_problem(ProblemCode::StandbyOutOfSync, message, hint))
+    }
+
+    fn unavailable(&self, standby: &Standby) -> Option<Problem> {
+        let Self { state, capacity, id, .. } = *self;
+        let (host, obstacle) = (state.name_of(standby.node), target_obstacle(state, capacity, id, standby.node)?);
+        let hint = if matches!(obstacle, UnfitReason::Cordoned | UnfitReason::Draining) {
+            format!("run `blixard node uncordon {host}` when its maintenance is over")
+        } else {
+            format!("see `blixard node show {host}`")
+        };
+        let message = format!("{id} could not fail over to its standby now: {host}: {obstacle}");
+        Some(self.new_problem(ProblemCode::StandbyUnavailable, message, hint))
+    }
+}

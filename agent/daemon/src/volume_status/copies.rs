@@ -1,0 +1,54 @@
+//! What this host's relay is doing, and the problem of guests whose writes wait.
+
+use std::time::{Duration, Instant};
+
+use blixard_host::relay;
+use blixard_host::run_dir::RunDir;
+use blixard_proto::api::{CopyProgress, Problem, RelayStatus};
+use blixard_proto::problem::{ProblemCode, Subject};
+
+use super::PROGRESS_INTERVAL;
+use crate::api::volume_reports::MAX_ENTRIES;
+
+/// Maximum length of a relay's error in a report.
+const MAX_ERROR_CHARS: usize = 1000;
+
+/// Returns the relay's statuses. If there are too many, those of idle copies are left out first.
+pub fn statuses(run_dir: &RunDir) -> Vec<RelayStatus> {
+    let statuses = relay::statuses(run_dir).into_iter().map(|(id, status)| RelayStatus {
+        instance: id.to_string(),
+        progress: status
+            .progress
+            .map(|relay::Progress { remaining_bytes, total_bytes }| CopyProgress { remaining_bytes, total_bytes }),
+        sent_bytes: status.sent_bytes,
+        writes_wait: status.writes_wait,
+        error: status.error.unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect(),
+    });
+    let mut statuses: Vec<_> = statuses.collect();
+    statuses.sort_by_key(|status| (!status.writes_wait, status.progress.is_none(), status.error.is_empty()));
+    statuses.truncate(MAX_ENTRIES);
+    statuses
+}
+
+/// Returns once the statuses differ from `known`, or after `timeout`. This costs less than a whole report.
+pub async fn changed(run_dir: &RunDir, known: &[RelayStatus], timeout: Duration) {
+    let began = Instant::now();
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        if began.elapsed() >= timeout || statuses(run_dir) != known {
+            return;
+        }
+    }
+}
+
+pub fn problems(host: &str, statuses: &[RelayStatus]) -> Vec<Problem> {
+    let problem = |RelayStatus { instance, .. }: &RelayStatus| {
+        Problem::new(
+            ProblemCode::WritesWaiting,
+            Subject::Instance(instance),
+            format!("the writes of {instance} on {host} wait, because neither its standby nor a quorum responds"),
+            "start its standby or a majority of the servers, and check the network; the writes then continue",
+        )
+    };
+    statuses.iter().filter(|status| status.writes_wait).map(problem).collect()
+}

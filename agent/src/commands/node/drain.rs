@@ -1,0 +1,206 @@
+//! `blixard node drain`, and the drain of a host that is shutting down.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use blixard_core::types::NodeName;
+use blixard_proto::api as proto;
+use blixard_proto::api::plan_operation_request::Operation;
+use blixard_proto::state::{Availability, InstanceState, StandbyPurpose};
+use clap::Args;
+
+use super::set_availability;
+use crate::client::connect;
+use crate::client::wait::{WaitState, watch, watch_with_meter};
+use crate::confirm::{ConfirmOptions, Confirmed};
+use crate::error::{CliError, CliResult};
+use crate::options::{OutputFormat, WriteOptions};
+use crate::output::text;
+use crate::output::volumes::copy_progress;
+use crate::values::duration;
+
+/// Timeout for seeing a quorum. It leaves ample time for a leader election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
+
+const NO_QUORUM: &str = "cannot move VMs: the cluster has no quorum";
+
+#[derive(Args, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
+pub struct DrainArgs {
+    /// Name of the host
+    name: NodeName,
+    /// Also start VMs with volumes on other hosts, without their data
+    #[arg(long)]
+    abandon_volumes: bool,
+    /// Copy unreplicated volumes to other hosts, so that their VMs move too
+    #[arg(long, conflicts_with = "abandon_volumes")]
+    with_volumes: bool,
+    /// Uncordon the host after its next boot, unless it was already cordoned or drained
+    #[arg(long)]
+    until_boot: bool,
+    /// Maximum time to wait, such as 90s or 10m, after the last progress of any copy; the drain continues after a timeout
+    #[arg(long, value_name = "TIME", value_parser = duration, allow_hyphen_values = true)]
+    timeout: Option<Duration>,
+    /// Return immediately; the drain continues in the background
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+    #[command(flatten)]
+    confirm: ConfirmOptions,
+    #[command(flatten)]
+    options: WriteOptions,
+}
+
+pub(super) async fn drain(args: &DrainArgs) -> CliResult {
+    let DrainArgs { name, abandon_volumes, with_volumes, until_boot, timeout, no_wait, confirm, options } = args;
+    let wanted = if *until_boot { proto::Availability::Rebooting } else { proto::Availability::Draining };
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let mut request = proto::SetAvailabilityRequest {
+        name: name.to_string(),
+        availability: wanted.into(),
+        abandon_volumes: *abandon_volumes,
+        accepted_downtime: None,
+        with_volumes: *with_volumes,
+    };
+    let (what, operation) = (format!("drain {name}"), Operation::SetAvailability(request.clone()));
+    let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    plan.check_moves_volumes(*with_volumes)?;
+    request.accepted_downtime = plan.accepted_downtime();
+    client.set_availability(request).await.map_err(CliError::Rpc)?;
+    if *no_wait {
+        return options.output.print_message(&format!("{name} is being drained"));
+    }
+    let (copied, progressed_at) = (RefCell::new(Vec::new()), Cell::new(Instant::now()));
+    let measure = |status: &proto::StatusReply| {
+        let mut own = status.instances.iter().filter(|instance| instance.volumes_host == name.as_str());
+        let now: Vec<_> = own.clone().filter_map(|instance| instance.standby.as_ref()?.progress).collect();
+        if copied.replace(now.clone()) != now {
+            progressed_at.set(Instant::now());
+        }
+        own.find_map(copy_progress)
+    };
+    let watched = watch_with_meter(
+        |status| drain_progress(name, status),
+        measure,
+        client,
+        options.path(),
+        options.output,
+        |status| drain_summary(name, Some(&plan), status),
+    );
+    let Some(limit) = timeout else { return watched.await };
+    let mut watched = std::pin::pin!(watched);
+    loop {
+        match tokio::time::timeout(limit.saturating_sub(progressed_at.get().elapsed()), &mut watched).await {
+            Ok(ended) => return ended,
+            Err(_) if progressed_at.get().elapsed() < *limit => {}
+            Err(_) => return Err(CliError::NotDrained { name: name.to_string(), seconds: limit.as_secs() }),
+        }
+    }
+}
+
+/// Drains a node until its next boot, provided that there is a quorum. The inner error means that the wait was
+/// interrupted and can be retried.
+pub async fn drain_until_boot(name: &NodeName, socket: &Path) -> Result<CliResult, CliError> {
+    // Without a quorum, a proposal would block for longer and delay the shutdown.
+    let without_quorum = |_| Err(CliError::Aborted(NO_QUORUM.to_owned()));
+    tokio::time::timeout(QUORUM_TIMEOUT, wait_for_quorum(socket)).await.unwrap_or_else(without_quorum)?;
+    let client = set_availability(name, socket, proto::Availability::Rebooting).await?;
+    let progress = |status: &proto::StatusReply| match &status.cluster {
+        Some(cluster) if cluster.quorum => drain_progress(name, status),
+        _ => WaitState::Failed(NO_QUORUM.to_owned()),
+    };
+    Ok(watch(progress, client, socket, OutputFormat::TEXT, |status| drain_summary(name, None, status)).await)
+}
+
+/// Waits until the local agent reports a quorum.
+async fn wait_for_quorum(socket: &Path) -> Result<(), CliError> {
+    let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
+    let mut client = connect(socket).await.map_err(CliError::Connect)?;
+    let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
+    while let Some(reply) = replies.message().await.map_err(CliError::Rpc)? {
+        if reply.cluster.is_some_and(|cluster| cluster.quorum) {
+            return Ok(());
+        }
+    }
+    Err(CliError::AgentStopped { path: socket.to_owned() })
+}
+
+/// Returns the final message of a drain. It names all VMs with a pending instance, whichever host that was on.
+/// `plan` is `None` for the drain of a host that is shutting down.
+fn drain_summary(name: &NodeName, plan: Option<&Confirmed>, status: &proto::StatusReply) -> String {
+    // Several instances can be about to be placed although only some of them fit.
+    let is_down = |instance: &&proto::Instance| {
+        instance.state() == Some(InstanceState::Pending)
+            && (!instance.is_about_to_be_placed() || plan.is_some_and(|plan| plan.leaves_down(&instance.name)))
+    };
+    let down = status.instances.iter().filter(is_down);
+    let vms = Vec::from_iter(down.clone().map(|instance| instance.vm.as_str()).collect::<BTreeSet<_>>()).join(", ");
+    let but = if vms.is_empty() || plan.is_none() {
+        String::new()
+    } else {
+        format!(", but these VMs have instances that are down: {vms}")
+    };
+    let lines = down.map(|instance| format!("{} is pending: {}\n", instance.name, instance.reason));
+    lines.chain([format!("{name} is empty{but}")]).collect()
+}
+
+/// Returns the progress of a drain.
+fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
+    let Some(member) = status.nodes.iter().find(|member| member.name == name.as_str()) else {
+        return WaitState::Failed(format!("{name} is no longer a cluster member"));
+    };
+    if !member.availability().is_some_and(Availability::is_draining) {
+        return WaitState::Failed(format!(
+            "the drain of {name} was cancelled: the host is now {}",
+            member.availability
+        ));
+    }
+    remaining_workloads(member, status).map_or(WaitState::Done, WaitState::Pending)
+}
+
+/// Describes the instances and tasks that remain on a draining node and why, or returns `None` if it is empty.
+pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusReply) -> Option<String> {
+    let there: Vec<_> = status.instances.iter().filter(|instance| instance.node == member.name).collect();
+    let tasks = (member.held as usize).saturating_sub(there.len());
+    let held = format!("{} and {}", text::count(there.len(), "instance"), text::count(tasks, "task"));
+    let mut text = format!("{} still has {held}", member.name);
+    // The last pass over the volumes of an instance that has stopped still needs their host.
+    let is_leaving = |instance: &&proto::Instance| {
+        let purpose = instance.standby.as_ref().and_then(proto::Standby::purpose);
+        instance.node.is_empty() && instance.volumes_host == member.name && purpose == Some(StandbyPurpose::Move)
+    };
+    let leaving: Vec<_> = status.instances.iter().filter(is_leaving).collect();
+    for instance in there.iter().chain(&leaving).filter(|instance| !instance.reason.is_empty()) {
+        let _ = write!(text, "; {} is {}: {}", instance.name, instance.state, instance.reason);
+    }
+    (member.held > 0 || !leaving.is_empty()).then_some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_reports_the_remaining_workloads_and_their_reasons() {
+        let member = |held| proto::Node { name: "alpha".to_owned(), held, ..proto::Node::default() };
+        let instance = |name: &str, node: &str, reason: &str| {
+            let [name, node, reason] = [name, node, reason].map(str::to_owned);
+            proto::Instance { name, node, reason, state: "running".to_owned(), ..proto::Instance::default() }
+        };
+        let instances = vec![instance("web-0", "alpha", "it stays"), instance("web-1", "beta", "")];
+        let status = proto::StatusReply { instances, ..proto::StatusReply::default() };
+        let text = "alpha still has 1 instance and 1 task; web-0 is running: it stays";
+        assert_eq!(remaining_workloads(&member(2), &status).as_deref(), Some(text));
+        let nothing = proto::StatusReply::default();
+        assert_eq!(
+            remaining_workloads(&member(1), &nothing).as_deref(),
+            Some("alpha still has 0 instances and 1 task")
+        );
+        assert_eq!(remaining_workloads(&member(0), &nothing), None);
+    }
+}
