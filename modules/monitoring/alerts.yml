@@ -50,6 +50,32 @@ groups:
           summary: "The backup of {{ $labels.vm }}-{{ $labels.replica }} is overdue"
           description: "Run `journalctl -u 'blixard-backup*'` on {{ $labels.host }}."
 
+      - alert: BlixardWritesWaiting
+        expr: max by (job, vm, replica, host) (blixard_vm_writes_waiting) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The writes of {{ $labels.vm }}-{{ $labels.replica }} wait for its standby or a quorum"
+          description: "Run `blixard status` on {{ $labels.host }}."
+
+      - alert: BlixardStandbyOutOfSync
+        expr: max by (job, vm, replica) (last_over_time(blixard_vm_standby_in_sync{purpose="replica"}[150s])) == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.vm }}-{{ $labels.replica }} cannot fail over, because its standby is out of sync"
+          description: "Run `blixard status`."
+
+      - alert: BlixardStandbyUnusable
+        expr: >-
+          max by (job, code)
+          (last_over_time(blixard_cluster_problems_by_code{code=~"standby-(missing|unreserved)"}[150s])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A replicated VM has no standby, or its standby has no room for it"
+          description: "Run `blixard status`."
+
       - alert: BlixardDiskNearlyFull
         expr: min by (job, host) (blixard_machine_disk_free_bytes / blixard_machine_disk_bytes) < 0.1
         for: 5m

@@ -121,3 +121,32 @@ tests:
           - { labels: '{alertname="BlixardBackupTooOld", vm="db"}', value: 1 }
           - { labels: '{alertname="BlixardDiskNearlyFull", host="a"}', value: 1 }
           - { labels: '{alertname="BlixardMetricsMissing", host="a"}', value: 1 }
+
+  - name: a standby stays out of sync, another resyncs, a move takes long, and a VM has no standby
+    interval: 1m
+    input_series:
+      - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
+      - { series: 'blixard_vm_standby_in_sync{vm="db", host="b", purpose="replica"}', values: 0x30 }
+      - { series: 'blixard_vm_standby_in_sync{vm="git", host="b", purpose="replica"}', values: 0x10 1x20 }
+      - { series: 'blixard_vm_standby_in_sync{vm="mail", host="b", purpose="move"}', values: 0x30 }
+      - { series: 'blixard_cluster_problems_by_code{code="standby-missing"}', values: 1x30 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="BlixardStandbyOutOfSync", vm="db"}', value: 1 }
+          - { labels: '{alertname="BlixardStandbyUnusable"}', value: 1 }
+
+  - name: writes wait while there is no leader
+    interval: 1m
+    input_series:
+      - { series: 'blixard_vm_writes_waiting{vm="db", host="a"}', values: 0 1x5 }
+      - { series: 'blixard_vm_writes_waiting{vm="git", host="a"}', values: 0 1 0x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="BlixardWritesWaiting", vm="db", host="a"}', value: 1 }

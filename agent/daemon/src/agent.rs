@@ -53,6 +53,7 @@ mod peer_store;
 mod ports;
 pub mod recovery;
 mod registration;
+mod relay_facts;
 mod role;
 mod watchdog;
 

@@ -10,9 +10,10 @@ use serde::Serialize;
 use tonic::{Code, Status};
 
 mod network;
+mod relay;
 
 /// Each check's name, its message when all hosts pass, and its per-host function.
-pub const CHECKS: [(&str, &str, Check); 15] = [
+pub const CHECKS: [(&str, &str, Check); 16] = [
     ("clock", "the clocks are within a second of each other", clock),
     ("watchdog", "every fence has a watchdog device", watchdog),
     ("kvm", "every host can use KVM", kvm),
@@ -24,6 +25,7 @@ pub const CHECKS: [(&str, &str, Check); 15] = [
     ("fsync", "disk write latency is low enough", fsync),
     ("disk", "all disks have enough free space", disk),
     ("ports", "all hosts are reachable and can reach every server", ports),
+    ("relay", "every relay is available and can reach its standbys", relay::relay),
     ("certificates", "no certificate is about to expire", certificates),
     ("versions", "all agents and fences run the same version", versions),
     ("lease", "no lease has come close to expiring", lease),
@@ -398,10 +400,9 @@ fn orphans(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
             ),
         )
     });
-    let left = cluster
-        .volumes
-        .iter()
-        .filter(|volumes| volumes.node == host.node.name && volumes.state() != Some(VolumeState::Used));
+    let left = cluster.volumes.iter().filter(|volumes| {
+        volumes.node == host.node.name && volumes.state() != Some(VolumeState::Used) && !volumes.is_copy()
+    });
     let volumes = left.map(|proto::Volumes { directory, state, .. }| {
         let directory = directory.escape_debug();
         warning(

@@ -68,6 +68,7 @@ async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
     );
     let mut output = Scrape::default();
     host::agent(&mut output, name, own.as_ref(), usage.is_some() && cluster.is_some());
+    host::copies(&mut output, name, &scraped.api.relay_statuses(&scraped.host));
     if let Some(usage) = usage {
         host::usage(&mut output, name, &usage);
     }

@@ -38,7 +38,7 @@ const ACTIONS = {
     title: "Move",
     call: "Move",
     of: "instance",
-    effect: "The instance will stop once the target host has fetched its runner, then start there.",
+    effect: "The instance will stop once the target host has its runner and any volumes, then start there.",
     hasPlan: true,
   },
   start: {
@@ -139,9 +139,8 @@ function confirm(action, name) {
 async function targets(instance) {
   /** @type {InstanceDetails} */
   const { explained } = await (await request(`instances/${instance}`)).json();
-  const verdicts = (explained?.verdicts ?? []).toSorted(
-    (one, other) => Number(!!one.obstacle) - Number(!!other.obstacle),
-  );
+  const all = explained?.move_targets?.length ? explained.move_targets : (explained?.verdicts ?? []);
+  const verdicts = all.toSorted((one, other) => Number(!!one.obstacle) - Number(!!other.obstacle));
   if (verdicts.every(({ obstacle }) => obstacle)) {
     const reasons = verdicts.slice(0, 5).map(({ node, obstacle }) => `${node}: ${obstacle}.`);
     throw new AgentError(0, ["No other host is eligible.", ...reasons].join(" "));

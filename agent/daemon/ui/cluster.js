@@ -74,9 +74,9 @@ export function detailsAt(path, { name, signal, redraw }) {
 /** @type {Record<string, string>} */
 const TONES = {};
 for (const [tone, words] of Object.entries({
-  good: "running started ready back joined rejoined armed uncordoned updated",
-  busy: "starting stopping restarted draining rebooting leaving updating returning held",
-  bad: "pending failed unknown unready ended lost silent fenced dead frozen halted",
+  good: "running started ready back joined rejoined armed uncordoned updated in-sync",
+  busy: "starting stopping restarted draining rebooting leaving updating returning held syncing",
+  bad: "pending failed unknown unready ended lost silent fenced dead frozen halted out-of-sync move-failed",
 })) {
   for (const word of words.split(" ")) TONES[word] = tone;
 }
@@ -149,6 +149,21 @@ export const hostLink = (name) => name && h("a", { href: `#/hosts/${name}` }, na
 
 /** @param {string} name */
 export const instanceLink = (name) => h("a", { href: `#/vms/${name}` }, name);
+
+/** Renders the second copy of an instance's volumes, with the progress of its sync. @param {Standby} standby */
+export function standbyCopy({ host, purpose, state, complete_at, progress, writes_wait }) {
+  const done = progress ? progress.total_bytes - progress.remaining_bytes : 0;
+  return [
+    purpose === "move" ? "moving to " : "replica on ",
+    hostLink(host),
+    " ",
+    badge(toneOf(state), state.replaceAll("-", " ")),
+    writes_wait && [" ", badge("bad", "writes wait")],
+    progress && ` ${size(done / 2 ** 20)} of ${size(progress.total_bytes / 2 ** 20)}`,
+    complete_at > 0 && `; complete copy of ${moment(complete_at)}`,
+    progress && bar(done / (progress.total_bytes || 1)),
+  ];
+}
 
 /** Renders a message from the agent, with commands as code and names as links. @param {string} text */
 export function linked(text) {

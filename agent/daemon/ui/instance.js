@@ -1,7 +1,17 @@
 // The instance view: its state and the reason for it, its log, its console and its history.
 
 import { buttons } from "./actions.js";
-import { cluster, detailsAt, eventList, hasCrashed, hostLink, instanceTone, linked, since } from "./cluster.js";
+import {
+  cluster,
+  detailsAt,
+  eventList,
+  hasCrashed,
+  hostLink,
+  instanceTone,
+  linked,
+  since,
+  standbyCopy,
+} from "./cluster.js";
 import { consolePanel } from "./console.js";
 import { badge, count, duration, facts, h, lines, panel, size, update } from "./dom.js";
 import { Log } from "./log.js";
@@ -54,9 +64,9 @@ export function oneInstance(place) {
 }
 
 /** Returns the buttons of an instance and of its VM. @param {Instance} shown */
-function instanceButtons({ name, vm, node, state }) {
+function instanceButtons({ name, vm, node, state, volumes_host }) {
   if (node) return [...buttons(name, ["restart", "move"]), ...buttons(vm, ["stop"])];
-  return buttons(vm, [state === "stopped" ? "start" : "stop"]);
+  return [...buttons(name, volumes_host ? ["move"] : []), ...buttons(vm, [state === "stopped" ? "start" : "stop"])];
 }
 
 /**
@@ -89,7 +99,11 @@ function about(shown, details) {
       Addresses: shown.addresses.length > 0 && shown.addresses.join(", "),
       CPU: count(shown.vcpus, "vCPU") + (processor ? `, ${duration(processor / 1e6)} of CPU time` : ""),
       Memory: (memory ? `${size(memory / 2 ** 20)} used of ` : "") + size(shown.memory_mib),
-      Volumes: shown.disk_mib > 0 && size(shown.disk_mib),
+      Volumes: shown.disk_mib > 0 && [
+        size(shown.disk_mib),
+        shown.volumes_host && [" on ", hostLink(shown.volumes_host)],
+      ],
+      Standby: shown.standby && standbyCopy(shown.standby),
       Failover: details?.explained && linked(details.explained.failover),
       Runner: details?.explained?.instance.runner,
     }),

@@ -8,6 +8,7 @@ import {
   instanceLink,
   isUnhealthy,
   linked,
+  standbyCopy,
   unhealthyFirst,
 } from "./cluster.js";
 import { badge, bar, count, duration, h, lines, panel, update } from "./dom.js";
@@ -120,7 +121,7 @@ function problemRow(problem) {
   ];
 }
 
-/** Renders one line for each rollout, rolling reboot, drain and volume job. @param {Status} status */
+/** Renders one line for each rollout, rolling reboot, drain, volume job and volume copy. @param {Status} status */
 function progress({ rollouts, reboots, volume_jobs = [] }) {
   /** @param {string} reason */
   const why = (reason) => reason && h("div", "faint", linked(reason));
@@ -154,7 +155,11 @@ function progress({ rollouts, reboots, volume_jobs = [] }) {
     `${reboots.left.length} remaining`,
     why(reboots.reason),
   ];
-  return [...(rebootProgress ? [rebootProgress] : []), ...drains, ...updates, ...volume_jobs.map(volumeJob)];
+  const copies = all.flatMap(({ name, standby }) =>
+    standby?.progress || standby?.purpose === "move" ? [[instanceLink(name), " ", standbyCopy(standby)]] : [],
+  );
+  const jobs = volume_jobs.map(volumeJob);
+  return [...(rebootProgress ? [rebootProgress] : []), ...drains, ...updates, ...jobs, ...copies];
 }
 
 /** Renders a backup, restore or snapshot with its progress. @param {VolumeJob} job */

@@ -39,7 +39,21 @@ interface Instance {
   vcpus: number;
   memory_mib: number;
   disk_mib: number;
+  /** Both are absent if the agent is from an older release. */
+  volumes_host?: string;
+  standby?: Standby | null;
 }
+
+interface Standby {
+  host: string;
+  purpose: string;
+  state: string;
+  complete_at: number;
+  progress: { remaining_bytes: number; total_bytes: number } | null;
+  writes_wait: boolean;
+}
+
+type Verdict = { node: string; obstacle: string };
 
 type ClusterEvent = {
   number: number;
@@ -79,7 +93,7 @@ interface Status {
 
 interface InstanceDetails {
   history: ClusterEvent[];
-  explained: { instance: Instance; failover: string; verdicts: { node: string; obstacle: string }[] } | null;
+  explained: { instance: Instance; failover: string; verdicts: Verdict[]; move_targets?: Verdict[] } | null;
   uses: { memory_bytes: number | null; processor_ns: number | null } | null;
 }
 

@@ -17,6 +17,7 @@ use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 
+use super::relay_facts;
 use crate::api::{GuestStream, HostFuture, Instances, TaskFiles};
 use crate::config::Config;
 use crate::reconciler::lease;
@@ -91,8 +92,9 @@ impl<U: Units> Instances for LocalInstances<U> {
         let config = self.config.clone();
         Box::pin(async move {
             let fence_level = lease::level(&config.node.run_dir).await.map_or(0, |level| level.0);
-            let machine = tokio::task::spawn_blocking(move || examine(&config, bridges)).await;
-            Ok(proto::Examination { fence_level, ..machine.map_err(|_| "the agent is stopping")?? })
+            let relay = relay_facts::examine(RunDir::new(&config.node.run_dir));
+            let (machine, relay) = tokio::join!(tokio::task::spawn_blocking(move || examine(&config, bridges)), relay);
+            Ok(proto::Examination { fence_level, relay: Some(relay), ..machine.map_err(|_| "the agent is stopping")?? })
         })
     }
 

@@ -25,6 +25,7 @@ fn healthy(name: &str) -> Host {
             ..proto::Bridge::default()
         }],
         network: Some(proto::HostNetwork::default()),
+        relay: Some(proto::HostRelay { has_socket: true, ..<_>::default() }),
         fsync_us: vec![900, 500_000, 1000],
         disk_bytes: 1000,
         free_disk_bytes: 500,
@@ -51,7 +52,7 @@ fn failing_checks(
 #[test]
 fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
     type Flaw = fn(&mut Host);
-    let flaws: [(&str, Severity, Flaw); 29] = [
+    let flaws: [(&str, Severity, Flaw); 33] = [
         ("clock", Warning, |host| host.clock_offset_ms = (2000, 2010)),
         ("clock", Fault, |host| host.clock_offset_ms = (-90_000, -89_990)),
         ("watchdog", Warning, |host| host.facts.wants_watchdog = false),
@@ -74,6 +75,10 @@ fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
         ("fsync", Fault, |host| host.facts.fsync_fault.push('x')),
         ("disk", Warning, |host| host.facts.free_disk_bytes = 50),
         ("ports", Fault, |host| host.facts.port_faults.push("taken".to_owned())),
+        ("relay", Warning, |host| host.facts.relay = Some(proto::HostRelay::default())),
+        ("relay", Fault, |host| host.facts.relay = Some(proto::HostRelay { has_copies: true, ..<_>::default() })),
+        ("relay", Fault, |host| host.facts.relay.as_mut().unwrap().unreached.push(proto::Verdict::default())),
+        ("relay", Fault, |host| host.facts.relay.as_mut().unwrap().failing.push(proto::RelayStatus::default())),
         ("certificates", Warning, |host| host.facts.certificate_expires = NOW + 1000),
         ("certificates", Fault, |host| host.facts.web_certificate_expires = NOW),
         ("certificates", Fault, |host| host.facts.certificate_fault.push('x')),
@@ -91,7 +96,7 @@ fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
     let volumes =
         |state: &str| proto::Volumes { node: "gamma".to_owned(), state: state.to_owned(), ..proto::Volumes::default() };
     assert_eq!(
-        failing_checks(Ok(healthy("gamma")), vec![volumes("used"), volumes("given-up")]),
+        failing_checks(Ok(healthy("gamma")), ["used", "given-up", "standby", "superseded"].map(volumes).into()),
         [("orphans", Warning)]
     );
 }

@@ -2,7 +2,7 @@
 
 use blixard_proto::api::{self as proto, Amount, Worker};
 use blixard_proto::problem::ProblemCode;
-use blixard_proto::state::{Availability, VolumeState};
+use blixard_proto::state::{Availability, SyncState, VolumeState};
 
 use super::scrape::{Scrape, host_labels, instance_labels, number};
 
@@ -38,6 +38,7 @@ impl ClusterMetrics {
         self.record_problems(scrape);
         self.record_hosts(scrape);
         self.record_vms(scrape);
+        self.record_standbys(scrape);
     }
 
     /// Records a sample for every code, so that a series exists before its first problem.
@@ -87,6 +88,22 @@ impl ClusterMetrics {
                 "blixard_host_loss_waiting_vms",
                 "VMs that would wait for this host or an operator if it is lost.",
                 |loss| number(loss.waiting.len()),
+            );
+    }
+
+    fn record_standbys(&self, scrape: &mut Scrape) {
+        let standbys = self.status.instances.iter().filter_map(|vm| Some((&vm.name, vm.standby.as_ref()?)));
+        scrape
+            .rows(standbys, |(name, standby)| {
+                [instance_labels(name), host_labels(&standby.host), vec![("purpose", standby.purpose.clone())]].concat()
+            })
+            .add("blixard_vm_standby_in_sync", "Whether the standby has every acknowledged write.", |(_, standby)| {
+                number(standby.state() == Some(SyncState::InSync))
+            })
+            .add(
+                "blixard_vm_standby_remaining_bytes",
+                "Bytes that the running copy has yet to compare or send.",
+                |(_, standby)| number(standby.progress.map_or(0, |progress| progress.remaining_bytes)),
             );
     }
 

@@ -70,3 +70,12 @@ pub fn usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
         })
         .add("blixard_vm_network_sent_bytes_total", "Bytes sent by the guest.", |vm| vm.sent_bytes.map(number));
 }
+
+/// Adds what must be known even without a leader about the copies of this host's volumes.
+pub fn copies(scrape: &mut Scrape, host: &str, statuses: &[proto::RelayStatus]) {
+    scrape.rows(statuses, |copy| [instance_labels(&copy.instance), host_labels(host)].concat()).add(
+        "blixard_vm_writes_waiting",
+        "Whether the guest's writes wait, because neither its standby nor a quorum responds.",
+        |copy| number(copy.writes_wait),
+    );
+}

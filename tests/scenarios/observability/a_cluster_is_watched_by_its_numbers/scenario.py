@@ -66,8 +66,9 @@ with subtest("a VM's metrics match its control group and its tap"):
     wait_for("its traffic", lambda: of_web("network_received_bytes_total"), lambda seen: seen >= received + 50000)
 
 with subtest("each panel of the dashboard has data"):
-    # No backup is made here, and the rig's hosts have no IO controller.
-    without = ["VMs: age of the last backup", "VMs: disk I/O"]
+    # No backup or standby exists here, and the rig's hosts have no IO controller.
+    without = ["VMs: age of the last backup", "VMs: disk I/O",
+               "Standbys: in sync", "Standbys: left to copy", "Standbys: writes wait"]
     for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]:
         for target in panel["targets"]:
             # Grafana's rate window is four times this, or one minute without it: too short for the default scrape interval.

@@ -44,7 +44,7 @@ fn scrape() -> String {
     let status = proto::StatusReply {
         cluster: Some(proto::Cluster::default()),
         nodes: vec![proto::Node { worker, ..proto::Node::default() }],
-        instances: vec![proto::Instance::default()],
+        instances: vec![proto::Instance { standby: Some(proto::Standby::default()), ..<_>::default() }],
         ..proto::StatusReply::default()
     };
     let volumes = proto::Volumes { state: "used".to_owned(), backed_up: 1, backup_due: 1, ..proto::Volumes::default() };
@@ -52,6 +52,7 @@ fn scrape() -> String {
     let mut output = Scrape::default();
     host::agent(&mut output, "alpha", Some(&own), true);
     host::usage(&mut output, "alpha", &proto::MeasureHostReply { instances, ..proto::MeasureHostReply::default() });
+    host::copies(&mut output, "alpha", &[proto::RelayStatus::default()]);
     ClusterMetrics { status, volumes: vec![volumes], losses: vec![proto::Loss::default()] }.record(&mut output);
     output.encode()
 }
