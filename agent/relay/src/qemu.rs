@@ -52,12 +52,17 @@ pub enum MirrorError {
     NotRaw(String),
     #[error("cannot mirror the guest's writes: {} is not a known volume\nhint: declare it in microvm.volumes", word(.0))]
     Unknown(String),
+    #[error(
+        "cannot mirror the guest's writes: {} changes, but is not a block device of the guest\n\
+         hint: attach it as one, or keep it elsewhere, and restart the VM", word(.0)
+    )]
+    NotADisk(String),
 }
 
 impl MirrorError {
     /// Returns whether this run of the hypervisor can never be mirrored.
     pub const fn is_permanent(&self) -> bool {
-        matches!(self, Self::Version | Self::NotRaw(_) | Self::Unknown(_))
+        matches!(self, Self::Version | Self::NotRaw(_) | Self::Unknown(_) | Self::NotADisk(_))
     }
 }
 

@@ -25,6 +25,18 @@ impl VolumeDir {
         RUNTIME_DISKS.contains(&name)
     }
 
+    /// Returns the files of an instance that a guest may use as disks although they are not volumes, such as a cloud-init
+    /// seed or firmware variables.
+    pub fn small_disks(&self, instance: &InstanceId) -> Vec<String> {
+        let entries = fs::read_dir(self.path(&instance.to_string())).into_iter().flatten().flatten();
+        let disk = |entry: fs::DirEntry| {
+            let (name, file) = (entry.file_name().into_string().ok()?, entry.metadata().ok()?);
+            let is_disk = file.is_file() && file.blocks() > 0 && could_be_disk(&name, file.len());
+            (is_disk && !name.starts_with('.') && !Self::is_runtime_disk(&name)).then_some(name)
+        };
+        entries.filter_map(disk).collect()
+    }
+
     /// Returns the instances that have a directory here, current or set aside.
     pub fn instances(&self) -> Vec<InstanceId> {
         let names = self.names();

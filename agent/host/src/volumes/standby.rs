@@ -33,6 +33,13 @@ impl VolumeDir {
         self.read_note(&name).filter(|note| note.since == since && self.path(&name).exists())
     }
 
+    /// Like [`Self::note_since`], with all the files that a copy of the volumes has as its images.
+    pub fn copied_files(&self, instance: &InstanceId, since: Generation) -> Option<Note> {
+        let mut note = self.note_since(instance, since)?;
+        note.images.extend(self.small_disks(instance));
+        Some(note)
+    }
+
     /// Turns the directory `images` into an instance's volumes, and sets any earlier ones aside. The volumes keep the
     /// ids and the backup history in `note`, which is their previous host's. A second call completes an interrupted one.
     ///
@@ -77,7 +84,8 @@ impl VolumeDir {
     ) -> Result<(), VolumesError> {
         let failed = |source| VolumesError::Stage { path: self.path(name), source };
         let names = file_names(images).map_err(failed)?;
-        let mut own = Note { images: names.clone(), volumes: [].into(), ..note.clone() };
+        let mut own =
+            Note { images: names.intersection(&note.images).cloned().collect(), volumes: [].into(), ..note.clone() };
         for image in &names {
             owner.chown(&images.join(image)).map_err(failed)?;
             if let Some(volume) = note.volumes.get(image) {

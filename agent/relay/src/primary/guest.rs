@@ -37,6 +37,9 @@ pub struct Mirrors {
     images: Vec<ImageSpec>,
     /// The images whose writes are all mirrored; `None` until every job is ready.
     active: Option<Vec<String>>,
+    /// The files when the jobs became ready. Those without a job must not change.
+    #[serde(default)]
+    stamp: Option<Stamp>,
 }
 
 /// The result of a request to QEMU.
@@ -94,10 +97,20 @@ impl Primary<'_> {
     /// Returns whether no write can have bypassed the relay since the resync began.
     pub(super) fn is_accounted_for(&self) -> bool {
         match (&self.state.mirrors, self.worker.activity()) {
-            (Some(mirrors), activity) => mirrors.active.is_some() && activity == Activity::Qemu(mirrors.pid),
+            (Some(mirrors), activity) => {
+                mirrors.active.is_some()
+                    && activity == Activity::Qemu(mirrors.pid)
+                    && self.unmirrored_change().is_none()
+            }
             (None, Activity::Idle) => self.state.stamp.is_some() && self.stamp().ok() == self.state.stamp,
             (None, _) => false,
         }
+    }
+
+    /// Returns an image that has changed although it is not a disk of the guest. It may be mapped as persistent memory.
+    fn unmirrored_change(&self) -> Option<String> {
+        let (Mirrors { active, stamp, .. }, now) = (self.state.mirrors.as_ref()?, self.source.as_ref()?.stamp()?);
+        now.changed_since(stamp.as_ref()?, active.as_ref()?).map(str::to_owned)
     }
 
     pub(super) fn note(&self) -> Result<Note, SourceError> {
@@ -211,6 +224,10 @@ impl Primary<'_> {
     }
 
     fn watch_qemu(&mut self, pid: i32) {
+        if let Some(image) = self.unmirrored_change() {
+            self.deactivate();
+            (self.guest.is_unsupported, self.guest.error) = (true, Some(MirrorError::NotADisk(image).to_string()));
+        }
         if !self.is_mirrored() {
             self.state.guard.invalidate();
         }
@@ -254,7 +271,7 @@ impl Primary<'_> {
             // Existing jobs need the server that they know, until they are removed.
             Some(mirrors) if mirrors.images != images => self.guest.is_unsupported = true,
             Some(_) => {}
-            None => self.state.mirrors = Some(Mirrors { pid, images: images.clone(), active: None }),
+            None => self.state.mirrors = Some(Mirrors { pid, images: images.clone(), active: None, stamp: None }),
         }
         if self.guest.is_unsupported {
             self.source = None;
@@ -277,7 +294,9 @@ impl Primary<'_> {
                 if self.stamp().ok() != self.state.stamp.take() {
                     self.mark_all_dirty();
                 }
-                self.state.mirrors.iter_mut().for_each(|mirrors| mirrors.active = Some(active.clone()));
+                if let Some(mirrors) = &mut self.state.mirrors {
+                    (mirrors.active, mirrors.stamp) = (Some(active), self.source.as_ref().and_then(Source::stamp));
+                }
                 (self.guest.error, self.is_precopied) = (None, false);
             }
             Outcome::Attached(Err(error)) => {

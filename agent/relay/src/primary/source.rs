@@ -73,6 +73,7 @@ pub fn survey(volumes: &VolumeDir, instance: &InstanceId, since: Generation) -> 
         return Err(SourceError::Missing(directory.join(missing)));
     }
     note.images = images.into_iter().filter(|image| !VolumeDir::is_runtime_disk(image)).collect();
+    note.images.extend(volumes.small_disks(instance));
     if note.images.is_empty() { Err(SourceError::Missing(directory)) } else { Ok(note) }
 }
 
@@ -84,6 +85,11 @@ impl Stamp {
             Ok(Self::entry(name, &file))
         };
         note.images.iter().map(stamp).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Returns the first image, apart from `ignored`, that has changed since the stamp `earlier`.
+    pub fn changed_since(&self, earlier: &Self, ignored: &[String]) -> Option<&str> {
+        self.0.iter().find(|entry| !ignored.contains(&entry.0) && !earlier.0.contains(entry)).map(|entry| &*entry.0)
     }
 
     fn entry(name: &str, file: &fs::Metadata) -> (String, u64, u64, [i64; 2]) {

@@ -209,7 +209,7 @@ impl Copy {
     /// while a hypervisor still has them.
     pub fn take_base(&mut self, worker: &Worker, order: &StandbyOrder) -> Result<bool, CopyError> {
         let (volumes, instance) = (&worker.settings().volumes, &worker.instance);
-        let Some(note) = order.base.and_then(|since| volumes.note_since(instance, since)) else { return Ok(true) };
+        let Some(note) = order.base.and_then(|since| volumes.copied_files(instance, since)) else { return Ok(true) };
         if worker.activity() != Activity::Idle {
             return Ok(false);
         }
