@@ -25,6 +25,12 @@ pub enum JobError {
     )]
     Lost { instance: InstanceId, node: String },
     #[error(
+        "the volumes of {instance} were on {node}, which is dead\nhint: continue from its standby's copy with \
+         `blixard volume accept-copy {instance} --date {date}`, or add --restart to discard that copy and start it on \
+         this host"
+    )]
+    LostWithCopy { instance: InstanceId, node: String, date: String },
+    #[error(
         "restoring on another host requires feature level 7\nhint: run `blixard node confirm-dead {node} \
          --abandon-volumes`, and restore on the host where the VM then starts"
     )]
@@ -65,10 +71,10 @@ pub enum JobError {
     #[error("its copy on {host} is not in sync\nhint: wait for the resync; `blixard status` shows its progress")]
     OutOfSync { host: String },
     #[error(
-        "the copy on {host} differs in up to {differing_bytes} bytes, so a resync has started\nhint: check the disks \
-         and the memory of both hosts; the resync overwrites the copy"
+        "the copy of {images} on {host} differs in up to {differing_bytes} bytes, so a resync has started\nhint: \
+         check the disks and the memory of both hosts; the resync overwrites the copy"
     )]
-    CopyDiffers { host: String, differing_bytes: u64 },
+    CopyDiffers { host: String, images: String, differing_bytes: u64 },
     #[error("{0} is moving to another host\nhint: wait for the move, or run `blixard vm move {0} --cancel`")]
     Moving(InstanceId),
     #[error(transparent)]

@@ -14,7 +14,7 @@ use blixard_host::volumes::restore::{Role, StagedRestore};
 use blixard_host::volumes::snapshots::snapshot_for;
 use blixard_host::volumes::store::Store;
 use blixard_proto::api as proto;
-use blixard_proto::state::{InstanceState, JobState, Label as _, LeaseState, RolloutPhase, VolumeState};
+use blixard_proto::state::{InstanceState, JobState, Label as _, LeaseState, RolloutPhase, VolumeState, copy_date};
 
 use super::{Job, JobError, Outcome};
 
@@ -137,10 +137,15 @@ impl Job {
             return if self.spec.restart { Ok(Role::Own) } else { self.ensure_stopped().map(|()| Role::Own) };
         };
         let is_dead = status.nodes.iter().any(|host| host.name == node && host.lease() == Some(LeaseState::Dead));
+        let shown = status.instances.iter().find(|shown| shown.name == instance.to_string());
+        let copied_at = shown.and_then(|shown| Some(shown.standby.as_ref()?.complete_at)).filter(|at| *at > 0);
         match status.cluster.map_or(0, |cluster| cluster.feature_level) {
             _ if !is_dead => Err(JobError::Elsewhere { instance, node }),
             level if level < MOVE_TO_COPY_SINCE.0 => Err(JobError::LevelTooLow { node }),
-            _ if !self.spec.restart => Err(JobError::Lost { instance, node }),
+            _ if !self.spec.restart => Err(match copied_at {
+                Some(at) => JobError::LostWithCopy { instance, node, date: copy_date(at) },
+                None => JobError::Lost { instance, node },
+            }),
             _ => Ok(Role::Moved),
         }
     }

@@ -24,10 +24,11 @@ impl Job {
             self.progress.advance(done_bytes.saturating_sub(self.progress.report().done_bytes)).is_ok()
         };
         let compared = relay::verify(&self.run_dir, &self.instance, on_progress).map_err(JobError::Relay)?;
-        let Comparison { total_bytes, differing_bytes, busy_bytes } =
+        let Comparison { total_bytes, differing_bytes, differing_images, busy_bytes } =
             compared.ok_or(OperationError::from(Cancelled))?;
         if differing_bytes > 0 {
-            return Err(JobError::CopyDiffers { host: standby.host, differing_bytes });
+            let images = Vec::from_iter(differing_images).join(", ");
+            return Err(JobError::CopyDiffers { host: standby.host, images, differing_bytes });
         }
         let compared = size(total_bytes.saturating_sub(busy_bytes));
         let busy = format!("{busy_bytes} bytes were not compared, because the guest kept writing them");
