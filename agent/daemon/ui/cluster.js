@@ -153,7 +153,9 @@ export const instanceLink = (name) => h("a", { href: `#/vms/${name}` }, name);
 /** Renders the second copy of an instance's volumes, with the progress of its sync. @param {Standby} standby */
 export function standbyCopy({ host, purpose, state, complete_at, progress, writes_wait }) {
   const done = progress ? progress.total_bytes - progress.remaining_bytes : 0;
-  return [
+  return h(
+    "span",
+    "",
     purpose === "move" ? "moving to " : "replica on ",
     hostLink(host),
     " ",
@@ -162,7 +164,7 @@ export function standbyCopy({ host, purpose, state, complete_at, progress, write
     progress && ` ${size(done / 2 ** 20)} of ${size(progress.total_bytes / 2 ** 20)}`,
     complete_at > 0 && `; complete copy of ${moment(complete_at)}`,
     progress && bar(done / (progress.total_bytes || 1)),
-  ];
+  );
 }
 
 /** Renders a message from the agent, with commands as code and names as links. @param {string} text */
