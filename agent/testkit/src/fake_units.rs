@@ -2,10 +2,12 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use blixard_core::command::VolumeDirectory;
 use blixard_core::reconcile::UnitChange;
 use blixard_core::types::{Exit, Generation};
 use blixard_core::unit::{ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Usage, VmUnit};
 use blixard_host::systemd::{Units, UnitsError};
+use blixard_host::volumes::backup_history::TargetKind;
 use tokio::sync::watch;
 
 use crate::agents::wait_for;
@@ -37,6 +39,10 @@ pub struct FakeUnitsState {
     pub begun: Vec<&'static str>,
     /// The number of power-off calls. Only those that kill a VM are also in `requests`.
     pub power_off_calls: usize,
+    /// The volume directories that the host reports.
+    pub directories: Vec<VolumeDirectory>,
+    /// The ids of the volume jobs whose units were started. They stay queued until a test runs them.
+    pub volume_jobs: Vec<String>,
 }
 
 impl FakeUnits {
@@ -141,6 +147,15 @@ impl Units for FakeUnits {
             }
         });
         Ok(())
+    }
+
+    async fn directories(&self) -> Result<Vec<VolumeDirectory>, UnitsError> {
+        Ok(self.state().directories.clone())
+    }
+
+    async fn start_volume_job(&self, id: &str, _: Option<TargetKind>) -> Result<(), UnitsError> {
+        self.state().volume_jobs.push(id.to_owned());
+        std::future::pending().await
     }
 
     fn changes(&self) -> watch::Receiver<u64> {

@@ -8,6 +8,7 @@ mod check;
 mod cluster;
 mod codes;
 mod completion;
+mod copies;
 mod events;
 mod examples;
 mod follow;

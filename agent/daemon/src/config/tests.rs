@@ -25,6 +25,26 @@ fn unset_options_have_their_documented_defaults() {
 }
 
 #[test]
+fn the_relay_uses_the_addresses_of_the_agent_or_those_of_a_storage_network() {
+    let addresses = |table: &str| {
+        let config = parse(&format!("{GOOD}[relay]\n{table}"))?;
+        Ok::<_, String>(format!("{} {}", config.relay_listen(), config.relay_address()))
+    };
+    for (table, expected) in [
+        ("", "[::]:7424 192.168.1.1:7424"),
+        ("port = 9000\nbandwidth_mib = 50", "[::]:9000 192.168.1.1:9000"),
+        ("address = \"10.9.0.1\"", "10.9.0.1:7424 10.9.0.1:7424"),
+        ("address = \"fd00:9::1\"", "[fd00:9::1]:7424 [fd00:9::1]:7424"),
+        ("address = \"0.0.0.0\"", "0.0.0.0:7424 192.168.1.1:7424"),
+    ] {
+        assert_eq!(addresses(table).as_deref(), Ok(expected));
+    }
+    for table in ["port = 0", "port = 65536", "bandwidth_mib = 0", "address = \"alpha.lan\"", "bandwidth = 1"] {
+        assert!(addresses(table).is_err(), "{table}");
+    }
+}
+
+#[test]
 fn an_unlisted_host_sets_its_address_and_may_be_a_worker() {
     let delta = "name = \"delta\"\naddress = \"delta.lan:7420\"\nrole = \"worker\"";
     let config = parse(&GOOD.replace("name = \"alpha\"", delta)).unwrap();

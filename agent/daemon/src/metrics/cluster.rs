@@ -169,6 +169,28 @@ mod tests {
     }
 
     #[test]
+    fn only_instances_with_a_standby_have_its_metrics() {
+        let standby = proto::Standby {
+            host: "b".to_owned(),
+            purpose: "replica".to_owned(),
+            state: "syncing".to_owned(),
+            progress: Some(proto::CopyProgress { remaining_bytes: 7, total_bytes: 9 }),
+            ..proto::Standby::default()
+        };
+        let db = proto::Instance { name: "db-0".to_owned(), standby: Some(standby), ..proto::Instance::default() };
+        let status = proto::StatusReply { instances: vec![db, proto::Instance::default()], ..<_>::default() };
+        let mut scrape = Scrape::default();
+        ClusterMetrics { status, ..ClusterMetrics::default() }.record(&mut scrape);
+        assert_eq!(
+            scrape.encode().lines().filter(|line| line.starts_with("blixard_vm_standby")).collect::<Vec<_>>(),
+            [
+                r#"blixard_vm_standby_in_sync{vm="db",replica="0",host="b",purpose="replica"} 0.0"#,
+                r#"blixard_vm_standby_remaining_bytes{vm="db",replica="0",host="b",purpose="replica"} 7.0"#,
+            ]
+        );
+    }
+
+    #[test]
     fn a_server_that_is_out_of_sync_is_no_spare_and_only_used_volumes_have_backups() {
         let node = |(name, role): (&str, &str)| proto::Node {
             name: name.to_owned(),

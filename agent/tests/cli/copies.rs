@@ -1,0 +1,229 @@
+//! Moves with volumes, and replicated volumes.
+
+mod cluster;
+
+use std::num::NonZeroU32;
+use std::process::Stdio;
+
+use blixard_core::replication::{CopyReport, CopyState, Order};
+use blixard_core::types::{Level, Timestamp};
+use blixard_host::relay::{Comparison, Progress, Request, Response, Status};
+use blixard_testkit::agents::{Host, wait_for};
+use cluster::{ALPHA, BETA, Cluster, GAMMA, assert_says, db, finish};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+
+const HALF_DONE: Option<Progress> = Some(Progress { remaining_bytes: 4 << 20, total_bytes: 8 << 20 });
+
+/// Accepts connections to a relay's control socket until one begins with `wanted`.
+async fn accept(listener: &UnixListener, wanted: &Request) -> BufReader<UnixStream> {
+    wait_for("a request to the relay", async || {
+        let accepted = futures_util::FutureExt::now_or_never(listener.accept()).ok_or("no connection")?;
+        let (mut socket, mut line) = (BufReader::new(accepted.unwrap().0), String::new());
+        socket.read_line(&mut line).await.unwrap();
+        if serde_json::from_str::<Request>(&line).unwrap() == *wanted { Ok(socket) } else { Err(line) }
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_shows_its_progress_and_ends_once_the_copy_is_installed() {
+    let cluster = Cluster::start(1).await;
+    assert_says(&cluster.run("vm move db --to gamma").await, 1, &["gamma cannot run db-0: label zone"]);
+    assert_says(&cluster.run("vm move db --to alpha").await, 1, &["already"]);
+    assert_says(&cluster.run("vm move db --cancel").await, 1, &["no move of its volumes is in progress"]);
+
+    let listener = UnixListener::bind(cluster.run_dir(ALPHA).relay_socket()).unwrap();
+    let moving = cluster.spawn("vm move db --to beta --bandwidth-mib 5");
+    let mut watcher = accept(&listener, &Request::Watch).await;
+    let order = cluster.primary_order(ALPHA, CopyState::OutOfSync).await;
+    assert!(order.bandwidth_mib == NonZeroU32::new(5) && order.may_fail && order.address.is_some(), "{order:?}");
+    cluster.set_status(ALPHA, &Status { progress: HALF_DONE, sent_bytes: 1 << 20, ..Status::default() });
+    let shown =
+        cluster.until("status", "db-0 on alpha, moving to beta: syncing, 4.0 MiB of 8.0 MiB, 1.0 MiB sent").await;
+    assert_says(&shown, 0, &["moving to beta; waiting for the copy of its volumes"]);
+    let expected = json!({
+        "host": "beta", "purpose": "move", "state": "syncing", "completeAt": null,
+        "remainingBytes": 4 << 20, "totalBytes": 8 << 20, "sentBytes": 1 << 20, "writesWait": false,
+    });
+    assert_eq!(cluster.standby().await, expected);
+    assert_says(&cluster.run("volume ls").await, 0, &[".standby/db-0 beta standby", "db-0 alpha used"]);
+    assert_says(&cluster.run("vm move db --to alpha").await, 1, &["--cancel"]);
+
+    // While it is connected, the agent reads the statuses when the relay signals a change.
+    cluster.sync(ALPHA).await;
+    watcher.write_all(b"\n").await.unwrap();
+    let sealed = cluster.seal(BETA).await;
+    drop((watcher, listener));
+    assert_says(&cluster.run("vm move db --cancel").await, 1, &["it has already switched to beta"]);
+    assert_says(&cluster.run("volume ls").await, 0, &["db-0 alpha superseded", "db-0 beta used"]);
+    cluster.until("explain db", "waiting for beta to install the copy of its volumes").await;
+    cluster.report(BETA, sealed, CopyReport::Installed);
+    let plan = "the volumes of db-0 (up to 8 MiB) are copied from alpha while it runs; it is then down for a reboot";
+    assert_says(&finish(moving).await, 0, &[plan, "db-0 is running on beta"]);
+    cluster.order(ALPHA, |order| matches!(order?, Order::Remove { .. }).then_some(())).await;
+
+    assert_says(&cluster.run("vm stop db").await, 0, &[]);
+    cluster.until("vm ls", "db-0 stopped -").await;
+    let moving = cluster.spawn("vm move db --to alpha");
+    cluster.sync(BETA).await;
+    cluster.take_over(ALPHA).await;
+    assert_says(&finish(moving).await, 0, &["the volumes of db-0 are on alpha"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_or_cancelled_move_is_an_error_and_an_interrupted_command_leaves_it_running() {
+    let cluster = Cluster::start(1).await;
+    let moving = cluster.spawn("vm move db --to beta");
+    let attempt = cluster.primary_order(ALPHA, CopyState::OutOfSync).await.attempt;
+    cluster.report(ALPHA, attempt, CopyReport::Failed("data.img is not raw".to_owned()));
+    assert_says(&finish(moving).await, 1, &["error: cannot move db-0 to beta: data.img is not raw"]);
+
+    let mut moving = cluster.spawn("vm move db --to beta");
+    let stdout = tokio::process::ChildStdout::from_std(moving.stdout.take().unwrap()).unwrap();
+    let mut lines = BufReader::new(stdout).lines();
+    assert!(lines.next_line().await.unwrap().is_some(), "the command prints its progress");
+    kill_process(Pid::from_child(&moving), Signal::INT).unwrap();
+    assert_says(&finish(moving).await, 1, &["interrupted; the move of db-0 to beta continues"]);
+    cluster.set_status(ALPHA, &Status { error: Some("no route\nhint: open the port".to_owned()), ..<_>::default() });
+    let stuck = cluster.until("status", "move-stuck: the move of db-0 to beta is stuck: alpha reports: no route").await;
+    assert_says(&stuck, 1, &["hint: open the port; to end the move, run `blixard vm move db-0 --cancel`"]);
+    assert_says(&cluster.run("doctor alpha").await, 1, &["the copy of db-0 is failing: no route"]);
+
+    let moving = cluster.spawn("vm move db --to beta --bandwidth-mib 1");
+    cluster.order(ALPHA, |order| if let Order::Primary(order) = order? { order.bandwidth_mib } else { None }).await;
+    assert_says(&cluster.run("vm move db --cancel").await, 0, &["is cancelled"]);
+    assert_says(&finish(moving).await, 1, &["error: the move of db-0 to beta was cancelled"]);
+    assert_says(&cluster.run("status").await, 0, &["db-0 running alpha"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_moves_volumes_only_on_request_and_waits_for_the_last_pass() {
+    let cluster = Cluster::start(1).await;
+    assert_says(&cluster.run("node drain alpha --dry-run").await, 0, &["its volumes stay on this host"]);
+    assert_says(&cluster.run("node drain alpha --with-volumes --abandon-volumes").await, 2, &["cannot be used with"]);
+    let copied = ["restarts on beta after its volumes are copied"];
+    assert_says(&cluster.run("rollout reboot alpha --with-volumes --dry-run").await, 0, &copied);
+    assert_says(&cluster.run("node drain alpha --with-volumes --no-wait").await, 0, &copied);
+    cluster.until("status", "will leave alpha; waiting for the copy of its volumes to beta").await;
+    assert_says(&cluster.run("vm move db --cancel").await, 1, &["blixard node uncordon alpha"]);
+
+    let attempt = cluster.primary_order(ALPHA, CopyState::OutOfSync).await.attempt;
+    cluster.report(ALPHA, attempt, CopyReport::Precopied);
+    cluster.until("vm ls", "db-0 pending").await;
+    assert_says(&cluster.run("node drain alpha --timeout 1s").await, 1, &["waiting for the final pass"]);
+    let draining = cluster.spawn("node drain alpha");
+    cluster.report(ALPHA, attempt, CopyReport::InSync);
+    cluster.take_over(BETA).await;
+    assert_says(&finish(draining).await, 0, &["alpha is empty"]);
+    cluster.until("vm ls", "db-0 running beta").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirmed_dead() {
+    let mut cluster = Cluster::start(2).await;
+    assert_says(&cluster.until("status", "notice standby-out-of-sync").await, 0, &["replica on beta: out of sync"]);
+    cluster.sync(ALPHA).await;
+    cluster.until("status", "replica on beta: in sync").await;
+    let warning = "beta is the standby of db-0, which cannot fail over until beta is uncordoned";
+    assert_says(&cluster.run("node drain beta --dry-run").await, 0, &[warning]);
+
+    let listener = UnixListener::bind(cluster.run_dir(ALPHA).relay_socket()).unwrap();
+    for (differing_bytes, code, outcome) in [(0, 0, "4096 bytes were not compared"), (1, 1, "data.img on beta differs")]
+    {
+        let (verifying, host) = (cluster.spawn("volume verify db --standby"), &cluster.hosts[ALPHA]);
+        let id = wait_for("the job", async || host.units.state().volume_jobs.pop().ok_or_else(String::new)).await;
+        let mut job = crate::blixard();
+        job.args(["volume-job", "--config"]).arg(host.dir.path().join("config.toml")).args(["run", &id]);
+        let job = job.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let differing_images = (differing_bytes > 0).then(|| "data.img".to_owned()).into_iter().collect();
+        let result = Response::Verified(Comparison {
+            total_bytes: 8 << 20,
+            differing_bytes,
+            differing_images,
+            busy_bytes: 4096,
+        });
+        let line = serde_json::to_string(&result).unwrap() + "\n";
+        accept(&listener, &Request::Verify(db())).await.write_all(line.as_bytes()).await.unwrap();
+        assert_says(&finish(verifying).await, code, &[outcome]);
+        assert_eq!(finish(job).await.0, code);
+    }
+
+    cluster.stop(ALPHA).await;
+    let waiting = cluster.until("status", "error failover-unconfirmed").await;
+    assert_says(&waiting, 1, &["run `blixard node confirm-dead alpha` to start db-0 on beta"]);
+    let confirmed = cluster.run("node confirm-dead alpha --abandon-volumes").await;
+    assert_says(&confirmed, 0, &["restarts on beta with the in-sync copy of its volumes"]);
+    assert!(!confirmed.1.contains("abandoned"), "{confirmed:?}");
+    cluster.until("status", "waiting for beta to sync and close its copy").await;
+    cluster.take_over(BETA).await;
+    cluster.until("status", "db-0 on beta, replica on alpha: out of sync").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_copy_is_accepted_only_by_the_date_that_status_prints() {
+    const ACCEPT: &str = "volume accept-copy db-0 --date 2027-01-15T08:00:00Z";
+    let mut cluster = Cluster::start(2).await;
+    let attempt = cluster.primary_order(ALPHA, CopyState::OutOfSync).await.attempt;
+    cluster.stop(ALPHA).await;
+    cluster.wait_until_lost().await;
+    assert_says(&cluster.run("status").await, 1, &["error primary-lost", "there is no complete copy"]);
+    cluster.report(BETA, attempt, CopyReport::Holds(Some(Timestamp(1_800_000_000_999))));
+    cluster.until("status", &format!("run `blixard node confirm-dead alpha`, and then run `blixard {ACCEPT}`")).await;
+    assert_says(&cluster.run(ACCEPT).await, 1, &["may still be running"]);
+    let plan = ["its copy on beta is not in sync; down until alpha returns", ACCEPT];
+    assert_says(&cluster.run("node confirm-dead alpha").await, 0, &plan);
+    cluster.until("vm ls", "db-0 pending").await;
+    assert_says(&cluster.run(&ACCEPT.replace(":00Z", ":01Z")).await, 1, &["has another date"]);
+
+    let accepting = cluster.spawn(ACCEPT);
+    cluster.take_over(BETA).await;
+    let outcome = ["db-0 loses every write after 2027-01-15T08:00:00Z", "db-0 is running on beta"];
+    assert_says(&finish(accepting).await, 0, &outcome);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_standby_is_explained_and_waiting_writes_show_without_a_quorum() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.sync(ALPHA).await;
+    cluster.until("status", "in sync").await;
+    assert_says(&cluster.run("node cordon beta").await, 0, &[]);
+    assert_says(&cluster.run("status").await, 0, &["notice standby-unavailable", "blixard node uncordon beta"]);
+    assert_says(&cluster.run("node remove beta").await, 0, &["beta is the standby of db-0"]);
+    let missing = cluster.until("status", "error standby-missing").await;
+    assert_says(&missing, 1, &["its volumes are only on alpha", "gamma: label zone"]);
+
+    cluster.stop(GAMMA).await;
+    cluster.here = ALPHA;
+    cluster.set_status(ALPHA, &Status { writes_wait: true, ..Status::default() });
+    cluster.until("status --stale", "error writes-waiting: the writes of db-0 on alpha wait").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_that_reaches_no_server_reports_its_waiting_writes() {
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
+    for host in &mut hosts {
+        host.servers.drain(..GAMMA);
+        host.role = if host.name == "gamma" { "auto" } else { "worker" };
+    }
+    let mut cluster = Cluster::of(hosts, 2).await;
+    cluster.stop(GAMMA).await;
+    cluster.here = ALPHA;
+    cluster.set_status(ALPHA, &Status { writes_wait: true, ..Status::default() });
+    let (_, error) = cluster.until("status", "the writes of db-0 on alpha wait").await;
+    assert!(error.contains("no server responded"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn volumes_do_not_move_while_an_agent_is_too_old() {
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
+    hosts[ALPHA].traits.max_level = Level(6);
+    let cluster = Cluster::of(hosts, 1).await;
+    cluster.until("status", "7 once Blixard is upgraded on alpha").await;
+    for line in ["vm move db --to beta", "node drain alpha --with-volumes", "rollout reboot --with-volumes"] {
+        assert_says(&cluster.run(line).await, 1, &["requires feature level 7", "upgrade Blixard on alpha"]);
+    }
+    assert_says(&cluster.run("status").await, 0, &["db-0 running alpha"]);
+}
