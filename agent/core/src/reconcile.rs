@@ -336,6 +336,7 @@ pub fn should_reboot(node: NodeId, state: &State, observed: &Observed) -> bool {
     let is_idle = observed.vms.values().all(|vm| vm.phase == UnitPhase::Inactive);
     state.is_reboot_requested(node)
         && state.workload_count(node) == 0
+        && !state.is_sending_volumes(node)
         && is_idle
         && quorum_blocker(state, node).is_none()
 }

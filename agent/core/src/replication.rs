@@ -83,6 +83,11 @@ pub enum CopyState {
 }
 
 impl CopyState {
+    /// Returns whether the copy awaits a resync.
+    pub const fn is_behind(self) -> bool {
+        matches!(self, Self::OutOfSync | Self::Precopied)
+    }
+
     /// Returns whether the instance could start from the copy without losing a write.
     pub const fn is_current(self) -> bool {
         matches!(self, Self::InSync | Self::Sealed)

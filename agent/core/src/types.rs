@@ -179,7 +179,7 @@ number_newtype!(
     Generation
 );
 number_newtype!(
-    /// Identifies one attempt to bring a standby's copy in sync: the index of the log entry that began it.
+    /// Identifies one attempt to bring a standby's copy in sync: it derives from the log entry that began it, and has no order.
     Attempt
 );
 number_newtype!(

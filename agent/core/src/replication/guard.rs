@@ -77,7 +77,7 @@ impl Guard {
 
     /// Returns what to report while the cluster records the copy as `copy`.
     pub fn report(self, copy: CopyState) -> Option<(Attempt, CopyReport)> {
-        let is_behind = matches!(copy, CopyState::OutOfSync | CopyState::Precopied);
+        let is_behind = copy.is_behind();
         match self {
             Self::Held(attempt) if is_behind => Some((attempt, CopyReport::InSync)),
             Self::Inherited(attempt) if is_behind => Some((attempt, CopyReport::Invalidate)),

@@ -195,7 +195,10 @@ impl Capacity {
         let existing_mib = state.existing_volumes_mib(id, node);
         if existing_mib == 0 {
             let growth = request.saturating_sub(state.standby_reservation(id, node));
-            return self.check_fit(state, node, member, needs, growth);
+            self.check_fit(state, node, member, needs, growth)?;
+            // The limit on vCPUs concerns the whole instance, also where a standby has reserved them.
+            let worker = member.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
+            return check_capacity(worker, request.cpus, Resources::default(), Resources::default());
         }
         self.check_fit(state, node, member, needs, Resources { disk_mib: 0, ..request })?;
         let worker = member.info.as_ref().ok_or(UnfitReason::NotRegistered)?;

@@ -232,7 +232,7 @@ impl<'a> Search<'a> {
     fn node(&mut self, id: &InstanceId, spec: &VmSpec, request: Resources, spread: &Spread) -> Option<NodeId> {
         let state = self.state;
         state.addresses_for(id, spec).ok()?;
-        if state.start_blocker(id, spec).is_some() {
+        if state.start_blocker(id, spec).is_some() || state.awaits_installation(id, spec) {
             return None;
         }
         let (constraints, failover) = (spec.constraints(), state.failover(spec));

@@ -10,7 +10,8 @@ use crate::command::Command;
 use crate::state::{Downtime, Node, State};
 use crate::types::{Availability, InstanceId, NodeId};
 
-/// Timeout from a host's reboot decision until it has booted, including its drain.
+/// Timeout from a host's reboot decision until it has booted, including its drain. It starts again after each
+/// move of volumes, which may take any time.
 const REBOOT_TIMEOUT_MS: u64 = 45 * 60 * 1000;
 /// Timeout for VMs to run again after a boot.
 const VM_START_TIMEOUT_MS: u64 = 10 * 60 * 1000;
@@ -24,7 +25,7 @@ pub enum RebootWait {
     Instance(InstanceId),
     /// All remaining hosts are being removed; this is the first.
     Removal(NodeId),
-    /// The selected host still has instances or tasks.
+    /// The selected host still has instances or tasks, or is sending volumes.
     Drain(NodeId),
     /// The selected host has yet to boot.
     Boot(NodeId),
@@ -76,6 +77,9 @@ fn follow(state: &State, node: NodeId, elapsed_ms: u64) -> Result<Command, Reboo
     let halt = |what: &str| Ok(Command::HaltReboots { why: Some(format!("{} {what}", state.name_of(node))) });
     if !state.is_evacuating(node) {
         return halt("was uncordoned before it rebooted");
+    }
+    if state.is_alive(node) && state.is_sending_volumes(node) {
+        return Err(RebootWait::Drain(node));
     }
     if elapsed_ms >= REBOOT_TIMEOUT_MS {
         return halt(&format!("did not finish rebooting within {} minutes", REBOOT_TIMEOUT_MS / 60_000));

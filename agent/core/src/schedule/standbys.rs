@@ -42,7 +42,8 @@ pub(super) fn decide(
         return decision(StandbyDecision::Assign(node));
     }
     let growth = request.saturating_sub(standby.reserved);
-    if standby.mode != mode || (standby.reserved != request && state.has_room(standby.node, growth)) {
+    let changes_mode = standby.mode != state.attainable_mode(id, standby, mode);
+    if changes_mode || (standby.reserved != request && state.has_room(standby.node, growth)) {
         search.take(standby.node, growth);
         return decision(StandbyDecision::Update);
     }
@@ -76,7 +77,8 @@ pub(super) fn moves_for_drain(state: &State, id: &InstanceId, spec: &VmSpec) -> 
     })
 }
 
-/// Returns whether a move should continue. A stopped instance does not wait for a standby that cannot run it.
+/// Returns whether a move should continue. A stopped instance does not wait for a standby that cannot run it,
+/// unless its primary cannot run it either.
 fn is_handover_possible(search: &Search<'_>, (id, instance): (&InstanceId, &Instance), standby: &Standby) -> bool {
     let state = search.state;
     match (instance.placement.as_deref(), standby.handover) {
@@ -86,8 +88,8 @@ fn is_handover_possible(search: &Search<'_>, (id, instance): (&InstanceId, &Inst
         }
         (Some(_), _) => !state.is_evacuating(standby.node),
         (None, _) => {
-            let is_only_copy = !instance.volumes_on().is_some_and(|primary| state.is_alive(primary));
-            is_only_copy || !should_run(state, id, instance) || search.fits_on_standby(id)
+            let can_stay = instance.volumes_on().is_some_and(|primary| is_open(state, primary));
+            !can_stay || !should_run(state, id, instance) || search.fits_on_standby(id)
         }
     }
 }
@@ -109,3 +111,6 @@ fn is_lost(state: &State, node: NodeId, timeout_ms: u64, clock: Clock) -> bool {
     let unreachable = state.node_liveness(node).filter(|liveness| !liveness.alive);
     is_dead(state, node) || unreachable.is_some_and(|liveness| clock.least_elapsed_ms(liveness.since) >= timeout_ms)
 }
+
+#[cfg(test)]
+mod tests;

@@ -50,7 +50,7 @@ impl<'a> Stops<'a> {
         let spec = state.desired_spec(id)?;
         match search.capacity.change(state, id, placement, &spec)? {
             PlacementChange::Blocked(_) => None,
-            _ if state.awaits_update(id) => None,
+            _ if state.awaits_update(id) || state.awaits_installation(id, &spec) => None,
             _ if state.has_outlived_its_epoch(placement) => Some(unplace),
             _ if !state.is_alive(node) => None,
             _ if state.runner_user(id, &spec).is_some() => self.breaks_runner_cycle(state, id).then_some(unplace),

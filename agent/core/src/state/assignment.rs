@@ -47,11 +47,14 @@ impl State {
         // A node starts its VMs in priority order. Every release can read VM rows, so this needs no feature level.
         let placed: BTreeSet<&VmName> = self.placed_on(node).map(|id| &id.vm).collect();
         let prioritised = placed.into_iter().filter(|name| self.priority_of(name) != Priority::default());
+        // A primary needs the address of its standby's relay.
         let standbys = self.copies_on(node).filter_map(|id| Some(self.standby(id)?.node));
+        let standbys: BTreeSet<NodeId> = standbys.filter(|standby| *standby != node).collect();
         let rows = self.rows(Dirty {
             vms: prioritised.cloned().collect(),
             cluster: true,
-            nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(standbys).collect(),
+            nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(standbys.clone()).collect(),
+            node_infos: standbys,
             instances: self.placed_on(node).chain(self.copies_on(node)).cloned().collect(),
             saved_files: self.placed_on(node).filter(|id| self.saved_files.contains_key(*id)).cloned().collect(),
             traces: self.placed_on(node).filter(|id| self.traces.contains_key(*id)).cloned().collect(),

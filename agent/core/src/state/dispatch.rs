@@ -3,11 +3,11 @@
 use super::State;
 use crate::command::{Command, Reply};
 use crate::refusal::Refusal;
-use crate::types::{Attempt, Timestamp};
+use crate::types::Timestamp;
 
 impl State {
     pub(super) fn dispatch(&mut self, index: u64, at: Timestamp, command: &Command) -> Result<Reply, Refusal> {
-        let attempt = Attempt(index);
+        let attempt = self.attempt_at(index);
         match command {
             Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers } => {
                 self.bootstrap(*cluster, (ca_certificate, sealed_ca_key), first, *listed_servers, at)
@@ -76,7 +76,7 @@ impl State {
             Command::AcceptDowntime { node, downtime } => Ok(self.accept_downtime(*node, downtime)),
             Command::DecideStandby { instance, decision } => self.decide_standby(instance, *decision, attempt),
             Command::ReportCopy { node, instance, attempt: reported, report } => {
-                Ok(self.report_copy((*node, instance), *reported, report, attempt))
+                Ok(self.report_copy((*node, instance), *reported, report, (attempt, at)))
             }
             Command::MoveVolumes { instance, to, force, bandwidth_mib } => {
                 self.move_volumes(instance, *to, (*force, *bandwidth_mib), attempt)

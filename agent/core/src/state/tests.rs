@@ -10,9 +10,11 @@ use crate::types::{Exit, StorePath};
 mod fixture;
 mod index;
 mod requests;
+mod standby;
 mod vms;
 
 pub use fixture::*;
+pub use standby::db;
 
 #[test]
 fn a_decision_that_commits_in_another_term_is_refused() {

@@ -88,7 +88,6 @@ impl State {
         let cluster = self.cluster.as_mut().ok_or(BeginEpochError::NoCluster)?;
         // All other members get a certificate from the issuing CA when they rejoin.
         cluster.rotation = None;
-        self.invalidate_all_copies();
         let first = match initial_node {
             InitialNode::Survivor(node) => {
                 if !self.nodes.contains_key(&node) {
@@ -104,6 +103,8 @@ impl State {
                             address: member.address.clone(),
                         });
                     }
+                    // No copy counts as current, so all volumes of the member are abandoned.
+                    self.invalidate_all_copies();
                     self.abandon_volumes(node);
                     self.release_dead_node(node, at);
                 }
@@ -137,6 +138,7 @@ impl State {
         cluster.absent = absent;
         cluster.failover_state = FailoverState::Enabled;
         let epoch = cluster.epoch;
+        self.invalidate_all_copies();
         self.record_cluster_event(ClusterEvent::EpochStarted { how, epoch });
         self.commit_events(0, at);
         self.dirty = Dirty::default();

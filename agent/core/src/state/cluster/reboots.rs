@@ -49,6 +49,14 @@ pub struct RollingReboot {
 }
 
 impl State {
+    /// Starts the timeout again if the rolling reboot has selected `node`. The time for copying volumes does not count.
+    pub(in crate::state) fn restart_reboot_timeout(&mut self, node: NodeId, at: Timestamp) {
+        if let Some(reboots) = self.rolling_reboot.as_mut().filter(|reboots| reboots.current == Some(node)) {
+            reboots.since = at;
+            self.dirty.rolling_reboot = true;
+        }
+    }
+
     /// Returns the rolling reboot in progress, if any.
     pub fn rolling_reboot(&self) -> Option<&RollingReboot> {
         self.rolling_reboot.as_ref()

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use crate::command::Reply;
 use crate::refusal::{CopyRefusal, InstanceList, Refusal};
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{AbortReason, InstanceEvent, LostReason, NodeEvent, State};
+use crate::state::{AbortReason, Instance, InstanceEvent, LostReason, NodeEvent, State};
 use crate::types::{Exit, InstanceId, NodeId, Timestamp};
 
 impl State {
@@ -73,8 +73,9 @@ impl State {
                 why: CopyRefusal::NotPromoted(self.node_ref(node)),
             });
         }
-        if !with_volumes.is_empty() && !abandon_volumes {
-            return Err(Refusal::RemovalLosesVolumes { node: name, instances: InstanceList::new(&with_volumes) });
+        let lost: BTreeSet<_> = with_volumes.iter().chain(self.sole_copies_on(node)).collect();
+        if !lost.is_empty() && !abandon_volumes {
+            return Err(Refusal::RemovalLosesVolumes { node: name, instances: InstanceList::new(lost) });
         }
         for id in &with_volumes {
             self.abandon_instance_volumes(id);
@@ -94,7 +95,10 @@ impl State {
 
     /// Returns the instances whose volumes are on `node`.
     fn instances_with_volumes_on(&self, node: NodeId) -> impl Iterator<Item = InstanceId> {
-        self.instances.keys().filter(move |id| self.volumes_on(id) == Some(node)).cloned()
+        // An instance that awaits the installation of a copy may no longer be declared with volumes.
+        let installs = move |instance: &Instance| instance.incoming_copy().and(instance.volumes_on()) == Some(node);
+        let own = self.instances.iter().filter(move |(id, one)| self.volumes_on(id) == Some(node) || installs(one));
+        own.map(|(id, _)| id.clone())
     }
 
     /// Abandons the volumes on `node`, except those from whose copy the instance can continue.

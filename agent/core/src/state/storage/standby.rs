@@ -3,11 +3,11 @@
 
 use std::num::NonZeroU32;
 
-use crate::command::{MAX_MESSAGE_CHARS, Reply};
+use crate::command::{MAX_MESSAGE_CHARS, Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
 use crate::refusal::{CopyRefusal, Refusal};
 use crate::replication::{CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision};
-use crate::state::{CopyEvent, InstanceEvent, State, Volumes};
+use crate::state::{CopyEvent, Instance, InstanceEvent, State, Volumes};
 use crate::types::{Attempt, Generation, InstanceId, NodeId, Resources, Timestamp};
 
 fn refuse(id: &InstanceId, why: CopyRefusal) -> Refusal {
@@ -32,6 +32,42 @@ impl State {
     /// Returns the spec with which an instance would start, even if its VM is stopped.
     pub fn next_spec(&self, id: &InstanceId) -> Option<VmSpec> {
         self.desired_spec(id).or_else(|| self.declaring_vm(id).map(|vm| vm.spec))
+    }
+
+    /// Returns the attempt that begins at the log entry `index`. A recovered cluster uses indexes again, so the tag of
+    /// its epoch keeps its attempts apart from those that hosts remember.
+    pub(in crate::state) fn attempt_at(&self, index: u64) -> Attempt {
+        let tag = self.cluster.as_ref().map_or(0, |cluster| cluster.epoch.tag);
+        Attempt(index.wrapping_add(u64::from(tag) << 32))
+    }
+
+    /// Returns whether a placement with `spec` would give up a promoted copy before it is installed.
+    pub fn awaits_installation(&self, id: &InstanceId, spec: &VmSpec) -> bool {
+        spec.disk_mib == 0 && self.instances.get(id).is_some_and(|instance| instance.incoming_copy().is_some())
+    }
+
+    /// Returns the mode to which an instance's standby can change now, if the declaration requires `declared`.
+    ///
+    /// Only a new attempt syncs every write. That change waits while the instance may have to continue from the copy.
+    pub fn attainable_mode(&self, id: &InstanceId, standby: &Standby, declared: CopyMode) -> CopyMode {
+        let is_needed = standby.handover == Some(Handover::OlderCopy) || !self.has_reachable_primary(id);
+        if declared == CopyMode::SyncedReplica && is_needed { standby.mode } else { declared }
+    }
+
+    /// Returns whether a move still has to read volumes on `node`, although their instance may have stopped.
+    pub fn is_sending_volumes(&self, node: NodeId) -> bool {
+        self.copies_on(node)
+            .filter_map(|id| self.standby(id))
+            .any(|standby| standby.node != node && standby.handover.is_some() && standby.copy.is_behind())
+    }
+
+    fn has_reachable_primary(&self, id: &InstanceId) -> bool {
+        self.instances.get(id).and_then(Instance::volumes_on).is_some_and(|primary| self.is_alive(primary))
+    }
+
+    /// Returns the instances whose only reachable current copy is their standby's on `node`.
+    pub(in crate::state) fn sole_copies_on(&self, node: NodeId) -> impl Iterator<Item = &InstanceId> {
+        self.copies_on(node).filter(move |id| self.is_current_copy_on(id, node) && !self.has_reachable_primary(id))
     }
 
     /// Returns the mode that the declaration requires of an instance's standby, and its reservation.
@@ -93,9 +129,8 @@ impl State {
                 if self.has_room(standby.node, request.saturating_sub(standby.reserved)) {
                     standby.reserved = request;
                 }
-                let is_mode_changed = std::mem::replace(&mut standby.mode, mode) != mode;
-                // Only a new connection syncs every write. The copy of a lost primary stays as it is.
-                if is_mode_changed && mode == CopyMode::SyncedReplica && self.is_alive(primary) {
+                let mode = self.attainable_mode(id, &standby, mode);
+                if std::mem::replace(&mut standby.mode, mode) != mode && mode == CopyMode::SyncedReplica {
                     self.invalidate_copy(id, standby, next);
                 } else {
                     self.set_standby(id, Some(standby));
@@ -107,6 +142,7 @@ impl State {
                 if is_placed || (standby.attempt, standby.copy) != (attempt, CopyState::Sealed) {
                     return Err(stale());
                 }
+                self.check_capacity(standby.node, Resources::default())?;
                 let instance = self.instances.get_mut(id).expect("the instance has a standby");
                 instance.generation = Generation(instance.generation.0 + 1);
                 let since = instance.generation;
@@ -133,9 +169,9 @@ impl State {
         Ok(())
     }
 
-    /// Ends a move, and drops the standby unless `mode` is that of a replica.
+    /// Ends a move, and drops the standby unless `mode` is that of a replica or the primary is unreachable.
     fn release_standby(&mut self, id: &InstanceId, standby: Standby, mode: CopyMode, next: Attempt) {
-        if mode == CopyMode::Move {
+        if mode == CopyMode::Move && self.has_reachable_primary(id) {
             self.set_standby(id, None);
             self.record_copy_event(id, standby.node, CopyEvent::Dropped);
             self.release_superseded(id);
@@ -161,7 +197,7 @@ impl State {
         (node, id): (NodeId, &InstanceId),
         attempt: Attempt,
         report: &CopyReport,
-        next: Attempt,
+        (next, at): (Attempt, Timestamp),
     ) -> Reply {
         let Some(instance) = self.instances.get(id) else { return Reply::Done };
         let (is_primary, is_placed) = (instance.volumes_on() == Some(node), instance.placement.is_some());
@@ -172,11 +208,14 @@ impl State {
         let standby = instance.standby().filter(|standby| standby.attempt == attempt);
         let Some(standby) = standby.copied() else { return Reply::Done };
         let is_standby = standby.node == node;
-        let is_behind = matches!(standby.copy, CopyState::OutOfSync | CopyState::Precopied);
+        let is_behind = standby.copy.is_behind();
         match report {
             CopyReport::InSync if is_primary && is_behind => {
                 self.record_copy_event(id, standby.node, CopyEvent::InSync);
                 self.set_standby(id, Some(Standby { copy: CopyState::InSync, complete_at: None, ..standby }));
+                if standby.handover.is_some() {
+                    self.restart_reboot_timeout(node, at);
+                }
                 self.release_superseded(id);
             }
             CopyReport::Precopied if is_primary && is_behind => {
@@ -304,24 +343,30 @@ impl State {
         });
         self.dirty.instances.insert(id.clone());
         let directory = self.directory_entry(previous, id, volumes.since);
-        // The record may still be that of volumes which an earlier promotion superseded.
+        // The record may still be that of earlier volumes.
         directory.since = volumes.since;
-        if standby.handover == Some(Handover::OlderCopy) {
-            directory.abandoned = true;
-        } else {
-            directory.fate = Fate::Superseded;
-        }
+        directory.abandoned = standby.handover == Some(Handover::OlderCopy);
+        directory.fate = if directory.abandoned { Fate::Kept } else { Fate::Superseded };
         let from = self.nodes[&previous].name.clone();
         self.record_copy_event(id, standby.node, CopyEvent::Promoted(from));
     }
 
     /// Lets all nodes remove the volumes that an instance has left behind.
     fn release_superseded(&mut self, id: &InstanceId) {
+        self.change_superseded(id, |directory| directory.fate = Fate::Removable);
+    }
+
+    /// Makes all nodes set aside the volumes that an instance has left behind. They may be all that remains of its data.
+    pub(super) fn abandon_superseded(&mut self, id: &InstanceId) {
+        self.change_superseded(id, |directory| (directory.fate, directory.abandoned) = (Fate::Kept, true));
+    }
+
+    fn change_superseded(&mut self, id: &InstanceId, change: impl Fn(&mut VolumeDirectory)) {
         let name = id.to_string();
         for (node, directories) in &mut self.directories {
             let superseded = directories.iter_mut().find(|found| found.fate == Fate::Superseded && found.name == name);
             if let Some(directory) = superseded {
-                directory.fate = Fate::Removable;
+                change(directory);
                 self.dirty.directories.insert(*node);
             }
         }
@@ -337,11 +382,15 @@ impl State {
 
     /// Marks all copies as out of sync, because a recovered or restored state may lack the entries that said so.
     pub(in crate::state) fn invalidate_all_copies(&mut self) {
+        let attempt = self.attempt_at(0);
         for instance in self.instances.values_mut().filter(|instance| instance.standby().is_some()) {
             instance.update_extras(|extras| {
                 let standby = extras.standby.as_mut().expect("the instance has a standby");
-                (standby.attempt, standby.copy, standby.handover) = (Attempt(0), CopyState::OutOfSync, None);
+                (standby.attempt, standby.copy, standby.handover) = (attempt, CopyState::OutOfSync, None);
             });
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

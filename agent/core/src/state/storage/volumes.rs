@@ -149,6 +149,8 @@ impl State {
     pub(in crate::state) fn abandon_instance_volumes(&mut self, id: &InstanceId) {
         let location = self.volume_location(id);
         self.clear_retained_volumes(id);
+        let is_copied = |instance: &Instance| instance.standby().is_some() || instance.incoming_copy().is_some();
+        let was_copied = self.instances.get(id).is_some_and(is_copied);
         let abandoned = |instance: &mut Instance| {
             instance.update_extras(|extras| {
                 (extras.volumes_on, extras.history.volumes) = (None, Volumes::default());
@@ -162,7 +164,16 @@ impl State {
             return;
         }
         if let Some(VolumeLocation { node, volumes }) = location {
-            self.directory_entry(node, id, volumes.since).abandoned = true;
+            let directory = self.directory_entry(node, id, volumes.since);
+            if directory.fate != Fate::Kept {
+                // The node has yet to report the copy that replaced these volumes.
+                (directory.since, directory.fate) = (volumes.since, Fate::Kept);
+            }
+            directory.abandoned = true;
+        }
+        if was_copied {
+            self.abandon_superseded(id);
+            self.drop_if_removed(id);
         }
     }
 
@@ -181,7 +192,9 @@ impl State {
     /// Returns whether `node` has volumes that an operator added for an instance whose own volumes are elsewhere.
     pub(in crate::state) fn has_added_copy(&self, id: &InstanceId, node: NodeId) -> bool {
         let name = id.to_string();
-        let is_added = |found: &VolumeDirectory| found.name == name && found.since == Generation(0) && !found.abandoned;
+        let is_added = |found: &VolumeDirectory| {
+            found.name == name && (found.since, found.fate) == (Generation(0), Fate::Kept) && !found.abandoned
+        };
         self.level() >= Some(MOVE_TO_COPY_SINCE)
             && self.volumes_on(id).is_some_and(|home| home != node)
             && self.directories_on(node).iter().any(is_added)
@@ -223,7 +236,8 @@ impl State {
             }
         }
         let names: BTreeSet<_> = now.iter().map(|directory| &directory.name).collect();
-        for gone in known.into_keys().filter(|name| !names.contains(name)) {
+        let kept = known.into_iter().filter(|(_, directory)| directory.fate == Fate::Kept).map(|(name, _)| name);
+        for gone in kept.filter(|name| !names.contains(name)) {
             // A user has deleted the directory.
             if let Ok(id) = gone.parse()
                 && self.retained_volumes(&id).is_some_and(|location| location.node == node)

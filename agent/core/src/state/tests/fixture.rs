@@ -334,7 +334,8 @@ fn declared_instances_exist_and_others_are_stopping(state: &State) {
     }
     for (id, instance) in &state.instances {
         if state.declaring_vm(id).is_none() {
-            assert!(instance.placement.as_ref().is_some_and(|placement| placement.stopping), "{id}");
+            let is_stopping = instance.placement.as_ref().is_some_and(|placement| placement.stopping);
+            assert!(is_stopping || instance.incoming_copy().is_some(), "{id}");
         }
     }
 }

@@ -11,7 +11,8 @@ pub fn usage_is_the_sum_of_placements(state: &State) {
         let placed = state.instances.values().filter_map(|instance| instance.placement.as_ref());
         let instances = placed.filter(|placement| placement.node == *node).map(|placement| placement.reserved);
         let tasks = state.tasks.values().filter(|task| task.node == Some(*node) && task.is_active());
-        let parts = instances.chain(tasks.map(|task| task.spec.request));
+        let standbys = state.instances.keys().map(|id| state.standby_reservation(id, *node));
+        let parts = instances.chain(standbys).chain(tasks.map(|task| task.spec.request));
         let sum =
             parts.fold(Resources::default(), |sum, part| sum.checked_add(part).expect("the sum does not overflow"));
         assert_eq!(state.used(*node), sum, "{node}");

@@ -34,8 +34,8 @@ pub fn no_instance_is_placed_off_its_volumes(state: &State, before: &State, comm
     // An operator can exchange an instance's volumes for a copy on another host.
     let is_exchanged = |id| matches!(command, Command::Move { instance, to, abandon_volumes: true, .. } if instance == id && before.has_added_copy(id, *to));
     for id in before.instances.keys().filter(|id| !is_exchanged(*id)) {
-        if let (Some(before), Some(after)) = (before.volumes_on(id), state.volumes_on(id)) {
-            assert_eq!(before, after, "{id}");
+        if let (Some(on), Some(after)) = (before.volumes_on(id), state.volumes_on(id)) {
+            assert!(on == after || before.is_promotable(id, after), "{id}");
         }
     }
 }

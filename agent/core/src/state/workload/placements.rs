@@ -46,6 +46,9 @@ impl State {
         if let Some(before) = before.as_ref().filter(|before| before.stopping || before.node != node) {
             return Err(Refusal::InstanceStillPlaced { instance: id.clone(), node: self.node_ref(before.node) });
         }
+        if self.awaits_installation(id, &spec) {
+            return Err(Refusal::Copy { instance: id.clone(), why: CopyRefusal::Installing });
+        }
         let promotes = self.check_volumes(id, node)?;
         let failover = before.as_ref().map_or_else(|| self.failover(&spec), |before| before.unit.failover);
         let epoch = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?.lease.epoch;

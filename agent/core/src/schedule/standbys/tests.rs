@@ -1,0 +1,245 @@
+//! Examples of the scheduler's decisions about standbys. The fixture also reloads the state after each entry.
+
+use crate::command::{Command, InstancePhase, NodeInfo, Reply};
+use crate::manifest::VmSpec;
+use crate::plan::{PlannedAction, plan};
+use crate::reconcile::should_reboot;
+use crate::replication::{CopyReport, CopyState};
+use crate::schedule::{DrainOutcome, DrainWait, DrainWaits, DrainedVolumes, drain_plan, reboots};
+use crate::state::tests::{Fixture, NEXT_BOOT, db, id, manifest, register, vm, worker};
+use crate::types::{Availability, Failover, NodeId, Resources};
+use crate::unit::Observed;
+
+/// Returns three servers of which only two have capacity, with `db-0` on the first and its copy on the second.
+fn two_data_hosts() -> Fixture {
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.propose(register(3, NodeInfo { resources: Resources::default(), ..worker() }));
+    fixture.start_db(&db(2));
+    fixture
+}
+
+fn drain_wait(fixture: &Fixture) -> Option<DrainWait> {
+    DrainWaits::new(&fixture.state, fixture.later().into()).of(&id("db-0"))
+}
+
+fn failover(fixture: &Fixture) -> Failover {
+    fixture.placement("db-0").unwrap().unit.failover
+}
+
+#[test]
+fn a_standby_reserves_what_the_instance_needs_for_a_failover() {
+    let mut fixture = two_data_hosts();
+    assert_eq!((fixture.standby().node, fixture.state.used(NodeId(2))), (NodeId(2), fixture.state.request(&db(2))));
+    fixture.report_copy(1, CopyReport::InSync);
+    fixture.declare(&[("db", db(2)), ("web", vm("web", 8))]);
+    fixture.run();
+    assert_eq!(fixture.state.placed_on(NodeId(2)).count(), 3);
+    fixture.lose_node(1);
+    fixture.settle();
+    assert_eq!(fixture.node_of("db-0"), None, "the copy is not sealed");
+    fixture.report_copy(2, CopyReport::Sealed);
+    fixture.settle();
+    assert_eq!((fixture.node_of("db-0"), fixture.standby().node), (Some(2), NodeId(1)));
+}
+
+#[test]
+fn without_a_host_that_fits_there_is_no_standby() {
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.set_node(2, Availability::Cordoned);
+    fixture.start_db(&db(2));
+    assert_eq!(fixture.state.standby(&id("db-0")), None);
+    fixture.set_node(2, Availability::Active);
+    fixture.settle();
+    assert_eq!(fixture.standby().node, NodeId(2));
+}
+
+#[test]
+fn an_unreachable_standby_is_replaced_after_its_timeout_unless_the_primary_is_unreachable_too() {
+    let mut fixture = Fixture::with_replica(3);
+    fixture.set_alive(2, false);
+    fixture.run_after(299);
+    assert_eq!(fixture.standby().node, NodeId(2));
+    fixture.set_alive(1, false);
+    fixture.run_after(300);
+    assert_eq!(fixture.standby().node, NodeId(2));
+    fixture.set_alive(1, true);
+    fixture.run_after(300);
+    assert_eq!((fixture.standby().node, fixture.state.used(NodeId(2))), (NodeId(3), Resources::default()));
+}
+
+#[test]
+fn an_instance_without_a_current_copy_waits_for_its_host() {
+    let mut fixture = Fixture::with_db(3, &db(2));
+    fixture.lose_node(1);
+    fixture.report_copy(2, CopyReport::Sealed);
+    fixture.settle();
+    assert_eq!(fixture.node_of("db-0"), None);
+    fixture.set_alive(1, true);
+    fixture.arm(1);
+    fixture.settle();
+    assert_eq!(fixture.node_of("db-0"), Some(1));
+}
+
+#[test]
+fn manual_failover_waits_for_the_confirmation() {
+    let mut fixture = Fixture::with_db(3, &VmSpec { failover: Failover::Manual, ..db(2) });
+    fixture.report_copy(1, CopyReport::InSync);
+    fixture.lose_node(1);
+    fixture.settle();
+    assert_eq!(fixture.node_of("db-0"), Some(1));
+    fixture.propose(Command::ConfirmDead { node: NodeId(1), abandon_volumes: true });
+    fixture.report_copy(2, CopyReport::Sealed);
+    fixture.settle();
+    assert_eq!((fixture.node_of("db-0"), fixture.standby().node), (Some(2), NodeId(1)), "nothing was abandoned");
+}
+
+#[test]
+fn a_drain_waits_for_the_replica_and_then_swaps_the_roles() {
+    let mut fixture = two_data_hosts();
+    let outcome = |fixture: &Fixture| drain_plan(&fixture.state, NodeId(1), DrainedVolumes::Stay)[0].1;
+    assert_eq!(outcome(&fixture), DrainOutcome::MovesWithVolumes(NodeId(2)));
+    fixture.set_node(1, Availability::Draining);
+    fixture.settle();
+    assert_eq!(drain_wait(&fixture), Some(DrainWait::Copy));
+    fixture.report_copy(1, CopyReport::InSync);
+    assert_eq!(outcome(&fixture), DrainOutcome::Moves(NodeId(2)));
+    fixture.settle();
+    fixture.stop_and_seal();
+    fixture.report_copy(2, CopyReport::Installed);
+    fixture.settle();
+    assert_eq!((fixture.node_of("db-0"), fixture.standby().node), (Some(2), NodeId(1)));
+    assert_eq!(fixture.standby().reserved, fixture.state.request(&db(2)));
+}
+
+#[test]
+fn a_drain_moves_unreplicated_volumes_only_on_request() {
+    let mut fixture = Fixture::with_db(3, &db(1));
+    fixture.set_node(1, Availability::Draining);
+    fixture.settle();
+    assert_eq!((fixture.state.standby(&id("db-0")), drain_wait(&fixture)), (None, Some(DrainWait::NoHost)));
+    fixture.propose(Command::DrainVolumes { node: Some(NodeId(1)) });
+    fixture.settle();
+    fixture.report_copy(1, CopyReport::Precopied);
+    fixture.settle();
+    fixture.report("db-0", InstancePhase::Stopped);
+    fixture.set_alive(2, false);
+    fixture.settle();
+    fixture.set_alive(2, true);
+    fixture.report_copy(1, CopyReport::InSync);
+    fixture.report_copy(2, CopyReport::Sealed);
+    fixture.settle();
+    assert_eq!((fixture.node_of("db-0"), fixture.state.standby(&id("db-0"))), (Some(2), None));
+}
+
+#[test]
+fn a_rolling_reboot_of_two_data_hosts_moves_the_instance_there_and_back() {
+    let mut fixture = two_data_hosts();
+    fixture.propose(Command::BeginReboots { nodes: [NodeId(1), NodeId(2)].into() });
+    for (from, to) in [(1, 2), (2, 1)] {
+        let decision = reboots::next(&fixture.state, NodeId(3), |_| true, fixture.later());
+        assert_eq!(decision, Some(Command::RebootNode { node: NodeId(from) }));
+        fixture.decide(decision.unwrap());
+        fixture.settle();
+        assert_eq!(drain_wait(&fixture), Some(DrainWait::Copy));
+        fixture.report_copy(from, CopyReport::InSync);
+        fixture.settle();
+        fixture.stop_and_seal();
+        fixture.report_copy(to, CopyReport::Installed);
+        fixture.start_agent(from, NEXT_BOOT);
+        fixture.arm(from);
+        fixture.run();
+        assert_eq!(fixture.node_of("db-0"), Some(to));
+    }
+    assert_eq!(fixture.state.rolling_reboot(), None);
+}
+
+#[test]
+fn a_rolling_reboot_neither_times_out_nor_reboots_while_volumes_are_copied() {
+    let (mut fixture, node) = (Fixture::with_db(3, &db(1)), NodeId(1));
+    fixture.propose(Command::BeginReboots { nodes: [node].into() });
+    fixture.propose(Command::DrainVolumes { node: None });
+    fixture.decide(Command::RebootNode { node });
+    fixture.settle();
+    fixture.report_copy(1, CopyReport::Precopied);
+    fixture.settle();
+    fixture.report("db-0", InstancePhase::Stopped);
+    // Each entry takes a second.
+    fixture.index += 3_600;
+    let next_steps = |fixture: &Fixture| {
+        let decision = reboots::next(&fixture.state, NodeId(3), |_| true, fixture.later());
+        (decision, should_reboot(node, &fixture.state, &Observed::default()))
+    };
+    assert_eq!(next_steps(&fixture), (None, false));
+    fixture.report_copy(1, CopyReport::InSync);
+    assert_eq!(next_steps(&fixture), (None, true));
+}
+
+#[test]
+fn switching_replication_restarts_the_instance_once_as_planned() {
+    let mut fixture = Fixture::with_db(3, &db(1));
+    for (copies, expected) in [(2, Failover::Automatic), (1, Failover::Manual)] {
+        let planned = plan(&fixture.state, &manifest(&[("db", db(copies))])).unwrap();
+        assert_eq!(planned[0].action, PlannedAction::Restart);
+        assert!(planned[0].why.ends_with(&format!("failover becomes {expected}")), "{planned:?}");
+        fixture.declare(&[("db", db(copies))]);
+        fixture.settle();
+        fixture.report("db-0", InstancePhase::Stopped);
+        fixture.run();
+        let placement = fixture.placement("db-0");
+        fixture.run_after(3_600);
+        fixture.settle();
+        assert_eq!((fixture.placement("db-0"), failover(&fixture)), (placement, expected));
+        assert_eq!(fixture.state.standby(&id("db-0")).is_some(), copies == 2);
+    }
+}
+
+#[test]
+fn switching_replication_needs_no_restart_with_manual_failover() {
+    let spec = |copies| VmSpec { failover: Failover::Manual, ..db(copies) };
+    let mut fixture = Fixture::with_db(3, &spec(1));
+    assert_eq!(plan(&fixture.state, &manifest(&[("db", spec(2))])).unwrap()[0].action, PlannedAction::Update);
+    fixture.declare(&[("db", spec(2))]);
+    fixture.settle();
+    assert!(!fixture.is_db_stopping());
+    assert_eq!((fixture.standby().copy, failover(&fixture)), (CopyState::OutOfSync, Failover::Manual));
+}
+
+#[test]
+fn a_move_stops_the_instance_within_the_disruption_budget_unless_it_is_forced() {
+    let mut fixture = Fixture::with_db(3, &VmSpec { runners: vm("db", 2).runners, ..db(1) });
+    fixture.report("db-1", InstancePhase::Unready);
+    assert_eq!(fixture.move_db(3), Reply::Done);
+    fixture.report_copy(1, CopyReport::InSync);
+    fixture.settle();
+    assert!(!fixture.is_db_stopping());
+
+    let mut forced = fixture.clone();
+    forced.propose(Command::MoveVolumes { instance: id("db-0"), to: NodeId(3), force: true, bandwidth_mib: None });
+    fixture.report("db-1", InstancePhase::Running);
+    for mut fixture in [forced, fixture] {
+        fixture.settle();
+        assert!(fixture.is_db_stopping());
+    }
+}
+
+#[test]
+fn a_stopped_instance_moves_without_starting() {
+    let mut fixture = Fixture::with_db(3, &db(1));
+    fixture.propose(Command::SetVmRunning { name: id("db-0").vm, running: false });
+    fixture.move_db(3);
+    fixture.report_copy(1, CopyReport::InSync);
+    fixture.stop_and_seal();
+    assert_eq!((fixture.node_of("db-0"), fixture.state.volumes_on(&id("db-0"))), (None, Some(NodeId(3))));
+}
+
+#[test]
+fn an_instance_starts_on_its_primary_again_if_the_target_of_its_move_fails() {
+    let mut fixture = Fixture::with_db(3, &db(1));
+    fixture.move_db(2);
+    fixture.report_copy(1, CopyReport::InSync);
+    fixture.settle();
+    fixture.report("db-0", InstancePhase::Stopped);
+    fixture.set_alive(2, false);
+    fixture.settle();
+    assert_eq!((fixture.node_of("db-0"), fixture.state.standby(&id("db-0"))), (Some(1), None));
+}
