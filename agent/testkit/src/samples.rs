@@ -10,6 +10,10 @@ use blixard_core::types::{
     NodeRole, Nonce, PublicKey, Resources, RotationStep, SecretId, SecretIds, TaskId, Term, Timestamp, TokenId,
 };
 
+mod replication;
+
+pub use replication::replication_samples;
+
 pub const TERM: Term = Term(1);
 pub const MANIFEST: &str = r#"{ "version": 1, "vms": {
     "web": { "runners": ["/nix/store/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-web-0", "/nix/store/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-web-1"],

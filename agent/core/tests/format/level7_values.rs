@@ -1,11 +1,13 @@
-//! The encoding of the violations, manifest differences and task abort reasons that `apply` stores from level 7 on.
+//! The encoding of the violations, differences, task abort reasons and states of copies that `apply` stores from level 7 on.
 
 use std::fmt::Debug;
 
 use blixard_core::format;
 use blixard_core::manifest::{AdoptionPolicy, Difference, UpdatePolicy, Violation, VmDifference};
-use blixard_core::state::AbortReason;
-use blixard_core::types::{Failover, LeaseTerms, Priority};
+use blixard_core::refusal::{CopyRefusal, NodeRef};
+use blixard_core::replication::{CopyMode, CopyState, Fate, Handover};
+use blixard_core::state::{AbortReason, CopyEvent};
+use blixard_core::types::{Failover, Hypervisor, LeaseTerms, NodeId, Priority};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -49,6 +51,10 @@ fn violations() -> Vec<Violation> {
         Violation::UsesTooLarge,
         Violation::TooManyNeeds,
         Violation::StopTimeout,
+        Violation::VolumeReplicas(3),
+        Violation::ReplicationNeedsQemu(Hypervisor::Firecracker),
+        Violation::NothingToReplicate,
+        Violation::PinnedReplication,
     ]
 }
 
@@ -85,7 +91,31 @@ fn vm_differences() -> Vec<VmDifference> {
         VmDifference::UpdateSettings,
         VmDifference::MinAvailable([1, 2]),
         VmDifference::Timeouts,
+        VmDifference::VolumeReplicas([1, 2]),
+        VmDifference::VolumeSettings,
     ]
+}
+
+fn copy_lines() -> Vec<String> {
+    use CopyEvent::{Assigned, Dropped, MoveFailed, OlderCopyAccepted, Promoted};
+    use CopyRefusal::{Current, Installing, MayBeRunning, NoCompleteCopy, NoVolumes, OtherDate, Stale};
+    use CopyState::{InSync, OutOfSync, Precopied, Restoring, Sealed};
+    let beta = || NodeRef { id: NodeId(2), name: Some(parse("beta")) };
+    let (unreachable, not_promoted) = (CopyRefusal::PrimaryUnreachable(beta()), CopyRefusal::NotPromoted(beta()));
+    let refusals =
+        [Stale, NoVolumes, Installing, unreachable, MayBeRunning, Current, NoCompleteCopy, OtherDate, not_promoted];
+    let (promoted, failed) = (Promoted(parse("beta")), MoveFailed("a".to_owned()));
+    let events = [Assigned, CopyEvent::InSync, CopyEvent::OutOfSync, Dropped, promoted, failed, OlderCopyAccepted];
+    let requested = Handover::Move { force: true, bandwidth_mib: Some(parse("50")) };
+    [
+        lines("copy-refusal", &refusals),
+        lines("copy-event", &events),
+        lines("copy-state", &[OutOfSync, Precopied, InSync, Sealed, Restoring]),
+        lines("copy-mode", &[CopyMode::Move, CopyMode::Replica, CopyMode::SyncedReplica]),
+        lines("handover", &[requested, Handover::Drain, Handover::OlderCopy]),
+        lines("fate", &[Fate::Kept, Fate::Superseded, Fate::Removable]),
+    ]
+    .concat()
 }
 
 #[test]
@@ -103,6 +133,7 @@ fn the_encoding_of_each_stored_value_is_stable() {
                 AbortReason::Superseded,
             ],
         ),
+        copy_lines(),
     ]
     .concat();
     assert!(

@@ -20,6 +20,7 @@ mod level7_exits;
 mod level7_maintenance;
 mod level7_needs;
 mod level7_refusals;
+mod level7_replication;
 mod level7_tasks;
 mod level7_values;
 mod level7_volumes;

@@ -3,8 +3,9 @@
 use blixard_core::command::{Command, Entry, TaskOptions, TaskSpec};
 use blixard_core::limits::{check_command, check_proposal};
 use blixard_core::manifest::{Manifest, VmSpec};
-use blixard_core::types::{Resources, VmName};
-use blixard_testkit::samples::{entry, offer, samples};
+use blixard_core::replication::CopyReport;
+use blixard_core::types::{Attempt, NodeId, Resources, VmName};
+use blixard_testkit::samples::{entry, offer, replication_samples, samples};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, host, labels, register, vm};
@@ -56,18 +57,20 @@ fn a_parse_error_quotes_neither_huge_input_nor_control_characters() {
 
 #[test]
 fn ordinary_commands_pass_and_oversized_ones_do_not() {
-    for sample in samples() {
+    for sample in samples().into_iter().chain(replication_samples()) {
         assert_eq!(check_proposal(&sample, |_, _| false), Ok(()), "{sample:?}");
     }
     let task = |command, requires| {
         let terms = TaskOptions { requires, ..TaskOptions::default() };
         Command::RunTask(TaskSpec { command, request: Resources::default(), terms })
     };
+    let (instance, report) = ("db-0".parse().unwrap(), CopyReport::Failed("x".repeat(1 << 20)));
     for (command, field) in [
         (task(vec![String::new(); 10_001], labels(0, 0)), "command"),
         (task(vec!["true".to_owned()], labels(257, 0)), "requires"),
         (Command::RollBackManifest { from: "x".repeat(257) }, "from"),
         (Command::HaltReboots { why: Some("x".repeat(1 << 20)) }, "the reason"),
+        (Command::ReportCopy { node: NodeId(1), instance, attempt: Attempt(1), report }, "the reason"),
     ] {
         assert_eq!(check_command(&command).unwrap_err().field, field);
     }

@@ -50,6 +50,15 @@ pub fn invalid_vms(cluster: &mut Cluster) {
     }
     if cluster.level() >= Level(7) {
         cluster.refusal("invalid VM, stop timeout", put("web", json!({ "stopTimeoutSeconds": 3601 })));
+        let replicated = json!({ "replicas": 2 });
+        for (case, fields) in [
+            ("volume replicas", json!({ "volumes": { "replicas": 3 } })),
+            ("replicated firecracker", json!({ "volumes": replicated, "diskMiB": 1, "hypervisor": "firecracker" })),
+            ("nothing to replicate", json!({ "volumes": replicated })),
+            ("replicated and pinned", json!({ "volumes": replicated, "diskMiB": 1, "host": "alpha" })),
+        ] {
+            cluster.refusal(&format!("invalid VM, {case}"), put("web", fields));
+        }
     }
 }
 
@@ -120,5 +129,8 @@ pub fn changed_vms(cluster: &mut Cluster) {
     if cluster.level() >= Level(7) {
         let changed = declare("web", json!({ "startTimeoutSeconds": 60 }));
         difference(cluster, "timeouts", declare("web", json!({})), changed);
+        let with = |volumes: Value| declare("web", json!({ "diskMiB": 1, "volumes": volumes }));
+        difference(cluster, "volume replicas", with(json!({})), with(json!({ "replicas": 2 })));
+        difference(cluster, "volume settings", with(json!({})), with(json!({ "moveOnDrain": true })));
     }
 }

@@ -98,6 +98,10 @@ pub fn moves(cluster: &mut Cluster) {
     cluster.apply(put("db", json!({ "diskMiB": 10 })));
     cluster.place("db-0", ALPHA);
     cluster.refusal("move away from the volumes", move_to("db-0", GAMMA));
+    if cluster.level() >= Level(7) {
+        let moved = Command::MoveVolumes { instance: parse("db-0"), to: GAMMA, force: false, bandwidth_mib: None };
+        cluster.refusal("move volumes that are not reported", moved);
+    }
 }
 
 pub fn rollouts(cluster: &mut Cluster) {

@@ -8,7 +8,7 @@ use blixard_core::state::{RowChange, State, Table};
 use blixard_core::types::{Failover, Generation, Level, NodeId};
 
 use super::bytes::Bytes;
-use crate::samples::{MANIFEST, TERM, entry, offer, samples};
+use crate::samples::{MANIFEST, TERM, entry, offer, replication_samples, samples};
 
 const MAX_ENTRIES: u64 = 100;
 
@@ -20,10 +20,17 @@ pub fn entries(bytes: &[u8]) {
     let mut bytes = Bytes::new(bytes);
     let mut state = State::default();
     let mut rows = BTreeMap::new();
-    let samples = samples();
+    // Commands about copies do nothing in an early state, so any prefix of their log may stay intact.
+    let (samples, intact) = if bytes.chance(64) {
+        let samples = replication_samples();
+        let intact = 5 + bytes.below(samples.len() - 5);
+        (samples, intact)
+    } else {
+        (samples(), 5)
+    };
     for index in 1..=MAX_ENTRIES {
         // Apply the bootstrap entries intact first, so that there is a state to corrupt.
-        let founding = usize::try_from(index - 1).ok().filter(|place| *place < 5);
+        let founding = usize::try_from(index - 1).ok().filter(|place| *place < intact);
         let sample = founding.map_or_else(|| bytes.one_of(&samples), |place| samples[place].clone());
         let mut encoded = sample.encode();
         if founding.is_none() && bytes.chance(160) {
