@@ -1,0 +1,141 @@
+//! A host's agent, which runs the real reconciler on its assignment and connects the relay to the cluster.
+
+use std::rc::Rc;
+
+use blixard_core::command::{Command, NodeInfo, VolumeDirectory};
+use blixard_core::reconcile::{self, KnownAttempts, UnitChange};
+use blixard_core::replication::orders;
+use blixard_core::state::{Absence, State};
+use blixard_core::types::{ClusterEpoch, Hypervisor, Level, Nonce, Resources};
+use blixard_core::unit::{Observed, ObservedVm, UnitPhase};
+
+use super::guest::{Process, Stage};
+use super::host::Host;
+use super::world::{DB, World, new_node, role};
+
+impl World {
+    pub fn run_agent(&mut self, host: usize) {
+        let node = self.hosts[host].id;
+        if !self.hosts[host].reaches_cluster() || self.state.is_removed(node) {
+            return;
+        }
+        if self.state.absent().get(&node) == Some(&Absence::Away) {
+            self.log.push_back(Command::Rejoin { host: new_node(node), was_in: ClusterEpoch::FIRST });
+            return self.commit_all();
+        }
+        self.update_view(host);
+        self.send_report(host);
+        if self.log.iter().any(|command| command.required_sender() == Some(node)) {
+            return;
+        }
+        if let Some(command) = self.registration(host) {
+            return self.log.push_back(command);
+        }
+        if std::mem::take(&mut self.hosts[host].is_dirty) {
+            let view = self.hosts[host].view.clone().expect("the agent has taken a read barrier");
+            self.reconcile(host, &view);
+        }
+    }
+
+    /// Receives one of the pending assignments, skips those before it, and writes the relay's orders.
+    fn update_view(&mut self, host: usize) {
+        let pending = self.hosts[host].assignments.len();
+        let assignment = if self.hosts[host].view.is_none() {
+            self.state.assignment(self.hosts[host].id, self.applied)
+        } else if pending == 0 || self.fails(20) {
+            return;
+        } else {
+            let count = if self.fails(30) { 1 + self.random.index(pending) } else { pending };
+            self.hosts[host].assignments.drain(..count).next_back().expect("at least one is taken")
+        };
+        let view = assignment.state().expect("an assignment loads");
+        let order = self.mutation.change_order(&view, orders(self.hosts[host].id, &view).remove(&DB));
+        if order != self.hosts[host].run.order {
+            self.note(|| format!("node{} has the order {order:?}", host + 1));
+        }
+        let host = &mut self.hosts[host];
+        (host.run.order, host.view, host.is_dirty) = (order, Some(Rc::new(view)), true);
+    }
+
+    fn send_report(&mut self, host: usize) {
+        let Some((attempt, report)) = self.hosts[host].run.report.clone() else { return };
+        let command = Command::ReportCopy { node: self.hosts[host].id, instance: DB.clone(), attempt, report };
+        if !self.reports.contains(&command) && !self.log.contains(&command) {
+            self.reports.push(command);
+        }
+    }
+
+    /// Returns the command that registers the host or arms its fence, if either is due.
+    fn registration(&mut self, host: usize) -> Option<Command> {
+        let host = &mut self.hosts[host];
+        let (node, boot, nonce) = (host.id, host.boot(), Nonce([host.nonce; 16]));
+        let member = &self.state.nodes()[&node];
+        if member.boot != Some(boot) || !self.state.is_alive(node) {
+            let resources = Resources { cpus: host.cpus, memory_mib: 4096, disk_mib: 4096 };
+            let worker = NodeInfo {
+                hypervisors: Hypervisor::ALL.to_vec(),
+                fence: Level::NEWEST,
+                relay: Some(format!("10.0.1.{node}:7424").parse().unwrap()),
+                ..NodeInfo::new(resources, "x86_64-linux")
+            };
+            let (address, understands, role) = (member.address.clone(), Level::NEWEST, role(node));
+            return Some(Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot });
+        }
+        member.lease.arming().is_none_or(|arming| arming.nonce != nonce).then(|| {
+            host.lose_lease();
+            Command::Arm { node, expected: member.lease.epoch, nonce: Nonce([host.nonce; 16]), machine: None }
+        })
+    }
+
+    fn reconcile(&mut self, host: usize, view: &State) {
+        let (node, attempts) = (self.hosts[host].id, KnownAttempts::default());
+        let observed = Observed { armed: Some(self.state.nodes()[&node].lease.epoch), ..observe(&self.hosts[host]) };
+        let found = self.hosts[host].directory.map(|directory| VolumeDirectory {
+            name: DB.to_string(),
+            since: directory.since,
+            size_mib: self.spec.disk_mib,
+            ..VolumeDirectory::default()
+        });
+        let mut actions = reconcile::reconcile(node, view, &observed, &attempts);
+        actions.extend(reconcile::set_aside(node, view, &observed, found.as_slice()));
+        self.log.extend(reconcile::report_volumes(node, view, found.as_slice()));
+        if reconcile::should_report_return(node, view, &actions) {
+            self.log.push_back(Command::ReturnNode { node });
+        }
+        let (vms, tasks) = reconcile::report(node, view, &observed, &attempts);
+        if !vms.is_empty() {
+            self.log.push_back(Command::Report { node, vms, tasks });
+        }
+        for action in actions {
+            self.perform(host, action.change);
+        }
+    }
+
+    fn perform(&mut self, host: usize, change: UnitChange) {
+        let id = self.next_serial();
+        let host = &mut self.hosts[host];
+        host.is_dirty = true;
+        match change {
+            UnitChange::StopVm(instance) => host.stop_unit(&instance),
+            // A restore job has the volumes.
+            UnitChange::StartVm(unit, ..) if unit.instance == *DB && host.process.is_some() => {}
+            UnitChange::StartVm(unit, _, Some(volumes)) => {
+                host.process = Some(Process { id, volumes, stage: Stage::Launching { may_diverge: false } });
+                host.run.units.insert(DB.clone(), unit);
+            }
+            UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => {
+                host.run.units.insert(unit.instance.clone(), unit);
+            }
+            UnitChange::SetAside(..) if host.process.is_none() => host.directory = None,
+            _ => {}
+        }
+    }
+}
+
+fn observe(host: &Host) -> Observed {
+    let vms = host.run.units.iter().map(|(id, unit)| {
+        let phase = if *id != *DB || host.runs_guest() { UnitPhase::Running } else { UnitPhase::Starting };
+        (id.clone(), ObservedVm { phase, installed: Some(unit.clone()), restarts: 0, last_exit: None })
+    });
+    Observed { vms: vms.collect(), ..Observed::default() }
+}

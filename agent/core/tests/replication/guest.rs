@@ -1,0 +1,166 @@
+//! The processes that change an instance's volumes: the launcher, the hypervisor with its guest, and a restore job.
+
+use blixard_core::replication::{Fate, Order};
+use blixard_core::state::Volumes;
+use blixard_core::types::Hypervisor;
+
+use super::disk::{BLOCKS, Directory, Expected, Image};
+use super::host::Part;
+use super::mutations::Mutation;
+use super::network::Request;
+use super::world::World;
+
+const MAX_WRITES_IN_FLIGHT: usize = 2;
+
+#[derive(Clone, Debug)]
+pub struct Process {
+    /// A launcher keeps its ID when it becomes the hypervisor.
+    pub id: u32,
+    pub volumes: Volumes,
+    pub stage: Stage,
+}
+
+#[derive(Clone, Debug)]
+pub enum Stage {
+    Launching { may_diverge: bool },
+    Running(Guest),
+    Restoring { may_diverge: bool },
+}
+
+#[derive(Clone, Debug)]
+pub struct Guest {
+    pub expected: Expected,
+    /// The writes in flight, oldest first.
+    pub writes: Vec<Write>,
+    /// Whether the hypervisor passes writes to the relay. Otherwise it acknowledges them whatever the guard says.
+    pub is_mirrored: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Write {
+    pub block: usize,
+    pub number: u32,
+    /// Whether a standby has the write.
+    pub is_confirmed: bool,
+}
+
+impl Process {
+    pub fn is_of_unit(&self) -> bool {
+        !matches!(self.stage, Stage::Restoring { .. })
+    }
+
+    pub fn guest(&mut self) -> Option<&mut Guest> {
+        if let Stage::Running(guest) = &mut self.stage { Some(guest) } else { None }
+    }
+}
+
+impl World {
+    pub fn can_mirror(&self) -> bool {
+        self.spec.hypervisor == Hypervisor::Qemu
+    }
+
+    pub fn run_process(&mut self, host: usize) {
+        let Some(process) = &self.hosts[host].process else { return };
+        let volumes = process.volumes;
+        match process.stage {
+            Stage::Launching { may_diverge: false } => {
+                let may_diverge = self.mutation == Mutation::SkipsStartGate || self.diverge(host);
+                self.set_stage(host, Stage::Launching { may_diverge });
+            }
+            Stage::Restoring { may_diverge: false } => {
+                let may_diverge = self.diverge(host);
+                self.set_stage(host, Stage::Restoring { may_diverge });
+            }
+            Stage::Launching { .. } => self.start_guest(host, volumes),
+            Stage::Restoring { .. } => self.restore(host),
+            Stage::Running(_) if self.random.percent(50) => self.issue_write(host),
+            Stage::Running(_) => self.acknowledge_write(host),
+        }
+    }
+
+    fn set_stage(&mut self, host: usize, stage: Stage) {
+        self.hosts[host].process.as_mut().expect("the process is running").stage = stage;
+    }
+
+    /// Asks the relay to end its claim. Returns whether the volumes may change without their copy.
+    fn diverge(&mut self, host: usize) -> bool {
+        if !matches!(self.hosts[host].run.order, Some(Order::Primary(_))) {
+            return true;
+        }
+        self.hosts[host].has(Part::Relay) && self.request_divergence(host)
+    }
+
+    /// Boots the guest, which reads all blocks and flushes its disk.
+    fn start_guest(&mut self, host: usize, volumes: Volumes) {
+        let directory = &mut self.hosts[host].directory;
+        if directory.is_none_or(|directory| directory.since != volumes.since) {
+            if volumes.exist {
+                return;
+            }
+            *directory = Some(Directory { since: volumes.since, image: Image::default() });
+        }
+        let image = &mut directory.as_mut().expect("the directory was just checked").image;
+        image.sync();
+        let blocks = image.cache;
+        self.note(|| format!("node{} starts the guest with {blocks:?}", host + 1));
+        self.check_start(host, blocks);
+        let expected = Expected::exactly(blocks);
+        self.set_stage(host, Stage::Running(Guest { expected, writes: Vec::new(), is_mirrored: false }));
+        self.hosts[host].is_dirty = true;
+        self.hosts[host].stamp += 1;
+        self.expect(host, expected);
+    }
+
+    /// Replaces all blocks of a stopped instance, unless it has moved away.
+    fn restore(&mut self, host: usize) {
+        let (number, node) = (self.next_serial(), self.hosts[host].id);
+        let own = &mut self.hosts[host];
+        own.process = None;
+        let is_kept = own.view.as_ref().is_some_and(|view| {
+            view.directories_on(node).iter().all(|directory| directory.fate == Fate::Kept && !directory.abandoned)
+        });
+        if let Some(directory) = own.directory.as_mut().filter(|_| is_kept) {
+            directory.image = Image { cache: [number; BLOCKS], disk: [number; BLOCKS] };
+            own.stamp += 1;
+            self.note(|| format!("node{node} restores a backup: {number}"));
+            self.checker.counts.restores += 1;
+            self.expect(host, Expected::exactly([number; BLOCKS]));
+        }
+    }
+
+    fn issue_write(&mut self, host: usize) {
+        let (block, number) = (self.random.index(BLOCKS), self.next_serial());
+        let own = &mut self.hosts[host];
+        let guest = own.process.as_mut().and_then(Process::guest).expect("the guest is running");
+        if guest.writes.len() == MAX_WRITES_IN_FLIGHT || guest.writes.iter().any(|write| write.block == block) {
+            return;
+        }
+        let Some(directory) = &mut own.directory else { return };
+        directory.image.cache[block] = number;
+        guest.expected.issued[block] = number;
+        guest.writes.push(Write { block, number, is_confirmed: false });
+        let link = own.relay.primary.as_ref().and_then(|primary| primary.link);
+        if let Some(link) = link.filter(|_| guest.is_mirrored) {
+            self.network.send(link.connection, Request::Write(block, number));
+        }
+        let expected = guest.expected;
+        self.expect(host, expected);
+    }
+
+    fn acknowledge_write(&mut self, host: usize) {
+        let (index, ignores_guard) = (self.random.index(MAX_WRITES_IN_FLIGHT), self.mutation == Mutation::IgnoresGuard);
+        let own = &mut self.hosts[host];
+        let alone = own.relay.primary.as_ref().filter(|primary| primary.link.is_none());
+        let may_diverge = alone.is_some_and(|primary| ignores_guard || self.mutation.may_diverge(primary.guard));
+        let guest = own.process.as_mut().and_then(Process::guest).expect("the guest is running");
+        let is_done = |write: &&Write| write.is_confirmed || !guest.is_mirrored || may_diverge;
+        let Some(&Write { block, number, .. }) = guest.writes.get(index).filter(is_done) else { return };
+        let Some(directory) = &mut own.directory else { return };
+        directory.image.disk[block] = number;
+        guest.writes.remove(index);
+        guest.expected.acknowledged[block] = number;
+        let expected = guest.expected;
+        self.checker.counts.writes += 1;
+        self.expect(host, expected);
+    }
+}

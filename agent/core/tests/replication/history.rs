@@ -1,0 +1,135 @@
+//! One history: a healthy start, random faults and operations, a recovery, and a last operation that must succeed.
+
+use std::num::NonZeroU16;
+
+use blixard_core::command::Command;
+use blixard_core::manifest::{VmSpec, VolumePolicy};
+use blixard_core::replication::{CopyState, Fate, orders};
+use blixard_core::schedule::DrainedVolumes;
+use blixard_core::types::{Failover, Hypervisor, NodeId};
+use blixard_testkit::random::Random;
+
+use super::host::Part;
+use super::invariants::Invariant;
+use super::mutations::Mutation;
+use super::operator::{rival, vm};
+use super::world::{DB, World, index_of};
+
+/// The CPUs of each host. The first three are servers.
+const LAYOUTS: [&[u32]; 3] = [&[2, 2, 0], &[2, 2, 2], &[2, 0, 2, 2]];
+const DISTURBANCES: u64 = 20;
+/// The number of rounds within which the cluster must come to rest, and for which it must stay so.
+const SETTLE_ROUNDS: u64 = 500;
+const QUIET_ROUNDS: u64 = 10;
+
+pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
+    let mut random = Random::new(seed);
+    let (layout, spec) = (random.one_of(&LAYOUTS).unwrap(), declaration(&mut random));
+    let mut world = World::new(layout, spec, random);
+    (world.mutation, world.trace) = (mutation, is_traced.then(String::new));
+    (0..10).for_each(|_| world.run_round());
+    world.declare();
+    world.settle(None);
+    world.slowness = world.random.one_of(&[5, 25, 50]).unwrap();
+    for _ in 0..DISTURBANCES {
+        if world.checker.violation.is_some() {
+            return world;
+        }
+        world.disturb();
+        (0..world.random.one_of(&[0, 2, 6, 15, 30, 60]).unwrap()).for_each(|_| world.run_round());
+    }
+    world.recover();
+    if world.checker.violation.is_none() {
+        world.leave_primary();
+    }
+    world
+}
+
+fn declaration(random: &mut Random) -> VmSpec {
+    let hypervisor = if random.percent(15) { Hypervisor::Firecracker } else { Hypervisor::Qemu };
+    let volumes = VolumePolicy {
+        replicas: if hypervisor == Hypervisor::Qemu && random.percent(85) { 2 } else { 1 },
+        sync_every_write: random.percent(30),
+        move_on_drain: random.percent(30),
+        standby_timeout_seconds: NonZeroU16::new(15),
+    };
+    let failover = if random.percent(30) { Failover::Manual } else { Failover::Automatic };
+    VmSpec { hypervisor, volumes, failover, disk_mib: 100, min_healthy_seconds: Some(1), ..vm("db") }
+}
+
+impl World {
+    /// Ends all faults, and does what only an operator can: uncordon hosts, free capacity and start the VM.
+    fn recover(&mut self) {
+        self.note(|| "faults end".to_owned());
+        self.slowness = 0;
+        self.commit_all();
+        for host in 0..self.hosts.len() {
+            self.hosts[host].faults.clear();
+        }
+        self.uncordon_all();
+        self.log.push_back(Command::RemoveVm { name: rival() });
+        self.declare();
+        self.settle(None);
+    }
+
+    /// Makes the instance leave its primary, by a failover, a drain or a move.
+    fn leave_primary(&mut self) {
+        let primary = self.state.volumes_on(&DB).expect("the instance is running");
+        let mut others = self.state.nodes().keys().copied().filter(|node| *node != primary);
+        let to = others.rfind(|node| self.hosts[index_of(*node)].cpus > 0).expect("two hosts with capacity remain");
+        match self.random.below(4) {
+            0 => self.drain(primary, DrainedVolumes::Move),
+            1 | 2 if self.spec.volumes.is_replicated() => {
+                self.fail(index_of(primary), Part::Power, u64::MAX);
+                let placement = self.state.instances()[&DB].placement.as_ref().expect("the instance is running");
+                if placement.unit.failover == Failover::Manual {
+                    self.log.push_back(Command::SetNodeAlive { node: primary, alive: false });
+                    self.log.push_back(Command::ConfirmDead { node: primary, abandon_volumes: false });
+                }
+            }
+            _ => {
+                self.log.push_back(Command::MoveVolumes {
+                    instance: DB.clone(),
+                    to,
+                    force: false,
+                    bandwidth_mib: None,
+                });
+            }
+        }
+        self.settle(Some(primary));
+    }
+
+    /// Runs until the guest writes on another host than `left`, and nothing else is left to do.
+    fn settle(&mut self, left: Option<NodeId>) {
+        let (deadline, mut writes) = (self.round + SETTLE_ROUNDS, self.checker.counts.writes);
+        while self.round < deadline && self.checker.violation.is_none() {
+            self.run_round();
+            if self.round < self.last_change + QUIET_ROUNDS {
+                writes = self.checker.counts.writes;
+            } else if self.checker.counts.writes > writes && self.is_settled(left) {
+                return;
+            }
+        }
+        self.require(false, Invariant::Progress, Self::describe);
+    }
+
+    fn is_settled(&self, left: Option<NodeId>) -> bool {
+        let state = &self.state;
+        let Some(primary) = state.volumes_on(&DB).filter(|primary| Some(*primary) != left) else { return false };
+        let up = || self.hosts.iter().filter(|host| host.has(Part::Power) && !state.is_removed(host.id));
+        let has_candidate = up().any(|host| host.cpus > 0 && host.id != primary);
+        let is_copied = match state.standby(&DB) {
+            None => !self.spec.volumes.is_replicated(),
+            Some(standby) => {
+                (standby.copy == CopyState::InSync || !has_candidate)
+                    && (standby.handover, standby.mode) == (None, self.spec.volumes.copy_mode())
+                    && standby.reserved == state.request(&self.spec)
+            }
+        };
+        let is_tidy = up().all(|host| {
+            host.run.order == orders(host.id, state).remove(&DB)
+                && state.directories_on(host.id).iter().all(|found| found.fate == Fate::Kept && !found.abandoned)
+        });
+        self.hosts[index_of(primary)].runs_guest() && is_copied && is_tidy
+    }
+}

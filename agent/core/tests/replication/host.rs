@@ -1,0 +1,136 @@
+//! A simulated host, grouped by what survives the exit of a process and the loss of power.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+use blixard_core::replication::{CopyReport, Guard, Order};
+use blixard_core::state::{Assignment, State};
+use blixard_core::types::{Attempt, Failover, Hash, InstanceId, NodeId};
+use blixard_core::unit::VmUnit;
+use blixard_testkit::random::Random;
+
+use super::disk::{Directory, StandbyCopy};
+use super::guest::{Process, Stage};
+use super::primary::Primary;
+use super::standby::Session;
+use super::world::DB;
+
+/// The parts of a host that can fail and recover independently.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Part {
+    Power,
+    Agent,
+    Relay,
+    /// The connection to the servers.
+    ClusterNetwork,
+    /// The connection to other relays.
+    StorageNetwork,
+    /// Free space for a standby's copy.
+    Space,
+}
+
+/// The run directory, which is lost at boot.
+#[derive(Clone, Default)]
+pub struct RunDir {
+    pub order: Option<Order>,
+    pub guard: Option<Guard>,
+    pub report: Option<(Attempt, CopyReport)>,
+    pub units: BTreeMap<InstanceId, VmUnit>,
+}
+
+/// The memory of the relay.
+#[derive(Clone, Default)]
+pub struct Relay {
+    pub primary: Option<Primary>,
+    pub session: Option<Session>,
+}
+
+#[derive(Clone)]
+pub struct Host {
+    pub id: NodeId,
+    pub cpus: u32,
+    /// The failed parts, each with the time at which it recovers.
+    pub faults: Vec<(Part, u64)>,
+    pub directory: Option<Directory>,
+    /// Changes, like a file's status, when a guest starts on the volumes or a restore replaces them.
+    pub stamp: u32,
+    pub copy: Option<StandbyCopy>,
+    pub run: RunDir,
+    pub relay: Relay,
+    /// The launcher, hypervisor or restore job of the instance.
+    pub process: Option<Process>,
+    /// The agent's view of the cluster, and the assignments that are on their way to it.
+    pub view: Option<Rc<State>>,
+    pub assignments: VecDeque<Assignment>,
+    /// Whether a unit was stopped or the view has changed since the agent's last pass.
+    pub is_dirty: bool,
+    pub boots: u8,
+    /// Changes whenever the fence loses its lease.
+    pub nonce: u8,
+}
+
+impl Host {
+    pub fn new(id: NodeId, cpus: u32) -> Self {
+        Self {
+            id,
+            cpus,
+            faults: Vec::new(),
+            directory: None,
+            stamp: 0,
+            copy: None,
+            run: RunDir::default(),
+            relay: Relay::default(),
+            process: None,
+            view: None,
+            assignments: VecDeque::new(),
+            is_dirty: true,
+            boots: 0,
+            nonce: 0,
+        }
+    }
+
+    pub fn has(&self, part: Part) -> bool {
+        self.faults.iter().all(|(failed, _)| *failed != part && *failed != Part::Power)
+    }
+
+    pub fn reaches_cluster(&self) -> bool {
+        self.has(Part::Agent) && self.has(Part::ClusterNetwork)
+    }
+
+    pub fn boot(&self) -> Hash {
+        Hash::from_bytes([self.boots; 32])
+    }
+
+    pub fn runs_guest(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| matches!(process.stage, Stage::Running(_)))
+    }
+
+    pub fn lose_power(&mut self, random: &mut Random) {
+        self.directory.iter_mut().for_each(|directory| directory.image.lose_power(random));
+        self.copy.iter_mut().for_each(|copy| copy.image.lose_power(random));
+        (self.run, self.relay, self.process) = (RunDir::default(), Relay::default(), None);
+        self.boots += 1;
+        self.forget_view();
+        self.lose_lease();
+    }
+
+    /// Makes the agent take a read barrier before it acts again.
+    pub fn forget_view(&mut self) {
+        self.view = None;
+        self.assignments.clear();
+    }
+
+    pub fn lose_lease(&mut self) {
+        let units = self.run.units.iter().filter(|(_, unit)| unit.failover == Failover::Automatic);
+        for id in units.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            self.stop_unit(&id);
+        }
+        (self.nonce, self.is_dirty) = (self.nonce.wrapping_add(1), true);
+    }
+
+    pub fn stop_unit(&mut self, id: &InstanceId) {
+        self.run.units.remove(id);
+        self.process.take_if(|process| *id == *DB && process.is_of_unit());
+        self.is_dirty = true;
+    }
+}

@@ -1,0 +1,195 @@
+//! The guarantees, checked against the real contents of the disks.
+
+use blixard_core::command::Command;
+use blixard_core::replication::{Content, CopyMode, CopyState, Handover, Standby};
+use blixard_core::state::Instance;
+use blixard_core::types::{Attempt, Generation, NodeId, Resources};
+
+use super::disk::{Blocks, Expected};
+use super::world::{DB, World, index_of};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Invariant {
+    /// The volumes that the cluster records have every acknowledged write on disk, and a guest starts only with these.
+    NothingLost,
+    /// So does a copy that the cluster records as in sync or sealed, unless its host knows better.
+    CopyIsCurrent,
+    /// An accepted older copy is one earlier crash-consistent state.
+    OlderCopyIsConsistent,
+    OneWriter,
+    /// The previous primary keeps its volumes until the copy is installed.
+    InstallBeforeRemove,
+    /// No node is promised more than it has.
+    Reservations,
+    /// Once faults stop, the VM runs, moves end, the copy gets in sync and the log stays quiet.
+    Progress,
+}
+
+/// A volume directory: its host, and the generation that created it.
+type Place = (NodeId, Generation);
+
+/// Where the cluster records the volumes and their copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Whereabouts {
+    place: Option<Place>,
+    incoming: Option<Attempt>,
+    standby: Option<Standby>,
+}
+
+/// What has happened in histories, which shows that they test something.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counts {
+    pub entries: u64,
+    pub writes: u64,
+    pub syncs: u64,
+    pub promotions: u64,
+    pub older_copies: u64,
+    pub abandoned: u64,
+    pub restores: u64,
+    pub recoveries: u64,
+}
+
+#[derive(Default)]
+pub struct Checker {
+    pub violation: Option<(Invariant, String)>,
+    pub counts: Counts,
+    /// `None` until a guest has started on the current volumes.
+    expected: Option<Expected>,
+    history: Vec<Expected>,
+    /// The volumes whose writes an operator has given up.
+    waived: Vec<Place>,
+    /// The volumes that the last promotion superseded.
+    superseded: Option<Place>,
+    recorded: Option<Whereabouts>,
+}
+
+impl World {
+    pub fn whereabouts(&self) -> Whereabouts {
+        let instance = self.state.instances().get(&DB);
+        let own = instance.and_then(|instance| Some((instance.volumes_on()?, instance.volumes().since)));
+        let retained = self.state.retained_volumes(&DB).map(|location| (location.node, location.volumes.since));
+        let (incoming, standby) = (instance.and_then(Instance::incoming_copy), self.state.standby(&DB).copied());
+        Whereabouts { place: own.or(retained), incoming, standby }
+    }
+
+    fn place_of(&self, host: usize) -> Option<Place> {
+        self.hosts[host].directory.map(|directory| (self.hosts[host].id, directory.since))
+    }
+
+    /// Records what the writer on `host` has been promised.
+    pub fn expect(&mut self, host: usize, expected: Expected) {
+        self.checker.history.push(expected);
+        if self.place_of(host).is_some_and(|place| !self.checker.waived.contains(&place)) {
+            self.checker.expected = Some(expected);
+        }
+    }
+
+    pub fn check_start(&mut self, host: usize, blocks: Blocks) {
+        let place = self.place_of(host);
+        if self.checker.expected.is_none() && place == self.whereabouts().place {
+            self.checker.waived.retain(|waived| Some(*waived) != place);
+        }
+        let is_waived = place.is_some_and(|place| self.checker.waived.contains(&place));
+        let holds = is_waived || self.checker.expected.is_none_or(|expected| expected.admits(blocks));
+        self.require(holds, Invariant::NothingLost, |world| format!("{blocks:?}\n{}", world.describe()));
+    }
+
+    pub fn check_entry(&mut self, command: &Command, before: Whereabouts) {
+        let after = self.whereabouts();
+        self.checker.recorded = Some(after);
+        self.checker.counts.entries += 1;
+        let is_in_sync = |of: Whereabouts| of.standby.is_some_and(|standby| standby.copy == CopyState::InSync);
+        self.checker.counts.syncs += u64::from(is_in_sync(after) && !is_in_sync(before));
+        // A cluster state that lacks a promotion points to older volumes, as any restored backup may.
+        if (before.place, before.incoming) != (after.place, after.incoming) {
+            self.backup = None;
+        }
+        let abandons = matches!(
+            command,
+            Command::Move { abandon_volumes: true, .. }
+                | Command::ConfirmDead { abandon_volumes: true, .. }
+                | Command::RemoveNode { abandon_volumes: true, .. }
+        );
+        if abandons && after.place.is_none() {
+            self.checker.counts.abandoned += u64::from(before.place.is_some());
+            self.checker.waived.extend(before.place);
+            self.checker.expected = None;
+        } else if before.place != after.place && after.incoming.is_some() {
+            self.check_promotion(before);
+        }
+        self.check_reservations();
+    }
+
+    fn check_promotion(&mut self, before: Whereabouts) {
+        let standby = before.standby.expect("only a standby is promoted");
+        self.checker.counts.promotions += 1;
+        self.checker.superseded = before.place;
+        if standby.handover == Some(Handover::OlderCopy) {
+            let blocks = self.hosts[index_of(standby.node)].copy.map(|copy| copy.image.disk);
+            let holds = blocks.is_some_and(|blocks| self.checker.history.iter().any(|earlier| earlier.admits(blocks)));
+            self.require(holds, Invariant::OlderCopyIsConsistent, Self::describe);
+            self.checker.counts.older_copies += 1;
+            self.checker.waived.extend(self.checker.superseded.take());
+            self.checker.expected = blocks.map(Expected::exactly);
+        }
+    }
+
+    fn check_reservations(&mut self) {
+        let state = &self.state;
+        let holds = self.hosts.iter().all(|host| {
+            let placed = state.placed_on(host.id).filter_map(|id| state.instances()[id].placement.as_deref());
+            let parts = placed.map(|placement| placement.reserved).chain([state.standby_reservation(&DB, host.id)]);
+            parts.map(|part: Resources| part.cpus).sum::<u32>() <= host.cpus
+        });
+        self.require(holds, Invariant::Reservations, Self::describe);
+    }
+
+    /// Checks the disks after any step.
+    pub fn check_data(&mut self) {
+        let writers = self.hosts.iter().filter(|host| host.runs_guest()).count();
+        self.require(writers <= 1, Invariant::OneWriter, Self::describe);
+        let Some((recorded, expected)) = self.checker.recorded.zip(self.checker.expected) else { return };
+        let stored = recorded.place.and_then(|(node, since)| {
+            let host = &self.hosts[index_of(node)];
+            let sealed = host.copy.filter(|copy| recorded.incoming.is_some_and(|one| copy.record.is_sealed(one)));
+            let installed = host.directory.filter(|directory| directory.since == since);
+            installed.map(|directory| directory.image).or(sealed.map(|copy| copy.image))
+        });
+        self.require(stored.is_some_and(|image| expected.admits(image.disk)), Invariant::NothingLost, Self::describe);
+        let is_current = recorded.standby.is_none_or(|standby| self.is_copy_as_recorded(standby, expected));
+        self.require(is_current, Invariant::CopyIsCurrent, Self::describe);
+        let superseded = self.checker.superseded.filter(|_| recorded.incoming.is_some());
+        let is_kept = superseded.is_none_or(|place| self.place_of(index_of(place.0)) == Some(place));
+        self.require(is_kept, Invariant::InstallBeforeRemove, Self::describe);
+    }
+
+    fn is_copy_as_recorded(&self, standby: Standby, expected: Expected) -> bool {
+        let host = &self.hosts[index_of(standby.node)];
+        match (standby.copy, host.copy.filter(|copy| copy.record.attempt == standby.attempt)) {
+            _ if standby.handover == Some(Handover::OlderCopy) => true,
+            (CopyState::InSync | CopyState::Sealed, None) => false,
+            (CopyState::Sealed, Some(copy)) => {
+                copy.record.content == Content::Sealed && expected.admits(copy.image.disk)
+            }
+            (CopyState::InSync, Some(copy)) if copy.record.content != Content::Partial => {
+                match copy.record.unsynced_in.filter(|_| standby.mode != CopyMode::SyncedReplica) {
+                    Some(boot) => boot != host.boot() || expected.admits(copy.image.cache),
+                    None => expected.admits(copy.image.disk),
+                }
+            }
+            _ => true,
+        }
+    }
+
+    pub fn describe(&self) -> String {
+        let hosts = self.hosts.iter().map(|host| {
+            let (id, relay, run) = (host.id, &host.relay, &host.run);
+            let (disk, memory) = ((host.directory, host.copy), (&host.process, &relay.primary, relay.session));
+            format!("node{id}: {disk:?}\n  {memory:?}\n  {:?} {:?}", run.order, self.state.directories_on(id))
+        });
+        let placed =
+            self.state.instances().get(&DB).and_then(|one| one.placement.as_ref()).map(|at| (at.node, at.phase));
+        let cluster = format!("{:?}\n{:?}, placed on {placed:?}", self.checker.expected, self.whereabouts());
+        [cluster].into_iter().chain(hosts).collect::<Vec<_>>().join("\n")
+    }
+}

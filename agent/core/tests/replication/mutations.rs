@@ -1,0 +1,120 @@
+//! Mutations: bugs injected into single components, each of which the simulation must detect.
+
+use blixard_core::command::Command;
+use blixard_core::replication::{CopyReport, CopyState, Fate, Guard, Order};
+use blixard_core::state::State;
+
+use super::history::simulate;
+use super::invariants::Invariant;
+use super::world::DB;
+
+/// The number of histories within which each mutation must be detected.
+const SEEDS: u64 = 5_000;
+
+/// An injected bug.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mutation {
+    None,
+    /// The primary acknowledges writes alone whenever it has no connection.
+    IgnoresGuard,
+    /// The primary diverges as soon as it has requested the end of its claim.
+    DivergesWhenBroken,
+    /// A host that has booted assumes that it has made no claim.
+    ForgetsClaimAtBoot,
+    /// A relay that was killed while it prepared a claim holds that claim.
+    TrustsPreparedClaim,
+    /// The primary holds a claim although another process has started.
+    SkipsProcessCheck,
+    /// The launcher does not ask the relay.
+    SkipsStartGate,
+    /// The cluster applies a report to whichever attempt is current.
+    IgnoresAttempt,
+    /// The standby seals a copy that is not on disk.
+    SealsWithoutSync,
+    /// The cluster takes a copy that is in sync for sealed.
+    PromotesWithoutSeal,
+    /// The standby trusts unsynced writes after a power loss.
+    IgnoresBoot,
+    /// A resync overwrites the last complete copy.
+    SkipsUndoLog,
+    /// The previous primary removes its volumes at the promotion.
+    RemovesBeforeInstall,
+}
+
+impl Mutation {
+    pub fn may_diverge(self, guard: Guard) -> bool {
+        guard.may_diverge() || (self == Self::DivergesWhenBroken && matches!(guard, Guard::Broken(_)))
+    }
+
+    pub fn change_stored_guard(self, stored: Option<Guard>) -> Option<Guard> {
+        match (self, stored) {
+            (Self::ForgetsClaimAtBoot, None) => Some(Guard::Free),
+            (Self::TrustsPreparedClaim, Some(Guard::Prepared(attempt))) => Some(Guard::Held(attempt)),
+            _ => stored,
+        }
+    }
+
+    /// Injects a bug into the effect of a command.
+    pub fn change_command(self, state: &State, mut command: Command) -> Command {
+        if let (Command::ReportCopy { node, attempt, report, .. }, Some(standby)) = (&mut command, state.standby(&DB)) {
+            match self {
+                Self::IgnoresAttempt if *report == CopyReport::InSync => *attempt = standby.attempt,
+                Self::PromotesWithoutSeal if standby.copy == CopyState::InSync && *report == CopyReport::InSync => {
+                    (*node, *report) = (standby.node, CopyReport::Sealed);
+                }
+                _ => {}
+            }
+        }
+        command
+    }
+
+    /// Injects a bug into the order of a host with this `view`.
+    pub fn change_order(self, view: &State, order: Option<Order>) -> Option<Order> {
+        let superseded = view.directories().find(|(_, directory)| directory.fate == Fate::Superseded);
+        let removal = superseded.map(|(_, directory)| Order::Remove { since: directory.since });
+        order.or(removal.filter(|_| self == Self::RemovesBeforeInstall))
+    }
+}
+
+/// Asserts that the first history to fail under `mutation` violates `invariant`.
+fn assert_detected(mutation: Mutation, invariant: Invariant) {
+    let first = (0..SEEDS).find_map(|seed| Some((seed, simulate(seed, mutation, false).checker.violation?)));
+    let (seed, (violated, what)) = first.unwrap_or_else(|| panic!("{mutation:?} is not detected"));
+    assert_eq!(violated, invariant, "{mutation:?} with seed {seed}: {what}");
+}
+
+#[test]
+fn a_primary_that_writes_alone_during_its_claim_is_detected() {
+    for mutation in [Mutation::IgnoresGuard, Mutation::DivergesWhenBroken, Mutation::ForgetsClaimAtBoot] {
+        assert_detected(mutation, Invariant::CopyIsCurrent);
+    }
+}
+
+#[test]
+fn a_claim_that_misses_a_start_is_detected() {
+    for mutation in [Mutation::TrustsPreparedClaim, Mutation::SkipsProcessCheck, Mutation::SkipsStartGate] {
+        assert_detected(mutation, Invariant::CopyIsCurrent);
+    }
+}
+
+#[test]
+fn a_delayed_report_that_revives_a_copy_is_detected() {
+    assert_detected(Mutation::IgnoresAttempt, Invariant::CopyIsCurrent);
+}
+
+#[test]
+fn a_copy_that_is_not_on_disk_is_detected() {
+    for mutation in [Mutation::SealsWithoutSync, Mutation::PromotesWithoutSeal, Mutation::IgnoresBoot] {
+        assert_detected(mutation, Invariant::CopyIsCurrent);
+    }
+}
+
+#[test]
+fn an_older_copy_that_is_partial_is_detected() {
+    assert_detected(Mutation::SkipsUndoLog, Invariant::OlderCopyIsConsistent);
+}
+
+#[test]
+fn a_removal_before_the_installation_is_detected() {
+    assert_detected(Mutation::RemovesBeforeInstall, Invariant::InstallBeforeRemove);
+}

@@ -1,0 +1,214 @@
+//! The relay of a standby, around the real `CopyRecord`, and its installation and removal of volumes.
+
+use blixard_core::replication::{Content, CopyMode, CopyReport, Denial, Order, StandbyOrder, StandbyStep};
+use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
+
+use super::disk::{BLOCKS, Directory, StandbyCopy};
+use super::host::Part;
+use super::mutations::Mutation;
+use super::network::{Request, Response};
+use super::world::{World, index_of};
+
+/// The standby's end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Session {
+    pub connection: u32,
+    attempt: Attempt,
+    syncs_writes: bool,
+    used_at: Timestamp,
+}
+
+impl World {
+    pub fn run_relay(&mut self, host: usize) {
+        if !self.hosts[host].has(Part::Relay) {
+            return;
+        }
+        let (boot, ignores_boot) = (self.hosts[host].boot(), self.mutation == Mutation::IgnoresBoot);
+        if let Some(copy) = self.hosts[host].copy.as_mut().filter(|_| !ignores_boot) {
+            copy.record.recover(boot);
+        }
+        let primary = self.read_primary_order(host);
+        let order = self.hosts[host].run.order.clone();
+        let standby = if let Some(Order::Standby(order)) = &order { Some(order) } else { None };
+        if self.hosts[host]
+            .relay
+            .session
+            .is_some_and(|session| standby.is_none_or(|own| own.attempt != session.attempt))
+        {
+            self.end_session(host);
+        }
+        // Before the agent has its first view, a missing order means nothing.
+        if self.hosts[host].view.is_some() && !matches!(order, Some(Order::Standby(_) | Order::Install { .. })) {
+            self.hosts[host].copy = None;
+        }
+        let report = match (&order, primary) {
+            (_, Some(order)) => self.run_primary(host, &order),
+            (Some(Order::Standby(order)), _) => self.run_standby(host, order).map(|report| (order.attempt, report)),
+            (Some(Order::Install { attempt, since }), _) => self.install(host, *attempt, *since),
+            (Some(Order::Remove { since }), _) => {
+                self.take_directory(host, *since);
+                None
+            }
+            _ => None,
+        };
+        self.hosts[host].run.report = report;
+        self.serve(host, standby);
+    }
+
+    fn copy(&mut self, host: usize) -> &mut StandbyCopy {
+        self.hosts[host].copy.get_or_insert_default()
+    }
+
+    fn take_directory(&mut self, host: usize, since: Generation) -> Option<Directory> {
+        let host = &mut self.hosts[host];
+        let directory = host.directory.take_if(|directory| directory.since == since);
+        host.is_dirty |= directory.is_some();
+        directory
+    }
+
+    fn install(&mut self, host: usize, attempt: Attempt, since: Generation) -> Option<(Attempt, CopyReport)> {
+        let own = &mut self.hosts[host];
+        if let Some(copy) = own.copy.take_if(|copy| copy.record.is_sealed(attempt) && own.process.is_none()) {
+            (own.directory, own.is_dirty) = (Some(Directory { since, image: copy.image }), true);
+        }
+        own.directory.filter(|directory| directory.since == since).map(|_| (attempt, CopyReport::Installed))
+    }
+
+    fn run_standby(&mut self, host: usize, order: &StandbyOrder) -> Option<CopyReport> {
+        if let Some(base) = order.base.and_then(|since| self.take_directory(host, since)) {
+            let mut copy = StandbyCopy { image: base.image, ..StandbyCopy::default() };
+            copy.image.sync();
+            copy.record.complete(None, self.now());
+            self.end_session(host);
+            self.hosts[host].copy = Some(copy);
+        }
+        let step = self.copy(host).record.step(order)?;
+        let StandbyStep::Report(report) = step else {
+            self.seal(host, order.attempt);
+            return None;
+        };
+        Some(report)
+    }
+
+    fn seal(&mut self, host: usize, attempt: Attempt) {
+        if self.mutation == Mutation::SealsWithoutSync {
+            self.hosts[host].relay.session = None;
+            return self.copy(host).record.seal(attempt);
+        }
+        self.end_session(host);
+        let copy = self.copy(host);
+        for (block, old) in copy.image.cache.iter_mut().zip(std::mem::take(&mut copy.undo)) {
+            *block = old.filter(|_| copy.record.content == Content::Partial).unwrap_or(*block);
+        }
+        copy.image.sync();
+        copy.record.seal(attempt);
+        let copy = *copy;
+        self.note(|| format!("node{} seals {copy:?}", host + 1));
+    }
+
+    fn end_session(&mut self, host: usize) {
+        let Some(session) = self.hosts[host].relay.session.take() else { return };
+        let copy = self.copy(host);
+        copy.image.sync();
+        copy.record.close(session.used_at);
+    }
+
+    /// Reads from each connection to this host, and forgets those that both ends have closed.
+    fn serve(&mut self, host: usize, order: Option<&StandbyOrder>) {
+        let node = self.hosts[host].id;
+        let own = self.network.connections.iter().filter(|(_, connection)| connection.standby == node);
+        for (number, from) in own.map(|(number, connection)| (*number, connection.primary)).collect::<Vec<_>>() {
+            let peer = &self.hosts[index_of(from)];
+            let link = peer.relay.primary.as_ref().and_then(|primary| primary.link);
+            let is_open = link.is_some_and(|link| link.connection == number);
+            // Requests that have left the primary arrive although it is gone, and may take long.
+            let is_delayed = if is_open { !peer.has(Part::StorageNetwork) } else { self.fails(85) };
+            if is_delayed || !self.hosts[host].has(Part::StorageNetwork) {
+                continue;
+            }
+            if !is_open && self.fails(40) {
+                self.network.connections.get_mut(&number).expect("it was just listed").requests.clear();
+            }
+            for _ in 0..2 {
+                self.read_request(host, (number, from), order);
+            }
+            if !is_open && self.network.connections[&number].requests.is_empty() {
+                if self.hosts[host].relay.session.is_some_and(|session| session.connection == number) {
+                    self.end_session(host);
+                }
+                self.network.connections.remove(&number);
+            }
+        }
+    }
+
+    fn read_request(&mut self, host: usize, (number, from): (u32, NodeId), order: Option<&StandbyOrder>) {
+        let connection = self.network.connections.get_mut(&number).expect("the connection exists");
+        let Some(request) = connection.requests.pop_front() else { return };
+        connection.is_accepted = true;
+        let (now, boot) = (self.now(), self.hosts[host].boot());
+        let session = self.hosts[host].relay.session.as_mut().filter(|session| session.connection == number);
+        let syncs_writes = session.map(|session| {
+            session.used_at = now;
+            session.syncs_writes
+        });
+        let response = match (request, syncs_writes) {
+            (Request::Hello { attempt, resumes }, _) => {
+                let admitted = self.admit(host, (number, from), (attempt, resumes), order);
+                admitted.map_or_else(Response::Denied, |()| Response::Admitted)
+            }
+            (_, None) => return,
+            (Request::Block(..) | Request::Write(..), _) if !self.hosts[host].has(Part::Space) => {
+                self.end_session(host);
+                Response::DiskError
+            }
+            (Request::Block(block, value), _) => return self.write(host, block, value),
+            (Request::Write(block, value), Some(syncs_writes)) => {
+                self.write(host, block, value);
+                if syncs_writes {
+                    self.copy(host).image.sync();
+                }
+                Response::Written(value)
+            }
+            (Request::Complete, Some(syncs_writes)) => {
+                let copy = self.copy(host);
+                copy.image.sync();
+                copy.record.complete((!syncs_writes).then_some(boot), now);
+                copy.undo = [None; BLOCKS];
+                Response::Completed
+            }
+        };
+        self.network.respond(number, response);
+    }
+
+    fn admit(
+        &mut self,
+        host: usize,
+        (connection, from): (u32, NodeId),
+        (attempt, resumes): (Attempt, bool),
+        order: Option<&StandbyOrder>,
+    ) -> Result<(), Denial> {
+        let order = order.ok_or(Denial::Unexpected)?;
+        self.copy(host).record.admit(order, from, attempt, resumes)?;
+        self.end_session(host);
+        let (now, boot, syncs_writes) = (self.now(), self.hosts[host].boot(), order.mode == CopyMode::SyncedReplica);
+        let copy = self.copy(host);
+        // A relay that was killed has not synced.
+        copy.image.sync();
+        if resumes {
+            copy.record.complete((!syncs_writes).then_some(boot), now);
+        } else {
+            copy.record.begin(attempt, boot);
+        }
+        self.hosts[host].relay.session = Some(Session { connection, attempt, syncs_writes, used_at: now });
+        Ok(())
+    }
+
+    fn write(&mut self, host: usize, block: usize, value: u32) {
+        let keeps_undo_log = self.mutation != Mutation::SkipsUndoLog;
+        let copy = self.copy(host);
+        if keeps_undo_log && copy.record.content == Content::Partial && copy.record.complete_at.is_some() {
+            copy.undo[block].get_or_insert(copy.image.cache[block]);
+        }
+        copy.image.cache[block] = value;
+    }
+}
