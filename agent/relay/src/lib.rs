@@ -20,7 +20,7 @@ mod primary;
 pub mod qemu;
 mod service;
 mod standby;
-mod wire;
+pub mod wire;
 mod worker;
 
 use std::net::SocketAddr;

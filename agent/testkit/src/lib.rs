@@ -11,20 +11,21 @@ pub mod seeds;
 #[cfg(feature = "cluster")]
 pub mod faulty_disk;
 
-#[cfg(feature = "agents")]
+#[cfg(feature = "machine")]
 pub mod address;
+#[cfg(feature = "machine")]
+pub mod bench_report;
+#[cfg(feature = "machine")]
+pub mod machine_load;
+
 #[cfg(feature = "agents")]
 pub mod agents;
-#[cfg(feature = "agents")]
-pub mod bench_report;
 #[cfg(feature = "agents")]
 pub mod channel;
 #[cfg(feature = "agents")]
 pub mod client;
 #[cfg(feature = "agents")]
 pub mod fake_units;
-#[cfg(feature = "agents")]
-pub mod machine_load;
 #[cfg(feature = "agents")]
 pub mod member;
 #[cfg(feature = "agents")]

@@ -1,0 +1,130 @@
+//! Malformed input on the NBD socket and on the standby's port.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::Shutdown;
+use std::path::{Path, PathBuf};
+
+use blixard_core::replication::{CopyMode, CopyState};
+use blixard_relay::wire::{Extent, Hello, ImageSpec, Request, Response};
+use fastrand::Rng;
+
+use crate::cluster::Cluster;
+use crate::guest::{self, Change, DISCONNECT, TRIM, WRITE, WRITE_ZEROES};
+use crate::host::Host;
+use crate::peer::{Peer, as_member, frame, hello};
+use crate::{DATA, MIB, instance, pattern, seeded};
+
+/// Returns a number that is often at a boundary of an image of 2 MiB.
+fn number(random: &mut Rng) -> u64 {
+    match random.u8(..4) {
+        0 => random.choice([0, 1, 2 * MIB - 1, 2 * MIB, 2 * MIB + 1, u32::MAX.into(), 1 << 63, u64::MAX]).unwrap(),
+        1 => random.choice([0, MIB]).unwrap(),
+        _ => random.u64(..10_000),
+    }
+}
+
+fn corrupt(random: &mut Rng, bytes: &mut [u8]) {
+    bytes[random.usize(..bytes.len())] = random.u8(..);
+}
+
+/// Returns the size of each file of a host, apart from its copy's directory and the relay's own status.
+fn other_files(host: &Host) -> BTreeMap<PathBuf, u64> {
+    fn walk(path: &Path, skipped: &[PathBuf], found: &mut BTreeMap<PathBuf, u64>) {
+        for path in
+            fs::read_dir(path).unwrap().flatten().map(|entry| entry.path()).filter(|path| !skipped.contains(path))
+        {
+            if path.is_dir() {
+                walk(&path, skipped, found);
+            } else {
+                found.insert(path.clone(), fs::metadata(path).unwrap().len());
+            }
+        }
+    }
+    let (mut found, skipped) = (BTreeMap::new(), [host.volumes.standby_path(&instance()), host.run_dir.path().into()]);
+    walk(host.directory.path(), &skipped, &mut found);
+    found
+}
+
+#[test]
+fn malformed_nbd_requests_write_nothing_outside_their_image() {
+    let (mut random, mut cluster) = (seeded(), Cluster::replicated(2));
+    let (attempt, before) = (cluster.record.attempt, [other_files(cluster.primary()), other_files(cluster.standby())]);
+    for _ in 0..300 {
+        let mut input = guest::handshake(random.choice([DATA, DATA, DATA, DATA, "", "../db-1/data.img"]).unwrap());
+        for _ in 0..random.u8(..4) {
+            let command = random.choice([WRITE, WRITE, WRITE, TRIM, WRITE_ZEROES, DISCONNECT, 0, 3, 99]).unwrap();
+            let bytes = u32::try_from(number(&mut random)).unwrap_or(u32::MAX);
+            input.extend(guest::request(command, number(&mut random), bytes));
+            input.resize(input.len() + if command == WRITE { bytes.min(10_000) as usize } else { 0 }, 7);
+        }
+        if random.bool() {
+            let headers = input.len().min(70);
+            corrupt(&mut random, &mut input[..headers]);
+        }
+        let mut socket = cluster.primary().guest.open_socket().unwrap();
+        _ = socket.write_all(&input).and_then(|()| socket.shutdown(Shutdown::Write));
+        let ended = socket.read_to_end(&mut Vec::new());
+        assert!(!ended.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "the relay hangs");
+    }
+    cluster.write(0, Change::Data(pattern(1, 2 * MIB)));
+    cluster.assert_equal();
+    assert_eq!([other_files(cluster.primary()), other_files(cluster.standby())], before);
+    assert_eq!(cluster.record.attempt, attempt, "the standby has received only valid requests");
+}
+
+fn request(random: &mut Rng) -> Vec<u8> {
+    let image = random.choice([0, 0, 0, 0, 0, 0, 1, usize::MAX]).unwrap();
+    let extent = Extent { image, offset: number(random), bytes: number(random) };
+    let data = pattern(1, extent.bytes.min(10_000));
+    let digest = if random.u8(..8) == 0 { [0; 32] } else { *blake3::hash(&data).as_bytes() };
+    let mut frame = match random.u8(..9) {
+        0 | 1 => frame(&Request::Write(extent), &data),
+        2 => frame(&Request::Zero(extent), &[]),
+        3 | 4 => frame(&Request::Compare(extent, random.bool().then_some(digest)), &[]),
+        5 | 6 => frame(&Request::Repair(extent, digest), &data),
+        7 => frame(&Request::Finish, &[]),
+        _ => frame(&Request::Note, &data),
+    };
+    match random.u8(..20) {
+        0 => frame[random.choice([0, 4]).unwrap()] = 0xff,
+        1 | 2 => {
+            let headers = frame.len().min(20);
+            corrupt(random, &mut frame[8..headers]);
+        }
+        _ => {}
+    }
+    frame
+}
+
+#[test]
+fn malformed_requests_to_a_standby_write_nothing_outside_its_copy() {
+    let (mut random, mut cluster) = (seeded(), Cluster::new(CopyMode::Replica, 2));
+    cluster.hosts[0].stop_relay();
+    let (config, valid) = (as_member(&cluster.primary().identity), hello(&cluster));
+    cluster.wait_for(|cluster| matches!(Peer::greet(cluster, config.clone(), &valid), Ok((_, Response::Welcome(_)))));
+    let (before, outside) = (other_files(cluster.standby()), cluster.standby().directory.path().join("outside"));
+
+    let spec = |name: &str, bytes| ImageSpec { name: name.to_owned(), bytes };
+    let names = ["", ".", "..", "../copy.json", "../../../../outside", outside.to_str().unwrap(), "a/b", "a\0b"];
+    let mut invalid = Vec::from(names.map(|name| vec![spec(name, MIB)]));
+    invalid.extend([vec![], vec![spec("a", 1); 2], vec![spec("a", u64::MAX)]]);
+    invalid.push((0..65).map(|number| spec(&number.to_string(), 1)).collect());
+    for images in invalid {
+        let (_, response) = Peer::greet(&cluster, config.clone(), &Hello { images, ..valid.clone() }).unwrap();
+        assert_eq!(response, Response::Failed("the primary sent an invalid request".to_owned()));
+    }
+
+    for _ in 0..60 {
+        let (mut peer, response) = Peer::greet(&cluster, config.clone(), &valid).unwrap();
+        assert!(matches!(response, Response::Welcome(_)), "{response:?}");
+        while matches!(peer.exchange(&request(&mut random)), Ok(Response::Done | Response::Differs)) {}
+        let sizes: Vec<_> = cluster.copy().0.into_iter().map(|(name, data)| (name, data.len() as u64)).collect();
+        assert_eq!(sizes, [(DATA.to_owned(), 2 * MIB)]);
+    }
+    assert_eq!(other_files(cluster.standby()), before);
+    cluster.hosts[0].start_relay();
+    cluster.wait_for_copy(CopyState::Sealed);
+    cluster.assert_equal();
+}

@@ -1,0 +1,186 @@
+//! A running guest's writes, while relays, hosts and networks fail.
+
+use std::fs;
+use std::time::Duration;
+
+use blixard_core::replication::{CopyMode, CopyReport, CopyState};
+use blixard_core::types::Hash;
+use blixard_relay::qemu::NBD_SOCKET;
+
+use crate::cluster::Cluster;
+use crate::guest::Change;
+use crate::host::{Images, allocated_bytes, edit};
+use crate::{DATA, MIB, instance, pattern};
+
+fn asks_to_diverge(cluster: &Cluster) -> bool {
+    cluster.primary().status().report == Some((cluster.record.attempt, CopyReport::Invalidate))
+}
+
+#[test]
+fn the_copy_has_each_write_when_it_completes() {
+    let mut cluster = Cluster::replicated(8);
+    let attempt = cluster.record.attempt;
+    for (offset, change) in [
+        (512, Change::Data(pattern(1, 512))),
+        (MIB - 512, Change::Data(pattern(2, 4 * MIB))),
+        (MIB + 512, Change::Zeros(2 * MIB)),
+        (4 * MIB - 512, Change::Discard(4 * MIB + 512)),
+        (0, Change::IgnoredDiscard(MIB)),
+    ] {
+        cluster.write(offset, change);
+        cluster.assert_equal();
+    }
+    assert!(allocated_bytes(&cluster.standby().copy(DATA)) < 3 * MIB);
+    assert_eq!(cluster.record.attempt, attempt);
+}
+
+#[test]
+fn a_write_waits_for_a_silent_standby_until_the_cluster_has_ended_the_attempt() {
+    let mut cluster = Cluster::new(CopyMode::Replica, 2);
+    cluster.hosts[0].stop_relay();
+    cluster.hosts[0].stall_timeout = Duration::from_millis(500);
+    cluster.hosts[0].start_relay();
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.has_quorum = false;
+    cluster.network().hold_after(0);
+    let write = cluster.begin_write(0, Change::Data(pattern(1, 4096)));
+    cluster.wait_for(|cluster| asks_to_diverge(cluster) && cluster.primary().status().writes_wait);
+    assert!(!write.is_finished());
+
+    cluster.has_quorum = true;
+    assert!(cluster.join(write));
+    assert_eq!(cluster.record.copy, CopyState::OutOfSync);
+    cluster.write(MIB, Change::Data(pattern(2, 4096)));
+    cluster.network().cut();
+    cluster.network().release();
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.assert_equal();
+}
+
+#[test]
+fn a_restart_of_either_relay_keeps_the_claim_and_the_write_in_progress() {
+    for host in [0, 1] {
+        let mut cluster = Cluster::replicated(2);
+        let attempt = cluster.record.attempt;
+        cluster.network().hold_after(100_000);
+        let write = cluster.begin_write(0, Change::Data(pattern(1, MIB)));
+        cluster.wait_for(|cluster| cluster.network().traffic().is_held());
+        cluster.hosts[host].stop_relay();
+        cluster.network().cut();
+        cluster.network().release();
+        assert!(!write.is_finished());
+        cluster.hosts[host].start_relay();
+        assert!(cluster.join(write));
+        cluster.assert_equal();
+        assert_eq!((cluster.record.attempt, cluster.record.copy), (attempt, CopyState::InSync), "host {host}");
+    }
+}
+
+/// Restarts the standby's host, which has had no chance to close its copy.
+fn cut_power_of_standby(cluster: &mut Cluster, lose_writes: impl FnOnce(&Cluster)) {
+    let path = cluster.standby().volumes.standby_path(&instance()).join("copy.json");
+    let record = fs::read(&path).unwrap();
+    cluster.hosts[1].stop_relay();
+    fs::write(path, record).unwrap();
+    lose_writes(cluster);
+    cluster.hosts[1].boot = Hash::of(b"the second boot");
+    cluster.send_orders();
+    cluster.hosts[1].start_relay();
+}
+
+#[test]
+fn a_standby_that_has_lost_power_has_no_complete_copy_until_it_is_compared() {
+    let mut cluster = Cluster::replicated(2);
+    cluster.write(MIB, Change::Data(pattern(1, 4096)));
+    cluster.network().traffic().refuses_connections = true;
+    cut_power_of_standby(&mut cluster, |cluster| edit(&cluster.standby().copy(DATA), MIB, b"older data"));
+    cluster.wait_for_copy(CopyState::OutOfSync);
+    cluster.wait_for(|cluster| cluster.standby().status().report.is_none());
+    assert_eq!(cluster.record.complete_at, None);
+    cluster.network().traffic().refuses_connections = false;
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.assert_equal();
+}
+
+#[test]
+fn a_standby_that_syncs_every_write_can_take_over_after_both_hosts_have_lost_power() {
+    let mut cluster = Cluster::new(CopyMode::SyncedReplica, 2);
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.write(MIB, Change::Data(pattern(1, 4096)));
+    let images = cluster.volumes();
+    cluster.hosts[0].stop_relay();
+    cut_power_of_standby(&mut cluster, |_| {});
+    cluster.record.is_placed = false;
+    cluster.wait_for_copy(CopyState::Sealed);
+    cluster.promote();
+    assert_eq!(cluster.volumes(), images);
+}
+
+#[test]
+fn a_previous_primary_becomes_the_standby_and_receives_only_the_differences() {
+    let mut cluster = Cluster::replicated(8);
+    cluster.stop_guest();
+    cluster.hosts[0].stop_relay();
+    edit(&cluster.primary().volume(DATA), 7 * MIB, b"a write that was never acknowledged");
+    cluster.promote();
+    cluster.record.standby = Some(0);
+    cluster.send_orders();
+    cluster.hosts[0].start_relay();
+    cluster.start_guest();
+    cluster.write(0, Change::Data(pattern(1, 4096)));
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.assert_equal();
+    assert!(cluster.network().traffic().bytes < 4 * MIB);
+    assert!(!cluster.standby().volume("").exists());
+}
+
+#[test]
+fn a_replaced_standby_sets_its_complete_copy_aside() {
+    let mut cluster = Cluster::replicated(2);
+    let images = cluster.volumes();
+    cluster.record.standby = Some(2);
+    cluster.invalidate();
+    cluster.wait_for(|cluster| cluster.hosts[1].volumes.standby_copies().is_empty());
+    assert_eq!(Images::of(&cluster.hosts[1].volumes.path("db-0.given-up-1")), images);
+    cluster.write(0, Change::Data(pattern(1, 4096)));
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.assert_equal();
+}
+
+#[test]
+fn switching_replication_off_completes_the_waiting_writes_and_removes_the_mirrors() {
+    let mut cluster = Cluster::replicated(1);
+    cluster.network().hold_after(1000);
+    let write = cluster.begin_write(0, Change::Data(pattern(1, MIB)));
+    cluster.wait_for(|cluster| cluster.network().traffic().is_held());
+    cluster.record.standby = None;
+    assert!(cluster.join(write));
+    cluster.wait_for(|cluster| cluster.primary().run_dir.relay_primaries().is_empty());
+    assert_eq!(cluster.primary().guest.jobs(), 0);
+    assert!(!cluster.primary().volume(NBD_SOCKET).exists());
+}
+
+#[test]
+fn a_mirror_job_that_ends_ends_the_attempt() {
+    let mut cluster = Cluster::replicated(2);
+    cluster.primary().guest.close_mirrors();
+    cluster.write(MIB, Change::Data(pattern(1, 4096)));
+    cluster.wait_for_resync();
+    cluster.assert_equal();
+}
+
+#[test]
+fn a_hypervisor_does_not_start_until_the_cluster_has_ended_the_attempt() {
+    let mut cluster = Cluster::replicated(1);
+    cluster.primary().guest.quit();
+    cluster.has_quorum = false;
+    let run_dir = cluster.primary().run_dir.clone();
+    let launcher = std::thread::spawn(move || blixard_host::relay::diverge(&run_dir, &instance()));
+    cluster.wait_for(asks_to_diverge);
+    assert!(!launcher.is_finished());
+    cluster.has_quorum = true;
+    cluster.join(launcher).unwrap();
+    assert_eq!(cluster.record.copy, CopyState::OutOfSync);
+}
