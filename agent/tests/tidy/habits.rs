@@ -9,6 +9,7 @@ use super::source::{Source, numbered};
 const MAY_SLEEP: &[(&str, &str)] = &[
     ("consensus/slow.rs", "the sleep simulates a slow disk"),
     ("testkit/src/machine_load.rs", "a bench measures for a while, and looks again until a condition holds"),
+    ("benches/volumes/process.rs", "waits until a server listens or a relay has reported"),
     ("measure/memory.py", "the hosts are idle for a fixed time before the measurement"),
     ("prelude.py", "wait_for, which scenarios wait by"),
     ("rig/driver.py", "retry, which the NixOS test driver gives a script"),
