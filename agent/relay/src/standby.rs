@@ -49,6 +49,10 @@ impl Standby {
             if self.session.as_ref().is_some_and(|session| session.attempt != order.attempt) {
                 self.close();
             }
+            if self.copy.is_damaged() {
+                self.close();
+                self.copy.forget()?;
+            }
             let is_ready = self.copy.take_base(worker, &order)?;
             if let Some(incoming) = incoming {
                 self.admit(&order, incoming, is_ready);

@@ -76,10 +76,8 @@ impl Copy {
         };
         let mut copy =
             Self { directory, boot: worker.boot, stored: stored.map_err(|source| CopyError::Record { path, source })? };
-        let has_files = copy.stored.images.iter().all(|image| copy.images().join(&image.name).exists());
-        if !has_files {
-            fs::remove_file(copy.directory.join(RECORD)).map_err(copy.error())?;
-            copy.stored = Stored::default();
+        if copy.is_damaged() {
+            copy.forget()?;
         } else if copy.stored.record.recover(worker.boot) {
             copy.stored.lineage = None;
         } else if copy.record().content != Content::Sealed && copy.images().exists() {
@@ -88,6 +86,27 @@ impl Copy {
             _ = copy.close(used_at);
         }
         Ok(copy)
+    }
+
+    /// Returns whether none of these images is missing or too short.
+    pub fn has_files(&self, images: &[ImageSpec]) -> bool {
+        images
+            .iter()
+            .all(|image| fs::metadata(self.images().join(&image.name)).is_ok_and(|file| file.len() >= image.bytes))
+    }
+
+    /// Returns whether someone has removed or truncated an image of the last complete copy.
+    pub fn is_damaged(&self) -> bool {
+        !self.has_files(&self.stored.images)
+    }
+
+    /// Makes this a copy about which nothing is known.
+    pub fn forget(&mut self) -> Result<(), CopyError> {
+        self.stored = Stored::default();
+        match fs::remove_file(self.directory.join(RECORD)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.error()(error)),
+            _ => Ok(()),
+        }
     }
 
     pub fn record(&self) -> CopyRecord {

@@ -151,7 +151,7 @@ impl Target {
             return Err(SessionError::Invalid);
         }
         let (syncs_writes, failed) = (mode == CopyMode::SyncedReplica, copy.error());
-        let is_known = copy.lineage() == Some(hello.lineages[0]);
+        let is_known = copy.lineage() == Some(hello.lineages[0]) && copy.has_files(&hello.images);
         if !hello.resumes {
             Self::prepare_resync(copy, hello)?;
         }

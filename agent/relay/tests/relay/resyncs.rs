@@ -107,3 +107,29 @@ fn a_resync_after_a_change_of_one_percent_transfers_at_most_three_percent() {
     assert!((MIB..=3 * MIB).contains(&bytes), "{bytes} bytes");
     cluster.assert_equal();
 }
+
+#[test]
+fn an_image_that_is_removed_from_a_partial_copy_is_sent_again() {
+    let mut cluster = Cluster::new(CopyMode::Move, 12);
+    cluster.network().hold_after(10 * MIB);
+    cluster.wait_for(|cluster| cluster.network().traffic().is_held());
+    fs::remove_file(cluster.standby().copy(DATA)).unwrap();
+    cluster.network().cut();
+    cluster.network().release();
+    cluster.wait_for_copy(CopyState::Sealed);
+    cluster.assert_equal();
+}
+
+#[test]
+fn a_complete_copy_that_has_lost_an_image_is_neither_resumed_nor_sealed() {
+    let mut cluster = Cluster::replicated(2);
+    fs::remove_file(cluster.standby().copy(DATA)).unwrap();
+    cluster.network().cut();
+    cluster.write(0, Change::Data(pattern(1, 4096)));
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.assert_equal();
+
+    resize(&cluster.standby().copy(DATA), MIB);
+    cluster.stop_guest();
+    cluster.assert_equal();
+}
