@@ -72,6 +72,14 @@ impl Resync {
 impl Primary<'_> {
     /// Sends the next request of the resync, if one is due. It reads at most one chunk, so the guest waits little.
     pub(super) fn step_resync(&mut self) -> Result<(), SourceError> {
+        let is_ending = |link: &Link| {
+            let is_idle = |resync: &Resync| !resync.is_finishing && resync.remaining() + self.dirty.count() == 0;
+            link.tracking != Tracking::Untracked && link.resync.as_ref().is_some_and(is_idle)
+        };
+        if self.connection.link().is_some_and(is_ending) && !self.is_accounted_for() {
+            // The copy is a mixture, which must not replace the last complete one.
+            self.disconnect();
+        }
         let (Some(link), Some(source)) = (self.connection.link_mut(), &mut self.source) else { return Ok(()) };
         let is_due =
             |resync: &mut Resync| resync.next_step(&self.dirty, link.tracking).is_some_and(|at| at <= Instant::now());

@@ -103,3 +103,15 @@ fn a_partial_copy_without_an_order_is_removed_when_the_relay_starts() {
     cluster.wait_for(|cluster| cluster.hosts[1].volumes.standby_copies().is_empty());
     assert_eq!(cluster.hosts[1].volumes.instances(), []);
 }
+
+#[test]
+fn a_resync_whose_source_was_edited_meanwhile_does_not_replace_the_complete_copy() {
+    let (mut cluster, complete) = interrupt_resync(|_| {});
+    edit(&cluster.primary().volume(DATA), 0, b"too late for this pass");
+    edit(&cluster.primary().volume(DATA), 15 * MIB, b"in time for this pass");
+    cluster.network().traffic().refuses_connections = true;
+    cluster.network().release();
+    cluster.wait_for(|cluster| !cluster.network().traffic().is_connected());
+    cluster.accept_older_copy();
+    assert_eq!(cluster.copy(), complete);
+}
