@@ -13,7 +13,7 @@ use crate::chunks::CHUNK_BYTES;
 use crate::wire::Digest;
 
 /// The alignment of direct IO, and the size of the smallest hole.
-const PAGE_BYTES: usize = 4096;
+pub const PAGE_BYTES: usize = 4096;
 
 /// Returns a number of bytes that fits into a buffer.
 pub fn size(bytes: u64) -> usize {
@@ -90,7 +90,7 @@ impl ChunkBuffer {
         Self(vec![0; size(CHUNK_BYTES) + PAGE_BYTES])
     }
 
-    /// Reads `bytes` bytes from the start of the chunk at `offset`.
+    /// Reads `bytes` bytes at `offset`, which is the start of a page. They must fit into one chunk.
     pub fn read(&mut self, file: &File, offset: u64, bytes: u64) -> io::Result<&[u8]> {
         let start = self.0.as_ptr().addr().next_multiple_of(PAGE_BYTES) - self.0.as_ptr().addr();
         let aligned = &mut self.0[start..start + size(bytes).next_multiple_of(PAGE_BYTES)];

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId};
+use blixard_host::volumes::checksum::is_zero;
 use blixard_host::volumes::cleanup::SCRATCH;
 use blixard_host::volumes::declared::word;
 use blixard_host::volumes::note::Note;
@@ -14,11 +15,13 @@ use blixard_host::volumes::{VolumeDir, VolumesError};
 use serde::{Deserialize, Serialize};
 
 use crate::chunks::{CHUNK_BYTES, covering};
-use crate::image::{ChunkBuffer, next_data, open_direct};
+use crate::image::{ChunkBuffer, PAGE_BYTES, next_data, open_direct, size};
 use crate::wire::{Extent, ImageSpec, MAX_IMAGE_BYTES, MAX_IMAGES};
 
 /// Maximum number of chunks of a hole that one request covers.
 const MAX_HOLE_CHUNKS: u64 = 64;
+/// The size of the reads that look for data in a discarded extent.
+const PROBE_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
@@ -181,11 +184,21 @@ impl Source {
         Piece { chunks: chunks.start..chunks.start + count, extent, is_hole: holes > 0 }
     }
 
-    /// Returns whether all whole pages of an extent are holes.
-    pub fn is_discarded(&self, Extent { image, offset, bytes }: Extent) -> bool {
-        const PAGE_BYTES: u64 = 4096;
-        let (start, end) = (offset.next_multiple_of(PAGE_BYTES), (offset + bytes) / PAGE_BYTES * PAGE_BYTES);
-        start >= end || next_data(&self.images[image].file, start) >= end
+    /// Returns whether an extent reads as zeros. Holes do not tell: a file system frees only its whole blocks.
+    pub fn is_discarded(&mut self, Extent { image, mut offset, bytes }: Extent) -> bool {
+        let (file, end) = (&self.images[image].file, offset + bytes);
+        loop {
+            offset = next_data(file, offset);
+            if offset >= end {
+                return true;
+            }
+            let start = offset - offset % PAGE_BYTES as u64;
+            let until = end.min(start + PROBE_BYTES);
+            if !self.buffer.read(file, start, until - start).is_ok_and(|data| is_zero(&data[size(offset - start)..])) {
+                return false;
+            }
+            offset = until;
+        }
     }
 
     /// Reads a piece, which is empty for a hole.

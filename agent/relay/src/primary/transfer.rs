@@ -70,7 +70,7 @@ impl Primary<'_> {
             return;
         }
         let mut alone = Vec::new();
-        let mut link = self.connection.link_mut().filter(|link| link.is_open).zip(self.source.as_ref());
+        let mut link = self.connection.link_mut().filter(|link| link.is_open).zip(self.source.as_mut());
         server.receive(|ticket, write, data| {
             let Some((link, source)) = &mut link else { return alone.push((ticket, write)) };
             let request = match write.kind {

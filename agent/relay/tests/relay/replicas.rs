@@ -26,6 +26,9 @@ fn the_copy_has_each_write_when_it_completes() {
         (MIB + 512, Change::Zeros(2 * MIB)),
         (4 * MIB - 512, Change::Discard(4 * MIB + 512)),
         (0, Change::IgnoredDiscard(MIB)),
+        (1024, Change::IgnoredDiscard(512)),
+        (2 * MIB, Change::IgnoredDiscard(MIB + 1024)),
+        (1024, Change::Discard(512)),
     ] {
         cluster.write(offset, change);
         cluster.assert_equal();
