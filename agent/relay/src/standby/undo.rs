@@ -38,6 +38,8 @@ impl Undo {
             fs::create_dir_all(directory.join(part))?;
             let file = open_file(&directory.join(part).join(&image.name), OFlags::RDWR | OFlags::CREATE)?;
             file.set_len(bytes)?;
+            // A relay that was killed may have left marks that are not on disk yet.
+            file.sync_all()?;
             directory.join(part).ancestors().take(3).try_for_each(sync_directory).map(|()| file)
         };
         let (data, map) = (open("data", image.bytes)?, open("map", image.bytes.div_ceil(CHUNK_BYTES))?);
