@@ -3,6 +3,7 @@
 //! A write is acknowledged either after the standby has acknowledged it, or while [`Guard::may_diverge`], in which case
 //! its chunks are marked for the next resync. In every other case it waits.
 
+use std::io::Read as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -153,6 +154,8 @@ impl<'a> Primary<'a> {
         let mailbox = Arc::clone(&self.worker.mailbox);
         if !mailbox.lock().diverging.is_empty() {
             self.state.guard.invalidate();
+            // Without a quorum, the launcher gives up and asks again for as long as that lasts.
+            mailbox.lock().diverging.retain(|mut client| !matches!(client.read(&mut [0]), Ok(0)));
         }
         self.watch_guest();
         self.watch_connection();

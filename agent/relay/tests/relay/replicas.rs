@@ -1,10 +1,14 @@
 //! A running guest's writes, while relays, hosts and networks fail.
 
 use std::fs;
+use std::io::Read as _;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use blixard_core::replication::{CopyMode, CopyReport, CopyState};
 use blixard_core::types::Hash;
+use blixard_host::relay::{Request, write_line};
 use blixard_relay::qemu::NBD_SOCKET;
 
 use crate::cluster::Cluster;
@@ -186,4 +190,14 @@ fn a_hypervisor_does_not_start_until_the_cluster_has_ended_the_attempt() {
     cluster.has_quorum = true;
     cluster.join(launcher).unwrap();
     assert_eq!(cluster.record.copy, CopyState::OutOfSync);
+}
+
+#[test]
+fn the_connection_of_a_launcher_that_has_given_up_is_closed() {
+    let mut cluster = Cluster::replicated(1);
+    cluster.has_quorum = false;
+    let launcher = UnixStream::connect(cluster.primary().run_dir.relay_socket()).unwrap();
+    write_line(&launcher, &Request::Diverge(instance())).unwrap();
+    launcher.shutdown(Shutdown::Write).and_then(|()| launcher.set_nonblocking(true)).unwrap();
+    cluster.wait_for(|_| matches!((&launcher).read(&mut [0]), Ok(0)));
 }
