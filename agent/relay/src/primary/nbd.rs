@@ -6,15 +6,18 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_host::launcher::account::AccountIds;
 use rustix::event::{PollFd, PollFlags};
-use rustix::net::{RecvFlags, recv};
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open};
+use rustix::net::{RecvFlags, SendFlags, recv, send};
 
 use crate::image::size;
+use crate::mailbox::wait;
 use crate::qemu::NBD_SOCKET;
 use crate::wire::{Extent, ImageSpec, MAX_PAYLOAD_BYTES};
 
@@ -84,6 +87,50 @@ fn invalid() -> io::Error {
     io::ErrorKind::InvalidData.into()
 }
 
+/// Changes the owner of a new socket. The hypervisor can put another file in its place at any time.
+fn hand_over(path: &Path, owner: &AccountIds) -> io::Result<()> {
+    let file = File::from(open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+    if !file.metadata().is_ok_and(|file| file.file_type().is_socket() && file.nlink() == 1) {
+        return Err(io::Error::other("the socket has been replaced"));
+    }
+    Ok(chownat(&file, "", Some(Uid::from_raw(owner.uid)), Some(Gid::from_raw(owner.gid)), AtFlags::EMPTY_PATH)?)
+}
+
+/// A client's socket, with one deadline for all reads and writes.
+struct Timed<'a>(&'a UnixStream, Instant);
+
+impl<'a> Timed<'a> {
+    fn new(socket: &'a UnixStream) -> Self {
+        Self(socket, Instant::now() + CLIENT_TIMEOUT)
+    }
+
+    fn retry(&self, flags: PollFlags, mut call: impl FnMut() -> rustix::io::Result<usize>) -> io::Result<usize> {
+        loop {
+            let remaining = self.1.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+            match call() {
+                Err(rustix::io::Errno::AGAIN) => wait(&mut [PollFd::new(self.0, flags)], remaining),
+                result => return Ok(result?),
+            }
+        }
+    }
+}
+
+impl io::Read for Timed<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.retry(PollFlags::IN, || recv(self.0, &mut *buffer, RecvFlags::DONTWAIT).map(|(bytes, _)| bytes))
+    }
+}
+
+impl io::Write for Timed<'_> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.retry(PollFlags::OUT, || send(self.0, data, SendFlags::DONTWAIT | SendFlags::NOSIGNAL))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl Server {
     /// Listens in a VM's working directory, for its `owner` only.
     pub fn bind(directory: &Path, owner: &AccountIds, images: Vec<ImageSpec>) -> io::Result<Self> {
@@ -93,7 +140,7 @@ impl Server {
         _ = fs::remove_file(&path);
         let listener = UnixListener::bind(&path)?;
         listener.set_nonblocking(true)?;
-        owner.chown(Path::new(&path))?;
+        hand_over(Path::new(&path), owner)?;
         Ok(Self { listener, images, clients: BTreeMap::new(), connections: 0, closed: Vec::new() })
     }
 
@@ -117,9 +164,10 @@ impl Server {
         self.clients.clear();
     }
 
+    /// Accepts at most one connection, so that a hypervisor cannot keep the thread from its orders.
     pub fn accept(&mut self) {
-        while let Ok((mut socket, _)) = self.listener.accept() {
-            let Ok(image) = self.negotiate(&mut socket) else { continue };
+        if let Ok((socket, _)) = self.listener.accept() {
+            let Ok(image) = self.negotiate(Timed::new(&socket)) else { return };
             self.connections += 1;
             self.closed.retain(|closed| *closed != image);
             let client =
@@ -129,9 +177,7 @@ impl Server {
     }
 
     /// Performs the handshake, and returns the image that the client has chosen.
-    fn negotiate(&self, socket: &mut UnixStream) -> io::Result<usize> {
-        socket.set_read_timeout(Some(CLIENT_TIMEOUT))?;
-        socket.set_write_timeout(Some(CLIENT_TIMEOUT))?;
+    fn negotiate(&self, mut socket: Timed<'_>) -> io::Result<usize> {
         socket.write_all(GREETING)?;
         socket.read_exact(&mut [0; 4])?;
         for _ in 0..MAX_OPTIONS {
@@ -190,7 +236,7 @@ impl Server {
 
     pub fn flush(&mut self) {
         self.clients.retain(|_, client| {
-            let written = client.socket.write_all(&client.replies);
+            let written = Timed::new(&client.socket).write_all(&client.replies);
             client.replies.clear();
             written.is_ok()
         });
@@ -247,5 +293,32 @@ impl Client {
             self.input.resize(needed, 0);
         }
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_socket_without_other_names_is_handed_over() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, own) = (|name| directory.path().join(name), directory.path().metadata().unwrap());
+        let owner = AccountIds { uid: own.uid(), gid: own.gid(), groups: Vec::new() };
+        let _listeners = ["new", "other"].map(|name| UnixListener::bind(path(name)).unwrap());
+        fs::write(path("file"), "data").unwrap();
+        fs::hard_link(path("other"), path("link")).unwrap();
+        std::os::unix::fs::symlink("new", path("symlink")).unwrap();
+        let handed_over = ["new", "file", "link", "symlink"].map(|name| hand_over(&path(name), &owner).is_ok());
+        assert_eq!(handed_over, [true, false, false, false]);
+    }
+
+    #[test]
+    fn the_deadline_holds_for_a_silent_client_and_for_one_that_keeps_sending() {
+        let (own, mut client) = UnixStream::pair().unwrap();
+        let mut socket = Timed(&own, Instant::now() + Duration::from_millis(10));
+        assert_eq!(socket.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        client.write_all(b"more").unwrap();
+        assert_eq!(socket.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }
