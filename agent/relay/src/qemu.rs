@@ -104,7 +104,11 @@ impl Units {
     fn monitor(&self, instance: &InstanceId, pid: i32) -> Result<Monitor, MirrorError> {
         let socket = Pid::from_raw(pid).and_then(|pid| self.socket(instance, pid));
         let socket = socket.ok_or_else(|| io::Error::other("the process has exited"));
-        socket.and_then(|socket| socket.monitor(MONITOR_TIMEOUT)).map_err(MirrorError::Unreachable)
+        let monitor = socket.and_then(|socket| socket.monitor(MONITOR_TIMEOUT)).map_err(MirrorError::Unreachable)?;
+        if !monitor.is_served_by(&processes_of(instance)) {
+            return Err(MirrorError::Unreachable(io::Error::other("its socket belongs to a process outside the VM")));
+        }
+        Ok(monitor)
     }
 }
 

@@ -4,7 +4,7 @@
 //! reconnect for each poll, so that the VM can be stopped meanwhile.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, IoSlice};
+use std::io::{self, BufRead as _, BufReader, IoSlice, Read as _};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::os::unix::net::UnixStream;
@@ -12,10 +12,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use rustix::process::Pid;
 use serde_json::{Value, json};
 
 /// Timeout for a response. Another client may be served first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A longer message is cut off, and so is invalid.
+const MAX_MESSAGE_BYTES: u64 = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
@@ -53,6 +56,11 @@ impl Monitor {
         monitor.read()?;
         monitor.execute("qmp_capabilities", &json!({}))?;
         Ok(monitor)
+    }
+
+    /// Returns whether one of these processes has created the socket, whose path a hypervisor can redirect.
+    pub fn is_served_by(&self, processes: &[Pid]) -> bool {
+        rustix::net::sockopt::socket_peercred(self.lines.get_ref()).is_ok_and(|peer| processes.contains(&peer.pid))
     }
 
     /// Executes a QMP command and returns its result.
@@ -96,7 +104,7 @@ impl Monitor {
     /// Reads the next message, which may be an event.
     fn read(&mut self) -> Result<Value, MonitorError> {
         let mut line = String::new();
-        let read = match self.lines.read_line(&mut line) {
+        let read = match (&mut self.lines).take(MAX_MESSAGE_BYTES).read_line(&mut line) {
             Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(_) => serde_json::from_str(&line).map_err(io::Error::from),
             Err(error) => Err(error),
@@ -132,6 +140,20 @@ mod tests {
         other.write_all(format!("{{\"QMP\": {{}}}}\n{{\"return\": {{}}}}\n{lines}").as_bytes()).unwrap();
         other.shutdown(std::net::Shutdown::Write).unwrap();
         Monitor::handshake(own, "qmp".into())?.execute("query-jobs", &json!({}))
+    }
+
+    #[test]
+    fn a_monitor_knows_its_process_and_refuses_an_oversized_message() {
+        let (own, mut other) = UnixStream::pair().unwrap();
+        let padding = " ".repeat(MAX_MESSAGE_BYTES.try_into().unwrap());
+        let lines = format!("{{\"QMP\": {{}}}}\n{{\"return\": {{}}}}\n{{\"return\": {padding}1}}\n");
+        let qemu = std::thread::spawn(move || (other.write_all(lines.as_bytes()), other));
+        let mut monitor = Monitor::handshake(own, "qmp".into()).unwrap();
+        assert!(monitor.is_served_by(&[rustix::process::getpid()]));
+        assert!(!monitor.is_served_by(Vec::from_iter(rustix::process::getppid()).as_slice()));
+        assert!(matches!(monitor.execute("query-jobs", &json!({})), Err(MonitorError::Unreachable { .. })));
+        drop(monitor);
+        drop(qemu.join().unwrap());
     }
 
     #[test]
