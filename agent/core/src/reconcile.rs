@@ -121,6 +121,18 @@ pub fn set_aside(node: NodeId, state: &State, observed: &Observed, found: &[Volu
     changes.map(|change| UnitAction { change, reason: Reason::GivenUp }).collect()
 }
 
+/// How long after its placement an instance is expected to create its volumes.
+const NEW_VOLUMES_MS: u64 = 10 * 60 * 1000;
+
+/// Returns whether an instance that was recently placed on `node` has yet to create its volumes.
+#[must_use]
+pub fn awaits_new_volumes(node: NodeId, state: &State, now: Timestamp) -> bool {
+    placements_here(node, state).any(|(id, placement)| {
+        now.0.saturating_sub(placement.placed_at.0) < NEW_VOLUMES_MS
+            && state.volumes_of(id).is_some_and(|volumes| !volumes.exist)
+    })
+}
+
 /// The feature level from which a node reports backup times.
 const BACKUPS_SINCE: Level = Level(5);
 /// The feature level from which nodes report the size of their volume directories.

@@ -231,13 +231,13 @@ impl<U: Units> Reconciler<U> {
     async fn run(&mut self) {
         let mut changing = JoinSet::new();
         let mut reporting: JoinSet<()> = JoinSet::new();
-        let (mut is_first, mut had_event) = (true, true);
+        let (mut is_first, mut had_event, mut is_scan_due) = (true, true, true);
         loop {
             self.changes.mark_unchanged();
             self.unit_changes.mark_unchanged();
             let armed = self.lease.borrow_and_update().epoch;
             let began = Instant::now();
-            self.scan_volumes().await;
+            let has_scanned = self.scan_volumes().await;
             let again = match self.units.observe().await.map(|observed| Observed { armed, ..observed }) {
                 Ok(mut observed) => {
                     self.health_changes.mark_unchanged();
@@ -284,7 +284,8 @@ impl<U: Units> Reconciler<U> {
             let wake =
                 self.attempts.next_retry().into_iter().chain(self.order.next_deadline(began)).fold(resync, Ord::min);
             // Rescan after any event, because a VM that has just started creates its volumes.
-            let wake = if had_event { wake.min(self.next_volume_scan) } else { wake };
+            is_scan_due = (is_scan_due && !has_scanned) || had_event || self.awaits_new_volumes();
+            let wake = if is_scan_due { wake.min(self.next_volume_scan) } else { wake };
             had_event = true;
             tokio::select! {
                 Some(tried) = changing.join_next() => self.attempts.record(tried.expect("changes do not panic")),
@@ -315,16 +316,25 @@ impl<U: Units> Reconciler<U> {
         });
     }
 
-    async fn scan_volumes(&mut self) {
+    /// Returns whether a recently placed instance has yet to create its volumes. Nothing notifies of that, and they
+    /// cannot be replicated or moved before they are reported.
+    fn awaits_new_volumes(&self) -> bool {
+        let awaits = |state: &State| reconcile::awaits_new_volumes(self.handle.node(), state, now());
+        self.handle.read(|state, _| awaits(state)).unwrap_or(false)
+    }
+
+    /// Returns whether a scan was due.
+    async fn scan_volumes(&mut self) -> bool {
         let now = Instant::now();
         if now < self.next_volume_scan {
-            return;
+            return false;
         }
         self.next_volume_scan = now + VOLUME_SCAN_INTERVAL;
         match self.units.directories().await {
             Ok(found) => self.volumes = Some(found),
             Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "cannot list this host's volumes"),
         }
+        true
     }
 
     fn clean_up(&mut self, observed: &Observed) {

@@ -49,6 +49,8 @@ with subtest("one guest writes records, and another has a database"):
     checksums = ballast_checksums(source)
     sql(alpha, "shop-0", "CREATE TABLE orders (item); INSERT INTO orders VALUES ('apples')")
     wait_for_health(alpha)
+    for instance in ("ledger-0", "shop-0"):
+        wait_until_only_on(wait_for_vm(hosts, instance), instance)
 
 with subtest("a cancelled move leaves the guest running, and no copy"):
     alpha.succeed(f"blixard vm move ledger --to {target.name} --bandwidth-mib 1 --no-wait")
