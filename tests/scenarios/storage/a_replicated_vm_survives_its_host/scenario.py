@@ -6,7 +6,7 @@ from ledger import Ledger
 from power import Power
 
 INSTANCE = "ledger-0"
-STANDBY_IMAGE = f"/var/lib/blixard/vms/.standby/{INSTANCE}/disk1.img"
+STANDBY_IMAGE = f"/var/lib/blixard/vms/.standby/{INSTANCE}/images/disk1.img"
 VERIFY = "blixard volume verify ledger --standby"
 MAX_STALL_SECONDS = 15  # the standby's timeout of 5 s, an election, and a busy machine
 

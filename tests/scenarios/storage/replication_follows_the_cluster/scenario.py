@@ -1,0 +1,109 @@
+"""Replication is switched on and off for a running VM, and outlasts a new CA, lost hosts, a lost quorum and a shutdown."""
+
+from ledger import Ledger
+from power import Power
+
+INSTANCE = "ledger-0"
+REPLICATED = {"replicas": 2, "standbyTimeoutSeconds": 2}
+
+hosts = [alpha, beta, gamma]
+power = Power(hosts)
+ledger = Ledger(hosts, INSTANCE)
+
+
+def declare(host, **fields):
+    """Applies the VM with these fields, and returns the plan that was shown before."""
+    wanted = manifest(host)
+    wanted["vms"]["ledger"] |= fields
+    host.succeed(f"cat > /run/planned.json <<'END'\n{json.dumps(wanted)}\nEND")
+    plan = host.succeed("blixard plan /run/planned.json")
+    apply(host, wanted)
+    return plan
+
+
+def roles(among=hosts):
+    """Returns the primary, the standby and the third host, once the guest writes and the copies are equal."""
+    ledger.wait_for_writes()
+    pair = wait_until_in_sync(among, INSTANCE)
+    among[0].succeed("blixard volume verify ledger --standby", timeout=MAX_WAIT)
+    return *pair, next(host for host in hosts if host not in pair)
+
+
+def lead_from(host):
+    """Keeps an election from outlasting a lease on a busy machine."""
+    if wait_for_cluster(hosts)["leader"] != host.name:
+        host.succeed(f"blixard cluster transfer-leader {host.name}", timeout=MAX_WAIT)
+
+
+def directories(host):
+    """Returns the state of each volume directory on a host."""
+    volumes = json.loads(host.succeed("blixard volume ls --json"))["volumes"]
+    return [one["state"] for one in volumes if one["node"] == host.name]
+
+
+with subtest("switching replication on restarts the VM once, as the plan says"):
+    start_all()
+    wait_for_cluster(hosts)
+    ledger.wait_for_writes()
+    wait_for("the fences", lambda: status(alpha)["nodes"], lambda nodes: all(one.get("lease") == "armed" for one in nodes))
+    plan = declare(alpha, volumes=REPLICATED)
+    assert "restart" in plan and "failover becomes automatic" in plan, plan
+    wait_for("the restart", lambda: status(alpha)["vms"], lambda vms: vms[0]["failover"] == "automatic")
+    primary, standby, third = roles()
+    assert len(ledger.runs) == 2, ledger.runs
+
+with subtest("after a CA rotation, a restarted relay reconnects"):
+    before = alpha.succeed("blixard cluster authority")
+    alpha.succeed("blixard cluster rotate-ca", timeout=MAX_WAIT)
+    wait_for("the new CA", lambda: alpha.succeed("blixard cluster authority"), lambda seen: seen != before)
+    for host in (primary, standby):
+        trusted = "grep -o '\"authorities\":.*\"certificate' /run/blixard/relay/identity.json | grep -c '],\\['"
+        host.wait_until_fails(trusted, timeout=MAX_WAIT)  # only one CA is left
+    standby.succeed("systemctl restart blixard-relay.service")
+    ledger.wait_for_writes(records=64)
+    assert roles() == (primary, standby, third) and len(ledger.runs) == 2
+
+with subtest("a lost standby is replaced, and sets its copy aside when it returns"):
+    lead_from(third)
+    network.partition([standby.name], [primary.name, third.name])
+    assert roles([third, primary]) == (primary, third, standby)
+    network.heal()
+    wait_for("its copy to be set aside", lambda: directories(standby), lambda seen: seen == ["given-up"])
+    standby, third = third, standby
+
+with subtest("a host that shuts down hands the VM over"):
+    lead_from(third)
+    primary.shutdown()
+    ledger.wait_for_writes(on=standby)
+    primary.start()
+    wait_for_cluster(hosts)
+    primary, standby, third = roles()
+
+with subtest("with manual failover and no quorum, writes wait and the status says so"):
+    declare(third, volumes={"replicas": 2}, failover="manual")
+    third.succeed("blixard vm restart ledger", timeout=MAX_WAIT)
+    primary, standby, third = roles()
+    running = ledger.wait_for_writes()
+    lead_from(third)
+    network.partition([primary.name], [standby.name, third.name])
+    wait_for("the problem", lambda: primary.execute("blixard status 2>&1")[1], lambda said: "writes-waiting" in said)
+    acknowledged = running.acknowledged
+    assert standby_of(third, INSTANCE)["state"] == "in-sync"
+    wait_for("the next step", lambda: third.execute("blixard status")[1], lambda said: "confirm-dead" in said)
+    assert running.is_alive() and running.acknowledged == acknowledged
+
+with subtest("confirm-dead starts the VM on the standby, with every record"):
+    power.cut(primary)
+    network.heal()
+    third.succeed(f"blixard node confirm-dead {primary.name}", timeout=MAX_WAIT)
+    ledger.wait_for_writes(on=standby)
+    assert roles([third, standby])[:2] == (standby, third)
+
+with subtest("switching replication off needs no restart with manual failover"):
+    running = ledger.wait_for_writes()
+    assert "restart" not in declare(third, failover="manual")
+    wait_for("the standby to go", lambda: standby_of(third, INSTANCE), lambda seen: not seen)
+    standby.wait_until_fails(f"test -e /run/blixard/relay/primary/{INSTANCE}.json", timeout=MAX_WAIT)
+    standby.succeed("systemctl stop blixard-relay.socket blixard-relay.service")
+    assert ledger.wait_for_writes(records=64) is running
+    ledger.check()
