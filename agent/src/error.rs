@@ -160,6 +160,9 @@ pub enum BackupError {
 pub enum NotLocal {
     #[error("the volumes of {name} are on {node}\nhint: run this command on {node}")]
     Elsewhere { name: String, node: String },
-    #[error("{name} has no volumes\nhint: `blixard vm volumes` lists all volumes")]
+    #[error(
+        "{name} has no volumes\nhint: `blixard vm volumes` lists all volumes, except those on shared storage, which \
+         the storage itself must back up"
+    )]
     NotFound { name: String },
 }

@@ -81,6 +81,9 @@ pub enum FenceRequest {
     End,
     /// Requests the newest feature level that this fence supports. A level 1 fence does not know this request.
     Level,
+    /// Asks whether this fence resets the host if writes to shared storage outlast its lease. A fence below level 7
+    /// does not know this request.
+    CanReset,
 }
 
 /// The fence's reply to a [`FenceRequest`].
@@ -133,6 +136,8 @@ pub enum FenceRefusal {
     Unknown,
     #[error(transparent)]
     Unable(#[from] Unable),
+    #[error("this host's fence runs without a watchdog device")]
+    NoWatchdog,
 }
 
 fn now_allowed(allowed: Option<Generation>) -> String {
@@ -275,6 +280,7 @@ impl Fence {
         let done = match request {
             FenceRequest::Status => return FenceReply::Status(self.status()),
             FenceRequest::Level => return FenceReply::Level(Level::NEWEST),
+            FenceRequest::CanReset => Ok(()),
             FenceRequest::Arm { nonce, epoch, terms } => self.arm(now, *nonce, *epoch, *terms),
             FenceRequest::Renewed { epoch, sent } => self.renew(now, *epoch, *sent),
             FenceRequest::Allow { epoch, instance, generation } => self.allow(*epoch, instance, *generation),
@@ -290,7 +296,7 @@ impl Fence {
 
     /// Returns the next step. Call this after every request and at the previous step's `wake` time.
     ///
-    /// `is_empty` is whether the slice has no processes.
+    /// `is_empty` is whether the slice has no processes, and none of their writes still waits for shared storage.
     pub fn tick(&mut self, now: BootTime, is_empty: bool) -> FenceStep {
         self.expire(now);
         let period = now.after(self.keepalive_interval());

@@ -282,7 +282,11 @@ impl MinLevel for Option<HealthCheck> {
 
 /// Returns the oldest level that can parse all of these needs.
 fn level_of_needs<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Level {
-    Level(if needs.into_iter().any(|need| matches!(need, Need::Link(_))) { 7 } else { 5 })
+    Level(if needs.into_iter().any(|need| matches!(need, Need::Link(_) | Need::Mount(_) | Need::Reset)) {
+        7
+    } else {
+        5
+    })
 }
 
 impl MinLevel for Vec<Need> {

@@ -284,4 +284,6 @@ mod maintenance_tests;
 #[cfg(test)]
 mod overcommit_tests;
 #[cfg(test)]
+mod shared_storage_tests;
+#[cfg(test)]
 mod tests;

@@ -95,7 +95,9 @@ pub enum InvalidValue {
          ADDRESS is the guest's IP address or empty, such as http://192.168.1.21/health or tcp://:22"
     )]
     Check { text: String },
-    #[error("{text:?} is not a host requirement: expected bridge:NAME, link:NAME or file:/PATH")]
+    #[error(
+        "{text:?} is not a host requirement: expected bridge:NAME, link:NAME, file:/PATH, mount:/PATH or fence:reset"
+    )]
     Need { text: String },
     #[error("{text:?} is not a range of addresses in one network: expected a value such as 10.0.0.100-10.0.0.199/24")]
     Range { text: String },

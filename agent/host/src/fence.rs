@@ -21,6 +21,7 @@
 //! | the fence hangs | PID 1, through `WatchdogSec=` (a third of K), then as above |
 //! | PID 1 hangs | the fence, which does not depend on PID 1 |
 //! | both, or an unkillable process | the watchdog device, which resets the host (after two thirds of K) |
+//! | writes to shared storage stay unsynced | the watchdog device, as for an unkillable process |
 //!
 //! The watchdog device keeps running when the fence dies, and the next fence takes it over only once no instance runs.
 //! The fence cannot be armed if the device does not support the timeout that the lease terms require, or if the host is
@@ -39,7 +40,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use blixard_core::fence::{FenceRefusal, FenceReply, FenceRequest, Unable};
-use blixard_core::types::BootTime;
+use blixard_core::types::{BootTime, Failover};
 use blixard_sys::boot_time::now;
 use process::FenceProcess;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -49,11 +50,14 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 use slice::Slice;
-pub use slice::{cgroup_root, is_empty, processes_of};
+pub use slice::{cgroup_root, is_empty, processes_of, unit_groups, vms_slice};
 use socket::{Client, Listener, MAX_CLIENTS, Received};
 pub use socket::{FenceClientError, send_request};
 use systemd::Notifier;
 use watchdog::{Device, NoWatchdog, Watchdog};
+
+use crate::run_dir::RunDir;
+use crate::shared_storage::unsynced;
 
 /// The host resources that the fence uses.
 #[derive(Clone, Debug)]
@@ -97,11 +101,13 @@ pub fn run(settings: FenceSettings) -> Result<(), FenceError> {
         Some(path) => Box::new(Device::new(path)),
         None => Box::new(NoWatchdog),
     };
+    let unsynced = unsynced::directory(&RunDir::new(socket.parent().unwrap_or(&socket)), Failover::Automatic);
     let listener = Listener::bind(&socket).map_err(|source| FenceError::Listen { path: socket, source })?;
     if let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE) {
         systemd.warn(format!("running without locked memory: {error}"));
     }
-    serve(FenceProcess::new(slice, watchdog, systemd, unable), &listener).map_err(|source| FenceError::Wait { source })
+    serve(FenceProcess::new(slice, unsynced, watchdog, systemd, unable), &listener)
+        .map_err(|source| FenceError::Wait { source })
 }
 
 /// Runs the event loop until shutdown is requested.

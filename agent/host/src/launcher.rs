@@ -29,6 +29,7 @@ mod recorder;
 pub mod requirements;
 pub(crate) mod run;
 pub mod runner;
+mod shared_storage;
 pub(crate) mod stop;
 mod task;
 mod workdir;
@@ -104,6 +105,17 @@ pub enum LauncherCommand {
     Consoles,
     /// Run the disk watch service, which resumes guests that QEMU paused for lack of space
     DiskWatch,
+    /// Run the monitor of a shared mount, which reports it as usable and syncs the writes of stopped VMs
+    Mount {
+        #[arg(long)]
+        user: String,
+        #[arg(long)]
+        group: String,
+        /// Sync once and exit
+        #[arg(long)]
+        once: bool,
+        mount_point: PathBuf,
+    },
     /// Serve the agent's checks of which secrets the VM user can read
     Access,
     /// Delete everything except the volumes of a VM that has left this host
@@ -159,6 +171,10 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         LauncherCommand::Taps { names } => bridge::run(&run_dir, *names).map_err(LauncherError::TapService),
         LauncherCommand::Consoles => service::run(&run_dir).map_err(LauncherError::Consoles),
         LauncherCommand::DiskWatch => disk_watch::run(&run_dir).map_err(LauncherError::DiskWatch),
+        LauncherCommand::Mount { user, group, once, mount_point } => {
+            let account = run_dir::Account { user: user.clone(), group: group.clone() };
+            crate::shared_storage::monitor::run(&run_dir, mount_point, &account, *once).map_err(LauncherError::Mount)
+        }
         LauncherCommand::Task { name } => task(name).and_then(|id| task::start(&run_dir, id)),
         LauncherCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
         LauncherCommand::TaskOutput => crate::task_output::service::run().map_err(LauncherError::TaskOutput),
@@ -294,6 +310,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
         eprintln!("blixard gate: {} will not resume automatically after a full disk: {error}", name());
     }
     let saved_files = saved_files::read(&run_dir.vm_files(&installed.unit.instance), 0);
+    let storage = shared_storage::admit(run_dir, &installed.unit, &ids)?;
     ids.drop_privileges().map_err(|source| LauncherError::Account { name: name(), source })?;
     shares::check_served(runner, &installed.work_dir)
         .map_err(|source| LauncherError::Shares { name: name(), source })?;
@@ -306,6 +323,10 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
     // The guest can run without a login key.
     if let Err(error) = login::install(&installed.work_dir, login) {
         eprintln!("blixard gate: cannot install the `blixard ssh` key for {}: {error}", name());
+    }
+    if let Some(storage) = storage {
+        let prepared = storage.prepare(&installed.unit.instance, &installed.work_dir);
+        prepared.map_err(|source| LauncherError::Storage { name: name(), source })?;
     }
     // The guest can run with a smaller image, which the agent reports.
     for error in resize::resize(&installed.work_dir, &declared::read(runner).unwrap_or_default(), &noted_images) {

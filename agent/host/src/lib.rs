@@ -13,6 +13,7 @@ pub mod net;
 pub mod nix;
 pub mod relay;
 pub mod run_dir;
+pub mod shared_storage;
 pub mod systemd;
 pub mod task_output;
 pub mod volumes;

@@ -75,6 +75,11 @@ impl RunDir {
     pub fn vms(&self) -> PathBuf {
         self.0.join("vms")
     }
+
+    /// The heartbeats of the monitors of shared mounts.
+    pub fn mounts(&self) -> PathBuf {
+        self.0.join("mounts")
+    }
     pub fn tasks(&self) -> PathBuf {
         self.0.join("tasks")
     }

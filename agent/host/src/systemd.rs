@@ -192,6 +192,7 @@ impl<N: NixStore> Systemd<N> {
                 self.stop_manual(instance).await?;
             }
         }
+        self.await_synced(instance).await?;
         let run_dir = &self.run_dir;
         for of in [
             RunDir::vm_backoff,

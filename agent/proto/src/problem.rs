@@ -91,6 +91,7 @@ problem_codes! {
     LivenessSuppressed = "liveness-suppressed", Error;
     LivenessPaused = "liveness-paused", Notice;
     DiskFull = "disk-full", Error;
+    SharedStorageUnavailable = "shared-storage-unavailable", Error;
     AddressConflict = "address-conflict", Error;
     BackupOverdue = "backup-overdue", Error;
     BackupFailed = "backup-failed", Notice;

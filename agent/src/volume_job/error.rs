@@ -79,6 +79,11 @@ pub enum JobError {
     Moving(InstanceId),
     #[error(transparent)]
     Relay(RelayError),
+    #[error(
+        "the volumes of {instance} are on shared storage at {mount_point}\nhint: use the storage's own snapshots and \
+         backups, or copy the images while the VM is stopped"
+    )]
+    SharedStorage { instance: InstanceId, mount_point: String },
     #[error(transparent)]
     Account(#[from] AccountError),
     #[error(transparent)]

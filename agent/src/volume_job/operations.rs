@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use blixard_core::types::{InstanceId, StorePath};
 use blixard_daemon::config::Config;
+use blixard_host::run_dir::{self, InstalledVm};
+use blixard_host::shared_storage::SharedStorage;
 use blixard_host::volumes::backup::BackupOptions;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::catalog::BackupMetadata;
+use blixard_host::volumes::declared::word;
 use blixard_host::volumes::directory::Directory;
 use blixard_host::volumes::guest::{Guest as _, RunState};
 use blixard_host::volumes::operation::{Made, Operation};
@@ -43,6 +46,11 @@ pub fn is_configured(config: &Config, directory: &Path) -> bool {
 impl Job {
     pub(super) fn perform(&self) -> Result<Outcome, JobError> {
         let (kind, operation) = (self.spec.operation().ok_or(JobError::Unsupported)?, self.operation());
+        if matches!(kind, VolumeOperation::Backup | VolumeOperation::Snapshot)
+            && let Ok(Some(installed)) = run_dir::read::<InstalledVm>(&self.run_dir.vm(&self.instance))
+        {
+            self.ensure_not_shared(installed.unit.runner.as_str())?;
+        }
         // Nobody would repeat an unattended job, so it waits its turn.
         let is_unattended = self.local.before_update || kind == VolumeOperation::Backup && !self.spec.target.is_empty();
         // A stopped VM must not wait for a long backup, or for the restore that restarts it. Reading is safe meanwhile.
@@ -67,6 +75,12 @@ impl Job {
             VolumeOperation::Rollback => self.restore(&operation.snapshots(), "snapshot"),
             VolumeOperation::UndoUpdate => self.undo_update(),
         }
+    }
+
+    /// Fails if `runner` has its volumes on shared storage. Any local images are then leftovers that it does not use.
+    pub(super) fn ensure_not_shared(&self, runner: &str) -> Result<(), JobError> {
+        let Ok(Some(storage)) = SharedStorage::of_runner(Path::new(runner)) else { return Ok(()) };
+        Err(JobError::SharedStorage { instance: self.instance.clone(), mount_point: word(storage.mount_point) })
     }
 
     /// Returns the name of the requested backup or snapshot.

@@ -26,6 +26,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 impl Job {
     /// Restores from `store`, whose entries are each a `noun`.
     pub(super) fn restore(&self, store: &dyn Store, noun: &str) -> Result<Outcome, JobError> {
+        if let Some(shown) = self.cluster.instance(&self.instance)? {
+            self.ensure_not_shared(&shown.runner)?;
+        }
         let role = self.role()?;
         let (catalog, operation) = (store.catalog(&self.progress)?, self.operation());
         let backup = operation.choose(&catalog, self.name())?;

@@ -491,6 +491,7 @@ fn the_encoding_of_requests_and_replies_is_stable() {
     assert_eq!(bytes(&FenceRequest::Stop { instance, generation }), named(&[5]));
     assert_eq!(bytes(&FenceRequest::End), [6]);
     assert_eq!(bytes(&FenceRequest::Level), [7]);
+    assert_eq!(bytes(&FenceRequest::CanReset), [8]);
     let reply = |reply: &FenceReply| postcard::to_stdvec(reply).unwrap();
     assert_eq!(reply(&FenceReply::Done), [0]);
     assert_eq!(reply(&Host::placed().call(0, &FenceRequest::Status))[..7], [1, 3, 1, 0x88, 0x27, 0xe8, 0x07]);

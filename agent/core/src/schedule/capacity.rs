@@ -99,7 +99,9 @@ impl Capacity {
             return Some(PlacementChange::Blocked(UnfitReason::OldFence));
         }
         let failover = state.failover(spec);
-        let changes_failover = spec.volumes.is_replicated() != placement.is_replicated && failover != unit.failover;
+        let needs_manual = crate::types::Need::has_unfenced_storage(&spec.needs);
+        let changes_failover =
+            (spec.volumes.is_replicated() != placement.is_replicated || needs_manual) && failover != unit.failover;
         if changes_failover && failover == Failover::Automatic && node.lease.arming().is_none() {
             return Some(PlacementChange::Blocked(UnfitReason::NotArmed));
         }

@@ -119,6 +119,12 @@ impl fmt::Display for UnfitReason {
             Self::Lacks(Need::Bridge(name)) => write!(f, "has no bridge {name}"),
             Self::Lacks(Need::Link(name)) => write!(f, "has no network interface {name}"),
             Self::Lacks(Need::File(path)) => write!(f, "has no file {path} that VMs can read"),
+            Self::Lacks(Need::Mount(path)) => {
+                write!(f, "has no usable shared storage at {path}; see `journalctl -u 'blixard-mount-*'` there")
+            }
+            Self::Lacks(Need::Reset) => {
+                write!(f, "has no fence that can reset it; set fence.watchdog to a device, and reboot the host")
+            }
             Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
             Self::OvercommittedCpus { needs, free, total, cpus } => {
                 write!(f, "{free} of {total} vCPUs free ({cpus} CPUs, overcommitted), needs {needs}")

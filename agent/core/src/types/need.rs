@@ -11,7 +11,8 @@ use super::{InvalidValue, excerpt, text_newtype};
 const MAX_LINK: usize = 15;
 const MAX_PATH: usize = 1024;
 
-/// A host resource that a VM requires: `bridge:br-dmz`, `link:eno1`, or `file:/run/secrets/db-password`.
+/// A host resource that a VM requires: `bridge:br-dmz`, `link:eno1`, `file:/run/secrets/db-password`,
+/// `mount:/mnt/vms` or `fence:reset`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Need {
@@ -21,6 +22,22 @@ pub enum Need {
     File(String),
     /// A network interface of this name, for a macvtap.
     Link(String),
+    /// Shared storage that is mounted at this path and responds.
+    Mount(String),
+    /// A fence that resets the host if writes to shared storage outlast its lease.
+    Reset,
+}
+
+impl Need {
+    /// Returns the mount point of the first shared storage among `needs`.
+    pub fn mount_point(needs: &[Self]) -> Option<&str> {
+        needs.iter().find_map(|need| if let Self::Mount(path) = need { Some(path.as_str()) } else { None })
+    }
+
+    /// Returns whether a VM with these needs uses shared storage on which a fenced host may still write.
+    pub fn has_unfenced_storage(needs: &[Self]) -> bool {
+        Self::mount_point(needs).is_some() && !needs.contains(&Self::Reset)
+    }
 }
 
 impl FromStr for Need {
@@ -36,7 +53,14 @@ impl FromStr for Need {
         let bridge = text.strip_prefix("bridge:").filter(is_link).map(|name| Self::Bridge(name.to_owned()));
         let file = || text.strip_prefix("file:").filter(is_path).map(|path| Self::File(path.to_owned()));
         let link = || text.strip_prefix("link:").filter(is_link).map(|name| Self::Link(name.to_owned()));
-        bridge.or_else(file).or_else(link).ok_or_else(|| InvalidValue::Need { text: excerpt(text) })
+        let mount = || text.strip_prefix("mount:").filter(is_path).map(|path| Self::Mount(path.to_owned()));
+        let reset = || (text == "fence:reset").then_some(Self::Reset);
+        bridge
+            .or_else(file)
+            .or_else(link)
+            .or_else(mount)
+            .or_else(reset)
+            .ok_or_else(|| InvalidValue::Need { text: excerpt(text) })
     }
 }
 
@@ -46,6 +70,8 @@ impl fmt::Display for Need {
             Self::Bridge(name) => write!(f, "bridge:{name}"),
             Self::File(path) => write!(f, "file:{path}"),
             Self::Link(name) => write!(f, "link:{name}"),
+            Self::Mount(path) => write!(f, "mount:{path}"),
+            Self::Reset => f.write_str("fence:reset"),
         }
     }
 }
@@ -57,8 +83,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_need_is_a_bridge_a_file_or_a_link() {
-        for text in ["bridge:br-dmz", "bridge:br0.20", "link:eno1", "file:/run/secrets/db-password"] {
+    fn each_kind_of_need_is_parsed() {
+        for text in ["bridge:br-dmz", "bridge:br0.20", "link:eno1", "file:/run/secrets/db", "mount:/mnt", "fence:reset"]
+        {
             assert_eq!(text.parse::<Need>().unwrap().to_string(), text);
         }
         for text in ["", "br-dmz", "bridge:", "bridge:..", "bridge:a/b", "bridge:a-name-of-16-char", "file:secrets/db"]
@@ -66,6 +93,6 @@ mod tests {
             let error = text.parse::<Need>().unwrap_err().to_string();
             assert!(error.contains("bridge:NAME"), "{text}: {error}");
         }
-        assert!("file:/a\nb".parse::<Need>().is_err());
+        assert!(["file:/a\nb", "mount:mnt", "fence:off"].iter().all(|text| text.parse::<Need>().is_err()));
     }
 }

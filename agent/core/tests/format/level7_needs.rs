@@ -1,4 +1,4 @@
-//! Golden encoding of level 7: the store share, and the links that macvtaps require.
+//! Golden encoding of level 7: the store share, the links that macvtaps require, and shared storage.
 
 use blixard_core::command::{Command, Entry};
 use blixard_core::format::{level_of, level_of_entry};
@@ -9,6 +9,8 @@ use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 use super::assert_golden_encoding;
 
 const GOLDEN: &str = include_str!("golden/7-needs.txt");
+
+const GOLDEN_MOUNTS: &str = include_str!("golden/7-mounts.txt");
 
 fn manifest(field: &str) -> Manifest {
     Manifest::parse(MANIFEST.replace(r#""restart": "always""#, field).as_bytes()).expect("the manifest is valid")
@@ -36,4 +38,18 @@ fn only_links_and_the_store_share_require_the_level() {
     let fields = [r#""needs": ["bridge:br1"]"#, r#""needs": ["bridge:br1", "link:eno1"]"#, r#""sharesStore": true"#];
     assert_eq!(fields.map(|field| level_of(&manifest(field))), [5, 7, 7].map(Level));
     assert_eq!(["bridge:br1", "link:eno1"].map(|need| level_of_entry(&registration(need).encode())), [5, 7].map(Level));
+}
+
+#[test]
+fn shared_storage_encoding_is_stable_and_requires_the_level() {
+    let new = [
+        entry(Command::RaiseLevel { level: Level(7) }),
+        registration("mount:/mnt/vms"),
+        entry(offer(manifest(r#""needs": ["mount:/mnt/vms", "fence:reset"]"#))),
+    ];
+    assert_golden_encoding(GOLDEN_MOUNTS, Level(7), 0, &samples().into_iter().take(2).chain(new).collect::<Vec<_>>());
+    for need in ["mount:/mnt/vms", "fence:reset"] {
+        assert_eq!(level_of(&manifest(&format!(r#""needs": ["{need}"]"#))), Level(7));
+        assert_eq!(level_of_entry(&registration(need).encode()), Level(7));
+    }
 }

@@ -8,7 +8,7 @@ use blixard_cluster::server::Handle;
 use blixard_core::state::State;
 use blixard_core::types::{Need, NodeId};
 use blixard_host::launcher::requirements::{self, access};
-use blixard_host::run_dir::Account;
+use blixard_host::run_dir::{Account, RunDir};
 use tokio::sync::watch;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -20,11 +20,11 @@ pub type Readable = BTreeMap<String, bool>;
 ///
 /// A file that has not been checked yet keeps the value that the host last registered. Otherwise an agent restart would
 /// evict every VM that has a secret.
-pub fn met(handle: &Handle, readable: &Readable) -> BTreeSet<Need> {
+pub fn met(handle: &Handle, readable: &Readable, run_dir: &RunDir, can_reset: bool) -> BTreeSet<Need> {
     let read = handle.read(|state, _| (state.needs().clone(), registered(state, handle.node())));
     let (all, registered) = read.unwrap_or_default();
     let was_readable = |path: &str| registered.contains(&Need::File(path.to_owned()));
-    requirements::met(all, |path| readable.get(path).copied().unwrap_or_else(|| was_readable(path)))
+    requirements::met(all, run_dir, can_reset, |path| readable.get(path).copied().unwrap_or_else(|| was_readable(path)))
 }
 
 fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {

@@ -7,6 +7,7 @@ use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::Handle;
 use blixard_core::command::{Command, NodeInfo};
 use blixard_core::replication;
+use blixard_core::types::Level;
 use blixard_host::inventory;
 use blixard_host::net::host_addresses;
 use blixard_host::run_dir::RunDir;
@@ -29,6 +30,8 @@ use crate::volume_status;
 
 /// Interval between checks of whether this host meets the needs of VMs.
 const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The feature level from which a fence resets its host for unsynced writes to shared storage.
+const FENCE_RESETS_SINCE: Level = Level(7);
 /// How often the agent checks whether the host's addresses have changed.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,6 +57,7 @@ pub fn start_reconciler<U: Units, F>(
     let mut ports = api.ports().subscribe();
     let (node, fences, served) = (handle.node(), held.clone(), ports.clone());
     let account = config.vm_account();
+    let has_watchdog = config.fence.watchdog.is_some();
     let overcommit = config.resources.overcommit();
     let (run_dir, watched) = (RunDir::new(&config.node.run_dir), RunDir::new(&config.node.run_dir));
     let (results, mut readable) = watch::channel(Readable::new());
@@ -71,7 +75,7 @@ pub fn start_reconciler<U: Units, F>(
     let registration = move || {
         let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
         let understands = own.registered_level();
-        let has = file_access::met(&own, &checked.borrow());
+        let has = file_access::met(&own, &checked.borrow(), &run_dir, has_watchdog && fence >= FENCE_RESETS_SINCE);
         let fence = NodeInfo::fence_at(understands, fence);
         let port_faults = NodeInfo::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
         let addresses = NodeInfo::addresses_at(understands, host_addresses::read(&run_dir));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::path::PathBuf;
 
+use blixard_host::shared_storage::SharedStorage;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::declared::{self, DeclaredVolume, find, word};
 use blixard_host::volumes::runner_script::RunnerScript;
@@ -24,7 +25,13 @@ fn of_instance(volumes: &VolumeDir, host: &str, instance: &StartedInstance) -> V
     let files = images.into_iter().filter_map(|image| Some((image.clone(), fs::metadata(directory.join(image)).ok()?)));
     let images = Images { files: files.collect(), name, host, directory };
     match declared::read(&instance.runner) {
-        Some(declared) => images.compare_with_list(&declared, || RunnerScript::read(&instance.runner)),
+        Some(mut declared) => {
+            // Even a look at the size of an image on shared storage may block forever.
+            if !matches!(SharedStorage::of_runner(&instance.runner), Ok(None)) {
+                declared.retain(DeclaredVolume::is_local);
+            }
+            images.compare_with_list(&declared, || RunnerScript::read(&instance.runner))
+        }
         None => images.compare_with_script(&RunnerScript::read(&instance.runner), instance.disk_mib),
     }
 }

@@ -1,5 +1,7 @@
 //! Applies the fence's decisions to the slice and the watchdogs, and handles requests.
 
+use std::path::PathBuf;
+
 use blixard_core::fence::{Action, Fence, FenceRefusal, FenceReply, FenceRequest, Unable};
 use blixard_core::types::{BootTime, LeaseTerms, Nonce};
 use rustix::process::Pid;
@@ -8,11 +10,14 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use super::slice::Slice;
 use super::systemd::Notifier;
 use super::watchdog::Watchdog;
+use crate::shared_storage::unsynced;
 
 /// The state of a running fence.
 pub struct FenceProcess {
     fence: Fence,
     slice: Slice,
+    /// The records of automatic instances whose writes may not have reached their shared storage.
+    unsynced: PathBuf,
     watchdog: Box<dyn Watchdog>,
     systemd: Notifier,
     /// Why this process can never be armed, if so.
@@ -20,8 +25,14 @@ pub struct FenceProcess {
 }
 
 impl FenceProcess {
-    pub fn new(slice: Slice, watchdog: Box<dyn Watchdog>, systemd: Notifier, unable: Option<Unable>) -> Self {
-        Self { fence: Fence::default(), slice, watchdog, systemd, unable }
+    pub fn new(
+        slice: Slice,
+        unsynced: PathBuf,
+        watchdog: Box<dyn Watchdog>,
+        systemd: Notifier,
+        unable: Option<Unable>,
+    ) -> Self {
+        Self { fence: Fence::default(), slice, unsynced, watchdog, systemd, unable }
     }
 
     /// Handles a request from the process `caller`.
@@ -36,13 +47,15 @@ impl FenceProcess {
                     FenceReply::Refused(FenceRefusal::Unable(unable))
                 }
             },
+            FenceRequest::CanReset if !self.watchdog.resets_host() => FenceReply::Refused(FenceRefusal::NoWatchdog),
             _ => reply,
         }
     }
 
     /// Performs the next step. Returns the deadline for the following step, or `None` if the fence should exit.
     pub fn step(&mut self, now: BootTime) -> Option<BootTime> {
-        let step = self.fence.tick(now, self.slice.is_empty());
+        // The slice comes first, because only a process in it adds a record.
+        let step = self.fence.tick(now, self.slice.is_empty() && unsynced::is_empty(&self.unsynced));
         match step.action {
             Action::Wait => {}
             Action::Kill => {

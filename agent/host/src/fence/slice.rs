@@ -93,9 +93,17 @@ pub fn is_empty(group: &Path) -> bool {
 
 /// Returns the processes in an instance's unit, for either failover policy.
 pub fn processes_of(instance: &InstanceId) -> Vec<Pid> {
-    let root = cgroup_root();
-    let manual = root.join(format!("blixard.slice/blixard-vms.slice/blixard-vm@{instance}.service"));
-    [Slice::new(root).unit(instance), manual].iter().flat_map(|unit| processes(unit)).collect()
+    unit_groups(&cgroup_root(), instance).iter().flat_map(|unit| processes(unit)).collect()
+}
+
+/// Returns the cgroups of an instance's automatic and manual unit.
+pub fn unit_groups(root: &Path, instance: &InstanceId) -> [PathBuf; 2] {
+    [Slice::new(root).unit(instance), vms_slice(root).join(format!("blixard-vm@{instance}.service"))]
+}
+
+/// Returns the cgroup that contains the manual VMs and the daemons of all shares.
+pub fn vms_slice(root: &Path) -> PathBuf {
+    root.join("blixard.slice/blixard-vms.slice")
 }
 
 /// Returns the processes in a cgroup, or none if it is unreadable.

@@ -12,6 +12,8 @@ use rustix::process::{Pid, getpid};
 
 use super::*;
 
+mod shared_storage;
+
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const EPOCH: NodeEpoch = NodeEpoch(1);
 const GENERATION: Generation = Generation(3);
@@ -118,6 +120,7 @@ impl Host {
         let watchdog = FakeWatchdog::default();
         let process = FenceProcess::new(
             Slice::new(groups.0.path()),
+            unsynced::directory(&RunDir::new(groups.0.path()), Failover::Automatic),
             Box::new(watchdog.clone()),
             Notifier::new(Some(OsString::from(notify)), Box::new(io::sink())),
             None,
@@ -343,8 +346,13 @@ impl RunningFence {
         let (root, fake) = (groups.0.path().to_owned(), watchdog.clone());
         let listener = Listener::bind(&socket_path(&root)).unwrap();
         let thread = spawn(move || {
-            let process =
-                FenceProcess::new(Slice::new(root), Box::new(fake), Notifier::new(None, Box::new(io::sink())), None);
+            let process = FenceProcess::new(
+                Slice::new(&root),
+                root.join("unsynced"),
+                Box::new(fake),
+                Notifier::new(None, Box::new(io::sink())),
+                None,
+            );
             serve(process, &listener).unwrap();
         });
         Self { groups, watchdog, thread: Some(thread) }

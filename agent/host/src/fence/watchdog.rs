@@ -48,6 +48,11 @@ pub trait Watchdog {
 
     /// Stops the timer.
     fn disarm(&mut self);
+
+    /// Returns whether the host is really reset if the timer expires.
+    fn resets_host(&self) -> bool {
+        true
+    }
 }
 
 /// A kernel watchdog device: the configured one, or any usable one.
@@ -169,6 +174,10 @@ impl Watchdog for Device {
 pub struct NoWatchdog;
 
 impl Watchdog for NoWatchdog {
+    fn resets_host(&self) -> bool {
+        false
+    }
+
     fn open(&mut self) -> Result<(), Unable> {
         Ok(())
     }

@@ -64,6 +64,10 @@ pub enum LauncherError {
     Credentials { name: String, source: CredentialsError },
     #[error("cannot start {name}")]
     Shares { name: String, source: shares::UnservedShare },
+    #[error("cannot start {name}")]
+    Storage { name: String, source: crate::shared_storage::StorageError },
+    #[error("cannot monitor the shared storage")]
+    Mount(#[source] io::Error),
     #[error("cannot configure the taps of {name}")]
     Taps { name: String, source: TapError },
     #[error("cannot configure the devices of {name}")]

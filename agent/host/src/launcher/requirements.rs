@@ -1,4 +1,4 @@
-//! Checks which VM requirements (bridges, links and files) this host meets.
+//! Checks which VM requirements (bridges, links, files, mounts and the fence) this host meets.
 
 pub mod access;
 
@@ -7,12 +7,23 @@ use std::path::Path;
 
 use blixard_core::types::Need;
 
+use crate::run_dir::RunDir;
+use crate::shared_storage::monitor;
+
 /// Returns the needs that this host meets. `is_readable` reports the result of the [`access`] check for a path.
-pub fn met(needs: BTreeSet<Need>, is_readable: impl Fn(&str) -> bool) -> BTreeSet<Need> {
+/// `can_reset` is whether the running fence resets the host for unsynced writes.
+pub fn met(
+    needs: BTreeSet<Need>,
+    run_dir: &RunDir,
+    can_reset: bool,
+    is_readable: impl Fn(&str) -> bool,
+) -> BTreeSet<Need> {
     let is_met = |need: &Need| match need {
         Need::Bridge(name) => is_bridge(name),
         Need::Link(name) => Path::new("/sys/class/net").join(name).join("ifindex").exists(),
         Need::File(path) => is_readable(path),
+        Need::Mount(path) => monitor::is_usable(run_dir, Path::new(path), blixard_sys::boot_time::now()),
+        Need::Reset => can_reset,
     };
     needs.into_iter().filter(is_met).collect()
 }
@@ -28,7 +39,12 @@ mod tests {
 
     #[test]
     fn unreadable_files_and_missing_bridges_are_not_met() {
-        let needs = ["file:/readable", "file:/closed", "bridge:lo", "bridge:br-none"].map(|need| need.parse().unwrap());
-        assert_eq!(met(needs.into(), |path| path == "/readable"), ["file:/readable".parse().unwrap()].into());
+        let needs = ["file:/readable", "file:/closed", "bridge:lo", "bridge:br-none", "mount:/proc", "fence:reset"]
+            .map(|need| need.parse().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(
+            met(needs.into(), &RunDir::new(dir.path()), false, |path| path == "/readable"),
+            ["file:/readable".parse().unwrap()].into()
+        );
     }
 }

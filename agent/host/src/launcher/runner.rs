@@ -10,6 +10,7 @@ use blixard_sys::input;
 
 use crate::guest::{shares, store_share};
 use crate::net::macvtap;
+use crate::shared_storage::SharedStorage;
 
 /// Parses the `#: KEY VALUE` lines of a launcher list.
 pub(crate) fn entries(list: &str) -> impl Iterator<Item = (&str, &str)> {
@@ -30,9 +31,19 @@ pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
     if (has("pci-devices") || has("usb-devices")) && (!is_pinned || spec.uses.is_empty()) {
         return Some("the runner passes through a host device; declare the VM with `config` and `host`".to_owned());
     }
+    // Without the need, the VM would be placed on any host, and fail over while its old host still writes.
+    let storage = SharedStorage::of_runner(runner).ok().flatten().map(|storage| storage.mount_point);
+    if let Some(mount) = storage.filter(|mount| Need::mount_point(&spec.needs).map(Path::new) != Some(mount)) {
+        let mount = crate::volumes::declared::word(mount);
+        return Some(format!(
+            "the runner uses shared storage at {mount}; declare the VM with `config` and `sharedStorage`"
+        ));
+    }
     let is_served = |share: &shares::Share| {
         let is_store_share = share.source == Path::new("/nix/store") && store_share::is_requested(runner);
-        share.socket.starts_with(shares::SOCKET_DIR) && (is_pinned || (is_store_share && spec.shares_store))
+        let is_shared = Need::mount_point(&spec.needs).is_some_and(|mount| share.source.starts_with(mount));
+        share.socket.starts_with(shares::SOCKET_DIR)
+            && (is_pinned || is_shared || (is_store_share && spec.shares_store))
     };
     if let Some(share) = shares::from_runner(runner).into_iter().find(|share| !is_served(share)) {
         return Some(format!(
@@ -132,6 +143,17 @@ mod tests {
         let device = Runner::with(&[("share/microvm/pci-devices", "0000:01:00.0\n")]);
         assert!(device.unsupported_reason(&portable()).contains("host device"));
         assert_eq!(device.unsupported_reason(&pinned()), "");
+    }
+
+    #[test]
+    fn shared_storage_requires_its_mount_and_serves_the_shares_below_it() {
+        let on = |need: &str| VmSpec { needs: vec![need.parse().unwrap()], ..portable() };
+        let data = sharing("/mnt/www\n", "/run/blixard-shares/web-0-a.sock\n", "bin/microvm-run");
+        assert_eq!(data.unsupported_reason(&on("mount:/mnt")), "");
+        assert!(data.unsupported_reason(&on("mount:/mn")).contains("virtiofs share of /mnt/www"));
+        let listed = Runner::with(&[("bin/blixard-shared-storage", r#"#: storage {"mountPoint":"/mnt"}"#)]);
+        assert_eq!(listed.unsupported_reason(&on("mount:/mnt")), "");
+        assert!(listed.unsupported_reason(&portable()).contains("uses shared storage at /mnt"));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 use std::{fs, io};
 
 use blixard_core::types::InstanceId;
@@ -9,11 +10,28 @@ use blixard_core::types::InstanceId;
 use super::{Systemd, UnitsError, file_error};
 use crate::guest::saved_files;
 use crate::run_dir;
+use crate::shared_storage::unsynced;
 
 /// Prefix of the unit that deletes an instance's files, which belong to the VM user and are inaccessible to the agent.
 const PURGE_PREFIX: &str = "blixard-purge@";
 
+/// How long one attempt to stop an instance waits for its writes to reach shared storage, and how often it looks.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 impl<N> Systemd<N> {
+    /// Waits until this host's kernel holds none of a stopped instance's writes to shared storage.
+    pub(super) async fn await_synced(&self, instance: &InstanceId) -> Result<(), UnitsError> {
+        let synced = async {
+            while !unsynced::is_synced(&self.run_dir, instance) {
+                tokio::time::sleep(SYNC_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(SYNC_TIMEOUT, synced)
+            .await
+            .map_err(|_| UnitsError::Unsynced { instance: instance.clone() })
+    }
+
     pub(super) fn find_instances_with_files(&self) -> BTreeSet<InstanceId> {
         self.run_files().map(|(owner, _)| owner).chain(self.volumes.instances()).collect()
     }

@@ -93,7 +93,7 @@ pub(super) fn read_text(path: &Path) -> Option<String> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::fs;
 
     use super::*;

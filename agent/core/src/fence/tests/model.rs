@@ -84,7 +84,7 @@ proptest! {
                             prop_assert!(!runs);
                             buried = buried.max(generation);
                         }
-                        FenceRequest::Status | FenceRequest::Level | FenceRequest::End => {}
+                        FenceRequest::Status | FenceRequest::Level | FenceRequest::CanReset | FenceRequest::End => {}
                     }
                 }
             }

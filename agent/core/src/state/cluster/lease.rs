@@ -89,6 +89,8 @@ pub enum ManualFailoverReason {
     Declared,
     /// The VM has unreplicated volumes.
     LocalState,
+    /// The VM uses shared storage, and does not require hosts that reset themselves.
+    SharedStorage,
     /// The VM is pinned to a host.
     Pinned,
     /// Too few servers are configured, counting those that have yet to join.
@@ -132,6 +134,8 @@ impl State {
             Some(ManualFailoverReason::Declared)
         } else if spec.disk_mib > 0 && !spec.volumes.is_replicated() {
             Some(ManualFailoverReason::LocalState)
+        } else if crate::types::Need::has_unfenced_storage(&spec.needs) {
+            Some(ManualFailoverReason::SharedStorage)
         } else if servers < MIN_SERVERS {
             Some(ManualFailoverReason::FewServers { servers })
         } else if !self.has_fence() {

@@ -2,7 +2,7 @@
 
 use blixard_core::manifest::VmSpec;
 use blixard_core::state::{EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
-use blixard_core::types::{Failover, InstanceId};
+use blixard_core::types::{Failover, InstanceId, Need};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{LeaseState, copy_date};
@@ -79,6 +79,11 @@ pub fn unknown(state: &State, id: &InstanceId, placement: &Placement) -> String 
         (_, _) if state.volumes_on(id).is_some() && standby.is_none() => {
             format!(
                 "{may_run}; it waits for {node}, which has its volumes; if {node} is lost, see `blixard explain {id}`"
+            )
+        }
+        (Failover::Manual, _) if Need::mount_point(&placement.constraints.needs).is_some() => {
+            format!(
+                "{may_run} and write to its shared storage; power {node} off, then run `blixard node confirm-dead {node}`"
             )
         }
         (Failover::Manual, _) => {
@@ -184,6 +189,10 @@ fn manual_reason(why: ManualFailoverReason) -> String {
     match why {
         ManualFailoverReason::Declared => "as declared".to_owned(),
         ManualFailoverReason::LocalState => "because its volumes are on one host".to_owned(),
+        ManualFailoverReason::SharedStorage => {
+            "because a host that is not powered off may still write to its shared storage (see sharedStorage.fencing)"
+                .to_owned()
+        }
         ManualFailoverReason::Pinned => "because it is pinned to one host".to_owned(),
         ManualFailoverReason::FewServers { servers } => {
             format!(

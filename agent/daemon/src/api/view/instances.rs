@@ -7,7 +7,7 @@ use blixard_cluster::server;
 use blixard_core::command::InstancePhase;
 use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason};
 use blixard_core::state::{CachedState, Instance, Owner, Placement, State, Vm};
-use blixard_core::types::{Exit, InstanceId, NodeId, Timestamp, VmName};
+use blixard_core::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
@@ -45,6 +45,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
         page.problems.extend(network_problem(state, id, inner));
+        page.problems.extend(storage_problem(state, id, inner));
         page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
         page.instances.push(shown);
         if !has_budget(page.instances.len()) {
@@ -166,7 +167,9 @@ fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (InstanceState, String
             Some(vm) if !vm.running => "stop requested",
             Some(_) => "moving off this host",
         };
-        return (InstanceState::Stopping, why.to_owned());
+        let storage = Need::mount_point(&placement.constraints.needs);
+        let storage = storage.map(|mount| format!("; its writes must first reach the shared storage at {mount}"));
+        return (InstanceState::Stopping, format!("{why}{}", storage.unwrap_or_default()));
     }
     let message = placement.message.clone();
     match placement.phase {
@@ -282,6 +285,22 @@ fn outdated_problem(
     let is_tied = placement.request.disk_mib > 0 && obstacle != UnfitReason::OldFence;
     let volumes = if is_tied { " (has the instance's volumes)" } else { "" };
     Some(blocked(format!("{node}{volumes}: {obstacle}")))
+}
+
+/// Returns a problem if the shared storage of an instance is missing or hangs on its host.
+fn storage_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<Problem> {
+    let placement = inner.placement.as_ref()?;
+    let mount = Need::mount_point(&placement.constraints.needs)?;
+    let offered = &state.nodes().get(&placement.node)?.info.as_ref()?.capabilities;
+    (!offered.contains(&Need::Mount(mount.to_owned()))).then(|| {
+        let host = state.name_of(placement.node);
+        Problem::new(
+            ProblemCode::SharedStorageUnavailable,
+            Subject::Instance(&id.to_string()),
+            format!("the shared storage of {id} at {mount} is missing or does not respond on {host}"),
+            format!("restore the mount; see `journalctl -u 'blixard-mount-*'` on {host}"),
+        )
+    })
 }
 
 /// Returns a problem if an instance is running but disconnected from the network.

@@ -1,0 +1,192 @@
+//! The monitor of one shared mount (`gate mount`). It reports that the mount is usable, and syncs the writes of runs
+//! that have ended.
+//!
+//! It has one thread and no timeouts. If the storage hangs, so does the monitor: its heartbeat grows stale and the
+//! records stay, which is the right answer to both questions.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use blixard_core::types::{BootTime, Hash};
+use blixard_sys::boot_time::now;
+use rustix::fs::{Mode, OFlags};
+
+use super::{SharedStorage, StorageError, check_mount, unsynced};
+use crate::fence::{cgroup_root, is_empty, unit_groups, vms_slice};
+use crate::launcher::account::{AccountIds, KVM_GROUP};
+use crate::run_dir::{self, Account, RunDir};
+
+/// Interval between looks at the records. It is part of the time in which a fenced host must sync or be reset.
+const RECORD_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The age at which a heartbeat no longer counts.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns whether the mount was usable a moment ago. Never touches the mount.
+pub fn is_usable(run_dir: &RunDir, mount_point: &Path, now: BootTime) -> bool {
+    matches!(run_dir::read::<BootTime>(&heartbeat(run_dir, mount_point)), Ok(Some(at)) if now < at.after(HEARTBEAT_TIMEOUT))
+}
+
+fn heartbeat(run_dir: &RunDir, mount_point: &Path) -> PathBuf {
+    run_dir.mounts().join(format!("{}.json", Hash::of(mount_point.as_os_str().as_bytes())))
+}
+
+/// Runs the monitor until it is killed. With `once`, syncs what has ended and returns.
+pub(crate) fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once: bool) -> io::Result<()> {
+    let ids = AccountIds::lookup(account, Some(KVM_GROUP)).map_err(io::Error::other)?;
+    ids.join_groups().map_err(io::Error::other)?;
+    // The storage may map root to an unprivileged user.
+    let as_user = |action: &dyn Fn() -> Result<(), StorageError>| {
+        ids.with_user(action).map_err(io::Error::other)?.map_err(io::Error::other)
+    };
+    let sync_ended = || {
+        release_ended(run_dir, &cgroup_root(), mount_point, |storage| {
+            as_user(&|| check_mount(mount_point).and_then(|()| sync(storage)))
+        })
+    };
+    if once {
+        return sync_ended();
+    }
+    let (mut next_probe, mut probe_log, mut sync_log) = (now(), FailureLog::default(), FailureLog::default());
+    loop {
+        sync_log.note("sync writes to", mount_point, sync_ended());
+        if now() >= next_probe {
+            let (probed, path) = (as_user(&|| check_mount(mount_point)), heartbeat(run_dir, mount_point));
+            let written = if probed.is_ok() { run_dir::write(&path, &now()) } else { run_dir::remove(&path) };
+            probe_log.note("use", mount_point, probed.and(written.map_err(io::Error::other)));
+            next_probe = now().after(PROBE_INTERVAL);
+        }
+        std::thread::sleep(RECORD_INTERVAL);
+    }
+}
+
+/// Logs each failure once.
+#[derive(Default)]
+struct FailureLog(Option<String>);
+
+impl FailureLog {
+    fn note(&mut self, action: &str, mount_point: &Path, result: io::Result<()>) {
+        let failure = result.err().map(|error| error.to_string());
+        match &failure {
+            _ if failure == self.0 => {}
+            Some(cause) => eprintln!("blixard gate: cannot {action} {}: {cause}", mount_point.display()),
+            None => eprintln!("blixard gate: can {action} {} again", mount_point.display()),
+        }
+        self.0 = failure;
+    }
+}
+
+/// Removes the records of the runs on this mount that have no writer left, each after `sync` has succeeded for it.
+///
+/// The order matters. A record is written from within its unit, so if the unit is empty after the record was listed,
+/// that run has ended, and a sync that starts afterwards covers all of its writes.
+fn release_ended(
+    run_dir: &RunDir,
+    cgroups: &Path,
+    mount_point: &Path,
+    sync: impl Fn(&SharedStorage) -> io::Result<()>,
+) -> io::Result<()> {
+    let release = |record: unsynced::Record| {
+        if !unit_groups(cgroups, &record.instance).iter().all(|group| is_empty(group)) {
+            return Ok(());
+        }
+        let Some(storage) = run_dir::read::<SharedStorage>(&record.path).map_err(io::Error::other)? else {
+            return Ok(());
+        };
+        let has_daemon = storage.daemons.iter().any(|unit| !is_empty(&vms_slice(cgroups).join(unit)));
+        if storage.mount_point != mount_point || has_daemon {
+            return Ok(());
+        }
+        sync(&storage)?;
+        run_dir::remove(&record.path).map_err(io::Error::other)
+    };
+    // One failure must not hold back the other records.
+    let results: Vec<_> = unsynced::all(run_dir)?.into_iter().map(release).collect();
+    results.into_iter().collect()
+}
+
+/// Writes back everything that this host's kernel holds of an instance's data.
+fn sync(storage: &SharedStorage) -> Result<(), StorageError> {
+    let open = |path: &Path| {
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+        io::Result::Ok(File::from(rustix::fs::open(path, flags, Mode::empty())?))
+    };
+    for image in &storage.images {
+        match open(&image.path).and_then(|file| file.sync_all()) {
+            Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+                return Err(StorageError::Access { path: image.path.clone(), cause });
+            }
+            _ => {}
+        }
+    }
+    if storage.directories.is_empty() {
+        return Ok(());
+    }
+    // The files of a share are unknown, so this also waits for the other writers on the file system.
+    let path = storage.mount_point.join(super::ROOT);
+    open(&path).and_then(|root| Ok(rustix::fs::syncfs(root)?)).map_err(|cause| StorageError::Access { path, cause })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use blixard_core::types::{Failover, InstanceId};
+
+    use super::*;
+    use crate::shared_storage::Image;
+
+    fn populate(group: &Path, is_populated: bool) {
+        fs::create_dir_all(group).unwrap();
+        fs::write(group.join("cgroup.events"), format!("populated {}\n", u8::from(is_populated))).unwrap();
+    }
+
+    #[test]
+    fn a_record_stays_until_its_writers_are_gone_and_a_later_sync_has_succeeded() {
+        let dir = tempfile::tempdir().unwrap();
+        let (run_dir, db) = (RunDir::new(dir.path()), "db-0".parse::<InstanceId>().unwrap());
+        let storage = SharedStorage { mount_point: "/mnt".into(), daemons: vec!["d.service".into()], ..<_>::default() };
+        let release = |mount: &str, sync: &dyn Fn(&SharedStorage) -> io::Result<()>| {
+            let result = release_ended(&run_dir, dir.path(), Path::new(mount), sync);
+            (result.is_ok(), unsynced::is_synced(&run_dir, &db))
+        };
+        unsynced::add(&run_dir, &db, Failover::Manual, &storage).unwrap();
+        assert!(unsynced::is_synced(&run_dir, &"db-1".parse().unwrap()));
+        let [automatic, manual] = unit_groups(dir.path(), &db);
+        for writer in [automatic, manual, vms_slice(dir.path()).join("d.service")] {
+            populate(&writer, true);
+            assert_eq!(release("/mnt", &|_| Ok(())), (true, false), "{}", writer.display());
+            populate(&writer, false);
+        }
+        assert_eq!(release("/other", &|_| Ok(())), (true, false));
+        assert_eq!(release("/mnt", &|_| Err(io::Error::other("stale handle"))), (false, false));
+        let restart =
+            |_: &SharedStorage| unsynced::add(&run_dir, &db, Failover::Manual, &storage).map_err(io::Error::other);
+        assert_eq!(release("/mnt", &restart), (true, false), "a run that starts during the sync keeps its record");
+        assert_eq!(release("/mnt", &|_| Ok(())), (true, true));
+    }
+
+    #[test]
+    fn an_image_that_cannot_be_synced_is_an_error_unless_it_was_never_created() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("a.img"), "data").unwrap();
+        let synced = |name: &str| {
+            let images = vec![Image { path: dir.path().join(name), auto_create: true }];
+            sync(&SharedStorage { images, ..SharedStorage::default() }).is_ok()
+        };
+        assert_eq!(["a.img", "absent.img", "a.img/b"].map(synced), [true, true, false]);
+    }
+
+    #[test]
+    fn a_mount_is_usable_until_its_heartbeat_is_stale() {
+        let dir = tempfile::tempdir().unwrap();
+        let (run_dir, mount, at) = (RunDir::new(dir.path()), Path::new("/mnt"), BootTime(5));
+        run_dir::write(&heartbeat(&run_dir, mount), &at).unwrap();
+        assert!(is_usable(&run_dir, mount, at.after(PROBE_INTERVAL)));
+        assert!(!is_usable(&run_dir, mount, at.after(HEARTBEAT_TIMEOUT)));
+        assert!(!is_usable(&run_dir, Path::new("/other"), at));
+    }
+}

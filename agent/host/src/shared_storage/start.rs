@@ -1,0 +1,156 @@
+//! The launcher's steps before it starts a VM on shared storage.
+
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+use std::{fs, io};
+
+use blixard_core::fence::{FenceReply, FenceRequest};
+use blixard_core::types::{Failover, InstanceId};
+
+use super::{ROOT, SharedStorage, StorageError, check_mount};
+use crate::fence::send_request;
+use crate::run_dir::RunDir;
+
+/// The variable in which the unit of a VM names the mount point that the host's configuration grants it.
+pub const GRANT_VARIABLE: &str = "BLIXARD_SHARED_STORAGE";
+
+impl SharedStorage {
+    /// Checks that this host will sync the run's writes and, for an automatic VM, reset itself if it cannot.
+    pub(crate) fn check_host(
+        &self,
+        run_dir: &RunDir,
+        granted: Option<&str>,
+        failover: Failover,
+    ) -> Result<(), StorageError> {
+        if granted.map(Path::new) != Some(&self.mount_point) {
+            return Err(StorageError::NotGranted(self.mount_point.clone()));
+        }
+        if failover == Failover::Manual {
+            return Ok(());
+        }
+        match send_request(&run_dir.fence(), &FenceRequest::CanReset) {
+            Ok(FenceReply::Done) => Ok(()),
+            Ok(FenceReply::Refused(refusal)) => Err(StorageError::NoReset(refusal.to_string())),
+            Ok(FenceReply::Status(_) | FenceReply::Level(_)) => Err(StorageError::NoReset("invalid reply".to_owned())),
+            Err(error) => Err(StorageError::NoReset(error.to_string())),
+        }
+    }
+
+    /// Checks the mount. Call it as the VM user.
+    pub(crate) fn check_mount(&self) -> Result<(), StorageError> {
+        check_mount(&self.mount_point)
+    }
+
+    /// Checks that the runner will not replace data with an empty image. Call it as the VM user, as the last step that
+    /// can fail: once the instance has a directory, missing images are an error on every host.
+    pub(crate) fn prepare(&self, id: &InstanceId, work_dir: &Path) -> Result<(), StorageError> {
+        let failed = |path: &Path, cause| StorageError::Access { path: path.to_owned(), cause };
+        let is_created = |path: &Path| self.images.iter().any(|image| image.auto_create && image.path == path);
+        for path in self.paths().filter(|path| !is_created(path)) {
+            // The daemon of a share runs as root, and may reach what the VM user cannot.
+            if let Some(cause) = fs::metadata(path).err().filter(|error| error.kind() == io::ErrorKind::NotFound) {
+                return Err(failed(path, cause));
+            }
+        }
+        if !self.images.iter().any(|image| image.auto_create) {
+            return Ok(());
+        }
+        let directory = self.mount_point.join(ROOT).join(id.to_string());
+        let is_new = match fs::DirBuilder::new().mode(0o750).create(&directory) {
+            Ok(()) => true,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
+            Err(cause) => return Err(failed(&directory, cause)),
+        };
+        let mut confirmed = Vec::new();
+        for path in self.paths().filter(|path| is_created(path)) {
+            let local = work_dir.join(path.file_name().unwrap_or_default());
+            match fs::metadata(path) {
+                Ok(file) if file.is_file() && file.len() == 0 => confirmed.push(path),
+                Ok(_) => {}
+                Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed(path, cause)),
+                Err(_) if local.is_file() => return Err(StorageError::StillLocal { local, shared: path.clone() }),
+                Err(_) if is_new => {}
+                Err(_) => return Err(StorageError::Missing(path.clone())),
+            }
+        }
+        // The runner formats only images that do not exist.
+        confirmed.into_iter().try_for_each(|path| fs::remove_file(path).map_err(|cause| failed(path, cause)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use super::*;
+    use crate::shared_storage::Image;
+
+    struct Host {
+        dir: tempfile::TempDir,
+        storage: SharedStorage,
+    }
+
+    impl Host {
+        fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            for name in ["mnt/blixard", "local"] {
+                fs::create_dir_all(dir.path().join(name)).unwrap();
+            }
+            let image = |name| Image { path: dir.path().join("mnt/blixard/db-0").join(name), auto_create: true };
+            let images = vec![image("a.img"), image("b.img")];
+            let storage = SharedStorage { mount_point: dir.path().join("mnt"), images, ..SharedStorage::default() };
+            Self { dir, storage }
+        }
+
+        fn image(&self, index: usize) -> &PathBuf {
+            &self.storage.images[index].path
+        }
+
+        fn prepare(&self) -> Result<(), StorageError> {
+            self.storage.prepare(&"db-0".parse().unwrap(), &self.dir.path().join("local"))
+        }
+    }
+
+    #[test]
+    fn an_image_is_created_only_for_a_new_instance_or_after_touch() {
+        let host = Host::new();
+        host.prepare().unwrap();
+        fs::write(host.image(0), "").unwrap();
+        assert!(matches!(host.prepare(), Err(StorageError::Missing(path)) if path == *host.image(1)));
+        fs::write(host.image(1), "data").unwrap();
+        host.prepare().unwrap();
+        assert_eq!([0, 1].map(|index| host.image(index).exists()), [false, true]);
+    }
+
+    #[test]
+    fn a_volume_that_is_still_local_prevents_an_empty_start_on_every_host() {
+        let host = Host::new();
+        let local = host.dir.path().join("local/a.img");
+        fs::write(&local, "data").unwrap();
+        let error = host.prepare().unwrap_err().to_string();
+        assert!(error.contains(&format!("cp --sparse=always {} ", local.display())), "{error}");
+        fs::remove_file(local).unwrap();
+        assert!(matches!(host.prepare(), Err(StorageError::Missing(_))));
+    }
+
+    #[test]
+    fn a_missing_share_is_refused_before_the_instance_gets_a_directory() {
+        let mut host = Host::new();
+        host.storage.directories.push(host.dir.path().join("mnt/www"));
+        assert!(matches!(host.prepare(), Err(StorageError::Access { .. })));
+        fs::create_dir(&host.storage.directories[0]).unwrap();
+        host.prepare().unwrap();
+    }
+
+    #[test]
+    fn a_start_needs_the_hosts_grant_and_an_automatic_one_its_fence() {
+        let host = Host::new();
+        let check = |granted, failover| host.storage.check_host(&RunDir::new(host.dir.path()), granted, failover);
+        for granted in [None, Some("/mnt/other")] {
+            assert!(matches!(check(granted, Failover::Manual), Err(StorageError::NotGranted(_))));
+        }
+        let granted = host.storage.mount_point.to_str();
+        check(granted, Failover::Manual).unwrap();
+        assert!(matches!(check(granted, Failover::Automatic), Err(StorageError::NoReset(_))));
+    }
+}
