@@ -19,6 +19,8 @@
     ./host/runners.nix
     ./host/secret.nix
     ./host/settings.nix
+    ./cluster/shared-storage.nix
+    ./host/shared-storage.nix
     ./host/store-share.nix
     ./cluster/tasks.nix
     ./host/units.nix

@@ -150,7 +150,9 @@ let
         lib.filter (interface: interface.type == "tap") microvm.interfaces
       )) vm.unbridgedInterfaces;
       uses = import ../lib/uses.nix { inherit lib; } vm microvm;
-      ofHost = uses.words ++ map (share: share.source) uses.shares;
+      ofHost = lib.filter (used: !vm.isOnSharedStorage used) (
+        uses.words ++ map (share: share.source) uses.shares
+      );
       # Static addresses that all replicas would share.
       common = concatMap (network: lib.optionals (!(network.matchConfig ? Host)) network.address) (
         lib.attrValues vm.evaluated.config.systemd.network.networks
@@ -217,7 +219,7 @@ let
         assertion = vm.host != null || ofHost == [ ];
         message = ''
           ${option}: the VM uses ${head ofHost} on its host, but is not pinned to a host.
-          Set ${option}.host to the name of that host. A VM can run on any host if its volumes have plain file names, it shares only ${builtins.storeDir}, and it has no passthrough devices.
+          Set ${option}.host to the name of that host. A VM can run on any host if its volumes have plain file names, it shares only ${builtins.storeDir}, and it has no passthrough devices. For a path that several hosts mount, set ${option}.sharedStorage.mountPoint.
         '';
       }
       {

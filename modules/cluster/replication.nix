@@ -23,7 +23,7 @@ let
       volumes.syncEveryWrite applies to a standby host, and the VM has none.
       Set the VM's option volumes.replicas = 2, or remove volumes.syncEveryWrite.
     ''
-    ++ lib.optionals (isReplicated || vm.volumes.moveOnDrain) (
+    ++ lib.optionals ((isReplicated || vm.volumes.moveOnDrain) && vm.sharedStorage.mountPoint == null) (
       optional (vm.host != null) ''
         ${setting} needs a second host, but the VM is pinned to ${vm.host}.
         Remove the VM's option host, and use requires to limit the VM to certain hosts. To keep it pinned, remove ${setting} and use backups.

@@ -21,6 +21,11 @@ let
     volume:
     !elem volume.image (internalImages ++ config.scratchVolumes)
     && !(volume.readOnly && lib.hasPrefix "${builtins.storeDir}/" volume.image);
+  # A read-only image that preStart provides, such as a seed disk, exists on any host.
+  isOwn =
+    volume:
+    !lib.hasPrefix "/" volume.image
+    && (volume.autoCreate || !volume.readOnly || !lib.hasInfix volume.image guest.microvm.preStart);
 in
 {
   options = {
@@ -86,7 +91,14 @@ in
       internal = true;
       readOnly = true;
       default = lib.optionals fromGuest (lib.filter isPersistent guest.microvm.volumes);
-      description = "The guest's volumes whose data exists on one host only.";
+      description = "The guest's volumes whose data outlives a run.";
+    };
+    ownVolumes = mkOption {
+      type = types.listOf types.raw;
+      internal = true;
+      readOnly = true;
+      default = lib.filter isOwn config.persistentVolumes;
+      description = "The persistent volumes that each instance has in its own directory.";
     };
   };
 }

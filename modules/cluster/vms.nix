@@ -38,17 +38,13 @@ let
         if config.runners == [ ] then default else (head config.runners).${attribute} or default;
       # A volume that microvm.nix does not create may have no size, but still counts.
       sizeOf = volume: lib.max 1 (if (builtins.tryEval volume.size).success then volume.size else 0);
-      # A read-only image that preStart provides, such as a seed disk, exists on any host.
-      isLocal =
-        volume:
-        !lib.hasPrefix "/" volume.image
-        && (volume.autoCreate || !volume.readOnly || !lib.hasInfix volume.image guest.microvm.preStart);
       macvtaps = lib.filter (interface: interface.type == "macvtap") guest.microvm.interfaces;
     in
     {
       imports = [
         ./vm-checks.nix
         ./vm-devices.nix
+        ./vm-shared-storage.nix
         ./vm-volumes.nix
         {
           # These exist only so that the build can name what to use instead.
@@ -195,7 +191,7 @@ let
         diskMiB = mkOption {
           type = types.ints.unsigned;
           default = lib.foldl' (sum: volume: sum + sizeOf volume) 0 (
-            lib.filter isLocal config.persistentVolumes
+            lib.optionals (config.sharedStorage.mountPoint == null) config.ownVolumes
           );
           defaultText = literalMD "the sizes of the `config.microvm.volumes` in the VM's own directory, without {option}`scratchVolumes`";
           description = ''
@@ -295,7 +291,8 @@ let
             Failover policy for when the VM's host is partitioned or lost. With "automatic", the host fences the VM and
             another host then starts it. With "manual", the VM keeps running where it is, and starts on another host
             only after {command}`blixard node confirm-dead`. Failover is always manual for VMs with {option}`diskMiB`
-            unless {option}`volumes.replicas` is 2, and in clusters with fewer than three servers.
+            unless {option}`volumes.replicas` is 2, on shared storage without {option}`sharedStorage.fencing`, and in
+            clusters with fewer than three servers.
           '';
         };
         priority = mkOption {
@@ -425,8 +422,9 @@ let
               map (interface: "link:${interface.macvtap.link}") macvtaps
             )
             ++ map (path: "file:${path}") (lib.attrValues config.credentials)
+            ++ config.storageNeeds
           );
-          description = "The bridges, links and files that a host must have to run the VM.";
+          description = "The bridges, links, files and mounts that a host must have to run the VM.";
         };
         addresses = mkOption {
           type = types.listOf types.str;

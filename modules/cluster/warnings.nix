@@ -160,7 +160,11 @@ let
       runsAnywhere = vm.host == null && vm.requires == { };
       directories = filter (
         share:
-        share.proto == "9p" && share.readOnly && hasPrefix "/" share.source && !isInStore share.source
+        share.proto == "9p"
+        && share.readOnly
+        && hasPrefix "/" share.source
+        && !isInStore share.source
+        && !vm.isOnSharedStorage share.source
       ) microvm.shares;
       isUnchecked = _: path: !lib.isPath path && !isInStore path && !elem "file:${path}" vm.needs;
     in
@@ -183,7 +187,9 @@ let
     vm:
     let
       inherit (vm.evaluated.config) microvm;
-      local = filter (volume: !hasPrefix "/" volume.image) vm.persistentVolumes;
+      local = filter (
+        volume: !hasPrefix "/" volume.image && vm.sharedStorage.mountPoint == null
+      ) vm.persistentVolumes;
       isOverlay =
         volume: microvm.writableStoreOverlay != null && volume.mountPoint == microvm.writableStoreOverlay;
       isOverlooked = volume: builtins.match "([.]/)?[^./][^/]*" volume.image == null;

@@ -5,7 +5,10 @@
 let
   inherit (lib) elem optionalAttrs;
   identity = import ./identity.nix { inherit lib; };
+  inherit (import ./shared-storage.nix { inherit lib; }) relocate withSharedStorage;
   virtiofsd = import ../lib/virtiofsd.nix { inherit lib; };
+
+  persistent = vm: microvm: map (relocate microvm.hostName vm) vm.persistentVolumes;
 
   # Any host serves the store to a VM that is not pinned; see store-share.nix. pinned.nix serves all shares of a pinned VM.
   withStoreShare =
@@ -73,7 +76,7 @@ let
     optionalAttrs (vm.persistentVolumes != [ ]) {
       binScripts = microvm.binScripts // {
         blixard-volumes = lib.concatLines (
-          map (volume: "#: volume ${builtins.toJSON (entry volume)}") vm.persistentVolumes
+          map (volume: "#: volume ${builtins.toJSON (entry volume)}") (persistent vm microvm)
         );
       };
     };
@@ -94,7 +97,9 @@ let
         volume:
         drive volume.image volume.image volume.readOnly
         // optionalAttrs (elem volume.image durable) { cache_type = "Writeback"; };
-      durable = map (volume: volume.image) (lib.filter (volume: !volume.readOnly) vm.persistentVolumes);
+      durable = map (volume: volume.image) (
+        lib.filter (volume: !volume.readOnly) (persistent vm microvm)
+      );
       drives = [ (drive "store" microvm.storeDisk true) ] ++ map ofVolume microvm.volumes;
     in
     optionalAttrs (microvm.hypervisor == "firecracker" && durable != [ ]) {
@@ -112,6 +117,7 @@ lib.foldl' (microvm: step: microvm // step vm microvm) vm.evaluated.config.micro
   (_: _: identity name vm k)
   withStoreShare
   withScratchVolumes
+  withSharedStorage
   withVolumeList
   withFirecrackerFlush
   withSnapshotBeforeUpdate

@@ -20,7 +20,7 @@ let
   cfg = config.services.blixard;
   inherit (cfg.settings) node vms;
   virtiofsd = import ./virtiofsd-units.nix { inherit config lib pkgs; };
-  inherit (virtiofsd) shell;
+  inherit (virtiofsd) isAtHome shell;
 
   none = {
     shares = [ ];
@@ -40,47 +40,11 @@ let
 
   path = import ../lib/unit-path.nix { inherit lib; };
   isDevice = hasPrefix "/dev/";
-  # The paths that ProtectHome= hides.
-  isAtHome =
-    path:
-    any (home: hasPrefix "/${home}/" "${path}/") [
-      "home"
-      "root"
-      "run/user"
-    ];
   parent = disk: dirOf disk.image;
 
-  share = name: share: {
-    unit = "blixard-share-${name}-0-${share.tag}";
-    inherit (share) socket;
-    service = lib.recursiveUpdate (virtiofsd.service "${name}-0") {
-      description = "${share.source} for the Blixard VM ${name}-0";
-      unitConfig.RequiresMountsFor = path share.source;
-      serviceConfig = {
-        ExecStart = shell "exec ${share.command} --fd=3 --sandbox=chroot";
-        ReadWritePaths = optional (!share.readOnly) (path share.source);
-        ProtectHome = !isAtHome share.source;
-        # A guest may set any owner and mode.
-        RestrictSUIDSGID = false;
-        CapabilityBoundingSet = [
-          "CAP_CHOWN"
-          "CAP_DAC_OVERRIDE"
-          "CAP_DAC_READ_SEARCH"
-          "CAP_FOWNER"
-          "CAP_FSETID"
-          "CAP_MKNOD"
-          "CAP_SETFCAP"
-          "CAP_SETGID"
-          "CAP_SETPCAP"
-          "CAP_SETUID"
-          "CAP_SYS_CHROOT"
-        ];
-        # No PrivateDevices, because it removes CAP_MKNOD.
-        DevicePolicy = "closed";
-      };
-    };
-  };
-  shares = concatMap ({ name, value }: map (share name) value.shares) (lib.attrsToList here);
+  shares = concatMap ({ name, value }: map (virtiofsd.directory "${name}-0") value.shares) (
+    lib.attrsToList here
+  );
 
   # Runs as root before the launcher. If a resource is missing, it fails and names the resource.
   prepare =
@@ -162,17 +126,7 @@ in
         }
       );
 
-    systemd.sockets = lib.listToAttrs (
-      map (
-        share:
-        lib.nameValuePair share.unit {
-          description = "Socket of ${share.service.description}";
-          wantedBy = [ "sockets.target" ];
-          listenStreams = [ share.socket ];
-          inherit (virtiofsd) socketConfig;
-        }
-      ) shares
-    );
+    systemd.sockets = lib.listToAttrs (map (share: lib.nameValuePair share.unit share.socket) shares);
 
     # A device may be reconnected while the VM runs.
     services.udev.extraRules = concatMapStrings (

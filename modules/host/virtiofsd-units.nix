@@ -14,9 +14,15 @@ let
   # Runs a script as root with the instance in $1 and a file for the hypervisor's PID in $2.
   privileged = instance: script: "+${shell script} - ${instance} /run/blixard-shares/%n.pid";
   hypervisorPid = ''systemctl show --value --property=MainPID "blixard-auto@$1" "blixard-vm@$1" | sort -n | tail -n 1'';
-in
-{
-  inherit shell;
+  path = import ../lib/unit-path.nix { inherit lib; };
+  # The paths that ProtectHome= hides.
+  isAtHome =
+    path:
+    lib.any (home: lib.hasPrefix "/${home}/" "${path}/") [
+      "home"
+      "root"
+      "run/user"
+    ];
 
   socketConfig = {
     SocketUser = config.services.blixard.settings.vms.user;
@@ -48,4 +54,55 @@ in
       RestrictAddressFamilies = [ "AF_UNIX" ];
     };
   };
+
+  # The units that serve a host directory to an instance, with a daemon that runs as root.
+  directory =
+    instance: share:
+    let
+      description = "${share.source} for the Blixard VM ${instance}";
+    in
+    {
+      unit = "blixard-share-${instance}-${share.tag}";
+      socket = {
+        description = "Socket of ${description}";
+        wantedBy = [ "sockets.target" ];
+        listenStreams = [ share.socket ];
+        inherit socketConfig;
+      };
+      service = lib.recursiveUpdate (service instance) {
+        inherit description;
+        unitConfig.RequiresMountsFor = path share.source;
+        serviceConfig = {
+          ExecStart = shell "exec ${share.command} --fd=3 --sandbox=chroot";
+          ReadWritePaths = lib.optional (!share.readOnly) (path share.source);
+          ProtectHome = !isAtHome share.source;
+          # A guest may set any owner and mode.
+          RestrictSUIDSGID = false;
+          CapabilityBoundingSet = [
+            "CAP_CHOWN"
+            "CAP_DAC_OVERRIDE"
+            "CAP_DAC_READ_SEARCH"
+            "CAP_FOWNER"
+            "CAP_FSETID"
+            "CAP_MKNOD"
+            "CAP_SETFCAP"
+            "CAP_SETGID"
+            "CAP_SETPCAP"
+            "CAP_SETUID"
+            "CAP_SYS_CHROOT"
+          ];
+          # No PrivateDevices, because it removes CAP_MKNOD.
+          DevicePolicy = "closed";
+        };
+      };
+    };
+in
+{
+  inherit
+    directory
+    isAtHome
+    service
+    shell
+    socketConfig
+    ;
 }

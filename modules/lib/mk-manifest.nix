@@ -22,6 +22,7 @@ let
         ../cluster/networks.nix
         ../host/package.nix
         ../cluster/replication.nix
+        ../cluster/shared-storage.nix
         ../cluster/vms.nix
         ../cluster/warnings.nix
         {
@@ -43,7 +44,12 @@ if failed == [ ] then
     config.services.blixard.manifestFile
     // {
       inherit (config) warnings;
-      inherit (config.services.blixard.rendered) renamedInterfaces runners uses;
+      inherit (config.services.blixard.rendered)
+        renamedInterfaces
+        runners
+        sharedInstances
+        uses
+        ;
     }
   )
 else

@@ -14,6 +14,7 @@ let
       ./guests/machine.nix
       ./guests/network.nix
       ./guests/replication.nix
+      ./guests/shared-storage.nix
       ./guests/storage.nix
     ]
   );
@@ -104,6 +105,9 @@ let
     ++ lib.optional (!lib.any (hasInfix "mx1") manifestFile.warnings) "lib.mkManifest drops warnings"
     ++ lib.optional (
       !lib.any (hasInfix "tap7-0") carrier.warnings
-    ) "a host that uses lib.mkManifest's result misses a renamed tap";
+    ) "a host that uses lib.mkManifest's result misses a renamed tap"
+    ++ lib.optional (
+      carrier.services.blixard.rendered.sharedInstances != [ ]
+    ) "lib.mkManifest drops the instances on shared storage";
 in
 if failures == [ ] then runCommand "guests" { } "touch $out" else throw (lib.concatLines failures)

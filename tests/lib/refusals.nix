@@ -73,6 +73,14 @@ let
         volumes.replicas = 2;
       };
     };
+    "sharedStorage cannot change where prebuilt runners" = {
+      vms.web = ready // {
+        sharedStorage.mountPoint = "/mnt/vms";
+      };
+    };
+    "does not know which VMs may use them" = {
+      sharedStorage.mountPoints = [ "/mnt/vms" ];
+    };
     "cannot listen on port 443" = {
       web.enable = true;
       web.port = 443;
@@ -339,6 +347,11 @@ let
     "vms.web.minAvailable" = {
       vms.web = ready // {
         minAvailable = -1;
+      };
+    };
+    "vms.web.sharedStorage.mountPoint" = {
+      vms.web = ready // {
+        sharedStorage.mountPoint = "/home/vms";
       };
     };
     "vms.web.priority" = {

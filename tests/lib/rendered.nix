@@ -138,7 +138,7 @@ in
         evaluated = alone host;
         of = rendered evaluated;
         uses = lib.any (uses: uses.host == name) (lib.attrValues of.uses);
-        hasOwn = uses || of.config ? backups;
+        hasOwn = uses || of.config ? backups || evaluated.services.blixard.sharedStorage.mountPoints != [ ];
       in
       of // { units = lib.optionalAttrs hasOwn (own host); }
     )

@@ -1,0 +1,105 @@
+# Build-time checks of VMs on shared storage, and the list of their instances for the hosts.
+{ config, lib, ... }:
+let
+  inherit (lib)
+    filter
+    hasPrefix
+    head
+    optional
+    ;
+  cfg = config.services.blixard;
+  vms = lib.defaultTo { } cfg.vms;
+
+  # Images that the user has placed on the storage, and that a guest writes to.
+  placedImages =
+    vm:
+    map (volume: volume.image) (
+      filter (volume: vm.isOnSharedStorage volume.image && !volume.readOnly) vm.persistentVolumes
+    );
+  users = lib.groupBy lib.id (
+    lib.concatMap (vm: lib.concatLists (lib.replicate vm.replicas (placedImages vm))) (
+      lib.attrValues vms
+    )
+  );
+
+  ofGuest =
+    vm:
+    let
+      inherit (vm.evaluated.config) microvm;
+      root = "${vm.sharedStorage.mountPoint}/blixard/";
+      nested = filter (volume: builtins.match "([.]/)?[^/]+" volume.image == null) vm.ownVolumes;
+      prepared = filter (volume: lib.hasInfix volume.image microvm.preStart) vm.ownVolumes;
+      exposes = source: hasPrefix source root || hasPrefix root source;
+      exposing = filter (
+        share: vm.isOnSharedStorage share.source && exposes (toString (/. + share.source) + "/")
+      ) microvm.shares;
+      contended = filter (image: lib.length users.${image} > 1) (placedImages vm);
+    in
+    optional (nested != [ ]) ''
+      the volume "${(head nested).image}" is in a subdirectory, which is not created on shared storage.
+      Use a plain file name such as "data.img".
+    ''
+    ++ optional (prepared != [ ]) ''
+      microvm.preStart mentions the volume "${(head prepared).image}", which is on shared storage and not in its working directory.
+      List the image in the VM's option scratchVolumes, or remove it from microvm.preStart.
+    ''
+    ++ optional (exposing != [ ]) ''
+      the share "${(head exposing).tag}" would give the guest access to the images in ${root}.
+      Share another directory, such as ${vm.sharedStorage.mountPoint}/${(head exposing).tag}.
+    ''
+    ++ optional (contended != [ ]) ''
+      several instances would write to the image ${head contended}.
+      Use a plain file name such as "data.img", so that each instance gets its own image.
+    '';
+
+  refusals =
+    vm:
+    if vm.sharedStorage.mountPoint == null then
+      optional (vm.sharedStorage.fencing != "none") ''
+        sharedStorage.fencing is set, but the VM has no shared storage.
+        Set the VM's option sharedStorage.mountPoint, or remove sharedStorage.fencing.
+      ''
+    else
+      optional (vm.sharedInstances == [ ]) ''
+        sharedStorage cannot change where prebuilt runners keep their volumes.
+        Declare the VM with config, or remove sharedStorage.
+      ''
+      ++ optional (vm.host != null) ''
+        sharedStorage lets the VM run on several hosts, but it is pinned to ${vm.host}.
+        Remove the VM's option host, and use requires to limit the VM to certain hosts.
+      ''
+      ++ optional (vm.diskMiB > 0) ''
+        diskMiB would tie the VM to one host, but its volumes are on shared storage.
+        Remove diskMiB.
+      ''
+      ++ optional (vm.volumes.replicas > 1 || vm.volumes.moveOnDrain || vm.snapshotBeforeUpdate) ''
+        volumes.replicas, volumes.moveOnDrain and snapshotBeforeUpdate do not apply to volumes on shared storage.
+        Remove them: the VM moves without a copy, and the storage must provide redundancy and snapshots.
+      ''
+      ++ lib.optionals (vm.config != null) (ofGuest vm);
+in
+{
+  options.services.blixard.rendered.sharedInstances = lib.mkOption {
+    type = lib.types.nullOr (lib.types.listOf lib.types.attrs);
+    internal = true;
+    readOnly = true;
+    default =
+      if cfg.vms == null then
+        cfg.manifestFile.sharedInstances or null
+      else
+        lib.concatMap (vm: vm.sharedInstances) (lib.attrValues vms);
+    description = "The instances on shared storage, or null if this host does not know the VMs.";
+  };
+
+  config.assertions = lib.mkIf (cfg.enable or true) (
+    lib.concatLists (
+      lib.mapAttrsToList (
+        name: vm:
+        map (text: {
+          assertion = false;
+          message = "services.blixard.vms.${name}: ${text}";
+        }) (refusals vm)
+      ) vms
+    )
+  );
+}
