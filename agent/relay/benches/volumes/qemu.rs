@@ -16,15 +16,15 @@ const DISK_SOCKET: &str = "disk.sock";
 
 /// Starts QEMU on the image in `directory`, with the drive options of a runner's volume with `direct = true`.
 pub fn start(options: &Options, directory: &Path) -> Process {
-    let drive = format!("id=vda,format=raw,file={IMAGE},if=none,aio=io_uring,discard=unmap,cache=none");
+    let drive = format!("id=vda,node-name=disk,format=raw,file={IMAGE},if=none,aio=io_uring,discard=unmap,cache=none");
     let mut command = Command::new(&options.qemu);
     command.current_dir(directory).args(["-machine", "none", "-nodefaults", "-display", "none", "-drive", &drive]);
     let mut process = Process::start(command.args(["-qmp", &format!("unix:{QMP_SOCKET},server,nowait")]));
     let mut monitor = process.wait_for(|| Monitor::connect(directory, QMP_SOCKET).ok());
     let address = json!({ "addr": { "type": "unix", "data": { "path": DISK_SOCKET } } });
     monitor.execute("nbd-server-start", &address).expect("QEMU has an NBD server");
-    let export = json!({ "device": "vda", "name": "", "writable": true });
-    monitor.execute("nbd-server-add", &export).expect("the drive exists");
+    let export = json!({ "type": "nbd", "id": "export", "node-name": "disk", "name": "", "writable": true });
+    monitor.execute("block-export-add", &export).expect("the drive exists");
     process
 }
 

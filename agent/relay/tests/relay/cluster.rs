@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_cluster::pki::{Authority, generate_cluster_id};
 use blixard_core::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
-use blixard_host::relay::diverge;
+use blixard_host::relay::{diverge, verify};
 use blixard_relay::qemu::Activity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -143,7 +143,7 @@ impl Cluster {
         match report {
             CopyReport::Installed if is_primary => record.is_installing = false,
             CopyReport::InSync if is_primary && is_behind => {
-                (record.copy, record.complete_at) = (CopyState::InSync, None)
+                (record.copy, record.complete_at) = (CopyState::InSync, None);
             }
             CopyReport::Precopied if is_primary && is_behind => record.copy = CopyState::Precopied,
             CopyReport::Failed(why) if is_primary && is_behind => (record.failure, record.standby) = (Some(why), None),
@@ -227,6 +227,9 @@ impl Cluster {
     /// Stops the guest, and waits until the copy is sealed.
     pub fn stop_guest(&mut self) {
         self.primary().guest.quit();
+        // The response shows that the relay has seen the exit.
+        let refusal = verify(&self.primary().run_dir, &instance(), |_| true).unwrap_err();
+        assert!(refusal.to_string().contains("the VM is not running"), "{refusal}");
         self.record.is_placed = false;
         self.wait_for_copy(CopyState::Sealed);
     }

@@ -55,7 +55,8 @@ impl Images {
 
 impl std::fmt::Debug for Images {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let chunks = |data: &[u8]| Vec::from_iter(data.chunks(1 << 20).map(|chunk| blake3::hash(chunk).as_bytes()[0]));
+        let chunks =
+            |data: &[u8]| data.chunks(1 << 20).map(|chunk| blake3::hash(chunk).as_bytes()[0]).collect::<Vec<_>>();
         f.debug_map().entries(self.0.iter().map(|(name, data)| (name, (data.len(), chunks(data))))).finish()
     }
 }

@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::host::{Host, Images, edit, resize};
 use crate::{DATA, MIB, pattern};
 
-/// Returns a cluster with a sealed copy, and that copy. Its resync after `change` is held after about 3 MiB.
+/// Returns a cluster with a sealed copy, and that copy. Its resync after `change` is held after 2.5 MiB.
 fn interrupt_resync(change: impl FnOnce(&Host)) -> (Cluster, Images) {
     let mut cluster = Cluster::new(CopyMode::Replica, 6);
     resize(&cluster.primary().volume(DATA), 16 * MIB + 512);
@@ -20,7 +20,7 @@ fn interrupt_resync(change: impl FnOnce(&Host)) -> (Cluster, Images) {
     edit(&cluster.primary().volume(DATA), 0, &vec![0; 1 << 20]);
     edit(&cluster.primary().volume(DATA), MIB, &pattern(2, 15 * MIB));
     change(cluster.primary());
-    cluster.network().hold_after(3 * MIB + MIB / 2);
+    cluster.network().hold_after(2 * MIB + MIB / 2);
     cluster.invalidate();
     cluster.send_orders();
     cluster.hosts[0].start_relay();

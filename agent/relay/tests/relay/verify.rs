@@ -54,10 +54,7 @@ fn a_comparison_needs_a_running_guest_and_a_copy_that_is_in_sync() {
     assert!(compare(&mut cluster).unwrap_err().to_string().contains("the copy is not in sync"));
     cluster.network().release();
     cluster.stop_guest();
-    cluster.wait_for(|cluster| {
-        verify(&cluster.primary().run_dir, &instance(), |_| true)
-            .is_err_and(|error| error.to_string().contains("is not running"))
-    });
+    assert!(compare(&mut cluster).unwrap_err().to_string().contains("the VM is not running under QEMU"));
     let on_standby = verify(&cluster.standby().run_dir, &instance(), |_| true).unwrap_err();
     assert_eq!(on_standby.to_string(), "this host is not copying the volumes of db-0");
 }
