@@ -46,6 +46,10 @@ let
         volumes.replicas = 2 requires QEMU ${minimumQemu} or newer, but the VM has QEMU ${qemu}.
         Update nixpkgs, or set microvm.qemu.package in its config to a newer QEMU.
       ''
+      ++ optional (vm.config != null && microvm.socket == null) ''
+        volumes.replicas = 2 requires QEMU's control socket, through which the mirror is set up.
+        Remove microvm.socket = null from its config.
+      ''
       ++ optional (notRaw != [ ]) ''
         volumes.replicas = 2 requires raw images, but the volume "${(head notRaw).image}" has imageType = "${(head notRaw).imageType}".
         Convert the image with `qemu-img convert -O raw` while the VM is stopped, and remove imageType.

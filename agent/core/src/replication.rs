@@ -47,9 +47,16 @@ pub struct Standby {
     pub complete_at: Option<Timestamp>,
     /// Why the instance should move to the standby, if it should.
     pub handover: Option<Handover>,
+    /// Since when the primary has been unable to bring the copy in sync, because of the standby or the network.
+    pub faulty_since: Option<Timestamp>,
 }
 
 impl Standby {
+    /// Returns whether the instance must not start on its primary. While most of a copy may remain, it still does.
+    pub fn is_switching(&self) -> bool {
+        self.handover.is_some() && self.copy != CopyState::OutOfSync
+    }
+
     /// Returns whether a failure ends the move. A drain would only start it again, so it waits while the instance runs.
     pub fn may_fail(&self, is_placed: bool) -> bool {
         match self.handover {
@@ -121,6 +128,8 @@ pub enum CopyReport {
     Holds(Option<Timestamp>),
     /// From the new primary: the sealed copy has become its volumes.
     Installed,
+    /// From the primary: see [`Standby::faulty_since`].
+    Faulty(bool),
 }
 
 /// The leader's decision about an instance's standby.

@@ -240,6 +240,9 @@ impl<'a> Primary<'a> {
         let report = self.order.as_ref().and_then(|order| {
             let own = match &self.error {
                 Some(error) if self.has_failed => Some(CopyReport::Failed(error.chars().take(400).collect())),
+                _ if order.copy.is_behind() && order.is_faulty != self.backoff.is_faulty() => {
+                    Some(CopyReport::Faulty(!order.is_faulty))
+                }
                 _ => (self.is_precopied && order.copy == CopyState::OutOfSync).then_some(CopyReport::Precopied),
             };
             // A claim that is not stored would not bind the next process.

@@ -40,6 +40,8 @@ pub(crate) struct Shared {
     watchers: Mutex<Vec<Arc<UnixStream>>>,
     /// Why the relay is not listening for other hosts.
     pub listen_error: Mutex<Option<String>>,
+    /// Each large resync that is running has a clone.
+    pub resync_turns: Mutex<Arc<()>>,
     workers: Mutex<BTreeMap<InstanceId, Thread>>,
     /// Wakes the main thread.
     mailbox: Arc<Mailbox>,
@@ -63,6 +65,7 @@ impl Relay {
             settings,
             watchers: Mutex::default(),
             listen_error: Mutex::default(),
+            resync_turns: Mutex::default(),
             workers: Mutex::default(),
             mailbox: Mailbox::new()?,
             clients: AtomicUsize::new(0),

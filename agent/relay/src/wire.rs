@@ -35,7 +35,8 @@ pub struct Hello {
     pub images: Vec<ImageSpec>,
     /// The disk space that the images take, without their holes.
     pub allocated_bytes: u64,
-    /// The lineage that the primary knows, and the one that replaces it. If the response is lost, they no longer match.
+    /// The lineage that the primary knows, and the one for a copy of any other lineage. The primary adopts the second
+    /// only with the response, so a copy never counts as known before it has been compared.
     pub lineages: [Lineage; 2],
 }
 

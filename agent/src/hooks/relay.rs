@@ -5,7 +5,8 @@ use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use blixard_daemon::config::Config;
 use blixard_host::launcher::account::AccountIds;
@@ -17,9 +18,13 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::CliError;
 
+const CONFIG_INTERVAL: Duration = Duration::from_secs(2);
+/// `EX_TEMPFAIL` from `sysexits.h`, after which systemd starts the relay again.
+const EXIT_RESTART: u8 = 75;
+
 /// Runs the relay on the socket that is its standard input, until it is idle or receives SIGTERM.
-pub fn run(config: &Path) -> Result<ExitCode, CliError> {
-    let config = Config::load(config).map_err(CliError::Config)?;
+pub fn run(path: &Path) -> Result<ExitCode, CliError> {
+    let config = Config::load(path).map_err(CliError::Config)?;
     blixard_daemon::telemetry::start();
     // The next process continues from the stored state, which a thread that has panicked would no longer follow.
     let print = std::panic::take_hook();
@@ -27,10 +32,10 @@ pub fn run(config: &Path) -> Result<ExitCode, CliError> {
         print(panic);
         std::process::abort();
     }));
-    serve(&config).map(|()| ExitCode::SUCCESS).map_err(CliError::Relay)
+    serve(&config, path).map_err(CliError::Relay)
 }
 
-fn serve(config: &Config) -> io::Result<()> {
+fn serve(config: &Config, path: &Path) -> io::Result<ExitCode> {
     let volumes = VolumeDir::new(&config.node.data_dir);
     let relay = Relay::new(Settings {
         run_dir: RunDir::new(&config.node.run_dir),
@@ -49,5 +54,21 @@ fn serve(config: &Config) -> io::Result<()> {
         stopped.stop();
     });
     sd_notify::notify(&[sd_notify::NotifyState::Ready])?;
-    relay.run(&control)
+    let changed = restart_on_new_settings(&relay, config, path);
+    relay.run(&control)?;
+    Ok(if changed.try_recv().is_ok() { ExitCode::from(EXIT_RESTART) } else { ExitCode::SUCCESS })
+}
+
+/// Stops the relay once its own settings have changed, because a switch leaves it running.
+fn restart_on_new_settings(relay: &Relay, config: &Config, path: &Path) -> mpsc::Receiver<()> {
+    let settings = |config: &Config| (config.relay_listen(), config.relay.bandwidth_mib);
+    let (relay, path, current, (sender, changed)) = (relay.clone(), path.to_owned(), settings(config), mpsc::channel());
+    std::thread::spawn(move || {
+        while !Config::load(&path).is_ok_and(|config| settings(&config) != current) {
+            std::thread::sleep(CONFIG_INTERVAL);
+        }
+        _ = sender.send(());
+        relay.stop();
+    });
+    changed
 }

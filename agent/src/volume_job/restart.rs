@@ -83,6 +83,10 @@ impl Job {
             let is_idle = self.cluster.instance(&self.instance).is_ok_and(|shown| {
                 shown.is_none_or(|shown| shown.node.is_empty() && shown.state() == Some(InstanceState::Stopped))
             });
+            // A drain may have moved the instance to its standby, where it has started with the previous volumes.
+            if let Err(error @ JobError::Elsewhere { .. }) = self.ensure_not_moved() {
+                return Err(error);
+            }
             if is_idle && suits_any_runner {
                 self.replace_stopped()?;
                 self.ensure_not_moved()?;

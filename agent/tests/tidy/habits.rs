@@ -19,6 +19,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("rig/isolation.py", "waits until a cgroup is empty"),
     ("rig/ledger.py", "limits the rate at which a guest writes"),
     ("rig/power.py", "waits until a loop device is released"),
+    ("a_failed_move_loses_nothing/scenario.py", "its guest writes five times a second, until it has been shut down"),
     ("the_fence_needs_nobody/scenario.py", "what runs there writes down when it does, fifty times a second"),
 ];
 

@@ -65,6 +65,9 @@ in
   "replicas under an old QEMU" = replicated { qemu.package = qemu "9.2.4"; } // {
     refused = "requires QEMU 10.0 or newer, but the VM has QEMU 9.2.4";
   };
+  "replicas without a control socket" = replicated { socket = null; } // {
+    refused = "requires QEMU's control socket";
+  };
   "replicas without volumes" = replicated { volumes = [ ]; } // {
     refused = "the VM has no volumes";
   };

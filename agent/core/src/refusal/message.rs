@@ -249,9 +249,11 @@ impl Refusal {
                 "let the host rejoin first, or pass --dead if it is permanently down and runs nothing".to_owned()
             }
             Self::RemoveUnreachable { .. } => "pass --dead if the host is permanently down and runs nothing".to_owned(),
-            Self::RemovalLosesVolumes { node, .. } => format!(
-                "move them first with `blixard node drain {node} --with-volumes`, or pass --abandon-volumes to abandon them"
-            ),
+            Self::RemovalLosesVolumes { .. } => {
+                "move them first with `blixard vm move INSTANCE --to HOST`, restore them if the \
+ host is dead, or pass --abandon-volumes to abandon them"
+                    .to_owned()
+            }
             Self::MoveLosesVolumes { .. } => {
                 "upgrade all hosts, so that volumes can move, or pass --abandon-volumes to abandon them".to_owned()
             }

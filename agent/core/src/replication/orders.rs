@@ -39,6 +39,8 @@ pub struct PrimaryOrder {
     pub is_placed: bool,
     /// Whether a failure report would end a move. Otherwise the relay keeps trying.
     pub may_fail: bool,
+    /// Whether the cluster records the standby as faulty.
+    pub is_faulty: bool,
     pub bandwidth_mib: Option<NonZeroU32>,
 }
 
@@ -94,6 +96,7 @@ fn order(node: NodeId, state: &State, instance: &Instance, base: Option<Generati
         since,
         is_placed,
         may_fail: !standby.copy.is_current() && standby.may_fail(is_placed),
+        is_faulty: standby.faulty_since.is_some(),
         bandwidth_mib: match standby.handover {
             Some(Handover::Move { bandwidth_mib, .. }) => bandwidth_mib,
             _ => None,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::unfit::{UnfitReason, check_capacity, check_constraints, check_labels, unschedulable_reason};
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
+use crate::replication::Standby;
 use crate::state::{Node, Placement, State};
 use crate::types::{Failover, InstanceId, Labels, NodeId, Resources};
 
@@ -130,7 +131,7 @@ impl Capacity {
                     Some(standby) if standby.copy.is_current() => {}
                     Some(_) => *unfit = unfit.take().or(Some(UnfitReason::CopyOutOfSync)),
                     None if *node != home => *unfit = Some(UnfitReason::Volumes { on: member.name.clone() }),
-                    None if standby.is_some_and(|standby| standby.handover.is_some()) => {
+                    None if standby.is_some_and(Standby::is_switching) => {
                         *unfit = unfit.take().or(Some(UnfitReason::VolumesLeaving));
                     }
                     None => {}

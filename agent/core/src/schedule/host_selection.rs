@@ -135,21 +135,28 @@ impl<'a> Search<'a> {
     /// Returns the node that would become an instance's standby, and the number of nodes examined.
     pub fn standby_candidate(&self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> (Option<NodeId>, usize) {
         let (state, constraints, request) = (self.state, spec.constraints(), self.state.request(spec));
+        let has_copy = |node| node == primary || state.standby(id).is_some_and(|standby| standby.node == node);
         let replicas = |node| match u32::try_from(state.replicas_on(node, &id.vm)) {
-            Ok(replicas) if node != primary => replicas,
+            Ok(replicas) if !has_copy(node) => replicas,
             _ => u32::MAX,
         };
         let (found, examined) =
             self.first(Demand::OfInstance(&constraints, state.failover(spec)), request, replicas, 0);
-        (found.filter(|node| *node != primary), examined)
+        (found.filter(|node| !has_copy(*node)), examined)
     }
 
-    /// Returns whether an instance could start on its standby, if the copy there were sealed.
+    /// Returns whether an instance could start on its standby, once its copy is in sync, and the standby is not faulty.
     pub fn fits_on_standby(&self, id: &InstanceId) -> bool {
         let state = self.state;
         let Some((standby, spec)) = state.standby(id).zip(state.next_spec(id)) else { return false };
         let constraints = spec.constraints();
-        self.fits(id, standby.node, Demand::OfInstance(&constraints, state.failover(&spec)), state.request(&spec))
+        standby.faulty_since.is_none()
+            && self.fits(
+                id,
+                standby.node,
+                Demand::OfInstance(&constraints, state.failover(&spec)),
+                state.request(&spec),
+            )
     }
 
     fn fits(&self, id: &InstanceId, node: NodeId, needs: Demand<'_>, request: Resources) -> bool {
@@ -245,7 +252,7 @@ impl<'a> Search<'a> {
             // For a placed instance, the question is where it would start after a stop.
             let is_placed = state.instances()[id].placement.is_some();
             let is_usable = if is_placed { standbys::is_ready(standby) } else { state.is_promotable(id, standby.node) };
-            let candidates = [standby.handover.is_none().then_some(home), is_usable.then_some(standby.node)];
+            let candidates = [(!standby.is_switching()).then_some(home), is_usable.then_some(standby.node)];
             return candidates.into_iter().flatten().find(fits);
         }
         let bound_for = state.instances().get(id).and_then(Instance::target_node);

@@ -6,7 +6,7 @@ use super::{Clock, unfit};
 use crate::command::Command;
 use crate::manifest::VmSpec;
 use crate::replication::{CopyMode, CopyState, Handover, Standby, StandbyDecision};
-use crate::state::{EpochPhase, Instance, State};
+use crate::state::{Instance, State};
 use crate::types::{InstanceId, NodeId};
 
 /// Returns the next decision about an instance's standby.
@@ -27,7 +27,7 @@ pub(super) fn decide(
         return decision(StandbyDecision::Assign(node));
     };
     let (mode, request) = state.standby_terms(id)?;
-    let is_lost = is_lost(state, standby.node, declared.volumes.standby_timeout_ms(), clock);
+    let is_lost = is_lost(state, standby, &declared, clock);
     let is_over = match standby.handover {
         Some(_) => is_lost || !is_handover_possible(search, (id, instance), standby),
         None => mode == CopyMode::Move && state.is_alive(primary),
@@ -56,7 +56,7 @@ pub(super) fn decide(
         }
         // An instance that should run is promoted by its placement.
         (None, handover) if standby.copy == CopyState::Sealed && !should_run(state, id, instance) => {
-            let must_leave = handover.is_some() || state.is_evacuating(primary) || is_dead(state, primary);
+            let must_leave = handover.is_some() || state.is_evacuating(primary) || state.is_confirmed_dead(primary);
             (must_leave && is_open(state, standby.node)).then(|| decision(StandbyDecision::Promote(standby.attempt)))?
         }
         _ => None,
@@ -65,7 +65,7 @@ pub(super) fn decide(
 
 /// Returns whether a running instance may stop in order to start on its standby.
 pub(super) fn is_ready(standby: &Standby) -> bool {
-    standby.copy.is_current() || (standby.copy == CopyState::Precopied && standby.handover.is_some())
+    standby.copy.is_current() || (standby.copy == CopyState::Precopied && standby.faulty_since.is_none())
 }
 
 /// Returns whether the drain of an instance's node takes its volumes along.
@@ -102,14 +102,15 @@ fn is_open(state: &State, node: NodeId) -> bool {
     state.is_alive(node) && state.nodes().get(&node).is_some_and(|member| unfit::unschedulable_reason(member).is_none())
 }
 
-fn is_dead(state: &State, node: NodeId) -> bool {
-    let phase = state.nodes().get(&node).map(|member| member.lease.phase);
-    !state.is_alive(node) && phase == Some(EpochPhase::ConfirmedDead)
-}
-
-fn is_lost(state: &State, node: NodeId, timeout_ms: u64, clock: Clock) -> bool {
-    let unreachable = state.node_liveness(node).filter(|liveness| !liveness.alive);
-    is_dead(state, node) || unreachable.is_some_and(|liveness| clock.least_elapsed_ms(liveness.since) >= timeout_ms)
+/// Returns whether a standby is dead, unsuitable for the VM, or has been unreachable or faulty for too long.
+fn is_lost(state: &State, standby: &Standby, declared: &VmSpec, clock: Clock) -> bool {
+    let unreachable =
+        state.node_liveness(standby.node).filter(|liveness| !liveness.alive).map(|liveness| liveness.since);
+    let is_overdue = |since| clock.least_elapsed_ms(since) >= declared.volumes.standby_timeout_ms();
+    let labels = state.nodes().get(&standby.node).and_then(|member| member.info.as_ref());
+    state.is_confirmed_dead(standby.node)
+        || unreachable.into_iter().chain(standby.faulty_since).any(is_overdue)
+        || labels.is_some_and(|info| unfit::check_labels(info, &declared.requires).is_err())
 }
 
 #[cfg(test)]

@@ -131,6 +131,7 @@ fn is_news(order: &Order, attempt: Attempt, report: &CopyReport) -> bool {
             CopyReport::InSync => !order.copy.is_current(),
             CopyReport::Precopied => order.copy == OutOfSync,
             CopyReport::Failed(_) => order.may_fail,
+            CopyReport::Faulty(is_faulty) => order.copy.is_behind() && order.is_faulty != *is_faulty,
             _ => *report == CopyReport::Invalidate,
         },
         (Order::Standby(order), _) if order.attempt == attempt => match report {

@@ -157,6 +157,7 @@ impl Pair {
             since: Generation::default(),
             is_placed,
             may_fail: false,
+            is_faulty: false,
             bandwidth_mib: None,
         }));
     }

@@ -23,6 +23,8 @@ use crate::wire::ImageSpec;
 
 /// A placed instance that has had no QEMU for this long is precopied.
 const PRECOPY_DELAY: Duration = Duration::from_secs(3);
+/// The same for an instance whose volumes have been tracked until its start.
+const SLOW_START_TIME: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A QEMU that has just started may not respond yet. Its errors are shown after this long.
 const STARTUP_TIME: Duration = Duration::from_secs(10);
@@ -40,6 +42,9 @@ pub struct Mirrors {
     /// The files when the jobs became ready. Those without a job must not change.
     #[serde(default)]
     stamp: Option<Stamp>,
+    /// Whether the disk has been full. QEMU does not pass on a write that has failed halfway.
+    #[serde(default)]
+    has_failed_writes: bool,
 }
 
 /// The result of a request to QEMU.
@@ -90,6 +95,8 @@ impl Primary<'_> {
             // Without a placement the launcher refuses to start, even if this process cannot see the unit.
             Activity::Idle if !self.order.as_ref()?.is_placed => Some(Tracking::Stopped),
             Activity::Qemu(_) => self.guest.is_unsupported.then_some(Tracking::Untracked),
+            // A precopy would forget that the files were in sync, only because QEMU is slow to start.
+            Activity::Other if self.state.stamp.is_some() && since.elapsed() < SLOW_START_TIME => None,
             _ => (since.elapsed() >= PRECOPY_DELAY).then_some(Tracking::Untracked),
         }
     }
@@ -199,11 +206,13 @@ impl Primary<'_> {
     fn end_run(&mut self) {
         self.disconnect();
         let (server, mirrors) = (self.guest.server.take(), self.state.mirrors.take());
-        let is_clean = server.zip(mirrors.and_then(|mirrors| mirrors.active)).is_some_and(|(mut server, active)| {
-            let mut has_writes = false;
-            server.receive(|_, _, _| has_writes = true);
-            !has_writes && self.unanswered.is_empty() && server.has_closed(&active)
-        });
+        let is_clean = server
+            .zip(mirrors.filter(|mirrors| !mirrors.has_failed_writes).and_then(|mirrors| mirrors.active))
+            .is_some_and(|(mut server, active)| {
+                let mut has_writes = false;
+                server.receive(|_, _, _| has_writes = true);
+                !has_writes && self.unanswered.is_empty() && server.has_closed(&active)
+            });
         (self.unanswered, self.stalled_since) = (Vec::new(), None);
         // The next hypervisor cannot have written yet if a claim has kept it from starting.
         let is_unchanged = !self.state.guard.may_diverge() || self.worker.activity() == Activity::Idle;
@@ -217,13 +226,21 @@ impl Primary<'_> {
 
     /// Ends a claim if the files of a stopped instance change. Missing files do not, because the copy is all that is left.
     fn watch_files(&mut self) {
-        let Guard::Held(_) = self.state.guard else { return };
+        match self.state.guard {
+            // The stamp was lost with the previous boot.
+            Guard::Inherited(_) if self.state.stamp.is_none() => self.state.stamp = self.stamp().ok(),
+            Guard::Inherited(_) | Guard::Held(_) => {}
+            _ => return,
+        }
         if self.stamp().is_ok_and(|stamp| self.state.stamp.as_ref() != Some(&stamp)) {
             self.state.guard.invalidate();
         }
     }
 
     fn watch_qemu(&mut self, pid: i32) {
+        if let Some(mirrors) = &mut self.state.mirrors {
+            mirrors.has_failed_writes |= self.worker.settings().run_dir.vm_disk_full(&self.worker.instance).exists();
+        }
         if let Some(image) = self.unmirrored_change() {
             self.deactivate();
             (self.guest.is_unsupported, self.guest.error) = (true, Some(MirrorError::NotADisk(image).to_string()));
@@ -243,7 +260,9 @@ impl Primary<'_> {
         }
         let (hypervisors, instance) = (Arc::clone(&self.worker.settings().hypervisors), self.worker.instance.clone());
         let mailbox = Arc::clone(&self.worker.mailbox);
-        self.guest.request = if self.state.mirrors.is_some() && (self.order.is_none() || self.guest.is_unsupported) {
+        // Without their jobs, writes complete on the primary alone.
+        let is_over = (self.order.is_none() || self.guest.is_unsupported) && self.state.guard.may_diverge();
+        self.guest.request = if self.state.mirrors.is_some() && is_over {
             Some(mailbox.spawn(move || {
                 // The delay keeps a monitor that fails at once from being polled in a loop.
                 Outcome::Detached(hypervisors.detach(&instance, pid).inspect_err(|_| std::thread::sleep(RETRY_DELAY)))
@@ -271,7 +290,10 @@ impl Primary<'_> {
             // Existing jobs need the server that they know, until they are removed.
             Some(mirrors) if mirrors.images != images => self.guest.is_unsupported = true,
             Some(_) => {}
-            None => self.state.mirrors = Some(Mirrors { pid, images: images.clone(), active: None, stamp: None }),
+            None => {
+                self.state.mirrors =
+                    Some(Mirrors { pid, images: images.clone(), active: None, stamp: None, has_failed_writes: false })
+            }
         }
         if self.guest.is_unsupported {
             self.source = None;

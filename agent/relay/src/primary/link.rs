@@ -13,8 +13,9 @@ use blixard_sys::error_chain;
 use super::Primary;
 use super::guest::Tracking;
 use super::nbd::{Ticket, Write};
-use super::resync::Resync;
+use super::resync::{LARGE_RESYNC_CHUNKS, Resync};
 use crate::channel::Channel;
+use crate::service::lock;
 use crate::wire::{Content, Hello, Lineage, Request};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ const MAX_FAULT_DELAY: Duration = Duration::from_secs(60);
 
 /// What a request was for.
 pub enum Purpose {
-    /// With the lineage that the copy has from now on.
+    /// With the lineage that the copy gets unless it is known.
     Hello(Lineage),
     Guest(Ticket, Write),
     Compare(Range<u64>),
@@ -53,6 +54,7 @@ pub struct Link {
     pub resync: Option<Resync>,
     note: Vec<u8>,
     pinged_at: Instant,
+    opened_at: Instant,
 }
 
 impl Link {
@@ -88,6 +90,8 @@ pub struct Backoff {
     synced_at: Option<Instant>,
     /// When a connection was last lost during a claim.
     lost_at: Option<Instant>,
+    /// Whether the standby has failed or timed out, and no connection has worked for long since.
+    has_failed: bool,
 }
 
 impl Backoff {
@@ -106,7 +110,12 @@ impl Backoff {
     }
 
     pub fn record_sync(&mut self) {
-        self.synced_at = Some(Instant::now());
+        (self.synced_at, self.has_failed) = (Some(Instant::now()), false);
+    }
+
+    /// Returns whether the standby or the network keeps the copy out of sync.
+    pub fn is_faulty(&self) -> bool {
+        self.has_failed || self.failing_since.is_some_and(|since| since.elapsed() >= MAX_CONNECT_DELAY)
     }
 }
 
@@ -126,7 +135,10 @@ impl Primary<'_> {
     pub(super) fn watch_connection(&mut self) {
         let (now, timeout, wanted) = (Instant::now(), self.worker.settings().stall_timeout, self.wanted_link());
         let is_claimed = !self.state.guard.may_diverge();
-        if is_claimed && self.is_mirrored() && !self.connection.link().is_some_and(|link| link.is_open) {
+        if let Some(resync) = self.connection.link_mut().and_then(|link| link.resync.as_mut()) {
+            resync.take_turn(&lock(&self.worker.shared.resync_turns));
+        }
+        if is_claimed && self.state.mirrors.is_some() && !self.connection.link().is_some_and(|link| link.is_open) {
             let since = *self.stalled_since.get_or_insert(now);
             if now - since >= timeout {
                 self.state.guard.invalidate();
@@ -151,6 +163,7 @@ impl Primary<'_> {
                         false,
                     );
                 } else if link.is_open && now - link.pinged_at >= PING_INTERVAL {
+                    self.backoff.has_failed &= now - link.opened_at < MAX_FAULT_DELAY;
                     self.ping();
                 }
             }
@@ -199,14 +212,26 @@ impl Primary<'_> {
         };
         channel.send(&hello, &note);
         let pending = [(now, Purpose::Hello(lineage))].into();
-        let link =
-            Link { channel, pending, guest_bytes: 0, is_open: false, tracking, resync: None, note, pinged_at: now };
+        let link = Link {
+            channel,
+            pending,
+            guest_bytes: 0,
+            is_open: false,
+            tracking,
+            resync: None,
+            note,
+            pinged_at: now,
+            opened_at: now,
+        };
         self.connection = Connection::Up(Box::new(link));
     }
 
     /// Starts using a connection that the standby has accepted.
     pub(super) fn open_link(&mut self, lineage: Lineage, content: Content) {
-        (self.lineage, self.error) = (lineage, None);
+        if content != Content::Known {
+            self.lineage = lineage;
+        }
+        self.error = None;
         (self.backoff.failures, self.backoff.failing_since) = (0, None);
         let mut resync = None;
         if self.state.guard.may_diverge() {
@@ -214,7 +239,10 @@ impl Primary<'_> {
                 self.mark_all_dirty();
             }
             let own = self.order.as_ref().and_then(|order| order.bandwidth_mib);
-            resync = Some(Resync::new(content == Content::Blank, own.or(self.worker.settings().bandwidth_mib)));
+            let is_running = self.tracking() != Some(Tracking::Stopped);
+            let may_wait = is_running && own.is_none() && self.dirty.count() > LARGE_RESYNC_CHUNKS;
+            resync =
+                Some(Resync::new(content == Content::Blank, own.or(self.worker.settings().bandwidth_mib), may_wait));
             // The count continues after an interruption.
             if self.backoff.synced_at.is_some() || content != Content::Known {
                 self.sent_bytes = 0;
@@ -300,6 +328,7 @@ impl Primary<'_> {
     pub(super) fn give_up(&mut self, error: String, is_permanent: bool) {
         self.state.guard.invalidate();
         self.fail(error);
+        self.backoff.has_failed = true;
         self.has_failed &= is_permanent;
     }
 

@@ -6,6 +6,7 @@
 
 use std::num::NonZeroU32;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Primary;
@@ -18,6 +19,9 @@ use crate::wire::Request;
 
 /// Chunks are compared ahead until this many differ, so that the standby can save them with one sync.
 const BATCH_CHUNKS: u64 = 32;
+/// A resync of more chunks waits for its turn. After a failover, all VMs would otherwise read their whole disks at once.
+pub const LARGE_RESYNC_CHUNKS: u64 = 1024;
+const MAX_LARGE_RESYNCS: usize = 2;
 
 /// Returns the number of requests that a resync or verification may have pending. A guest's writes queue behind them.
 pub const fn window(tracking: Tracking) -> usize {
@@ -35,12 +39,37 @@ pub struct Resync {
     bandwidth_mib: Option<NonZeroU32>,
     /// When the bandwidth limit allows the next request.
     not_before: Instant,
+    turn: Turn,
+}
+
+enum Turn {
+    /// The resync is small or limited, or its instance is down.
+    Exempt,
+    Waiting,
+    Taken(#[expect(dead_code, reason = "dropping it ends the turn")] Arc<()>),
 }
 
 impl Resync {
-    pub fn new(is_blank: bool, bandwidth_mib: Option<NonZeroU32>) -> Self {
+    /// A resync that `may_wait` takes turns with the others of this host.
+    pub fn new(is_blank: bool, bandwidth_mib: Option<NonZeroU32>, may_wait: bool) -> Self {
         let (differing, not_before) = (Chunks::default(), Instant::now());
-        Self { differing, is_blank, is_repairing: false, is_finishing: false, pending: 0, bandwidth_mib, not_before }
+        Self {
+            differing,
+            is_blank,
+            is_repairing: false,
+            is_finishing: false,
+            pending: 0,
+            bandwidth_mib,
+            not_before,
+            turn: if may_wait { Turn::Waiting } else { Turn::Exempt },
+        }
+    }
+
+    /// Takes a turn if one is free. Each turn is a clone of `turns`.
+    pub fn take_turn(&mut self, turns: &Arc<()>) {
+        if matches!(self.turn, Turn::Waiting) && Arc::strong_count(turns) <= MAX_LARGE_RESYNCS {
+            self.turn = Turn::Taken(Arc::clone(turns));
+        }
     }
 
     /// Returns about how many chunks remain, apart from the dirty ones.
@@ -51,7 +80,8 @@ impl Resync {
     /// Returns when the next request can be sent, or `None` if that depends on a response.
     pub fn next_step(&self, dirty: &Chunks, tracking: Tracking) -> Option<Instant> {
         let has_work = dirty.count() + self.differing.count() > 0 || self.pending == 0;
-        (has_work && !self.is_finishing && self.pending < window(tracking)).then_some(self.not_before)
+        (has_work && !self.is_finishing && !matches!(self.turn, Turn::Waiting) && self.pending < window(tracking))
+            .then_some(self.not_before)
     }
 
     /// Records the response to a comparison or a repair.
@@ -121,4 +151,22 @@ fn step(resync: &mut Resync, dirty: &mut Chunks, source: &mut Source, link: &mut
     link.send(request, payload, purpose);
     resync.throttle(payload.len());
     Ok(payload.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_large_resyncs_run_at_a_time() {
+        let (turns, dirty) = (Arc::new(()), Chunks::from(0..1));
+        let running = |resyncs: &mut Vec<Resync>| {
+            resyncs.iter_mut().for_each(|resync| resync.take_turn(&turns));
+            resyncs.iter().map(|resync| resync.next_step(&dirty, Tracking::Mirrored).is_some()).collect::<Vec<_>>()
+        };
+        let mut resyncs = Vec::from([true, true, true, false].map(|may_wait| Resync::new(false, None, may_wait)));
+        assert_eq!(running(&mut resyncs), [true, true, false, true]);
+        resyncs.remove(0);
+        assert_eq!(running(&mut resyncs), [true, true, true]);
+    }
 }

@@ -27,6 +27,8 @@ use crate::wire::{self, Digest, Extent, Hello, ImageSpec, MAX_IMAGE_BYTES, MAX_I
 
 /// The number of repaired chunks that the disk may be writing before the oldest is read back.
 const MAX_UNVERIFIED: usize = 32;
+/// The free space that an undo log leaves, unless it is smaller than that itself.
+const UNDO_RESERVE_BYTES: u64 = 64 << 20;
 /// The primary sends a request every second. Once it is gone, closing the copy makes it safe from a power loss.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -162,7 +164,8 @@ impl Target {
             } else {
                 stored.record.begin(hello.attempt, boot);
             }
-            (stored.lineage, stored.is_temporary) = (Some(hello.lineages[1]), mode == CopyMode::Move);
+            (stored.lineage, stored.is_temporary) =
+                (Some(hello.lineages[usize::from(!is_known)]), mode == CopyMode::Move);
         })?;
         let open = |spec: &ImageSpec| Image::open(copy, spec);
         let images = hello.images.iter().map(open).collect::<io::Result<Vec<_>>>().map_err(&failed)?;
@@ -191,6 +194,7 @@ impl Target {
 
     fn execute(&mut self, copy: &mut Copy, request: Request, payload: &[u8]) -> Result<Response, SessionError> {
         let is_resyncing = copy.record().content == Content::Partial;
+        self.limit_undo(copy)?;
         match request {
             Request::Write(extent) if self.is_inside(extent) && extent.bytes == payload.len() as u64 => {
                 self.change(copy, extent, |file| file.write_all_at(payload, extent.offset))?;
@@ -230,6 +234,19 @@ impl Target {
             _ => return Err(SessionError::Invalid),
         }
         Ok(Response::Done)
+    }
+
+    /// Gives up the last complete copy if its undo log is about to fill the disk. The resync could never end otherwise.
+    fn limit_undo(&mut self, copy: &mut Copy) -> Result<(), CopyError> {
+        let undo_bytes: u64 =
+            self.images.iter().filter_map(|image| image.undo.as_ref()).map(Undo::allocated_bytes).sum();
+        if undo_bytes < UNDO_RESERVE_BYTES || ensure_free(&copy.images(), UNDO_RESERVE_BYTES).is_ok() {
+            return Ok(());
+        }
+        tracing::warn!(path = %copy.images().display(), "dropping the last complete copy for lack of space");
+        copy.update(|stored| stored.record.complete_at = None)?;
+        self.images.iter_mut().for_each(|image| image.undo = None);
+        copy.remove_undo()
     }
 
     fn is_inside(&self, Extent { image, offset, bytes }: Extent) -> bool {

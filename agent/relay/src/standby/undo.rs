@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
 use rustix::fs::OFlags;
@@ -44,6 +44,10 @@ impl Undo {
         };
         let (data, map) = (open("data", image.bytes)?, open("map", image.bytes.div_ceil(CHUNK_BYTES))?);
         Ok(Self { data, map, bytes: image.bytes, staged: BTreeSet::new() })
+    }
+
+    pub fn allocated_bytes(&self) -> u64 {
+        self.data.metadata().map_or(0, |file| file.blocks() * 512)
     }
 
     fn is_saved(&self, chunk: u64) -> io::Result<bool> {

@@ -37,6 +37,7 @@ pub struct Record {
     /// Why the move has failed.
     pub failure: Option<String>,
     is_installing: bool,
+    pub is_faulty: bool,
     /// The previous primary, and the generation of its volumes.
     superseded: Option<(usize, Generation)>,
 }
@@ -72,6 +73,7 @@ impl Cluster {
             bandwidth_mib: None,
             failure: None,
             is_installing: false,
+            is_faulty: false,
             superseded: None,
         };
         let networks = hosts.each_ref().map(|host| Network::to(host.address));
@@ -126,6 +128,7 @@ impl Cluster {
                 since,
                 is_placed,
                 may_fail: mode == CopyMode::Move && !copy.is_current(),
+                is_faulty: self.record.is_faulty,
                 bandwidth_mib,
             })),
             Some(standby) if host == standby => {
@@ -143,8 +146,9 @@ impl Cluster {
         match report {
             CopyReport::Installed if is_primary => record.is_installing = false,
             CopyReport::InSync if is_primary && is_behind => {
-                (record.copy, record.complete_at) = (CopyState::InSync, None);
+                (record.copy, record.complete_at, record.is_faulty) = (CopyState::InSync, None, false);
             }
+            CopyReport::Faulty(is_faulty) if is_primary && is_behind => record.is_faulty = is_faulty,
             CopyReport::Precopied if is_primary && is_behind => record.copy = CopyState::Precopied,
             CopyReport::Failed(why) if is_primary && is_behind => (record.failure, record.standby) = (Some(why), None),
             CopyReport::Sealed if is_standby && !is_behind => record.copy = CopyState::Sealed,

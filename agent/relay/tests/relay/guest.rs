@@ -177,7 +177,8 @@ impl Hypervisors for Guest {
         }
         let connect = |(name, _): &(String, u64)| Ok((name.clone(), Some(self.connect(name)?)));
         let mut mirrors = self.mirrors.lock().unwrap();
-        *mirrors = images.iter().map(connect).collect::<io::Result<_>>().map_err(MirrorError::Unreachable)?;
+        let disks = images.iter().filter(|(name, _)| name != SEED);
+        *mirrors = disks.map(connect).collect::<io::Result<_>>().map_err(MirrorError::Unreachable)?;
         self.jobs.store(mirrors.len(), Ordering::Relaxed);
         Ok(mirrors.keys().cloned().collect())
     }

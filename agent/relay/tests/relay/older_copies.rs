@@ -115,3 +115,16 @@ fn a_resync_whose_source_was_edited_meanwhile_does_not_replace_the_complete_copy
     cluster.accept_older_copy();
     assert_eq!(cluster.copy(), complete);
 }
+
+#[test]
+fn an_image_that_is_edited_after_a_reboot_of_the_primary_is_resynced() {
+    let mut cluster = Cluster::new(CopyMode::Replica, 2);
+    cluster.wait_for_copy(CopyState::Sealed);
+    cluster.hosts[0].stop_relay();
+    let state = cluster.primary().run_dir.relay_primary(&crate::instance());
+    fs::remove_file(&state).unwrap();
+    cluster.hosts[0].start_relay();
+    cluster.wait_for(|_| state.exists());
+    edit(&cluster.primary().volume(DATA), 0, &pattern(9, 4096));
+    cluster.wait_for(|cluster| cluster.record.copy == CopyState::Sealed && cluster.copy() == cluster.volumes());
+}

@@ -12,7 +12,7 @@ use blixard_host::relay::{Request, write_line};
 use blixard_relay::qemu::NBD_SOCKET;
 
 use crate::cluster::Cluster;
-use crate::guest::Change;
+use crate::guest::{Change, SEED};
 use crate::host::{Images, allocated_bytes, edit};
 use crate::{DATA, MIB, instance, pattern};
 
@@ -200,4 +200,32 @@ fn the_connection_of_a_launcher_that_has_given_up_is_closed() {
     write_line(&launcher, &Request::Diverge(instance())).unwrap();
     launcher.shutdown(Shutdown::Write).and_then(|()| launcher.set_nonblocking(true)).unwrap();
     cluster.wait_for(|_| matches!((&launcher).read(&mut [0]), Ok(0)));
+}
+
+#[test]
+fn a_file_that_changes_without_a_mirror_ends_the_attempt_before_the_mirrors_are_removed() {
+    let mut cluster = Cluster::new(CopyMode::Replica, 2);
+    edit(&cluster.primary().volume(SEED), 0, &pattern(1, 4096));
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.has_quorum = false;
+    edit(&cluster.primary().volume(SEED), 0, &pattern(2, 4096));
+    cluster.wait_for(|cluster| asks_to_diverge(cluster) && cluster.primary().has_error("is not a block device"));
+    cluster.wait_for(|cluster| cluster.primary().status().writes_wait || cluster.primary().guest.jobs() == 0);
+    assert_eq!(cluster.primary().guest.jobs(), 1);
+
+    cluster.has_quorum = true;
+    cluster.wait_for_copy(CopyState::Precopied);
+    assert_eq!(cluster.primary().guest.jobs(), 0);
+}
+
+#[test]
+fn an_unreachable_standby_is_reported_as_faulty_until_it_is_back() {
+    let mut cluster = Cluster::replicated(2);
+    cluster.hosts[1].stop_relay();
+    cluster.invalidate();
+    cluster.wait_for(|cluster| cluster.record.is_faulty);
+    cluster.hosts[1].start_relay();
+    cluster.wait_for_copy(CopyState::InSync);
+    assert!(!cluster.record.is_faulty);
 }

@@ -1,6 +1,7 @@
 //! `blixard node drain`, and the drain of a host that is shutting down.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -75,12 +76,18 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
     if *no_wait {
         return options.output.print_message(&format!("{name} is being drained"));
     }
-    let (copied, progressed_at) = (RefCell::new(Vec::new()), Cell::new(Instant::now()));
+    let (copied, progressed_at) = (RefCell::new(BTreeMap::new()), Cell::new(Instant::now()));
     let measure = |status: &proto::StatusReply| {
         let mut own = status.instances.iter().filter(|instance| instance.volumes_host == name.as_str());
-        let now: Vec<_> = own.clone().filter_map(|instance| instance.standby.as_ref()?.progress).collect();
-        if copied.replace(now.clone()) != now {
-            progressed_at.set(Instant::now());
+        for instance in own.clone() {
+            let Some(progress) = instance.standby.as_ref().and_then(|standby| standby.progress) else { continue };
+            // A copy that keeps starting again makes no progress.
+            let mut copied = copied.borrow_mut();
+            let least = copied.entry((instance.vm.clone(), instance.replica)).or_insert(u64::MAX);
+            if progress.remaining_bytes < *least {
+                *least = progress.remaining_bytes;
+                progressed_at.set(Instant::now());
+            }
         }
         own.find_map(copy_progress)
     };

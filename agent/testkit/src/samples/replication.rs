@@ -57,6 +57,7 @@ pub fn replication_samples() -> Vec<Entry> {
     let moved = Command::MoveVolumes { instance: db(), to: SECOND, force: true, bandwidth_mib: NonZeroU32::new(50) };
     let attempt = append(&[
         moved.clone(),
+        report(FIRST, attempt, CopyReport::Faulty(true)),
         report(FIRST, attempt, CopyReport::Precopied),
         report(FIRST, attempt, CopyReport::Failed("the disk is full".to_owned())),
         moved,

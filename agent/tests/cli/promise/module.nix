@@ -56,6 +56,7 @@ let
   ] (name: type [ name ]);
   types = plain // {
     inherit either;
+    addCheck = checked: _: checked;
     attrsOf = within "attrsOf" ".<name>";
     enum = values: type (map toJSON values);
     ints = {

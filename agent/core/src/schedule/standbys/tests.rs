@@ -56,6 +56,7 @@ fn without_a_host_that_fits_there_is_no_standby() {
 #[test]
 fn an_unreachable_standby_is_replaced_after_its_timeout_unless_the_primary_is_unreachable_too() {
     let mut fixture = Fixture::with_replica(3);
+    fixture.report_copy(1, CopyReport::Invalidate);
     fixture.set_alive(2, false);
     fixture.run_after(299);
     assert_eq!(fixture.standby().node, NodeId(2));
@@ -242,4 +243,32 @@ fn an_instance_starts_on_its_primary_again_if_the_target_of_its_move_fails() {
     fixture.set_alive(2, false);
     fixture.settle();
     assert_eq!((fixture.node_of("db-0"), fixture.state.standby(&id("db-0"))), (Some(1), None));
+}
+
+#[test]
+fn a_standby_that_stays_faulty_is_replaced_and_does_not_hold_up_a_drain() {
+    let mut fixture = Fixture::with_db(3, &db(2));
+    fixture.report_copy(1, CopyReport::Faulty(true));
+    let plan = |fixture: &Fixture| {
+        crate::schedule::drain_plan(&fixture.state, NodeId(1), crate::schedule::DrainedVolumes::Stay)[0].1
+    };
+    assert!(plan(&fixture).is_down());
+    fixture.report_copy(1, CopyReport::Faulty(false));
+    assert!(!plan(&fixture).is_down());
+    fixture.run_after(400);
+    assert_eq!(fixture.standby().node, NodeId(2));
+    fixture.report_copy(1, CopyReport::Faulty(true));
+    fixture.run_after(400);
+    assert_eq!((fixture.standby().node, fixture.standby().faulty_since), (NodeId(3), None));
+}
+
+#[test]
+fn an_instance_that_restarts_during_its_move_does_not_wait_for_the_copy() {
+    let mut fixture = Fixture::with_db(2, &db(1));
+    fixture.propose(Command::MoveVolumes { instance: id("db-0"), to: NodeId(2), force: false, bandwidth_mib: None });
+    fixture.propose(Command::Restart { instance: id("db-0"), force: false });
+    fixture.report("db-0", crate::command::InstancePhase::Stopped);
+    fixture.settle();
+    assert_eq!(fixture.node_of("db-0"), Some(1));
+    assert!(fixture.standby().handover.is_some(), "the move continues");
 }

@@ -7,7 +7,7 @@ use crate::command::{MAX_MESSAGE_CHARS, Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
 use crate::refusal::{CopyRefusal, Refusal};
 use crate::replication::{CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision};
-use crate::state::{CopyEvent, Instance, InstanceEvent, State, Volumes};
+use crate::state::{CopyEvent, EpochPhase, Instance, InstanceEvent, State, Volumes};
 use crate::types::{Attempt, Generation, InstanceId, NodeId, Resources, Timestamp};
 
 fn refuse(id: &InstanceId, why: CopyRefusal) -> Refusal {
@@ -21,7 +21,13 @@ impl State {
 
     /// Returns whether an instance's standby has every acknowledged write, or a copy that an operator has accepted.
     pub fn has_current_copy(&self, id: &InstanceId) -> bool {
-        self.standby(id).is_some_and(|standby| standby.copy.is_current())
+        self.standby(id).is_some_and(|standby| standby.copy.is_current() && !self.is_confirmed_dead(standby.node))
+    }
+
+    /// Returns whether an operator has confirmed that `node` is dead, and it has not returned.
+    pub fn is_confirmed_dead(&self, node: NodeId) -> bool {
+        !self.is_alive(node)
+            && self.nodes.get(&node).is_some_and(|member| member.lease.phase == EpochPhase::ConfirmedDead)
     }
 
     /// Returns what is reserved for an instance on `node` as its standby.
@@ -54,11 +60,22 @@ impl State {
         if declared == CopyMode::SyncedReplica && is_needed { standby.mode } else { declared }
     }
 
-    /// Returns whether a move still has to read volumes on `node`, although their instance may have stopped.
+    /// Returns whether an instance is waiting to leave `node` until its volumes are copied, and they can be. It may have
+    /// stopped already.
     pub fn is_sending_volumes(&self, node: NodeId) -> bool {
-        self.copies_on(node)
-            .filter_map(|id| self.standby(id))
-            .any(|standby| standby.node != node && standby.handover.is_some() && standby.copy.is_behind())
+        self.copies_on(node).any(|id| {
+            let is_sent = |standby: &Standby| {
+                let is_target = || {
+                    let leaves =
+                        self.is_evacuating(node) && self.is_desired(id) && !self.accepts_downtime(node, &id.vm);
+                    leaves && self.is_alive(standby.node) && self.check_schedulable(standby.node).is_ok()
+                };
+                standby.copy.is_behind()
+                    && standby.faulty_since.is_none()
+                    && (standby.handover.is_some() || is_target())
+            };
+            self.standby(id).is_some_and(|standby| standby.node != node && is_sent(standby))
+        })
     }
 
     fn has_reachable_primary(&self, id: &InstanceId) -> bool {
@@ -162,8 +179,16 @@ impl State {
         let (mode, reserved) = self.standby_terms(id).expect("an instance with volumes is declared");
         self.check_schedulable(node)?;
         self.check_capacity(node, reserved)?;
-        let standby =
-            Standby { node, mode, reserved, attempt, copy: CopyState::OutOfSync, complete_at: None, handover };
+        let standby = Standby {
+            node,
+            mode,
+            reserved,
+            attempt,
+            copy: CopyState::OutOfSync,
+            complete_at: None,
+            handover,
+            faulty_since: None,
+        };
         self.set_standby(id, Some(standby));
         self.record_copy_event(id, node, CopyEvent::Assigned);
         Ok(())
@@ -212,14 +237,19 @@ impl State {
         match report {
             CopyReport::InSync if is_primary && is_behind => {
                 self.record_copy_event(id, standby.node, CopyEvent::InSync);
-                self.set_standby(id, Some(Standby { copy: CopyState::InSync, complete_at: None, ..standby }));
-                if standby.handover.is_some() {
-                    self.restart_reboot_timeout(node, at);
-                }
+                self.set_standby(
+                    id,
+                    Some(Standby { copy: CopyState::InSync, complete_at: None, faulty_since: None, ..standby }),
+                );
+                self.restart_reboot_timeout(node, at);
                 self.release_superseded(id);
             }
             CopyReport::Precopied if is_primary && is_behind => {
                 self.set_standby(id, Some(Standby { copy: CopyState::Precopied, ..standby }));
+            }
+            CopyReport::Faulty(is_faulty) if is_primary && is_behind => {
+                let faulty_since = is_faulty.then(|| standby.faulty_since.unwrap_or(at));
+                self.set_standby(id, Some(Standby { faulty_since, ..standby }));
             }
             CopyReport::Invalidate if is_primary || is_standby => self.invalidate_copy(id, standby, next),
             CopyReport::Failed(why) if is_primary && is_behind && standby.may_fail(is_placed) => {
@@ -335,6 +365,7 @@ impl State {
             copy: CopyState::OutOfSync,
             complete_at: None,
             handover: None,
+            faulty_since: None,
             mode: standby.mode,
         });
         instance.update_extras(|extras| {
