@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use blixard_core::replication::{Denial, Order, StandbyOrder, StandbyStep};
+use blixard_core::replication::{CopyMode, Denial, Order, StandbyOrder, StandbyStep};
 use blixard_host::relay::Status;
 use blixard_sys::error_chain;
 
@@ -54,6 +54,10 @@ impl Standby {
                 self.copy.forget()?;
             }
             let is_ready = self.copy.take_base(worker, &order)?;
+            if self.session.is_some() && order.mode != CopyMode::Move {
+                // A move's copy becomes a replica when replication is switched on.
+                self.copy.update(|stored| stored.is_temporary = false)?;
+            }
             if let Some(incoming) = incoming {
                 self.admit(&order, incoming, is_ready);
             }

@@ -292,7 +292,7 @@ impl Primary<'_> {
             Some(_) => {}
             None => {
                 self.state.mirrors =
-                    Some(Mirrors { pid, images: images.clone(), active: None, stamp: None, has_failed_writes: false })
+                    Some(Mirrors { pid, images: images.clone(), active: None, stamp: None, has_failed_writes: false });
             }
         }
         if self.guest.is_unsupported {

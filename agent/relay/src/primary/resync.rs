@@ -161,7 +161,9 @@ mod tests {
     fn two_large_resyncs_run_at_a_time() {
         let (turns, dirty) = (Arc::new(()), Chunks::from(0..1));
         let running = |resyncs: &mut Vec<Resync>| {
-            resyncs.iter_mut().for_each(|resync| resync.take_turn(&turns));
+            for resync in &mut *resyncs {
+                resync.take_turn(&turns);
+            }
             resyncs.iter().map(|resync| resync.next_step(&dirty, Tracking::Mirrored).is_some()).collect::<Vec<_>>()
         };
         let mut resyncs = Vec::from([true, true, true, false].map(|may_wait| Resync::new(false, None, may_wait)));

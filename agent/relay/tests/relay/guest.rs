@@ -15,6 +15,9 @@ use blixard_host::volumes::qemu::qmp;
 use blixard_relay::qemu::{Activity, Hypervisors, MirrorError, NBD_SOCKET};
 use rustix::fs::{FallocateFlags, fallocate};
 
+/// A file that the guest has not attached as a writable disk.
+pub const SEED: &str = "seed.iso";
+
 const RECONNECT_DELAY: Duration = Duration::from_millis(5);
 pub const WRITE: u16 = 1;
 pub const DISCONNECT: u16 = 2;
