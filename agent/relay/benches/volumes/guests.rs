@@ -94,8 +94,8 @@ pub fn discards(options: &Options) -> bool {
     }
     image::assert_equal(&pair.volumes(), &pair.copy());
     let [volume, copy] = [pair.volumes(), pair.copy()].map(|directory| image::allocated_mib(&directory));
-    let (passed, verdict) = Target::AtMost { threshold: 65.0, goal: 65.0 }.verdict(copy);
-    println!("allocated after discarding 96 and zeroing 96 of {SIZE_MIB} MiB; the copies are equal");
-    println!("    volume {volume:.1} MiB\n    copy   {copy:.1} MiB{verdict}");
+    let (passed, verdict) = Target::AtMost { threshold: 1.01, goal: 1.0 }.verdict(copy / volume);
+    println!("allocated after discarding 96 and zeroing 96 of {SIZE_MIB} MiB, MiB; the copies are equal");
+    println!("    volume {volume:.1}\n    copy   {copy:.1}\n    copy / volume {:.2}{verdict}", copy / volume);
     passed
 }

@@ -68,7 +68,7 @@ enum Part {
     Disk,
     /// Rate of sequential writes in memory
     Tmpfs,
-    /// That discards and zero writes keep the copies equal and sparse
+    /// That discards and zero writes keep the copies equal, and the copy as sparse as the volume
     Discards,
     /// Throughput of a move, against `tar -S | ssh`
     Move,
