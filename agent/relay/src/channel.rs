@@ -25,6 +25,9 @@ const MAX_HEADER_BYTES: usize = 64 << 10;
 const PREFIX_BYTES: usize = 8;
 /// rustls would read 4 KiB at a time.
 const READ_BYTES: usize = 256 << 10;
+/// A payload is encrypted and sent in pieces, which stay in the CPU's cache. A larger queue would also make the
+/// allocator return its pages to the kernel after each message.
+const WRITE_BYTES: usize = 64 << 10;
 
 pub struct Channel {
     tls: Connection,
@@ -95,14 +98,23 @@ impl Channel {
         }
     }
 
-    /// Queues a message for [`Self::flush`].
+    /// Queues a message for [`Self::flush`]. Part of a large one is sent at once.
     pub fn send(&mut self, header: &impl Serialize, payload: &[u8]) {
         let header = postcard::to_stdvec(header).expect("messages are serialisable");
         let size = |part: &[u8]| u32::try_from(part.len()).expect("messages are small").to_be_bytes();
         let start = [&size(&header), &size(payload), &header[..]].concat();
-        let parts = [io::IoSlice::new(&start), io::IoSlice::new(payload)];
-        let queued = self.tls.writer().write_vectored(&parts).expect("the buffer has no limit");
-        assert_eq!(queued, start.len() + payload.len(), "the buffer has no limit");
+        let mut pieces = payload.chunks(WRITE_BYTES);
+        self.encrypt(&start, pieces.next().unwrap_or_default());
+        for piece in pieces {
+            // The caller's flush finds a broken connection.
+            _ = self.flush();
+            self.encrypt(&[], piece);
+        }
+    }
+
+    fn encrypt(&mut self, start: &[u8], rest: &[u8]) {
+        let queued = self.tls.writer().write_vectored(&[io::IoSlice::new(start), io::IoSlice::new(rest)]);
+        assert_eq!(queued.ok(), Some(start.len() + rest.len()), "the buffer has no limit");
     }
 
     /// Sends as much as the socket takes.
