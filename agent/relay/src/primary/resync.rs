@@ -39,14 +39,9 @@ pub struct Resync {
     bandwidth_mib: Option<NonZeroU32>,
     /// When the bandwidth limit allows the next request.
     not_before: Instant,
-    turn: Turn,
-}
-
-enum Turn {
-    /// The resync is small or limited, or its instance is down.
-    Exempt,
-    Waiting,
-    Taken(#[expect(dead_code, reason = "dropping it ends the turn")] Arc<()>),
+    /// Whether the resync needs a turn. It does not if it is small or limited, or if its instance is down.
+    may_wait: bool,
+    turn: Option<Arc<()>>,
 }
 
 impl Resync {
@@ -61,14 +56,19 @@ impl Resync {
             pending: 0,
             bandwidth_mib,
             not_before,
-            turn: if may_wait { Turn::Waiting } else { Turn::Exempt },
+            may_wait,
+            turn: None,
         }
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.may_wait && self.turn.is_none()
     }
 
     /// Takes a turn if one is free. Each turn is a clone of `turns`.
     pub fn take_turn(&mut self, turns: &Arc<()>) {
-        if matches!(self.turn, Turn::Waiting) && Arc::strong_count(turns) <= MAX_LARGE_RESYNCS {
-            self.turn = Turn::Taken(Arc::clone(turns));
+        if self.is_waiting() && Arc::strong_count(turns) <= MAX_LARGE_RESYNCS {
+            self.turn = Some(Arc::clone(turns));
         }
     }
 
@@ -80,7 +80,7 @@ impl Resync {
     /// Returns when the next request can be sent, or `None` if that depends on a response.
     pub fn next_step(&self, dirty: &Chunks, tracking: Tracking) -> Option<Instant> {
         let has_work = dirty.count() + self.differing.count() > 0 || self.pending == 0;
-        (has_work && !self.is_finishing && !matches!(self.turn, Turn::Waiting) && self.pending < window(tracking))
+        (has_work && !self.is_finishing && !self.is_waiting() && self.pending < window(tracking))
             .then_some(self.not_before)
     }
 

@@ -205,6 +205,10 @@ fn the_connection_of_a_launcher_that_has_given_up_is_closed() {
 #[test]
 fn a_file_that_changes_without_a_mirror_ends_the_attempt_before_the_mirrors_are_removed() {
     let mut cluster = Cluster::new(CopyMode::Replica, 2);
+    cluster.hosts[0].stop_relay();
+    // The stall shows only after the relay's next request to QEMU is due.
+    cluster.hosts[0].stall_timeout = blixard_relay::STALL_TIMEOUT;
+    cluster.hosts[0].start_relay();
     edit(&cluster.primary().volume(SEED), 0, &pattern(1, 4096));
     cluster.start_guest();
     cluster.wait_for_copy(CopyState::InSync);

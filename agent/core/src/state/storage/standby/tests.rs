@@ -75,7 +75,7 @@ fn a_promoted_copy_is_installed_although_the_vm_is_removed_or_loses_its_volumes(
         fixture.settle();
         fixture.report("db-0", InstancePhase::Stopped);
         assert!(matches!(order(&fixture, 2), Some(Order::Install { .. })));
-        assert_refused(&remove(&mut fixture, 2, false), &["the volumes of db-0", "--with-volumes"]);
+        assert_refused(&remove(&mut fixture, 2, false), &["the volumes of db-0", "blixard vm move"]);
         fixture.report_copy(2, CopyReport::Installed);
         assert_eq!(fixture.state.instances().len(), vms.len());
     }
