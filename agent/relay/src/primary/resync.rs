@@ -39,9 +39,16 @@ pub struct Resync {
     bandwidth_mib: Option<NonZeroU32>,
     /// When the bandwidth limit allows the next request.
     not_before: Instant,
-    /// Whether the resync needs a turn. It does not if it is small or limited, or if its instance is down.
-    may_wait: bool,
-    turn: Option<Arc<()>>,
+    turn: Turn,
+}
+
+enum Turn {
+    /// The resync is small or limited, or its instance is down.
+    Unneeded,
+    Awaited,
+    Held {
+        _permit: Arc<()>,
+    },
 }
 
 impl Resync {
@@ -56,19 +63,18 @@ impl Resync {
             pending: 0,
             bandwidth_mib,
             not_before,
-            may_wait,
-            turn: None,
+            turn: if may_wait { Turn::Awaited } else { Turn::Unneeded },
         }
     }
 
-    fn is_waiting(&self) -> bool {
-        self.may_wait && self.turn.is_none()
+    const fn is_waiting(&self) -> bool {
+        matches!(self.turn, Turn::Awaited)
     }
 
     /// Takes a turn if one is free. Each turn is a clone of `turns`.
     pub fn take_turn(&mut self, turns: &Arc<()>) {
         if self.is_waiting() && Arc::strong_count(turns) <= MAX_LARGE_RESYNCS {
-            self.turn = Some(Arc::clone(turns));
+            self.turn = Turn::Held { _permit: Arc::clone(turns) };
         }
     }
 
