@@ -31,7 +31,6 @@ COVERED_ELSEWHERE = {
     "rollout reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "rotate-secret": ("a next secret", "agent/daemon/tests/cluster/secrets.rs"),
     " --volumes": ("a failed update", "tests/scenarios/storage/volume_jobs_run_on_any_host/scenario.py"),
-    "vm move db --cancel": ("a move in progress", "agent/tests/cli/copies.rs"),
     "volume accept-copy": ("a lost host and a standby", "agent/tests/cli/copies.rs"),
     "volume cancel": ("a running job", "tests/scenarios/storage/volume_jobs_run_on_any_host/scenario.py"),
     "vm adopt": ("a VM of microvm.nix", "tests/scenarios/storage/a_vm_of_microvm_nix_moves_in/scenario.py"),
@@ -180,7 +179,8 @@ def _(block):
 def _(block):
     if wait_for_state(alpha, "web-0", "running")["node"] == "beta":
         alpha.succeed("blixard vm move web-0 --to gamma", timeout=MAX_WAIT)
-    run(block)
+    # The other lines need volumes and a move in progress; a_vm_moves_with_its_volumes runs them.
+    run(block.lines()[0])
 
 
 @prepares("vm rollback web", "vm update web", "manifest rollback")
