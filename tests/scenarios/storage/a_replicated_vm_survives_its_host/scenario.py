@@ -90,6 +90,18 @@ with subtest("a drain switches over"):
     primary, standby = standby, primary
     assert wait_for_equal_copies() == (primary, standby)
 
+with subtest("in a rolling reboot, the VM runs on whichever host is up"):
+    starts = len(ledger.runs)
+    gamma.succeed("blixard rollout reboot alpha beta")
+    for rebooting, other in ((alpha, beta), (beta, alpha)):
+        rebooting.wait_for_shutdown(MAX_WAIT)
+        ledger.wait_for_writes(on=other)
+        rebooting.start()
+    wait_for("the last reboot", lambda: status(gamma), lambda seen: seen["healthy"] and seen["reboots"] is None)
+    assert len(ledger.runs) - starts == (2 if primary is alpha else 1), ledger.runs[starts:]
+    primary, standby = alpha, beta
+    assert wait_for_equal_copies() == (primary, standby)
+
 with subtest("the standby is cut off, the guest continues after a bounded stall, and the status says so"):
     # A new election could otherwise outlast the primary's lease on a busy machine.
     if wait_for_cluster(hosts)["leader"] != "gamma":

@@ -41,16 +41,31 @@ def directories(host):
     return [one["state"] for one in volumes if one["node"] == host.name]
 
 
-with subtest("switching replication on restarts the VM once, as the plan says"):
+with subtest("before it is replicated, a move of the VM continues after the leader has lost power"):
     start_all()
     wait_for_cluster(hosts)
-    ledger.wait_for_writes()
+    source = named(hosts, ledger.wait_for_writes().host)
+    target, leader = (host for host in hosts if host is not source)
+    lead_from(leader)
+    source.wait_until_succeeds(f"blixard volume ls | grep {INSTANCE}", timeout=MAX_WAIT)
+    image = f"/var/lib/blixard/vms/{INSTANCE}/disk0.img"
+    source.succeed(f"dd if=/dev/urandom of={image} bs=1M seek=32 count=16 conv=notrunc,nocreat iflag=fullblock")
+    source.succeed(f"blixard vm move ledger --to {target.name} --bandwidth-mib 4 --no-wait")
+    wait_for("the copy to begin", lambda: standby_of(source, INSTANCE), lambda seen: seen.get("sentBytes"))
+    power.cut(leader)
+    ledger.wait_for_writes(on=target)
+    leader.start()
+    wait_for_cluster(hosts)
+    wait_for("the move to end", lambda: standby_of(source, INSTANCE), lambda seen: not seen)
+    assert len(ledger.runs) == 2, ledger.runs
+
+with subtest("switching replication on restarts the VM once, as the plan says"):
     wait_for("the fences", lambda: status(alpha)["nodes"], lambda nodes: all(one.get("lease") == "armed" for one in nodes))
     plan = declare(alpha, volumes=REPLICATED)
     assert "restart" in plan and "failover becomes automatic" in plan, plan
     wait_for("the restart", lambda: status(alpha)["vms"], lambda vms: vms[0]["failover"] == "automatic")
     primary, standby, third = roles()
-    assert len(ledger.runs) == 2, ledger.runs
+    assert len(ledger.runs) == 3, ledger.runs
 
 with subtest("after a CA rotation, a restarted relay reconnects"):
     before = alpha.succeed("blixard cluster authority")
@@ -61,7 +76,16 @@ with subtest("after a CA rotation, a restarted relay reconnects"):
         host.wait_until_fails(trusted, timeout=MAX_WAIT)  # only one CA is left
     standby.succeed("systemctl restart blixard-relay.service")
     ledger.wait_for_writes(records=64)
-    assert roles() == (primary, standby, third) and len(ledger.runs) == 2
+    assert roles() == (primary, standby, third) and len(ledger.runs) == 3
+
+with subtest("a relay restarts when its settings change, and the guest keeps writing"):
+    relay = "systemctl show --value --property MainPID blixard-relay.service"
+    previous, config = primary.succeed(relay), "/etc/blixard/config.toml"
+    primary.succeed(f"printf '\\n[relay]\\nbandwidth_mib = 500\\n' | cat {config} - > {config}.new")
+    primary.succeed(f"mv {config}.new {config}")
+    wait_for("a new relay", lambda: primary.succeed(relay), lambda seen: seen not in (previous, "0\n"))
+    ledger.wait_for_writes(records=64)
+    assert roles() == (primary, standby, third) and len(ledger.runs) == 3
 
 with subtest("a lost standby is replaced, and sets its copy aside when it returns"):
     lead_from(third)
