@@ -30,7 +30,7 @@ type Place = (NodeId, Generation);
 
 /// Where the cluster records the volumes and their copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Whereabouts {
+pub struct CopyLocations {
     place: Option<Place>,
     incoming: Option<Attempt>,
     standby: Option<Standby>,
@@ -60,16 +60,16 @@ pub struct Checker {
     waived: Vec<Place>,
     /// The volumes that the last promotion superseded.
     superseded: Option<Place>,
-    recorded: Option<Whereabouts>,
+    recorded: Option<CopyLocations>,
 }
 
 impl World {
-    pub fn whereabouts(&self) -> Whereabouts {
+    pub fn copy_locations(&self) -> CopyLocations {
         let instance = self.state.instances().get(&DB);
         let own = instance.and_then(|instance| Some((instance.volumes_on()?, instance.volumes().since)));
         let retained = self.state.retained_volumes(&DB).map(|location| (location.node, location.volumes.since));
         let (incoming, standby) = (instance.and_then(Instance::incoming_copy), self.state.standby(&DB).copied());
-        Whereabouts { place: own.or(retained), incoming, standby }
+        CopyLocations { place: own.or(retained), incoming, standby }
     }
 
     fn place_of(&self, host: usize) -> Option<Place> {
@@ -86,7 +86,7 @@ impl World {
 
     pub fn check_start(&mut self, host: usize, blocks: Blocks) {
         let place = self.place_of(host);
-        if self.checker.expected.is_none() && place == self.whereabouts().place {
+        if self.checker.expected.is_none() && place == self.copy_locations().place {
             self.checker.waived.retain(|waived| Some(*waived) != place);
         }
         let is_waived = place.is_some_and(|place| self.checker.waived.contains(&place));
@@ -94,11 +94,11 @@ impl World {
         self.require(holds, Invariant::NothingLost, |world| format!("{blocks:?}\n{}", world.describe()));
     }
 
-    pub fn check_entry(&mut self, command: &Command, before: Whereabouts) {
-        let after = self.whereabouts();
+    pub fn check_entry(&mut self, command: &Command, before: CopyLocations) {
+        let after = self.copy_locations();
         self.checker.recorded = Some(after);
         self.checker.counts.entries += 1;
-        let is_in_sync = |of: Whereabouts| of.standby.is_some_and(|standby| standby.copy == CopyState::InSync);
+        let is_in_sync = |of: CopyLocations| of.standby.is_some_and(|standby| standby.copy == CopyState::InSync);
         self.checker.counts.syncs += u64::from(is_in_sync(after) && !is_in_sync(before));
         // A cluster state that lacks a promotion points to older volumes, as any restored backup may.
         if (before.place, before.incoming) != (after.place, after.incoming) {
@@ -120,7 +120,7 @@ impl World {
         self.check_reservations();
     }
 
-    fn check_promotion(&mut self, before: Whereabouts) {
+    fn check_promotion(&mut self, before: CopyLocations) {
         let standby = before.standby.expect("only a standby is promoted");
         self.checker.counts.promotions += 1;
         self.checker.superseded = before.place;
@@ -189,7 +189,7 @@ impl World {
         });
         let placed =
             self.state.instances().get(&DB).and_then(|one| one.placement.as_ref()).map(|at| (at.node, at.phase));
-        let cluster = format!("{:?}\n{:?}, placed on {placed:?}", self.checker.expected, self.whereabouts());
+        let cluster = format!("{:?}\n{:?}, placed on {placed:?}", self.checker.expected, self.copy_locations());
         [cluster].into_iter().chain(hosts).collect::<Vec<_>>().join("\n")
     }
 }

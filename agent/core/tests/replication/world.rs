@@ -177,7 +177,7 @@ impl World {
         let Some(command) = self.log.pop_front() else { return };
         let command = self.mutation.change_command(&self.state, command);
         let entry = Entry { at: self.now(), decided_in: command.is_decision().then_some(TERM), request: None, command };
-        let before = self.whereabouts();
+        let before = self.copy_locations();
         self.applied += 1;
         let outcome = self.state.apply(self.applied, TERM, &entry);
         let (refusal, index) = (outcome.answer.reply.refusal(), self.applied);
