@@ -30,3 +30,21 @@ pub fn run_seeds<W>(part: u64, default: u64, simulate: impl Fn(u64) -> W, mut co
     }
     Some(seeds)
 }
+
+/// Defines one test for each share of the seeds. Each calls `$run` with the number of its share.
+#[macro_export]
+macro_rules! shard_tests {
+    ($run:ident) => {
+        $crate::shard_tests!($run: shard_0 = 0, shard_1 = 1, shard_2 = 2, shard_3 = 3);
+    };
+    ($run:ident: $($name:ident = $part:literal),+) => {
+        mod invariants_hold_for_seed {
+            $(
+                #[test]
+                fn $name() {
+                    super::$run($part);
+                }
+            )+
+        }
+    };
+}

@@ -22,25 +22,7 @@ fn run_shard(part: u64) {
     assert!(some.iter().all(|count| *count >= seeds / 5), "too little happened: {all:?}");
 }
 
-#[test]
-fn invariants_hold_for_seed_shard_0() {
-    run_shard(0);
-}
-
-#[test]
-fn invariants_hold_for_seed_shard_1() {
-    run_shard(1);
-}
-
-#[test]
-fn invariants_hold_for_seed_shard_2() {
-    run_shard(2);
-}
-
-#[test]
-fn invariants_hold_for_seed_shard_3() {
-    run_shard(3);
-}
+blixard_testkit::shard_tests!(run_shard);
 
 #[test]
 fn same_seed_gives_the_same_trace() {

@@ -38,25 +38,7 @@ fn run_shard(part: u64) {
     assert!(all.stops >= seeds && rare.iter().all(|count| *count >= seeds / 100), "too little happened: {all:?}");
 }
 
-#[test]
-fn invariants_hold_for_seed_shard_0() {
-    run_shard(0);
-}
-
-#[test]
-fn invariants_hold_for_seed_shard_1() {
-    run_shard(1);
-}
-
-#[test]
-fn invariants_hold_for_seed_shard_2() {
-    run_shard(2);
-}
-
-#[test]
-fn invariants_hold_for_seed_shard_3() {
-    run_shard(3);
-}
+blixard_testkit::shard_tests!(run_shard);
 
 #[test]
 fn invariants_hold_for_seeds_that_once_failed() {
