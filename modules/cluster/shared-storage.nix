@@ -10,20 +10,22 @@ let
   cfg = config.services.blixard;
   vms = lib.defaultTo { } cfg.vms;
 
-  # Images that the user has placed on the storage, and that a guest writes to.
-  placedImages =
-    vm:
-    map (volume: volume.image) (
-      filter (volume: vm.isOnSharedStorage volume.image && !volume.readOnly) vm.persistentVolumes
+  inherit (import ../guest/shared-storage.nix { inherit lib; }) relocate;
+
+  # The absolute paths that a VM's guests write to, once for each replica.
+  writtenImages =
+    name: vm:
+    let
+      written = filter (volume: !volume.readOnly) vm.persistentVolumes;
+      ofReplica = k: map (volume: (relocate "${name}-${toString k}" vm volume).image) written;
+    in
+    map (image: toString (/. + image)) (
+      filter (hasPrefix "/") (lib.concatLists (lib.genList ofReplica vm.replicas))
     );
-  users = lib.groupBy lib.id (
-    lib.concatMap (vm: lib.concatLists (lib.replicate vm.replicas (placedImages vm))) (
-      lib.attrValues vms
-    )
-  );
+  users = lib.groupBy lib.id (lib.concatLists (lib.mapAttrsToList writtenImages vms));
 
   ofGuest =
-    vm:
+    name: vm:
     let
       inherit (vm.evaluated.config) microvm;
       root = "${vm.sharedStorage.mountPoint}/blixard/";
@@ -33,7 +35,7 @@ let
       exposing = filter (
         share: vm.isOnSharedStorage share.source && exposes (toString (/. + share.source) + "/")
       ) microvm.shares;
-      contended = filter (image: lib.length users.${image} > 1) (placedImages vm);
+      contended = filter (image: lib.length users.${image} > 1) (writtenImages name vm);
     in
     optional (nested != [ ]) ''
       the volume "${(head nested).image}" is in a subdirectory, which is not created on shared storage.
@@ -53,7 +55,7 @@ let
     '';
 
   refusals =
-    vm:
+    name: vm:
     if vm.sharedStorage.mountPoint == null then
       optional (vm.sharedStorage.fencing != "none") ''
         sharedStorage.fencing is set, but the VM has no shared storage.
@@ -76,7 +78,7 @@ let
         volumes.replicas, volumes.moveOnDrain and snapshotBeforeUpdate do not apply to volumes on shared storage.
         Remove them: the VM moves without a copy, and the storage must provide redundancy and snapshots.
       ''
-      ++ lib.optionals (vm.config != null) (ofGuest vm);
+      ++ lib.optionals (vm.config != null) (ofGuest name vm);
 in
 {
   options.services.blixard.rendered.sharedInstances = lib.mkOption {
@@ -98,7 +100,7 @@ in
         map (text: {
           assertion = false;
           message = "services.blixard.vms.${name}: ${text}";
-        }) (refusals vm)
+        }) (refusals name vm)
       ) vms
     )
   );

@@ -26,7 +26,7 @@ in
       storage = {
         inherit (vm.sharedStorage) mountPoint;
         images = map (volume: {
-          inherit (volume) autoCreate;
+          inherit (volume) autoCreate readOnly;
           path = volume.image;
         }) (filter (volume: vm.isOnSharedStorage volume.image) volumes);
         directories = map (share: share.source) shares;

@@ -136,7 +136,7 @@ pub enum FenceRefusal {
     Unknown,
     #[error(transparent)]
     Unable(#[from] Unable),
-    #[error("this host's fence runs without a watchdog device")]
+    #[error("this host's fence has no watchdog device that keeps running if the fence crashes")]
     NoWatchdog,
 }
 

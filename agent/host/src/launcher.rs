@@ -286,7 +286,9 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
     workdir::repair_ownership(&installed.work_dir, &ids)
         .map_err(|source| LauncherError::WorkDir { path: installed.work_dir.clone(), source })?;
     let runner = Path::new(installed.unit.runner.as_str());
-    let volumes = installed.work_dir.ancestors().nth(2).map(VolumeDir::new);
+    let storage = shared_storage::declared(&installed.unit)?;
+    // The note of a VM that has moved to shared storage still lists its local images.
+    let volumes = installed.work_dir.ancestors().nth(2).filter(|_| storage.is_none()).map(VolumeDir::new);
     let noted_images = volumes.map(|volumes| volumes.verify(&installed.unit.instance, runner));
     let noted_images = noted_images.transpose().map_err(LauncherError::Volumes)?.unwrap_or_default();
     // The guest writes before the relay can mirror its disks. Missing volumes must leave the copy in sync.
@@ -310,7 +312,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
         eprintln!("blixard gate: {} will not resume automatically after a full disk: {error}", name());
     }
     let saved_files = saved_files::read(&run_dir.vm_files(&installed.unit.instance), 0);
-    let storage = shared_storage::admit(run_dir, &installed.unit, &ids)?;
+    storage.iter().try_for_each(|storage| shared_storage::admit(run_dir, &installed.unit, storage, &ids))?;
     ids.drop_privileges().map_err(|source| LauncherError::Account { name: name(), source })?;
     shares::check_served(runner, &installed.work_dir)
         .map_err(|source| LauncherError::Shares { name: name(), source })?;

@@ -13,7 +13,9 @@
 //! 3. An instance is not released while it has a record. The agent does not report its stop, and a fence whose lease
 //!    has expired treats the record like a process that cannot be killed.
 //! 4. An image is created only on the mounted storage, and only for a new instance or at an operator's request.
+//! 5. A run writes to an image only while no other instance has a [claim](claims) on it. A claim lasts as long as the record.
 
+pub(crate) mod claims;
 pub mod monitor;
 pub(crate) mod start;
 pub(crate) mod unsynced;
@@ -53,6 +55,7 @@ pub struct Image {
     pub path: PathBuf,
     /// Whether the runner creates and formats the image if it is missing.
     pub auto_create: bool,
+    pub read_only: bool,
 }
 
 /// Why shared storage cannot be used on this host.
@@ -84,6 +87,14 @@ pub enum StorageError {
     )]
     Missing(PathBuf),
     #[error(
+        "the image {} is in use by {}\n\
+         hint: wait until that instance has stopped; if its host was powered off or reset, run `rm {}` as the VM user",
+        word(image),
+        word(user),
+        word(claim)
+    )]
+    InUse { image: PathBuf, user: String, claim: PathBuf },
+    #[error(
         "the volume is still on this host\nhint: run `cp --sparse=always {} {}` as the VM user",
         word(local),
         word(shared)
@@ -91,7 +102,7 @@ pub enum StorageError {
     StillLocal { local: PathBuf, shared: PathBuf },
     #[error(
         "this host's fence cannot reset the host, which automatic failover on shared storage requires: {0}\n\
-         hint: set fence.watchdog to a device, and reboot the host"
+         hint: set fence.watchdog to a device that supports magic close, and reboot the host"
     )]
     NoReset(String),
 }
@@ -154,7 +165,10 @@ mod tests {
     fn a_damaged_or_straying_declaration_is_refused() {
         let read = |json: &str| SharedStorage::of_runner(runner_with(LIST, &format!("#: storage {json}\n")).path());
         let valid = read(r#"{"mountPoint":"/mnt","images":[{"path":"/mnt/a","autoCreate":true}],"later":1}"#);
-        assert_eq!(valid.unwrap().unwrap().images, [Image { path: "/mnt/a".into(), auto_create: true }]);
+        assert_eq!(
+            valid.unwrap().unwrap().images,
+            [Image { path: "/mnt/a".into(), auto_create: true, read_only: false }]
+        );
         for json in [
             "{",
             "{}",

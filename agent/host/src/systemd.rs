@@ -153,6 +153,7 @@ impl<N: NixStore> Systemd<N> {
                 Failover::Manual => self.stop_manual(&vm.instance).await?,
                 Failover::Automatic => self.stop_automatic(&vm.instance, None).await?,
             }
+            self.await_synced(&vm.instance).await?;
             self.runners.release(&vm.instance).await?;
         }
         kept.and(started)

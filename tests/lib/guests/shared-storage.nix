@@ -51,6 +51,7 @@ in
             {
               path = "/mnt/vms/blixard/web-1/a.img";
               autoCreate = true;
+              readOnly = false;
             }
           ]
         && units."blixard-vm@web-1".serviceConfig.ReadWritePaths == [ "-/mnt/vms" ]
@@ -105,6 +106,20 @@ in
   "two replicas with one shared image" = refused "several instances would write" (
     shared { replicas = 2; } placed
   );
+  "a pinned VM that writes to another VM's shared image" =
+    refused "several instances would write to the image /mnt/vms/blixard/web-0/a.img"
+      (
+        shared { } data
+        // {
+          host = lib.recursiveUpdate offering {
+            services.blixard.vms.other = {
+              host = "alpha";
+              config.microvm.volumes = [ (volume "/mnt/vms//blixard/web-0/a.img" // { autoCreate = false; }) ];
+              config.system.stateVersion = "26.05";
+            };
+          };
+        }
+      );
   "a share beside the shared storage" = refused "uses /mnt/vms2 on its host" (
     shared { } { shares = [ (share "virtiofs" "/mnt/vms2") ]; }
   );

@@ -1,8 +1,7 @@
 //! The watchdog device, which resets the host unless the fence pets it in time.
 //!
-//! The timer keeps running when the process that opened the device dies. Only a magic close stops it
-//! (`linux/watchdog.h`). [`set_timeout`] contains the only `unsafe` block: an ioctl from that header, with an
-//! argument of the required type.
+//! If the driver supports magic close, only that stops the timer, which therefore outlasts the process that opened the
+//! device. Each `unsafe` block is an ioctl from `linux/watchdog.h`, with an argument of the required type.
 #![allow(unsafe_code)]
 
 use std::fmt;
@@ -13,9 +12,15 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::fence::Unable;
 use rustix::fs::OFlags;
-use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
+use rustix::ioctl::{Getter, Opcode, Updater, ioctl, opcode};
 
+/// `struct watchdog_info`: the options, the firmware version, and 32 bytes of identity.
+type WatchdogInfo = [u32; 10];
+
+const WDIOC_GETSUPPORT: Opcode = opcode::read::<WatchdogInfo>(b'W', 0);
 const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<u32>(b'W', 6);
+/// Without this option, the kernel stops the timer whenever the device is closed.
+const WDIOF_MAGICCLOSE: u32 = 0x0100;
 /// The device only raises an alarm.
 const WDIOF_ALARMONLY: u32 = 0x0400;
 /// The kernel's first watchdog device. It is the default, and means that any usable device may be chosen.
@@ -49,7 +54,7 @@ pub trait Watchdog {
     /// Stops the timer.
     fn disarm(&mut self);
 
-    /// Returns whether the host is really reset if the timer expires.
+    /// Returns whether the host is really reset if the pets stop, even if this process has died.
     fn resets_host(&self) -> bool {
         true
     }
@@ -129,7 +134,18 @@ fn set_timeout(path: &Path, file: &File, seconds: u32) -> Result<(), Unable> {
     }
 }
 
+fn supports_magic_close(file: &File) -> bool {
+    // SAFETY: WDIOC_GETSUPPORT writes a `struct watchdog_info`.
+    let info = unsafe { ioctl(file, Getter::<WDIOC_GETSUPPORT, WatchdogInfo>::new()) };
+    info.is_ok_and(|[options, ..]| options & WDIOF_MAGICCLOSE != 0)
+}
+
 impl Watchdog for Device {
+    /// The device is open while the fence is armed, and so whenever a VM with automatic failover starts.
+    fn resets_host(&self) -> bool {
+        self.open.last().is_none_or(|(_, file)| supports_magic_close(file))
+    }
+
     fn open(&mut self) -> Result<(), Unable> {
         if self.open.is_empty() { self.open_next() } else { Ok(()) }
     }
@@ -213,6 +229,15 @@ mod tests {
         let named = ["watchdog2", "watchdog10", "watchdog0"].map(|name| Path::new("/dev").join(name));
         assert_eq!(usable_devices(class.path()), named);
         assert_eq!(usable_devices(Path::new("/nowhere")), [""; 0].map(PathBuf::from));
+    }
+
+    #[test]
+    fn a_device_that_does_not_report_magic_close_is_not_relied_on_for_a_reset() {
+        assert_eq!(WDIOC_GETSUPPORT, 0x8028_5700);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut device = Device::new(file.path());
+        device.open().unwrap();
+        assert!(!device.resets_host());
     }
 
     #[test]

@@ -9,21 +9,26 @@ use super::error::LauncherError;
 use super::{env_var, file_error};
 use crate::run_dir::RunDir;
 use crate::shared_storage::start::GRANT_VARIABLE;
-use crate::shared_storage::{SharedStorage, unsynced};
+use crate::shared_storage::{SharedStorage, StorageError, claims, unsynced};
 
-/// Checks the host and the mount, and records the run as unsynced. Returns `None` if the VM uses no shared storage.
+/// Returns what a VM uses of shared storage, if anything.
+pub fn declared(unit: &VmUnit) -> Result<Option<SharedStorage>, LauncherError> {
+    SharedStorage::of_runner(Path::new(unit.runner.as_str()))
+        .map_err(|source| LauncherError::Storage { name: unit.instance.to_string(), source })
+}
+
+/// Checks the host and the mount, records the run as unsynced, and claims its images.
 ///
-/// The record comes last, because only a usable mount can be synced: a start without one must leave the instance free
-/// to go elsewhere.
-pub fn admit(run_dir: &RunDir, unit: &VmUnit, ids: &AccountIds) -> Result<Option<SharedStorage>, LauncherError> {
+/// The record follows the checks, because only a usable mount can be synced: a start without one must leave the
+/// instance free to go elsewhere. The claims follow the record, through which they are released.
+pub fn admit(run_dir: &RunDir, unit: &VmUnit, storage: &SharedStorage, ids: &AccountIds) -> Result<(), LauncherError> {
     let name = || unit.instance.to_string();
     let failed = |source| LauncherError::Storage { name: name(), source };
-    let Some(storage) = SharedStorage::of_runner(Path::new(unit.runner.as_str())).map_err(failed)? else {
-        return Ok(None);
+    let as_user = |action: &dyn Fn() -> Result<(), StorageError>| {
+        ids.with_user(action).map_err(|source| LauncherError::Account { name: name(), source })?.map_err(failed)
     };
     storage.check_host(run_dir, env_var(GRANT_VARIABLE).as_deref(), unit.failover).map_err(failed)?;
-    let checked = ids.with_user(|| storage.check_mount());
-    checked.map_err(|source| LauncherError::Account { name: name(), source })?.map_err(failed)?;
-    unsynced::add(run_dir, &unit.instance, unit.failover, &storage).map_err(file_error(&unit.instance))?;
-    Ok(Some(storage))
+    as_user(&|| storage.check_mount())?;
+    let run = unsynced::add(run_dir, &unit.instance, unit.failover, storage).map_err(file_error(&unit.instance))?;
+    as_user(&|| claims::take(storage, &run))
 }

@@ -14,7 +14,7 @@ use blixard_core::types::{BootTime, Hash};
 use blixard_sys::boot_time::now;
 use rustix::fs::{Mode, OFlags};
 
-use super::{SharedStorage, StorageError, check_mount, unsynced};
+use super::{SharedStorage, StorageError, check_mount, claims, unsynced};
 use crate::fence::{cgroup_root, is_empty, unit_groups, vms_slice};
 use crate::launcher::account::{AccountIds, KVM_GROUP};
 use crate::run_dir::{self, Account, RunDir};
@@ -34,7 +34,7 @@ fn heartbeat(run_dir: &RunDir, mount_point: &Path) -> PathBuf {
     run_dir.mounts().join(format!("{}.json", Hash::of(mount_point.as_os_str().as_bytes())))
 }
 
-/// Runs the monitor until it is killed. With `once`, syncs what has ended and returns.
+/// Runs the monitor until it is killed. With `once`, syncs the runs whose hypervisors have exited, and returns.
 pub(crate) fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once: bool) -> io::Result<()> {
     let ids = AccountIds::lookup(account, Some(KVM_GROUP)).map_err(io::Error::other)?;
     ids.join_groups().map_err(io::Error::other)?;
@@ -43,16 +43,24 @@ pub(crate) fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once:
         ids.with_user(action).map_err(io::Error::other)?.map_err(io::Error::other)
     };
     let sync_ended = || {
-        release_ended(run_dir, &cgroup_root(), mount_point, |storage| {
-            as_user(&|| check_mount(mount_point).and_then(|()| sync(storage)))
+        release_ended(run_dir, &cgroup_root(), mount_point, |storage, run| {
+            as_user(&|| {
+                check_mount(mount_point)?;
+                sync(storage)?;
+                claims::release(storage, run)
+            })
         })
     };
     if once {
-        return sync_ended();
+        // At shutdown, a share's daemon exits a moment after its hypervisor, and nobody would sync afterwards.
+        while sync_ended()? == Pending::Daemons {
+            std::thread::sleep(RECORD_INTERVAL);
+        }
+        return Ok(());
     }
     let (mut next_probe, mut probe_log, mut sync_log) = (now(), FailureLog::default(), FailureLog::default());
     loop {
-        sync_log.note("sync writes to", mount_point, sync_ended());
+        sync_log.note("sync writes to", mount_point, sync_ended().map(drop));
         if now() >= next_probe {
             let (probed, path) = (as_user(&|| check_mount(mount_point)), heartbeat(run_dir, mount_point));
             let written = if probed.is_ok() { run_dir::write(&path, &now()) } else { run_dir::remove(&path) };
@@ -79,6 +87,13 @@ impl FailureLog {
     }
 }
 
+/// What the runs whose hypervisors have exited still wait for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Pending {
+    Nothing,
+    Daemons,
+}
+
 /// Removes the records of the runs on this mount that have no writer left, each after `sync` has succeeded for it.
 ///
 /// The order matters. A record is written from within its unit, so if the unit is empty after the record was listed,
@@ -87,25 +102,25 @@ fn release_ended(
     run_dir: &RunDir,
     cgroups: &Path,
     mount_point: &Path,
-    sync: impl Fn(&SharedStorage) -> io::Result<()>,
-) -> io::Result<()> {
+    sync: impl Fn(&SharedStorage, &unsynced::Record) -> io::Result<()>,
+) -> io::Result<Pending> {
     let release = |record: unsynced::Record| {
         if !unit_groups(cgroups, &record.instance).iter().all(|group| is_empty(group)) {
-            return Ok(());
+            return Ok(Pending::Nothing);
         }
-        let Some(storage) = run_dir::read::<SharedStorage>(&record.path).map_err(io::Error::other)? else {
-            return Ok(());
+        let storage = run_dir::read::<SharedStorage>(&record.path).map_err(io::Error::other)?;
+        let Some(storage) = storage.filter(|storage| storage.mount_point == mount_point) else {
+            return Ok(Pending::Nothing);
         };
-        let has_daemon = storage.daemons.iter().any(|unit| !is_empty(&vms_slice(cgroups).join(unit)));
-        if storage.mount_point != mount_point || has_daemon {
-            return Ok(());
+        if storage.daemons.iter().any(|unit| !is_empty(&vms_slice(cgroups).join(unit))) {
+            return Ok(Pending::Daemons);
         }
-        sync(&storage)?;
-        run_dir::remove(&record.path).map_err(io::Error::other)
+        sync(&storage, &record)?;
+        run_dir::remove(&record.path).map(|()| Pending::Nothing).map_err(io::Error::other)
     };
     // One failure must not hold back the other records.
     let results: Vec<_> = unsynced::all(run_dir)?.into_iter().map(release).collect();
-    results.into_iter().collect()
+    results.into_iter().try_fold(Pending::Nothing, |all, one| Ok(all.max(one?)))
 }
 
 /// Writes back everything that this host's kernel holds of an instance's data.
@@ -114,18 +129,21 @@ fn sync(storage: &SharedStorage) -> Result<(), StorageError> {
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         io::Result::Ok(File::from(rustix::fs::open(path, flags, Mode::empty())?))
     };
+    // The files of a share are unknown, so its sync also waits for the other writers on the file system.
+    let mut syncs_everything = !storage.directories.is_empty();
     for image in &storage.images {
         match open(&image.path).and_then(|file| file.sync_all()) {
+            // The permissions may have changed since the hypervisor opened the image.
+            Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied => syncs_everything = true,
             Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
                 return Err(StorageError::Access { path: image.path.clone(), cause });
             }
             _ => {}
         }
     }
-    if storage.directories.is_empty() {
+    if !syncs_everything {
         return Ok(());
     }
-    // The files of a share are unknown, so this also waits for the other writers on the file system.
     let path = storage.mount_point.join(super::ROOT);
     open(&path).and_then(|root| Ok(rustix::fs::syncfs(root)?)).map_err(|cause| StorageError::Access { path, cause })
 }
@@ -150,23 +168,25 @@ mod tests {
         let (run_dir, db) = (RunDir::new(dir.path()), "db-0".parse::<InstanceId>().unwrap());
         let storage = SharedStorage { mount_point: "/mnt".into(), daemons: vec!["d.service".into()], ..<_>::default() };
         let release = |mount: &str, sync: &dyn Fn(&SharedStorage) -> io::Result<()>| {
-            let result = release_ended(&run_dir, dir.path(), Path::new(mount), sync);
-            (result.is_ok(), unsynced::is_synced(&run_dir, &db))
+            let result = release_ended(&run_dir, dir.path(), Path::new(mount), |storage, _| sync(storage));
+            (result.ok(), unsynced::is_synced(&run_dir, &db))
         };
         unsynced::add(&run_dir, &db, Failover::Manual, &storage).unwrap();
         assert!(unsynced::is_synced(&run_dir, &"db-1".parse().unwrap()));
         let [automatic, manual] = unit_groups(dir.path(), &db);
-        for writer in [automatic, manual, vms_slice(dir.path()).join("d.service")] {
+        let (daemon, nothing) = (vms_slice(dir.path()).join("d.service"), Some(Pending::Nothing));
+        for (writer, pending) in [(automatic, nothing), (manual, nothing), (daemon, Some(Pending::Daemons))] {
             populate(&writer, true);
-            assert_eq!(release("/mnt", &|_| Ok(())), (true, false), "{}", writer.display());
+            assert_eq!(release("/mnt", &|_| Ok(())), (pending, false), "{}", writer.display());
             populate(&writer, false);
         }
-        assert_eq!(release("/other", &|_| Ok(())), (true, false));
-        assert_eq!(release("/mnt", &|_| Err(io::Error::other("stale handle"))), (false, false));
-        let restart =
-            |_: &SharedStorage| unsynced::add(&run_dir, &db, Failover::Manual, &storage).map_err(io::Error::other);
-        assert_eq!(release("/mnt", &restart), (true, false), "a run that starts during the sync keeps its record");
-        assert_eq!(release("/mnt", &|_| Ok(())), (true, true));
+        assert_eq!(release("/other", &|_| Ok(())), (nothing, false));
+        assert_eq!(release("/mnt", &|_| Err(io::Error::other("stale handle"))), (None, false));
+        let restart = |_: &SharedStorage| {
+            unsynced::add(&run_dir, &db, Failover::Manual, &storage).map(drop).map_err(io::Error::other)
+        };
+        assert_eq!(release("/mnt", &restart), (nothing, false), "a run that starts during the sync keeps its record");
+        assert_eq!(release("/mnt", &|_| Ok(())), (nothing, true));
     }
 
     #[test]
@@ -174,7 +194,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("a.img"), "data").unwrap();
         let synced = |name: &str| {
-            let images = vec![Image { path: dir.path().join(name), auto_create: true }];
+            let images = vec![Image { path: dir.path().join(name), ..Image::default() }];
             sync(&SharedStorage { images, ..SharedStorage::default() }).is_ok()
         };
         assert_eq!(["a.img", "absent.img", "a.img/b"].map(synced), [true, true, false]);

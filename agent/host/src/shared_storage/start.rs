@@ -96,7 +96,11 @@ mod tests {
             for name in ["mnt/blixard", "local"] {
                 fs::create_dir_all(dir.path().join(name)).unwrap();
             }
-            let image = |name| Image { path: dir.path().join("mnt/blixard/db-0").join(name), auto_create: true };
+            let image = |name| Image {
+                path: dir.path().join("mnt/blixard/db-0").join(name),
+                auto_create: true,
+                read_only: false,
+            };
             let images = vec![image("a.img"), image("b.img")];
             let storage = SharedStorage { mount_point: dir.path().join("mnt"), images, ..SharedStorage::default() };
             Self { dir, storage }

@@ -18,6 +18,13 @@ pub struct Record {
     pub path: PathBuf,
 }
 
+impl Record {
+    /// Returns the name of the run: the instance and its start time, separated by a dot.
+    pub fn name(&self) -> &str {
+        self.path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default()
+    }
+}
+
 /// Returns the directory of the records of all runs with this failover mode.
 pub fn directory(run_dir: &RunDir, failover: Failover) -> PathBuf {
     run_dir.vms().join(match failover {
@@ -27,9 +34,14 @@ pub fn directory(run_dir: &RunDir, failover: Failover) -> PathBuf {
 }
 
 /// Records a run. The caller must be in the instance's unit, which the monitor waits to become empty.
-pub fn add(run_dir: &RunDir, id: &InstanceId, failover: Failover, storage: &SharedStorage) -> Result<(), FileError> {
-    let name = format!("{id}.{}.json", blixard_sys::boot_time::now().0);
-    run_dir::write(&directory(run_dir, failover).join(name), storage)
+pub fn add(
+    run_dir: &RunDir,
+    id: &InstanceId,
+    failover: Failover,
+    storage: &SharedStorage,
+) -> Result<Record, FileError> {
+    let path = directory(run_dir, failover).join(format!("{id}.{}.json", blixard_sys::boot_time::now().0));
+    run_dir::write(&path, storage).map(|()| Record { instance: id.clone(), path })
 }
 
 /// Returns the records of both failover modes.

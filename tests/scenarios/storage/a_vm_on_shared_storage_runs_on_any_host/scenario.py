@@ -4,6 +4,7 @@ hosts = [alpha, beta, gamma]
 export = alpha.directory.parent / "export"
 images = "/srv/blixard/disks-0"
 monitor = "blixard-mount-srv.service"
+IMAGE, LOCAL_IMAGE = "/srv/data.img", "/var/lib/blixard/vms/old-0/data.img"
 STORAGE = {
     "disks": {"images": [{"path": f"{images}/disk{number}.img", "autoCreate": True} for number in (0, 1)]},
     "files": {"directories": ["/srv/files"], "daemons": ["blixard-share-files-0-data.service"]},
@@ -20,6 +21,24 @@ def counted(name):
 
 def wait_for_boots(count):
     wait_for("the boots", lambda: beta.execute("cat /srv/files/boots")[1].split(), lambda boots: len(boots) == count)
+
+
+def declare_writer(name, image=None):
+    """Replaces the VMs with one that logs its starts to an image on the storage, or to a local one."""
+    run = f"echo {name} >> {image or 'data.img'}; exec tail -f /dev/null"
+    shutdown = "[ ! -p /srv/files/hold ] || cat /srv/files/hold; exit 1"
+    spec = {"system": "x86_64-linux", "hypervisor": "firecracker", "kvm": False, "vcpus": 1, "memoryMiB": 64, "failover": "manual"}
+    listed = shlex.quote("#: storage " + json.dumps({"mountPoint": "/srv", "images": [{"path": image}]}))
+    for host in (alpha, beta):
+        runner = add_stand_in_runner(host, name, "firecracker", run, shutdown)
+        if image:
+            runner = add_changed_runner(host, runner, f"echo {listed} > bin/blixard-shared-storage")
+    storage = {"needs": ["mount:/srv"]} if image else {"diskMiB": 1}
+    apply(alpha, wanted | {"vms": {name: spec | storage | {"runners": [runner]}}})
+
+
+def wait_for_starts(*names):
+    wait_for("the starts", lambda: alpha.succeed(f"cat {IMAGE}").split(), lambda seen: seen == list(names))
 
 
 with subtest("without the mount no VM is placed, and nothing is created below the mount point"):
@@ -81,3 +100,36 @@ with subtest("a host that loses the mount reports it, and its VMs keep running")
     beta.succeed("mount -t tmpfs other /srv")
     wait_for("the problem", lambda: json.dumps(status(gamma)), lambda seen: "shared-storage-unavailable" in seen)
     assert process(beta, "disks-0") == before
+    beta.succeed("umount /srv")
+
+with subtest("a local volume is moved to the storage as the guide says"):
+    for host in (alpha, beta):
+        for name in ("old", "new"):
+            drop_ins = "/etc/systemd/system/blixard-vm@{}-0.service.d"
+            host.succeed(f"cp -rL {drop_ins.format('disks')} {drop_ins.format(name)}")
+        host.succeed("systemctl daemon-reload")
+    alpha.succeed("blixard node cordon beta", "blixard node cordon gamma")
+    declare_writer("old")
+    alpha.wait_until_succeeds("blixard volume ls | grep old-0", timeout=MAX_WAIT)
+    alpha.succeed("blixard vm restart old", "blixard vm stop old", timeout=MAX_WAIT)
+    wait_for_state(alpha, "old-0", "stopped")
+    alpha.succeed(f"grep old {LOCAL_IMAGE} && install -o blixard-vm /dev/null {IMAGE}")
+    declare_writer("old", IMAGE)
+    alpha.succeed("blixard vm start old", timeout=MAX_WAIT)
+    wait_for_starts("old")
+    alpha.succeed(f"rm {LOCAL_IMAGE}", "blixard vm restart old", timeout=MAX_WAIT)
+    wait_for_starts("old", "old")
+
+with subtest("a renamed VM does not write to its image while the previous one does"):
+    alpha.succeed("blixard node uncordon beta", "blixard node cordon alpha", "mkfifo -m 666 /srv/files/hold")
+    declare_writer("new", IMAGE)
+    beta.wait_until_succeeds("journalctl --unit blixard-vm@new-0 | grep 'is in use by old-0'", timeout=MAX_WAIT)
+    assert row(status(alpha)["vms"], "instance", "old-0")["state"] == "stopping"
+    wait_for_starts("old", "old")
+    alpha.succeed("echo > /srv/files/hold", "rm /srv/files/hold", timeout=MAX_WAIT)
+    wait_for_starts("old", "old", "new")
+
+with subtest("a VM stops although its image has become unreadable"):
+    beta.succeed(f"chmod 000 {IMAGE}", "blixard vm stop new", timeout=MAX_WAIT)
+    wait_for_state(alpha, "new-0", "stopped")
+    assert alpha.succeed("ls /srv/blixard/.claims") == ""
