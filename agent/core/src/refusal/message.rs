@@ -250,8 +250,8 @@ impl Refusal {
             }
             Self::RemoveUnreachable { .. } => "pass --dead if the host is permanently down and runs nothing".to_owned(),
             Self::RemovalLosesVolumes { .. } => {
-                "move them first with `blixard vm move INSTANCE --to HOST`, restore them if the \
- host is dead, or pass --abandon-volumes to abandon them"
+                "move them first with `blixard vm move INSTANCE --to HOST`, restore them if the host is dead, or pass \
+                 --abandon-volumes to abandon them"
                     .to_owned()
             }
             Self::MoveLosesVolumes { .. } => {

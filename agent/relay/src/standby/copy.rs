@@ -41,10 +41,25 @@ pub enum CopyError {
     Missing { path: PathBuf },
     #[error("cannot remove the volumes of a VM that has moved")]
     Remove(#[source] io::Error),
+    #[error(
+        "{} MiB are required, but {} has only {} MiB free\nhint: free some space there",
+        needed.div_ceil(1 << 20), path.display(), free >> 20
+    )]
+    Full { path: PathBuf, needed: u64, free: u64 },
     #[error(transparent)]
-    Space(#[from] SpaceError),
+    Space(SpaceError),
     #[error(transparent)]
     Volumes(#[from] VolumesError),
+}
+
+/// A resync is repeated without a command, so a full disk has its own hint.
+impl From<SpaceError> for CopyError {
+    fn from(error: SpaceError) -> Self {
+        match error {
+            SpaceError::Insufficient { path, needed, free } => Self::Full { path, needed, free },
+            SpaceError::Read { .. } => Self::Space(error),
+        }
+    }
 }
 
 /// The content of `copy.json`.

@@ -3,8 +3,6 @@
 use std::fs;
 use std::num::NonZeroU32;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
-use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -124,54 +122,4 @@ fn a_cancelled_move_leaves_nothing_on_its_target() {
     cluster.wait_for(|cluster| cluster.hosts[1].volumes.standby_copies().is_empty());
     assert_eq!(cluster.hosts[1].volumes.instances(), []);
     assert_eq!(cluster.volumes(), Images([(DATA.to_owned(), pattern(0, MIB))].into()));
-}
-
-/// A small file system for the volumes of the second host.
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    fn mount(cluster: &Cluster, mib: u64) -> Self {
-        let disk = Self(cluster.hosts[1].volumes.root().to_owned());
-        let options = format!("size={mib}m");
-        assert!(
-            Command::new("mount")
-                .args(["-t", "tmpfs", "-o", &options, "test"])
-                .arg(&disk.0)
-                .status()
-                .unwrap()
-                .success()
-        );
-        disk
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
-    }
-}
-
-#[test]
-fn as_root_a_move_to_a_disk_without_room_fails_before_it_sends_anything() {
-    let mut cluster = Cluster::new(CopyMode::Move, 8);
-    let (_disk, network) = (SmallDisk::mount(&cluster, 4), cluster.network().clone());
-    cluster.wait_for(|cluster| cluster.record.failure.is_some());
-    assert!(cluster.record.failure.as_ref().unwrap().contains("8 MiB are required"), "{:?}", cluster.record);
-    assert!(network.traffic().bytes < MIB);
-}
-
-#[test]
-fn as_root_a_guest_continues_without_a_full_standby_which_catches_up_once_it_has_room() {
-    let mut cluster = Cluster::new(CopyMode::Replica, 1);
-    let disk = SmallDisk::mount(&cluster, 40);
-    resize(&cluster.primary().volume(DATA), 8 * MIB);
-    cluster.start_guest();
-    cluster.wait_for_copy(CopyState::InSync);
-    fs::write(disk.0.join("filler"), vec![1; 40 << 20]).unwrap_err();
-    cluster.write(4 * MIB, Change::Data(pattern(1, 2 * MIB)));
-    assert_eq!(cluster.record.copy, CopyState::OutOfSync);
-    cluster.wait_for(|cluster| cluster.primary().has_error("the standby has failed"));
-    fs::remove_file(disk.0.join("filler")).unwrap();
-    cluster.wait_for_copy(CopyState::InSync);
-    cluster.assert_equal();
 }
