@@ -4,6 +4,7 @@ mod cluster;
 
 use std::num::NonZeroU32;
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use blixard_core::replication::{CopyReport, CopyState, Order};
 use blixard_core::types::{Level, Timestamp};
@@ -119,6 +120,36 @@ async fn a_drain_moves_volumes_only_on_request_and_waits_for_the_last_pass() {
     cluster.take_over(BETA).await;
     assert_says(&finish(draining).await, 0, &["alpha is empty"]);
     cluster.until("vm ls", "db-0 running beta").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_timeout_of_a_drain_counts_from_the_last_progress_of_a_copy() {
+    const TIMEOUT: Duration = Duration::from_secs(4);
+    let cluster = Cluster::start(1).await;
+    let mut draining = cluster.spawn("node drain alpha --with-volumes --timeout 4s");
+    cluster.primary_order(ALPHA, CopyState::OutOfSync).await;
+    let (began, mut ticks, total_bytes) = (Instant::now(), tokio::time::interval(TIMEOUT / 40), 8 << 20);
+    let report = |remaining_bytes| {
+        let progress = Some(Progress { remaining_bytes, total_bytes });
+        cluster.set_status(ALPHA, &Status { progress, ..Status::default() });
+    };
+    let mut remaining = total_bytes;
+    while began.elapsed() < TIMEOUT * 3 / 2 {
+        remaining -= 4096;
+        report(remaining);
+        ticks.tick().await;
+    }
+    assert_eq!(draining.try_wait().unwrap(), None, "the copy is progressing");
+
+    // A copy that keeps starting again makes no progress.
+    for step in (0..8).cycle().take(600) {
+        report(total_bytes - step * 4096);
+        ticks.tick().await;
+        if draining.try_wait().unwrap().is_some() {
+            return assert_says(&finish(draining).await, 1, &["alpha is not empty after 4 s"]);
+        }
+    }
+    panic!("the drain has not timed out");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,6 +11,7 @@ RUN = """[ -e data.img ] || { head -c 24M /dev/urandom > data.img; truncate -s 6
 echo $$ > pid
 trap 'echo stopped | dd of=data.img bs=1M seek=40 conv=notrunc status=none; md5sum data.img seed.iso; exit' USR1
 md5sum data.img seed.iso
+grep -q ^crash seed.iso && exit 1
 while sleep 0.2; do head -c 512 /dev/urandom | dd of=data.img bs=1M seek=3 conv=notrunc status=none; done"""
 SHUTDOWN = "pid=$(cat pid); kill -USR1 $pid; while [ -e /proc/$pid ]; do sleep 0.1; done"
 
@@ -46,7 +47,8 @@ with subtest("a VM with a volume runs under another hypervisor"):
     runner, _ = (add_stand_in_runner(host, "db", "firecracker", RUN, SHUTDOWN) for host in hosts)
     spec = {"runners": [runner], "system": "x86_64-linux", "hypervisor": "firecracker", "kvm": False}
     alpha.wait_until_succeeds("blixard node cordon beta", timeout=MAX_WAIT)
-    apply(alpha, manifest(alpha) | {"vms": {"db": spec | {"vcpus": 1, "memoryMiB": 64, "diskMiB": 64}}})
+    declared = manifest(alpha) | {"vms": {"db": spec | {"vcpus": 1, "memoryMiB": 64, "diskMiB": 64}}}
+    apply(alpha, declared)
     wait_for_state(alpha, "db-0", "running")
     alpha.wait_until_succeeds("blixard volume ls | grep db-0", timeout=MAX_WAIT)
     alpha.succeed("blixard node uncordon beta")
@@ -66,3 +68,22 @@ with subtest("the move takes the last write and the seed along, and can be rever
     move(alpha, beta)
     move(beta, alpha)
     beta.wait_until_fails(f"test -e {DIRECTORY}/data.img", timeout=MAX_WAIT)
+
+with subtest("renaming the VM ends its move, and its volumes stay on the source"):
+    alpha.succeed("blixard vm move db --to beta --bandwidth-mib 1 --no-wait")
+    wait_for("the copy to begin", lambda: standby_of(alpha, "db-0"), lambda seen: seen.get("sentBytes"))
+    apply(alpha, declared | {"vms": {"renamed": declared["vms"]["db"]}})
+    wait_for("db-0 to go", lambda: [vm["instance"] for vm in status(alpha)["vms"]], lambda seen: seen == ["renamed-0"])
+    beta.wait_until_fails(f"test -e {VMS}/.standby/db-0", timeout=MAX_WAIT)
+    assert alpha.succeed(f"cd {DIRECTORY} && md5sum data.img seed.iso").splitlines() == checksums(alpha)
+    apply(alpha, declared)
+    assert wait_for_state(alpha, "db-0", "running")["node"] == "alpha"
+    assert not standby_of(alpha, "db-0")
+
+with subtest("a VM in a crash loop moves"):
+    alpha.succeed(f"printf 'crash\\n' | dd of={DIRECTORY}/seed.iso conv=notrunc,nocreat")
+    alpha.succeed(f"systemctl kill --signal KILL {unit(alpha, 'db-0')}")
+    wait_for("two restarts", lambda: row(status(alpha)["vms"], "instance", "db-0"), lambda vm: vm["restarts"] >= 2)
+    expected = alpha.succeed(f"cd {DIRECTORY} && md5sum data.img seed.iso").splitlines()
+    alpha.succeed("blixard vm move db --to beta --no-wait")
+    wait_for("a start on beta with the same data", lambda: checksums(beta), lambda seen: seen == expected)

@@ -42,14 +42,18 @@ def cut_from(role):
     return lambda _, roles: network.cut([roles[role].name], [roles[1 - role].name])
 
 
+def relay_status(host, instance):
+    """Returns the status that a relay has written. The cluster's copy of it is too late to catch a short resync."""
+    return json.loads(host.succeed(f"cat /run/blixard/relay/status/{instance}.json"))
+
+
 def begin_resync(instance, roles):
     """Lets the standby miss writes, and returns once it is receiving them."""
     power.cut(roles[STANDBY])
     ledgers[instance].wait_for_writes(records=128)
     roles[STANDBY].start()
-    seen = wait_for("the resync", lambda: standby_of(gamma, instance),
-                    lambda seen: seen.get("state") == "in-sync" or seen.get("state") == "syncing" and seen["sentBytes"])
-    counts["resyncs that ended before they could be interrupted"] += seen["state"] == "in-sync"
+    wait_for("the resync", lambda: (relay_status(roles[PRIMARY], instance), standby_of(gamma, instance)),
+             lambda seen: seen[0]["progress"] or seen[1].get("state") == "in-sync")
 
 
 # `longest` is the limit in seconds of the random time until the next step. It covers the product's reaction to the fault.
@@ -57,7 +61,7 @@ Disturbance = collections.namedtuple("Disturbance", ["weight", "inject", "longes
 NONE, RESYNC = "no disturbance", "the standby is resyncing"
 DISTURBANCES = {
     NONE: Disturbance(9, lambda *_: None, 0.2),
-    RESYNC: Disturbance(4, begin_resync, 0.5),
+    RESYNC: Disturbance(4, begin_resync, 1),
     "packets from the primary to the standby are lost": Disturbance(1, cut_from(PRIMARY), 7),
     "packets from the standby to the primary are lost": Disturbance(1, cut_from(STANDBY), 7),
     "the primary is cut off": Disturbance(1, isolate(PRIMARY), 12),
@@ -161,6 +165,8 @@ for number in range(1, rounds + 1):
     with subtest(f"round {number}, {instance} on {roles[instance][PRIMARY].name}: {disturbance}; {delay:.1f} s; {outage}"):
         DISTURBANCES[disturbance].inject(instance, roles[instance])
         threading.Event().wait(delay)
+        if disturbance == RESYNC and not relay_status(roles[instance][PRIMARY], instance)["progress"]:
+            counts["resyncs that ended before they could be interrupted"] += 1
         cut_power(OUTAGES[outage], roles[instance], roles, was_in_sync=disturbance == NONE)
         start_all()
         roles = settle()

@@ -1,14 +1,18 @@
-"""Replication is switched on and off for a running VM, and outlasts a new CA, lost hosts, a lost quorum and a shutdown."""
+"""Replication is switched on and off for a running VM, and outlasts faults of clocks, disks, hosts and the quorum."""
 
 from ledger import Ledger
 from power import Power
 
 INSTANCE = "ledger-0"
-REPLICATED = {"replicas": 2, "standbyTimeoutSeconds": 2}
+DAY = 86400
+MAX_STALL_SECONDS = 15  # the standby's timeout of 5 s, and a busy machine
 
 hosts = [alpha, beta, gamma]
 power = Power(hosts)
 ledger = Ledger(hosts, INSTANCE)
+for host in hosts:
+    for service in ("blixard.service", "blixard-relay.service"):
+        host.skewable(service)
 
 
 def declare(host, **fields):
@@ -61,7 +65,7 @@ with subtest("before it is replicated, a move of the VM continues after the lead
 
 with subtest("switching replication on restarts the VM once, as the plan says"):
     wait_for("the fences", lambda: status(alpha)["nodes"], lambda nodes: all(one.get("lease") == "armed" for one in nodes))
-    plan = declare(alpha, volumes=REPLICATED)
+    plan = declare(alpha, volumes={"replicas": 2})
     assert "restart" in plan and "failover becomes automatic" in plan, plan
     wait_for("the restart", lambda: status(alpha)["vms"], lambda vms: vms[0]["failover"] == "automatic")
     primary, standby, third = roles()
@@ -87,7 +91,32 @@ with subtest("a relay restarts when its settings change, and the guest keeps wri
     ledger.wait_for_writes(records=64)
     assert roles() == (primary, standby, third) and len(ledger.runs) == 3
 
+with subtest("jumps of the clocks leave the copy in sync"):
+    lead_from(third)
+    for offsets in ((DAY, -DAY, DAY), (-DAY, DAY, -DAY), (0, 0, 0)):
+        for host, offset in zip((primary, standby, third), offsets, strict=True):
+            host.skew(offset)
+        ledger.wait_for_writes(records=64)
+        assert (copy := standby_of(third, INSTANCE))["state"] == "in-sync", copy
+    assert roles() == (primary, standby, third) and len(ledger.runs) == 3
+
+with subtest("the guest continues without a standby whose disk is full, and the status says why"):
+    ledger.take_longest_stall()
+    standby.fail("cat /dev/zero > /var/lib/blixard/filler")
+    wait_for("the cause", lambda: " ".join(third.execute("blixard status")[1].split()), lambda said: "0 MiB free" in said)
+    ledger.wait_for_writes(records=64)
+    assert (stall := ledger.take_longest_stall()) < MAX_STALL_SECONDS, f"a write took {stall:.1f} s"
+
+with subtest("the copy catches up once there is space, even while the guest is paused"):
+    third.succeed("blixard vm pause ledger", timeout=MAX_WAIT)
+    wait_for_state(third, INSTANCE, "paused")
+    standby.succeed("rm /var/lib/blixard/filler")
+    wait_for("the resync", lambda: standby_of(third, INSTANCE), lambda seen: seen["state"] == "in-sync")
+    third.succeed("blixard vm resume ledger", timeout=MAX_WAIT)
+    assert roles() == (primary, standby, third) and len(ledger.runs) == 3
+
 with subtest("a lost standby is replaced, and sets its copy aside when it returns"):
+    declare(third, volumes={"replicas": 2, "standbyTimeoutSeconds": 2})
     lead_from(third)
     network.partition([standby.name], [primary.name, third.name])
     assert roles([third, primary]) == (primary, third, standby)
