@@ -58,7 +58,13 @@ impl AntispoofRules {
 
     /// Returns whether another program has changed or removed the rules since they were written.
     pub fn is_modified(&self) -> bool {
-        !self.policies.is_empty() && !list(&TABLE).is_ok_and(|listing| listing == self.listing)
+        !self.policies.is_empty() && !list(&TABLE).is_ok_and(|listing| self.is_intact(&listing))
+    }
+
+    fn is_intact(&self, listing: &str) -> bool {
+        // The first listing is not proof by itself, because the table may have been flushed just before it was taken.
+        let count = |text: &str| text.lines().filter(|line| line.ends_with(" drop")).count();
+        listing == self.listing && count(listing) == count(&rules(&self.policies))
     }
 }
 
@@ -150,6 +156,21 @@ fn exclusion(field: &str, own: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_table_that_was_flushed_before_its_first_listing_is_not_intact() {
+        let listing = |rules: &str| {
+            let hook = "type filter hook ingress device \"vm-web\" priority filter; policy accept;";
+            format!("table netdev blixard {{\n\tchain tap0 {{\n\t\t{hook}\n{rules}\t}}\n}}\n")
+        };
+        let (whole, flushed) = (listing("\t\tether saddr != 02:00:00:00:00:10 drop\n"), listing(""));
+        let mac = Some("02:00:00:00:00:10".to_owned());
+        let tap = TapPolicy { tap: "vm-web".to_owned(), ifindex: "7".to_owned(), mac, own: vec![], ranges: vec![] };
+        let installed = |listing: &str| AntispoofRules { policies: vec![tap.clone()], listing: listing.to_owned() };
+        assert!(installed(&whole).is_intact(&whole));
+        assert!(!installed(&whole).is_intact(&flushed));
+        assert!(!installed(&flushed).is_intact(&flushed));
+    }
 
     #[test]
     fn a_vm_may_claim_its_own_address_and_those_outside_of_the_ranges() {
