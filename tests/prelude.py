@@ -22,12 +22,14 @@ def wait_for(what, look, enough, timeout=MAX_WAIT):
     """What `look` saw when it was `enough`. Fails with the last thing seen."""
     deadline = time.monotonic() + timeout
     while True:
+        began = time.monotonic()
         seen = look()
         if enough(seen):
             return seen
         if time.monotonic() > deadline:
             raise AssertionError(f"waited {timeout} s for {what}; last seen:\n{json.dumps(seen, indent=1)}")
-        time.sleep(0.1)
+        # On a busy machine, polling would otherwise take the CPU time that the hosts need.
+        time.sleep(min(max(3 * (time.monotonic() - began), 0.1), 0.4))
 
 
 def uptime(host):

@@ -23,7 +23,8 @@ from host import Host
 from observer import now
 from records import DAMAGED, SLOTS, Records, slot_of
 
-INTERVAL = 0.02  # seconds between batches, which leaves CPU time for the hosts
+# Seconds between batches, which leave CPU time for the hosts. The longer one applies while no scenario waits for writes.
+INTERVAL, IDLE_INTERVAL = 0.02, 0.25
 TIMEOUT = float(os.environ.get("BLIXARD_TEST_MAX_WAIT", "60"))
 
 
@@ -46,7 +47,8 @@ class Run:
 class Ledger:
     """The client of one instance of a VM with the workload `ledger`. Create it before the instance starts."""
 
-    def __init__(self, hosts: Iterable[Host], instance: str) -> None:
+    def __init__(self, hosts: Iterable[Host], instance: str, is_always_busy: bool = False) -> None:
+        """With `is_always_busy`, a fault at any moment is likely to interrupt a write."""
         self.instance = instance
         self.runs: list[Run] = []
         self.faults: list[str] = []
@@ -54,6 +56,7 @@ class Ledger:
         self._rewind: tuple[Records, int] | None = None
         self._longest_stall = 0.0
         self._changed = threading.Condition()  # guards all of the above
+        self._is_always_busy, self._is_awaited = is_always_busy, threading.Event()
         listeners = {}
         for host in hosts:
             path = host.directory / "lives" / f"{instance}.ledger"
@@ -75,6 +78,13 @@ class Ledger:
 
     def wait_for_writes(self, on: Host | None = None, records: int = 16) -> Run:
         """Waits until one run, on this host if given, has written that many more records. Its disks were checked before."""
+        self._is_awaited.set()
+        try:
+            return self._wait_for_writes(on, records)
+        finally:
+            self._is_awaited.clear()
+
+    def _wait_for_writes(self, on: Host | None, records: int) -> Run:
         deadline = time.monotonic() + TIMEOUT
         with self._changed:
             before = [run.acknowledged for run in self.runs]
@@ -127,6 +137,8 @@ class Ledger:
             while not self.faults:
                 self._write(run)
                 time.sleep(INTERVAL)
+                if not self._is_always_busy:
+                    self._is_awaited.wait(IDLE_INTERVAL - INTERVAL)
 
     def _compare(self, run: Run, found: tuple[int, ...]) -> None:
         with self._changed:

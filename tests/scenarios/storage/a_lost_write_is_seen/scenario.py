@@ -8,7 +8,7 @@ IMAGE = "/var/lib/blixard/vms/ledger-0/disk1.img"
 ATTEMPTS = 3  # any process on this machine can flush all file systems in between
 
 power = Power([alpha])
-ledger = Ledger([alpha], "ledger-0")
+ledger = Ledger([alpha], "ledger-0", is_always_busy=True)
 
 
 def boot_ids():

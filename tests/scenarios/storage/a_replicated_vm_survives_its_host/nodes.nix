@@ -10,6 +10,8 @@ cluster {
   vms.ledger = {
     diskMiB = 256;
     memoryMiB = 128;
+    # A rolling reboot then waits only for the copy.
+    minHealthySeconds = 0;
     volumes.replicas = 2;
   };
 }

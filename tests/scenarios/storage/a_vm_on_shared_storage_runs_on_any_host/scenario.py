@@ -27,14 +27,14 @@ def declare_writer(name, image=None):
     """Replaces the VMs with one that logs its starts to an image on the storage, or to a local one."""
     run = f"echo {name} >> {image or 'data.img'}; exec tail -f /dev/null"
     shutdown = "[ ! -p /srv/files/hold ] || cat /srv/files/hold; exit 1"
-    spec = {"system": "x86_64-linux", "hypervisor": "firecracker", "kvm": False, "vcpus": 1, "memoryMiB": 64, "failover": "manual"}
+    spec = {"system": "x86_64-linux", "hypervisor": "firecracker", "kvm": False, "vcpus": 1, "memoryMiB": 64}
     listed = shlex.quote("#: storage " + json.dumps({"mountPoint": "/srv", "images": [{"path": image}]}))
     for host in (alpha, beta):
         runner = add_stand_in_runner(host, name, "firecracker", run, shutdown)
         if image:
             runner = add_changed_runner(host, runner, f"echo {listed} > bin/blixard-shared-storage")
     storage = {"needs": ["mount:/srv"]} if image else {"diskMiB": 1}
-    apply(alpha, wanted | {"vms": {name: spec | storage | {"runners": [runner]}}})
+    apply(alpha, wanted | {"vms": {name: spec | storage | {"runners": [runner], "failover": "manual"}}})
 
 
 def wait_for_starts(*names):
