@@ -1,5 +1,8 @@
 //! The messages between relays. The standby responds to every request, in order.
 //!
+//! A primary sends no request until [`Response::Welcome`] has arrived. The standby may admit a connection that the
+//! primary has given up after a newer one, and its requests would overwrite newer data.
+//!
 //! The protocol's version is its ALPN name. A change that an older relay cannot decode needs a new name.
 
 use blixard_core::replication::Denial;

@@ -139,9 +139,9 @@ impl World {
         directory.image.cache[block] = number;
         guest.expected.issued[block] = number;
         guest.writes.push(Write { block, number, is_confirmed: false });
-        let link = own.relay.primary.as_ref().and_then(|primary| primary.link);
-        if let Some(link) = link.filter(|_| guest.is_mirrored) {
-            self.network.send(link.connection, Request::Write(block, number));
+        let connection = own.relay.primary.as_ref().and_then(|primary| primary.open_connection(self.mutation));
+        if let Some(connection) = connection.filter(|_| guest.is_mirrored) {
+            self.network.send(connection, Request::Write(block, number));
         }
         let expected = guest.expected;
         self.expect(host, expected);
@@ -150,7 +150,7 @@ impl World {
     fn acknowledge_write(&mut self, host: usize) {
         let (index, ignores_guard) = (self.random.index(MAX_WRITES_IN_FLIGHT), self.mutation == Mutation::IgnoresGuard);
         let own = &mut self.hosts[host];
-        let alone = own.relay.primary.as_ref().filter(|primary| primary.link.is_none());
+        let alone = own.relay.primary.as_ref().filter(|primary| primary.open_connection(self.mutation).is_none());
         let may_diverge = alone.is_some_and(|primary| ignores_guard || self.mutation.may_diverge(primary.guard));
         let guest = own.process.as_mut().and_then(Process::guest).expect("the guest is running");
         let is_done = |write: &&Write| write.is_confirmed || !guest.is_mirrored || may_diverge;

@@ -27,6 +27,8 @@ pub enum Mutation {
     SkipsProcessCheck,
     /// The launcher does not ask the relay.
     SkipsStartGate,
+    /// The primary sends writes on a connection that the standby has not admitted yet.
+    WritesBeforeAdmission,
     /// The cluster applies a report to whichever attempt is current.
     IgnoresAttempt,
     /// The standby seals a copy that is not on disk.
@@ -100,6 +102,11 @@ fn a_claim_that_misses_a_start_is_detected() {
 #[test]
 fn a_delayed_report_that_revives_a_copy_is_detected() {
     assert_detected(Mutation::IgnoresAttempt, Invariant::CopyIsCurrent);
+}
+
+#[test]
+fn a_delayed_connection_that_overwrites_newer_data_is_detected() {
+    assert_detected(Mutation::WritesBeforeAdmission, Invariant::CopyIsCurrent);
 }
 
 #[test]

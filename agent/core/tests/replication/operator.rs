@@ -41,11 +41,12 @@ impl World {
                 let part = self.random.one_of(&parts).unwrap();
                 self.fail(host, part, rounds);
             }
-            33..37 => {
+            33..36 => {
                 self.fail(host, Part::ClusterNetwork, rounds);
                 self.fail(host, Part::StorageNetwork, rounds);
             }
-            37..43 => self.kill_hypervisor(),
+            36..39 => self.break_connections(),
+            39..43 => self.kill_hypervisor(),
             43..48 => self.give_up_on_a_host(),
             48..54 => self.accept_older_copy(),
             54..58 => self.begin_restore(),
@@ -121,6 +122,16 @@ impl World {
         self.backup = None;
         let stays = |id: &NodeId| *id != node && self.hosts[index_of(*id)].cpus > 0;
         self.state.nodes().iter().filter(|(id, member)| stays(id) && !member.leaving).count() >= 2
+    }
+
+    /// Breaks the primary's connections in quick succession, so that the standby sees them in any order.
+    fn break_connections(&mut self) {
+        self.note(|| "connections break".to_owned());
+        for _ in 0..6 {
+            let primaries = self.hosts.iter_mut().filter_map(|host| host.relay.primary.as_mut());
+            primaries.for_each(|primary| primary.link = None);
+            (0..self.random.between(1, 2)).for_each(|_| self.run_round());
+        }
     }
 
     fn kill_hypervisor(&mut self) {

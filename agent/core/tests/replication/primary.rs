@@ -34,6 +34,14 @@ pub struct Link {
     phase: Phase,
 }
 
+impl Primary {
+    /// Returns the connection that carries the guest's writes.
+    pub fn open_connection(&self, mutation: Mutation) -> Option<u32> {
+        let is_open = |link: &Link| link.phase != Phase::Connecting || mutation == Mutation::WritesBeforeAdmission;
+        self.link.filter(is_open).map(|link| link.connection)
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Connecting,
@@ -129,16 +137,16 @@ impl World {
         let is_behind = order.copy.is_behind();
         let own = &mut self.hosts[host];
         let (process, resumes) = (own.process.as_ref().map(|process| process.id), matches!(guard, Guard::Held(_)));
-        let writes = match own.process.as_mut().map(Process::guest) {
+        match own.process.as_mut().map(Process::guest) {
             // A launcher or a restore job is about to change the volumes.
             Some(None) => return,
             Some(Some(guest)) if can_mirror && !guest.is_mirrored => return guest.is_mirrored = true,
-            Some(Some(guest)) if can_mirror => guest.writes.clone(),
+            Some(Some(_)) if can_mirror => {}
             Some(Some(_)) if is_precopied || order.copy == CopyState::Precopied => return,
             // The standby may be sealing its copy.
             None if resumes => return,
-            Some(Some(_)) | None => Vec::new(),
-        };
+            Some(Some(_)) | None => {}
+        }
         let has_volumes = own.directory.is_some_and(|directory| directory.since == order.since);
         if !(has_volumes && order.address.is_some() && (resumes || (guard.may_diverge() && is_behind))) {
             return;
@@ -146,10 +154,17 @@ impl World {
         let stamp = own.stamp;
         let connection =
             self.network.connect(own.id, order.standby, Request::Hello { attempt: order.attempt, resumes });
-        for write in writes {
+        self.primary(host).link = Some(Link { connection, process, stamp, phase: Phase::Connecting });
+        self.send_waiting_writes(host);
+    }
+
+    fn send_waiting_writes(&mut self, host: usize) {
+        let mutation = self.mutation;
+        let Some(connection) = self.primary(host).open_connection(mutation) else { return };
+        let guest = self.hosts[host].process.iter_mut().filter_map(Process::guest).filter(|guest| guest.is_mirrored);
+        for write in guest.flat_map(|guest| &guest.writes) {
             self.network.send(connection, Request::Write(write.block, write.number));
         }
-        self.primary(host).link = Some(Link { connection, process, stamp, phase: Phase::Connecting });
     }
 
     fn use_link(&mut self, host: usize, order: &PrimaryOrder, link: Link) {
@@ -199,7 +214,10 @@ impl World {
             self.primary(host).silent_steps = 0;
         }
         match response {
-            Response::Admitted => self.set_phase(host, if is_free { Phase::Copying(0) } else { Phase::Mirroring }),
+            Response::Admitted => {
+                self.set_phase(host, if is_free { Phase::Copying(0) } else { Phase::Mirroring });
+                self.send_waiting_writes(host);
+            }
             Response::Denied(Denial::Unexpected) => self.primary(host).link = None,
             Response::Denied(_) => self.give_up(host),
             Response::DiskError => {

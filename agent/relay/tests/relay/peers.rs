@@ -1,9 +1,15 @@
 //! Who may write a copy, and the certificates that prove it.
 
-use blixard_cluster::pki::{Authority, Clock, Issued, generate_cluster_id, unverified_client};
+use std::io::Read as _;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_cluster::pki::{Authority, Clock, Issued, generate_cluster_id, member_server, unverified_client};
 use blixard_core::replication::{CopyMode, CopyState, Denial};
 use blixard_core::types::{Attempt, ClusterEpoch, NodeId};
-use blixard_relay::wire::{Hello, Response};
+use blixard_relay::wire::{Hello, PROTOCOL, Response};
+use rustls::{ServerConnection, StreamOwned};
 
 use crate::cluster::Cluster;
 use crate::guest::Change;
@@ -50,6 +56,35 @@ fn a_primary_sends_nothing_to_another_member_at_the_standbys_address() {
     blixard_host::run_dir::write(&cluster.standby().run_dir.relay_identity(), &identity).unwrap();
     cluster.wait_for(|cluster| cluster.primary().has_error("cannot reach the standby's relay"));
     assert_eq!(cluster.standby().volumes.standby_copies(), []);
+}
+
+#[test]
+fn a_primary_sends_no_write_on_a_connection_that_the_standby_has_not_admitted() {
+    let mut cluster = Cluster::new(CopyMode::Replica, 1);
+    cluster.hosts[0].stop_relay();
+    cluster.hosts[0].stall_timeout = Duration::from_secs(2);
+    cluster.hosts[0].start_relay();
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.hosts[1].stop_relay();
+    let listener = TcpListener::bind(cluster.standby().address).unwrap();
+    let mut config = Arc::unwrap_or_clone(member_server(&cluster.standby().identity).unwrap().config);
+    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    let write = cluster.begin_write(0, Change::Data(pattern(1, 4096)));
+    let silent_standby = std::thread::spawn(move || {
+        let (config, mut received) = (Arc::new(config), Vec::new());
+        while received.is_empty() {
+            let tls = ServerConnection::new(Arc::clone(&config)).unwrap();
+            // The primary ends the connection without an alert.
+            _ = StreamOwned::new(tls, listener.accept().unwrap().0).read_to_end(&mut received);
+        }
+        received
+    });
+    assert!(cluster.join(write));
+    cluster.invalidate();
+    let received = cluster.join(silent_standby);
+    let sizes = received[..8].chunks(4).map(|size| u32::from_be_bytes(size.try_into().unwrap()) as usize);
+    assert_eq!(received.len(), 8 + sizes.sum::<usize>(), "only the first message was sent");
 }
 
 /// Gives a host a new certificate from the first of `trusted`.
