@@ -269,12 +269,11 @@ impl State {
         // A primary needs the address of its standby's relay.
         let copies = dirty.nodes.iter().chain(&dirty.node_infos).flat_map(|node| self.copies_on(*node));
         let peers = copies.flat_map(|id| self.index.standbys.nodes_of(id));
-        let with_fates = dirty
-            .directories
-            .iter()
-            .copied()
-            .filter(|node| self.directories_on(*node).iter().any(|directory| directory.fate != Fate::Kept));
-        let others = peers.chain(with_fates).chain(dirty.leases.iter().copied());
+        let has_work = |node: &NodeId| {
+            self.directories_on(*node).iter().any(|directory| directory.fate != Fate::Kept || directory.abandoned)
+        };
+        let with_work = dirty.directories.iter().copied().filter(has_work);
+        let others = peers.chain(with_work).chain(dirty.leases.iter().copied());
         before.into_iter().chain(self.nodes_of(dirty)).chain(others).collect()
     }
 

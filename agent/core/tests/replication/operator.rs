@@ -2,7 +2,7 @@
 
 use blixard_core::command::Command;
 use blixard_core::manifest::VmSpec;
-use blixard_core::replication::Content;
+use blixard_core::replication::{Content, Guard};
 use blixard_core::schedule::{DrainedVolumes, drain_plan};
 use blixard_core::state::{Downtime, EpochOrigin, InitialNode, Instance, Volumes};
 use blixard_core::types::{Availability, Hypervisor, NodeId, VmName};
@@ -129,7 +129,10 @@ impl World {
         self.note(|| "connections break".to_owned());
         for _ in 0..6 {
             let primaries = self.hosts.iter_mut().filter_map(|host| host.relay.primary.as_mut());
-            primaries.for_each(|primary| primary.link = None);
+            // A relay prepares and completes a claim without looking at its connection in between.
+            for primary in primaries.filter(|primary| !matches!(primary.guard, Guard::Prepared(_))) {
+                primary.link = None;
+            }
             (0..self.random.between(1, 2)).for_each(|_| self.run_round());
         }
     }

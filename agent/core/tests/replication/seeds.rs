@@ -40,6 +40,13 @@ fn run_shard(part: u64) {
 blixard_testkit::shard_tests!(run_shard);
 
 #[test]
+fn invariants_hold_for_seeds_that_once_failed() {
+    for seed in [2_046, 6_743, 7_428, 10_309] {
+        check(seed);
+    }
+}
+
+#[test]
 fn same_seed_gives_the_same_trace() {
     let traces = [11, 11, 12].map(|seed| simulate(seed, Mutation::None, true).trace);
     assert_eq!(traces[0], traces[1]);

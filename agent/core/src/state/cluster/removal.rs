@@ -12,7 +12,10 @@ use crate::command::Reply;
 use crate::refusal::{CopyRefusal, InstanceList, Refusal};
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{AbortReason, Instance, InstanceEvent, LostReason, NodeEvent, State};
-use crate::types::{Exit, InstanceId, NodeId, Timestamp};
+use crate::types::{Exit, InstanceId, Level, NodeId, Timestamp};
+
+/// The feature level from which a removal also counts volumes that are no longer declared and not yet retained.
+const UNDECLARED_VOLUMES_SINCE: Level = Level(7);
 
 impl State {
     /// Returns whether `node` is a former member.
@@ -65,13 +68,17 @@ impl State {
         if !dead && !is_alive && !self.is_empty(node) {
             return Err(Refusal::RemoveUnreachable { node: name, instances: InstanceList::new(self.placed_on(node)) });
         }
-        let with_volumes: BTreeSet<_> =
+        let mut with_volumes: BTreeSet<_> =
             self.instances_with_volumes_on(node).chain(self.retained_volumes_on(node).cloned()).collect();
         if let Some(instance) = with_volumes.iter().find(|id| self.has_current_copy(id)) {
             return Err(Refusal::Copy {
                 instance: instance.clone(),
                 why: CopyRefusal::NotPromoted(self.node_ref(node)),
             });
+        }
+        if self.level() >= Some(UNDECLARED_VOLUMES_SINCE) {
+            let own = self.instances.iter().filter(|(_, instance)| instance.volumes_on() == Some(node));
+            with_volumes.extend(own.map(|(id, _)| id.clone()));
         }
         let lost: BTreeSet<_> = with_volumes.iter().chain(self.sole_copies_on(node)).collect();
         if !lost.is_empty() && !abandon_volumes {

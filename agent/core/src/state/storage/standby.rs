@@ -382,6 +382,15 @@ impl State {
         self.record_copy_event(id, standby.node, CopyEvent::Promoted(from));
     }
 
+    /// Decides on the volumes that an instance's standby would have reused, because the instance is being deleted.
+    pub(in crate::state) fn retire_standby(&mut self, id: &InstanceId) {
+        match self.standby(id) {
+            Some(_) if self.has_reachable_primary(id) => self.release_superseded(id),
+            Some(_) => self.abandon_superseded(id),
+            None => {}
+        }
+    }
+
     /// Lets all nodes remove the volumes that an instance has left behind.
     fn release_superseded(&mut self, id: &InstanceId) {
         self.change_superseded(id, |directory| directory.fate = Fate::Removable);

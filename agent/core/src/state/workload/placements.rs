@@ -297,6 +297,7 @@ impl State {
                 self.counters.generation_floor = instance.generation;
                 self.dirty.counters = true;
             }
+            self.retire_standby(id);
             self.retain_volumes(id);
             self.forget_files(id);
             self.instances.remove(id);

@@ -91,6 +91,43 @@ fn abandoning_a_copy_that_is_not_installed_sets_the_previous_volumes_aside() {
 }
 
 #[test]
+fn removing_a_vm_before_its_previous_primary_has_become_the_standby_leaves_no_superseded_volumes() {
+    for (is_reachable, expected) in [(true, (false, Fate::Removable)), (false, (true, Fate::Kept))] {
+        let mut fixture = Fixture::with_db(3, &db(2));
+        fixture.report_copy(1, CopyReport::InSync);
+        fixture.move_db(2);
+        fixture.settle();
+        fixture.stop_and_seal();
+        fixture.declare(&[]);
+        fixture.settle();
+        fixture.report("db-0", InstancePhase::Stopped);
+        fixture.set_alive(2, is_reachable);
+        fixture.report_copy(2, CopyReport::Installed);
+        assert!(fixture.state.instances().is_empty());
+        let left = &fixture.state.directories_on(NodeId(1))[0];
+        assert_eq!((left.abandoned, left.fate), expected);
+    }
+}
+
+#[test]
+fn the_volumes_of_a_removed_vm_that_is_still_stopping_block_the_removal_of_their_host() {
+    for replicas in [1, 2] {
+        let mut fixture = Fixture::with_db(3, &db(replicas));
+        if replicas == 2 {
+            fixture.report_copy(1, CopyReport::InSync);
+        }
+        fixture.set_alive(1, false);
+        fixture.declare(&[]);
+        fixture.settle();
+        assert_refused(&remove(&mut fixture, 1, false), &["the volumes of db-0"]);
+        assert_eq!(remove(&mut fixture, 1, true), Reply::Done);
+        fixture.declare(&[("db", db(1))]);
+        fixture.settle();
+        assert_eq!(fixture.state.volumes_on(&id("db-0")), Some(NodeId(2)));
+    }
+}
+
+#[test]
 fn a_move_needs_reported_volumes_and_a_reachable_source() {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("db", db(1))]);
