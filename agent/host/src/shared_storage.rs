@@ -13,7 +13,8 @@
 //! 3. An instance is not released while it has a record. The agent does not report its stop, and a fence whose lease
 //!    has expired treats the record like a process that cannot be killed.
 //! 4. An image is created only on the mounted storage, and only for a new instance or at an operator's request.
-//! 5. A run writes to an image only while no other instance has a [claim](claims) on it. A claim lasts as long as the record.
+//! 5. A run writes to an image only while no other instance has a [claim](claims) on it. A claim lasts as
+//!    long as the record.
 
 pub(crate) mod claims;
 pub mod monitor;

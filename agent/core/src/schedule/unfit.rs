@@ -123,7 +123,10 @@ impl fmt::Display for UnfitReason {
                 write!(f, "has no usable shared storage at {path}; see `journalctl -u 'blixard-mount-*'` there")
             }
             Self::Lacks(Need::Reset) => {
-                write!(f, "has no fence that can reset it; set fence.watchdog to a device, and reboot the host")
+                write!(
+                    f,
+                    "has no fence that can reset it; set fence.watchdog to a device with magic close, and reboot the host"
+                )
             }
             Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
             Self::OvercommittedCpus { needs, free, total, cpus } => {
