@@ -41,7 +41,7 @@ blixard_testkit::shard_tests!(run_shard);
 
 #[test]
 fn invariants_hold_for_seeds_that_once_failed() {
-    for seed in [2_046, 6_743, 7_428, 10_309] {
+    for seed in [2_046, 6_743, 7_428, 10_309, 39_650] {
         check(seed);
     }
 }

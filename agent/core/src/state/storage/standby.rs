@@ -382,7 +382,7 @@ impl State {
         self.record_copy_event(id, standby.node, CopyEvent::Promoted(from));
     }
 
-    /// Decides on the volumes that an instance's standby would have reused, because the instance is being deleted.
+    /// Decides on the volumes that an instance's standby would have replaced, because it is dropped for good.
     pub(in crate::state) fn retire_standby(&mut self, id: &InstanceId) {
         match self.standby(id) {
             Some(_) if self.has_reachable_primary(id) => self.release_superseded(id),
@@ -416,6 +416,9 @@ impl State {
     pub(in crate::state) fn drop_standbys_on(&mut self, node: NodeId) {
         let own = self.copies_on(node).filter(|id| self.standby(id).is_some_and(|standby| standby.node == node));
         for id in own.cloned().collect::<Vec<_>>() {
+            if self.instances[&id].incoming_copy().is_none() {
+                self.retire_standby(&id);
+            }
             self.set_standby(&id, None);
         }
     }
