@@ -13,6 +13,9 @@ let
   };
 in
 {
+  # VMs migrate live between hosts with the same CPU model. If yours differ, set services.blixard.cpuModel to a level
+  # that all of them support, such as "x86-64-v3".
+
   services.blixard.vms.web = {
     replicas = 2;
     config = {

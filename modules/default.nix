@@ -15,6 +15,7 @@
     ./host/package.nix
     ./host/pinned.nix
     ./host/relay.nix
+    ./cluster/migration.nix
     ./cluster/replication.nix
     ./host/runners.nix
     ./host/secret.nix

@@ -9,7 +9,8 @@ import shlex
 import time
 
 # Where guests answer HTTP; replica k of a VM is k further on. The guests of both stages are made so.
-ADDRESSES = {"web": 100, "db": 110, "huge": 120, "files": 130, "disks": 140, "ledger": 150, "vault": 160, "shop": 170}
+ADDRESSES = {"web": 100, "db": 110, "huge": 120, "files": 130, "disks": 140, "ledger": 150, "vault": 160, "shop": 170,
+             "cache": 180, "assets": 190, "mail": 200}
 
 # A guest in a NixOS VM has an emulated processor in an emulated or nested one, and takes minutes to boot.
 MAX_WAIT = int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "300"))
@@ -266,3 +267,21 @@ def wait_until_gone(hosts, instance, left):
         lambda: [vm["instance"] for vm in status(hosts[0])["vms"]] + [host.name for host in hosts if is_active(host, instance)],
         lambda seen: seen == left,
     )
+
+
+def migrate(host, instance, target, options=""):
+    """Migrates an instance live, and returns the pause in milliseconds that the cluster has measured."""
+    said = host.succeed(f"blixard vm move {instance} --to {target.name} --live --yes {options}", timeout=MAX_WAIT)
+    shown = row(status(host)["vms"], "instance", instance)
+    assert shown["node"] == target.name and f"{instance} has migrated to {target.name}" in said, (said, shown)
+    return shown["lastMigration"]["pauseMs"]
+
+
+def wait_for_no_migration(hosts, instance):
+    """Waits until nothing is left of an instance's migrations. Returns its host."""
+    wait_for(f"the migration of {instance} to end", lambda: row(status(hosts[0])["vms"], "instance", instance),
+             lambda vm: vm.get("state") in ("running", "paused") and not vm.get("migration"))
+    listing = f"find /run/blixard/vms -name {instance}.hold -printf 'hold '; pgrep -f '[-]name {instance} ' | sed s/.*/qemu/"
+    found = wait_for("one hypervisor and no hold", lambda: [host.execute(listing)[1].split() for host in hosts],
+                     lambda seen: [it for it in seen if it] == [["qemu"]])
+    return hosts[found.index(["qemu"])]

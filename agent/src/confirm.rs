@@ -14,6 +14,7 @@ use clap::Args;
 
 use crate::client::Client;
 use crate::error::CliError;
+use crate::options::LiveOptions;
 use crate::options::OutputFormat;
 use crate::output::plan::{self, write_err};
 
@@ -38,9 +39,13 @@ impl Confirmed {
         self.0.as_ref().map(OperationPlan::accepted_downtime)
     }
 
-    /// Fails if the agent is so old that it would ignore a request to move volumes.
-    pub fn check_moves_volumes(&self, with_volumes: bool) -> Result<(), CliError> {
-        if with_volumes && self.0.is_none() { Err(CliError::CannotCopy) } else { Ok(()) }
+    /// Fails if the agent is so old that it would ignore a request to move volumes, or to migrate live.
+    pub fn check_support(&self, with_volumes: bool, live: LiveOptions) -> Result<(), CliError> {
+        match self.0 {
+            None if with_volumes => Err(CliError::CannotCopy),
+            None if live.insists() => Err(CliError::CannotMigrate),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether the plan leaves this instance down.

@@ -93,6 +93,8 @@ pub enum CliError {
     NoPlan,
     #[error("cannot move volumes: the agent is too old; nothing was changed\nhint: upgrade Blixard on all hosts")]
     CannotCopy,
+    #[error("cannot migrate live: the agent is too old; nothing was changed\nhint: upgrade Blixard on all hosts")]
+    CannotMigrate,
     #[error("the volumes of {instance} were changed, but its standby may still have the previous ones")]
     Diverge { instance: String, source: blixard_host::relay::RelayError },
     #[error(

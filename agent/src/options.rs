@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use blixard_proto::api::Freshness;
+use blixard_proto::api::{Freshness, Live};
 use clap::Args;
 use serde_json::Value;
 
@@ -83,5 +83,31 @@ impl ReadOptions {
 impl WriteOptions {
     pub fn path(&self) -> &Path {
         &self.socket.socket
+    }
+}
+
+/// Whether running guests move by live migration.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct LiveOptions {
+    /// Migrate running guests live, and never restart them instead
+    #[arg(long)]
+    live: bool,
+    /// Restart guests on their new host, also those that could migrate live
+    #[arg(long, conflicts_with = "live")]
+    no_live: bool,
+}
+
+impl LiveOptions {
+    pub const fn insists(self) -> bool {
+        self.live
+    }
+
+    /// Returns the value of a request's field `live`.
+    pub fn mode(self) -> i32 {
+        match (self.live, self.no_live) {
+            (true, _) => Live::Always.into(),
+            (_, true) => Live::Never.into(),
+            _ => Live::Auto.into(),
+        }
     }
 }

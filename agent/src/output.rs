@@ -6,6 +6,7 @@ pub mod terminal;
 pub mod error;
 pub mod format;
 pub mod json;
+pub mod migrations;
 pub mod plan;
 pub mod status;
 pub mod stdout;

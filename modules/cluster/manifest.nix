@@ -79,6 +79,7 @@ let
       ) vm.minHealthySeconds;
       checks = withoutNulls (mapAttrs (_: withoutNulls) vm.checks);
       volumes = withoutNulls vm.volumePolicy;
+      migration = withoutNulls vm.migrationPolicy;
       sharesStore = if vm.storeShare == null then null else true;
       inherit (vm)
         memoryOverheadMiB

@@ -44,6 +44,7 @@ let
       imports = [
         ./vm-checks.nix
         ./vm-devices.nix
+        ./vm-migration.nix
         ./vm-shared-storage.nix
         ./vm-volumes.nix
         {

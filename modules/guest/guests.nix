@@ -115,6 +115,7 @@ let
           };
         }
         ./addresses.nix
+        (import ./cpu-model.nix cfg.cpuModel)
         ./credentials.nix
         ./grow-volumes.nix
         ./saved-files.nix

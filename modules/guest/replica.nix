@@ -24,9 +24,10 @@ let
         each: each // optionalAttrs (each.tag == share.tag) { inherit socket; }
       ) microvm.shares;
       binScripts = microvm.binScripts // {
+        # A guest remembers paths that it no longer uses, which the target of a migration may lack.
         blixard-store-share = "exec ${
           virtiofsd unprivileged (share // { readOnly = true; })
-        } --fd=3 --sandbox=none";
+        } --fd=3 --sandbox=none --migration-on-error=guest-error";
       };
     };
 

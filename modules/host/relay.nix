@@ -1,4 +1,5 @@
-# The relay, which copies and replicates volumes between hosts. It is started through its socket, and exits when it has no work.
+# The relay, which copies volumes and migrating guests between hosts. It is started through its socket, and exits when it has no
+# work.
 {
   config,
   lib,
@@ -14,6 +15,8 @@ let
   path = import ../lib/unit-path.nix { inherit lib; };
   defaultPort = import ../lib/relay-port.nix;
   directory = "/run/blixard/relay";
+  # A migration puts a VM on hold there, and brings its files along.
+  vmFiles = "/run/blixard/vms";
 
   conflicts = lib.filter (table: lib.hasSuffix ":${toString port}" (settings.${table}.listen or "")) [
     "node"
@@ -45,8 +48,8 @@ in
           type = types.port;
           default = defaultPort;
           description = ''
-            TCP port on which `blixard-relay.service` receives volumes from other hosts, over mutual TLS. It listens only
-            while it has work. {option}`services.blixard.openFirewall` opens the port.
+            TCP port on which `blixard-relay.service` receives volumes and migrating guests from other hosts, over mutual
+            TLS. It listens only while it has work. {option}`services.blixard.openFirewall` opens the port.
           '';
         };
         address = mkOption {
@@ -55,7 +58,7 @@ in
           example = "10.1.0.1";
           description = ''
             IP address of this host on a separate storage network. The relay listens on it, and other hosts send volumes
-            to it. If null, they use the address at which they reach the agent.
+            and guests to it. If null, they use the address at which they reach the agent.
           '';
         };
         bandwidth_mib = mkOption {
@@ -65,6 +68,15 @@ in
           description = ''
             Bandwidth limit of each background copy, such as a move or a resync, in MiB/s. It does not apply to a guest's
             own writes. If null, there is no limit.
+          '';
+        };
+        migration_bandwidth_mib = mkOption {
+          type = types.nullOr types.ints.positive;
+          default = null;
+          example = 800;
+          description = ''
+            Bandwidth limit of a live migration from this host, in MiB/s. If null, it is 100, which leaves a part of a gigabit
+            link to the cluster and the guests.
           '';
         };
       };
@@ -106,7 +118,10 @@ in
         DirectoryMode = "0750";
         TriggerLimitIntervalSec = 0;
         # The agent writes its orders there before it first connects.
-        ExecStartPost = "${pkgs.coreutils}/bin/mkdir -p -m 0700 ${directory}";
+        ExecStartPost = [
+          "${pkgs.coreutils}/bin/mkdir -p -m 0700 ${directory}"
+          "${pkgs.coreutils}/bin/mkdir -p -m 0755 ${vmFiles}"
+        ];
       };
     };
 
@@ -129,6 +144,7 @@ in
         UMask = "0077";
         ReadWritePaths = map path [
           directory
+          vmFiles
           settings.node.data_dir
         ];
         # Volumes and QEMU's monitor belong to the VM user.

@@ -19,6 +19,7 @@ let
         (pkgs.path + "/nixos/modules/misc/assertions.nix")
         ../cluster/assertions.nix
         ../cluster/manifest.nix
+        ../cluster/migration.nix
         ../cluster/networks.nix
         ../host/package.nix
         ../cluster/replication.nix

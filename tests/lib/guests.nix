@@ -12,6 +12,7 @@ let
   cases = lib.mergeAttrsList (
     map (file: import file { inherit lib pkgs; }) [
       ./guests/machine.nix
+      ./guests/migration.nix
       ./guests/network.nix
       ./guests/replication.nix
       ./guests/shared-storage.nix

@@ -1,4 +1,5 @@
-"""Demo: three hosts, a VM with two replicas, a database on a replicated volume, a power failure, and an update under load.
+"""Demo: three hosts, a VM with two replicas, a database on a replicated volume, a live migration, a power failure, and
+an update under load.
 
     demo.py [--keep]                  run the demo; --keep leaves the hosts running in the background
     demo.py --shell HOST [COMMAND…]   open a root shell on a running host
@@ -27,6 +28,7 @@ import prelude  # noqa: E402 (found through store's path)
 CLAIM = "a_declared_vm_answers_http"
 REPLICAS = ["web-0", "web-1"]
 DATABASE = "shop-0"
+MIGRANT = "cache-0"
 ORDERS = ["apples", "pears", "plums"]
 OWN = "web-2"  # a guest whose runner is on the hosts, and that the manifest doesn't declare
 KEPT = "all hosts keep running"  # in the first line of LOOK_AROUND
@@ -66,6 +68,7 @@ def show(rig: Rig) -> None:
         text = prelude.wait_for_answer(host, instance).strip()
         say(f"{instance} is running on {host.name}; http://{prelude.address(instance)} responds: {text}")
     prelude.wait_for_health(rig.machines[0])
+    migrate(rig)
     wanted = add_database(rig)
     lost, kept = prelude.wait_until_in_sync(rig.machines, DATABASE)
     say(f"{DATABASE} is running on {lost.name}, and the copy of its volume on {kept.name} is in sync")
@@ -97,6 +100,24 @@ def show(rig: Rig) -> None:
     say(f"{DATABASE} runs on {kept.name}; SELECT item FROM orders: {', '.join(rows)}")
     assert rows == ORDERS, "a failover must not lose committed rows"
     update(rig, [machine for machine in rig.machines if machine is not lost], wanted)
+
+
+def migrate(rig: Rig) -> None:
+    """Migrates a VM of its own, because the guests of web have a 9p share."""
+    say("adding VM cache, to migrate it live")
+    alpha, wanted = rig.machines[0], prelude.manifest(rig.machines[0])
+    cache = wanted["vms"]["web"] | {"runners": [rig.runners[MIGRANT]], "memoryMiB": 128}
+    prelude.apply(alpha, wanted | {"vms": wanted["vms"] | {"cache": cache}})
+    source = prelude.wait_for_vm(rig.machines, MIGRANT)
+    target = next(machine for machine in rig.machines if machine is not source)
+    before = prelude.wait_for_answer(source, MIGRANT).strip()
+    say(f"{MIGRANT} is running on {source.name} and responds: {before}")
+    pause_ms = prelude.migrate(alpha, MIGRANT, target)
+    after = prelude.wait_for_answer(source, MIGRANT).strip()
+    say(f"{MIGRANT} has migrated to {target.name} with a pause of {pause_ms} ms, and responds: {after}")
+    assert after == before, "a migration must not restart the guest"
+    prelude.apply(alpha, wanted)
+    prelude.wait_for("its removal", lambda: prelude.row(prelude.status(alpha)["vms"], "instance", MIGRANT), lambda vm: not vm)
 
 
 def add_database(rig: Rig) -> dict[str, Any]:
@@ -140,6 +161,7 @@ def run(keep: bool) -> int:
     try:
         show(rig)
         rig.observer.check()
+        rig.pulses.check()
     except (Failure, AssertionError) as error:
         tell(f"the demo failed: {error}")
         show_hosts(rig.machines, CACHE / "logs/demo")

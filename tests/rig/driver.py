@@ -20,8 +20,9 @@ from journal import save_journal
 from machine import Failure, Machine
 from network import Network, run
 from observer import Observer
+from pulses import Pulses
 from report import Report, quantile
-from store import store
+from store import MOBILE, store
 from takeover import BY_HAND, Takeover, boot_by_hand, http_get
 
 SCENARIO_TIMEOUT = 240
@@ -46,6 +47,7 @@ class Rig:
         root = image() / "root"
         self.machines = [Machine(name, number, names, self.network, root, nix) for number, name in enumerate(names, 1)]
         self.observer = Observer(self.machines, self.runners)
+        self.pulses = Pulses(self.machines, [name for name in self.runners if name.rpartition("-")[0] in MOBILE])
 
     @classmethod
     def of(cls, claim: str, agent: Path) -> "Rig":
@@ -70,7 +72,7 @@ class Rig:
             "example": example, "keep": lambda file: keep(claim, file), "scratch": RUN, "time_limit": signal.alarm,
             "upgrade": upgrade, "downgrade": downgrade, "observer": self.observer, "http_get": http_get, "Clients": Clients,
             "Takeover": Takeover, "boot_by_hand": lambda host: boot_by_hand(host, self.runners), "BY_HAND": BY_HAND,
-            "quantile": quantile,
+            "quantile": quantile, "pulses": self.pulses,
         }
 
 @contextlib.contextmanager
@@ -128,6 +130,7 @@ def _run(title: str, rig: Rig, scripts: list[Path], names: dict[str, Any]) -> bo
             names["__file__"] = str(script)
             exec(compile(script.read_text(), script, "exec"), names)  # as one script, which is what NixOS makes of it
         rig.observer.check()
+        rig.pulses.check()
     except BaseException as error:  # a failed `assert` of the scenario, Ctrl-C, and a bug of its own alike
         signal.alarm(0)
         _explain(title, error, rig, scripts)

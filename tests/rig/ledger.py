@@ -22,10 +22,13 @@ from dataclasses import dataclass
 from host import Host
 from observer import now
 from records import DAMAGED, SLOTS, Records, slot_of
+from store import address
 
 # Seconds between batches, which leave CPU time for the hosts. The longer one applies while no scenario waits for writes.
 INTERVAL, IDLE_INTERVAL = 0.02, 0.25
 TIMEOUT = float(os.environ.get("BLIXARD_TEST_MAX_WAIT", "60"))
+
+PORT, CONNECT_TIMEOUT = 7000, 1  # of a NetworkLedger
 
 
 @dataclass
@@ -57,9 +60,12 @@ class Ledger:
         self._longest_stall = 0.0
         self._changed = threading.Condition()  # guards all of the above
         self._is_always_busy, self._is_awaited = is_always_busy, threading.Event()
+        self._begin(hosts)
+
+    def _begin(self, hosts: Iterable[Host]) -> None:
         listeners = {}
         for host in hosts:
-            path = host.directory / "lives" / f"{instance}.ledger"
+            path = host.directory / "lives" / f"{self.instance}.ledger"
             listener = socket.socket(socket.AF_UNIX)
             listener.bind(str(path))
             path.chmod(0o666)  # the hypervisor's user is not root
@@ -173,6 +179,40 @@ class Ledger:
         with self._changed:
             self.faults.append(text)
             self._changed.notify_all()
+
+
+class NetworkLedger(Ledger):
+    """The client of a guest with the workload `mobileLedger`. A run is one TCP connection, which outlasts migrations.
+
+    The rig must be attached to the network.
+    """
+
+    def _begin(self, hosts: Iterable[Host]) -> None:
+        threading.Thread(target=self._connect, daemon=True).start()
+
+    def reconnect(self) -> None:
+        """Starts a new run, for which the guest reads all records from its disks."""
+        ended = self.runs[-1]
+        ended.connection.shutdown(socket.SHUT_RDWR)
+        while self.wait_for_writes() is ended:
+            pass
+
+    def _connect(self) -> None:
+        while not self.faults:
+            try:
+                connection = socket.create_connection((address(self.instance), PORT), timeout=CONNECT_TIMEOUT)
+            except OSError:
+                time.sleep(INTERVAL)
+                continue
+            connection.settimeout(None)
+            # A guest that has booted again resets the connection in response to a probe.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in {socket.TCP_KEEPIDLE: 1, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 120}.items():
+                connection.setsockopt(socket.IPPROTO_TCP, option, value)
+            with self._changed:
+                self.runs.append(Run("its host", connection))
+            with connection, suppress(OSError):  # its address may have become unreachable
+                self._serve(self.runs[-1])
 
 
 def _receive(connection: socket.socket, count: int) -> tuple[int, ...]:

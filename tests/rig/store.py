@@ -19,23 +19,25 @@ sys.path.append(str(HERE.parent))
 
 from prelude import ADDRESSES, address  # noqa: E402 (scenarios know the guests' addresses, and can't import)
 
-__all__ = ["address", "mac", "store"]
+__all__ = ["MOBILE", "address", "mac", "store"]
 
 GUEST_MEMORY_MIB = 96  # with 64 the kernel image no longer fits
 EXTRA_MEMORY_MIB = 32  # for a guest with more modules and programs
-SHARES = {"files": "/srv/files"}  # VM → directory of its host that its guest has at /www/data
+SHARES = {"files": "/srv/files", "assets": "/nix/store"}  # VM → directory of its host that its guest has at /www/data
 DISKS = {"disks": 2}  # VM → number of volumes, to which its guest writes all the time
-WORKLOADS = {"ledger": "ledger", "vault": "ledger", "shop": "database"}  # VM → its entry in microvm/workloads.nix
+# VM → its entry in microvm/workloads.nix
+MOBILE = {"cache": "mobile", "assets": "mobile", "mail": "mobileLedger"}
+WORKLOADS = {"ledger": "ledger", "vault": "ledger", "shop": "database"} | MOBILE
 
 BUILD = """
     mount --bind "$1/nix" "$2/nix"
-    mount -t tmpfs tmpfs "$2/mnt"; mkdir "$2/mnt/parts" "$2/mnt/microvm"
-    cc -O2 -static -s -o "$2/mnt/records" "$4/guest/records.c"
+    mount -t tmpfs tmpfs "$2/mnt"; mkdir "$2/mnt/parts" "$2/mnt/microvm" "$2/mnt/programs"
+    for program in pulse records; do cc -O2 -static -s -o "$2/mnt/programs/$program" "$4/guest/$program.c"; done
     mount --bind "$3" "$2/mnt/parts"; mount --bind "$4" "$2/mnt/microvm"
     mount -t proc proc "$2/proc"; mount -t tmpfs tmpfs "$2/tmp"; mount -t tmpfs tmpfs "$2/root"
     mount --rbind /dev "$2/dev"
     exec chroot "$2" nix-build --quiet --no-out-link --option system x86_64-linux /mnt/microvm \\
-      --arg parts /mnt/parts --arg records /mnt/records --arg guests "$5"
+      --arg parts /mnt/parts --arg programs /mnt/programs --arg guests "$5"
 """
 
 

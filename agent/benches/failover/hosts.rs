@@ -183,6 +183,7 @@ impl Units for FakeUnits {
             }
             UnitChange::StopVm(instance) => _ = vms.remove(instance),
             UnitChange::SetAside(..) | UnitChange::StartTask(_) | UnitChange::StopTask(_) => {}
+            UnitChange::ReceiveVm(..) | UnitChange::DiscardVm(..) => unreachable!("no guest migrates"),
         }
         self.changes.send_modify(|count| *count += 1);
         Ok(())

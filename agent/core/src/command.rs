@@ -11,7 +11,8 @@ use std::num::NonZeroU32;
 use serde::{Deserialize, Serialize};
 
 use crate::format::{self, Unreadable};
-use crate::manifest::{Manifest, VmSpec};
+use crate::manifest::{LiveMode, Manifest, VmSpec};
+use crate::migration;
 use crate::replication::{CopyReport, StandbyDecision};
 use crate::state::Downtime;
 use crate::types::{
@@ -358,6 +359,29 @@ pub enum Command {
     /// Makes the drain of `node`, or else the rolling reboot, move unreplicated volumes.
     DrainVolumes {
         node: Option<NodeId>,
+    },
+    /// Requests a live migration, with any volumes. A request for the current node cancels a migration.
+    Migrate {
+        instance: InstanceId,
+        to: NodeId,
+        bandwidth_mib: Option<NonZeroU32>,
+    },
+    /// Decision: starts or aborts a live migration.
+    DecideMigration {
+        instance: InstanceId,
+        decision: migration::Decision,
+    },
+    /// Reports on a live migration, from its source or its target.
+    ReportMigration {
+        node: NodeId,
+        instance: InstanceId,
+        attempt: Attempt,
+        report: migration::Report,
+    },
+    /// Sets whether the drain of `node`, or else the rolling reboot, migrates guests live.
+    DrainLive {
+        node: Option<NodeId>,
+        mode: LiveMode,
     },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]

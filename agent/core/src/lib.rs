@@ -8,6 +8,7 @@ pub mod lease;
 pub mod limits;
 pub mod manifest;
 pub mod membership;
+pub mod migration;
 pub mod plan;
 pub mod reconcile;
 pub mod refusal;

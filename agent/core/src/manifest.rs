@@ -19,6 +19,7 @@ mod difference;
 mod encoding;
 mod json;
 mod legacy;
+mod migration;
 pub mod networks;
 pub mod nodes;
 mod release;
@@ -31,6 +32,7 @@ pub use difference::{Difference, VmDifference, differences};
 pub use encoding::strip_bom;
 pub use json::with_upgrade_hint;
 use json::{ROOT_PATH, from_json, unique_keys};
+pub use migration::{LiveMode, MigrationPolicy};
 pub use networks::Networks;
 pub use nodes::DeclaredNode;
 pub use violation::{InvalidField, Violation};
@@ -157,6 +159,8 @@ pub struct VmSpec {
     pub probation_seconds: Option<u16>,
     #[serde(default, with = "format::since_7")]
     pub volumes: VolumePolicy,
+    #[serde(default, with = "format::since_7")]
+    pub migration: MigrationPolicy,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
     #[serde(default, with = "format::since_8")]
@@ -320,6 +324,7 @@ impl VmSpec {
             stop_timeout_seconds: None,
             probation_seconds: None,
             volumes: VolumePolicy::default(),
+            migration: MigrationPolicy::default(),
             #[cfg(feature = "next-level")]
             motto: None,
         }

@@ -5,14 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport, VolumeDirectory};
 use crate::schedule::reboots::quorum_blocker;
 use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task, Volumes};
-use crate::types::{Exit, Failover, Generation, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
-use crate::unit::{Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
+use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
+use crate::unit::{Incoming, Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
 
 mod exits;
 mod health;
+mod migrations;
 mod starts;
 
 pub use health::{CheckTarget, liveness_checks, readiness_checks};
+use migrations::Verdict;
+pub use migrations::report_reception;
 pub use starts::starting;
 
 /// Returns the actions that make this node's units match its placements. Stops come before starts.
@@ -26,6 +29,14 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
     let may_start = |placement: &Placement| state.absent().is_empty() && is_in_armed_epoch(placement, observed);
     let stop = |change, reason| UnitAction { change, reason };
     for (id, vm) in &observed.vms {
+        match migrations::verdict(node, state, id, observed) {
+            Verdict::Unaffected => {}
+            Verdict::Keep => continue,
+            Verdict::Discard(attempt) => {
+                stops.push(stop(UnitChange::DiscardVm(id.clone(), attempt), Reason::MigrationOver));
+                continue;
+            }
+        }
         match placement_here(node, state, id) {
             None => stops.push(stop(UnitChange::StopVm(id.clone()), Reason::NotPlacedHere)),
             Some(placement) if has_other_failover(placement, vm) => {
@@ -48,7 +59,8 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
             stops.push(stop(UnitChange::StopTask(*id), Reason::TaskOver));
         }
     }
-    for (id, placement) in placements_here(node, state).filter(|(id, _)| !observed.disk_full.contains(*id)) {
+    let is_blocked = |id| observed.disk_full.contains(id) || migrations::is_held(state, id, observed);
+    for (id, placement) in placements_here(node, state).filter(|(id, _)| !is_blocked(*id)) {
         let vm = observed.vms.get(id);
         let installed = vm.and_then(|vm| vm.installed.as_ref());
         let live = vm.is_some_and(|vm| vm.phase != UnitPhase::Inactive);
@@ -89,6 +101,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
         }
     }
     stops.append(&mut starts);
+    stops.extend(migrations::receptions(node, state, observed));
     stops
 }
 
@@ -216,7 +229,7 @@ pub fn report(
         let vm = observed.vms.get(id);
         let name = id.to_string();
         let message = attempts.failure(&name);
-        if placement.stopping && attempts.in_progress.contains(&name) {
+        if (placement.stopping && attempts.in_progress.contains(&name)) || observed.holds.contains_key(id) {
             return None;
         }
         if placement.stopping && !is_in_armed_epoch(placement, observed) {
@@ -258,9 +271,13 @@ pub fn report(
         };
         let last_exit = exits::last(state, id, placement, observed, phase);
         let is_new_exit = last_exit.is_some() && last_exit != state.instances().get(id)?.last_exit();
-        let now = VmReport { instance: id.clone(), generation, phase, restarts, message, ends, last_exit };
+        // This needs no report of its own before the guest runs.
+        let is_known = phase != InstancePhase::Starting && state.level() >= Some(crate::migration::SINCE);
+        let mobility = observed.mobility.get(id).copied().filter(|_| is_known);
+        let is_news = is_new_exit || (mobility != placement.mobility && !placement.stopping);
+        let now = VmReport { instance: id.clone(), generation, phase, restarts, message, ends, last_exit, mobility };
         let known = (placement.phase, placement.restarts, &placement.message, placement.consecutive_exits);
-        (is_new_exit || known != (now.phase, now.restarts, &now.message, now.ends)).then_some(now)
+        (is_news || known != (now.phase, now.restarts, &now.message, now.ends)).then_some(now)
     });
     let tasks = tasks_here(node, state).filter_map(|(id, task)| {
         if task.stopping.is_some() {
@@ -384,6 +401,10 @@ pub enum UnitChange {
     /// Rewrite the file and set the limits of a unit that keeps running. If the runner differs, the guest first
     /// switches to that runner's system.
     UpdateVm(VmUnit, NodeEpoch),
+    /// Like `StartVm`, with a hypervisor that is on hold and waits for the guest of a migration.
+    ReceiveVm(VmUnit, NodeEpoch, Incoming),
+    /// Like `StopVm`, but kill the hypervisor at once. Do nothing if it is no longer on hold for this migration.
+    DiscardVm(InstanceId, Attempt),
     /// Move the volumes created by this generation aside, to make way for new ones.
     SetAside(InstanceId, Generation),
     StopTask(TaskId),
@@ -392,7 +413,7 @@ pub enum UnitChange {
 
 impl UnitChange {
     pub const fn is_stop(&self) -> bool {
-        matches!(self, Self::StopVm(_) | Self::StopTask(_))
+        matches!(self, Self::StopVm(_) | Self::DiscardVm(..) | Self::StopTask(_))
     }
 
     pub const fn operation(&self) -> &'static str {
@@ -400,6 +421,8 @@ impl UnitChange {
             Self::StopVm(_) | Self::StopTask(_) => "stop",
             Self::StartVm(..) | Self::StartTask(_) => "start",
             Self::UpdateVm(..) => "update",
+            Self::ReceiveVm(..) => "receive",
+            Self::DiscardVm(..) => "discard",
             Self::SetAside(..) => "set aside",
         }
     }
@@ -422,6 +445,10 @@ pub enum Reason {
     GivenUp,
     /// The task has finished, and the cluster has recorded that.
     TaskOver,
+    /// The instance's guest is about to arrive.
+    MigratesHere,
+    /// The guest continues on the other host of its migration, or on neither.
+    MigrationOver,
 }
 
 #[cfg(test)]

@@ -24,9 +24,11 @@ mod code;
 mod copy;
 mod legacy;
 mod message;
+mod migration;
 
 pub use copy::CopyRefusal;
 pub use message::{LIST_VMS_HINT, vm_not_found};
+pub use migration::MigrationRefusal;
 
 /// Maximum number of instances named in a refusal.
 const MAX_LISTED_INSTANCES: usize = 3;
@@ -173,6 +175,7 @@ pub enum Refusal {
     ReplicaWarmingUp { instance: InstanceId, awaited: InstanceId },
     WouldStayDown { instance: InstanceId },
     Copy { instance: InstanceId, why: CopyRefusal },
+    Migration { instance: InstanceId, why: MigrationRefusal },
 }
 
 /// A node's id, and its name if the node is a member.

@@ -25,6 +25,7 @@ mod drain_plan;
 mod drains;
 mod host_selection;
 mod loss;
+pub mod migrations;
 pub mod reboots;
 mod rollouts;
 mod spread;
@@ -60,6 +61,7 @@ pub fn depends_on_time(state: &State, clock: Clock) -> bool {
         || state.has_due_tasks(clock.now)
         || state.outdated_instances(None).next().is_some()
         || state.unsettled_standbys(None).next().is_some()
+        || state.migrating_instances(None).next().is_some()
         || spread::is_due(state, clock)
         || (state.unplaced_instances(None).next().is_some() && spread::may_be_waiting(state, clock))
 }
@@ -86,6 +88,7 @@ enum Cursor {
     Unplaced(Option<(Reverse<Priority>, InstanceId)>),
     /// After the unplaced instances, which need capacity more urgently.
     Standbys(Option<InstanceId>),
+    Migrations(Option<InstanceId>),
     /// Tasks that have timed out or are due for removal.
     Due,
     Tasks(Option<TaskId>),
@@ -127,6 +130,7 @@ impl Pass {
         let is_idle = || {
             state.is_settled()
                 && state.unsettled_standbys(None).next().is_none()
+                && state.migrating_instances(None).next().is_none()
                 && !state.has_due_tasks(clock.now)
                 && !spread::is_due(state, clock)
         };
@@ -190,13 +194,17 @@ impl Pass {
                         decisions.extend(stops.standby(&mut search, id, clock));
                         Cursor::Standbys(Some(id.clone()))
                     }
+                    None => Cursor::Migrations(None),
+                },
+                Cursor::Migrations(after) => match state.migrating_instances(after.as_ref()).next() {
+                    Some(id) => {
+                        decisions.extend(migrations::decide(&mut search, id, clock));
+                        Cursor::Migrations(Some(id.clone()))
+                    }
                     None => Cursor::Due,
                 },
                 Cursor::Due => {
-                    let overdue = state.timed_out_tasks(clock.now).chain(state.tasks_started_in_future(clock.now));
-                    let overdue = overdue.map(|task| Command::ExpireTask { task });
-                    let outdated = state.prunable_tasks(clock.now).map(|task| Command::RemoveTask { task });
-                    decisions.extend(overdue.chain(outdated).take(SLICE_BUDGET));
+                    decisions.extend(due_tasks(state, clock.now).take(SLICE_BUDGET));
                     Cursor::Tasks(None)
                 }
                 Cursor::Tasks(after) => match state.pending_tasks(*after).next() {
@@ -219,6 +227,13 @@ impl Pass {
         drop_shared_runners(state, &mut decisions);
         decisions
     }
+}
+
+/// Returns the decisions about tasks that have timed out or are due for removal.
+fn due_tasks(state: &State, now: Timestamp) -> impl Iterator<Item = Command> {
+    let overdue = state.timed_out_tasks(now).chain(state.tasks_started_in_future(now));
+    let outdated = state.prunable_tasks(now).map(|task| Command::RemoveTask { task });
+    overdue.map(|task| Command::ExpireTask { task }).chain(outdated)
 }
 
 /// Keeps only the first placement with each runner. The previous specs of two VMs may have the same one.

@@ -12,7 +12,7 @@ use sessions::SessionLookup;
 
 use crate::command::{Command, CommandResponse, Entry, NewNode, NodeInfo, Reply, SavedFiles, User, VolumeDirectory};
 use crate::format;
-use crate::manifest::{ClusterSettings, DeclaredNode, VmSpec};
+use crate::manifest::{ClusterSettings, DeclaredNode, LiveMode, VmSpec};
 use crate::refusal::Refusal;
 use crate::types::{
     Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeId, NodeName, NodeRole,
@@ -45,8 +45,8 @@ pub use cluster::reboots::RollingReboot;
 pub use cluster::tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
 pub use cluster::users::{CredentialHash, MAX_USERS};
 pub use events::{
-    ClusterEvent, CopyEvent, Event, EventKind, InstanceEvent, LostReason, MAX_EVENTS, NodeEvent, PlacementReason,
-    RolloutEvent, StopReason,
+    ClusterEvent, CopyEvent, Event, EventKind, InstanceEvent, LostReason, MAX_EVENTS, MigrationEvent, NodeEvent,
+    PlacementReason, RolloutEvent, StopReason,
 };
 pub use rows::{RowChange, RowError, StateLoader};
 pub use sessions::SESSION_WINDOW;
@@ -180,6 +180,9 @@ pub struct Node {
     /// Whether the node's current drain moves unreplicated volumes.
     #[serde(default, with = "format::since_7")]
     pub moves_volumes: bool,
+    /// Whether the node's current or next drain migrates guests live.
+    #[serde(default, with = "format::since_7")]
+    pub live_mode: LiveMode,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -9,8 +9,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::format;
+use crate::migration::Mobility;
 use crate::types::{
-    AddressRange, CheckTimings, Exit, ExitCause, Failover, Generation, HealthCheck, InstanceId, NodeEpoch,
+    AddressRange, Attempt, CheckTimings, Exit, ExitCause, Failover, Generation, HealthCheck, InstanceId, NodeEpoch,
     RestartPolicy, StorePath, TaskId,
 };
 
@@ -261,6 +262,20 @@ pub struct Observed {
     pub slow: BTreeSet<InstanceId>,
     /// The last exits of the instances that the agent stopped recently. Their records are deleted with their units.
     pub stopped: BTreeMap<InstanceId, ExitRecord>,
+    /// The instances whose hypervisors must stay paused until the cluster has decided this migration.
+    pub holds: BTreeMap<InstanceId, Attempt>,
+    /// Whether the installed runners can migrate. Only QEMU's are listed.
+    pub mobility: BTreeMap<InstanceId, Mobility>,
+}
+
+/// How a host starts the hypervisor for a guest that is about to arrive.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Incoming {
+    pub attempt: Attempt,
+    /// The runner that the guest booted from. After a live update, it differs from the unit's.
+    pub booted: StorePath,
+    /// Whether the hypervisor uses this host's standby copy of the volumes.
+    pub has_copy: bool,
 }
 
 /// An instance whose consecutive runs each exit soon after starting.

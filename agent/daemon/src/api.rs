@@ -33,6 +33,7 @@ mod drain;
 mod events;
 mod host_loss;
 mod instance;
+mod live;
 mod local_facts;
 mod logs;
 mod manifests;

@@ -356,7 +356,8 @@ impl<U: Units> Reconciler<U> {
         for unit in chosen.iter().filter_map(Attempt::started_unit).filter(|unit| is_inactive(&unit.instance)) {
             let known = self.handle.read(|state, _| {
                 let placement = state.instances().get(&unit.instance)?.placement.as_ref()?;
-                (placement.unit == *unit).then_some(placement.restarts)
+                let is_incoming = state.migration(&unit.instance).is_some_and(|one| one.generation == unit.generation);
+                (placement.unit == *unit || is_incoming).then_some(placement.restarts)
             });
             if let Err(error) = self.units.resume_restart_count(unit, known.ok().flatten().unwrap_or(0)) {
                 let error = blixard_sys::error_chain(&error);
@@ -374,12 +375,13 @@ impl<U: Units> Reconciler<U> {
             let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
             actions.append(&mut reconcile::reconcile(node, state, observed, &known));
             let returns = reconcile::should_report_return(node, state, &actions);
-            let volumes = volumes.and_then(|found| reconcile::report_volumes(node, state, found));
+            let other = reconcile::report_reception(node, state, observed, &known)
+                .or_else(|| reconcile::report_volumes(node, state, volumes?));
             let reboots = reconcile::should_reboot(node, state, observed);
-            (actions, reconcile::report(node, state, observed, &known), returns, volumes, reboots)
+            (actions, reconcile::report(node, state, observed, &known), returns, other, reboots)
         });
         // The read fails if the agent is shutting down.
-        let Ok((mut actions, (mut vms, tasks), returns, volumes, reboots)) = read else { return };
+        let Ok((mut actions, (mut vms, tasks), returns, other, reboots)) = read else { return };
         if reboots {
             self.reboot();
         }
@@ -413,7 +415,7 @@ impl<U: Units> Reconciler<U> {
             self.attempts.report(&tasks);
             Some(Command::Report { node, vms, tasks })
         } else {
-            volumes
+            other
         };
         if update.is_some() || !unsaved.is_empty() {
             reporting.spawn(report(self.handle.clone(), Arc::clone(&self.units), update, unsaved));

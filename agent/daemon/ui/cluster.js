@@ -167,6 +167,20 @@ export function standbyCopy({ host, purpose, state, complete_at, progress, write
   );
 }
 
+/** Renders a live migration with the progress of its current pass. @param {Migration} migration */
+export function liveMigration({ host, phase, progress }) {
+  return h(
+    "span",
+    "",
+    "migrating live to ",
+    hostLink(host),
+    `: ${phase}`,
+    progress && `, ${size(progress.sent_bytes / 2 ** 20)} sent`,
+    progress && progress.throttle_percent > 0 && `, CPUs throttled by ${progress.throttle_percent} %`,
+    progress && bar(1 - progress.remaining_bytes / (progress.total_bytes || 1)),
+  );
+}
+
 /** Renders a message from the agent, with commands as code and names as links. @param {string} text */
 export function linked(text) {
   /** @param {string} word */

@@ -10,6 +10,7 @@ import {
   instanceTone,
   linked,
   since,
+  liveMigration,
   standbyCopy,
 } from "./cluster.js";
 import { consolePanel } from "./console.js";
@@ -105,7 +106,15 @@ function about(shown, details) {
       ],
       Standby: shown.standby && standbyCopy(shown.standby),
       Failover: details?.explained && linked(details.explained.failover),
+      Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration || undefined,
+      "Last migration": shown.last_migration && lastMigration(shown.last_migration),
       Runner: details?.explained?.instance.runner,
     }),
   );
+}
+
+/** @param {LastMigration} last */
+function lastMigration({ error, pause_ms, total_ms }) {
+  if (error) return linked(`failed: ${error}`);
+  return `took ${(total_ms / 1000).toFixed(1)} s` + (pause_ms === null ? "" : `, with a pause of ${pause_ms} ms`);
 }

@@ -8,6 +8,7 @@ import {
   instanceLink,
   isUnhealthy,
   linked,
+  liveMigration,
   standbyCopy,
   unhealthyFirst,
 } from "./cluster.js";
@@ -158,8 +159,11 @@ function progress({ rollouts, reboots, volume_jobs = [] }) {
   const copies = all.flatMap(({ name, standby }) =>
     standby?.progress || standby?.purpose === "move" ? [[instanceLink(name), " ", standbyCopy(standby)]] : [],
   );
+  const migrations = all.flatMap(({ name, migration }) =>
+    migration ? [[instanceLink(name), " ", liveMigration(migration)]] : [],
+  );
   const jobs = volume_jobs.map(volumeJob);
-  return [...(rebootProgress ? [rebootProgress] : []), ...drains, ...updates, ...jobs, ...copies];
+  return [...(rebootProgress ? [rebootProgress] : []), ...drains, ...updates, ...jobs, ...copies, ...migrations];
 }
 
 /** Renders a backup, restore or snapshot with its progress. @param {VolumeJob} job */

@@ -42,7 +42,17 @@ interface Instance {
   /** Both are absent if the agent is from an older release. */
   volumes_host?: string;
   standby?: Standby | null;
+  migration?: Migration | null;
+  last_migration?: LastMigration | null;
 }
+
+interface Migration {
+  host: string;
+  phase: string;
+  progress: { remaining_bytes: number; total_bytes: number; sent_bytes: number; throttle_percent: number } | null;
+}
+
+type LastMigration = { error: string; pause_ms: number | null; total_ms: number };
 
 interface Standby {
   host: string;
@@ -93,7 +103,13 @@ interface Status {
 
 interface InstanceDetails {
   history: ClusterEvent[];
-  explained: { instance: Instance; failover: string; verdicts: Verdict[]; move_targets?: Verdict[] } | null;
+  explained: {
+    instance: Instance;
+    failover: string;
+    verdicts: Verdict[];
+    move_targets?: Verdict[];
+    migration?: string;
+  } | null;
   uses: { memory_bytes: number | null; processor_ns: number | null } | null;
 }
 

@@ -3,7 +3,7 @@
 pub(crate) mod credentials;
 pub mod exec;
 pub mod live_update;
-pub(crate) mod login;
+pub mod login;
 pub mod login_key;
 pub(crate) mod network;
 pub mod saved_files;

@@ -65,14 +65,22 @@ impl ControlSocket {
 
     /// Presses QEMU's ACPI power button. Its runners send Ctrl-Alt-Del, which only the `microvm` machine receives.
     pub(crate) fn power_down(&self) -> io::Result<()> {
-        self.qmp("system_powerdown", POWERDOWN_TIMEOUT)
+        self.monitor(POWERDOWN_TIMEOUT)?.execute("system_powerdown", &json!({})).map(drop).map_err(io::Error::other)
     }
 
     /// Pauses or resumes the guest. Succeeds if the guest is already in that state.
     pub(crate) fn set_paused(&self, paused: bool) -> io::Result<()> {
         let choose = |pause, resume| if paused { pause } else { resume };
         match &self.protocol {
-            Protocol::Qmp => self.qmp(choose("stop", "cont"), PAUSE_TIMEOUT),
+            Protocol::Qmp => {
+                // The relay uses the monitor before or after this connection, so it notices a guest that was resumed.
+                let mut monitor = self.monitor(PAUSE_TIMEOUT)?;
+                let status = monitor.execute("query-status", &json!({})).map_err(io::Error::other)?;
+                if matches!(status["status"].as_str(), Some("finish-migrate" | "postmigrate")) {
+                    return Err(io::Error::other("the guest is migrating"));
+                }
+                monitor.execute(choose("stop", "cont"), &json!({})).map(drop).map_err(io::Error::other)
+            }
             Protocol::CloudHypervisor => {
                 // cloud-hypervisor rejects a transition to its current state.
                 let info: Value = serde_json::from_slice(&self.http("GET /api/v1/vm.info", "")?)?;
@@ -119,10 +127,6 @@ impl ControlSocket {
     /// QEMU does not respond within `timeout`.
     pub fn monitor(&self, timeout: Duration) -> io::Result<Monitor> {
         Monitor::handshake(self.connect(timeout)?, self.socket.clone()).map_err(io::Error::other)
-    }
-
-    fn qmp(&self, command: &str, timeout: Duration) -> io::Result<()> {
-        self.monitor(timeout)?.execute(command, &json!({})).map(drop).map_err(io::Error::other)
     }
 
     /// Sends one request and returns the response's body. Both servers keep the connection open after it.

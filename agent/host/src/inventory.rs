@@ -6,9 +6,11 @@ use std::{fmt, fs, io};
 
 use blixard_core::types::{Hypervisor, Resources};
 
+mod cpu;
 pub mod devices;
 mod usage;
 
+pub use cpu::cpu;
 pub use usage::usage;
 
 /// The files in which firmware exposes the machine's id: DMI and the device tree.

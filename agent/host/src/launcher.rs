@@ -23,6 +23,7 @@ mod devices;
 mod error;
 mod exit;
 mod exit_cause;
+mod migration;
 mod pause;
 pub mod ready;
 mod recorder;
@@ -45,9 +46,10 @@ use backoff::RestartBackoff;
 use blixard_core::fence::{self, FenceReply, FenceRequest};
 use blixard_core::limits;
 use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, TaskId};
-use blixard_core::unit::ExitRecord;
+use blixard_core::unit::{ExitRecord, Incoming};
 use blixard_sys::input;
 use error::{LauncherError, RefusedStart};
+use migration::Reception;
 use run::Terminal;
 
 use crate::console::service;
@@ -58,7 +60,7 @@ use crate::net::bridge;
 use crate::net::tap::Taps;
 use crate::run_dir;
 use crate::run_dir::{FileError, InstalledVm, RunDir};
-use crate::volumes::{VolumeDir, declared, resize};
+use crate::volumes::{VolumeDir, declared, fd_link, resize};
 
 /// Arguments of the launcher (`blixard gate`), which only systemd units run.
 #[derive(Debug, clap::Args)]
@@ -224,6 +226,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
     if unit.failover != failover {
         return Err(RefusedStart::WrongUnit { name: id.to_string(), failover: unit.failover }.into());
     }
+    let incoming = migration::admit(run_dir, unit)?;
     let last = run_dir::read::<ExitRecord>(&run_dir.vm_exit(id)).map_err(file_error(&id))?;
     if let Some(last) = last.filter(|last| exit::is_finished(Some(last), unit.generation, unit.restart)) {
         // Report readiness first: an exit that the restart policy accepts is not a failure, so the unit must become
@@ -252,9 +255,9 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
     let prepared = prepared
         .and_then(|()| run::begin(&run_dir.vm_run(id), unit.generation, runner, has_run).map_err(file_error(&id)))
         .map(|()| Terminal::open(run_dir, &unit_name(id, failover), runner))
-        .and_then(|terminal| prepare_vm(run_dir, &installed).map(|()| terminal));
-    let terminal = prepared.inspect_err(|_| record_not_started(&run_dir.vm_exit(id), unit.generation))?;
-    Err(execute_vm(&installed, terminal))
+        .and_then(|terminal| Ok((terminal, prepare_vm(run_dir, &installed, incoming)?)));
+    let (terminal, reception) = prepared.inspect_err(|_| record_not_started(&run_dir.vm_exit(id), unit.generation))?;
+    Err(execute_vm(&installed, terminal, reception))
 }
 
 /// Requests permission to start. The fence approves every start, because it must stop the VM when the lease expires.
@@ -276,8 +279,12 @@ fn record_not_started(path: &Path, generation: Generation) {
 }
 
 /// Performs the privileged setup, drops root, and then provides the guest's credentials, saved files, login key and
-/// volumes.
-fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherError> {
+/// volumes. A guest that is `incoming` brings its volumes along.
+fn prepare_vm(
+    run_dir: &RunDir,
+    installed: &InstalledVm,
+    incoming: Option<Incoming>,
+) -> Result<Option<Reception>, LauncherError> {
     let name = || installed.unit.instance.to_string();
     let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
         .map_err(|source| LauncherError::Account { name: name(), source })?;
@@ -288,15 +295,20 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
     let runner = Path::new(installed.unit.runner.as_str());
     let storage = shared_storage::declared(&installed.unit)?;
     // The note of a VM that has moved to shared storage still lists its local images.
-    let volumes = installed.work_dir.ancestors().nth(2).filter(|_| storage.is_none()).map(VolumeDir::new);
-    let noted_images = volumes.map(|volumes| volumes.verify(&installed.unit.instance, runner));
+    let volumes = installed.work_dir.ancestors().nth(2).map(VolumeDir::new);
+    let local = volumes.as_ref().filter(|_| storage.is_none() && incoming.is_none());
+    let noted_images = local.map(|volumes| volumes.verify(&installed.unit.instance, runner));
     let noted_images = noted_images.transpose().map_err(LauncherError::Volumes)?.unwrap_or_default();
     // The guest writes before the relay can mirror its disks. Missing volumes must leave the copy in sync.
     crate::relay::diverge(run_dir, &installed.unit.instance)
         .map_err(|source| RefusedStart::CopyInSync { name: name(), source })?;
     make_work_dir(&installed.work_dir, &ids)?;
-    run_dir::write(&run_dir.vm_booted(&installed.unit.instance), &installed.unit.runner)
-        .map_err(file_error(&name()))?;
+    let booted = incoming.as_ref().map_or(&installed.unit.runner, |incoming| &incoming.booted);
+    run_dir::write(&run_dir.vm_booted(&installed.unit.instance), booted).map_err(file_error(&name()))?;
+    let open = |(incoming, volumes)| Reception::open(incoming, &installed.unit.instance, &volumes, &ids);
+    let reception = incoming.map(|incoming| (incoming, volumes.expect("a working directory is in a data directory")));
+    let reception =
+        reception.map(open).transpose().map_err(|source| LauncherError::Reception { name: name(), source })?;
     for previous_run_file in [RunDir::vm_switch, RunDir::vm_alive, RunDir::vm_failing, RunDir::vm_addresses] {
         run_dir::remove(&previous_run_file(run_dir, &installed.unit.instance)).map_err(file_error(&name()))?;
     }
@@ -312,8 +324,12 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
         eprintln!("blixard gate: {} will not resume automatically after a full disk: {error}", name());
     }
     let saved_files = saved_files::read(&run_dir.vm_files(&installed.unit.instance), 0);
-    storage.iter().try_for_each(|storage| shared_storage::admit(run_dir, &installed.unit, storage, &ids))?;
+    storage
+        .iter()
+        .try_for_each(|storage| shared_storage::admit(run_dir, &installed.unit, storage, &ids, reception.is_some()))?;
     ids.drop_privileges().map_err(|source| LauncherError::Account { name: name(), source })?;
+    fd_link::remove_all(&installed.work_dir)
+        .map_err(|source| LauncherError::WorkDir { path: installed.work_dir.clone(), source })?;
     shares::check_served(runner, &installed.work_dir)
         .map_err(|source| LauncherError::Shares { name: name(), source })?;
     vsock::grant_root_access(runner, &installed.work_dir);
@@ -330,19 +346,26 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
         let prepared = storage.prepare(&installed.unit.instance, &installed.work_dir);
         prepared.map_err(|source| LauncherError::Storage { name: name(), source })?;
     }
+    let sizes = declared::read(runner).filter(|_| reception.is_none()).unwrap_or_default();
     // The guest can run with a smaller image, which the agent reports.
-    for error in resize::resize(&installed.work_dir, &declared::read(runner).unwrap_or_default(), &noted_images) {
+    for error in resize::resize(&installed.work_dir, &sizes, &noted_images) {
         eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
     }
-    Ok(())
+    Ok(reception)
 }
 
 /// Execs the runner. Returns only on failure.
-fn execute_vm(installed: &InstalledVm, terminal: Terminal) -> LauncherError {
-    let mut command = Command::new(runner_file(installed, "microvm-run"));
+fn execute_vm(installed: &InstalledVm, terminal: Terminal, reception: Option<Reception>) -> LauncherError {
+    // A guest that arrives has sent its boot notification on its source.
+    let awaits_boot = installed.unit.notifies && reception.is_none();
+    let mut command = match reception.map(|reception| reception.command(&installed.work_dir)) {
+        None => Command::new(runner_file(installed, "microvm-run")),
+        Some(Ok(command)) => command,
+        Some(Err(source)) => return LauncherError::Reception { name: installed.unit.instance.to_string(), source },
+    };
     command.current_dir(&installed.work_dir);
     terminal.attach(&mut command, &installed.unit.instance);
-    let notified = if installed.unit.notifies {
+    let notified = if awaits_boot {
         ready::spawn_relay(&mut command, &installed.unit)
     } else {
         command.env_remove("NOTIFY_SOCKET");

@@ -9,6 +9,7 @@ pub mod health;
 pub mod hypervisor;
 pub mod inventory;
 pub mod launcher;
+pub mod migration;
 pub mod net;
 pub mod nix;
 pub mod relay;

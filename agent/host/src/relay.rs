@@ -9,6 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use blixard_core::migration;
 use blixard_core::replication::{CopyReport, Order, Orders};
 use blixard_core::types::{Attempt, Hash, InstanceId};
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,8 @@ pub struct OrdersFile {
     /// Identifies the current boot of the host.
     pub boot: Hash,
     pub orders: Orders,
+    #[serde(default)]
+    pub migrations: migration::Orders,
 }
 
 /// What the relay is doing for one instance.
@@ -95,7 +98,7 @@ pub enum RelayError {
 }
 
 impl RunDir {
-    fn relay(&self) -> PathBuf {
+    pub(crate) fn relay(&self) -> PathBuf {
         self.path().join("relay")
     }
     pub fn relay_socket(&self) -> PathBuf {

@@ -9,6 +9,7 @@ mod counters;
 mod error;
 mod interface;
 pub mod journal;
+mod migration;
 mod observe;
 mod pause;
 mod power_off;
@@ -36,6 +37,7 @@ use bus::Bus;
 pub use bus::BusError;
 pub use error::UnitsError;
 pub use interface::Units;
+use migration::MobilityCache;
 use recent_exits::RecentExits;
 use runners::Runners;
 use services::{Services, wait_for_start};
@@ -100,6 +102,7 @@ pub struct Systemd<N> {
     volumes: VolumeDir,
     stopped: RecentExits,
     pruner: Pruner,
+    mobility: MobilityCache,
 }
 
 impl<N: NixStore> Systemd<N> {
@@ -114,7 +117,8 @@ impl<N: NixStore> Systemd<N> {
         let services = Services { bus, control_dir: settings.control_dir.clone() };
         let volumes = VolumeDir::new(&settings.data_dir);
         let (run_dir, stopped, pruner) = (RunDir::new(&settings.run_dir), RecentExits::default(), Pruner::default());
-        Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped, pruner })
+        let mobility = MobilityCache::default();
+        Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped, pruner, mobility })
     }
 
     async fn start_vm(&self, vm: &VmUnit, epoch: NodeEpoch, volumes: Option<Volumes>) -> Result<(), UnitsError> {
@@ -207,6 +211,7 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_alive,
             RunDir::vm_failing,
             RunDir::vm_addresses,
+            RunDir::vm_hold,
         ] {
             run_dir::remove(&of(run_dir, instance)).map_err(file_error(&instance.to_string()))?;
         }
@@ -311,7 +316,7 @@ impl<N: NixStore> Units for Systemd<N> {
     async fn observe(&self) -> Result<Observed, UnitsError> {
         let observed = observe::observe(&self.services.bus, &self.run_dir, &self.runners.nix).await?;
         self.set_clocks_behind(&observed);
-        Ok(Observed { stopped: self.stopped.recent(), ..observed })
+        Ok(Observed { stopped: self.stopped.recent(), mobility: self.mobility.of(&observed), ..observed })
     }
 
     fn is_prepared(&self, vm: &VmUnit) -> bool {
@@ -331,6 +336,8 @@ impl<N: NixStore> Units for Systemd<N> {
                 self.with_volumes(move |volumes| volumes.set_aside(&instance, since)).await
             }
             UnitChange::UpdateVm(vm, epoch) => self.update_vm(vm, *epoch).await,
+            UnitChange::ReceiveVm(vm, epoch, incoming) => self.receive_vm(vm, *epoch, incoming).await,
+            UnitChange::DiscardVm(instance, attempt) => self.discard_vm(instance, *attempt).await,
             UnitChange::StartTask(task) => self.start_task(task).await,
             UnitChange::StopTask(task) => {
                 self.stop(&task_unit(*task), &self.run_dir.task(*task), &self.run_dir.task_exit(*task), None).await?;

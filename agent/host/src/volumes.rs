@@ -33,6 +33,7 @@ pub mod copy;
 pub mod declared;
 pub mod directory;
 pub mod error;
+pub mod fd_link;
 pub mod guest;
 pub mod import;
 mod left_out;

@@ -313,6 +313,12 @@ pub struct Instance {
     #[prost(bool, tag = "23")]
     #[serde(skip)]
     pub installing_copy: bool,
+    /// Absent unless the instance is migrating live, or a user has requested that.
+    #[prost(message, optional, tag = "24")]
+    pub migration: ::core::option::Option<Migration>,
+    /// Absent unless a live migration has ended since the instance was placed.
+    #[prost(message, optional, tag = "25")]
+    pub last_migration: ::core::option::Option<LastMigration>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -348,6 +354,45 @@ pub struct CopyProgress {
     /// The size of all volumes.
     #[prost(uint64, tag = "2")]
     pub total_bytes: u64,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Migration {
+    /// Name of the target node.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// waiting, preparing, copying, resuming or aborting.
+    #[prost(string, tag = "2")]
+    pub phase: ::prost::alloc::string::String,
+    /// Absent unless memory is being copied.
+    #[prost(message, optional, tag = "3")]
+    pub progress: ::core::option::Option<MemoryProgress>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemoryProgress {
+    /// The memory that the current pass has yet to send. What the guest changes meanwhile makes up the next pass.
+    #[prost(uint64, tag = "1")]
+    pub remaining_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub sent_bytes: u64,
+    /// How much the guest's CPUs are slowed down, so that the copy can end.
+    #[prost(uint32, tag = "4")]
+    pub throttle_percent: u32,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LastMigration {
+    /// Why the migration has failed, with a hint on a line of its own. Empty if it has succeeded.
+    #[prost(string, tag = "1")]
+    pub error: ::prost::alloc::string::String,
+    /// How long the guest did not run. Absent if that is unknown.
+    #[prost(uint32, optional, tag = "2")]
+    pub pause_ms: ::core::option::Option<u32>,
+    #[prost(uint64, tag = "3")]
+    pub total_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Held {
@@ -537,6 +582,9 @@ pub struct Explained {
     /// Like `verdicts`, for a move that takes the volumes along. Empty if the instance has no volumes.
     #[prost(message, repeated, tag = "4")]
     pub move_targets: ::prost::alloc::vec::Vec<Verdict>,
+    /// Whether the instance can migrate live, and why not. Empty unless it is running.
+    #[prost(string, tag = "5")]
+    pub migration: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -658,6 +706,8 @@ pub struct BeginRebootsRequest {
     /// Move unreplicated volumes with their instances. Requires feature level 7; older agents ignore it.
     #[prost(bool, tag = "3")]
     pub with_volumes: bool,
+    #[prost(enumeration = "Live", tag = "4")]
+    pub live: i32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginRebootsReply {
@@ -975,6 +1025,9 @@ pub struct RelayStatus {
     /// The last error, with a hint on a line of its own. May be empty.
     #[prost(string, tag = "5")]
     pub error: ::prost::alloc::string::String,
+    /// Present on the source of a live migration.
+    #[prost(message, optional, tag = "6")]
+    pub memory: ::core::option::Option<MemoryProgress>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportVolumeStatusReply {}
@@ -1247,6 +1300,8 @@ pub struct SetAvailabilityRequest {
     /// For a drain: move unreplicated volumes with their instances. Requires feature level 7; older agents ignore it.
     #[prost(bool, tag = "5")]
     pub with_volumes: bool,
+    #[prost(enumeration = "Live", tag = "6")]
+    pub live: i32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAvailabilityReply {
@@ -1267,9 +1322,11 @@ pub struct MoveRequest {
     /// Move even if that leaves fewer than minAvailable replicas ready.
     #[prost(bool, tag = "4")]
     pub force: bool,
-    /// The limit for copying the volumes, in MiB/s. 0 selects the setting of their host.
+    /// The limit for copying the volumes and the memory, in MiB/s. 0 selects the settings of their host.
     #[prost(uint32, tag = "5")]
     pub bandwidth_mib: u32,
+    #[prost(enumeration = "Live", tag = "6")]
+    pub live: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelMoveRequest {
@@ -1304,6 +1361,9 @@ pub struct MoveReply {
     /// Number of the newest event before the move.
     #[prost(uint64, tag = "4")]
     pub last_event: u64,
+    /// Whether the instance migrates live.
+    #[prost(bool, tag = "5")]
+    pub live: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MeasureRequest {
@@ -1736,6 +1796,38 @@ impl Freshness {
         match value {
             "LINEARIZABLE" => Some(Self::Linearizable),
             "STALE" => Some(Self::Stale),
+            _ => None,
+        }
+    }
+}
+/// Whether running guests move by live migration. Requires feature level 7; older agents ignore it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Live {
+    /// As each VM declares.
+    Auto = 0,
+    /// The request is refused if a guest cannot migrate, and a failed migration never leads to a restart.
+    Always = 1,
+    Never = 2,
+}
+impl Live {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Auto => "LIVE_AUTO",
+            Self::Always => "LIVE_ALWAYS",
+            Self::Never => "LIVE_NEVER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LIVE_AUTO" => Some(Self::Auto),
+            "LIVE_ALWAYS" => Some(Self::Always),
+            "LIVE_NEVER" => Some(Self::Never),
             _ => None,
         }
     }

@@ -108,6 +108,7 @@ problem_codes! {
     FailoverUnconfirmed = "failover-unconfirmed", Error;
     WritesWaiting = "writes-waiting", Error;
     MoveStuck = "move-stuck", Error;
+    MigrationStuck = "migration-stuck", Error;
     SavedFilesTooLarge = "saved-files-too-large", Error;
     TaskStuck = "task-stuck", Error;
     TaskClockSkew = "task-clock-skew", Notice;

@@ -9,7 +9,7 @@
 
 pub use blixard_core::types::Availability;
 
-use crate::api::{Instance, Node, Rollout, Standby, Task, Token, Volumes};
+use crate::api::{Instance, Migration, Node, Rollout, Standby, Task, Token, Volumes};
 
 /// An enum that the API sends as a string. A released label never changes.
 pub trait Label: Copy + 'static {
@@ -66,6 +66,18 @@ mod volume_job;
 pub use instance_state::InstanceState;
 pub use standby::{StandbyPurpose, SyncState, copy_date};
 pub use volume_job::{JobState, VolumeOperation};
+
+states! {
+    /// The step that a live migration is at.
+    MigrationPhase {
+        /// A requested migration waits for the copy of the volumes, or for another migration.
+        Waiting => "waiting",
+        Preparing => "preparing",
+        Copying => "copying",
+        Resuming => "resuming",
+        Aborting => "aborting",
+    }
+}
 
 states! {
     /// A node's current role in the cluster, as opposed to the `NodeRole` that its configuration requests.
@@ -176,6 +188,7 @@ macro_rules! accessors {
 
 accessors! {
     Instance.state: InstanceState,
+    Migration.phase: MigrationPhase,
     Node.role: MemberRole,
     Node.availability: Availability,
     Node.lease: LeaseState,

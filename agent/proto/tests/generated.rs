@@ -5,7 +5,7 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 26] = [
+const SHOWN: [&str; 29] = [
     "Amount",
     "BackupVolume",
     "Cluster",
@@ -13,9 +13,12 @@ const SHOWN: [&str; 26] = [
     "Event",
     "Explained",
     "Instance",
+    "LastMigration",
     "LogLine",
     "Loss",
     "MeasureReply",
+    "MemoryProgress",
+    "Migration",
     "Node",
     "OperationPlan",
     "PlanStep",

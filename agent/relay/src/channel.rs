@@ -46,9 +46,9 @@ fn identity(run_dir: &RunDir) -> io::Result<NodeIdentity> {
 
 impl Channel {
     /// Connects to the relay of `node`. Blocks for a bounded time.
-    pub fn connect(run_dir: &RunDir, node: NodeId, address: &Address) -> io::Result<Self> {
+    pub fn connect(run_dir: &RunDir, node: NodeId, address: &Address, protocol: &[u8]) -> io::Result<Self> {
         let mut config = pki::member_client(&identity(run_dir)?, ExpectedPeer::Node(node)).map_err(io::Error::other)?;
-        config.alpn_protocols = vec![PROTOCOL.to_vec()];
+        config.alpn_protocols = vec![protocol.to_vec()];
         let mut socket = Err(io::ErrorKind::AddrNotAvailable.into());
         for candidate in address.as_str().to_socket_addrs()? {
             socket = socket.or_else(|_: io::Error| TcpStream::connect_timeout(&candidate, SETUP_TIMEOUT));
@@ -60,21 +60,27 @@ impl Channel {
         Ok(channel)
     }
 
-    /// Accepts a connection from a member, and returns it with that member and its first message. Blocks for a bounded
-    /// time.
-    pub fn accept<T: DeserializeOwned>(run_dir: &RunDir, socket: TcpStream) -> io::Result<(Self, NodeId, T, Vec<u8>)> {
+    /// Accepts a connection from a member, and returns it with that member. Blocks for a bounded time.
+    pub fn accept(run_dir: &RunDir, socket: TcpStream) -> io::Result<(Self, NodeId)> {
         let identity = identity(run_dir)?;
         let mut config = Arc::unwrap_or_clone(pki::member_server(&identity).map_err(io::Error::other)?.config);
-        config.alpn_protocols = vec![PROTOCOL.to_vec()];
+        config.alpn_protocols = vec![PROTOCOL.to_vec(), crate::migration::wire::PROTOCOL.to_vec()];
         let mut channel = Self::new(ServerConnection::new(Arc::new(config)).map_err(io::Error::other)?.into(), socket)?;
         channel.wait_until(|channel| Ok((!channel.tls.is_handshaking()).then_some(())))?;
         // The members' configuration also admits anonymous clients, which come to join.
         let certificate = channel.tls.peer_certificates().and_then(<[_]>::first);
         let certificate = certificate.ok_or_else(|| io::Error::other("the peer has no certificate"))?;
         let peer = pki::peer_of(certificate, identity.cluster, identity.epoch).map_err(io::Error::other)?;
-        let first = |channel: &mut Self| Ok(channel.next()?.map(|(message, payload)| (message, payload.to_vec())));
-        let (message, payload) = channel.wait_until(first)?;
-        Ok((channel, peer, message, payload))
+        Ok((channel, peer))
+    }
+
+    pub fn protocol(&self) -> Option<&[u8]> {
+        self.tls.alpn_protocol()
+    }
+
+    /// Returns the first message of an accepted connection, and its payload. Blocks for a bounded time.
+    pub fn first_message<T: DeserializeOwned>(&mut self) -> io::Result<(T, Vec<u8>)> {
+        self.wait_until(|channel| Ok(channel.next()?.map(|(message, payload)| (message, payload.to_vec()))))
     }
 
     fn new(mut tls: Connection, socket: TcpStream) -> io::Result<Self> {
@@ -172,6 +178,11 @@ impl Channel {
         let message = postcard::from_bytes(&frame[..header])
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         Ok(Some((message, &frame[header..])))
+    }
+
+    /// Returns whether the socket has not taken all that was queued.
+    pub fn has_backlog(&self) -> bool {
+        self.tls.wants_write()
     }
 
     pub fn poll_fd(&self) -> PollFd<'_> {

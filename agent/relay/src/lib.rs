@@ -1,4 +1,5 @@
-//! The relay, which copies volumes between hosts. [`blixard_core::replication`] has the protocol.
+//! The relay, which copies volumes between hosts, and the memory of guests for a live [`migration`].
+//! [`blixard_core::replication`] has the protocol for volumes.
 //!
 //! ```text
 //!   guest ─▶ QEMU ─▶ image on the primary
@@ -16,6 +17,7 @@ mod channel;
 mod chunks;
 mod image;
 mod mailbox;
+pub mod migration;
 mod primary;
 pub mod qemu;
 mod service;
@@ -46,6 +48,8 @@ pub struct Settings {
     pub listen: SocketAddr,
     /// The limit of each resync, in MiB/s.
     pub bandwidth_mib: Option<NonZeroU32>,
+    /// The limit of a live migration, in MiB/s.
+    pub migration_bandwidth_mib: NonZeroU32,
     pub stall_timeout: Duration,
     pub hypervisors: Arc<dyn Hypervisors>,
 }

@@ -7,10 +7,11 @@ use std::time::Duration;
 use std::{io, thread};
 
 use blixard_core::replication::Order;
-use blixard_core::types::NodeId;
+use blixard_core::types::{Attempt, NodeId};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use crate::channel::Channel;
+use crate::standby::CopyError;
 use crate::wire::Hello;
 
 /// Waits until one of `fds` is ready, or for `timeout`. It may return early.
@@ -34,27 +35,31 @@ pub struct Inbox {
     /// The clients that wait for the volumes to be free to change.
     pub diverging: Vec<UnixStream>,
     pub verifying: Option<UnixStream>,
+    /// A live migration's request to seal the copy of this attempt. Dropping the sender refuses it.
+    pub sealing: Option<(Attempt, mpsc::SyncSender<Result<(), CopyError>>)>,
+    /// Whether a live migration may have deactivated the disks, so that their jobs must not be changed.
+    pub is_migrating: bool,
     /// Whether the relay is exiting.
     pub is_stopping: bool,
 }
 
-pub struct Mailbox {
-    inbox: Mutex<Inbox>,
+pub struct Mailbox<I = Inbox> {
+    inbox: Mutex<I>,
     event: OwnedFd,
 }
 
-impl Mailbox {
+impl<I: Default + Send + 'static> Mailbox<I> {
     pub fn new() -> io::Result<Arc<Self>> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Arc::new(Self { inbox: Mutex::default(), event }))
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, Inbox> {
+    pub fn lock(&self) -> MutexGuard<'_, I> {
         self.inbox.lock().expect("no thread panics with this lock")
     }
 
     /// Changes the inbox and wakes its thread.
-    pub fn deliver(&self, change: impl FnOnce(&mut Inbox)) {
+    pub fn deliver(&self, change: impl FnOnce(&mut I)) {
         change(&mut self.lock());
         // This fails only if the thread has been woken already.
         _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());

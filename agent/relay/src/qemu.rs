@@ -12,6 +12,7 @@ use blixard_host::fence::processes_of;
 use blixard_host::hypervisor::ControlSocket;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::declared::word;
+use blixard_host::volumes::qemu::MIN_VERSION;
 use blixard_host::volumes::qemu::drives::{self, Drive};
 use blixard_host::volumes::qemu::qmp::{Monitor, MonitorError};
 use rustix::process::Pid;
@@ -21,8 +22,6 @@ use serde_json::{Value, json};
 pub const NBD_SOCKET: &str = ".relay.sock";
 /// Prefix of the relay's jobs and block nodes.
 const NAME_PREFIX: &str = "blixard-mirror-";
-/// The oldest major version whose write-blocking mirror has been verified.
-const MIN_VERSION: u64 = 10;
 /// Until a reconnect, QEMU holds writes for this many seconds. After that it would complete them without the relay.
 const RECONNECT_DELAY_SECONDS: u32 = u32::MAX;
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,6 +69,12 @@ impl MirrorError {
 pub trait Hypervisors: Send + Sync {
     fn activity(&self, instance: &InstanceId) -> Activity;
 
+    /// Connects to the monitor of the process `pid`.
+    ///
+    /// # Errors
+    /// The process has exited, or does not respond.
+    fn monitor(&self, instance: &InstanceId, pid: i32) -> Result<Monitor, MirrorError>;
+
     /// Mirrors those of the `images`, given by name and size, that the process `pid` can write. Returns their names.
     ///
     /// # Errors
@@ -100,7 +105,9 @@ impl Units {
     fn socket(&self, instance: &InstanceId, pid: Pid) -> Option<ControlSocket> {
         ControlSocket::find(&[pid], "qemu", &self.directory(instance))
     }
+}
 
+impl Hypervisors for Units {
     fn monitor(&self, instance: &InstanceId, pid: i32) -> Result<Monitor, MirrorError> {
         let socket = Pid::from_raw(pid).and_then(|pid| self.socket(instance, pid));
         let socket = socket.ok_or_else(|| io::Error::other("the process has exited"));
@@ -110,9 +117,7 @@ impl Units {
         }
         Ok(monitor)
     }
-}
 
-impl Hypervisors for Units {
     fn activity(&self, instance: &InstanceId) -> Activity {
         let processes = processes_of(instance);
         match processes

@@ -6,13 +6,14 @@ use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsFd as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use blixard_core::limits;
+use blixard_core::migration::{Failure, Orders, Step};
 use blixard_core::replication::{Denial, Order};
-use blixard_core::types::{Hash, InstanceId};
+use blixard_core::types::{Attempt, Hash, InstanceId, NodeId};
 use blixard_host::relay::{OrdersFile, Request, Response, write_line};
 use blixard_host::run_dir;
 use blixard_sys::{error_chain, input};
@@ -20,7 +21,9 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::net::{SendFlags, send};
 
 use crate::channel::Channel;
-use crate::mailbox::{Incoming, Mailbox};
+use crate::mailbox::{Inbox, Incoming, Mailbox};
+use crate::migration::{self, Migrator};
+use crate::standby::CopyError;
 use crate::worker::Worker;
 use crate::{Settings, wire};
 
@@ -31,7 +34,7 @@ const TICK: Duration = Duration::from_secs(1);
 const MAX_HANDSHAKES: usize = 64;
 
 /// An instance's thread.
-type Thread = (Arc<Mailbox>, JoinHandle<()>);
+type Thread<I = Inbox> = (Arc<Mailbox<I>>, JoinHandle<()>);
 
 /// What the threads of a relay share.
 pub(crate) struct Shared {
@@ -43,6 +46,7 @@ pub(crate) struct Shared {
     /// Each large resync that is running has a clone.
     pub resync_turns: Mutex<Arc<()>>,
     workers: Mutex<BTreeMap<InstanceId, Thread>>,
+    migrators: Mutex<BTreeMap<InstanceId, Thread<migration::Inbox>>>,
     /// Wakes the main thread.
     mailbox: Arc<Mailbox>,
     clients: AtomicUsize,
@@ -67,6 +71,7 @@ impl Relay {
             listen_error: Mutex::default(),
             resync_turns: Mutex::default(),
             workers: Mutex::default(),
+            migrators: Mutex::default(),
             mailbox: Mailbox::new()?,
             clients: AtomicUsize::new(0),
             handshakes: AtomicUsize::new(0),
@@ -86,12 +91,12 @@ impl Relay {
         let shared = &self.0;
         control.set_nonblocking(true)?;
         let (mut listener, mut busy_at, mut loaded_at) = (None, Instant::now(), None::<Instant>);
-        let mut is_standby = false;
+        let mut is_receiver = false;
         while !shared.mailbox.lock().is_stopping && busy_at.elapsed() < IDLE_TIMEOUT {
             if loaded_at.is_none_or(|at| at.elapsed() >= TICK) {
-                (is_standby, loaded_at) = (shared.load_orders(), Some(Instant::now()));
+                (is_receiver, loaded_at) = (shared.load_orders(), Some(Instant::now()));
             }
-            listener = is_standby.then(|| listener.or_else(|| shared.listen())).flatten();
+            listener = is_receiver.then(|| listener.or_else(|| shared.listen())).flatten();
             while let Ok((client, _)) = control.accept() {
                 shared.spawn(|shared| &shared.clients, move |shared| shared.serve_client(client));
             }
@@ -100,7 +105,8 @@ impl Relay {
                     shared.spawn(|shared| &shared.handshakes, move |shared| shared.serve_peer(socket));
                 }
             }
-            if shared.clients.load(Ordering::Relaxed) > 0 || !lock(&shared.workers).is_empty() {
+            let has_workers = !lock(&shared.workers).is_empty();
+            if shared.clients.load(Ordering::Relaxed) > 0 || has_workers || !lock(&shared.migrators).is_empty() {
                 busy_at = Instant::now();
             }
             let sockets = [Some(control.as_fd()), listener.as_ref().map(TcpListener::as_fd)].into_iter().flatten();
@@ -110,10 +116,15 @@ impl Relay {
         }
         self.stop();
         let workers = std::mem::take(&mut *lock(&shared.workers));
+        let migrators = std::mem::take(&mut *lock(&shared.migrators));
+        for (mailbox, _) in migrators.values() {
+            mailbox.deliver(|inbox| inbox.is_stopping = true);
+        }
         for (mailbox, _) in workers.values() {
             mailbox.deliver(|inbox| inbox.is_stopping = true);
         }
-        for (_, thread) in workers.into_values() {
+        let migrators = migrators.into_values().map(|(_, thread)| thread);
+        for thread in workers.into_values().map(|(_, thread)| thread).chain(migrators) {
             thread.join().expect("a worker does not panic");
         }
         lock(&shared.watchers).drain(..).for_each(|watcher| drop(watcher.shutdown(std::net::Shutdown::Both)));
@@ -147,12 +158,12 @@ impl Shared {
         bound.ok()
     }
 
-    /// Passes the orders to the instances' threads. Returns whether this host is a standby.
+    /// Passes the orders to the instances' threads. Returns whether other hosts need to connect to this one.
     fn load_orders(self: &Arc<Self>) -> bool {
         // The lock keeps older orders from being delivered after newer ones.
         let mut workers = lock(&self.workers);
         let Settings { run_dir, volumes, .. } = &self.settings;
-        let OrdersFile { boot, orders } = match run_dir::read(&run_dir.relay_orders()) {
+        let OrdersFile { boot, orders, migrations } = match run_dir::read(&run_dir.relay_orders()) {
             Ok(Some(file)) if !self.mailbox.lock().is_stopping => file,
             // Without orders nothing is known, so nothing may be removed.
             Ok(_) => return false,
@@ -161,26 +172,67 @@ impl Shared {
                 return !workers.is_empty();
             }
         };
+        self.order_migrations(&migrations);
         workers.retain(|_, (_, thread)| !thread.is_finished());
         let known = orders.keys().chain(workers.keys()).cloned();
         let all: BTreeSet<_> = known.chain(run_dir.relay_primaries()).chain(volumes.standby_copies()).collect();
         for instance in all {
             let order = orders.get(&instance).cloned();
+            let is_migrating =
+                migrations.get(&instance).is_some_and(|order| matches!(order.step, Step::Send { .. } | Step::Release));
+            workers.get(&instance).iter().for_each(|(mailbox, _)| mailbox.lock().is_migrating = is_migrating);
             match workers.get(&instance) {
                 Some((mailbox, _)) if mailbox.lock().order == order => {}
                 Some((mailbox, _)) => mailbox.deliver(|inbox| inbox.order = order),
-                None => match self.start_worker(&instance, boot, order) {
+                None => match self.start_worker(&instance, boot, Inbox { order, is_migrating, ..Inbox::default() }) {
                     Ok(worker) => drop(workers.insert(instance, worker)),
                     Err(error) => tracing::error!(%instance, %error, "cannot start a thread"),
                 },
             }
         }
         orders.values().any(|order| matches!(order, Order::Standby(_)))
+            || migrations.values().any(|order| matches!(order.step, Step::Receive { .. }))
     }
 
-    fn start_worker(self: &Arc<Self>, instance: &InstanceId, boot: Hash, order: Option<Order>) -> io::Result<Thread> {
+    fn order_migrations(self: &Arc<Self>, orders: &Orders) {
+        let mut migrators = lock(&self.migrators);
+        migrators.retain(|_, (_, thread)| !thread.is_finished());
+        for instance in orders.keys().chain(migrators.keys()).cloned().collect::<BTreeSet<_>>() {
+            let order = orders.get(&instance).cloned();
+            match migrators.get(&instance) {
+                Some((mailbox, _)) if mailbox.lock().order == order => {}
+                Some((mailbox, _)) => mailbox.deliver(|inbox| inbox.order = order),
+                None => match self.start_migrator(&instance, migration::Inbox { order, ..Default::default() }) {
+                    Ok(migrator) => drop(migrators.insert(instance, migrator)),
+                    Err(error) => tracing::error!(%instance, %error, "cannot start a thread"),
+                },
+            }
+        }
+    }
+
+    fn start_migrator(
+        self: &Arc<Self>,
+        instance: &InstanceId,
+        inbox: migration::Inbox,
+    ) -> io::Result<Thread<migration::Inbox>> {
         let mailbox = Mailbox::new()?;
-        mailbox.lock().order = order;
+        *mailbox.lock() = inbox;
+        let migrator = Migrator::new(Arc::clone(self), instance.clone(), Arc::clone(&mailbox));
+        Ok((mailbox, thread::Builder::new().name(instance.to_string()).spawn(move || migrator.run())?))
+    }
+
+    /// Asks an instance's thread to seal the copy of `attempt`. The channel is closed if the copy is not complete.
+    pub(crate) fn seal(&self, instance: &InstanceId, attempt: Attempt) -> mpsc::Receiver<Result<(), CopyError>> {
+        let (sender, result) = mpsc::sync_channel(1);
+        if let Some(mailbox) = self.mailbox_of(instance) {
+            mailbox.deliver(|inbox| inbox.sealing = Some((attempt, sender)));
+        }
+        result
+    }
+
+    fn start_worker(self: &Arc<Self>, instance: &InstanceId, boot: Hash, inbox: Inbox) -> io::Result<Thread> {
+        let mailbox = Mailbox::new()?;
+        *mailbox.lock() = inbox;
         let worker = Worker::new(Arc::clone(self), instance.clone(), boot, Arc::clone(&mailbox));
         Ok((mailbox, thread::Builder::new().name(instance.to_string()).spawn(move || worker.run())?))
     }
@@ -238,7 +290,34 @@ impl Shared {
     }
 
     fn serve_peer(&self, socket: TcpStream) -> io::Result<()> {
-        let (mut channel, from, hello, note) = Channel::accept::<wire::Hello>(&self.settings.run_dir, socket)?;
+        let (channel, from) = Channel::accept(&self.settings.run_dir, socket)?;
+        if channel.protocol() == Some(migration::wire::PROTOCOL) {
+            self.serve_source(channel, from)
+        } else {
+            self.serve_primary(channel, from)
+        }
+    }
+
+    fn serve_source(&self, mut channel: Channel, from: NodeId) -> io::Result<()> {
+        let (hello, _) = channel.first_message::<migration::wire::Hello>()?;
+        let mailbox = lock(&self.migrators).get(&hello.instance).map(|(mailbox, _)| Arc::clone(mailbox));
+        let is_expected = |mailbox: &Arc<Mailbox<migration::Inbox>>| {
+            mailbox.lock().order.as_ref().is_some_and(|order| {
+                order.attempt == hello.attempt
+                    && matches!(order.step, Step::Receive { from: source, .. } if source == from)
+            })
+        };
+        if let Some(mailbox) = mailbox.filter(is_expected) {
+            mailbox.deliver(|inbox| inbox.incoming = Some(migration::Incoming { channel, from, hello }));
+            return Ok(());
+        }
+        let failure = Failure::Error("the target does not expect this migration".to_owned());
+        channel.send(&migration::wire::Response::Failed(failure), &[]);
+        channel.flush()
+    }
+
+    fn serve_primary(&self, mut channel: Channel, from: NodeId) -> io::Result<()> {
+        let (hello, note) = channel.first_message::<wire::Hello>()?;
         let is_expected = |mailbox: &Arc<Mailbox>| matches!(&mailbox.lock().order, Some(Order::Standby(order)) if order.primary == from);
         if let Some(mailbox) = self.mailbox_of(&hello.instance).filter(is_expected) {
             mailbox.deliver(|inbox| inbox.incoming = Some(Incoming { channel, from, hello, note }));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use blixard_core::replication::{CopyMode, Denial, Order, StandbyOrder, StandbyStep};
+use blixard_core::types::Attempt;
 use blixard_host::relay::Status;
 use blixard_sys::error_chain;
 
@@ -39,12 +40,12 @@ struct Standby {
 impl Standby {
     fn serve(&mut self, worker: &mut Worker) -> Result<(), CopyError> {
         loop {
-            let (order, incoming) = {
+            let (order, incoming, sealing) = {
                 let mut inbox = worker.mailbox.lock();
                 let (Some(Order::Standby(order)), false) = (inbox.order.clone(), inbox.is_stopping) else {
                     return Ok(());
                 };
-                (order, inbox.incoming.take())
+                (order, inbox.incoming.take(), inbox.sealing.take())
             };
             if self.session.as_ref().is_some_and(|session| session.attempt != order.attempt) {
                 self.close();
@@ -61,6 +62,11 @@ impl Standby {
             if let Some(incoming) = incoming {
                 self.admit(&order, incoming, is_ready);
             }
+            if let Some((attempt, result)) =
+                sealing.filter(|(attempt, _)| self.copy.record().may_seal(&order, *attempt))
+            {
+                _ = result.send(self.seal_for_migration(attempt));
+            }
             if self.copy.record().step(&order) == Some(StandbyStep::Seal) {
                 self.close();
             }
@@ -76,6 +82,12 @@ impl Standby {
             worker.publish(Status { report, error, ..Status::default() });
             self.exchange(worker);
         }
+    }
+
+    /// Seals the copy, and keeps the session: a primary that has lost it would end the attempt before the handover.
+    fn seal_for_migration(&mut self, attempt: Attempt) -> Result<(), CopyError> {
+        self.session.iter().try_for_each(|session| session.sync(&mut self.copy))?;
+        self.copy.seal(attempt)
     }
 
     /// Serves the session until something other than the copy's data may have changed.

@@ -1,15 +1,17 @@
-//! Waits until an instance has switched to a copy of its volumes. The cluster does that with or without this process.
+//! Waits until an instance has migrated, or has switched to a copy of its volumes. The cluster does that with or without
+//! this process.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use blixard_proto::api as proto;
-use blixard_proto::state::{InstanceState, StandbyPurpose};
+use blixard_proto::state::{InstanceState, MigrationPhase, StandbyPurpose};
 
 use super::connect;
 use super::wait::{WaitState, watch_with_meter};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
+use crate::output::migrations;
 use crate::output::volumes::{copy_progress, plain};
 
 /// How long the agent may be unreachable, for example while it restarts.
@@ -48,11 +50,17 @@ impl Handover<'_> {
                 WaitState::Failed(String::new())
             })
         };
-        let done = |status: &proto::StatusReply| match self.find(status).and_then(proto::Instance::state) {
-            Some(InstanceState::Running) => format!("{name} is running on {to}"),
-            _ => format!("the volumes of {name} are on {to}"),
+        let done =
+            |status: &proto::StatusReply| match self.find(status).map(|shown| (shown.state(), &shown.last_migration)) {
+                Some((_, Some(last))) if self.begun.live => {
+                    format!("{name} has migrated to {to}: that {}", migrations::outcome(last))
+                }
+                Some((Some(InstanceState::Running), _)) => format!("{name} is running on {to}"),
+                _ => format!("the volumes of {name} are on {to}"),
+            };
+        let measure = |status: &proto::StatusReply| {
+            self.find(status).and_then(|shown| copy_progress(shown).or_else(|| migrations::line(shown)))
         };
-        let measure = |status: &proto::StatusReply| copy_progress(self.find(status)?);
         loop {
             let watched = match connect(options.path()).await {
                 Ok(client) => watch_with_meter(progress, measure, client, options.path(), options.output, done).await,
@@ -86,7 +94,14 @@ impl Handover<'_> {
         let text = format!("{name} is {}{why}", shown.state);
         let is_moving =
             |standby: &proto::Standby| standby.host == *to && standby.purpose() == Some(StandbyPurpose::Move);
+        if begun.live && shown.migration.is_none() {
+            return Some(self.end_of_migration(shown, &text));
+        }
         Some(match shown.state() {
+            _ if shown.migration.as_ref().is_some_and(|one| one.phase() != Some(MigrationPhase::Waiting)) => {
+                WaitState::Pending(text)
+            }
+            _ if begun.live && !begun.with_volumes => WaitState::Pending(text),
             _ if shown.volumes_host != *to && !shown.standby.as_ref().is_some_and(is_moving) => return None,
             _ if shown.volumes_host != *to || shown.installing_copy => {
                 let stuck = status.problem_details.iter().find(|problem| problem.is_stuck_move_of(name));
@@ -99,6 +114,23 @@ impl Handover<'_> {
             }
             _ => WaitState::Pending(text),
         })
+    }
+
+    /// `text` is the instance's state.
+    fn end_of_migration(&self, shown: &proto::Instance, text: &str) -> WaitState {
+        let Self { name, to, .. } = self;
+        match &shown.last_migration {
+            Some(last) if last.error.is_empty() && shown.node == *to => WaitState::Done,
+            Some(last) if !last.error.is_empty() => WaitState::Failed(format!(
+                "cannot migrate {name} to {to}, so it stays on {}: {}{}pass --no-live to restart it on {to}",
+                shown.node,
+                last.error,
+                if last.error.contains("\nhint: ") { ", or " } else { "\nhint: " }
+            )),
+            _ => WaitState::Failed(format!(
+                "cannot migrate {name} to {to}: {text}\nhint: see `blixard events --vm {name}`"
+            )),
+        }
     }
 
     async fn why_dropped(&self, options: &WriteOptions) -> String {

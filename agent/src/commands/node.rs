@@ -14,6 +14,7 @@ use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::LiveOptions;
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
@@ -101,6 +102,8 @@ Examples:
         /// Copy unreplicated volumes to other hosts, so that their VMs move too
         #[arg(long)]
         with_volumes: bool,
+        #[command(flatten)]
+        live: LiveOptions,
         #[command(flatten)]
         confirm: ConfirmOptions,
         #[command(flatten)]
@@ -190,18 +193,19 @@ pub async fn run(command: NodeCommand) -> CliResult {
         }
         NodeCommand::Show { name, options } => show_one(&options, &name).await,
         NodeCommand::Cordon { name, options } => {
-            set_availability(&name, options.path(), proto::Availability::Cordoned).await?;
+            set_availability(&name, options.path(), proto::Availability::Cordoned, proto::Live::Auto).await?;
             options
                 .output
                 .print_message(&format!("{name} is cordoned: it accepts no new VMs or tasks, and its VMs keep running"))
         }
         NodeCommand::Uncordon { name, options } => {
-            set_availability(&name, options.path(), proto::Availability::Active).await?;
+            set_availability(&name, options.path(), proto::Availability::Active, proto::Live::Auto).await?;
             options.output.print_message(&format!("{name} is uncordoned"))
         }
         NodeCommand::Drain(args) => drain(&args).await,
-        NodeCommand::Reboot { hosts, with_volumes, confirm, options } => {
-            rollout::reboot(hosts.iter().map(ToString::to_string).collect(), with_volumes, confirm, &options).await
+        NodeCommand::Reboot { hosts, with_volumes, live, confirm, options } => {
+            rollout::reboot(hosts.iter().map(ToString::to_string).collect(), with_volumes, live, confirm, &options)
+                .await
         }
         NodeCommand::ConfirmDead(args) => confirm_dead(&args).await,
         NodeCommand::Remove(args) => remove(&args).await,
@@ -224,10 +228,12 @@ async fn set_availability(
     name: &NodeName,
     socket: &Path,
     availability: proto::Availability,
+    live: proto::Live,
 ) -> Result<Client, CliError> {
     let mut client = connect(socket).await.map_err(CliError::Connect)?;
-    let (name, availability) = (name.to_string(), availability.into());
-    let request = proto::SetAvailabilityRequest { name, availability, ..proto::SetAvailabilityRequest::default() };
+    let (name, availability, live) = (name.to_string(), availability.into(), live.into());
+    let request =
+        proto::SetAvailabilityRequest { name, availability, live, ..proto::SetAvailabilityRequest::default() };
     client.set_availability(request).await.map_err(CliError::Rpc)?;
     Ok(client)
 }

@@ -9,6 +9,7 @@ use clap::Subcommand;
 use crate::client::connect;
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::LiveOptions;
 use crate::options::WriteOptions;
 
 #[derive(Subcommand, Debug)]
@@ -31,6 +32,8 @@ Examples:
         #[arg(long)]
         with_volumes: bool,
         #[command(flatten)]
+        live: LiveOptions,
+        #[command(flatten)]
         confirm: ConfirmOptions,
         #[command(flatten)]
         options: WriteOptions,
@@ -50,8 +53,8 @@ Examples:
 
 pub async fn run(command: RolloutCommand) -> CliResult {
     match command {
-        RolloutCommand::Reboot { hosts, with_volumes, confirm, options } => {
-            reboot(hosts, with_volumes, confirm, &options).await
+        RolloutCommand::Reboot { hosts, with_volumes, live, confirm, options } => {
+            reboot(hosts, with_volumes, live, confirm, &options).await
         }
         RolloutCommand::End { options } => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
@@ -65,18 +68,20 @@ pub async fn run(command: RolloutCommand) -> CliResult {
 pub async fn reboot(
     hosts: Vec<String>,
     with_volumes: bool,
+    live: LiveOptions,
     confirm: ConfirmOptions,
     options: &WriteOptions,
 ) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let which = if hosts.is_empty() { "all hosts".to_owned() } else { hosts.join(", ") };
     let what = if hosts.is_empty() { "reboot the hosts".to_owned() } else { format!("reboot {which}") };
-    let mut request = proto::BeginRebootsRequest { nodes: hosts, accepted_downtime: None, with_volumes };
+    let mut request =
+        proto::BeginRebootsRequest { nodes: hosts, accepted_downtime: None, with_volumes, live: live.mode() };
     let operation = Operation::BeginReboots(request.clone());
     let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
         return Ok(ExitCode::SUCCESS);
     };
-    plan.check_moves_volumes(with_volumes)?;
+    plan.check_support(with_volumes, live)?;
     request.accepted_downtime = plan.accepted_downtime();
     client.begin_reboots(request).await.map_err(CliError::Rpc)?;
     options

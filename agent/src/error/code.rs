@@ -85,7 +85,7 @@ impl CliError {
             Self::Recovery(_) => ErrorCode::RecoveryFailed,
             Self::Fence(_) | Self::EndFence(_) => ErrorCode::FenceFailed,
             Self::User(_) => ErrorCode::IdentityFailed,
-            Self::NoWebUi { .. } | Self::NoPlan | Self::CannotCopy => ErrorCode::Unsupported,
+            Self::NoWebUi { .. } | Self::NoPlan | Self::CannotCopy | Self::CannotMigrate => ErrorCode::Unsupported,
             Self::NotConfirmed { .. } | Self::Declined { .. } => ErrorCode::NotConfirmed,
             Self::NotDrained { .. } => ErrorCode::Timeout,
             Self::Diverge { .. } => ErrorCode::Unavailable,

@@ -45,14 +45,21 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
     let begun = Instant::now();
     let config = Config::load(&args.config).map_err(CliError::Config)?;
     let socket = config.node.run_dir.join("api.sock");
-    let drained = async {
+    let drain = async |live| {
         loop {
             // The wait is interrupted if the queried server also shuts down or loses its quorum. Another may have one.
-            match drain_until_boot(config.name(), &socket).await? {
+            match drain_until_boot(config.name(), &socket, live).await? {
                 Ok(code) => return Ok(code),
                 Err(error) => eprintln!("{}", blixard_sys::error_chain(&error)),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    };
+    // Migrations take turns, and may not converge. What they have not moved in half the time is restarted elsewhere.
+    let drained = async {
+        match tokio::time::timeout(args.timeout / 2, drain(proto::Live::Auto)).await {
+            Ok(drained) => drained,
+            Err(_) => drain(proto::Live::Never).await,
         }
     };
     let too_long = |_| CliError::NotDrained { name: config.name().to_string(), seconds: args.timeout.as_secs() };

@@ -224,6 +224,9 @@ struct Vm {
     volumes_node: Option<String>,
     /// The second copy of the volumes; null if there is none.
     standby: Option<serde_json::Value>,
+    /// The live migration in progress, and the last one of this placement; null if there is none.
+    migration: Option<serde_json::Value>,
+    last_migration: Option<serde_json::Value>,
 }
 
 /// A VM as in the status, with its resource usage.
@@ -355,6 +358,8 @@ impl From<proto::Instance> for Vm {
             last_exit: some(instance.last_exit),
             volumes_node: some(instance.volumes_host),
             standby: instance.standby.as_ref().map(super::volumes::standby_json),
+            migration: instance.migration.as_ref().map(super::migrations::json),
+            last_migration: instance.last_migration.as_ref().map(super::migrations::last_json),
         }
     }
 }
@@ -414,6 +419,8 @@ struct Explained {
     vm: Vm,
     /// What happens to the instance if its host is lost, and why; null if unknown.
     when_lost: Option<String>,
+    /// Whether the instance can migrate live, and why not; null unless it is running.
+    live_migration: Option<String>,
     /// For each host, why the instance cannot run there; null if it can.
     hosts: BTreeMap<String, Option<String>>,
 }
@@ -422,6 +429,7 @@ pub fn explained(reply: proto::ExplainReply) -> String {
     let of = |explained: proto::Explained| Explained {
         vm: explained.instance.unwrap_or_default().into(),
         when_lost: some(explained.failover),
+        live_migration: some(explained.migration),
         hosts: explained.verdicts.into_iter().map(|verdict| (verdict.node, some(verdict.obstacle))).collect(),
     };
     line_of(&serde_json::json!({ "vms": reply.instances.into_iter().map(of).collect::<Vec<_>>() }))

@@ -7,6 +7,7 @@ use blixard_proto::state::RolloutPhase;
 use blixard_sys::duration::age;
 
 use super::format::Layout;
+use super::migrations;
 use super::table::{Colour, paint};
 use super::text::{Style, count, instance_table, node_table};
 use super::volumes::{active_job, standby};
@@ -33,6 +34,11 @@ pub fn status(reply: &proto::StatusReply, style: Style, layout: Layout) -> Strin
     let copies: String = copies.map(|line| wrap(&line, 2, width)).collect();
     if !copies.is_empty() {
         let _ = write!(text, "\nvolume copies\n{copies}");
+    }
+    let migrations: String =
+        reply.instances.iter().filter_map(migrations::line).map(|line| wrap(&line, 2, width)).collect();
+    if !migrations.is_empty() {
+        let _ = write!(text, "\nlive migrations\n{migrations}");
     }
     if !reply.rollouts.is_empty() {
         let _ = writeln!(text, "\n{}", paint("updates", Colour::Waiting, style.coloured));

@@ -8,6 +8,7 @@ use blixard_proto::state::{Availability, InstanceState, LeaseState, TaskState, T
 use blixard_sys::duration::age;
 use blixard_sys::wall_clock::now;
 
+use super::migrations::outcome;
 use super::table::{Cell, Colour, Table, paint, render, wants_colour};
 use super::volumes::standby;
 use crate::output::usage::InstanceUsage;
@@ -211,8 +212,10 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
             let copy = instance.standby.as_ref().map(|copy| format!(", {}", standby(copy)));
             let _ = writeln!(text, "  volumes on {}{}", instance.volumes_host, copy.unwrap_or_default());
         }
-        if !explained.failover.is_empty() {
-            let _ = writeln!(text, "  {}", escape(&explained.failover));
+        let last = instance.last_migration.as_ref().map(|last| format!("its last migration {}", outcome(last)));
+        for line in [&explained.failover, &explained.migration].into_iter().chain(&last).filter(|line| !line.is_empty())
+        {
+            let _ = writeln!(text, "  {}", escape(line));
         }
         if instance.node.is_empty() {
             let awaits_copy = instance.installing_copy || instance.standby.is_some();

@@ -208,7 +208,16 @@ fn report(instance: &Instance) -> Option<VmReport> {
         _ => return None,
     };
     let (generation, instance) = (Generation(instance.generation), instance.name.parse().ok()?);
-    Some(VmReport { instance, generation, phase, restarts: 0, message: String::new(), ends: 0, last_exit: None })
+    Some(VmReport {
+        instance,
+        generation,
+        phase,
+        restarts: 0,
+        message: String::new(),
+        ends: 0,
+        last_exit: None,
+        mobility: None,
+    })
 }
 
 fn client_config(identity: &NodeIdentity) -> Arc<ClientConfig> {

@@ -94,8 +94,12 @@ impl Units for FakeUnits {
         let mut state = self.state();
         let (operation, broken) = (change.operation(), state.broken.clone());
         let name = match change {
-            UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) => instance.to_string(),
-            UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => unit.instance.to_string(),
+            UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) | UnitChange::DiscardVm(instance, _) => {
+                instance.to_string()
+            }
+            UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) | UnitChange::ReceiveVm(unit, ..) => {
+                unit.instance.to_string()
+            }
             UnitChange::StopTask(task) => task.to_string(),
             UnitChange::StartTask(unit) => unit.task.to_string(),
         };
@@ -103,9 +107,18 @@ impl Units for FakeUnits {
         if let (Some(result), "start") = (broken, operation) {
             return Err(UnitsError::StartFailed { unit: name, result });
         }
-        let Observed { vms, tasks, .. } = &mut state.observed;
+        let Observed { vms, tasks, holds, .. } = &mut state.observed;
         match change.clone() {
-            UnitChange::StopVm(instance) => drop(vms.remove(&instance)),
+            UnitChange::DiscardVm(instance, attempt) if holds.get(&instance) != Some(&attempt) => {}
+            UnitChange::StopVm(instance) | UnitChange::DiscardVm(instance, _) => {
+                vms.remove(&instance);
+                holds.remove(&instance);
+            }
+            UnitChange::ReceiveVm(unit, _, incoming) => {
+                let (instance, phase) = (unit.instance.clone(), UnitPhase::Running);
+                holds.insert(instance.clone(), incoming.attempt);
+                vms.insert(instance, ObservedVm { phase, installed: Some(unit), restarts: 0, last_exit: None });
+            }
             UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => {
                 let instance = unit.instance.clone();
                 let phase = UnitPhase::Running;

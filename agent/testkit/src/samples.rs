@@ -10,8 +10,10 @@ use blixard_core::types::{
     NodeRole, Nonce, PublicKey, Resources, RotationStep, SecretId, SecretIds, TaskId, Term, Timestamp, TokenId,
 };
 
+mod migration;
 mod replication;
 
+pub use migration::migration_samples;
 pub use replication::replication_samples;
 
 pub const TERM: Term = Term(1);
@@ -106,7 +108,7 @@ pub fn samples() -> Vec<Entry> {
         NodeInfo { kvm, no_fence, hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") };
     let report = |phase| {
         let (instance, message) = (instance(), "so".to_owned());
-        VmReport { instance, generation, phase, restarts: 1, message, ends: 0, last_exit: None }
+        VmReport { instance, generation, phase, restarts: 1, message, ends: 0, last_exit: None, mobility: None }
     };
     let task = TaskId(1);
     let commands = [

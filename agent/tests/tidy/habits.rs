@@ -11,6 +11,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("testkit/src/machine_load.rs", "a bench measures for a while, and looks again until a condition holds"),
     ("benches/volumes/process.rs", "waits until a server listens or a relay has reported"),
     ("measure/memory.py", "the hosts are idle for a fixed time before the measurement"),
+    ("measure/migration.py", "its guest writes to its memory ten times a second"),
     ("prelude.py", "wait_for, which scenarios wait by"),
     ("rig/driver.py", "retry, which the NixOS test driver gives a script"),
     ("rig/demo.py", "waits until guests answer, and shows what it waits for"),
@@ -19,6 +20,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("rig/isolation.py", "waits until a cgroup is empty"),
     ("rig/ledger.py", "limits the rate at which a guest writes"),
     ("rig/power.py", "waits until a loop device is released"),
+    ("rig/qmp.py", "waits until QEMU listens"),
     ("a_failed_move_loses_nothing/scenario.py", "its guest writes five times a second, until it has been shut down"),
     ("the_fence_needs_nobody/scenario.py", "what runs there writes down when it does, fifty times a second"),
 ];

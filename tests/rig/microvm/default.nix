@@ -9,8 +9,8 @@
 {
   # Directories of programs: busybox, dropbear, kernel, mke2fs, qemu, socat, sqlite (see ../image.py).
   parts,
-  # guest/records.c, compiled.
-  records,
+  # The directory of guest/*.c, compiled.
+  programs,
   # { <instance> = { address, mac, tap, memoryMiB, observer, share, disks, workload }; }: observer is a socket that stays
   # connected while the guest runs, share is a host directory or "", disks is the number of volumes, and workload is a name
   # in workloads.nix.
@@ -29,7 +29,7 @@ let
   qemu = part "qemu";
   socat = part "socat";
 
-  workloads = import ./workloads.nix { inherit part records; };
+  workloads = import ./workloads.nix { inherit part programs; };
 
   build =
     name: environment: script:
@@ -168,7 +168,17 @@ let
         + "-device virtio-blk-device,drive=disk${number} ";
       devices = builtins.concatStringsSep "" (map disk numbers) + (if share == "" then "" else shared);
       # The snapshot has no such devices, so a guest with any of them boots normally.
-      begins = if devices == "" then "-incoming fd:9 9< ${booted workload memoryMiB}/state" else devices;
+      snapshot = "${booted workload memoryMiB}/state";
+      migrates = workload.migrates or false;
+      # A runner that passes -incoming does not migrate, so a guest that should gets it through the script's arguments.
+      resumes = if migrates then ''"$@"'' else "-incoming fd:9 9< ${snapshot}";
+      chooseStart =
+        if migrates && devices == "" then
+          ''[ -n "''${BLIXARD_INCOMING-}" ] || { set -- -incoming fd:9; exec 9< ${snapshot}; }''
+        else
+          "";
+      observed = if migrates then "" else "-chardev socket,id=observer,path=${observer}";
+      begins = if devices == "" then resumes else devices;
     in
     ''
       #!/bin/sh
@@ -190,9 +200,10 @@ let
       ${workload.createVolumes}
       [ -e login.pub ] || ${noLogin}
       [ -e credentials.disk ] || { ${noCredentials}; }
+      ${chooseStart}
       exec ${hypervisor} -name ${instance} ${firmware "${instance} ${address} ${mac} $boot"} ${login} ${credentials} \
         -netdev tap,id=net0,ifname=${tap},script=no,downscript=no -qmp unix:${instance}.sock,server,nowait \
-        -chardev socket,id=observer,path=${observer} ${workload.backends observer} ${begins}
+        ${observed} ${workload.backends observer} ${begins}
     '';
 
   # -t: under systemd, standard input is at EOF immediately, but socat must still wait for the guest.

@@ -5,13 +5,15 @@
 #   backends        the observer's socket → the arguments that connect these devices; null while the snapshot is taken
 #   createVolumes   commands that create its missing images, as in microvm.nix
 #   volumeList      the text of bin/blixard-volumes, or "" for a runner that does not list its volumes
-{ part, records }:
+#   migrates        whether the guest can migrate; ../pulses.py then observes it instead of ../observer.py
+{ part, programs }:
 let
   kernel = part "kernel";
   sqlite = part "sqlite";
 
   each = function: list: builtins.concatStringsSep "" (map function list);
   addProgram = name: file: "cp ${file} root/bin/${name}; chmod 755 root/bin/${name}";
+  addCompiled = name: addProgram name (programs + "/${name}");
   addModules = directory: ''
     chmod -R u+w root/modules
     cp ${kernel}/${directory}/*.ko root/modules
@@ -22,6 +24,45 @@ let
     "-drive id=${id},format=raw,file=${id}.img,if=none,discard=unmap -device virtio-blk-device,drive=${id} ";
   truncate =
     sizeMiB: id: "${part "busybox"}/bin/busybox truncate -s ${toString sizeMiB}M '${id}.img'";
+  disks = [
+    "disk0"
+    "disk1"
+  ];
+  rawVolumes =
+    sizeMiB: ids:
+    let
+      entry = id: {
+        image = "${id}.img";
+        inherit sizeMiB;
+        autoCreate = true;
+      };
+    in
+    {
+      createVolumes = each (id: "[ -e ${id}.img ] || ${truncate sizeMiB id}\n") ids;
+      volumeList = each (id: "#: volume ${builtins.toJSON (entry id)}\n") ids;
+    };
+  port = "-device virtio-serial-device,max_ports=2 -device virtserialport,chardev=rig";
+  # The port is connected in the snapshot too, because the guest cannot use it otherwise.
+  portBackend =
+    suffix: observer:
+    if observer == null then
+      "-chardev file,id=rig,path=port"
+    else
+      "-chardev socket,id=rig,path=${observer}.${suffix}";
+  mobile =
+    ids:
+    rawVolumes 16 ids
+    // {
+      install = ''
+        ${addModules "port-modules"}
+        ${addCompiled "pulse"}
+        ${addCompiled "records"}
+        ${addProgram "workload" ./guest/mobile}
+      '';
+      devices = each drive ids + port;
+      backends = portBackend "pulse";
+      migrates = true;
+    };
 in
 {
   none = {
@@ -33,37 +74,19 @@ in
   };
 
   # Writes numbered records to two raw volumes; see ../ledger.py.
-  ledger =
-    let
-      disks = [
-        "disk0"
-        "disk1"
-      ];
-      sizeMiB = 128;
-      entry = id: {
-        image = "${id}.img";
-        inherit sizeMiB;
-        autoCreate = true;
-      };
-    in
-    {
-      install = ''
-        ${addModules "port-modules"}
-        ${addProgram "records" records}
-        ${addProgram "workload" ./guest/ledger}
-      '';
-      devices =
-        each drive disks + "-device virtio-serial-device,max_ports=2 -device virtserialport,chardev=rig";
-      # The port is connected in the snapshot too, because the guest cannot read from it otherwise.
-      backends =
-        observer:
-        if observer == null then
-          "-chardev file,id=rig,path=port"
-        else
-          "-chardev socket,id=rig,path=${observer}.ledger";
-      createVolumes = each (id: "[ -e ${id}.img ] || ${truncate sizeMiB id}\n") disks;
-      volumeList = each (id: "#: volume ${builtins.toJSON (entry id)}\n") disks;
-    };
+  ledger = rawVolumes 128 disks // {
+    install = ''
+      ${addModules "port-modules"}
+      ${addCompiled "records"}
+      ${addProgram "workload" ./guest/ledger}
+    '';
+    devices = each drive disks + port;
+    backends = portBackend "ledger";
+  };
+
+  mobile = mobile [ ];
+  # Writes the same records for a TCP client.
+  mobileLedger = mobile disks;
 
   # Serves an SQLite database on an ext4 volume at /cgi-bin/sql.
   database = {

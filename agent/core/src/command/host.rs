@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::format;
+use crate::migration::HostCpu;
 use crate::types::{Address, Hash, Hypervisor, Labels, Level, Need, NodeName, NodeRole, Resources};
 
 /// Maximum number of addresses that a host registers.
@@ -53,6 +54,8 @@ pub struct NodeInfo {
     /// The `HOST:PORT` at which other hosts reach the node's relay.
     #[serde(default, with = "format::since_7")]
     pub relay: Option<Address>,
+    #[serde(default, with = "format::since_7")]
+    pub cpu: Option<HostCpu>,
 }
 
 impl NodeInfo {
@@ -71,6 +74,7 @@ impl NodeInfo {
             max_vcpus: None,
             addresses: BTreeSet::new(),
             relay: None,
+            cpu: None,
         }
     }
 

@@ -1,8 +1,8 @@
 //! The properties of each command: its feature level, and who may propose it.
 
 use super::{Command, ManifestOrigin};
-use crate::replication;
 use crate::types::{Level, NodeId};
+use crate::{migration, replication};
 
 impl Command {
     /// Returns the feature level that introduced this command. Individual fields may require a later level.
@@ -62,6 +62,10 @@ impl Command {
             | Self::MoveVolumes { .. }
             | Self::AcceptCopy { .. }
             | Self::DrainVolumes { .. } => replication::SINCE,
+            Self::Migrate { .. }
+            | Self::DecideMigration { .. }
+            | Self::ReportMigration { .. }
+            | Self::DrainLive { .. } => migration::SINCE,
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
@@ -78,6 +82,7 @@ impl Command {
             | Self::Report { node, .. }
             | Self::ReportVolumes { node, .. }
             | Self::ReportCopy { node, .. }
+            | Self::ReportMigration { node, .. }
             | Self::SaveFiles { node, .. }
             | Self::StateHash { node, .. }
             | Self::ReturnNode { node }
@@ -112,6 +117,7 @@ impl Command {
                 | Self::RebootNode { .. }
                 | Self::ExpireTask { .. }
                 | Self::DecideStandby { .. }
+                | Self::DecideMigration { .. }
                 | Self::Bootstrap { .. }
         )
     }

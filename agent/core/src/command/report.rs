@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::format;
+use crate::migration::Mobility;
 use crate::replication::Fate;
 use crate::types::{Exit, Generation, InstanceId, TaskId, Timestamp};
 
@@ -46,6 +47,9 @@ pub struct VmReport {
     /// How the last run exited, if one has.
     #[serde(default, with = "format::since_7")]
     pub last_exit: Option<Exit>,
+    /// Whether the runner can migrate, if it runs QEMU.
+    #[serde(default, with = "format::since_7")]
+    pub mobility: Option<Mobility>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use super::{
     check_vm,
 };
 use crate::command::{Command, Entry, ManifestOrigin, NodeInfo};
+use crate::migration::Report;
 use crate::replication::CopyReport;
 use crate::state::Downtime;
 use crate::types::{Labels, NodeId};
@@ -48,6 +49,9 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         Command::OfferManifest { manifest, .. } => check_manifest(manifest),
         Command::RollBackManifest { from } => NAME.check("from", from.len()),
         Command::PutVm { name, spec, .. } => check_vm(name, spec),
+        Command::ReportMigration { report: Report::Failed(failure), .. } => {
+            MESSAGE.check("the error of a migration", failure.message().map_or(0, str::len))
+        }
         Command::Report { vms, tasks, .. } => {
             REPORTED.check("the reported instances", vms.len())?;
             REPORTED.check("the reported tasks", tasks.len())?;
@@ -118,6 +122,10 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::MoveVolumes { .. }
         | Command::AcceptCopy { .. }
         | Command::DrainVolumes { .. }
+        | Command::Migrate { .. }
+        | Command::DecideMigration { .. }
+        | Command::ReportMigration { .. }
+        | Command::DrainLive { .. }
         | Command::RecordAction => Ok(()),
     }
 }
@@ -125,6 +133,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
 fn check_host(host: &NodeInfo) -> Result<(), Excess> {
     SYSTEM.check("the host's system", host.system.len())?;
     ADDRESS.check("relay.address", host.relay.as_ref().map_or(0, |address| address.as_str().len()))?;
+    MESSAGE.check("the host's CPU model", host.cpu.as_ref().map_or(0, |cpu| cpu.model.len()))?;
     CONFIG_ENTRIES.check("resources.hypervisors", host.hypervisors.len())?;
     HOST_FACTS.check("the host's IP addresses", host.addresses.len())?;
     HOST_FACTS.check("the host's port errors", host.port_faults.len())?;

@@ -52,6 +52,7 @@ pub enum VmDifference {
     VolumeReplicas([u8; 2]),
     /// Any other field of `volumes`.
     VolumeSettings,
+    MigrationSettings,
 }
 
 impl VmDifference {
@@ -107,6 +108,7 @@ impl fmt::Display for VmDifference {
             Self::Timeouts => f.write_str("new timeouts"),
             Self::VolumeReplicas([before, after]) => write!(f, "volume replicas {before} → {after}"),
             Self::VolumeSettings => f.write_str("new volume settings"),
+            Self::MigrationSettings => f.write_str("new migration settings"),
         }
     }
 }
@@ -163,6 +165,7 @@ impl VmSpec {
             changed(self.volumes.replicas, after.volumes.replicas)
                 .map(VmDifference::VolumeReplicas)
                 .or_else(|| (self.volumes != after.volumes).then_some(VmDifference::VolumeSettings)),
+            (self.migration != after.migration).then_some(VmDifference::MigrationSettings),
         ];
         parts.into_iter().flatten().collect()
     }

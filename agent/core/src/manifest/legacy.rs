@@ -55,6 +55,7 @@ impl VmDifference {
             // These cannot occur below level 7.
             Self::Timeouts => "timeouts".to_owned(),
             Self::VolumeReplicas(_) | Self::VolumeSettings => "volumes".to_owned(),
+            Self::MigrationSettings => "migration".to_owned(),
         }
     }
 }

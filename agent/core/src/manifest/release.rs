@@ -18,6 +18,7 @@ impl VmSpec {
             stop_timeout_seconds: other.stop_timeout_seconds,
             probation_seconds: other.probation_seconds,
             volumes: other.volumes,
+            migration: other.migration,
             ..self.clone()
         }
     }

@@ -42,7 +42,8 @@ pub fn liveness_checks(node: NodeId, state: &State, observed: &Observed) -> BTre
         let (check, timing) = (placement.unit.live.clone()?, placement.unit.checks.live);
         Some((id.clone(), CheckTarget { check, timing, run: vm.restarts }))
     };
-    running_here(node, state, observed).filter_map(check).collect()
+    // A migration may throttle the guest until it appears hung.
+    running_here(node, state, observed).filter(|(id, ..)| state.migration(id).is_none()).filter_map(check).collect()
 }
 
 /// Returns the instances that run their placed runners here and are not paused. A pending change of limits or options

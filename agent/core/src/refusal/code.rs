@@ -123,6 +123,7 @@ impl Refusal {
             Self::ReplicaWarmingUp { .. } => "replica-warming-up",
             Self::WouldStayDown { .. } => "would-stay-down",
             Self::Copy { why, .. } => why.code(),
+            Self::Migration { why, .. } => why.code(),
         }
     }
 }

@@ -256,7 +256,8 @@ impl Refusal {
             | Self::BelowMinAvailable { .. }
             | Self::ReplicaWarmingUp { .. }
             | Self::WouldStayDown { .. }
-            | Self::Copy { .. } => self.code().to_owned(),
+            | Self::Copy { .. }
+            | Self::Migration { .. } => self.code().to_owned(),
         }
     }
 }

@@ -158,6 +158,7 @@ impl Refusal {
                  after that time"
             ),
             Self::Copy { instance, why } => why.message(instance),
+            Self::Migration { instance, why } => why.message(instance),
             Self::WouldStayDown { instance } => format!(
                 "cannot stop {instance}: it could not start with its current configuration\nhint: see `blixard explain \
                  {instance}`; to accept the downtime, move or restart it with --force"
@@ -305,6 +306,7 @@ impl Refusal {
             Self::TaskNotFound { .. } => "list the tasks with `blixard task ls`".to_owned(),
             Self::TaskNotFinished { task } => format!("cancel it first with `blixard task cancel {task}`"),
             Self::Copy { instance, why } => return why.hint(instance),
+            Self::Migration { instance, why } => return why.hint(instance),
             _ => return None,
         })
     }

@@ -106,6 +106,11 @@ impl CopyRecord {
         (self.attempt, self.content, self.unsynced_in) = (attempt, Content::Sealed, None);
     }
 
+    /// Returns whether the copy of `attempt` may be sealed for a live migration, whose source is on hold.
+    pub fn may_seal(&self, order: &StandbyOrder, attempt: Attempt) -> bool {
+        (self.attempt, order.attempt, self.content) == (attempt, attempt, Content::Complete)
+    }
+
     /// Returns whether this is the sealed copy of `attempt`.
     pub fn is_sealed(&self, attempt: Attempt) -> bool {
         (self.attempt, self.content) == (attempt, Content::Sealed)

@@ -42,8 +42,11 @@ impl InFlight {
             | Command::HaltReboots { .. }
             | Command::RebootNode { .. }
             | Command::DrainVolumes { .. }
+            | Command::DrainLive { .. }
             | Command::AcceptDowntime { .. } => self.all = Some(index),
-            Command::ReportCopy { instance, .. } | Command::AcceptCopy { instance, .. } => {
+            Command::ReportCopy { instance, .. }
+            | Command::ReportMigration { instance, .. }
+            | Command::AcceptCopy { instance, .. } => {
                 self.vms.insert(instance.vm.clone(), index);
             }
             _ => self.vms.extend(checked_vm(command).map(|vm| (vm.clone(), index))),
@@ -73,6 +76,8 @@ fn checked_vm(command: &Command) -> Option<&VmName> {
         | Command::Move { instance, .. }
         | Command::MoveVolumes { instance, .. }
         | Command::DecideStandby { instance, .. }
+        | Command::Migrate { instance, .. }
+        | Command::DecideMigration { instance, .. }
         | Command::Restart { instance, .. } => Some(&instance.vm),
         Command::StepRollout { vm, .. } => Some(vm),
         _ => None,

@@ -2,12 +2,14 @@
 //!
 //! One instance per node stops at a time: first those that are down anyway, last those that will stay down. An instance
 //! that must wait does not hold up the others. An instance that no other node can run stops only if an operator has
-//! accepted its downtime; see [`drain_plan`](super::drain_plan).
+//! accepted its downtime; see [`drain_plan`](super::drain_plan). An instance that can migrate live does so instead.
 
 use super::budget::{Budget, Shortfall};
 use super::host_selection::{InfeasibleCache, Search};
+use super::migrations::{self, Departure};
 use super::{Clock, standbys};
 use crate::command::Command;
+use crate::migration::Obstacle;
 use crate::state::{Downtime, Placement, State};
 use crate::types::{InstanceId, NodeId};
 
@@ -19,10 +21,19 @@ pub enum DrainWait {
     NoHost,
     /// The copy of the instance's volumes is not ready.
     Copy,
+    /// Its migration is in progress, is about to be retried, or waits for that of another instance.
+    Migration,
+    /// The instance may leave only by a live migration, which is impossible.
+    NotLive(Obstacle),
 }
 
 /// Returns the next eviction from `node`, if one is allowed now.
-pub(super) fn next_eviction(search: &mut Search<'_>, budget: &mut Budget<'_>, node: NodeId) -> Option<Command> {
+pub(super) fn next_eviction(
+    search: &mut Search<'_>,
+    budget: &mut Budget<'_>,
+    node: NodeId,
+    clock: Clock,
+) -> Option<Command> {
     let state = search.state;
     let placed = state.placed_on(node).filter_map(|id| Some((id, state.instances().get(id)?.placement.as_deref()?)));
     let mut placed: Vec<_> = placed.collect();
@@ -30,13 +41,31 @@ pub(super) fn next_eviction(search: &mut Search<'_>, budget: &mut Budget<'_>, no
         return None;
     }
     placed.sort_by_cached_key(|(id, _)| (!budget.is_down(id), state.accepts_downtime(node, &id.vm)));
-    let (id, placement) = placed.into_iter().find(|(id, placement)| check(search, budget, id, placement).is_ok())?;
+    let allowed = |(id, placement)| Some((id, placement, check(search, budget, (id, placement), clock).ok()?));
+    let (id, placement, target) = placed.into_iter().find_map(allowed)?;
+    if let Some(target) = target {
+        return Some(migrations::start(search, id, placement, target));
+    }
     budget.take(id).ok()?;
     Some(Command::Unplace { instance: id.clone(), generation: placement.unit.generation })
 }
 
-/// Checks whether an instance may be evicted now, and reserves its capacity on another node.
+/// Checks whether an instance may be evicted now, and reserves its capacity on another node. Returns the target of its
+/// live migration, or `None` if it stops.
 fn check(
+    search: &mut Search<'_>,
+    budget: &mut Budget<'_>,
+    (id, placement): (&InstanceId, &Placement),
+    clock: Clock,
+) -> Result<Option<NodeId>, DrainWait> {
+    match migrations::departure(search, id, placement, clock) {
+        Departure::Migrate(target) => Ok(Some(target)),
+        Departure::Wait(wait) => Err(wait),
+        Departure::Restart => check_stop(search, budget, id, placement).map(|()| None),
+    }
+}
+
+fn check_stop(
     search: &mut Search<'_>,
     budget: &mut Budget<'_>,
     id: &InstanceId,
@@ -69,13 +98,14 @@ fn awaits_copy(search: &Search<'_>, id: &InstanceId, placement: &Placement) -> b
 /// Explains why instances stay on draining nodes. It examines each VM only once.
 pub struct DrainWaits<'a> {
     state: &'a State,
+    clock: Clock,
     budget: Budget<'a>,
     search: Option<Search<'a>>,
 }
 
 impl<'a> DrainWaits<'a> {
     pub fn new(state: &'a State, clock: Clock) -> Self {
-        Self { state, budget: Budget::new(state, clock), search: None }
+        Self { state, clock, budget: Budget::new(state, clock), search: None }
     }
 
     /// Returns why an instance cannot be evicted from its node now, or `None` if it can or need not be.
@@ -91,6 +121,6 @@ impl<'a> DrainWaits<'a> {
             search.ignore_other_moves();
             search
         });
-        check(search, &mut self.budget, id, placement).err()
+        check(search, &mut self.budget, (id, placement), self.clock).err()
     }
 }

@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::capacity::{Capacity, Demand};
-use super::standbys;
 use super::unfit::unschedulable_reason;
+use super::{migrations, standbys};
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
-use crate::state::{Instance, State};
+use crate::migration::Obstacle;
+use crate::state::{Instance, Placement, State};
 use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, VmName};
 
 /// Requests that no node can satisfy. Larger requests also fail until capacity is freed, which the next pass sees.
@@ -34,6 +35,8 @@ pub(super) struct Search<'a> {
     infeasible_tasks: Vec<(Labels, Resources)>,
     /// Whether capacity has been reserved for the instances that are stopping in order to move, or are unplaced.
     has_reserved: bool,
+    /// The sources and targets of the migrations that this slice starts.
+    pub migrating: BTreeSet<NodeId>,
 }
 
 struct LastVm {
@@ -66,6 +69,7 @@ impl<'a> Search<'a> {
             infeasible,
             infeasible_tasks: Vec::new(),
             has_reserved: false,
+            migrating: BTreeSet::new(),
         }
     }
 
@@ -157,6 +161,38 @@ impl<'a> Search<'a> {
                 Demand::OfInstance(&constraints, state.failover(&spec)),
                 state.request(&spec),
             )
+    }
+
+    /// Selects the target of a live migration, and reserves its capacity. Volumes require their standby.
+    pub fn for_migration(&mut self, id: &InstanceId, placement: &Placement) -> Result<NodeId, Obstacle> {
+        self.reserve_for_moves();
+        let state = self.state;
+        let obstacle = |node| migrations::target_obstacle(state, placement, node);
+        let node = if placement.request.disk_mib > 0 {
+            state.standby(id).map(|standby| standby.node).filter(|node| self.fits_for_migration(id, placement, *node))
+        } else {
+            let replicas = |node| match u32::try_from(state.replicas_on(node, &id.vm)) {
+                Ok(replicas) if obstacle(node).is_none() => replicas,
+                _ => u32::MAX,
+            };
+            let needs = Demand::OfInstance(&placement.constraints, placement.unit.failover);
+            let (found, examined) = self.first(needs, placement.reserved, replicas, 0);
+            self.examined += examined;
+            found
+        };
+        let node = node.ok_or(Obstacle::NoTarget)?;
+        obstacle(node).map_or(Ok(()), Err)?;
+        self.take_for_migration(id, placement, node);
+        Ok(node)
+    }
+
+    /// Returns whether an instance could run on `node` as it is placed now.
+    pub fn fits_for_migration(&self, id: &InstanceId, placement: &Placement, node: NodeId) -> bool {
+        self.fits(id, node, Demand::OfInstance(&placement.constraints, placement.unit.failover), placement.reserved)
+    }
+
+    pub fn take_for_migration(&mut self, id: &InstanceId, placement: &Placement, node: NodeId) {
+        self.take(node, placement.reserved.saturating_sub(self.state.standby_reservation(id, node)));
     }
 
     fn fits(&self, id: &InstanceId, node: NodeId, needs: Demand<'_>, request: Resources) -> bool {

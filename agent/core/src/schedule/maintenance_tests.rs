@@ -51,8 +51,16 @@ fn wait(fixture: &Fixture) -> Option<RolloutWait> {
 fn report_exit(fixture: &mut Fixture, instance: &str, exit: Exit) {
     let placement = fixture.placement(instance).unwrap();
     let (generation, phase, last_exit) = (placement.unit.generation, InstancePhase::Running, Some(exit));
-    let report =
-        VmReport { instance: id(instance), generation, phase, restarts: 1, message: String::new(), ends: 0, last_exit };
+    let report = VmReport {
+        instance: id(instance),
+        generation,
+        phase,
+        restarts: 1,
+        message: String::new(),
+        ends: 0,
+        last_exit,
+        mobility: None,
+    };
     fixture.propose(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
 }
 

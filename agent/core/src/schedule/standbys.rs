@@ -21,6 +21,9 @@ pub(super) fn decide(
     let (primary, declared) = (state.volumes_on(id)?, state.declaring_vm(id)?.spec);
     search.examined += state.scheduling_surcharge(&id.vm);
     let decision = |decision| Some(Command::DecideStandby { instance: id.clone(), decision });
+    if state.migrates_to_standby(id) {
+        return None;
+    }
     let Some(standby) = instance.standby() else {
         let is_wanted = declared.volumes.is_replicated() || moves_for_drain(state, id, &declared);
         let node = (is_wanted && state.is_alive(primary)).then(|| search.for_standby(id, &declared, primary))??;
@@ -48,7 +51,7 @@ pub(super) fn decide(
         return decision(StandbyDecision::Update);
     }
     match (instance.placement.as_deref(), standby.handover) {
-        (Some(placement), Some(Handover::Move { force, .. })) => {
+        (Some(placement), Some(Handover::Move { force, .. })) if !state.is_migrating(id) => {
             let is_ready = is_ready(standby) && !placement.stopping && search.fits_on_standby(id);
             let can_stop = state.is_alive(primary) || state.has_outlived_its_epoch(placement);
             (is_ready && can_stop && (force || budget.take(id).is_ok()))

@@ -15,13 +15,14 @@ const MAX_RUNNER_CYCLE: usize = 64;
 /// The voluntary stops of one slice.
 pub(super) struct Stops<'a> {
     budget: Budget<'a>,
+    clock: Clock,
     /// The VMs of which an instance moves for a better spread.
     spread: BTreeSet<VmName>,
 }
 
 impl<'a> Stops<'a> {
     pub fn new(state: &'a State, clock: Clock) -> Self {
-        Self { budget: Budget::new(state, clock), spread: BTreeSet::new() }
+        Self { budget: Budget::new(state, clock), clock, spread: BTreeSet::new() }
     }
 
     /// Returns the decision for a placed instance that differs from its declaration or must leave its node. `drained`
@@ -41,7 +42,10 @@ impl<'a> Stops<'a> {
             if !state.is_alive(node) {
                 return state.has_outlived_its_epoch(placement).then_some(unplace);
             }
-            return drained.insert(node).then(|| drains::next_eviction(search, &mut self.budget, node))?;
+            return drained.insert(node).then(|| drains::next_eviction(search, &mut self.budget, node, self.clock))?;
+        }
+        if state.migration(id).is_some() {
+            return None;
         }
         if instance.should_move_for_crash_loop() && state.is_alive(node) && self.may_move(search, id) {
             return Some(unplace);
@@ -69,7 +73,7 @@ impl<'a> Stops<'a> {
 
     /// Returns the decision for a provisionally placed instance.
     pub fn spread(&mut self, search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
-        if self.spread.contains(&id.vm) || search.state.is_outdated(id) {
+        if self.spread.contains(&id.vm) || search.state.is_outdated(id) || search.state.is_migrating(id) {
             return None;
         }
         search.examined += search.state.scheduling_surcharge(&id.vm);

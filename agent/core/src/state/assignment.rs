@@ -47,15 +47,21 @@ impl State {
         // A node starts its VMs in priority order. Every release can read VM rows, so this needs no feature level.
         let placed: BTreeSet<&VmName> = self.placed_on(node).map(|id| &id.vm).collect();
         let prioritised = placed.into_iter().filter(|name| self.priority_of(name) != Priority::default());
-        // A primary needs the address of its standby's relay.
+        // A primary needs the address of its standby's relay, and a migration's source that of its target's.
         let standbys = self.copies_on(node).filter_map(|id| Some(self.standby(id)?.node));
-        let standbys: BTreeSet<NodeId> = standbys.filter(|standby| *standby != node).collect();
+        let targets = self.migrations_on(node).filter_map(|id| Some(self.migration(id)?.to));
+        let peers: BTreeSet<NodeId> = standbys.chain(targets).filter(|peer| *peer != node).collect();
         let rows = self.rows(Dirty {
             vms: prioritised.cloned().collect(),
             cluster: true,
-            nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(standbys.clone()).collect(),
-            node_infos: standbys,
-            instances: self.placed_on(node).chain(self.copies_on(node)).cloned().collect(),
+            nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(peers.clone()).collect(),
+            node_infos: peers,
+            instances: self
+                .placed_on(node)
+                .chain(self.copies_on(node))
+                .chain(self.migrations_on(node))
+                .cloned()
+                .collect(),
             saved_files: self.placed_on(node).filter(|id| self.saved_files.contains_key(*id)).cloned().collect(),
             traces: self.placed_on(node).filter(|id| self.traces.contains_key(*id)).cloned().collect(),
             tasks: self.tasks_on(node).collect(),

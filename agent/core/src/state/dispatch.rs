@@ -79,10 +79,18 @@ impl State {
                 Ok(self.report_copy((*node, instance), *reported, report, (attempt, at)))
             }
             Command::MoveVolumes { instance, to, force, bandwidth_mib } => {
-                self.move_volumes(instance, *to, (*force, *bandwidth_mib), attempt)
+                self.move_volumes(instance, *to, (*force, *bandwidth_mib), (attempt, at))
             }
             Command::AcceptCopy { instance, complete_at } => self.accept_copy(instance, *complete_at, attempt),
             Command::DrainVolumes { node } => Ok(self.drain_volumes(*node)),
+            Command::Migrate { instance, to, bandwidth_mib } => {
+                self.request_migration((instance, *to), *bandwidth_mib, (attempt, at))
+            }
+            Command::DecideMigration { instance, decision } => self.decide_migration(instance, decision, (attempt, at)),
+            Command::ReportMigration { node, instance, attempt: reported, report } => {
+                Ok(self.report_migration((*node, instance), *reported, report, (attempt, at)))
+            }
+            Command::DrainLive { node, mode } => Ok(self.set_drain_live_mode(*node, *mode)),
             #[cfg(feature = "next-level")]
             Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
         }

@@ -15,11 +15,13 @@ use crate::types::{InstanceId, NodeId, Timestamp};
 
 mod copy;
 mod kind;
+mod migration;
 
 pub use copy::CopyEvent;
 pub use kind::{
     ClusterEvent, EventKind, InstanceEvent, LostReason, NodeEvent, PlacementReason, RolloutEvent, StopReason,
 };
+pub use migration::MigrationEvent;
 
 /// Maximum number of retained events. The oldest is evicted first.
 pub const MAX_EVENTS: usize = 10_000;

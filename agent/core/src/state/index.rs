@@ -12,9 +12,11 @@ use super::{Instance, Rollout, State, Task, Vm};
 use crate::replication::Fate;
 use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, VmName};
 
+mod migrations;
 mod standbys;
 mod tasks;
 
+use migrations::Migrations;
 use standbys::Standbys;
 use tasks::TaskQueues;
 
@@ -25,6 +27,7 @@ pub(super) struct Indexes {
     tasks: ResourceLedger<TaskId>,
     disks: DiskLedger,
     standbys: Standbys,
+    migrations: Migrations,
     /// The placed instances that need updating or moving.
     outdated: BTreeSet<InstanceId>,
     unplaced: PlacementQueue,
@@ -142,9 +145,11 @@ impl<K: Ord + Clone> ResourceLedger<K> {
 }
 
 impl State {
-    /// Returns the resources reserved on `node` by instances, standbys and tasks, including instances that are stopping.
+    /// Returns the resources reserved on `node` by instances, standbys, migrations and tasks, including instances that
+    /// are stopping.
     pub fn used(&self, node: NodeId) -> Resources {
-        let mut others = [self.index.tasks.used(node), self.index.standbys.reserved.used(node)].into_iter();
+        let Indexes { tasks, standbys, migrations, .. } = &self.index;
+        let mut others = [tasks.used(node), standbys.reserved.used(node), migrations.targets.used(node)].into_iter();
         others
             .try_fold(self.index.instances.used(node), Resources::checked_add)
             .expect("the resources placed on a node do not overflow")
@@ -289,7 +294,12 @@ impl State {
     fn nodes_of(&self, dirty: &Dirty) -> BTreeSet<NodeId> {
         let instances = dirty.instances.iter().filter_map(|id| self.index.instances.node_of(id));
         let copies = dirty.instances.iter().flat_map(|id| self.index.standbys.nodes_of(id));
-        instances.chain(copies).chain(dirty.tasks.iter().filter_map(|id| self.index.tasks.node_of(id))).collect()
+        let migrations = dirty.instances.iter().flat_map(|id| self.index.migrations.nodes_of(id));
+        instances
+            .chain(copies)
+            .chain(migrations)
+            .chain(dirty.tasks.iter().filter_map(|id| self.index.tasks.node_of(id)))
+            .collect()
     }
 
     /// Returns whether the instance is on a node that is being evacuated.
@@ -306,6 +316,7 @@ impl Indexes {
             tasks,
             disks,
             standbys,
+            migrations,
             outdated: changed,
             unplaced,
             provisional,
@@ -320,6 +331,7 @@ impl Indexes {
             tasks: tasks.compact(),
             disks,
             standbys,
+            migrations,
             outdated: changed.into_iter().collect(),
             unplaced: unplaced.compact(),
             provisional,
@@ -365,6 +377,7 @@ impl Indexes {
         set(&mut self.outdated, id, is_outdated);
         set(&mut self.provisional, id, placement.is_some_and(|placement| placement.is_provisional));
         self.standbys.set(id, instance, vm.map(|(vm, _)| &vm.spec), must_evacuate);
+        self.migrations.set(id, instance);
         self.runners.set(id, placement, vm.map(|(vm, _)| &vm.spec), instance.and(rollout));
     }
 

@@ -9,11 +9,13 @@ use crate::types::{Exit, StorePath};
 
 mod fixture;
 mod index;
+mod migration;
 mod requests;
 mod standby;
 mod vms;
 
 pub use fixture::*;
+pub use migration::{DB, relay_host};
 pub use standby::db;
 
 #[test]
@@ -68,6 +70,7 @@ fn a_stale_report_changes_nothing() {
             message: String::new(),
             ends: 0,
             last_exit: None,
+            mobility: None,
         }],
         tasks: vec![],
     };
@@ -92,6 +95,7 @@ fn a_repeated_report_changes_no_row() {
         message: "é".repeat(3 * MAX_MESSAGE_CHARS),
         ends: 0,
         last_exit: None,
+        mobility: None,
     };
     let command = Command::Report { node: NodeId(1), vms: vec![report], tasks: vec![] };
     fixture.propose(command.clone());

@@ -3,6 +3,7 @@
 pub(super) mod addresses;
 pub(super) mod instance;
 pub(super) mod manifests;
+mod migrations;
 pub(super) mod needs;
 pub(super) mod placement;
 mod placements;

@@ -27,6 +27,7 @@ fn log() -> Vec<Entry> {
             message: String::new(),
             ends: 0,
             last_exit: None,
+            mobility: None,
         };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };

@@ -28,7 +28,16 @@ fn log() -> Vec<Entry> {
         |replica, generation| Command::Place { instance: web(replica), node, generation: Generation(generation) };
     let report = |generation, phase| {
         let (generation, message) = (Generation(generation), String::new());
-        let report = VmReport { instance: web(0), generation, phase, restarts: 0, message, ends: 0, last_exit: None };
+        let report = VmReport {
+            instance: web(0),
+            generation,
+            phase,
+            restarts: 0,
+            message,
+            ends: 0,
+            last_exit: None,
+            mobility: None,
+        };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };
     let step =

@@ -23,7 +23,16 @@ fn log() -> Vec<Entry> {
     let web = || "web-0".parse().expect("an instance");
     let report = |phase, ends| {
         let (generation, message) = (Generation(1), String::new());
-        let report = VmReport { instance: web(), generation, phase, restarts: 0, message, ends, last_exit: None };
+        let report = VmReport {
+            instance: web(),
+            generation,
+            phase,
+            restarts: 0,
+            message,
+            ends,
+            last_exit: None,
+            mobility: None,
+        };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };
     let run = |at, waits| {

@@ -19,7 +19,8 @@ fn log() -> Vec<Entry> {
     };
     let report = |phase, restarts, cause| {
         let (message, last_exit) = (String::new(), Some(Exit::Cause(cause)));
-        let report = VmReport { instance: web(), generation, phase, restarts, message, ends: 0, last_exit };
+        let report =
+            VmReport { instance: web(), generation, phase, restarts, message, ends: 0, last_exit, mobility: None };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };
     let start = [

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use blixard_core::command::Reply;
 use blixard_core::format;
 use blixard_core::manifest::Violation;
-use blixard_core::refusal::{CopyRefusal, InstanceList, NodeRef, Refusal};
+use blixard_core::refusal::{CopyRefusal, InstanceList, MigrationRefusal, NodeRef, Refusal};
 use blixard_core::types::{Availability, ClusterId, Exit, Generation, Level, NodeEpoch, NodeId, TaskId, Term, TokenId};
 
 use super::{bytes, golden_fields, hex};
@@ -142,6 +142,7 @@ fn samples() -> Vec<Refusal> {
         Refusal::ReplicaWarmingUp { instance: parse("web-1"), awaited: parse("web-0") },
         Refusal::WouldStayDown { instance: parse("web-1") },
         Refusal::Copy { instance: parse("db-1"), why: CopyRefusal::NotPromoted(beta()) },
+        Refusal::Migration { instance: parse("db-1"), why: MigrationRefusal::InProgress },
     ]
 }
 

@@ -1,13 +1,15 @@
-//! The encoding of the violations, differences, task abort reasons and states of copies that `apply` stores from level 7 on.
+//! The encoding of the violations, differences, task abort reasons, and states of copies and migrations that `apply`
+//! stores from level 7 on.
 
 use std::fmt::Debug;
 
 use blixard_core::format;
-use blixard_core::manifest::{AdoptionPolicy, Difference, UpdatePolicy, Violation, VmDifference};
-use blixard_core::refusal::{CopyRefusal, NodeRef};
+use blixard_core::manifest::{AdoptionPolicy, Difference, LiveMode, UpdatePolicy, Violation, VmDifference};
+use blixard_core::migration::{Blocker, Failure, Mobility, Obstacle, Outcome, Phase};
+use blixard_core::refusal::{CopyRefusal, MigrationRefusal, NodeRef};
 use blixard_core::replication::{CopyMode, CopyState, Fate, Handover};
-use blixard_core::state::{AbortReason, CopyEvent};
-use blixard_core::types::{Failover, Hypervisor, LeaseTerms, NodeId, Priority};
+use blixard_core::state::{AbortReason, CopyEvent, MigrationEvent};
+use blixard_core::types::{Failover, Hypervisor, LeaseTerms, NodeId, Priority, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -93,6 +95,7 @@ fn vm_differences() -> Vec<VmDifference> {
         VmDifference::Timeouts,
         VmDifference::VolumeReplicas([1, 2]),
         VmDifference::VolumeSettings,
+        VmDifference::MigrationSettings,
     ]
 }
 
@@ -118,6 +121,63 @@ fn copy_lines() -> Vec<String> {
     .concat()
 }
 
+fn obstacles() -> Vec<Obstacle> {
+    vec![
+        Obstacle::FeatureLevel,
+        Obstacle::Hypervisor(Hypervisor::Firecracker),
+        Obstacle::Pinned,
+        Obstacle::NotRunning,
+        Obstacle::Unexamined,
+        Obstacle::Runner(Blocker::HostShare),
+        Obstacle::UpdatePending,
+        Obstacle::LocalVolumes,
+        Obstacle::Unmirrored,
+        Obstacle::NoTarget,
+        Obstacle::OldFence(parse("beta")),
+        Obstacle::Cpu(parse("beta"), 3),
+        Obstacle::Failed,
+        Obstacle::CpuVendor(parse("beta")),
+    ]
+}
+
+fn migration_lines() -> Vec<String> {
+    use Blocker::{HostShare, NinePShare, OldQemu, Passthrough, ScratchVolume, Script};
+    use MigrationRefusal::{InProgress, NotRunning, Stale};
+    use Phase::{Aborting, Activating, Checking, Copying, Preparing};
+    let failures = [
+        Failure::Cancelled,
+        Failure::Stopped,
+        Failure::TargetUnavailable,
+        Failure::CopyOutOfSync,
+        Failure::TimedOut,
+        Failure::NotConverged(900),
+        Failure::NoQuorum,
+        Failure::Blocked(Obstacle::Pinned),
+        Failure::Unsupported("a".to_owned()),
+        Failure::Error("a".to_owned()),
+    ];
+    let (pause_ms, total_ms) = (Some(40), 2_500);
+    let events = [
+        MigrationEvent::Started { to: parse("beta") },
+        MigrationEvent::HandedOver { from: parse("beta") },
+        MigrationEvent::Completed { pause_ms, total_ms },
+        MigrationEvent::Failed(Failure::TimedOut),
+    ];
+    let failed = Outcome::Failed { failure: Failure::TimedOut, count: 2, at: Timestamp(7) };
+    [
+        lines("migration-refusal", &[Stale, NotRunning, InProgress]),
+        lines("migration-event", &events),
+        lines("migration-phase", &[Checking, Preparing, Copying, Aborting, Activating]),
+        lines("migration-outcome", &[Outcome::Completed { pause_ms, total_ms }, failed]),
+        lines("migration-failure", &failures),
+        lines("obstacle", &obstacles()),
+        lines("mobility", &[Mobility::HostCpu, Mobility::NamedCpu, Mobility::Blocked(HostShare)]),
+        lines("blocker", &[Script, NinePShare, HostShare, Passthrough, ScratchVolume, OldQemu]),
+        lines("live-mode", &[LiveMode::Auto, LiveMode::Always, LiveMode::Never]),
+    ]
+    .concat()
+}
+
 #[test]
 fn the_encoding_of_each_stored_value_is_stable() {
     let now = [
@@ -134,6 +194,7 @@ fn the_encoding_of_each_stored_value_is_stable() {
             ],
         ),
         copy_lines(),
+        migration_lines(),
     ]
     .concat();
     assert!(

@@ -98,7 +98,16 @@ impl Cluster {
             if phase != placement.phase {
                 let (instance, generation) = (placement.unit.instance.clone(), placement.unit.generation);
                 let message = String::new();
-                let report = VmReport { instance, generation, phase, restarts: 0, message, ends: 0, last_exit: None };
+                let report = VmReport {
+                    instance,
+                    generation,
+                    phase,
+                    restarts: 0,
+                    message,
+                    ends: 0,
+                    last_exit: None,
+                    mobility: None,
+                };
                 reports.entry(placement.node).or_default().push(report);
             }
         }

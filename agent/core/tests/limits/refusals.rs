@@ -3,9 +3,10 @@
 use blixard_core::command::{Command, Entry, TaskOptions, TaskSpec};
 use blixard_core::limits::{check_command, check_proposal};
 use blixard_core::manifest::{Manifest, VmSpec};
+use blixard_core::migration::{Failure, Report};
 use blixard_core::replication::CopyReport;
 use blixard_core::types::{Attempt, NodeId, Resources, VmName};
-use blixard_testkit::samples::{entry, offer, replication_samples, samples};
+use blixard_testkit::samples::{entry, migration_samples, offer, replication_samples, samples};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, host, labels, register, vm};
@@ -57,7 +58,7 @@ fn a_parse_error_quotes_neither_huge_input_nor_control_characters() {
 
 #[test]
 fn ordinary_commands_pass_and_oversized_ones_do_not() {
-    for sample in samples().into_iter().chain(replication_samples()) {
+    for sample in samples().into_iter().chain(replication_samples()).chain(migration_samples()) {
         assert_eq!(check_proposal(&sample, |_, _| false), Ok(()), "{sample:?}");
     }
     let task = |command, requires| {
@@ -65,12 +66,16 @@ fn ordinary_commands_pass_and_oversized_ones_do_not() {
         Command::RunTask(TaskSpec { command, request: Resources::default(), terms })
     };
     let (instance, report) = ("db-0".parse().unwrap(), CopyReport::Failed("x".repeat(1 << 20)));
+    let failed = Report::Failed(Failure::Error("x".repeat(1 << 20)));
+    let (node, attempt) = (NodeId(1), Attempt(1));
+    let migration = Command::ReportMigration { node, instance: "db-0".parse().unwrap(), attempt, report: failed };
     for (command, field) in [
+        (migration, "the error of a migration"),
         (task(vec![String::new(); 10_001], labels(0, 0)), "command"),
         (task(vec!["true".to_owned()], labels(257, 0)), "requires"),
         (Command::RollBackManifest { from: "x".repeat(257) }, "from"),
         (Command::HaltReboots { why: Some("x".repeat(1 << 20)) }, "the reason"),
-        (Command::ReportCopy { node: NodeId(1), instance, attempt: Attempt(1), report }, "the reason"),
+        (Command::ReportCopy { node, instance, attempt, report }, "the reason"),
     ] {
         assert_eq!(check_command(&command).unwrap_err().field, field);
     }

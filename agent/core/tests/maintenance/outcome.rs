@@ -57,7 +57,7 @@ impl World {
                 (Some(placed), _) if !state.is_evacuating(placed.node) => !placed.stopping,
                 (_, Some(DrainWait::Budget(shortfall))) => is_real(state, shortfall),
                 (_, Some(DrainWait::NoHost)) => fits_nowhere(state, id),
-                (_, Some(DrainWait::Copy) | None) => false,
+                (_, Some(DrainWait::Copy | DrainWait::Migration | DrainWait::NotLive(_)) | None) => false,
             };
             self.checker
                 .require(is_explained, Invariant::Progress, || format!("{id} waits for {wait:?}: {instance:?}"));

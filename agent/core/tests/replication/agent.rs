@@ -3,14 +3,16 @@
 use std::rc::Rc;
 
 use blixard_core::command::{Command, NodeInfo, VolumeDirectory};
+use blixard_core::migration::Mobility;
 use blixard_core::reconcile::{self, KnownAttempts, UnitChange};
-use blixard_core::replication::orders;
-use blixard_core::state::{Absence, State};
-use blixard_core::types::{ClusterEpoch, Hypervisor, Level, Nonce, Resources};
+use blixard_core::replication::{CopyReport, orders};
+use blixard_core::state::{Absence, State, Volumes};
+use blixard_core::types::{ClusterEpoch, Failover, Hypervisor, Level, Nonce, Resources};
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase};
 
 use super::guest::{Process, Stage};
 use super::host::Host;
+use super::migration::Hold;
 use super::world::{DB, World, new_node, role};
 
 impl World {
@@ -24,7 +26,7 @@ impl World {
             return self.commit_all();
         }
         self.update_view(host);
-        self.send_report(host);
+        self.send_reports(host);
         if self.log.iter().any(|command| command.required_sender() == Some(node)) {
             return;
         }
@@ -53,15 +55,23 @@ impl World {
         if order != self.hosts[host].run.order {
             self.note(|| format!("node{} has the order {order:?}", host + 1));
         }
+        self.write_migration_order(host, &view);
         let host = &mut self.hosts[host];
         (host.run.order, host.view, host.is_dirty) = (order, Some(Rc::new(view)), true);
     }
 
-    fn send_report(&mut self, host: usize) {
-        let Some((attempt, report)) = self.hosts[host].run.report.clone() else { return };
-        let command = Command::ReportCopy { node: self.hosts[host].id, instance: DB.clone(), attempt, report };
-        if !self.reports.contains(&command) && !self.log.contains(&command) {
-            self.reports.push(command);
+    fn send_reports(&mut self, host: usize) {
+        let (node, run) = (self.hosts[host].id, &self.hosts[host].run);
+        let copy = run.report.clone().filter(|(_, report)| *report != CopyReport::Sealed || run.migration.is_none());
+        let copy = copy.map(|(attempt, report)| Command::ReportCopy { node, instance: DB.clone(), attempt, report });
+        let migration = run.migration_report.clone().and_then(|(attempt, report)| {
+            let is_awaited = run.migration.as_ref()?.awaits(attempt, &report);
+            is_awaited.then(|| Command::ReportMigration { node, instance: DB.clone(), attempt, report })
+        });
+        for command in copy.into_iter().chain(migration) {
+            if !self.reports.contains(&command) && !self.log.contains(&command) {
+                self.reports.push(command);
+            }
         }
     }
 
@@ -89,7 +99,12 @@ impl World {
 
     fn reconcile(&mut self, host: usize, view: &State) {
         let (node, attempts) = (self.hosts[host].id, KnownAttempts::default());
-        let observed = Observed { armed: Some(self.state.nodes()[&node].lease.epoch), ..observe(&self.hosts[host]) };
+        let is_examined = self.migrations.is_enabled && self.hosts[host].run.units.contains_key(&DB);
+        let observed = Observed {
+            armed: Some(self.state.nodes()[&node].lease.epoch),
+            mobility: is_examined.then(|| (DB.clone(), Mobility::NamedCpu)).into_iter().collect(),
+            ..observe(&self.hosts[host])
+        };
         let found = self.hosts[host].directory.map(|directory| VolumeDirectory {
             name: DB.to_string(),
             since: directory.since,
@@ -98,6 +113,8 @@ impl World {
         });
         let mut actions = reconcile::reconcile(node, view, &observed, &attempts);
         actions.extend(reconcile::set_aside(node, view, &observed, found.as_slice()));
+        self.migrations.mutation.change_actions(&self.hosts[host], view, &mut actions);
+        self.log.extend(reconcile::report_reception(node, view, &observed, &attempts));
         self.log.extend(reconcile::report_volumes(node, view, found.as_slice()));
         if reconcile::should_report_return(node, view, &actions) {
             self.log.push_back(Command::ReturnNode { node });
@@ -116,11 +133,31 @@ impl World {
         let host = &mut self.hosts[host];
         host.is_dirty = true;
         match change {
-            UnitChange::StopVm(instance) => host.stop_unit(&instance),
+            UnitChange::DiscardVm(_, attempt) if host.run.hold.as_ref().map(Hold::attempt) != Some(attempt) => {}
+            UnitChange::StopVm(instance) | UnitChange::DiscardVm(instance, _) => {
+                if instance == *DB {
+                    let fenced = host.run.units.get(&DB).filter(|unit| unit.failover == Failover::Automatic);
+                    (host.run.stopped, host.run.hold) =
+                        (host.run.stopped.max(fenced.map(|unit| unit.generation)), None);
+                }
+                host.stop_unit(&instance);
+            }
+            UnitChange::StartVm(unit, ..) | UnitChange::ReceiveVm(unit, ..)
+                if unit.instance == *DB
+                    && unit.failover == Failover::Automatic
+                    && Some(unit.generation) <= host.run.stopped => {}
+            UnitChange::ReceiveVm(unit, _, incoming) => {
+                host.directory.take_if(|_| incoming.has_copy);
+                let volumes = Volumes { since: unit.generation, exist: true };
+                host.process.get_or_insert(Process::new(id, volumes, Stage::LaunchingTarget));
+                host.run.hold = Some(Hold::Incoming(incoming));
+                host.run.units.insert(DB.clone(), unit);
+            }
             // A restore job has the volumes.
             UnitChange::StartVm(unit, ..) if unit.instance == *DB && host.process.is_some() => {}
-            UnitChange::StartVm(unit, _, Some(volumes)) => {
-                host.process = Some(Process { id, volumes, stage: Stage::Launching { may_diverge: false } });
+            UnitChange::StartVm(unit, _, volumes) if unit.instance == *DB => {
+                let stage = Stage::Launching { may_diverge: false };
+                host.process = Some(Process::new(id, volumes.unwrap_or_default(), stage));
                 host.run.units.insert(DB.clone(), unit);
             }
             UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => {
@@ -134,8 +171,19 @@ impl World {
 
 fn observe(host: &Host) -> Observed {
     let vms = host.run.units.iter().map(|(id, unit)| {
-        let phase = if *id != *DB || host.runs_guest() { UnitPhase::Running } else { UnitPhase::Starting };
+        let phase = match host.process.as_ref().map(|process| &process.stage) {
+            _ if *id != *DB => UnitPhase::Running,
+            Some(Stage::Running(_) | Stage::Waiting { .. }) => UnitPhase::Running,
+            Some(_) => UnitPhase::Starting,
+            None => UnitPhase::Inactive,
+        };
         (id.clone(), ObservedVm { phase, installed: Some(unit.clone()), restarts: 0, last_exit: None })
     });
-    Observed { vms: vms.collect(), ..Observed::default() }
+    let mut observed = Observed { vms: vms.collect(), ..Observed::default() };
+    if let Some(hold) = &host.run.hold {
+        observed.holds.insert(DB.clone(), hold.attempt());
+        let unloaded = ObservedVm { phase: UnitPhase::Inactive, installed: None, restarts: 0, last_exit: None };
+        observed.vms.entry(DB.clone()).or_insert(unloaded);
+    }
+    observed
 }

@@ -2,13 +2,13 @@
 
 use blixard_core::replication::{Fate, Order};
 use blixard_core::state::Volumes;
-use blixard_core::types::Hypervisor;
+use blixard_core::types::{Hypervisor, StorePath};
 
 use super::disk::{BLOCKS, Directory, Expected, Image};
 use super::host::Part;
 use super::mutations::Mutation;
 use super::network::Request;
-use super::world::World;
+use super::world::{DB, World};
 
 const MAX_WRITES_IN_FLIGHT: usize = 2;
 
@@ -18,22 +18,53 @@ pub struct Process {
     pub id: u32,
     pub volumes: Volumes,
     pub stage: Stage,
+    /// See [`Host::uses_copy`](super::host::Host::uses_copy).
+    pub uses_copy: bool,
 }
 
 #[derive(Clone, Debug)]
 pub enum Stage {
-    Launching { may_diverge: bool },
+    Launching {
+        may_diverge: bool,
+    },
+    /// The first launcher of a migration's target.
+    LaunchingTarget,
+    /// A hypervisor without a guest. It can receive only one stream.
+    Waiting {
+        has_begun: bool,
+    },
     Running(Guest),
-    Restoring { may_diverge: bool },
+    Restoring {
+        may_diverge: bool,
+    },
 }
 
 #[derive(Clone, Debug)]
 pub struct Guest {
+    pub memory: Memory,
+    pub booted: StorePath,
+    pub state: RunState,
     pub expected: Expected,
     /// The writes in flight, oldest first.
     pub writes: Vec<Write>,
     /// Whether the hypervisor passes writes to the relay. Otherwise it acknowledges them whatever the guard says.
     pub is_mirrored: bool,
+}
+
+/// Identifies the contents of a guest's memory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Memory {
+    pub boot: u32,
+    pub steps: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RunState {
+    Running,
+    /// Paused for the end of a migration's stream, until its writes have completed.
+    Draining,
+    Sent,
+    Arrived,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +76,10 @@ pub struct Write {
 }
 
 impl Process {
+    pub fn new(id: u32, volumes: Volumes, stage: Stage) -> Self {
+        Self { id, volumes, stage, uses_copy: false }
+    }
+
     pub fn is_of_unit(&self) -> bool {
         !matches!(self.stage, Stage::Restoring { .. })
     }
@@ -63,6 +98,8 @@ impl World {
         let Some(process) = &self.hosts[host].process else { return };
         let volumes = process.volumes;
         match process.stage {
+            Stage::LaunchingTarget => self.launch_target(host),
+            Stage::Launching { may_diverge: false } if self.refuses_start(host) => self.exit(host),
             Stage::Launching { may_diverge: false } => {
                 let may_diverge = self.mutation == Mutation::SkipsStartGate || self.diverge(host);
                 self.set_stage(host, Stage::Launching { may_diverge });
@@ -73,12 +110,29 @@ impl World {
             }
             Stage::Launching { .. } => self.start_guest(host, volumes),
             Stage::Restoring { .. } => self.restore(host),
-            Stage::Running(_) if self.random.percent(50) => self.issue_write(host),
-            Stage::Running(_) => self.acknowledge_write(host),
+            Stage::Running(Guest { state: RunState::Running, .. }) => {
+                self.execute(host);
+                if self.random.percent(50) { self.issue_write(host) } else { self.acknowledge_write(host) }
+            }
+            Stage::Running(Guest { state: RunState::Draining, .. }) if self.is_sending(host) => {
+                self.acknowledge_write(host);
+            }
+            // The hypervisor resumes the guest by itself when the stream fails.
+            Stage::Running(Guest { state: RunState::Draining, .. }) => self.resume_guest(host),
+            Stage::Waiting { .. } | Stage::Running(_) => {}
         }
     }
 
-    fn set_stage(&mut self, host: usize, stage: Stage) {
+    pub fn has_volumes(&self) -> bool {
+        self.spec.disk_mib > 0
+    }
+
+    /// Ends a process, and leaves its unit installed.
+    pub fn exit(&mut self, host: usize) {
+        (self.hosts[host].process, self.hosts[host].is_dirty) = (None, true);
+    }
+
+    pub fn set_stage(&mut self, host: usize, stage: Stage) {
         self.hosts[host].process.as_mut().expect("the process is running").stage = stage;
     }
 
@@ -92,6 +146,9 @@ impl World {
 
     /// Boots the guest, which reads all blocks and flushes its disk.
     fn start_guest(&mut self, host: usize, volumes: Volumes) {
+        if !self.has_volumes() {
+            return self.boot_guest(host, Expected::exactly([0; BLOCKS]));
+        }
         let directory = &mut self.hosts[host].directory;
         if directory.is_none_or(|directory| directory.since != volumes.since) {
             if volumes.exist {
@@ -105,10 +162,16 @@ impl World {
         self.note(|| format!("node{} starts the guest with {blocks:?}", host + 1));
         self.check_start(host, blocks);
         let expected = Expected::exactly(blocks);
-        self.set_stage(host, Stage::Running(Guest { expected, writes: Vec::new(), is_mirrored: false }));
-        self.hosts[host].is_dirty = true;
+        self.boot_guest(host, expected);
         self.hosts[host].stamp += 1;
         self.expect(host, expected);
+    }
+
+    pub fn boot_guest(&mut self, host: usize, expected: Expected) {
+        let (memory, booted) = (self.record_boot(host), self.hosts[host].run.units[&DB].runner.clone());
+        let (state, writes) = (RunState::Running, Vec::new());
+        self.set_stage(host, Stage::Running(Guest { memory, booted, state, expected, writes, is_mirrored: false }));
+        self.hosts[host].is_dirty = true;
     }
 
     /// Replaces all blocks of a stopped instance, unless it has moved away.
@@ -131,15 +194,14 @@ impl World {
     fn issue_write(&mut self, host: usize) {
         let (block, number) = (self.random.index(BLOCKS), self.next_serial());
         let own = &mut self.hosts[host];
-        let guest = own.process.as_mut().and_then(Process::guest).expect("the guest is running");
+        let connection = own.relay.primary.as_ref().and_then(|primary| primary.open_connection(self.mutation));
+        let Some((guest, image)) = own.guest_and_image() else { return };
         if guest.writes.len() == MAX_WRITES_IN_FLIGHT || guest.writes.iter().any(|write| write.block == block) {
             return;
         }
-        let Some(directory) = &mut own.directory else { return };
-        directory.image.cache[block] = number;
+        image.cache[block] = number;
         guest.expected.issued[block] = number;
         guest.writes.push(Write { block, number, is_confirmed: false });
-        let connection = own.relay.primary.as_ref().and_then(|primary| primary.open_connection(self.mutation));
         if let Some(connection) = connection.filter(|_| guest.is_mirrored) {
             self.network.send(connection, Request::Write(block, number));
         }
@@ -152,11 +214,10 @@ impl World {
         let own = &mut self.hosts[host];
         let alone = own.relay.primary.as_ref().filter(|primary| primary.open_connection(self.mutation).is_none());
         let may_diverge = alone.is_some_and(|primary| ignores_guard || self.mutation.may_diverge(primary.guard));
-        let guest = own.process.as_mut().and_then(Process::guest).expect("the guest is running");
+        let Some((guest, image)) = own.guest_and_image() else { return };
         let is_done = |write: &&Write| write.is_confirmed || !guest.is_mirrored || may_diverge;
         let Some(&Write { block, number, .. }) = guest.writes.get(index).filter(is_done) else { return };
-        let Some(directory) = &mut own.directory else { return };
-        directory.image.disk[block] = number;
+        image.disk[block] = number;
         guest.writes.remove(index);
         guest.expected.acknowledged[block] = number;
         let expected = guest.expected;

@@ -16,11 +16,11 @@ use super::operator::{rival, vm};
 use super::world::{DB, World, index_of};
 
 /// The CPUs of each host. The first three are servers.
-const LAYOUTS: [&[u32]; 3] = [&[2, 2, 0], &[2, 2, 2], &[2, 0, 2, 2]];
+pub const LAYOUTS: [&[u32]; 3] = [&[2, 2, 0], &[2, 2, 2], &[2, 0, 2, 2]];
 const DISTURBANCES: u64 = 20;
 /// The number of rounds within which the cluster must come to rest, and for which it must stay so.
-const SETTLE_ROUNDS: u64 = 500;
-const QUIET_ROUNDS: u64 = 10;
+pub const SETTLE_ROUNDS: u64 = 500;
+pub const QUIET_ROUNDS: u64 = 10;
 
 pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
     let mut random = Random::new(seed);
@@ -39,6 +39,7 @@ pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
         (0..world.random.one_of(&[0, 2, 6, 15, 30, 60]).unwrap()).for_each(|_| world.run_round());
     }
     world.recover();
+    world.settle(None);
     if world.checker.violation.is_none() {
         world.leave_primary();
     }
@@ -59,7 +60,7 @@ fn declaration(random: &mut Random) -> VmSpec {
 
 impl World {
     /// Ends all faults, and does what only an operator can: uncordon hosts, free capacity and start the VM.
-    fn recover(&mut self) {
+    pub fn recover(&mut self) {
         self.note(|| "faults end".to_owned());
         self.slowness = 0;
         self.commit_all();
@@ -69,7 +70,6 @@ impl World {
         self.uncordon_all();
         self.log.push_back(Command::RemoveVm { name: rival() });
         self.declare();
-        self.settle(None);
     }
 
     /// Makes the instance leave its primary, by a failover, a drain or a move.
@@ -113,7 +113,7 @@ impl World {
         self.require(false, Invariant::Progress, Self::describe);
     }
 
-    fn is_settled(&self, left: Option<NodeId>) -> bool {
+    pub fn is_settled(&self, left: Option<NodeId>) -> bool {
         let state = &self.state;
         let Some(primary) = state.volumes_on(&DB).filter(|primary| Some(*primary) != left) else { return false };
         let up = || self.hosts.iter().filter(|host| host.has(Part::Power) && !state.is_removed(host.id));

@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
+use blixard_core::migration;
 use blixard_core::replication::{CopyReport, Guard, Order};
 use blixard_core::state::{Assignment, State};
-use blixard_core::types::{Attempt, Failover, Hash, InstanceId, NodeId};
+use blixard_core::types::{Attempt, Failover, Generation, Hash, InstanceId, NodeId};
 use blixard_core::unit::VmUnit;
 use blixard_testkit::random::Random;
 
-use super::disk::{Directory, StandbyCopy};
-use super::guest::{Process, Stage};
+use super::disk::{Directory, Image, StandbyCopy};
+use super::guest::{Guest, Process, RunState, Stage};
+use super::migration::{Hold, Migrator};
 use super::primary::Primary;
 use super::standby::Session;
 use super::world::DB;
@@ -36,6 +38,11 @@ pub struct RunDir {
     pub guard: Option<Guard>,
     pub report: Option<(Attempt, CopyReport)>,
     pub units: BTreeMap<InstanceId, VmUnit>,
+    pub migration: Option<migration::Order>,
+    pub migration_report: Option<(Attempt, migration::Report)>,
+    pub hold: Option<Hold>,
+    /// The last generation of the instance that the fence has stopped in this epoch, and so never admits again.
+    pub stopped: Option<Generation>,
 }
 
 /// The memory of the relay.
@@ -43,6 +50,7 @@ pub struct RunDir {
 pub struct Relay {
     pub primary: Option<Primary>,
     pub session: Option<Session>,
+    pub migrator: Option<Migrator>,
 }
 
 #[derive(Clone)]
@@ -67,6 +75,8 @@ pub struct Host {
     pub boots: u8,
     /// Changes whenever the fence loses its lease.
     pub nonce: u8,
+    /// The last boot of the guest that a fault has ended on this host.
+    pub lost_boot: Option<u32>,
 }
 
 impl Host {
@@ -86,6 +96,7 @@ impl Host {
             is_dirty: true,
             boots: 0,
             nonce: 0,
+            lost_boot: None,
         }
     }
 
@@ -102,10 +113,36 @@ impl Host {
     }
 
     pub fn runs_guest(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| matches!(process.stage, Stage::Running(_)))
+        self.guest().is_some_and(|guest| guest.state == RunState::Running)
+    }
+
+    /// Returns the guest in this host's hypervisor, even if it is paused.
+    pub fn guest(&self) -> Option<&Guest> {
+        if let Stage::Running(guest) = &self.process.as_ref()?.stage { Some(guest) } else { None }
+    }
+
+    pub fn guest_mut(&mut self) -> Option<&mut Guest> {
+        self.process.as_mut()?.guest()
+    }
+
+    /// Returns whether the hypervisor has the files of a copy that is not installed yet.
+    pub fn uses_copy(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.uses_copy)
+    }
+
+    /// Returns the hypervisor's guest and its disk.
+    pub fn guest_and_image(&mut self) -> Option<(&mut Guest, &mut Image)> {
+        let image = if self.uses_copy() { &mut self.copy.as_mut()?.image } else { &mut self.directory.as_mut()?.image };
+        Some((self.process.as_mut()?.guest()?, image))
+    }
+
+    /// Records that a fault is about to end the hypervisor.
+    pub fn lose_guest(&mut self) {
+        self.lost_boot = self.guest().map(|guest| guest.memory.boot).or(self.lost_boot);
     }
 
     pub fn lose_power(&mut self, random: &mut Random) {
+        self.lose_guest();
         self.directory.iter_mut().for_each(|directory| directory.image.lose_power(random));
         self.copy.iter_mut().for_each(|copy| copy.image.lose_power(random));
         (self.run, self.relay, self.process) = (RunDir::default(), Relay::default(), None);
@@ -123,8 +160,12 @@ impl Host {
     pub fn lose_lease(&mut self) {
         let units = self.run.units.iter().filter(|(_, unit)| unit.failover == Failover::Automatic);
         for id in units.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            if id == *DB {
+                self.lose_guest();
+            }
             self.stop_unit(&id);
         }
+        self.run.stopped = None;
         (self.nonce, self.is_dirty) = (self.nonce.wrapping_add(1), true);
     }
 

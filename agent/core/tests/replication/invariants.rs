@@ -3,7 +3,7 @@
 use blixard_core::command::Command;
 use blixard_core::replication::{Content, CopyMode, CopyState, Handover, Standby};
 use blixard_core::state::Instance;
-use blixard_core::types::{Attempt, Generation, NodeId, Resources};
+use blixard_core::types::{Attempt, Generation, NodeId};
 
 use super::disk::{Blocks, Expected};
 use super::world::{DB, World, index_of};
@@ -16,7 +16,12 @@ pub enum Invariant {
     CopyIsCurrent,
     /// An accepted older copy is one earlier crash-consistent state.
     OlderCopyIsConsistent,
-    OneWriter,
+    /// At most one hypervisor executes the guest, and none continues from memory that another has advanced or replaced.
+    OneGuest,
+    /// The host of the placement has the guest's memory, unless that host has failed or an operator has caused a stop.
+    SameBoot,
+    /// A cluster at rest has no hold, paused hypervisor or reservation of a migration.
+    NothingLeft,
     /// The previous primary keeps its volumes until the copy is installed.
     InstallBeforeRemove,
     /// No node is promised more than it has.
@@ -79,7 +84,8 @@ impl World {
     /// Records what the writer on `host` has been promised.
     pub fn expect(&mut self, host: usize, expected: Expected) {
         self.checker.history.push(expected);
-        if self.place_of(host).is_some_and(|place| !self.checker.waived.contains(&place)) {
+        let is_waived = self.place_of(host).is_none_or(|place| self.checker.waived.contains(&place));
+        if !is_waived || self.hosts[host].uses_copy() {
             self.checker.expected = Some(expected);
         }
     }
@@ -137,17 +143,22 @@ impl World {
     fn check_reservations(&mut self) {
         let state = &self.state;
         let holds = self.hosts.iter().all(|host| {
-            let placed = state.placed_on(host.id).filter_map(|id| state.instances()[id].placement.as_deref());
-            let parts = placed.map(|placement| placement.reserved).chain([state.standby_reservation(&DB, host.id)]);
-            parts.map(|part: Resources| part.cpus).sum::<u32>() <= host.cpus
+            let incoming = state.migration(&DB).filter(|one| one.to == host.id && one.phase.is_undecided());
+            let standby = state.standby_reservation(&DB, host.id).cpus;
+            self.placed_cpus(host.id) + incoming.map_or(standby, |_| standby.max(self.spec.vcpus)) <= host.cpus
         });
         self.require(holds, Invariant::Reservations, Self::describe);
+    }
+
+    pub fn placed_cpus(&self, node: NodeId) -> u32 {
+        let placed = self.state.placed_on(node).filter_map(|id| self.state.instances()[id].placement.as_deref());
+        placed.map(|placement| placement.reserved.cpus).sum()
     }
 
     /// Checks the disks after any step.
     pub fn check_data(&mut self) {
         let writers = self.hosts.iter().filter(|host| host.runs_guest()).count();
-        self.require(writers <= 1, Invariant::OneWriter, Self::describe);
+        self.require(writers <= 1, Invariant::OneGuest, Self::describe);
         let Some((recorded, expected)) = self.checker.recorded.zip(self.checker.expected) else { return };
         let stored = recorded.place.and_then(|(node, since)| {
             let host = &self.hosts[index_of(node)];
@@ -185,11 +196,13 @@ impl World {
         let hosts = self.hosts.iter().map(|host| {
             let (id, relay, run) = (host.id, &host.relay, &host.run);
             let (disk, memory) = ((host.directory, host.copy), (&host.process, &relay.primary, relay.session));
-            format!("node{id}: {disk:?}\n  {memory:?}\n  {:?} {:?}", run.order, self.state.directories_on(id))
+            let (directories, migration) = (self.state.directories_on(id), (&run.hold, &relay.migrator));
+            format!("node{id}: {disk:?}\n  {memory:?}\n  {:?} {directories:?}\n  {migration:?}", run.order)
         });
         let placed =
             self.state.instances().get(&DB).and_then(|one| one.placement.as_ref()).map(|at| (at.node, at.phase));
         let cluster = format!("{:?}\n{:?}, placed on {placed:?}", self.checker.expected, self.copy_locations());
-        [cluster].into_iter().chain(hosts).collect::<Vec<_>>().join("\n")
+        let migrations = format!("{:?}", self.state.instances().get(&DB).and_then(Instance::migrations));
+        [cluster, migrations].into_iter().chain(hosts).collect::<Vec<_>>().join("\n")
     }
 }

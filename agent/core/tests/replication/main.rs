@@ -3,7 +3,7 @@
 //! The state machine, the scheduler, the reconciler, the relay's orders and the rules in `Guard` and `CopyRecord` are the
 //! real code. The log, the disks, the guest, the launcher, the relays and the operator are simulated; consensus and
 //! fencing have simulations of their own. `BLIXARD_SEEDS` sets the number of histories. `BLIXARD_SEED` replays one, and
-//! prints its trace if it fails.
+//! prints its trace if it fails. Live migrations have histories of their own, in [`migration`].
 
 mod agent;
 mod disk;
@@ -11,6 +11,7 @@ mod guest;
 mod history;
 mod host;
 mod invariants;
+mod migration;
 mod mutations;
 mod network;
 mod operator;

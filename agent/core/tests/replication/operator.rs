@@ -1,5 +1,7 @@
 //! The operations and faults of a history.
 
+use std::ops::Range;
+
 use blixard_core::command::Command;
 use blixard_core::manifest::VmSpec;
 use blixard_core::replication::{Content, Guard};
@@ -46,7 +48,7 @@ impl World {
                 self.fail(host, Part::StorageNetwork, rounds);
             }
             36..39 => self.break_connections(),
-            39..43 => self.kill_hypervisor(),
+            39..43 => self.kill_hypervisors(0..self.hosts.len()),
             43..48 => self.give_up_on_a_host(),
             48..54 => self.accept_older_copy(),
             54..58 => self.begin_restore(),
@@ -83,7 +85,7 @@ impl World {
         self.log.push_back(Command::PutVm { name: DB.vm.clone(), spec: self.spec.clone(), running: true, must: None });
     }
 
-    fn change_declaration(&mut self) {
+    pub fn change_declaration(&mut self) {
         match self.random.below(5) {
             0 if self.can_mirror() => self.spec.volumes.replicas = 3 - self.spec.volumes.replicas,
             1 => self.spec.volumes.sync_every_write ^= true,
@@ -125,7 +127,7 @@ impl World {
     }
 
     /// Breaks the primary's connections in quick succession, so that the standby sees them in any order.
-    fn break_connections(&mut self) {
+    pub fn break_connections(&mut self) {
         self.note(|| "connections break".to_owned());
         for _ in 0..6 {
             let primaries = self.hosts.iter_mut().filter_map(|host| host.relay.primary.as_mut());
@@ -137,12 +139,13 @@ impl World {
         }
     }
 
-    fn kill_hypervisor(&mut self) {
+    pub fn kill_hypervisors(&mut self, hosts: Range<usize>) {
         let id = self.next_serial();
-        self.note(|| "the hypervisor is killed".to_owned());
-        for host in &mut self.hosts {
+        self.note(|| format!("the hypervisors of the hosts {hosts:?} are killed"));
+        for host in &mut self.hosts[hosts] {
+            host.lose_guest();
             if let Some(process) = host.process.as_mut().filter(|process| process.is_of_unit()) {
-                (process.id, process.stage) = (id, Stage::Launching { may_diverge: false });
+                *process = Process::new(id, process.volumes, Stage::Launching { may_diverge: false });
                 host.is_dirty = true;
             }
         }
@@ -200,12 +203,12 @@ impl World {
         // The agent starts the job, after a read barrier.
         if host.reaches_cluster() && host.view.is_some() && host.assignments.is_empty() && host.process.is_none() {
             let stage = Stage::Restoring { may_diverge: false };
-            host.process = Some(Process { id, volumes: Volumes::default(), stage });
+            host.process = Some(Process::new(id, Volumes::default(), stage));
         }
     }
 
     /// Starts a new cluster epoch on `survivor` from the backup, or takes a backup if there is none.
-    fn restore_cluster(&mut self, survivor: NodeId) {
+    pub fn restore_cluster(&mut self, survivor: NodeId) {
         if self.state.nodes().values().any(|member| member.leaving) || self.state.is_removed(survivor) {
             return;
         }

@@ -53,6 +53,7 @@ impl World {
         };
         self.hosts[host].run.report = report;
         self.serve(host, standby);
+        self.run_migrator(host);
     }
 
     fn copy(&mut self, host: usize) -> &mut StandbyCopy {
@@ -68,7 +69,9 @@ impl World {
 
     fn install(&mut self, host: usize, attempt: Attempt, since: Generation) -> Option<(Attempt, CopyReport)> {
         let own = &mut self.hosts[host];
-        if let Some(copy) = own.copy.take_if(|copy| copy.record.is_sealed(attempt) && own.process.is_none()) {
+        let is_free = own.process.is_none() || own.uses_copy();
+        if let Some(copy) = own.copy.take_if(|copy| copy.record.is_sealed(attempt) && is_free) {
+            own.process.iter_mut().for_each(|process| process.uses_copy = false);
             (own.directory, own.is_dirty) = (Some(Directory { since, image: copy.image }), true);
         }
         own.directory.filter(|directory| directory.since == since).map(|_| (attempt, CopyReport::Installed))
@@ -157,6 +160,11 @@ impl World {
                 admitted.map_or_else(Response::Denied, |()| Response::Admitted)
             }
             (_, None) => return,
+            // A migration seals the copy during a session.
+            _ if self.copy(host).record.content == Content::Sealed => {
+                self.end_session(host);
+                Response::Denied(Denial::Sealed)
+            }
             (Request::Block(..) | Request::Write(..), _) if !self.hosts[host].has(Part::Space) => {
                 self.end_session(host);
                 Response::DiskError

@@ -14,6 +14,7 @@ use blixard_testkit::random::Random;
 
 use super::host::{Host, Part};
 use super::invariants::{Checker, Invariant};
+use super::migration::Migrations;
 use super::mutations::Mutation;
 use super::network::Network;
 
@@ -34,16 +35,19 @@ pub struct World {
     pub spec: VmSpec,
     pub checker: Checker,
     pub mutation: Mutation,
+    pub migrations: Migrations,
     pub random: Random,
     /// The time, in rounds. In one round, each actor may take one step.
     pub round: u64,
     /// The chance in percent that an actor sits out a round. At 0, nothing fails by itself either.
     pub slowness: u64,
     pub trace: Option<String>,
-    /// Reports on copies that are on their way to the leader.
+    /// Reports on copies and migrations that are on their way to the leader.
     pub reports: Vec<Command>,
     pub log: VecDeque<Command>,
     pub applied: u64,
+    /// The round until which the servers have no quorum.
+    pub stalled_until: u64,
     /// The round of the last entry.
     pub last_change: u64,
     /// An earlier state and its log index, from which the cluster can be restored.
@@ -81,6 +85,7 @@ impl World {
             spec,
             checker: Checker::default(),
             mutation: Mutation::None,
+            migrations: Migrations::default(),
             random,
             round: 0,
             slowness: 0,
@@ -88,6 +93,7 @@ impl World {
             reports: Vec::new(),
             log: VecDeque::new(),
             applied: 0,
+            stalled_until: 0,
             last_change: 0,
             backup: None,
             serial: 0,
@@ -149,11 +155,13 @@ impl World {
                 (Some(true), 0) => self.run_agent(host),
                 (Some(true), 1) => self.run_relay(host),
                 (Some(true), _) => self.run_process(host),
+                (None, _) if now < self.stalled_until => continue,
                 (None, 0) => self.lead(),
                 (None, 1) => self.deliver_report(),
                 (None, _) => (0..3).for_each(|_| self.commit()),
             }
             self.check_data();
+            self.check_boot();
         }
     }
 
@@ -176,8 +184,9 @@ impl World {
     fn commit(&mut self) {
         let Some(command) = self.log.pop_front() else { return };
         let command = self.mutation.change_command(&self.state, command);
+        let command = self.migrations.mutation.change_command(&self.state, command);
         let entry = Entry { at: self.now(), decided_in: command.is_decision().then_some(TERM), request: None, command };
-        let before = self.copy_locations();
+        let (before, phase) = (self.copy_locations(), self.migration_phase());
         self.applied += 1;
         let outcome = self.state.apply(self.applied, TERM, &entry);
         let (refusal, index) = (outcome.answer.reply.refusal(), self.applied);
@@ -190,6 +199,9 @@ impl World {
             format!("#{index} {command}{}", refusal.map(|why| format!(": refused: {why}")).unwrap_or_default())
         });
         self.check_entry(&entry.command, before);
+        if outcome.answer.reply.refusal().is_none() {
+            self.record_entry(&entry.command, phase);
+        }
         let sender = entry.command.required_sender();
         for host in self.hosts.iter_mut().filter(|host| host.view.is_some()) {
             if outcome.nodes.contains(&host.id) || sender == Some(host.id) {
@@ -212,6 +224,7 @@ impl World {
         self.log.iter().for_each(|command| in_flight.record(0, command));
         let mut decisions = schedule(&self.state, self.now());
         decisions.retain(|decision| !in_flight.delays(decision));
+        self.check_decisions(&decisions);
         decisions.extend(self.state.removable_nodes().map(|node| Command::ForgetNode { node }));
         self.log.extend(decisions);
     }

@@ -132,5 +132,7 @@ pub fn changed_vms(cluster: &mut Cluster) {
         let with = |volumes: Value| declare("web", json!({ "diskMiB": 1, "volumes": volumes }));
         difference(cluster, "volume replicas", with(json!({})), with(json!({ "replicas": 2 })));
         difference(cluster, "volume settings", with(json!({})), with(json!({ "moveOnDrain": true })));
+        let changed = declare("web", json!({ "migration": { "live": "never" } }));
+        difference(cluster, "migration settings", declare("web", json!({})), changed);
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::Handle;
 use blixard_core::command::{Command, NodeInfo};
+use blixard_core::migration;
 use blixard_core::replication;
 use blixard_core::types::Level;
 use blixard_host::inventory;
@@ -51,7 +52,7 @@ pub fn start_reconciler<U: Units, F>(
     let (own, address, role, secrets) =
         (handle.clone(), config.advertised().address, config.role(), secrets.as_ref().map(Secrets::ids));
     let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
-    let relay_address = config.relay_address();
+    let (relay_address, cpu) = (config.relay_address(), inventory::cpu());
     let relay =
         RelayLink::new(handle.clone(), RunDir::new(&config.node.run_dir), VolumeDir::new(&config.node.data_dir), boot);
     let mut ports = api.ports().subscribe();
@@ -80,7 +81,9 @@ pub fn start_reconciler<U: Units, F>(
         let port_faults = NodeInfo::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
         let addresses = NodeInfo::addresses_at(understands, host_addresses::read(&run_dir));
         let relay = (understands >= replication::SINCE).then(|| relay_address.clone());
-        let worker = NodeInfo { no_fence, fence, capabilities: has, port_faults, addresses, relay, ..offered.clone() };
+        let cpu = cpu.clone().filter(|_| understands >= migration::SINCE);
+        let worker =
+            NodeInfo { no_fence, fence, capabilities: has, port_faults, addresses, relay, cpu, ..offered.clone() };
         let worker = overcommit.apply(understands, worker);
         Command::RegisterNode { node, address: address.clone(), understands, role, worker, secrets, boot }
     };

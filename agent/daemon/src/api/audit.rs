@@ -82,6 +82,22 @@ fn abandons_volumes(command: &Command) -> bool {
     )
 }
 
+/// A move to the host that the instance is leaving cancels the move in progress.
+fn move_action(state: &State, command: &Command, instance: &InstanceId, to: NodeId) -> AuditAction {
+    let leaves = match command {
+        Command::MoveVolumes { .. } => state.volumes_on(instance),
+        Command::Migrate { .. } => state.running_placement(instance).map(|placement| placement.node),
+        _ => None,
+    };
+    if leaves == Some(to) {
+        return instance_action("cancel the move of", instance);
+    }
+    AuditAction {
+        instance: Some(instance.clone()),
+        ..cluster_action(format!("move {instance} to {}", state.name_of(to)))
+    }
+}
+
 /// Returns the audit record for `command`, without the user. Returns `None` for commands that users do not issue.
 #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
@@ -102,13 +118,9 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         Command::RemoveVm { name } => of_vm("remove", name),
         Command::ControlRollout { vm, back } => of_vm(if *back { "roll back" } else { "update" }, vm),
         Command::Restart { instance, .. } => instance_action("restart", instance),
-        Command::MoveVolumes { instance, to, .. } if state.volumes_on(instance) == Some(*to) => {
-            instance_action("cancel the move of", instance)
-        }
-        Command::Move { instance, to, .. } | Command::MoveVolumes { instance, to, .. } => AuditAction {
-            instance: Some(instance.clone()),
-            ..cluster_action(format!("move {instance} to {}", state.name_of(*to)))
-        },
+        Command::Move { instance, to, .. }
+        | Command::MoveVolumes { instance, to, .. }
+        | Command::Migrate { instance, to, .. } => move_action(state, command, instance, *to),
         Command::AcceptCopy { instance, .. } => instance_action("accept an older copy of", instance),
         Command::SetAvailability { node, availability: Availability::Active, .. } => of_node("uncordon", node),
         Command::SetAvailability { node, availability: Availability::Cordoned, .. } => of_node("cordon", node),
@@ -167,6 +179,9 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         | Command::DecideStandby { .. }
         | Command::ReportCopy { .. }
         | Command::DrainVolumes { .. }
+        | Command::DecideMigration { .. }
+        | Command::ReportMigration { .. }
+        | Command::DrainLive { .. }
         | Command::RunTask(_) => return None,
         #[cfg(feature = "next-level")]
         Command::UpgradeProbe { .. } => return None,

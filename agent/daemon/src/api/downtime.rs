@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_core::command::Command;
 use blixard_core::limits;
+use blixard_core::manifest::LiveMode;
 use blixard_core::replication;
 use blixard_core::schedule::{DrainedVolumes, drain_plan};
 use blixard_core::state::{ACCEPTED_DOWNTIME_SINCE, Downtime, State};
@@ -11,6 +12,7 @@ use blixard_core::types::NodeId;
 use blixard_proto::api as proto;
 use tonic::Status;
 
+use super::live;
 use super::{Api, check_size, parse};
 
 pub(super) fn drained_volumes(moves: bool, abandons: bool) -> DrainedVolumes {
@@ -24,6 +26,11 @@ pub(super) fn drained_volumes(moves: bool, abandons: bool) -> DrainedVolumes {
 /// Returns what a rolling reboot does with volumes. One that is extended or resumed keeps moving them.
 pub(super) fn rebooted_volumes(state: &State, request: &proto::BeginRebootsRequest) -> DrainedVolumes {
     drained_volumes(request.with_volumes || state.rolling_reboot().is_some_and(|reboots| reboots.moves_volumes), false)
+}
+
+/// Returns whether a rolling reboot migrates guests live. One that is extended or resumed keeps its mode.
+pub(super) fn rebooted_live_mode(state: &State, request: &proto::BeginRebootsRequest) -> LiveMode {
+    live::mode(request.live()).or(state.rolling_reboot().map(|reboots| reboots.live_mode).unwrap_or_default())
 }
 
 impl Api {
@@ -43,7 +50,10 @@ impl Api {
         })?;
         let volumes = self.read(|state, _| rebooted_volumes(state, &request))?;
         let downtime = self.planned_downtime(request.accepted_downtime.as_ref(), &affected, volumes)?;
-        self.change_with_downtime(Command::BeginReboots { nodes }, None, downtime, volumes).await
+        let mode = self.read(|state, _| rebooted_live_mode(state, &request))?;
+        self.read(|state, _| live::check_drain(state, &affected, volumes, live::mode(request.live())))??;
+        let index = self.change_with_downtime(Command::BeginReboots { nodes }, None, downtime, volumes).await?;
+        self.set_live_mode(None, mode).await.map(|()| index)
     }
 
     /// Returns the hosts that a request for a rolling reboot names.

@@ -1,6 +1,7 @@
 //! Cordons, drains and uncordons nodes, and restarts instances.
 
 use blixard_core::command::Command;
+use blixard_core::manifest::LiveMode;
 use blixard_core::schedule::DrainedVolumes;
 use blixard_core::schedule::admission::BUDGETED_REQUESTS_SINCE;
 use blixard_core::state::Downtime;
@@ -9,6 +10,7 @@ use blixard_proto::api as proto;
 use tonic::Status;
 
 use super::downtime::drained_volumes;
+use super::live;
 use super::{Api, parse};
 
 impl Api {
@@ -26,9 +28,19 @@ impl Api {
             Availability::Rebooting if shown.is_none() && !request.with_volumes => Downtime::All,
             _ => self.planned_downtime(shown, &[node].into(), volumes)?,
         };
+        // The drain of a shutdown continues with the mode of any drain that is in progress.
+        if availability.is_draining() && (downtime != Downtime::All || request.live() != proto::Live::Auto) {
+            let mode = live::mode(request.live());
+            self.read(|state, _| live::check_drain(state, &[node].into(), volumes, mode))??;
+            self.set_live_mode(Some(node), mode).await?;
+        }
         let command = Command::SetAvailability { node, availability, abandon_volumes };
-        let index = self.change_with_downtime(command, Some(node), downtime, volumes).await?;
-        Ok(proto::SetAvailabilityReply { index })
+        let index = self.change_with_downtime(command, Some(node), downtime, volumes).await;
+        if index.is_err() && !self.read(|state, _| state.is_evacuating(node))? {
+            // The mode must not apply to a later drain.
+            _ = self.set_live_mode(Some(node), LiveMode::Auto).await;
+        }
+        Ok(proto::SetAvailabilityReply { index: index? })
     }
 
     pub(super) async fn restart(

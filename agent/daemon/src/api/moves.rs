@@ -4,6 +4,7 @@ use std::num::NonZeroU32;
 
 use blixard_core::command::Command;
 use blixard_core::limits;
+use blixard_core::manifest::LiveMode;
 use blixard_core::refusal::{CopyRefusal, Refusal, RefusalReason};
 use blixard_core::replication::{self, Handover};
 use blixard_core::schedule::{Capacity, UnfitReason};
@@ -14,6 +15,7 @@ use blixard_proto::state::copy_date;
 use tonic::Status;
 
 use super::drain::unknown;
+use super::live;
 use super::view::standbys::target_obstacle;
 use super::{Api, check_size, parse, refusal_status};
 
@@ -34,8 +36,13 @@ impl Api {
     async fn begin_move(&self, id: &InstanceId, command: Command) -> Result<proto::MoveReply, Status> {
         let (generation, last_event) =
             self.read(|state, _| (state.instances().get(id).map(|known| known.generation), state.newest_event()))?;
-        let (generation, with_volumes) = (generation.unwrap_or_default().0, !matches!(command, Command::Move { .. }));
-        Ok(proto::MoveReply { index: self.change(command).await?, generation, with_volumes, last_event })
+        let (generation, live) = (generation.unwrap_or_default().0, matches!(command, Command::Migrate { .. }));
+        let with_volumes = match command {
+            Command::Move { .. } => false,
+            Command::Migrate { .. } => self.read(|state, _| state.volumes_on(id).is_some())?,
+            _ => true,
+        };
+        Ok(proto::MoveReply { index: self.change(command).await?, generation, with_volumes, last_event, live })
     }
 
     /// Checks that the target can run the instance, and returns the command that moves it there.
@@ -47,6 +54,13 @@ impl Api {
             let with_volumes = !abandon_volumes && state.volumes_on(&instance).is_some();
             check_move(state, &instance, to, with_volumes).map(|()| with_volumes)
         })??;
+        let mode = live::mode(request.live());
+        if abandon_volumes && mode == LiveMode::Always {
+            return Err(Status::invalid_argument("a live migration cannot abandon volumes"));
+        }
+        if !abandon_volumes && self.read(|state, _| live::is_live_move(state, &instance, to, mode))?? {
+            return Ok(Command::Migrate { instance, to, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
+        }
         if with_volumes {
             self.check_copy_support()?;
             return Ok(Command::MoveVolumes { instance, to, force, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
@@ -73,8 +87,7 @@ impl Api {
     pub(super) async fn end_move(&self, request: proto::CancelMoveRequest) -> Result<proto::CancelMoveReply, Status> {
         let instance: InstanceId = parse(&request.instance)?;
         self.await_fresh(proto::Freshness::Linearizable).await?;
-        let to = self.read(|state, _| source_of_move(state, &instance))??;
-        let index = self.change(Command::MoveVolumes { instance, to, force: false, bandwidth_mib: None }).await?;
+        let index = self.change(self.read(|state, _| cancellation(state, instance))??).await?;
         Ok(proto::CancelMoveReply { index })
     }
 
@@ -111,8 +124,9 @@ fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) ->
         }
         target_obstacle(state, &Capacity::new(state), id, to)
     } else {
-        // Skip the check on the instance's current node, where it already consumes capacity.
-        let is_there = instance.placement.as_ref().is_some_and(|placed| placed.node == to);
+        // Skip the check on a node where the instance already consumes capacity.
+        let is_there = instance.placement.as_ref().is_some_and(|placed| placed.node == to)
+            || state.migration(id).is_some_and(|migration| migration.to == to);
         let spec = state.desired_spec(id).filter(|_| !is_there);
         spec.and_then(|spec| Capacity::new(state).unfit_reason(state, to, &spec))
     };
@@ -121,6 +135,24 @@ fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) ->
         // The command checks the node's availability when it is applied.
         None | Some(UnfitReason::Cordoned | UnfitReason::Draining | UnfitReason::Rebooting) => Ok(()),
         Some(obstacle) => Err(Status::failed_precondition(format!("{target} cannot run {id}: {obstacle}"))),
+    }
+}
+
+/// Returns the command that cancels an instance's move.
+fn cancellation(state: &State, instance: InstanceId) -> Result<Command, Status> {
+    let source = state.running_placement(&instance).map(|placement| placement.node);
+    match (source, state.migration_request(&instance), state.migration(&instance)) {
+        (Some(to), Some(_), _) => Ok(Command::Migrate { instance, to, bandwidth_mib: None }),
+        (Some(source), None, Some(migration)) if migration.phase.is_undecided() => {
+            let host = state.name_of(source);
+            Err(Status::failed_precondition(format!(
+                "cannot cancel the move of {instance}: it is part of the drain of {host}; hint: run `blixard node uncordon {host}`"
+            )))
+        }
+        _ => {
+            let to = source_of_move(state, &instance)?;
+            Ok(Command::MoveVolumes { instance, to, force: false, bandwidth_mib: None })
+        }
     }
 }
 

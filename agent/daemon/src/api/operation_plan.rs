@@ -17,9 +17,12 @@ use blixard_proto::api::{self as proto, OperationPlan};
 use blixard_proto::rpc::Rpc;
 use tonic::Status;
 
+use super::downtime::rebooted_live_mode;
 use super::downtime::rebooted_volumes;
+use super::live;
 use super::manifests::parse_manifest;
 use super::view::plans;
+use super::view::plans::Drains;
 use super::{Api, Caller, audit, drain, parse, refusal_status, to_status};
 
 impl Api {
@@ -42,12 +45,26 @@ impl Api {
             Operation::SetAvailability(request) => {
                 let (node, availability) = (self.find_node(&request.name).await?, drain::availability(&request));
                 let command = Command::SetAvailability { node, availability, abandon_volumes: request.abandon_volumes };
-                self.plan_with_volumes(command, drain::volumes(&request)? == DrainedVolumes::Move).await
+                let (volumes, live) = (drain::volumes(&request)?, live::mode(request.live()));
+                self.read(|state, _| live::check_drain(state, &[node].into(), volumes, live))??;
+                self.plan_with(command, Drains { moves_volumes: volumes == DrainedVolumes::Move, live }).await
             }
             Operation::BeginReboots(request) => {
-                let command = Command::BeginReboots { nodes: self.find_nodes(&request.nodes).await? };
-                let volumes = self.read(|state, _| rebooted_volumes(state, &request))?;
-                self.plan_with_volumes(command, volumes == DrainedVolumes::Move).await
+                let nodes = self.find_nodes(&request.nodes).await?;
+                let drains = self.read(|state, _| {
+                    let (volumes, all) = (rebooted_volumes(state, &request), state.nodes().keys().copied().collect());
+                    live::check_drain(
+                        state,
+                        if nodes.is_empty() { &all } else { &nodes },
+                        volumes,
+                        live::mode(request.live()),
+                    )?;
+                    Ok::<_, Status>(Drains {
+                        moves_volumes: volumes == DrainedVolumes::Move,
+                        live: rebooted_live_mode(state, &request),
+                    })
+                })??;
+                self.plan_with(Command::BeginReboots { nodes }, drains).await
             }
             Operation::RemoveNode(proto::RemoveNodeRequest { name, dead, abandon_volumes, .. }) => {
                 self.plan_of(Command::RemoveNode { node: self.find_node(&name).await?, dead, abandon_volumes }).await
@@ -71,19 +88,18 @@ impl Api {
     }
 
     async fn plan_of(&self, command: Command) -> Result<OperationPlan, Status> {
-        self.plan_with_volumes(command, false).await
+        self.plan_with(command, Drains::default()).await
     }
 
-    /// Plans `command`. With `moves_volumes`, its drains take unreplicated volumes along.
-    async fn plan_with_volumes(&self, command: Command, moves_volumes: bool) -> Result<OperationPlan, Status> {
-        if moves_volumes {
+    async fn plan_with(&self, command: Command, drains: Drains) -> Result<OperationPlan, Status> {
+        if drains.moves_volumes {
             self.check_copy_support()?;
         }
         if let Some(caller) = Caller::current() {
             audit::authorise_command(&caller, &command)?;
         }
         self.with_copy(move |state, raft_status| {
-            let plan = plans::of_command(state, raft_status, &command, moves_volumes);
+            let plan = plans::of_command(state, raft_status, &command, drains);
             rehearse(state, raft_status, command).map(|()| plan)
         })
         .await

@@ -18,9 +18,9 @@ impl Api {
     ) -> Result<proto::PowerOffInstanceReply, Status> {
         let instance: InstanceId = parse(&request.instance)?;
         let stopping = self.read(|state, raft_status| {
-            let known = state.instances().get(&instance).filter(|known| known.generation.0 == request.generation)?;
-            let placement = known.placement.as_ref()?;
-            (placement.node == raft_status.node && placement.stopping).then(|| placement.unit.clone())
+            let placement = state.instances().get(&instance)?.placement.as_ref()?;
+            let is_requested = placement.unit.generation.0 == request.generation;
+            (is_requested && placement.node == raft_status.node && placement.stopping).then(|| placement.unit.clone())
         })?;
         let Some(unit) = stopping else { return Ok(proto::PowerOffInstanceReply { accepted: false }) };
         let instances = self.instances()?;

@@ -15,6 +15,7 @@ mod failover;
 mod health;
 mod instances;
 mod maintenance;
+mod migrations;
 mod nodes;
 pub mod plans;
 mod problems;

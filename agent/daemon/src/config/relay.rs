@@ -9,6 +9,8 @@ use serde::Deserialize;
 use super::Config;
 
 const DEFAULT_PORT: NonZeroU16 = NonZeroU16::new(7424).expect("the port is not zero");
+/// This leaves a part of a gigabit link to the cluster and the guests.
+const DEFAULT_MIGRATION_BANDWIDTH_MIB: NonZeroU32 = NonZeroU32::new(100).expect("the limit is not zero");
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -18,11 +20,18 @@ pub struct Relay {
     pub address: Option<IpAddr>,
     /// The limit of each background copy, in MiB/s.
     pub bandwidth_mib: Option<NonZeroU32>,
+    /// The limit of a live migration, in MiB/s.
+    pub migration_bandwidth_mib: NonZeroU32,
 }
 
 impl Default for Relay {
     fn default() -> Self {
-        Self { port: DEFAULT_PORT, address: None, bandwidth_mib: None }
+        Self {
+            port: DEFAULT_PORT,
+            address: None,
+            bandwidth_mib: None,
+            migration_bandwidth_mib: DEFAULT_MIGRATION_BANDWIDTH_MIB,
+        }
     }
 }
 

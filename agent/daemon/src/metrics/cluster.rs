@@ -39,6 +39,7 @@ impl ClusterMetrics {
         self.record_hosts(scrape);
         self.record_vms(scrape);
         self.record_standbys(scrape);
+        self.record_migrations(scrape);
     }
 
     /// Records a sample for every code, so that a series exists before its first problem.
@@ -104,6 +105,33 @@ impl ClusterMetrics {
                 "blixard_vm_standby_remaining_bytes",
                 "Bytes that the running copy has yet to compare or send.",
                 |(_, standby)| number(standby.progress.map_or(0, |progress| progress.remaining_bytes)),
+            );
+    }
+
+    fn record_migrations(&self, scrape: &mut Scrape) {
+        let instances = || self.status.instances.iter();
+        let current = instances().filter_map(|vm| Some((&vm.name, vm.migration.as_ref()?)));
+        let progress = |(_, migration): &(_, &proto::Migration)| migration.progress.unwrap_or_default();
+        scrape
+            .rows(current, |(name, migration)| [instance_labels(name), host_labels(&migration.host)].concat())
+            .add("blixard_vm_migration_remaining_bytes", "Memory that the current pass has yet to send.", |row| {
+                number(progress(row).remaining_bytes)
+            })
+            .add("blixard_vm_migration_throttle_ratio", "How much the guest's CPUs are slowed down.", |row| {
+                number(progress(row).throttle_percent) / 100.0
+            });
+        let last = || instances().filter_map(|vm| Some((&vm.name, vm.last_migration.as_ref()?)));
+        scrape.rows(last(), |(name, _)| instance_labels(name)).add(
+            "blixard_vm_last_migration_failed",
+            "Whether the last live migration has failed.",
+            |(_, last)| number(!last.error.is_empty()),
+        );
+        scrape
+            .rows(last().filter_map(|(name, last)| Some((name, last.pause_ms?))), |(name, _)| instance_labels(name))
+            .add(
+                "blixard_vm_last_migration_pause_seconds",
+                "How long the last live migration has paused the guest.",
+                |(_, pause_ms)| number(*pause_ms) / 1000.0,
             );
     }
 

@@ -289,7 +289,7 @@ fn has_begun(unit: &VmUnit, observed: &Observed) -> bool {
 /// Returns the VM that `actions` start or live-update, and the change that does so.
 fn started(actions: &[UnitAction]) -> Option<(&VmUnit, &UnitChange)> {
     actions.iter().find_map(|action| match &action.change {
-        change @ UnitChange::StartVm(unit, ..) => Some((unit, change)),
+        change @ (UnitChange::StartVm(unit, ..) | UnitChange::ReceiveVm(unit, ..)) => Some((unit, change)),
         change @ UnitChange::UpdateVm(unit, _) if action.reason == Reason::RunnerChanged => Some((unit, change)),
         _ => None,
     })
@@ -297,8 +297,12 @@ fn started(actions: &[UnitAction]) -> Option<(&VmUnit, &UnitChange)> {
 
 fn name_of(change: &UnitChange) -> String {
     match change {
-        UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) => instance.to_string(),
-        UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => unit.instance.to_string(),
+        UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) | UnitChange::DiscardVm(instance, _) => {
+            instance.to_string()
+        }
+        UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) | UnitChange::ReceiveVm(unit, ..) => {
+            unit.instance.to_string()
+        }
         UnitChange::StopTask(task) => task.to_string(),
         UnitChange::StartTask(unit) => unit.task.to_string(),
     }

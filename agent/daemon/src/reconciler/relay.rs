@@ -7,18 +7,21 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::command::Command;
+use blixard_core::migration::{self, Step};
 use blixard_core::replication::{self, CopyReport, Order};
+use blixard_core::state::State;
 use blixard_core::types::{Attempt, Hash, InstanceId};
 use blixard_host::relay::{self, OrdersFile, Request};
 use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_host::volumes::VolumeDir;
-use blixard_sys::error_chain;
+use blixard_sys::{boot_time, error_chain};
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 /// The delay before a failed connection or report is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const QUORUM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The agent's link to the relay. It must be used only after a read barrier, because orders must never go back.
 #[derive(Clone)]
@@ -37,17 +40,25 @@ impl RelayLink {
     }
 
     /// Writes the current orders, and returns them. The launcher reads them, so this must precede every start.
-    pub(super) fn write_orders(&self) -> Result<replication::Orders, FileError> {
+    pub(super) fn write_orders(&self) -> Result<OrdersFile, FileError> {
         let mut written = self.written.lock().expect("writing orders does not panic");
         // The read fails if the agent is shutting down.
-        if let Ok(orders) = self.handle.read(|state, _| replication::orders(self.handle.node(), state)) {
-            let file = OrdersFile { boot: self.boot, orders };
-            if written.as_ref() != Some(&file) {
-                run_dir::write(&self.run_dir.relay_orders(), &file)?;
-                *written = Some(file);
-            }
+        if let Ok(file) = self.handle.read(|state, _| self.orders(state))
+            && written.as_ref() != Some(&file)
+        {
+            run_dir::write(&self.run_dir.relay_orders(), &file)?;
+            *written = Some(file);
         }
-        Ok(written.as_ref().map(|file| file.orders.clone()).unwrap_or_default())
+        Ok(written.clone().unwrap_or_else(|| self.orders(&State::default())))
+    }
+
+    fn orders(&self, state: &State) -> OrdersFile {
+        let node = self.handle.node();
+        OrdersFile {
+            boot: self.boot,
+            orders: replication::orders(node, state),
+            migrations: migration::orders(node, state),
+        }
     }
 
     /// Removes the instances whose guests wait for a write, and so are not hung although they may fail their checks.
@@ -58,8 +69,37 @@ impl RelayLink {
         }
     }
 
-    /// Runs until the node stops. A connection starts the relay, which exits once it has neither orders nor clients.
+    /// Runs until the node stops.
     pub(super) async fn run(self) {
+        tokio::join!(self.exchange(), self.confirm_quorum());
+    }
+
+    /// Tells the relay when a quorum was last reached, for as long as it may have to put a guest on hold.
+    async fn confirm_quorum(&self) {
+        let mut changes = self.handle.assignments();
+        loop {
+            changes.mark_unchanged();
+            let is_sending = |state: &State| {
+                migration::orders(self.handle.node(), state)
+                    .values()
+                    .any(|order| matches!(order.step, Step::Send { .. }))
+            };
+            match self.handle.read(|state, _| is_sending(state)) {
+                Ok(true) => tokio::time::sleep(QUORUM_INTERVAL).await,
+                Ok(false) if changes.changed().await.is_ok() => continue,
+                _ => return,
+            }
+            let asked_at = boot_time::now();
+            if self.handle.barrier().await.is_ok()
+                && let Err(error) = run_dir::write(&self.run_dir.relay_quorum(), &asked_at)
+            {
+                tracing::warn!(error = error_chain(&error), "cannot confirm the quorum to the relay");
+            }
+        }
+    }
+
+    /// A connection starts the relay, which exits once it has neither orders nor clients.
+    async fn exchange(&self) {
         let (mut changes, mut socket, mut announced) = (self.handle.assignments(), None, None);
         // Copies may have lost their orders while the host was down.
         let mut has_leftovers = !self.volumes.standby_copies().is_empty();
@@ -69,7 +109,8 @@ impl RelayLink {
                 tracing::warn!(error = error_chain(error), "cannot write the relay's orders");
             });
             let orders = orders.ok();
-            let is_needed = has_leftovers || orders.as_ref().is_some_and(|orders| !orders.is_empty());
+            let is_needed = has_leftovers
+                || orders.as_ref().is_some_and(|file| !(file.orders.is_empty() && file.migrations.is_empty()));
             let is_outdated = announced != orders;
             if (is_outdated && (is_needed || announced.is_some())) || (is_needed && socket.is_none()) {
                 match self.announce(socket.take()).await {
@@ -103,20 +144,29 @@ impl RelayLink {
     }
 
     /// Proposes the relay's reports on the ordered attempts. Returns whether there were any.
-    async fn report(&self, orders: Option<&replication::Orders>) -> bool {
-        let Some(orders) = orders.filter(|orders| !orders.is_empty()) else { return false };
-        let reports = relay::statuses(&self.run_dir).into_iter().filter_map(|(instance, status)| {
+    async fn report(&self, file: Option<&OrdersFile>) -> bool {
+        let Some(OrdersFile { orders, migrations, .. }) = file else { return false };
+        let statuses = (!migrations.is_empty()).then(|| blixard_host::migration::statuses(&self.run_dir));
+        let of_migrations = statuses.into_iter().flatten().filter_map(|(instance, status)| {
+            let (node, (attempt, report)) = (self.handle.node(), status.report?);
+            let is_awaited = migrations.get(&instance)?.awaits(attempt, &report);
+            is_awaited.then_some(Command::ReportMigration { node, instance, attempt, report })
+        });
+        let statuses = (!orders.is_empty()).then(|| relay::statuses(&self.run_dir));
+        let reports = statuses.into_iter().flatten().filter_map(|(instance, status)| {
             let (attempt, report) = status.report?;
-            is_news(orders.get(&instance)?, attempt, &report).then(|| Command::ReportCopy {
+            // The handover includes this, and would have to wait for it.
+            let is_implied = report == CopyReport::Sealed && migrations.contains_key(&instance);
+            (is_news(orders.get(&instance)?, attempt, &report) && !is_implied).then(|| Command::ReportCopy {
                 node: self.handle.node(),
                 instance,
                 attempt,
                 report,
             })
         });
-        let results = join_all(reports.map(|report| self.handle.propose(report))).await;
+        let results = join_all(of_migrations.chain(reports).map(|report| self.handle.propose(report))).await;
         if let Some(Err(error)) = results.iter().find(|result| result.is_err()) {
-            tracing::warn!(error = error_chain(error), "cannot report on the copy of a VM's volumes");
+            tracing::warn!(error = error_chain(error), "cannot send a report of the relay to the cluster");
         }
         !results.is_empty()
     }

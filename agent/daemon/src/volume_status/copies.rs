@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use blixard_host::migration;
 use blixard_host::relay;
 use blixard_host::run_dir::RunDir;
-use blixard_proto::api::{CopyProgress, Problem, RelayStatus};
+use blixard_proto::api::{CopyProgress, MemoryProgress, Problem, RelayStatus};
 use blixard_proto::problem::{ProblemCode, Subject};
 
 use super::PROGRESS_INTERVAL;
@@ -15,8 +16,19 @@ const MAX_ERROR_CHARS: usize = 1000;
 
 /// Returns the relay's statuses. If there are too many, those of idle copies are left out first.
 pub fn statuses(run_dir: &RunDir) -> Vec<RelayStatus> {
-    let statuses = relay::statuses(run_dir).into_iter().map(|(id, status)| RelayStatus {
+    let (mut statuses, migrations) = (relay::statuses(run_dir), migration::statuses(run_dir));
+    for id in migrations.keys() {
+        statuses.entry(id.clone()).or_default();
+    }
+    let memory = |migration::Progress { remaining_bytes, total_bytes, sent_bytes, throttle_percent }| MemoryProgress {
+        remaining_bytes,
+        total_bytes,
+        sent_bytes,
+        throttle_percent,
+    };
+    let statuses = statuses.into_iter().map(|(id, status)| RelayStatus {
         instance: id.to_string(),
+        memory: migrations.get(&id).and_then(|migration| migration.progress).map(memory),
         progress: status
             .progress
             .map(|relay::Progress { remaining_bytes, total_bytes }| CopyProgress { remaining_bytes, total_bytes }),
@@ -25,7 +37,9 @@ pub fn statuses(run_dir: &RunDir) -> Vec<RelayStatus> {
         error: status.error.unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect(),
     });
     let mut statuses: Vec<_> = statuses.collect();
-    statuses.sort_by_key(|status| (!status.writes_wait, status.progress.is_none(), status.error.is_empty()));
+    statuses.sort_by_key(|status| {
+        (!status.writes_wait, status.memory.is_none(), status.progress.is_none(), status.error.is_empty())
+    });
     statuses.truncate(MAX_ENTRIES);
     statuses
 }

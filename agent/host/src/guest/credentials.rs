@@ -8,8 +8,6 @@
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::fd::IntoRawFd as _;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use blixard_core::limits;
@@ -17,9 +15,9 @@ use blixard_core::unit::VmUnit;
 use blixard_sys::input;
 use data_encoding::BASE64;
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 
 use crate::launcher::runner;
+use crate::volumes::fd_link;
 
 /// The runner's list of credentials, each with its name and path.
 const LIST: &str = "bin/blixard-credentials";
@@ -30,8 +28,6 @@ const LINK: &str = "credentials.disk";
 const HEADER: &str = "blixard-credentials";
 /// The disk's size is a multiple of this, and always larger than that of the login key's disk.
 const PAGE_BYTES: usize = 4096;
-/// The lowest file descriptor at which the runner inherits the disk.
-const MIN_DISK_FD: i32 = 100;
 /// Maximum total size of a guest's credentials. systemd allows 1 MiB per service.
 const MAX_BYTES: usize = limits::GUEST_SECRETS.max;
 
@@ -89,18 +85,14 @@ pub fn interfaces(runner: &Path) -> Vec<(String, String)> {
 pub fn install(work_dir: &Path, disk: Option<Vec<u8>>) -> Result<(), CredentialsError> {
     let Some(disk) = disk else { return Ok(()) };
     let attempt = || -> io::Result<()> {
-        let file = memfd_create(LINK, MemfdFlags::empty())?;
+        let file = memfd_create(LINK, MemfdFlags::CLOEXEC)?;
         File::from(file.try_clone()?).write_all(&disk)?;
-        // Runners use low file descriptors for their own files.
-        let file = fcntl_dupfd_cloexec(&file, MIN_DISK_FD)?;
-        fcntl_setfd(&file, FdFlags::empty())?;
         let link = work_dir.join(LINK);
         match fs::remove_file(&link) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        // Leak the descriptor, so that the runner inherits it.
-        symlink(format!("/proc/self/fd/{}", file.into_raw_fd()), link)
+        fd_link::create(&link, file)
     };
     attempt().map_err(CredentialsError::Install)
 }

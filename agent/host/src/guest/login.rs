@@ -14,10 +14,13 @@ use crate::guest::login_key::LoginKey;
 use crate::run_dir::{self, RunDir};
 
 /// The public key file and its size. Some hypervisors require a disk to consist of whole sectors.
-const PUBLIC_KEY_FILE: &str = "login.pub";
+pub const PUBLIC_KEY_FILE: &str = "login.pub";
 const DISK_BYTES: usize = 4096;
 
 /// Generates a key pair for a VM's next run if `program` uses one. Stores the private key and returns the public key.
+///
+/// # Errors
+/// The program cannot be read, or the key cannot be stored.
 pub fn generate_key(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> io::Result<Option<String>> {
     let path = run_dir.vm_login(instance);
     if !String::from_utf8_lossy(&input::read_file(program, limits::RUNNER_FILE)?).contains(PUBLIC_KEY_FILE) {
@@ -29,6 +32,9 @@ pub fn generate_key(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> 
 }
 
 /// Writes the public key to the working directory, for the runner. Runs as the VM user.
+///
+/// # Errors
+/// `public` is an error, or the file cannot be written.
 pub fn install(work_dir: &Path, public: io::Result<Option<String>>) -> io::Result<()> {
     let Some(public) = public? else { return Ok(()) };
     // Pad with empty lines, which SSH ignores.

@@ -41,6 +41,8 @@ pub enum RefusedStart {
     FenceUnreachable { name: String, source: FenceClientError },
     #[error("cannot start {name} yet")]
     CopyInSync { name: String, source: RelayError },
+    #[error("cannot start {name}: its live migration is not decided yet")]
+    Migrating { name: String },
     #[error("not restarting {name}: its last run ended with {}, and its restart policy is {policy:?}", last.exit)]
     Finished { name: String, last: ExitRecord, policy: RestartPolicy },
     #[error("not restarting {name} yet: crash loop: exited {ends} times, next restart in {seconds} s")]
@@ -66,6 +68,8 @@ pub enum LauncherError {
     Shares { name: String, source: shares::UnservedShare },
     #[error("cannot start {name}")]
     Storage { name: String, source: crate::shared_storage::StorageError },
+    #[error("cannot prepare for the arrival of {name}")]
+    Reception { name: String, source: io::Error },
     #[error("cannot monitor the shared storage")]
     Mount(#[source] io::Error),
     #[error("cannot configure the taps of {name}")]

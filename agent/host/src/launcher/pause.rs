@@ -14,6 +14,7 @@ use super::account::{self, AccountIds};
 use super::{LauncherError, file_error, hypervisor_of};
 use crate::fence::processes_of;
 use crate::hypervisor::ControlSocket;
+use crate::migration::held_for;
 use crate::run_dir::{self, InstalledVm, RunDir};
 
 /// Pauses or resumes the guest of a running VM, as the VM's user.
@@ -24,6 +25,9 @@ pub fn set_paused(run_dir: &RunDir, id: &InstanceId, paused: bool) -> Result<(),
     let Some(installed) = installed.filter(|_| !processes.is_empty()) else {
         return Err(failed(io::Error::other("the VM is not running")));
     };
+    if held_for(run_dir, id).is_some() {
+        return Err(failed(io::Error::other("the VM is migrating")));
+    }
     let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP));
     ids.and_then(|ids| ids.drop_privileges())
         .map_err(|source| LauncherError::Account { name: id.to_string(), source })?;

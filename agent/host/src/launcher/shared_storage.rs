@@ -21,7 +21,13 @@ pub fn declared(unit: &VmUnit) -> Result<Option<SharedStorage>, LauncherError> {
 ///
 /// The record follows the checks, because only a usable mount can be synced: a start without one must leave the
 /// instance free to go elsewhere. The claims follow the record, through which they are released.
-pub fn admit(run_dir: &RunDir, unit: &VmUnit, storage: &SharedStorage, ids: &AccountIds) -> Result<(), LauncherError> {
+pub fn admit(
+    run_dir: &RunDir,
+    unit: &VmUnit,
+    storage: &SharedStorage,
+    ids: &AccountIds,
+    is_incoming: bool,
+) -> Result<(), LauncherError> {
     let name = || unit.instance.to_string();
     let failed = |source| LauncherError::Storage { name: name(), source };
     let as_user = |action: &dyn Fn() -> Result<(), StorageError>| {
@@ -30,5 +36,5 @@ pub fn admit(run_dir: &RunDir, unit: &VmUnit, storage: &SharedStorage, ids: &Acc
     storage.check_host(run_dir, env_var(GRANT_VARIABLE).as_deref(), unit.failover).map_err(failed)?;
     as_user(&|| storage.check_mount())?;
     let run = unsynced::add(run_dir, &unit.instance, unit.failover, storage).map_err(file_error(&unit.instance))?;
-    as_user(&|| claims::take(storage, &run))
+    as_user(&|| if is_incoming { claims::join(storage, &run) } else { claims::take(storage, &run) })
 }

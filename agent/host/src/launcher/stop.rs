@@ -20,12 +20,16 @@ use sd_notify::NotifyState;
 use super::account::{self, AccountIds};
 use super::{LauncherError, file_error, hypervisor_of, pause, runner_file};
 use crate::fence::processes_of;
+use crate::migration::held_for;
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 
 /// Interval between shutdown requests. They are repeated because a guest that is still booting misses them.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between SIGTERM and SIGKILL, in which the hypervisor can close its disks.
 const TERM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stop waits for the relay to resume a guest that a migration has paused.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How much longer than the stop timeout systemd waits for the launcher.
 const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(90);
 
@@ -58,6 +62,9 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
         Err(rustix::io::Errno::SRCH) => return Ok(()),
         Err(error) => return Err(wait_error(pid)(error.into())),
     };
+    if !await_release(run_dir, id, &main).map_err(wait_error(pid))? {
+        return Ok(());
+    }
     let timeout = installed.unit.stop_timeout();
     let extension = format!("EXTEND_TIMEOUT_USEC={}", (timeout + STOP_TIMEOUT_MARGIN).as_micros());
     // If this fails, the unit's own timeout applies.
@@ -77,6 +84,17 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
         kill(&main).map_err(wait_error(pid))?;
     }
     outcome.map(drop)
+}
+
+/// Waits for the end of a migration's hold. Returns false if the guest must stay paused, or has exited.
+fn await_release(run_dir: &RunDir, id: &InstanceId, main: &OwnedFd) -> io::Result<bool> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    while held_for(run_dir, id).is_some() {
+        if Instant::now() >= deadline || wait(&[main], Instant::now() + RELEASE_POLL_INTERVAL)? == [true] {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// The file that records the stop cause. It is kept open because the launcher drops root before the cause is known.

@@ -17,6 +17,7 @@ use super::antispoof::AntispoofRules;
 use super::garp::GarpAnnouncer;
 use super::mdns::MdnsResponder;
 use super::tap::Taps;
+use crate::migration::held_for;
 use crate::net::{firewall, host_addresses};
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 
@@ -57,7 +58,7 @@ pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
     let (mut reported, mut antispoof, mut announcer) = (None, AntispoofRules::default(), GarpAnnouncer::default());
     let mut mtus = MtuSync::default();
     loop {
-        let (faults, units, attached) = attach_all(run_dir)?;
+        let (faults, mut units, attached) = attach_all(run_dir)?;
         if let Err(error) = mtus.sync(&attached) {
             eprintln!(
                 "blixard gate: cannot synchronize MTUs, so large packets may be lost: {}",
@@ -72,6 +73,8 @@ pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
                 "blixard gate: cannot apply the anti-spoofing rules, so VMs can use each other's addresses: {error}"
             );
         }
+        // A guest on hold may be running on another host.
+        units.retain(|unit| held_for(run_dir, &unit.instance).is_none());
         if let Err(error) = announcer.sync(&units) {
             eprintln!(
                 "blixard gate: cannot announce VM addresses, so peers may use stale entries for a few minutes: {error}"

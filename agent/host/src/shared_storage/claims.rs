@@ -23,10 +23,20 @@ const DIRECTORY: &str = ".claims";
 
 /// Claims the images that a run writes to, and drops the claims that earlier runs of the instance have on them.
 pub fn take(storage: &SharedStorage, run: &Record) -> Result<(), StorageError> {
+    add(storage, run)?.iter().try_for_each(Claim::remove)
+}
+
+/// Like [`take`], for the target of a live migration. The source keeps its claims, because the migration may fail.
+pub fn join(storage: &SharedStorage, run: &Record) -> Result<(), StorageError> {
+    add(storage, run).map(drop)
+}
+
+/// Claims the images that a run writes to, and returns the claims of the instance's other runs.
+fn add(storage: &SharedStorage, run: &Record) -> Result<Vec<Claim>, StorageError> {
     let written = storage.images.iter().filter(|image| !image.read_only);
     let images: BTreeMap<_, _> = written.map(|image| (key(&storage.mount_point, &image.path), &image.path)).collect();
     if images.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let directory = directory(storage);
     let failed = |cause| StorageError::Access { path: directory.clone(), cause };
@@ -42,7 +52,7 @@ pub fn take(storage: &SharedStorage, run: &Record) -> Result<(), StorageError> {
         return Err(StorageError::InUse { image, user, claim: other.path.clone() });
     }
     File::open(&directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
-    others.iter().try_for_each(Claim::remove)
+    Ok(others)
 }
 
 /// Drops the claims of a run.

@@ -71,7 +71,8 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
             observed.tasks.entry(task).or_insert_with(unloaded_task);
         }
     }
-    for instance in owners(&run_dir.vms())? {
+    observed.holds = crate::migration::holds(run_dir);
+    for instance in owners(&run_dir.vms())?.into_iter().chain(observed.holds.keys().cloned()) {
         observed.vms.entry(instance).or_insert_with(unloaded_vm);
     }
     for task in owners(&run_dir.tasks())? {

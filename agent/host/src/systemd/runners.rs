@@ -130,7 +130,7 @@ impl<N: NixStore> Runners<N> {
         self.nix.remove_root(&task_root(task)).await.map_err(|source| UnitsError::Roots { source })
     }
 
-    async fn realise(&self, vm: &VmUnit) -> Result<(), UnitsError> {
+    pub async fn realise(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         let realised = self.nix.realise(&vm.runner).await;
         realised.map_err(|source| UnitsError::Realise { instance: vm.instance.clone(), source })
     }

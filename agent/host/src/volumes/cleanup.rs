@@ -100,7 +100,7 @@ impl VolumeDir {
             let is_kept = if file.is_file() {
                 noted.contains(&*file_name) || file.uid() == 0 || could_be_disk(&file_name, file.len())
             } else {
-                file.is_dir() || file.is_symlink()
+                file.is_dir() || (file.is_symlink() && !super::fd_link::is_link(&entry.path()))
             };
             if !is_kept || RUNTIME_DISKS.contains(&&*file_name) {
                 found.push(entry.path());

@@ -4,3 +4,6 @@ pub mod drives;
 pub mod nbd;
 pub mod qmp;
 pub mod snapshot;
+
+/// The oldest major version whose write-blocking mirror and migration have been verified.
+pub const MIN_VERSION: u64 = 10;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId};
 
+use super::fd_link;
 use super::note::Note;
 use super::staging::ignore_missing;
 use super::{VolumeDir, VolumesError};
@@ -19,6 +20,23 @@ impl VolumeDir {
     /// Returns the directory of this host's copy of an instance's volumes. Only root can enter it.
     pub fn standby_path(&self, instance: &InstanceId) -> PathBuf {
         self.0.join(STANDBY).join(instance.to_string())
+    }
+
+    /// Returns the directory with the images of that copy.
+    pub fn standby_images(&self, instance: &InstanceId) -> PathBuf {
+        self.standby_path(instance).join("images")
+    }
+
+    /// Sets aside any volumes that this host has of an instance whose guest is about to arrive with a copy.
+    ///
+    /// # Errors
+    /// `Read`, `SetAside`, `Note`.
+    pub fn make_way(&self, instance: &InstanceId) -> Result<(), VolumesError> {
+        let name = instance.to_string();
+        if self.images(&name)?.is_some_and(|images| images.is_empty()) && self.small_disks(instance).is_empty() {
+            return Ok(());
+        }
+        self.set_aside(instance, self.read_note(&name).unwrap_or_default().since)
     }
 
     /// Returns the instances of which this host has a standby copy.
@@ -55,6 +73,15 @@ impl VolumeDir {
         let (notes, name) = (self.lock_notes()?, instance.to_string());
         // Fails unless the directory is empty.
         _ = fs::remove_dir(self.path(&name));
+        let names = file_names(images).map_err(|source| VolumesError::Stage { path: images.to_owned(), source })?;
+        let has_begun = self.note_since(instance, note.since).is_some();
+        if has_begun || names.iter().any(|image| fd_link::is_link(&self.path(&name).join(image))) {
+            // A guest has migrated here, and its hypervisor runs in the directory.
+            notes.write(&name, &self.note_of_copy(&name, images, note, owner)?)?;
+            let linked = link_all(images, &names, &self.path(&name));
+            self.notify_agent();
+            return linked.map_err(|source| VolumesError::Stage { path: self.path(&name), source });
+        }
         self.set_aside_locked(&notes, instance, self.read_note(&name).unwrap_or_default().since)?;
         self.adopt_copy(&name, images, note, owner, |note| notes.write(&name, note))
     }
@@ -74,14 +101,8 @@ impl VolumeDir {
         self.adopt_copy(&name, images, note, owner, |note| notes.write(&name, note))
     }
 
-    fn adopt_copy(
-        &self,
-        name: &str,
-        images: &Path,
-        note: &Note,
-        owner: &AccountIds,
-        write_note: impl FnOnce(&Note) -> Result<(), VolumesError>,
-    ) -> Result<(), VolumesError> {
+    /// Gives the images of a copy to their owner, and returns their note on this host.
+    fn note_of_copy(&self, name: &str, images: &Path, note: &Note, owner: &AccountIds) -> Result<Note, VolumesError> {
         let failed = |source| VolumesError::Stage { path: self.path(name), source };
         let names = file_names(images).map_err(failed)?;
         let mut own =
@@ -92,13 +113,24 @@ impl VolumeDir {
                 own.set_id(image, &images.join(image), volume.id.clone());
             }
         }
+        Ok(own)
+    }
+
+    fn adopt_copy(
+        &self,
+        name: &str,
+        images: &Path,
+        note: &Note,
+        owner: &AccountIds,
+        write_note: impl FnOnce(&Note) -> Result<(), VolumesError>,
+    ) -> Result<(), VolumesError> {
         // The note comes first, so that a scan never finds the volumes without it.
-        write_note(&own)?;
+        write_note(&self.note_of_copy(name, images, note, owner)?)?;
         let moved = fs::set_permissions(images, Permissions::from_mode(0o750))
             .and_then(|()| owner.chown(images))
             .and_then(|()| fs::rename(images, self.path(name)))
             .and_then(|()| File::open(&self.0)?.sync_all());
-        moved.map_err(failed)
+        moved.map_err(|source| VolumesError::Stage { path: self.path(name), source })
     }
 
     /// Removes the images of an instance's superseded volumes, and then its directory unless anything else remains.
@@ -120,6 +152,20 @@ impl VolumeDir {
         self.notify_agent();
         Ok(())
     }
+}
+
+/// Durably makes the files `names` of the directory `from` appear in `to`. They also stay in `from`, which is therefore
+/// complete after an interruption.
+fn link_all(from: &Path, names: &BTreeSet<String>, to: &Path) -> io::Result<()> {
+    let temporary = to.join(".installing");
+    for name in names {
+        ignore_missing(fs::remove_file(&temporary))?;
+        fs::hard_link(from.join(name), &temporary)?;
+        fs::rename(&temporary, to.join(name))?;
+    }
+    // A rename between two links to one file does nothing.
+    ignore_missing(fs::remove_file(&temporary))?;
+    to.ancestors().take(2).try_for_each(|directory| File::open(directory)?.sync_all())
 }
 
 fn file_names(directory: &Path) -> io::Result<BTreeSet<String>> {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Write as _;
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -41,6 +42,10 @@ impl Hypervisors for Hypervisor {
         run_dir::read(Path::new(PID_FILE)).ok().flatten().map_or(Activity::Idle, Activity::Qemu)
     }
 
+    fn monitor(&self, _: &InstanceId, _: i32) -> Result<Monitor, MirrorError> {
+        Ok(Monitor::connect(&self.0, QMP_SOCKET)?)
+    }
+
     fn attach(&self, _: &InstanceId, _: i32, images: &[(String, u64)]) -> Result<Vec<String>, MirrorError> {
         attach(&mut Monitor::connect(&self.0, QMP_SOCKET)?, &self.0, images)
     }
@@ -62,8 +67,16 @@ pub fn run_relay(listen: SocketAddr) {
     let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
     let (owner, hypervisors) =
         (AccountIds { uid, gid, groups: Vec::new() }, Arc::new(Hypervisor(volumes.path(INSTANCE))));
-    let settings =
-        Settings { run_dir, volumes, owner, listen, bandwidth_mib: None, stall_timeout: STALL_TIMEOUT, hypervisors };
+    let settings = Settings {
+        run_dir,
+        volumes,
+        owner,
+        listen,
+        bandwidth_mib: None,
+        migration_bandwidth_mib: NonZeroU32::MAX,
+        stall_timeout: STALL_TIMEOUT,
+        hypervisors,
+    };
     Relay::new(settings).and_then(|relay| relay.run(&control)).expect("the relay can run");
 }
 
@@ -87,7 +100,8 @@ impl Host {
     }
 
     fn order(&self, order: Order) {
-        let file = OrdersFile { boot: Hash::of(b"a boot"), orders: [(instance(), order)].into() };
+        let file =
+            OrdersFile { boot: Hash::of(b"a boot"), orders: [(instance(), order)].into(), migrations: [].into() };
         run_dir::write(&RunDir::new(self.directory.path()).relay_orders(), &file).expect("the directory is writable");
         (&self.watcher).write_all(b"\n").expect("the relay is running");
     }

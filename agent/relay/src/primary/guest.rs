@@ -254,6 +254,7 @@ impl Primary<'_> {
             self.state.stamp = self.state.stamp.take().or_else(|| self.source.as_ref()?.stamp());
         }
         if self.guest.request.is_some()
+            || self.worker.mailbox.lock().is_migrating
             || self.guest.next_request.is_some_and(|at| Instant::now() < at && self.order.is_some())
         {
             return;

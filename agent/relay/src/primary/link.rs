@@ -16,7 +16,7 @@ use super::nbd::{Ticket, Write};
 use super::resync::{LARGE_RESYNC_CHUNKS, Resync};
 use crate::channel::Channel;
 use crate::service::lock;
-use crate::wire::{Content, Hello, Lineage, Request};
+use crate::wire::{Content, Hello, Lineage, PROTOCOL, Request};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a response that no guest is waiting for.
@@ -178,8 +178,9 @@ impl Primary<'_> {
         };
         let Some(address) = order.address.clone() else { return };
         let (run_dir, standby) = (self.worker.settings().run_dir.clone(), order.standby);
-        self.connection =
-            Connection::Connecting(self.worker.mailbox.spawn(move || Channel::connect(&run_dir, standby, &address)));
+        self.connection = Connection::Connecting(
+            self.worker.mailbox.spawn(move || Channel::connect(&run_dir, standby, &address, PROTOCOL)),
+        );
     }
 
     fn encoded_note(&self) -> Vec<u8> {

@@ -76,6 +76,7 @@ pub struct Stored {
 
 pub struct Copy {
     directory: PathBuf,
+    images: PathBuf,
     boot: Hash,
     stored: Stored,
 }
@@ -89,8 +90,13 @@ impl Copy {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
             read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
         };
-        let mut copy =
-            Self { directory, boot: worker.boot, stored: stored.map_err(|source| CopyError::Record { path, source })? };
+        let images = worker.settings().volumes.standby_images(&worker.instance);
+        let mut copy = Self {
+            directory,
+            images,
+            boot: worker.boot,
+            stored: stored.map_err(|source| CopyError::Record { path, source })?,
+        };
         if copy.is_damaged() {
             copy.forget()?;
         } else if copy.stored.record.recover(worker.boot) {
@@ -142,7 +148,7 @@ impl Copy {
     }
 
     pub fn images(&self) -> PathBuf {
-        self.directory.join("images")
+        self.images.clone()
     }
 
     pub fn undo(&self) -> PathBuf {

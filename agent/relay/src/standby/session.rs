@@ -7,7 +7,7 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{Content, CopyMode};
+use blixard_core::replication::{Content, CopyMode, Denial};
 use blixard_core::types::{Attempt, Timestamp};
 use blixard_host::volumes::copy::disable_copy_on_write;
 use blixard_host::volumes::note::Note;
@@ -38,6 +38,8 @@ pub enum SessionError {
     Connection(#[from] io::Error),
     #[error("the primary sent an invalid request")]
     Invalid,
+    #[error("the copy is sealed")]
+    Sealed,
     #[error(transparent)]
     Copy(#[from] CopyError),
 }
@@ -91,8 +93,10 @@ impl Session {
     /// Executes the requests that have arrived. After an error, the session must be closed.
     pub fn serve(&mut self, copy: &mut Copy) -> Result<(), SessionError> {
         let served = self.execute_all(copy);
-        if let Err(error @ (SessionError::Copy(_) | SessionError::Invalid)) = &served {
-            self.channel.send(&Response::Failed(error_chain(error)), &[]);
+        match &served {
+            Ok(()) | Err(SessionError::Connection(_)) => {}
+            Err(SessionError::Sealed) => self.channel.send(&Response::Denied(Denial::Sealed), &[]),
+            Err(error) => self.channel.send(&Response::Failed(error_chain(error)), &[]),
         }
         let flushed = self.channel.flush();
         served.and(flushed.map_err(SessionError::from))
@@ -117,6 +121,10 @@ impl Session {
             self.channel.send(response, &[]);
         }
         Ok(())
+    }
+
+    pub fn sync(&self, copy: &mut Copy) -> Result<(), CopyError> {
+        self.target.sync(copy)
     }
 
     /// Ends the connection and syncs the copy.
@@ -196,6 +204,8 @@ impl Target {
         let is_resyncing = copy.record().content == Content::Partial;
         self.limit_undo(copy)?;
         match request {
+            Request::Ping => {}
+            _ if copy.record().content == Content::Sealed => return Err(SessionError::Sealed),
             Request::Write(extent) if self.is_inside(extent) && extent.bytes == payload.len() as u64 => {
                 self.change(copy, extent, |file| file.write_all_at(payload, extent.offset))?;
             }
@@ -230,7 +240,6 @@ impl Target {
                     copy.update(|stored| stored.note = self.note.clone())?;
                 }
             }
-            Request::Ping => {}
             _ => return Err(SessionError::Invalid),
         }
         Ok(Response::Done)

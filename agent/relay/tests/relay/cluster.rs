@@ -20,7 +20,7 @@ use crate::{DATA, MIB, instance, pattern};
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which conditions that no relay announces are checked.
-const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
+pub const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
 /// What the cluster records about the instance. Hosts are given by their index.
 #[derive(Debug)]

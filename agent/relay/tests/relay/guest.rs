@@ -12,8 +12,11 @@ use std::time::Duration;
 
 use blixard_core::types::InstanceId;
 use blixard_host::volumes::qemu::qmp;
+use blixard_host::volumes::qemu::qmp::Monitor;
 use blixard_relay::qemu::{Activity, Hypervisors, MirrorError, NBD_SOCKET};
 use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::monitor::Qemu;
 
 /// A file that the guest has not attached as a writable disk.
 pub const SEED: &str = "seed.iso";
@@ -41,6 +44,7 @@ pub struct Guest {
     mirrors: Mutex<BTreeMap<String, Option<UnixStream>>>,
     jobs: AtomicUsize,
     pub is_too_old: AtomicBool,
+    pub qemu: Qemu,
 }
 
 /// Encodes the header of an NBD request.
@@ -72,6 +76,7 @@ impl Guest {
             mirrors: Mutex::default(),
             jobs: AtomicUsize::new(0),
             is_too_old: AtomicBool::new(false),
+            qemu: Qemu::default(),
         }
     }
 
@@ -172,6 +177,10 @@ impl Guest {
 impl Hypervisors for Guest {
     fn activity(&self, _: &InstanceId) -> Activity {
         *self.activity.lock().unwrap()
+    }
+
+    fn monitor(&self, _: &InstanceId, _: i32) -> Result<Monitor, MirrorError> {
+        Ok(self.qemu.connect())
     }
 
     fn attach(&self, _: &InstanceId, _: i32, images: &[(String, u64)]) -> Result<Vec<String>, MirrorError> {

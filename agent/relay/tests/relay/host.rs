@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -12,6 +12,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use blixard_cluster::pki::NodeIdentity;
+use blixard_core::migration;
 use blixard_core::replication::Order;
 use blixard_core::types::Hash;
 use blixard_host::launcher::account::AccountIds;
@@ -20,8 +21,10 @@ use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::VolumeDir;
 use blixard_relay::{Relay, Settings};
 use blixard_testkit::address::free_address;
+use rustix::event::{PollFd, PollFlags, poll};
 use tempfile::TempDir;
 
+use crate::cluster::POLL_INTERVAL;
 use crate::guest::Guest;
 use crate::instance;
 
@@ -120,6 +123,7 @@ impl Host {
             owner: AccountIds { uid, gid, groups: Vec::new() },
             listen: self.address,
             bandwidth_mib: None,
+            migration_bandwidth_mib: std::num::NonZeroU32::MAX,
             stall_timeout: self.stall_timeout,
             hypervisors: self.guest.clone(),
         });
@@ -145,12 +149,27 @@ impl Host {
     }
 
     pub fn order(&mut self, order: Option<Order>) {
-        let file = OrdersFile { boot: self.boot, orders: order.map(|order| (instance(), order)).into_iter().collect() };
+        self.write_orders(order, None);
+    }
+
+    pub fn write_orders(&mut self, order: Option<Order>, migration: Option<migration::Order>) {
+        let file = OrdersFile {
+            boot: self.boot,
+            orders: order.map(|order| (instance(), order)).into_iter().collect(),
+            migrations: migration.map(|order| (instance(), order)).into_iter().collect(),
+        };
         if self.ordered.as_ref() != Some(&file) {
             run_dir::write(&self.run_dir.relay_orders(), &file).unwrap();
             self.watcher.iter_mut().for_each(|watcher| _ = watcher.write(b"\n"));
             self.ordered = Some(file);
         }
+    }
+
+    /// Waits briefly for the relay to announce a change.
+    pub fn await_status(&self) {
+        let mut watcher = self.watcher.as_ref().expect("the relay is running");
+        _ = poll(&mut [PollFd::new(watcher, PollFlags::IN)], Some(&POLL_INTERVAL));
+        _ = watcher.read(&mut [0; 256]);
     }
 
     pub fn status(&self) -> Status {

@@ -5,6 +5,8 @@ mod full_disks;
 mod fuzz;
 mod guest;
 mod host;
+mod migrations;
+mod monitor;
 mod moves;
 mod network;
 mod older_copies;

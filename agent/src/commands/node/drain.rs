@@ -19,7 +19,9 @@ use crate::client::connect;
 use crate::client::wait::{WaitState, watch, watch_with_meter};
 use crate::confirm::{ConfirmOptions, Confirmed};
 use crate::error::{CliError, CliResult};
+use crate::options::LiveOptions;
 use crate::options::{OutputFormat, WriteOptions};
+use crate::output::migrations;
 use crate::output::text;
 use crate::output::volumes::copy_progress;
 use crate::values::duration;
@@ -40,6 +42,8 @@ pub struct DrainArgs {
     /// Copy unreplicated volumes to other hosts, so that their VMs move too
     #[arg(long, conflicts_with = "abandon_volumes")]
     with_volumes: bool,
+    #[command(flatten)]
+    live: LiveOptions,
     /// Uncordon the host after its next boot, unless it was already cordoned or drained
     #[arg(long)]
     until_boot: bool,
@@ -56,7 +60,7 @@ pub struct DrainArgs {
 }
 
 pub(super) async fn drain(args: &DrainArgs) -> CliResult {
-    let DrainArgs { name, abandon_volumes, with_volumes, until_boot, timeout, no_wait, confirm, options } = args;
+    let DrainArgs { name, abandon_volumes, with_volumes, live, until_boot, timeout, no_wait, confirm, options } = args;
     let wanted = if *until_boot { proto::Availability::Rebooting } else { proto::Availability::Draining };
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let mut request = proto::SetAvailabilityRequest {
@@ -65,12 +69,13 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
         abandon_volumes: *abandon_volumes,
         accepted_downtime: None,
         with_volumes: *with_volumes,
+        live: live.mode(),
     };
     let (what, operation) = (format!("drain {name}"), Operation::SetAvailability(request.clone()));
     let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
         return Ok(ExitCode::SUCCESS);
     };
-    plan.check_moves_volumes(*with_volumes)?;
+    plan.check_support(*with_volumes, *live)?;
     request.accepted_downtime = plan.accepted_downtime();
     client.set_availability(request).await.map_err(CliError::Rpc)?;
     if *no_wait {
@@ -89,7 +94,13 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
                 progressed_at.set(Instant::now());
             }
         }
-        own.find_map(copy_progress)
+        let mut there = status.instances.iter().filter(|instance| instance.node == name.as_str());
+        let migration = there.find(|instance| instance.migration.as_ref().is_some_and(|one| one.progress.is_some()));
+        // A migration has a timeout of its own.
+        migration
+            .inspect(|_| progressed_at.set(Instant::now()))
+            .and_then(migrations::line)
+            .or_else(|| own.find_map(copy_progress))
     };
     let watched = watch_with_meter(
         |status| drain_progress(name, status),
@@ -112,11 +123,11 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
 
 /// Drains a node until its next boot, provided that there is a quorum. The inner error means that the wait was
 /// interrupted and can be retried.
-pub async fn drain_until_boot(name: &NodeName, socket: &Path) -> Result<CliResult, CliError> {
+pub async fn drain_until_boot(name: &NodeName, socket: &Path, live: proto::Live) -> Result<CliResult, CliError> {
     // Without a quorum, a proposal would block for longer and delay the shutdown.
     let without_quorum = |_| Err(CliError::Aborted(NO_QUORUM.to_owned()));
     tokio::time::timeout(QUORUM_TIMEOUT, wait_for_quorum(socket)).await.unwrap_or_else(without_quorum)?;
-    let client = set_availability(name, socket, proto::Availability::Rebooting).await?;
+    let client = set_availability(name, socket, proto::Availability::Rebooting, live).await?;
     let progress = |status: &proto::StatusReply| match &status.cluster {
         Some(cluster) if cluster.quorum => drain_progress(name, status),
         _ => WaitState::Failed(NO_QUORUM.to_owned()),

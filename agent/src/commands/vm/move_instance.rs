@@ -17,12 +17,14 @@ use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
+use crate::options::LiveOptions;
 use crate::options::WriteOptions;
 
 /// Delay before telling the user that the runner is being fetched.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
+#[command(mut_arg("live", |live| live.conflicts_with("abandon_volumes")))]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
 pub struct MoveArgs {
     /// Name of an instance, such as web-0, or of a VM that has one instance
@@ -30,11 +32,13 @@ pub struct MoveArgs {
     /// Name of the target host
     #[arg(long, value_name = "HOST", required_unless_present = "cancel")]
     to: Option<NodeName>,
-    /// Limit for copying the volumes, in MiB/s [default: the setting of their host]
+    #[command(flatten)]
+    live: LiveOptions,
+    /// Limit for copying the volumes and the memory, in MiB/s [default: the settings of their host]
     #[arg(long, value_name = "N", conflicts_with = "abandon_volumes")]
     bandwidth_mib: Option<NonZeroU32>,
-    /// Cancel a move whose volumes are still being copied
-    #[arg(long, conflicts_with_all = ["to", "bandwidth_mib", "abandon_volumes", "force", "dry_run"])]
+    /// Cancel a move whose volumes or memory are still being copied
+    #[arg(long, conflicts_with_all = ["to", "bandwidth_mib", "abandon_volumes", "force", "dry_run", "live", "no_live"])]
     cancel: bool,
     /// Leave the volumes behind, and start the instance with empty ones
     #[arg(long)]
@@ -52,7 +56,7 @@ pub struct MoveArgs {
 }
 
 pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
-    let MoveArgs { instance, to, bandwidth_mib, abandon_volumes, force, no_wait, confirm, options, .. } = args;
+    let MoveArgs { instance, to, live, bandwidth_mib, abandon_volumes, force, no_wait, confirm, options, .. } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let found = only_instance(&mut client, instance).await?;
     let (name, abandon_volumes) = (found.name.clone(), *abandon_volumes);
@@ -63,7 +67,11 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
     if found.disk_mib > 0 && !abandon_volumes && found.is_from_outdated_agent() {
         return Err(CliError::CannotCopy);
     }
+    if live.insists() && found.is_from_outdated_agent() {
+        return Err(CliError::CannotMigrate);
+    }
     let request = proto::MoveRequest {
+        live: live.mode(),
         instance: name.clone(),
         to: to.to_string(),
         abandon_volumes,
@@ -83,7 +91,7 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
     if *no_wait {
         return options.output.print_message(&format!("{name} is being moved to {to}"));
     }
-    if begun.with_volumes {
+    if begun.with_volumes || begun.live {
         return Handover { name: &name, to: to.as_str(), begun }.wait(options).await;
     }
     let progress = |status: &proto::StatusReply| move_progress(&name, to.as_str(), begun.generation, status);

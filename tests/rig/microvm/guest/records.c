@@ -5,6 +5,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <linux/aio_abi.h>
+#include <netinet/in.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -97,8 +98,20 @@ static uint32_t store(aio_context_t context, const struct write *writes) {
     return 0;
 }
 
-int main(void) {
-    int port = open("/dev/rig", O_RDWR);
+// Returns the first connection to a TCP port.
+static int accept_client(int number) {
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(number)};
+    int listener = socket(AF_INET, SOCK_STREAM, 0);
+    setsockopt(listener, SOL_SOCKET, SO_REUSEADDR, &(int){1}, sizeof(int));
+    require(bind(listener, (void *)&address, sizeof address) == 0 && listen(listener, 1) == 0, "records: cannot listen");
+    int client = accept(listener, NULL, NULL);
+    close(listener);
+    return client;
+}
+
+// The rig is at the serial port, or connects to the TCP port in the argument.
+int main(int count, char **arguments) {
+    int port = count > 1 ? accept_client(atoi(arguments[1])) : open("/dev/rig", O_RDWR);
     require(port >= 0, "records: cannot open the port");
     for (int disk = 0; disk < DISKS; disk++) {
         char path[] = "/dev/vda";

@@ -1,6 +1,7 @@
 //! Cordoning, draining and rebooting nodes, and moving or restarting instances on request.
 
 use crate::command::Reply;
+use crate::manifest::LiveMode;
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Downtime, EpochPhase, NodeEvent, State, StopReason};
@@ -39,8 +40,10 @@ impl State {
             member.availability = availability;
             if !availability.is_draining() {
                 (member.accepted_downtime, member.moves_volumes) = (Downtime::None, false);
+                member.live_mode = LiveMode::Auto;
             }
             self.dirty.nodes.insert(node);
+            self.reset_migration_failures(node);
             self.record_node_event(node, NodeEvent::Availability(availability));
         }
         if abandon_volumes {
@@ -91,7 +94,8 @@ impl State {
         }
         let is_uncordoned = member.availability == Availability::Rebooting;
         if is_uncordoned {
-            (member.availability, member.moves_volumes) = (Availability::Active, false);
+            (member.availability, member.moves_volumes, member.live_mode) =
+                (Availability::Active, false, LiveMode::Auto);
         }
         if !is_first {
             self.record_node_event(node, NodeEvent::Booted);

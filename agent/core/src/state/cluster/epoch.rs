@@ -139,6 +139,7 @@ impl State {
         cluster.failover_state = FailoverState::Enabled;
         let epoch = cluster.epoch;
         self.invalidate_all_copies();
+        self.forget_all_migrations();
         self.record_cluster_event(ClusterEvent::EpochStarted { how, epoch });
         self.commit_events(0, at);
         self.dirty = Dirty::default();

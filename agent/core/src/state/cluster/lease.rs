@@ -286,6 +286,7 @@ impl State {
 
     /// Releases the placement of an instance that is known to have stopped, and records the event `what`.
     pub(in crate::state) fn release_placement(&mut self, id: &InstanceId, what: InstanceEvent) {
+        self.forget_migrations(id);
         let is_recorded = self.tracks_volumes() && self.is_desired(id);
         let earlier_restarts = self.instances.get(id).and_then(|instance| self.restarts_after_release(instance));
         let instance = self.instances.get_mut(id).expect("a placed instance exists");

@@ -1,6 +1,7 @@
 //! Cluster members: admission, registration and reachability.
 
 use crate::command::{NewNode, NodeInfo, Reply};
+use crate::manifest::LiveMode;
 use crate::refusal::{NodeRef, Refusal};
 use crate::state::{Downtime, Lease, Node, NodeEvent, NodeLiveness, State};
 use crate::types::{Address, Availability, Level, NodeId, NodeRole, Timestamp};
@@ -50,6 +51,7 @@ impl State {
                 booted_at: None,
                 accepted_downtime: Downtime::None,
                 moves_volumes: false,
+                live_mode: LiveMode::Auto,
             },
         );
         self.node_liveness.insert(node, NodeLiveness { alive: true, since: at });

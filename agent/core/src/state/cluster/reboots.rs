@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Reply;
 use crate::format;
+use crate::manifest::LiveMode;
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Downtime, State};
@@ -46,10 +47,14 @@ pub struct RollingReboot {
     /// Whether the drains move unreplicated volumes.
     #[serde(default, with = "format::since_7")]
     pub moves_volumes: bool,
+    /// Whether the drains migrate guests live.
+    #[serde(default, with = "format::since_7")]
+    pub live_mode: LiveMode,
 }
 
 impl State {
-    /// Starts the timeout again if the rolling reboot has selected `node`. The time for copying volumes does not count.
+    /// Starts the timeout again if the rolling reboot has selected `node`. The time for copies and migrations does
+    /// not count.
     pub(in crate::state) fn restart_reboot_timeout(&mut self, node: NodeId, at: Timestamp) {
         if let Some(reboots) = self.rolling_reboot.as_mut().filter(|reboots| reboots.current == Some(node)) {
             reboots.since = at;

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::MigrationEvent;
 use super::{CopyEvent, Event};
 use crate::command::AuditAction;
 use crate::state::EpochOrigin;
@@ -60,6 +61,7 @@ pub enum InstanceEvent {
     /// The instance was killed during a restart for an update.
     Killed(ExitCause),
     Copy(CopyEvent),
+    Migration(MigrationEvent),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -197,6 +199,7 @@ impl Event {
                 InstanceEvent::Unready => "unready",
                 InstanceEvent::Ready => "ready",
                 InstanceEvent::Copy(what) => what.kind(),
+                InstanceEvent::Migration(what) => what.kind(),
             },
             EventKind::Node { what, .. } => match what {
                 NodeEvent::Joined => "joined",
@@ -298,6 +301,7 @@ impl InstanceEvent {
             Self::RestartedAfter { times, exit } => format!("{exit} (restart {times})"),
             Self::Exited(exit) | Self::StoppedAfter(exit) => exit.to_string(),
             Self::Copy(what) => what.reason(),
+            Self::Migration(what) => what.reason(),
             Self::Killed(cause) => cause.to_string(),
             Self::Stopping(because) => because.to_string(),
             Self::Lost(because) => because.to_string(),

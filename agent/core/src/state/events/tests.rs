@@ -25,7 +25,10 @@ pub fn every_change_has_an_event(state: &State, before: &State, index: u64) {
         let generation = |placement: &Option<Box<Placement>>| placement.as_ref().map(|at| at.unit.generation);
         let stops = |placement: &Option<Box<Placement>>| placement.as_ref().is_some_and(|at| at.stopping);
         let (begins, ends) = (is.is_some() && generation(&was) != generation(&is), was.is_some() && is.is_none());
-        assert_eq!(recorded(id, |what| matches!(what, InstanceEvent::Placed { .. })), usize::from(begins), "{id}");
+        let arrivals = recorded(id, |what| {
+            matches!(what, InstanceEvent::Placed { .. } | InstanceEvent::Migration(MigrationEvent::HandedOver { .. }))
+        });
+        assert_eq!(arrivals, usize::from(begins), "{id}");
         assert_eq!(recorded(id, InstanceEvent::is_departure), usize::from(ends), "{id}");
         let stopping = recorded(id, |what| matches!(what, InstanceEvent::Stopping(_)));
         assert_eq!(stopping, usize::from(!stops(&was) && stops(&is)), "{id}");
@@ -85,6 +88,7 @@ fn restarted(fixture: &mut Fixture, restarts: u32) {
             message: String::new(),
             ends: 0,
             last_exit: None,
+            mobility: None,
         };
         fixture.propose(Command::Report { node, vms: vec![report], tasks: vec![] });
     }

@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 
 use crate::command::{MAX_MESSAGE_CHARS, Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
+use crate::migration::Failure;
 use crate::refusal::{CopyRefusal, Refusal};
 use crate::replication::{CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision};
 use crate::state::{CopyEvent, EpochPhase, Instance, InstanceEvent, State, Volumes};
@@ -132,6 +133,9 @@ impl State {
         let stale = || refuse(id, CopyRefusal::Stale);
         let is_placed = self.instances[id].placement.is_some();
         match (decision, self.standby(id).copied()) {
+            (StandbyDecision::Assign(_) | StandbyDecision::Release, _) if self.migrates_to_standby(id) => {
+                return Err(stale());
+            }
             (StandbyDecision::Assign(node), known) => {
                 // The copy may have become the only one since the decision.
                 let is_needed =
@@ -195,7 +199,13 @@ impl State {
     }
 
     /// Ends a move, and drops the standby unless `mode` is that of a replica or the primary is unreachable.
-    fn release_standby(&mut self, id: &InstanceId, standby: Standby, mode: CopyMode, next: Attempt) {
+    pub(in crate::state) fn release_standby(
+        &mut self,
+        id: &InstanceId,
+        standby: Standby,
+        mode: CopyMode,
+        next: Attempt,
+    ) {
         if mode == CopyMode::Move && self.has_reachable_primary(id) {
             self.set_standby(id, None);
             self.record_copy_event(id, standby.node, CopyEvent::Dropped);
@@ -208,7 +218,14 @@ impl State {
         }
     }
 
-    fn invalidate_copy(&mut self, id: &InstanceId, standby: Standby, attempt: Attempt) {
+    /// Ends a running instance's move to `node`, and keeps the copy.
+    pub(in crate::state) fn end_move(&mut self, id: &InstanceId, node: NodeId) {
+        if let Some(standby) = self.standby(id).filter(|standby| standby.node == node).copied() {
+            self.set_standby(id, Some(Standby { handover: None, ..standby }));
+        }
+    }
+
+    pub(in crate::state) fn invalidate_copy(&mut self, id: &InstanceId, standby: Standby, attempt: Attempt) {
         if standby.copy.is_current() {
             self.record_copy_event(id, standby.node, CopyEvent::OutOfSync);
         }
@@ -253,7 +270,8 @@ impl State {
             }
             CopyReport::Invalidate if is_primary || is_standby => self.invalidate_copy(id, standby, next),
             CopyReport::Failed(why) if is_primary && is_behind && standby.may_fail(is_placed) => {
-                let why = why.chars().take(MAX_MESSAGE_CHARS).collect();
+                let why: String = why.chars().take(MAX_MESSAGE_CHARS).collect();
+                self.abort_migration(id, Failure::Error(why.clone()), at);
                 self.record_copy_event(id, standby.node, CopyEvent::MoveFailed(why));
                 let mode = standby.mode;
                 self.release_standby(id, standby, mode, next);
@@ -285,7 +303,7 @@ impl State {
         id: &InstanceId,
         to: NodeId,
         (force, bandwidth_mib): (bool, Option<NonZeroU32>),
-        next: Attempt,
+        (next, at): (Attempt, Timestamp),
     ) -> Result<Reply, Refusal> {
         self.check_none_absent()?;
         let primary = self.primary_of(id)?;
@@ -311,6 +329,7 @@ impl State {
             }
             _ => self.assign_standby(id, to, handover, next)?,
         }
+        self.abort_migration(id, Failure::Cancelled, at);
         Ok(Reply::Done)
     }
 

@@ -219,6 +219,7 @@ impl Fixture {
             message: String::new(),
             ends,
             last_exit: None,
+            mobility: None,
         };
         let node = placement.node;
         assert_eq!(self.propose(Command::Report { node, vms: vec![report], tasks: vec![] }), Reply::Done);

@@ -12,7 +12,11 @@ pub fn usage_is_the_sum_of_placements(state: &State) {
         let instances = placed.filter(|placement| placement.node == *node).map(|placement| placement.reserved);
         let tasks = state.tasks.values().filter(|task| task.node == Some(*node) && task.is_active());
         let standbys = state.instances.keys().map(|id| state.standby_reservation(id, *node));
-        let parts = instances.chain(standbys).chain(tasks.map(|task| task.spec.request));
+        let incoming = state.instances.keys().filter_map(|id| state.migration(id)).filter(|one| one.to == *node);
+        let parts = instances
+            .chain(standbys)
+            .chain(incoming.map(|one| one.reserved))
+            .chain(tasks.map(|task| task.spec.request));
         let sum =
             parts.fold(Resources::default(), |sum, part| sum.checked_add(part).expect("the sum does not overflow"));
         assert_eq!(state.used(*node), sum, "{node}");
@@ -77,6 +81,7 @@ fn the_outcome_lists_the_nodes_whose_placements_or_tasks_changed() {
         message: String::new(),
         ends: 0,
         last_exit: None,
+        mobility: None,
     };
     let report = Command::Report { node: NodeId(2), vms: vec![gone], tasks: vec![] };
     assert_eq!(nodes(&mut fixture, None, report), [2], "also after it is gone");

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::command::InstancePhase;
+use crate::migration::Report;
 
 pub fn stopped_vms_are_unplaced_or_stopping(state: &State) {
     for (id, instance) in &state.instances {
@@ -35,7 +36,9 @@ pub fn no_instance_is_placed_off_its_volumes(state: &State, before: &State, comm
     let is_exchanged = |id| matches!(command, Command::Move { instance, to, abandon_volumes: true, .. } if instance == id && before.has_added_copy(id, *to));
     for id in before.instances.keys().filter(|id| !is_exchanged(*id)) {
         if let (Some(on), Some(after)) = (before.volumes_on(id), state.volumes_on(id)) {
-            assert!(on == after || before.is_promotable(id, after), "{id}");
+            let is_received = matches!(command, Command::ReportMigration { report: Report::Received, .. })
+                && before.standby(id).is_some_and(|standby| standby.node == after && standby.copy.is_current());
+            assert!(on == after || before.is_promotable(id, after) || is_received, "{id}");
         }
     }
 }

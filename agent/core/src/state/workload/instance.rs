@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::command::InstancePhase;
 use crate::format;
 use crate::manifest::VmSpec;
+use crate::migration::Migrations;
 use crate::replication::Standby;
 use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::restarts::EarlierRestarts;
@@ -40,6 +41,7 @@ pub(in crate::state) struct InstanceExtras {
     pub standby: Option<Box<Standby>>,
     /// The attempt whose sealed copy `volumes_on` has yet to install. The instance does not start before that.
     pub incoming_copy: Option<Attempt>,
+    pub migrations: Option<Box<Migrations>>,
 }
 
 /// The node that an instance left because of a crash loop. An instance moves for this reason only once per runner.
@@ -95,6 +97,10 @@ impl Instance {
     /// Returns the attempt whose sealed copy the node of the volumes has yet to install.
     pub fn incoming_copy(&self) -> Option<Attempt> {
         self.extras.as_ref()?.incoming_copy
+    }
+
+    pub fn migrations(&self) -> Option<&Migrations> {
+        self.extras.as_ref()?.migrations.as_deref()
     }
 
     /// Returns the instance's phase in its VM's rollout.
@@ -173,6 +179,8 @@ struct InstanceRowRef<'a> {
     standby: Option<Standby>,
     #[serde(with = "format::since_7")]
     incoming_copy: Option<Attempt>,
+    #[serde(with = "format::since_7")]
+    migrations: Option<Migrations>,
 }
 
 impl Serialize for Instance {
@@ -195,6 +203,7 @@ impl Serialize for Instance {
             earlier_restarts: self.extras.as_ref().and_then(|extras| extras.earlier_restarts),
             standby: self.standby().copied(),
             incoming_copy: self.incoming_copy(),
+            migrations: self.migrations().cloned(),
         };
         row.serialize(serializer)
     }
@@ -224,6 +233,8 @@ impl<'de> Deserialize<'de> for Instance {
             standby: Option<Box<Standby>>,
             #[serde(with = "format::since_7")]
             incoming_copy: Option<Attempt>,
+            #[serde(with = "format::since_7")]
+            migrations: Option<Box<Migrations>>,
         }
         let InstanceRow {
             generation,
@@ -238,6 +249,7 @@ impl<'de> Deserialize<'de> for Instance {
             earlier_restarts,
             standby,
             incoming_copy,
+            migrations,
         } = InstanceRow::deserialize(deserializer)?;
         let mut instance = Self { generation, placement, extras: None };
         let history = history.unwrap_or_default();
@@ -253,6 +265,7 @@ impl<'de> Deserialize<'de> for Instance {
                 earlier_restarts,
                 standby,
                 incoming_copy,
+                migrations,
             }
         });
         Ok(instance)

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::InstancePhase;
 use crate::format;
 use crate::manifest::{Constraints, VmSpec};
+use crate::migration::Mobility;
 use crate::types::{InstanceId, Level, NodeEpoch, NodeId, Resources, StorePath, Timestamp};
 use crate::unit::VmUnit;
 
@@ -51,6 +52,9 @@ pub struct Placement {
     /// Whether the spec had replicated volumes, on which the failover mode depends.
     #[serde(default, with = "format::since_7")]
     pub is_replicated: bool,
+    /// Whether the runner can migrate, once the node has reported that.
+    #[serde(default, with = "format::since_7")]
+    pub mobility: Option<Mobility>,
 }
 
 impl Placement {

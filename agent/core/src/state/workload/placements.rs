@@ -5,8 +5,8 @@
 //! certainly stopped: the node's lease has expired, or an operator has confirmed that the node is dead.
 
 use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
-use crate::manifest::UpdatePolicy;
-use crate::refusal::{CopyRefusal, Refusal};
+use crate::manifest::{UpdatePolicy, VmSpec};
+use crate::refusal::{CopyRefusal, MigrationRefusal, Refusal};
 use crate::replication::Handover;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
@@ -46,10 +46,7 @@ impl State {
         if let Some(before) = before.as_ref().filter(|before| before.stopping || before.node != node) {
             return Err(Refusal::InstanceStillPlaced { instance: id.clone(), node: self.node_ref(before.node) });
         }
-        if self.awaits_installation(id, &spec) {
-            return Err(Refusal::Copy { instance: id.clone(), why: CopyRefusal::Installing });
-        }
-        let promotes = self.check_volumes(id, node)?;
+        let promotes = self.check_transfers(id, node, &spec)?;
         let failover = before.as_ref().map_or_else(|| self.failover(&spec), |before| before.unit.failover);
         let epoch = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?.lease.epoch;
         if failover == Failover::Automatic {
@@ -90,6 +87,7 @@ impl State {
             keeps_running: false,
             is_provisional: is_provisional && self.required_node(id, &spec).is_none() && spec.disk_mib == 0,
             is_replicated: spec.volumes.is_replicated(),
+            mobility: None,
         };
         if let Some(before) = before.as_ref().filter(|_| self.level() >= Some(REPLACED_RUNNERS_SINCE)) {
             placement.inherit(before);
@@ -104,8 +102,10 @@ impl State {
         let copied = self.instances.get(id).filter(|_| location.is_some());
         let (standby, incoming_copy) =
             (copied.and_then(Instance::standby).copied(), copied.and_then(Instance::incoming_copy));
+        let migrations = self.instances[id].migrations().cloned().map(Box::new);
         let mut instance = Instance::new(generation, Some(placement));
         instance.update_extras(|extras| {
+            extras.migrations = migrations;
             (extras.replica_phase, extras.crash_loop, extras.addresses, extras.last_exit) =
                 (replica_phase, crash_loop, assigned, last_exit);
             (extras.earlier_restarts, extras.standby, extras.incoming_copy) =
@@ -122,8 +122,15 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Refuses a node without the instance's volumes. Returns whether the node has them as a sealed copy.
-    fn check_volumes(&self, id: &InstanceId, node: NodeId) -> Result<bool, Refusal> {
+    /// Refuses a placement during a migration, or on a node without the instance's volumes. Returns whether the node has
+    /// them as a sealed copy.
+    fn check_transfers(&self, id: &InstanceId, node: NodeId, spec: &VmSpec) -> Result<bool, Refusal> {
+        if self.migration(id).is_some() {
+            return Err(Refusal::Migration { instance: id.clone(), why: MigrationRefusal::InProgress });
+        }
+        if self.awaits_installation(id, spec) {
+            return Err(Refusal::Copy { instance: id.clone(), why: CopyRefusal::Installing });
+        }
         let is_leaving = self.standby(id).is_some_and(|standby| standby.handover == Some(Handover::OlderCopy));
         match self.volumes_on(id) {
             Some(_) if self.is_promotable(id, node) => Ok(true),
@@ -233,6 +240,9 @@ impl State {
         placement.phase = report.phase;
         placement.restarts = report.restarts;
         placement.consecutive_exits = report.ends;
+        if std::mem::replace(&mut placement.mobility, report.mobility) != report.mobility {
+            self.dirty.instances.insert(report.instance.clone());
+        }
         // While the instance is starting, its previous run may still hold resources.
         if report.phase != InstancePhase::Starting {
             placement.reserved = placement.request;
@@ -280,6 +290,7 @@ impl State {
         if self.has_outlived_its_epoch(placement) {
             return self.release_placement(id, InstanceEvent::Stopped);
         }
+        self.abort_migration_for_stop(id, at);
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
         let placement = placement.expect("the placement was checked above");
         placement.stopping = true;
@@ -306,7 +317,7 @@ impl State {
     }
 
     /// Refuses a node whose fence is not armed in `epoch`.
-    fn check_armed(&self, node: NodeId, epoch: NodeEpoch) -> Result<(), Refusal> {
+    pub(super) fn check_armed(&self, node: NodeId, epoch: NodeEpoch) -> Result<(), Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         match member.lease.arming() {
             Some(_) if member.lease.epoch == epoch => Ok(()),

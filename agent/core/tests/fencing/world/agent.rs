@@ -208,6 +208,7 @@ impl World {
                 UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) => instance,
                 UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => &unit.instance,
                 UnitChange::StopTask(_) | UnitChange::StartTask(_) => unreachable!("there are no tasks"),
+                UnitChange::ReceiveVm(..) | UnitChange::DiscardVm(..) => unreachable!("no guest migrates"),
             };
             grouped.entry(instance.clone()).or_default().push_back(action.change);
         }
@@ -246,6 +247,7 @@ impl World {
             Some(UnitChange::SetAside(..) | UnitChange::StopTask(_) | UnitChange::StartTask(_)) => {
                 unreachable!("there are no tasks")
             }
+            Some(UnitChange::ReceiveVm(..) | UnitChange::DiscardVm(..)) => unreachable!("no guest migrates"),
             None => {}
         }
     }
@@ -303,6 +305,7 @@ impl World {
             message,
             ends: 0,
             last_exit: None,
+            mobility: None,
         };
         self.propose(id, Command::Report { node, vms: vec![report], tasks: Vec::new() });
     }

@@ -164,7 +164,7 @@ fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>,
             let why = match (placement, manual_cause) {
                 (_, Some(manual_cause)) => manual_reason(manual_cause),
                 (Some(_), None) if spec.is_some() => {
-                    "until its next placement, which `blixard vm move` triggers".to_owned()
+                    "until its next placement, which `blixard vm restart` triggers".to_owned()
                 }
                 _ => "as set at placement".to_owned(),
             };
@@ -280,8 +280,16 @@ mod tests {
 
         fn report(&mut self, phase: InstancePhase) {
             let (instance, generation) = ("web-0".parse().unwrap(), Generation(1));
-            let report =
-                VmReport { instance, generation, phase, restarts: 0, message: String::new(), ends: 0, last_exit: None };
+            let report = VmReport {
+                instance,
+                generation,
+                phase,
+                restarts: 0,
+                message: String::new(),
+                ends: 0,
+                last_exit: None,
+                mobility: None,
+            };
             let node = self.placement().unwrap().node;
             self.apply(Command::Report { node, vms: vec![report], tasks: vec![] });
         }
@@ -356,7 +364,7 @@ mod tests {
         cluster.declare(spec());
         let told = cluster.explained();
         assert!(
-            told.starts_with("manual failover, until its next placement, which `blixard vm move` triggers: "),
+            told.starts_with("manual failover, until its next placement, which `blixard vm restart` triggers: "),
             "{told}"
         );
         cluster.apply(Command::RemoveVm { name: "web".parse().unwrap() });

@@ -13,6 +13,7 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 
+use super::migrations;
 use super::standbys::{self, Copies, Relays};
 use super::{addresses, failover, health, is_about_to_be_placed, maintenance, pending_reason};
 
@@ -41,6 +42,8 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
             copies.show(&mut shown);
             page.problems.extend(copies.problem());
         }
+        migrations::show(state, relays, id, &mut shown);
+        page.problems.extend(migrations::problem(state, id, server::now()));
         page.problems.extend(health::problem(&shown, inner.placement.as_deref(), problem_of(&shown)));
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
@@ -82,10 +85,17 @@ pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto
         if let Some(copies) = Copies::of(state, &capacity, relays, id) {
             copies.show(&mut instance);
         }
+        migrations::show(state, relays, id, &mut instance);
         explain_drain(state, &mut drains, id, &mut instance);
         let placement = inner.placement.as_deref();
         let failover = failover::explained(state, id, placement, state.declaring_vm(id).as_deref().map(|vm| &vm.spec));
-        proto::Explained { instance: Some(instance), verdicts, failover, move_targets }
+        proto::Explained {
+            instance: Some(instance),
+            verdicts,
+            failover,
+            move_targets,
+            migration: migrations::explained(state, id),
+        }
     });
     known.extend(explained);
     known.len() == before + BATCH_SIZE
@@ -115,7 +125,8 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         restarts: inner.restarts_on_host(),
         earlier_restarts: inner.restarts_on_host() - placement.map_or(0, |placement| placement.restarts),
         reason,
-        generation: inner.generation.0,
+        // A migration takes a generation before the placement does.
+        generation: placement.map_or(inner.generation, |placement| placement.unit.generation).0,
         runner: runner.or_else(declared).unwrap_or_default(),
         addresses: addresses::of(inner).map(|ip| ip.to_string()).collect(),
         vcpus: request.cpus,
@@ -129,6 +140,8 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         standby: None,
         volumes_host: String::new(),
         installing_copy: false,
+        migration: None,
+        last_migration: None,
     }
 }
 

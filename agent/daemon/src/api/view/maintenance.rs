@@ -6,6 +6,7 @@ use blixard_core::state::State;
 use blixard_core::types::{Availability, InstanceId, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_sys::ErrorText;
 
 /// Returns the object of "waiting for", for a stop that the disruption budget does not allow.
 pub fn shortfall_text(Shortfall { ready, min_available, awaited, is_temporary }: &Shortfall) -> String {
@@ -27,6 +28,17 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
         DrainWait::Copy => {
             let target = state.standby(id).map(|standby| format!(" to {}", state.name_of(standby.node)));
             (format!("the copy of its volumes{}", target.unwrap_or_default()), None)
+        }
+        DrainWait::Migration => ("its live migration".to_owned(), None),
+        DrainWait::NotLive(obstacle) => {
+            let ErrorText { message, hint } = ErrorText::parse(&obstacle.to_string());
+            let restart = if state.nodes().get(&node).is_some_and(|member| member.leaving) {
+                format!("run `blixard vm move {id} --to HOST --no-live` to restart it")
+            } else {
+                format!("run {} again with --no-live to restart it", drain_command(state, node))
+            };
+            let hint = hint.map_or_else(|| restart.clone(), |hint| format!("{hint}, or {restart}"));
+            (format!("a live migration, which is impossible: {message}"), Some(hint))
         }
         DrainWait::NoHost => {
             let hint = format!(

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use blixard_cluster::server::RaftStatus;
 use blixard_core::command::{Command, InstancePhase};
+use blixard_core::manifest::LiveMode;
 use blixard_core::schedule::{DrainOutcome, DrainedVolumes, drain_plan};
 use blixard_core::state::{Node, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
@@ -15,6 +16,7 @@ use blixard_proto::api::{OperationPlan, PlanReply, PlanStep};
 use crate::api::downtime::drained_volumes;
 
 mod copies;
+mod migrations;
 mod quorum;
 
 use quorum::Voters;
@@ -22,11 +24,19 @@ use quorum::Voters;
 const MOVE: &str = "move";
 const START: &str = "start";
 
-/// Returns the plan of a command that a user issues. The caller checks whether the command would be refused. With
-/// `moves_volumes`, its drains take unreplicated volumes along.
-pub fn of_command(state: &State, raft_status: &RaftStatus, command: &Command, moves_volumes: bool) -> OperationPlan {
+/// The options of a command's drains, which are entries of their own.
+#[derive(Clone, Copy, Default)]
+pub struct Drains {
+    pub moves_volumes: bool,
+    pub live: LiveMode,
+}
+
+/// Returns the plan of a command that a user issues. The caller checks whether the command would be refused.
+pub fn of_command(state: &State, raft_status: &RaftStatus, command: &Command, drains: Drains) -> OperationPlan {
+    let Drains { moves_volumes, live } = drains;
     let voters = Voters::new(state, raft_status);
-    let mut planner = Planner { state, plan: OperationPlan::default(), down: BTreeSet::new() };
+    let mut planner =
+        Planner { state, live, plan: OperationPlan::default(), down: BTreeSet::new(), noted: BTreeSet::new() };
     match *command {
         Command::SetAvailability { node, availability, abandon_volumes, .. } => {
             if availability.is_draining() {
@@ -50,6 +60,7 @@ pub fn of_command(state: &State, raft_status: &RaftStatus, command: &Command, mo
         Command::ConfirmDead { node, abandon_volumes } => planner.confirm_dead(node, abandon_volumes),
         Command::Move { ref instance, to, abandon_volumes, .. } => planner.move_instance(instance, to, abandon_volumes),
         Command::MoveVolumes { ref instance, to, .. } => planner.move_with_volumes(instance, to),
+        Command::Migrate { ref instance, to, .. } => planner.migrate(instance, to),
         Command::AcceptCopy { ref instance, complete_at } => planner.accept_copy(instance, complete_at),
         Command::RemoveVm { ref name } => planner.stop_vm(name, "the VM is removed"),
         Command::SetVmRunning { ref name, running: false } => {
@@ -75,7 +86,10 @@ pub fn of_manifest(state: &State, changes: PlanReply) -> OperationPlan {
 
 struct Planner<'a> {
     state: &'a State,
+    live: LiveMode,
     plan: OperationPlan,
+    /// The VMs with a note on why they do not migrate live.
+    noted: BTreeSet<VmName>,
     /// The VMs with a `down` step.
     down: BTreeSet<VmName>,
 }
@@ -161,6 +175,8 @@ impl Planner<'_> {
         self.check_min_available(&[(id.clone(), DrainOutcome::Moves(to))]);
         if is_abandoned {
             self.abandon(id);
+        } else {
+            self.explain_restart(id, to);
         }
         self.plan.destructive = abandon_volumes;
     }
@@ -177,6 +193,11 @@ impl Planner<'_> {
     fn evacuate(&mut self, node: NodeId, volumes: DrainedVolumes, until: &str) {
         let state = self.state;
         let (mut outcomes, is_lost) = (drain_plan(state, node, volumes), !state.is_alive(node));
+        outcomes.retain(|(id, outcome)| {
+            is_lost
+                || matches!(outcome, DrainOutcome::MovesWithoutVolumes(_))
+                || !self.leave_live(id, *outcome, self.live)
+        });
         for (id, outcome) in &mut outcomes {
             if is_lost && matches!(outcome, DrainOutcome::MovesWithVolumes(_)) {
                 *outcome = DrainOutcome::DownWithVolumes;

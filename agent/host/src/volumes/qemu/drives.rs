@@ -46,6 +46,16 @@ pub fn list(monitor: &mut Monitor, directory: &Path) -> Result<Vec<Drive>, Monit
     Ok(disks.as_array().into_iter().flatten().filter_map(drive).collect())
 }
 
+/// Returns the images of all disks that the guest can write, wherever they are.
+///
+/// # Errors
+/// QEMU does not respond or refuses.
+pub fn writable_images(monitor: &mut Monitor) -> Result<Vec<PathBuf>, MonitorError> {
+    let disks = monitor.execute("query-block", &json!({}))?;
+    let inserted = disks.as_array().into_iter().flatten().map(|disk| &disk["inserted"]);
+    Ok(inserted.filter(|disk| disk["ro"] == false).filter_map(|disk| disk["file"].as_str()).map(image_path).collect())
+}
+
 /// While a filter such as a backup's is attached, QEMU names an image by the JSON options of its whole chain.
 pub(crate) fn image_path(name: &str) -> PathBuf {
     let options = name.strip_prefix("json:").and_then(|text| serde_json::from_str::<Value>(text).ok());

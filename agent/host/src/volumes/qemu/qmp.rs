@@ -79,6 +79,14 @@ impl Monitor {
         self.send("add-fd", &json!({ "fdset-id": number }), &[file.as_fd()]).map(drop)
     }
 
+    /// Passes a file descriptor to QEMU, which then knows it as `name`.
+    ///
+    /// # Errors
+    /// `Unreachable`, `Refused`.
+    pub fn pass_fd(&mut self, name: &str, fd: BorrowedFd<'_>) -> Result<(), MonitorError> {
+        self.send("getfd", &json!({ "fdname": name }), &[fd]).map(drop)
+    }
+
     fn send(&mut self, command: &str, arguments: &Value, files: &[BorrowedFd<'_>]) -> Result<Value, MonitorError> {
         let line = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

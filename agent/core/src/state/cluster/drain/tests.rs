@@ -26,7 +26,7 @@ fn drain(fixture: &mut Fixture, node: u64, availability: Availability) {
 fn eviction_blocker(fixture: &Fixture, id: &InstanceId) -> Option<InstanceId> {
     match DrainWaits::new(&fixture.state, fixture.later().into()).of(id)? {
         DrainWait::Budget(shortfall) => Some(shortfall.awaited),
-        DrainWait::NoHost | crate::schedule::DrainWait::Copy => panic!("{id} has no host"),
+        other => panic!("{id} waits for {other:?}"),
     }
 }
 

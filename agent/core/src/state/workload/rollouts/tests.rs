@@ -43,7 +43,7 @@ fn report_crashes(fixture: &mut Fixture, instance: &str, restarts: u32) {
     let placement = fixture.placement(instance).unwrap();
     let (node, generation) = (placement.node, placement.unit.generation);
     let (instance, phase, message) = (id(instance), InstancePhase::Starting, String::new());
-    let report = VmReport { instance, generation, phase, restarts, message, ends: 0, last_exit: None };
+    let report = VmReport { instance, generation, phase, restarts, message, ends: 0, last_exit: None, mobility: None };
     fixture.propose(Command::Report { node, vms: vec![report], tasks: vec![] });
 }
 
@@ -107,7 +107,16 @@ fn an_updated_replica_that_stays_unready_fails_the_update() {
     let placement = fixture.placement("web-0").unwrap();
     let (generation, phase) = (placement.unit.generation, InstancePhase::Unready);
     let message = "caddy.service failed".to_owned();
-    let report = VmReport { instance: id("web-0"), generation, phase, restarts: 0, message, ends: 0, last_exit: None };
+    let report = VmReport {
+        instance: id("web-0"),
+        generation,
+        phase,
+        restarts: 0,
+        message,
+        ends: 0,
+        last_exit: None,
+        mobility: None,
+    };
     fixture.propose(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
     fixture.run_after(10);
     assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Progressing, ""), "the replica may still recover");

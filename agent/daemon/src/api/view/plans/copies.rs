@@ -24,7 +24,14 @@ impl Planner<'_> {
         if !is_copied {
             self.describe_copy(id);
         }
-        let Some(replaced) = standby.filter(|standby| standby.node != to) else { return };
+        self.explain_restart(id, to);
+        self.replace_standby(id, to);
+    }
+
+    /// Warns if a move to `to` takes the place of an instance's standby.
+    pub(super) fn replace_standby(&mut self, id: &InstanceId, to: NodeId) {
+        let (state, target) = (self.state, self.state.name_of(to));
+        let Some(replaced) = state.standby(id).filter(|standby| standby.node != to) else { return };
         let host = state.name_of(replaced.node);
         if replaced.mode == CopyMode::Move {
             self.plan.notes.push(format!("the move of {id} to {host} is cancelled"));

@@ -1,0 +1,228 @@
+//! Decisions about live migrations: whether a guest can migrate, where to, when it starts, and when it is given up.
+//!
+//! A migration interrupts no service, so it needs no disruption budget. Each host takes part in one at a time, so that its
+//! bandwidth limit also bounds the total.
+
+use super::drains::DrainWait;
+use super::host_selection::{InfeasibleCache, Search};
+use super::standbys::moves_for_drain;
+use super::{Clock, DrainOutcome};
+use crate::command::{Command, InstancePhase};
+use crate::manifest::LiveMode;
+use crate::migration::{Decision, Failure, Migration, Mobility, Obstacle, Outcome, Phase, SINCE};
+use crate::replication::CopyState;
+use crate::state::{Downtime, Placement, State};
+use crate::types::{Failover, Hypervisor, InstanceId, NodeId};
+
+/// The number of failed migrations after which a drain restarts the instance instead, unless it must be live.
+const MAX_FAILURES: u8 = 3;
+/// A drain waits this long for each failure so far before it tries again.
+const RETRY_DELAY_MS: u64 = 2_000;
+const MAX_RETRY_DELAY_MS: u64 = 60_000;
+/// The time that a host has for a step that involves no waiting.
+const STEP_TIMEOUT_MS: u64 = 60_000;
+/// The time that a target has to fetch the runner and start it.
+const PREPARE_TIMEOUT_MS: u64 = 15 * 60_000;
+
+/// Returns why an instance cannot migrate to any host.
+#[must_use]
+pub fn obstacle(state: &State, id: &InstanceId) -> Option<Obstacle> {
+    let Some(placement) = state.running_placement(id) else { return Some(Obstacle::NotRunning) };
+    let is_running = match placement.phase {
+        InstancePhase::Running | InstancePhase::Unready => true,
+        // A guest that is paused for a full disk has a message.
+        InstancePhase::Paused => placement.message.is_empty(),
+        _ => false,
+    };
+    Some(match placement.mobility {
+        _ if placement.constraints.hypervisor != Hypervisor::Qemu => {
+            Obstacle::Hypervisor(placement.constraints.hypervisor)
+        }
+        _ if placement.constraints.host.is_some() => Obstacle::Pinned,
+        _ if state.level() < Some(SINCE) => Obstacle::FeatureLevel,
+        Some(Mobility::Blocked(blocker)) => Obstacle::Runner(blocker),
+        _ if !is_running || !state.is_alive(placement.node) => Obstacle::NotRunning,
+        None => Obstacle::Unexamined,
+        _ if state.desired_spec(id).is_none_or(|spec| !placement.matches_spec(id, &spec)) => Obstacle::UpdatePending,
+        _ if state.standby(id).is_some_and(|standby| standby.copy == CopyState::Precopied) => Obstacle::Unmirrored,
+        _ if matches!(state.last_migration(id), Some(Outcome::Failed { failure: Failure::Unsupported(_), .. })) => {
+            Obstacle::Failed
+        }
+        _ => return old_fence(state, placement, placement.node),
+    })
+}
+
+/// Returns why an instance that could run on `node` cannot migrate there.
+#[must_use]
+pub fn target_obstacle(state: &State, placement: &Placement, node: NodeId) -> Option<Obstacle> {
+    let info = |node| state.nodes().get(&node)?.info.as_ref();
+    // A host registers its relay only from that level on.
+    if info(node).is_some_and(|info| info.relay.is_none()) {
+        return Some(Obstacle::FeatureLevel);
+    }
+    let cpu = |node| info(node)?.cpu.as_ref();
+    if cpu(placement.node).zip(cpu(node)).is_some_and(|(source, target)| source.vendor() != target.vendor()) {
+        return Some(Obstacle::CpuVendor(state.nodes().get(&node)?.name.clone()));
+    }
+    let model = |node| cpu(node).map(|cpu| &cpu.model);
+    if placement.mobility == Some(Mobility::HostCpu) && model(placement.node) != model(node) {
+        let level = state.nodes().keys().filter_map(|node| Some(cpu(*node)?.level)).filter(|level| *level > 0).min();
+        return Some(Obstacle::Cpu(state.nodes().get(&node)?.name.clone(), level.unwrap_or(0)));
+    }
+    old_fence(state, placement, node)
+}
+
+fn old_fence(state: &State, placement: &Placement, node: NodeId) -> Option<Obstacle> {
+    let member = state.nodes().get(&node)?;
+    let is_old = placement.unit.failover == Failover::Automatic && member.info.as_ref()?.fence < SINCE;
+    is_old.then(|| Obstacle::OldFence(member.name.clone()))
+}
+
+/// Returns the mode with which an instance leaves a node whose drain requests `requested`.
+#[must_use]
+pub fn live_mode(state: &State, id: &InstanceId, requested: LiveMode) -> LiveMode {
+    requested.or(state.declaring_vm(id).map(|vm| vm.spec.migration.live).unwrap_or_default())
+}
+
+/// Returns the host to which a drain would migrate an instance that it would otherwise restart with `outcome`.
+///
+/// # Errors
+/// The instance cannot migrate.
+pub fn planned_target(state: &State, id: &InstanceId, outcome: DrainOutcome) -> Result<NodeId, Obstacle> {
+    obstacle(state, id).map_or(Ok(()), Err)?;
+    let placement = state.running_placement(id).ok_or(Obstacle::NotRunning)?;
+    let node = match outcome {
+        DrainOutcome::Moves(node) | DrainOutcome::MovesWithVolumes(node) => node,
+        DrainOutcome::DownWithVolumes if state.standby(id).is_some() => return Err(Obstacle::NoTarget),
+        DrainOutcome::DownWithVolumes | DrainOutcome::MovesWithoutVolumes(_) => return Err(Obstacle::LocalVolumes),
+        DrainOutcome::DownPinned | DrainOutcome::DownNoHost => return Err(Obstacle::NoTarget),
+    };
+    match target_obstacle(state, placement, node) {
+        Some(_) if placement.request.disk_mib == 0 => {
+            let mut search = Search::new(state, InfeasibleCache::new());
+            search.close(placement.node);
+            search.for_migration(id, placement)
+        }
+        obstacle => obstacle.map_or(Ok(node), Err),
+    }
+}
+
+/// How an instance leaves a node that is being drained.
+pub(super) enum Departure {
+    Migrate(NodeId),
+    Wait(DrainWait),
+    Restart,
+}
+
+/// Returns how an instance leaves its draining node. A migration's target is reserved.
+pub(super) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Placement, clock: Clock) -> Departure {
+    let state = search.state;
+    if state.is_migrating(id) {
+        return Departure::Wait(DrainWait::Migration);
+    }
+    // A host that is shutting down stops the instance in any case.
+    let is_shutdown = *state.accepted_downtime(Some(placement.node)) == Downtime::All;
+    let insists = match live_mode(state, id, state.drain_live_mode(placement.node)) {
+        LiveMode::Never => return Departure::Restart,
+        mode => mode == LiveMode::Always && !is_shutdown,
+    };
+    let blocked = |obstacle| match obstacle {
+        Obstacle::NotRunning => Departure::Restart,
+        obstacle if insists => Departure::Wait(DrainWait::NotLive(obstacle)),
+        _ => Departure::Restart,
+    };
+    if let Some(obstacle) = obstacle(state, id) {
+        return blocked(obstacle);
+    }
+    if let Some(Outcome::Failed { failure, count: count @ 1.., at }) = state.last_migration(id) {
+        let is_waiting = clock.elapsed_ms(*at) < (u64::from(*count) * RETRY_DELAY_MS).min(MAX_RETRY_DELAY_MS);
+        if failure.is_permanent() || (*count >= MAX_FAILURES && (is_waiting || !insists)) {
+            return blocked(Obstacle::Failed);
+        } else if is_waiting {
+            return Departure::Wait(DrainWait::Migration);
+        }
+    }
+    if is_busy(search, placement.node) {
+        return Departure::Wait(DrainWait::Migration);
+    }
+    let copy = state.standby(id).map(|standby| standby.copy);
+    if placement.request.disk_mib > 0 && copy != Some(CopyState::InSync) {
+        let is_copied = copy.is_some() || state.desired_spec(id).is_some_and(|spec| moves_for_drain(state, id, &spec));
+        return match copy {
+            _ if !is_copied => blocked(Obstacle::LocalVolumes),
+            // The rules for a restart also wait for the copy, unless there will be none.
+            None | Some(CopyState::OutOfSync) if !insists => Departure::Restart,
+            _ => Departure::Wait(DrainWait::Copy),
+        };
+    }
+    match search.for_migration(id, placement) {
+        Ok(node) if is_busy(search, node) => Departure::Wait(DrainWait::Migration),
+        Ok(node) => Departure::Migrate(node),
+        Err(obstacle) => blocked(obstacle),
+    }
+}
+
+fn is_busy(search: &Search<'_>, node: NodeId) -> bool {
+    let state = search.state;
+    let is_sent = |id| state.migration(id).is_some_and(|migration| migration.phase.is_undecided());
+    search.migrating.contains(&node) || state.migrations_on(node).any(is_sent)
+}
+
+/// Returns the decision that starts a migration.
+pub(super) fn start(search: &mut Search<'_>, id: &InstanceId, placement: &Placement, to: NodeId) -> Command {
+    search.migrating.extend([placement.node, to]);
+    let decision = Decision::Start { generation: placement.unit.generation, to };
+    Command::DecideMigration { instance: id.clone(), decision }
+}
+
+/// Returns the next decision about an instance that is migrating or has a request to.
+pub(super) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
+    let state = search.state;
+    search.examined += state.scheduling_surcharge(&id.vm);
+    let abort = |failure| Command::DecideMigration { instance: id.clone(), decision: Decision::Abort(failure) };
+    if let Some(migration) = state.migration(id) {
+        return migration.phase.is_undecided().then(|| failure(state, id, migration, clock))?.map(abort);
+    }
+    let (to, placement) = (state.migration_request(id)?.to, state.running_placement(id)?);
+    if let Some(obstacle) = obstacle(state, id).or_else(|| target_obstacle(state, placement, to)) {
+        return Some(abort(Failure::Blocked(obstacle)));
+    }
+    if placement.request.disk_mib > 0 {
+        // The standby's own rules decide how long a copy may take.
+        match state.standby(id).filter(|standby| standby.node == to && standby.handover.is_some()) {
+            None => return Some(abort(Failure::TargetUnavailable)),
+            Some(standby) if standby.copy != CopyState::InSync => return None,
+            Some(_) => {}
+        }
+    }
+    if !search.fits_for_migration(id, placement, to) {
+        return Some(abort(Failure::TargetUnavailable));
+    }
+    (!is_busy(search, placement.node) && !is_busy(search, to)).then(|| {
+        search.take_for_migration(id, placement, to);
+        start(search, id, placement, to)
+    })
+}
+
+/// Returns why a migration should be aborted.
+fn failure(state: &State, id: &InstanceId, migration: &Migration, clock: Clock) -> Option<Failure> {
+    let is_drained = state.is_evacuating(migration.from)
+        && live_mode(state, id, state.drain_live_mode(migration.from)) != LiveMode::Never;
+    let timeout_ms = match migration.phase {
+        Phase::Preparing => PREPARE_TIMEOUT_MS,
+        // The source enforces the timeout itself, if it can.
+        Phase::Copying => u64::from(migration.policy.timeout_seconds()) * 1000 + STEP_TIMEOUT_MS,
+        _ => STEP_TIMEOUT_MS,
+    };
+    if !is_drained && state.migration_request(id).is_none() {
+        return Some(Failure::Cancelled);
+    }
+    if !state.is_alive(migration.from) {
+        return Some(Failure::Stopped);
+    }
+    let is_overdue = clock.least_elapsed_ms(migration.phase_since) >= timeout_ms;
+    state.handover_obstacle(id, migration).or(is_overdue.then_some(Failure::TimedOut))
+}
+
+#[cfg(test)]
+mod tests;

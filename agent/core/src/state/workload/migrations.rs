@@ -1,0 +1,315 @@
+//! The cluster's record of live migrations, and the handover. The protocol is described in [`crate::migration`].
+
+use std::num::NonZeroU32;
+
+use crate::command::Reply;
+use crate::manifest::LiveMode;
+use crate::migration::{Decision, Failure, Migration, Migrations, Outcome, Phase, Report, Request};
+use crate::refusal::{MigrationRefusal, Refusal};
+use crate::replication::CopyState;
+use crate::state::{InstanceEvent, MigrationEvent, Placement, State};
+use crate::types::{Attempt, Failover, Generation, InstanceId, NodeId, Resources, Timestamp};
+
+fn refuse(id: &InstanceId, why: MigrationRefusal) -> Refusal {
+    Refusal::Migration { instance: id.clone(), why }
+}
+
+impl State {
+    pub fn migration(&self, id: &InstanceId) -> Option<&Migration> {
+        self.instances.get(id)?.migrations()?.current.as_ref()
+    }
+
+    pub fn migration_request(&self, id: &InstanceId) -> Option<Request> {
+        self.instances.get(id)?.migrations()?.request
+    }
+
+    pub fn last_migration(&self, id: &InstanceId) -> Option<&Outcome> {
+        self.instances.get(id)?.migrations()?.last.as_ref()
+    }
+
+    /// Returns whether an instance is migrating, or a user has requested that.
+    pub fn is_migrating(&self, id: &InstanceId) -> bool {
+        self.migration(id).is_some() || self.migration_request(id).is_some()
+    }
+
+    /// Returns whether a migration relies on the instance's standby, and so on what is reserved for that.
+    pub fn migrates_to_standby(&self, id: &InstanceId) -> bool {
+        self.migration(id).is_some_and(|migration| migration.phase.is_undecided() && migration.copy.is_some())
+    }
+
+    /// Returns the mode that the drain of `node` requests.
+    pub fn drain_live_mode(&self, node: NodeId) -> LiveMode {
+        let reboots = self.rolling_reboot().filter(|reboots| reboots.current == Some(node));
+        let own = self.nodes.get(&node).map(|member| member.live_mode).unwrap_or_default();
+        own.or(reboots.map(|reboots| reboots.live_mode).unwrap_or_default())
+    }
+
+    /// Returns why a migration can no longer be handed over.
+    pub fn handover_obstacle(&self, id: &InstanceId, migration: &Migration) -> Option<Failure> {
+        let failover = self.running_placement(id).map(|placement| placement.unit.failover);
+        let has_lease = failover == Some(Failover::Manual) || self.check_armed(migration.to, migration.epoch).is_ok();
+        let copy = self.standby(id).filter(|standby| standby.node == migration.to && standby.copy.is_current());
+        if failover.is_none() {
+            Some(Failure::Stopped)
+        } else if !has_lease || self.is_evacuating(migration.to) || !self.is_alive(migration.to) {
+            Some(Failure::TargetUnavailable)
+        } else {
+            let is_current = migration.copy.is_none() || migration.copy == copy.map(|standby| standby.attempt);
+            (!is_current).then_some(Failure::CopyOutOfSync)
+        }
+    }
+
+    /// Returns the placement of an instance that is not stopping.
+    pub fn running_placement(&self, id: &InstanceId) -> Option<&Placement> {
+        self.instances.get(id)?.placement.as_deref().filter(|placement| !placement.stopping)
+    }
+
+    fn update_migrations(&mut self, id: &InstanceId, change: impl FnOnce(&mut Migrations)) {
+        let Some(instance) = self.instances.get_mut(id) else { return };
+        let is_changed = instance.update_extras(|extras| {
+            let mut record = extras.migrations.take().unwrap_or_default();
+            change(&mut record);
+            extras.migrations = Some(record).filter(|record| **record != Migrations::default());
+        });
+        if is_changed {
+            self.dirty.instances.insert(id.clone());
+        }
+    }
+
+    fn record_migration_event(&mut self, id: &InstanceId, what: MigrationEvent) {
+        if let Some(placement) = self.instances.get(id).and_then(|instance| instance.placement.as_ref()) {
+            self.record_instance_event(id, placement.node, InstanceEvent::Migration(what));
+        }
+    }
+
+    /// Records the mode of the drain of `node`, which may be about to start, or else of the rolling reboot.
+    pub(in crate::state) fn set_drain_live_mode(&mut self, node: Option<NodeId>, mode: LiveMode) -> Reply {
+        if let Some((node, member)) = node.and_then(|node| Some((node, self.nodes.get_mut(&node)?))) {
+            member.live_mode = mode;
+            self.dirty.nodes.insert(node);
+        } else if let (None, Some(reboots)) = (node, &mut self.rolling_reboot) {
+            reboots.live_mode = mode;
+            self.dirty.rolling_reboot = true;
+        }
+        Reply::Done
+    }
+
+    /// Records a user's request, and starts copying any volumes. A request for the source cancels a migration.
+    pub(in crate::state) fn request_migration(
+        &mut self,
+        (id, to): (&InstanceId, NodeId),
+        bandwidth_mib: Option<NonZeroU32>,
+        (next, at): (Attempt, Timestamp),
+    ) -> Result<Reply, Refusal> {
+        self.check_none_absent()?;
+        let placement = self.running_placement(id).ok_or_else(|| refuse(id, MigrationRefusal::NotRunning))?;
+        let (request, current) = (self.migration_request(id), self.migration(id));
+        if to == placement.node {
+            if request.is_none() {
+                return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
+            }
+            self.fail_move(id, Failure::Cancelled, (next, at));
+            return Ok(Reply::Done);
+        }
+        match request {
+            Some(request) if request.to == to => return Ok(Reply::Done),
+            None if current.is_none() => {}
+            _ => return Err(refuse(id, MigrationRefusal::InProgress)),
+        }
+        if placement.request.disk_mib > 0 {
+            self.move_volumes(id, to, (false, bandwidth_mib), (next, at))?;
+        } else {
+            self.check_schedulable(to)?;
+            self.check_capacity(to, placement.reserved)?;
+        }
+        self.update_migrations(id, |record| {
+            (record.request, record.last) = (Some(Request { to, bandwidth_mib }), None);
+        });
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::state) fn decide_migration(
+        &mut self,
+        id: &InstanceId,
+        decision: &Decision,
+        (next, at): (Attempt, Timestamp),
+    ) -> Result<Reply, Refusal> {
+        match decision {
+            Decision::Start { generation, to } => self.start_migration((id, *generation), *to, (next, at))?,
+            Decision::Abort(failure) => self.fail_move(id, failure.clone(), (next, at)),
+        }
+        Ok(Reply::Done)
+    }
+
+    fn start_migration(
+        &mut self,
+        (id, generation): (&InstanceId, Generation),
+        to: NodeId,
+        (attempt, at): (Attempt, Timestamp),
+    ) -> Result<(), Refusal> {
+        self.check_none_absent()?;
+        let stale = || refuse(id, MigrationRefusal::Stale);
+        let placement = self.running_placement(id).filter(|placement| placement.unit.generation == generation);
+        let (placement, spec) =
+            placement.zip(self.declaring_vm(id)).map(|(one, vm)| (one, vm.spec)).ok_or_else(stale)?;
+        let has_other_request = self.migration_request(id).is_some_and(|request| request.to != to);
+        if placement.node == to || has_other_request || self.migration(id).is_some() {
+            return Err(stale());
+        }
+        let copy = self.standby(id).filter(|standby| (standby.node, standby.copy) == (to, CopyState::InSync));
+        let has_volumes = self.instances[id].volumes_on().is_some();
+        let copy = if has_volumes { Some(copy.ok_or_else(stale)?.attempt) } else { None };
+        let reserved = placement.reserved.saturating_sub(self.standby_reservation(id, to));
+        self.check_schedulable(to)?;
+        self.check_capacity(to, reserved)?;
+        let (from, epoch) = (placement.node, self.nodes[&to].lease.epoch);
+        if placement.unit.failover == Failover::Automatic {
+            self.check_armed(to, epoch)?;
+        }
+        // The target's fence never admits a generation again once it has been stopped there.
+        let instance = self.instances.get_mut(id).expect("the instance is placed");
+        instance.generation = Generation(instance.generation.0 + 1);
+        let migration = Migration {
+            attempt,
+            from,
+            to,
+            generation: instance.generation,
+            epoch,
+            reserved,
+            copy,
+            policy: spec.migration,
+            booted: None,
+            phase: Phase::Checking,
+            phase_since: at,
+            started_at: at,
+        };
+        self.update_migrations(id, |record| record.current = Some(migration));
+        self.record_migration_event(id, MigrationEvent::Started { to: self.nodes[&to].name.clone() });
+        Ok(())
+    }
+
+    /// Applies a host's report. One that is stale, or not that host's to make, is ignored.
+    pub(in crate::state) fn report_migration(
+        &mut self,
+        (node, id): (NodeId, &InstanceId),
+        attempt: Attempt,
+        report: &Report,
+        (next, at): (Attempt, Timestamp),
+    ) -> Reply {
+        let Some(migration) = self.migration(id).filter(|migration| migration.attempt == attempt).cloned() else {
+            return Reply::Done;
+        };
+        let (is_source, is_target) = (node == migration.from, node == migration.to);
+        let next_phase = |phase| Some(Migration { phase, phase_since: at, ..migration.clone() });
+        match (migration.phase, report) {
+            (Phase::Checking, Report::Checked(runner)) if is_source => self.update_migrations(id, |record| {
+                record.current =
+                    next_phase(Phase::Preparing).map(|next| Migration { booted: Some(runner.clone()), ..next });
+            }),
+            (Phase::Preparing, Report::Ready) if is_target => {
+                self.update_migrations(id, |record| record.current = next_phase(Phase::Copying));
+            }
+            (Phase::Copying, Report::Received) if is_target => match self.handover_obstacle(id, &migration) {
+                Some(failure) => self.fail_move(id, failure, (next, at)),
+                None => self.hand_over(id, migration, (next, at)),
+            },
+            (Phase::Activating, &Report::Activated { pause_ms }) if is_target => {
+                let total_ms = at.0.saturating_sub(migration.started_at.0);
+                let last = Some(Outcome::Completed { pause_ms, total_ms });
+                self.update_migrations(id, |record| (record.current, record.last) = (None, last));
+                self.record_migration_event(id, MigrationEvent::Completed { pause_ms, total_ms });
+            }
+            (Phase::Aborting, Report::Released) if is_source => {
+                self.update_migrations(id, |record| record.current = None);
+                // The target may have sealed the copy, or still be about to.
+                if let Some(standby) = self.standby(id).filter(|standby| Some(standby.attempt) == migration.copy) {
+                    self.invalidate_copy(id, *standby, next);
+                }
+            }
+            (_, Report::Failed(failure)) if is_source || is_target => self.fail_move(id, failure.clone(), (next, at)),
+            _ => {}
+        }
+        Reply::Done
+    }
+
+    fn hand_over(&mut self, id: &InstanceId, migration: Migration, (next, at): (Attempt, Timestamp)) {
+        let Migration { from, to, generation, epoch, copy, .. } = migration;
+        let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
+        let placement = placement.expect("a migrating instance is placed");
+        (placement.node, placement.epoch, placement.unit.generation) = (to, epoch, generation);
+        (placement.placed_at, placement.is_provisional) = (at, false);
+        if copy.is_some() {
+            self.promote(id, generation, next);
+        }
+        let current =
+            Migration { phase: Phase::Activating, phase_since: at, reserved: Resources::default(), ..migration };
+        self.update_migrations(id, |record| *record = Migrations { current: Some(current), ..Migrations::default() });
+        self.record_migration_event(id, MigrationEvent::HandedOver { from: self.nodes[&from].name.clone() });
+        self.restart_reboot_timeout(from, at);
+    }
+
+    /// Like [`Self::abort_migration`], and also ends the move of volumes that a user's request has started.
+    pub(in crate::state) fn fail_move(&mut self, id: &InstanceId, failure: Failure, (next, at): (Attempt, Timestamp)) {
+        let requested = self.migration_request(id).map(|request| request.to);
+        self.abort_migration(id, failure, at);
+        if let Some(standby) = self.standby(id).filter(|standby| Some(standby.node) == requested) {
+            self.release_standby(id, *standby, standby.mode, next);
+        }
+    }
+
+    /// Like [`Self::fail_move`], for an instance that stops. The copy stays until the leader releases it, because the
+    /// volumes may have been lost with their host.
+    pub(in crate::state) fn abort_migration_for_stop(&mut self, id: &InstanceId, at: Timestamp) {
+        if let Some(request) = self.migration_request(id) {
+            self.end_move(id, request.to);
+        }
+        self.abort_migration(id, Failure::Stopped, at);
+    }
+
+    /// Ends an instance's request, and its migration unless that is decided already.
+    pub(in crate::state) fn abort_migration(&mut self, id: &InstanceId, failure: Failure, at: Timestamp) {
+        let is_undecided = self.migration(id).is_some_and(|migration| migration.phase.is_undecided());
+        if !is_undecided && self.migration_request(id).is_none() {
+            return;
+        }
+        self.record_migration_event(id, MigrationEvent::Failed(failure.clone()));
+        self.update_migrations(id, |record| {
+            let before = if let Some(Outcome::Failed { count, .. }) = record.last { count } else { 0 };
+            let count = before.saturating_add(u8::from(record.request.is_none() && failure != Failure::Cancelled));
+            // The source sends nothing in earlier phases.
+            let sending = record.current.take().filter(|migration| migration.phase == Phase::Copying);
+            let current = sending.map(|migration| Migration {
+                phase: Phase::Aborting,
+                phase_since: at,
+                reserved: Resources::default(),
+                ..migration
+            });
+            *record = Migrations { request: None, current, last: Some(Outcome::Failed { failure, count, at }) };
+        });
+    }
+
+    /// Forgets the migrations of an instance whose guest is known not to run any more.
+    pub(in crate::state) fn forget_migrations(&mut self, id: &InstanceId) {
+        self.abort_migration_for_stop(id, Timestamp::default());
+        self.update_migrations(id, |record| *record = Migrations::default());
+    }
+
+    /// Lets the next drain of `node` try to migrate its instances again.
+    pub(in crate::state) fn reset_migration_failures(&mut self, node: NodeId) {
+        let has_failed = |id: &&InstanceId| matches!(self.last_migration(id), Some(Outcome::Failed { .. }));
+        for id in self.placed_on(node).filter(has_failed).cloned().collect::<Vec<_>>() {
+            self.update_migrations(&id, |record| record.last = None);
+        }
+    }
+
+    /// Forgets all migrations, because a recovered or restored state may lack the entries that decided them. A guest on
+    /// hold is then killed.
+    pub(in crate::state) fn forget_all_migrations(&mut self) {
+        for instance in self.instances.values_mut().filter(|instance| instance.migrations().is_some()) {
+            instance.update_extras(|extras| extras.migrations = None);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,78 @@
+//! Decides whether a move or a drain migrates guests live.
+
+use std::collections::BTreeSet;
+
+use blixard_core::command::Command;
+use blixard_core::manifest::LiveMode;
+use blixard_core::migration::{Obstacle, SINCE};
+use blixard_core::schedule::migrations::{live_mode, obstacle, planned_target, target_obstacle};
+use blixard_core::schedule::{DrainedVolumes, drain_plan};
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId};
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use super::Api;
+
+pub(super) const fn mode(live: proto::Live) -> LiveMode {
+    match live {
+        proto::Live::Auto => LiveMode::Auto,
+        proto::Live::Always => LiveMode::Always,
+        proto::Live::Never => LiveMode::Never,
+    }
+}
+
+fn refuse(id: &InstanceId, obstacle: &Obstacle) -> Status {
+    let text = obstacle.to_string();
+    let restart = "pass --no-live to restart it";
+    let why = match text.split_once("\nhint: ") {
+        Some((cause, hint)) => format!("{cause}; hint: {hint}, or {restart}"),
+        None => format!("{text}; hint: {restart}"),
+    };
+    Status::failed_precondition(format!("cannot migrate {id} live: {why}"))
+}
+
+/// Returns whether a move to `to` is a live migration. Refuses one that must be and cannot.
+pub(super) fn is_live_move(state: &State, id: &InstanceId, to: NodeId, requested: LiveMode) -> Result<bool, Status> {
+    let placement = state.running_placement(id);
+    // The move has its own refusal.
+    if placement.is_some_and(|placement| placement.node == to) {
+        return Ok(false);
+    }
+    match (live_mode(state, id, requested), obstacle(state, id).or_else(|| target_obstacle(state, placement?, to))) {
+        (LiveMode::Never, _) | (LiveMode::Auto, Some(_)) => Ok(false),
+        // The VM's option protects a running guest only.
+        (LiveMode::Always, Some(Obstacle::NotRunning)) if requested == LiveMode::Auto => Ok(false),
+        (LiveMode::Always, Some(obstacle)) => Err(refuse(id, &obstacle)),
+        (_, None) => Ok(true),
+    }
+}
+
+/// Refuses a drain of `nodes` that must be live, if a running instance there cannot migrate.
+pub(super) fn check_drain(
+    state: &State,
+    nodes: &BTreeSet<NodeId>,
+    volumes: DrainedVolumes,
+    mode: LiveMode,
+) -> Result<(), Status> {
+    let outcomes = nodes.iter().filter(|_| mode == LiveMode::Always).flat_map(|node| drain_plan(state, *node, volumes));
+    let mut obstacles = outcomes.filter_map(|(id, outcome)| Some((planned_target(state, &id, outcome).err()?, id)));
+    obstacles.find(|(obstacle, _)| *obstacle != Obstacle::NotRunning).map_or(Ok(()), |(why, id)| Err(refuse(&id, &why)))
+}
+
+impl Api {
+    /// Records the mode of the drain of `node`, or else of the rolling reboot. Below the feature level nothing migrates.
+    pub(super) async fn set_live_mode(&self, node: Option<NodeId>, mode: LiveMode) -> Result<(), Status> {
+        let is_needed = |state: &State| {
+            let known = match node {
+                Some(node) => state.nodes().get(&node).map(|member| member.live_mode),
+                None => state.rolling_reboot().map(|reboots| reboots.live_mode),
+            };
+            state.level() >= Some(SINCE) && known.unwrap_or_default() != mode
+        };
+        if self.read(|state, _| is_needed(state))? {
+            self.change(Command::DrainLive { node, mode }).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,103 @@
+//! Live migrations: their progress, and whether an instance could migrate.
+
+use blixard_core::manifest::LiveMode;
+use blixard_core::migration::{Obstacle, Outcome, Phase};
+use blixard_core::replication::CopyState;
+use blixard_core::schedule::migrations::{live_mode, obstacle, target_obstacle};
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId, Timestamp};
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_proto::state::{InstanceState, MigrationPhase};
+
+use super::standbys::Relays;
+
+const STUCK_AFTER_MS: u64 = 30_000;
+
+/// Returns an obstacle as one line.
+pub fn obstacle_text(obstacle: &Obstacle) -> String {
+    obstacle.to_string().replace('\n', "; ")
+}
+
+/// Adds an instance's current and last migration to its view.
+pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut proto::Instance) {
+    shown.last_migration = state.last_migration(id).map(|outcome| match outcome {
+        &Outcome::Completed { pause_ms, total_ms } => proto::LastMigration { pause_ms, total_ms, error: String::new() },
+        Outcome::Failed { failure, .. } => proto::LastMigration { error: failure.to_string(), ..<_>::default() },
+    });
+    let current = state.migration(id);
+    let Some(to) = current.map(|one| one.to).or_else(|| Some(state.migration_request(id)?.to)) else { return };
+    let host = state.name_of(to);
+    let awaits_copy = state.standby(id).is_some_and(|standby| standby.copy != CopyState::InSync);
+    let (phase, what) = match current.map(|migration| migration.phase) {
+        None if awaits_copy => (MigrationPhase::Waiting, "waiting for the copy of its volumes"),
+        None => (MigrationPhase::Waiting, "waiting for another migration to end"),
+        Some(Phase::Checking | Phase::Preparing) => (MigrationPhase::Preparing, "starting its runner there"),
+        Some(Phase::Copying) => (MigrationPhase::Copying, "copying its memory"),
+        Some(Phase::Activating) => (MigrationPhase::Resuming, "resuming it there"),
+        Some(Phase::Aborting) => (MigrationPhase::Aborting, "failed, and waiting for its host to confirm that"),
+    };
+    let source = current.filter(|migration| migration.phase == Phase::Copying).map(|migration| migration.from);
+    let progress = source.and_then(|node| relays.get(&state.nodes().get(&node)?.name)?.get(id)?.memory);
+    if shown.state() == Some(InstanceState::Running) {
+        shown.reason = format!("migrating live to {host}; {what}");
+    }
+    shown.migration = Some(proto::Migration { host, phase: phase.to_string(), progress });
+}
+
+/// Returns the problem of a migration whose last step is overdue. That step has no timeout, because nothing can replace it.
+pub(super) fn problem(state: &State, id: &InstanceId, now: Timestamp) -> Option<Problem> {
+    let migration = state.migration(id).filter(|one| now.0.saturating_sub(one.phase_since.0) >= STUCK_AFTER_MS)?;
+    let host = state.name_of(match migration.phase {
+        Phase::Activating => migration.to,
+        Phase::Aborting => migration.from,
+        Phase::Checking | Phase::Preparing | Phase::Copying => return None,
+    });
+    let message = format!("{id} may be paused: {host} has not confirmed that it has resumed it after a migration");
+    let hint = format!("see `journalctl -u blixard -u blixard-relay` on {host}, or run `blixard vm restart {id}`");
+    Some(Problem::new(ProblemCode::MigrationStuck, Subject::Instance(&id.to_string()), message, hint))
+}
+
+/// Returns whether a running instance would migrate live, and why not.
+pub(super) fn explained(state: &State, id: &InstanceId) -> String {
+    let Some(placement) = state.running_placement(id) else { return String::new() };
+    let others = || state.nodes().keys().filter(|node| **node != placement.node);
+    let excluded: Vec<(NodeId, _)> =
+        others().filter_map(|node| Some((*node, target_obstacle(state, placement, *node)?))).collect();
+    match (obstacle(state, id), excluded.first()) {
+        (Some(Obstacle::NotRunning | Obstacle::Unexamined), _) => String::new(),
+        (Some(obstacle), _) => format!("cannot migrate live: {}", obstacle_text(&obstacle)),
+        _ if live_mode(state, id, LiveMode::Auto) == LiveMode::Never => {
+            "migrates live only with --live, because migration.live is \"never\"".to_owned()
+        }
+        (None, None) => "can migrate live".to_owned(),
+        (None, Some((_, first))) => {
+            let hosts: Vec<_> = excluded.iter().map(|(node, _)| *node).take(super::MAX_NAMED_NODES).collect();
+            let more = if excluded.len() > hosts.len() { " and others" } else { "" };
+            format!("cannot migrate live to {}{more}: {}", state.names_of(&hosts), obstacle_text(first))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_testkit::samples::{TERM, migration_samples};
+
+    use super::*;
+
+    #[test]
+    fn only_an_overdue_resume_is_a_problem_and_names_the_host_that_owes_it() {
+        let (mut state, mut stuck) = (State::default(), Vec::new());
+        for (index, entry) in (1..).zip(migration_samples()) {
+            state.apply(index, TERM, &entry);
+            for id in state.instances().keys() {
+                let after = |ms| problem(&state, id, Timestamp(entry.at.0 + ms));
+                assert_eq!(after(STUCK_AFTER_MS - 1), None);
+                stuck.extend(after(STUCK_AFTER_MS).map(|problem| problem.message));
+            }
+        }
+        let [activating, aborting] = &stuck[..] else { panic!("{stuck:?}") };
+        assert!(activating.starts_with("web-0 may be paused: node2 has not"), "{activating}");
+        assert!(aborting.starts_with("web-1 may be paused: node1 has not"), "{aborting}");
+    }
+}

@@ -1,0 +1,112 @@
+//! What the agent, the launcher and the relay share about live migrations: files in the run directory.
+//!
+//! [`blixard_core::migration`] has the protocol. A [`Hold`] enforces it on this host:
+//!
+//! | hold | written by | removed by |
+//! | --- | --- | --- |
+//! | `Sent` | the source's relay, before it confirms the pause | that relay after an abort, or the agent with the unit |
+//! | `Incoming` | the target's agent, before it starts the unit | the relay after the handover, or the agent with the unit |
+//!
+//! While there is one, the launcher neither boots nor resumes the guest.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use blixard_core::migration::Report;
+use blixard_core::types::{Attempt, InstanceId};
+use blixard_core::unit::Incoming;
+use serde::{Deserialize, Serialize};
+
+use crate::run_dir::{self, FileError, RunDir};
+
+pub mod script;
+
+const HOLD_SUFFIX: &str = ".hold";
+
+/// Why an instance's hypervisor must stay paused.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Hold {
+    /// The target may have the complete guest.
+    Sent(Attempt),
+    /// The source may still be running the guest.
+    Incoming(Incoming),
+}
+
+impl Hold {
+    /// # Errors
+    /// The file is unreadable. The caller must then assume a hold.
+    pub fn read(run_dir: &RunDir, instance: &InstanceId) -> Result<Option<Self>, FileError> {
+        run_dir::read(&run_dir.vm_hold(instance))
+    }
+
+    pub const fn attempt(&self) -> Attempt {
+        match self {
+            Self::Sent(attempt) | Self::Incoming(Incoming { attempt, .. }) => *attempt,
+        }
+    }
+}
+
+/// Returns the migration for which an instance is on hold. An unreadable hold belongs to none that is in progress.
+pub fn held_for(run_dir: &RunDir, instance: &InstanceId) -> Option<Attempt> {
+    Hold::read(run_dir, instance).map_or(Some(Attempt::default()), |hold| hold.as_ref().map(Hold::attempt))
+}
+
+/// Returns [`held_for`] of all instances that are on hold.
+pub fn holds(run_dir: &RunDir) -> BTreeMap<InstanceId, Attempt> {
+    instances(&run_dir.vms(), HOLD_SUFFIX).filter_map(|id| Some((id.clone(), held_for(run_dir, &id)?))).collect()
+}
+
+/// What the relay is doing for one migration. The relay outlives upgrades, so new fields need defaults.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    /// The report that the agent should propose.
+    pub report: Option<(Attempt, Report)>,
+    /// Known on the source, while it is sending.
+    pub progress: Option<Progress>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Progress {
+    /// The memory that the current pass has yet to send.
+    pub remaining_bytes: u64,
+    pub total_bytes: u64,
+    pub sent_bytes: u64,
+    /// How much QEMU slows the guest's CPUs down.
+    pub throttle_percent: u32,
+}
+
+/// Returns the status of each migration that the relay works on.
+pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, Status> {
+    let read = |id: InstanceId| run_dir::read(&run_dir.migration_status(&id)).ok().flatten().map(|status| (id, status));
+    instances(&run_dir.migration_statuses(), ".json").filter_map(read).collect()
+}
+
+fn instances(directory: &Path, suffix: &'static str) -> impl Iterator<Item = InstanceId> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter_map(move |entry| entry.file_name().to_str()?.strip_suffix(suffix)?.parse().ok())
+}
+
+impl RunDir {
+    /// Holds a [`Hold`].
+    pub fn vm_hold(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}{HOLD_SUFFIX}"))
+    }
+
+    fn migration_statuses(&self) -> PathBuf {
+        self.relay().join("migrations")
+    }
+
+    /// Holds a [`Status`].
+    pub fn migration_status(&self, instance: &InstanceId) -> PathBuf {
+        self.migration_statuses().join(format!("{instance}.json"))
+    }
+
+    /// Holds the [`BootTime`](blixard_core::types::BootTime) at which the agent last reached a quorum. It is current only
+    /// during a migration.
+    pub fn relay_quorum(&self) -> PathBuf {
+        self.relay().join("quorum.json")
+    }
+}

@@ -1,0 +1,206 @@
+//! The QEMU command of a runner's script: whether it can migrate, and its variant that waits for a guest.
+//!
+//! A runner has no way to take further arguments, and adding one would restart every VM. So the target runs the script's
+//! text with the arguments inserted. That requires the shape that microvm.nix generates, which ends with
+//! `exec [-a NAME] …/qemu-system-ARCH ARGUMENTS`.
+
+use std::path::Path;
+use std::process::Command;
+
+use blixard_core::limits;
+use blixard_core::migration::{Blocker, Mobility};
+use blixard_sys::input;
+
+use crate::guest::store_share;
+use crate::launcher::hypervisor_of;
+use crate::volumes::cleanup::SCRATCH;
+use crate::volumes::qemu::MIN_VERSION;
+
+const PROGRAM_PREFIX: &str = "qemu-system-";
+/// `-S` keeps the guest paused after it has arrived.
+const INCOMING_ARGUMENTS: &str = " -S -incoming defer";
+/// Tells the script, and so `microvm.preStart`, that the guest is already running elsewhere.
+const INCOMING_VARIABLE: &str = "BLIXARD_INCOMING";
+/// The text becomes one argument, which the kernel limits to 128 KiB.
+const MAX_BYTES: usize = 100 << 10;
+
+/// Returns whether a runner can migrate, or `None` if it does not declare QEMU.
+pub fn mobility(runner: &Path) -> Option<Mobility> {
+    hypervisor_of(runner).filter(|name| name == "qemu")?;
+    let script = QemuScript::read(&runner.join("bin/microvm-run"));
+    Some(script.map_or(Mobility::Blocked(Blocker::Script), |script| script.mobility(store_share::is_requested(runner))))
+}
+
+pub struct QemuScript {
+    text: String,
+    /// The offsets of the last command, and of the end of its program.
+    command: usize,
+    program_end: usize,
+}
+
+impl QemuScript {
+    /// Returns `None` if the file is unreadable or has another shape.
+    pub fn read(path: &Path) -> Option<Self> {
+        Self::parse(input::read_text(path, limits::RUNNER_FILE).ok()?)
+    }
+
+    fn parse(text: String) -> Option<Self> {
+        if !text.starts_with("#!") || text.len() > MAX_BYTES {
+            return None;
+        }
+        let mut breaks = text.trim_end().rmatch_indices('\n').map(|(at, _)| at);
+        let command = breaks.find(|at| !text[..*at].ends_with('\\'))? + 1;
+        let first: Vec<_> = words(&text[command..]).take(4).collect();
+        let (["exec", "-a", _, program] | ["exec", program, ..]) = first[..] else { return None };
+        if !program.rsplit('/').next()?.starts_with(PROGRAM_PREFIX) {
+            return None;
+        }
+        // `program` is a part of `text`.
+        let start = program.as_ptr().addr() - text.as_ptr().addr();
+        let program_end = start + text[start..].find(char::is_whitespace)?;
+        Some(Self { text, command, program_end })
+    }
+
+    /// Returns QEMU's major version, if the name of its store path ends with a version.
+    fn major_version(&self) -> Option<u64> {
+        let (package, _) = self.text[self.command..self.program_end].rsplit_once("/bin/")?;
+        package.rsplit_once('-')?.1.split_once('.')?.0.parse().ok()
+    }
+
+    fn mobility(&self, shares_store: bool) -> Mobility {
+        let arguments: Vec<_> = words(&self.text[self.program_end..]).collect();
+        let count = |prefix: &str| arguments.iter().filter(|argument| argument.starts_with(prefix)).count();
+        let scratch = format!("file={SCRATCH}/");
+        let blockers = [
+            (count("virtio-9p") + count("-virtfs") > 0, Blocker::NinePShare),
+            (count("vhost-user-fs") > usize::from(shares_store), Blocker::HostShare),
+            (count("vfio-") + count("usb-host") > 0, Blocker::Passthrough),
+            (arguments.iter().any(|argument| argument.contains(&scratch)), Blocker::ScratchVolume),
+            (count("-incoming") > 0 || count("-qmp") == 0, Blocker::Script),
+            (self.major_version().is_some_and(|major| major < MIN_VERSION), Blocker::OldQemu),
+        ];
+        // QEMU uses the last one.
+        let cpu = arguments.windows(2).rfind(|pair| pair[0] == "-cpu").and_then(|pair| pair[1].split(',').next());
+        match (blockers.into_iter().find(|(is_found, _)| *is_found), cpu) {
+            (Some((_, blocker)), _) => Mobility::Blocked(blocker),
+            (None, Some("host" | "max")) => Mobility::HostCpu,
+            (None, _) => Mobility::NamedCpu,
+        }
+    }
+
+    /// Returns the command that runs the script, which is at `path`, so that QEMU waits for a guest. The shell commands
+    /// in `prelude` run immediately before QEMU.
+    pub fn incoming(&self, path: &Path, prelude: &str) -> Command {
+        let Self { text, command, program_end } = self;
+        let line = text["#!".len()..].lines().next().unwrap_or_default().trim();
+        // As for the kernel, the rest of the line is a single argument.
+        let (interpreter, option) = line.split_once(' ').map_or((line, None), |(one, rest)| (one, Some(rest.trim())));
+        let parts =
+            [&text[..*command], prelude, &text[*command..*program_end], INCOMING_ARGUMENTS, &text[*program_end..]];
+        let mut shell = Command::new(interpreter);
+        shell.args(option).arg("-c").arg(parts.concat()).arg(path).env(INCOMING_VARIABLE, "1");
+        shell
+    }
+}
+
+/// Splits shell text at white space, and strips the quotes at the ends of each part.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split_whitespace().filter(|word| *word != "\\").map(|word| word.trim_matches(['\'', '"']))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mobility(arguments: &str, shares_store: bool) -> Mobility {
+        let text = format!(
+            "#!/bin/bash\nset -eou pipefail\n\nexec -a \"microvm@web\" /nix/store/a-qemu/bin/qemu-system-x86_64 -name web \
+             -qmp unix:web.sock,server,nowait {arguments} ${{runtime_args:-}}\n\n"
+        );
+        QemuScript::parse(text).unwrap().mobility(shares_store)
+    }
+
+    #[test]
+    fn the_arguments_decide_whether_a_guest_can_migrate() {
+        let store = "-device 'vhost-user-fs-pci,chardev=fs0,tag=ro-store'";
+        for (arguments, shares_store, expected) in [
+            ("-cpu host,+x2apic,-sgx", false, Mobility::HostCpu),
+            ("-cpu 'host,+x2apic' -cpu qemu64,+sse4.2", false, Mobility::NamedCpu),
+            (store, true, Mobility::NamedCpu),
+            (store, false, Mobility::Blocked(Blocker::HostShare)),
+            (&format!("{store} {store}"), true, Mobility::Blocked(Blocker::HostShare)),
+            ("-device 'virtio-9p-pci,fsdev=fs0'", false, Mobility::Blocked(Blocker::NinePShare)),
+            ("-device vfio-pci,host=0000:01:00.0", false, Mobility::Blocked(Blocker::Passthrough)),
+            ("-drive 'id=vda,file=.scratch/a.img'", false, Mobility::Blocked(Blocker::ScratchVolume)),
+            ("-incoming fd:9", false, Mobility::Blocked(Blocker::Script)),
+        ] {
+            assert_eq!(mobility(arguments, shares_store), expected, "{arguments}");
+        }
+    }
+
+    #[test]
+    fn an_old_qemu_is_recognised_by_its_store_path() {
+        let of = |package: &str| {
+            let text = format!("#!/bin/sh\nexec -a vm-1.0 /nix/store/{package}/bin/qemu-system-x86_64 -qmp x\n");
+            QemuScript::parse(text).unwrap().mobility(false)
+        };
+        assert_eq!(of("a-qemu-for-vm-tests-9.2.4"), Mobility::Blocked(Blocker::OldQemu));
+        assert_eq!(["a-qemu-10.1.2", "a-qemu"].map(of), [Mobility::NamedCpu; 2]);
+    }
+
+    #[test]
+    fn a_script_that_does_not_end_by_executing_qemu_is_not_used() {
+        for text in [
+            "exec qemu-system-x86_64 -qmp x",
+            "#!/bin/sh\nqemu-system-x86_64 -qmp x\n",
+            "#!/bin/sh\nexec qemu-system-x86_64 -qmp x\necho done\n",
+            "#!/bin/sh\nexec numactl qemu-system-x86_64 -qmp x\n",
+            "#!/bin/sh\nexec /qemu-system-x/wrapper -qmp x\n",
+            "#!/bin/sh\nfalse && \\\nexec qemu-system-x86_64 -qmp x\n",
+            "#!/bin/sh\nexec qemu-system-x86_64",
+            "#!",
+        ] {
+            assert!(QemuScript::parse(text.to_owned()).is_none(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn any_script_is_either_refused_or_kept_whole() {
+        const PARTS: [&str; 12] = [
+            "exec ",
+            "-a ",
+            "/bin/qemu-system-é",
+            "qemu-system-x ",
+            "\n",
+            "\\\n",
+            "'",
+            "\u{a0}",
+            "\r",
+            "-cpu ",
+            "-9.",
+            "#",
+        ];
+        let (mut random, mut accepted) = (fastrand::Rng::with_seed(1), 0);
+        for _ in 0..20_000 {
+            let parts = (0..random.u8(..8)).filter_map(|_| random.choice(PARTS));
+            let text: String = ["#!/bin/sh\nexec "].into_iter().chain(parts).collect();
+            let Some(script) = QemuScript::parse(text.clone()) else { continue };
+            assert_eq!(script.mobility(false), Mobility::Blocked(Blocker::Script), "it has no monitor");
+            let command = script.incoming(Path::new("/run"), "");
+            let changed = command.get_args().nth(1).unwrap().to_str().unwrap();
+            assert_eq!(changed.replace(INCOMING_ARGUMENTS, ""), text);
+            accepted += 1;
+        }
+        assert!(accepted > 500, "{accepted}");
+    }
+
+    #[test]
+    fn the_incoming_command_runs_the_script_and_the_prelude_and_pauses_qemu() {
+        let directory = tempfile::tempdir().unwrap();
+        let program = directory.path().join("qemu-system-x86_64");
+        std::os::unix::fs::symlink("/bin/echo", &program).unwrap();
+        let text = format!("#!/bin/sh -e\necho $0\nexec '{}' \\\n  -name 'a b' # a comment\n", program.display());
+        let output = QemuScript::parse(text).unwrap().incoming(Path::new("/run"), "echo prelude\n").output().unwrap();
+        assert_eq!(String::from_utf8(output.stdout).unwrap(), "/run\nprelude\n-S -incoming defer -name a b\n");
+    }
+}

@@ -1,0 +1,66 @@
+//! The units of live migrations: the target's, which waits for a guest, and those whose guests are elsewhere.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Mutex;
+
+use blixard_core::migration::Mobility;
+use blixard_core::types::{Attempt, Generation, InstanceId, NodeEpoch, StorePath};
+use blixard_core::unit::{Incoming, Observed, VmUnit};
+
+use super::{Systemd, UnitsError, file_error, runners};
+use crate::migration::{Hold, held_for, script};
+use crate::nix::NixStore;
+use crate::run_dir;
+
+/// The mobility of the installed runners, whose scripts never change.
+#[derive(Debug, Default)]
+pub(super) struct MobilityCache(Mutex<BTreeMap<StorePath, Mobility>>);
+
+impl MobilityCache {
+    pub fn of(&self, observed: &Observed) -> BTreeMap<InstanceId, Mobility> {
+        let mut cache = self.0.lock().expect("reading a script does not panic");
+        let (known, mut found) = (std::mem::take(&mut *cache), BTreeMap::new());
+        for VmUnit { instance, runner, .. } in observed.vms.values().filter_map(|vm| vm.installed.as_ref()) {
+            if let Some(mobility) = known.get(runner).copied().or_else(|| script::mobility(Path::new(runner.as_str())))
+            {
+                cache.insert(runner.clone(), mobility);
+                found.insert(instance.clone(), mobility);
+            }
+        }
+        found
+    }
+}
+
+impl<N: NixStore> Systemd<N> {
+    pub(super) async fn receive_vm(
+        &self,
+        vm: &VmUnit,
+        epoch: NodeEpoch,
+        incoming: &Incoming,
+    ) -> Result<(), UnitsError> {
+        let instance = vm.instance.clone();
+        if incoming.booted != vm.runner {
+            let booted = VmUnit { runner: incoming.booted.clone(), ..vm.clone() };
+            if !runners::is_present(&booted) {
+                self.runners.realise(&booted).await?;
+            }
+            self.runners.add_booted_root(&instance, &booted.runner).await?;
+        }
+        let written = run_dir::write(&self.run_dir.vm_hold(&instance), &Hold::Incoming(incoming.clone()));
+        written.map_err(file_error(&instance.to_string()))?;
+        if incoming.has_copy {
+            self.with_volumes(move |volumes| volumes.make_way(&instance)).await?;
+        }
+        self.start_vm(vm, epoch, None).await
+    }
+
+    pub(super) async fn discard_vm(&self, instance: &InstanceId, attempt: Attempt) -> Result<(), UnitsError> {
+        // The relay may have released the guest since it was observed.
+        if held_for(&self.run_dir, instance) != Some(attempt) {
+            return Ok(());
+        }
+        self.power_off_vm(instance, Generation(u64::MAX)).await?;
+        self.stop_vm(instance).await
+    }
+}

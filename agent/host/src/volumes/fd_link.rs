@@ -1,0 +1,49 @@
+//! Symlinks to `/proc/self/fd`, through which a runner opens a file that has no path that the VM user can reach. Such a
+//! link holds no data, and means nothing once its process has exited.
+
+use std::os::fd::{AsFd, IntoRawFd as _};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
+
+const DIRECTORY: &str = "/proc/self/fd";
+/// Runners use lower file descriptors for their own files.
+const MIN_FD: i32 = 100;
+
+/// Keeps `file` open for the program that this process executes, and returns its path there.
+///
+/// # Errors
+/// The process has too many open files.
+pub fn inherit(file: impl AsFd) -> io::Result<PathBuf> {
+    let file = fcntl_dupfd_cloexec(file, MIN_FD)?;
+    fcntl_setfd(&file, FdFlags::empty())?;
+    Ok(Path::new(DIRECTORY).join(file.into_raw_fd().to_string()))
+}
+
+/// Creates a link to `file`, for the program that this process executes.
+///
+/// # Errors
+/// Any file system error, also if `link` exists.
+pub fn create(link: &Path, file: impl AsFd) -> io::Result<()> {
+    symlink(inherit(file)?, link)
+}
+
+pub fn is_link(path: &Path) -> bool {
+    fs::read_link(path).is_ok_and(|target| target.starts_with(DIRECTORY))
+}
+
+/// Removes the links that earlier runs have left in a working directory.
+///
+/// # Errors
+/// Any file system error.
+pub fn remove_all(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if is_link(&path) {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}

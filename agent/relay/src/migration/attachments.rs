@@ -1,0 +1,83 @@
+//! The files that belong to one run of a guest, and follow it to the target.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use blixard_core::limits;
+use blixard_core::types::InstanceId;
+use blixard_host::guest::{login, saved_files};
+use blixard_host::run_dir::{self, RunDir};
+use blixard_sys::input;
+use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
+
+/// The files in the run directory. Append new ones at the end: a file is identified by its position.
+const RUN_FILES: [fn(&RunDir, &InstanceId) -> PathBuf; 6] = [
+    RunDir::vm_login,
+    RunDir::vm_switch,
+    RunDir::vm_alive,
+    RunDir::vm_addresses,
+    RunDir::vm_paused,
+    RunDir::vm_clock_behind,
+];
+/// The small disks that the launcher creates in the working directory, likewise.
+const DISKS: [&str; 2] = [saved_files::DISK, login::PUBLIC_KEY_FILE];
+
+/// The content of each file that exists.
+#[derive(Serialize, Deserialize)]
+pub struct Attachments {
+    run_files: Vec<Option<Vec<u8>>>,
+    disks: Vec<Option<Vec<u8>>>,
+}
+
+impl Attachments {
+    /// Reads the files of a paused guest.
+    pub fn read(run_dir: &RunDir, instance: &InstanceId, directory: &Path) -> io::Result<Self> {
+        let read_disk =
+            |name: &str| input::read_bounded(saved_files::open(&directory.join(name))?, limits::RUNNER_FILE);
+        Ok(Self {
+            run_files: RUN_FILES
+                .iter()
+                .map(|path| existing(fs::read(path(run_dir, instance))))
+                .collect::<Result<_, _>>()?,
+            disks: DISKS.iter().map(|name| existing(read_disk(name))).collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Replaces the files that the target's launcher has created.
+    pub fn write(&self, run_dir: &RunDir, instance: &InstanceId, directory: &Path) -> io::Result<()> {
+        for (path, content) in RUN_FILES.iter().map(|path| path(run_dir, instance)).zip(&self.run_files) {
+            let written =
+                content.as_ref().map_or_else(|| run_dir::remove(&path), |content| run_dir::write_bytes(&path, content));
+            written.map_err(io::Error::other)?;
+        }
+        for (name, content) in DISKS.iter().zip(&self.disks) {
+            content.iter().try_for_each(|content| overwrite(&directory.join(name), content))?;
+        }
+        Ok(())
+    }
+}
+
+fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Changes a disk that QEMU has open. The VM user may have replaced it with a link to any other file.
+fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
+    let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let Some(mut file) = existing(rustix::fs::open(path, flags, Mode::empty()).map(File::from).map_err(Into::into))?
+    else {
+        // An earlier run has left the file on the source.
+        return Ok(());
+    };
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.nlink() > 1 {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    file.write_all(content)
+}

@@ -1,0 +1,56 @@
+//! The source's examination of its running hypervisor, which is more exact than that of the runner's script.
+
+use std::path::{Path, PathBuf};
+
+use blixard_core::migration::{Failure, Order};
+use blixard_core::types::StorePath;
+use blixard_host::guest::saved_files;
+use blixard_host::run_dir;
+use blixard_host::shared_storage::SharedStorage;
+use blixard_host::volumes::declared::word;
+use blixard_host::volumes::qemu::{MIN_VERSION, drives};
+use serde_json::json;
+
+use super::qemu::{Info, cpu_features};
+use super::wire::Guest;
+use super::{Migrator, failed, sanitise};
+
+impl Migrator {
+    /// Returns the hypervisor's process and what its target must match, if the guest can migrate.
+    pub(super) fn check(&self, order: &Order) -> Result<(i32, Guest), Failure> {
+        let unsupported = |why: String| Err(Failure::Unsupported(sanitise(&why)));
+        let pid = self.qemu().ok_or_else(|| Failure::Error("the guest is not running".to_owned()))?;
+        let Some(booted) = run_dir::read::<StorePath>(&self.run_dir().vm_booted(&self.instance)).map_err(failed)?
+        else {
+            return unsupported("an older release has started the guest\nhint: restart the VM once".to_owned());
+        };
+        let mut monitor = self.monitor(pid)?;
+        if monitor.execute("query-version", &json!({})).map_err(failed)?["qemu"]["major"].as_u64() < Some(MIN_VERSION) {
+            return unsupported(format!("its QEMU is older than version {MIN_VERSION}\nhint: update the VM"));
+        }
+        let info = Info::query(&mut monitor).map_err(failed)?;
+        if let Some(blocker) = info.blocker() {
+            return unsupported(format!("QEMU cannot migrate the guest: {blocker}"));
+        }
+        let storage = SharedStorage::of_runner(Path::new(booted.as_str())).map_err(failed)?;
+        let directory = self.directory();
+        let follows = |image: &PathBuf| {
+            let path = directory.join(image);
+            let is_copied = order.copy.is_some() || path == directory.join(saved_files::DISK);
+            (is_copied && path.parent() == Some(&directory))
+                || storage.as_ref().is_some_and(|storage| path.starts_with(&storage.mount_point))
+        };
+        if let Some(image) = drives::writable_images(&mut monitor).map_err(failed)?.iter().find(|one| !follows(one)) {
+            return unsupported(format!(
+                "its disk {} would stay on this host\nhint: declare it in microvm.volumes, with a relative path",
+                word(image)
+            ));
+        }
+        Ok((pid, Guest { booted, cpu: cpu_features(&mut monitor).map_err(failed)? }))
+    }
+
+    /// Returns the hypervisor's working directory.
+    pub(super) fn directory(&self) -> PathBuf {
+        self.settings().volumes.path(&self.instance.to_string())
+    }
+}

@@ -1,0 +1,209 @@
+//! The source's role: sends the guest, puts it on hold, and resumes it after a failure.
+
+use std::io;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::time::{Duration, Instant};
+
+use blixard_core::manifest::MigrationPolicy;
+use blixard_core::migration::{Failure, Order, Report, Step};
+use blixard_core::types::{Address, BootTime, NodeId};
+use blixard_host::migration::{Hold, Progress, held_for};
+use blixard_host::run_dir;
+use blixard_host::volumes::VolumesError;
+use blixard_host::volumes::claim::Claim;
+use blixard_sys::{boot_time, error_chain};
+use serde_json::json;
+
+use super::attachments::Attachments;
+use super::qemu::{self, Info, run_state};
+use super::stream::{Sender, lost, next_response, unexpected};
+use super::wire::{Guest, Hello, Message, PROTOCOL};
+use super::{Migrator, RETRY_DELAY, failed, sanitise, socket_pair};
+use crate::channel::Channel;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The agent confirms a quorum every second. Without one, a guest on hold would stay paused.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that QEMU has to end a cancelled migration, and the interval at which that is checked.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A connection that the target has accepted.
+struct Link {
+    channel: Channel,
+    /// One moment on this host's clock and on the target's. The latter is early by the network's latency.
+    clocks: (BootTime, BootTime),
+    /// When the order arrived, which took a quorum.
+    ordered_at: BootTime,
+}
+
+impl Migrator {
+    /// Returns once the order has changed, or the migration has failed.
+    pub(super) fn send(&self, order: &Order) -> Result<(), Failure> {
+        // An earlier process may have confirmed the pause.
+        if held_for(self.run_dir(), &self.instance).is_some() {
+            return self.await_decision(order, None);
+        }
+        // A backup must not lose its hypervisor.
+        let _claim = order.copy.map(|_| self.await_claim(order)).transpose()?;
+        if !self.has_order(order) {
+            return Ok(());
+        }
+        match self.transfer(order) {
+            Ok(Some(mut channel)) => self.await_decision(order, Some(&mut channel)),
+            result => {
+                // The target has no confirmation, so this needs no quorum.
+                if let Err(error) = self.resume() {
+                    tracing::warn!(instance = %self.instance, %error, "cannot resume a guest yet");
+                }
+                result.map(drop)
+            }
+        }
+    }
+
+    pub(super) fn release(&self, order: &Order) -> Option<Report> {
+        self.persist(order, || self.resume().map(|()| Report::Released))
+    }
+
+    /// Waits until no job uses the volumes. Returns `None` if the order has changed before that.
+    fn await_claim(&self, order: &Order) -> Result<Option<Claim>, Failure> {
+        while self.has_order(order) {
+            match self.settings().volumes.claim(&self.instance) {
+                Err(VolumesError::Busy { .. }) => _ = self.mailbox.wait([], RETRY_DELAY),
+                claim => return claim.map(Some).map_err(failed),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Sends the guest and confirms its pause. Returns `None` if the order has changed before that.
+    fn transfer(&self, order: &Order) -> Result<Option<Channel>, Failure> {
+        let Step::Send { to, address, policy, bandwidth_mib } = &order.step else { return Ok(None) };
+        let (pid, guest) = self.check(order)?;
+        let mut link = self.connect(order, (*to, address), guest)?;
+        let bandwidth_mib = bandwidth_mib.unwrap_or(self.settings().migration_bandwidth_mib);
+        if !self.stream(order, &mut link.channel, pid, (*policy, bandwidth_mib))? {
+            return Ok(None);
+        }
+        self.confirm_pause(order, &mut link, pid)?;
+        Ok(Some(link.channel))
+    }
+
+    fn connect(&self, order: &Order, (to, address): (NodeId, &Address), guest: Guest) -> Result<Link, Failure> {
+        let ordered_at = boot_time::now();
+        let mut channel = Channel::connect(self.run_dir(), to, address, PROTOCOL).map_err(|error| {
+            Failure::Error(sanitise(&format!(
+                "cannot reach the target's relay at {address}: {}\nhint: check that its firewall admits this port",
+                error_chain(&error)
+            )))
+        })?;
+        channel.send(&Hello { instance: self.instance.clone(), attempt: order.attempt, guest }, &[]);
+        let deadline = Instant::now() + self.settings().stall_timeout;
+        loop {
+            if let Some(now) = next_response(&mut channel)? {
+                return Ok(Link { channel, clocks: (boot_time::now(), now), ordered_at });
+            }
+            let remaining = deadline.checked_duration_since(Instant::now());
+            self.mailbox.wait([channel.poll_fd()], remaining.ok_or_else(|| lost(&io::ErrorKind::TimedOut.into()))?);
+        }
+    }
+
+    /// Passes QEMU's stream on until it ends. Returns false if the order has changed before that.
+    fn stream(
+        &self,
+        order: &Order,
+        channel: &mut Channel,
+        pid: i32,
+        (policy, bandwidth_mib): (MigrationPolicy, NonZeroU32),
+    ) -> Result<bool, Failure> {
+        let (own, other) = socket_pair()?;
+        qemu::send(&mut self.monitor(pid)?, other, policy.max_pause_ms(), bandwidth_mib.get()).map_err(failed)?;
+        let mut sender = Sender::new(channel, own, self.settings().stall_timeout)?;
+        let (began, mut queried_at, mut query) = (Instant::now(), Instant::now(), None);
+        while !sender.step()? {
+            if began.elapsed().as_secs() >= policy.timeout_seconds().into() {
+                return Err(Failure::NotConverged(policy.timeout_seconds()));
+            }
+            if query.is_none() && queried_at.elapsed() >= PROGRESS_INTERVAL {
+                (query, queried_at) = (Some(self.query_progress(pid)), Instant::now());
+            }
+            if self.mailbox.wait(sender.poll_fds(), PROGRESS_INTERVAL) {
+                if !self.has_order(order) {
+                    return Ok(false);
+                }
+                if let Some(progress) = query.as_ref().and_then(|query| query.try_recv().ok()) {
+                    query = None;
+                    self.publish(order, None, progress);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Uses another thread, because QEMU does not serve its monitor while it waits to write the end of the stream.
+    fn query_progress(&self, pid: i32) -> Receiver<Option<Progress>> {
+        let (hypervisors, instance) = (Arc::clone(&self.settings().hypervisors), self.instance.clone());
+        self.mailbox.spawn(move || Info::query(&mut hypervisors.monitor(&instance, pid).ok()?).ok()?.progress())
+    }
+
+    /// Puts the instance on hold, and tells the target so, if QEMU has completed the migration.
+    fn confirm_pause(&self, order: &Order, link: &mut Link, pid: i32) -> Result<(), Failure> {
+        let ended_at = boot_time::now();
+        let confirmed = run_dir::read(&self.run_dir().relay_quorum()).unwrap_or_default().unwrap_or_default();
+        if link.ordered_at.max(confirmed).until(ended_at) > QUORUM_TIMEOUT {
+            return Err(Failure::NoQuorum);
+        }
+        // A launcher that has missed the hold runs only after this QEMU has exited, which the next step would show.
+        run_dir::write(&self.run_dir().vm_hold(&self.instance), &Hold::Sent(order.attempt)).map_err(failed)?;
+        let mut monitor = self.monitor(pid)?;
+        let info = Info::query(&mut monitor).map_err(failed)?;
+        if !info.is_completed() || run_state(&mut monitor).map_err(failed)? != "postmigrate" {
+            let why = info.error().unwrap_or("another client of its monitor has interfered");
+            return Err(Failure::Error(sanitise(&format!("QEMU has not completed the migration: {why}"))));
+        }
+        let attachments = Attachments::read(self.run_dir(), &self.instance, &self.directory()).map_err(failed)?;
+        let (own, target) = link.clocks;
+        let paused_at = target.after(own.until(ended_at).saturating_sub(info.downtime()));
+        link.channel.send(&Message::End(paused_at), &postcard::to_stdvec(&attachments).map_err(failed)?);
+        Ok(())
+    }
+
+    /// Waits for the handover. The instance stays on hold after a failure, until the cluster has recorded that.
+    fn await_decision(&self, order: &Order, mut channel: Option<&mut Channel>) -> Result<(), Failure> {
+        let deadline = Instant::now() + self.settings().stall_timeout;
+        while self.has_order(order) {
+            if channel.as_deref_mut().map(next_response).transpose()?.flatten().is_some() {
+                return Err(unexpected());
+            }
+            let remaining = deadline.checked_duration_since(Instant::now()).ok_or(Failure::TimedOut)?;
+            self.mailbox.wait(channel.as_deref().map(Channel::poll_fd), remaining);
+        }
+        Ok(())
+    }
+
+    /// Ends QEMU's migration, resumes the guest if that has paused it, and removes the hold.
+    fn resume(&self) -> Result<(), Failure> {
+        if let Some(pid) = self.qemu() {
+            let (mut monitor, began) = (self.monitor(pid)?, Instant::now());
+            while Info::query(&mut monitor).map_err(failed)?.is_in_progress() {
+                if began.elapsed() > CANCEL_TIMEOUT {
+                    return Err(Failure::TimedOut);
+                }
+                monitor.execute("migrate_cancel", &json!({})).map_err(failed)?;
+                std::thread::sleep(CANCEL_POLL_INTERVAL);
+            }
+            if run_state(&mut monitor).map_err(failed)? == "postmigrate" {
+                qemu::resume(&mut monitor).map_err(failed)?;
+                let held_at = self.run_dir().vm_hold(&self.instance).metadata().and_then(|hold| hold.modified());
+                self.note_pause(held_at.ok().and_then(|at| at.elapsed().ok()));
+                // Only `cont` leaves that state.
+                if self.run_dir().vm_paused(&self.instance).exists() {
+                    monitor.execute("stop", &json!({})).map_err(failed)?;
+                }
+            }
+        }
+        run_dir::remove(&self.run_dir().vm_hold(&self.instance)).map_err(failed)
+    }
+}

@@ -1,0 +1,193 @@
+//! The target's role: receives the guest, requests the handover, and resumes the guest after it.
+
+use std::io;
+use std::net::Shutdown;
+use std::time::{Duration, Instant};
+
+use blixard_core::migration::{Failure, Order, Report, Step};
+use blixard_core::types::{Attempt, BootTime, NodeId};
+use blixard_host::migration::{Hold, held_for};
+use blixard_host::run_dir;
+use blixard_host::volumes::qemu::qmp::Monitor;
+use blixard_sys::boot_time;
+
+use super::attachments::Attachments;
+use super::qemu::{self, Info, cpu_features, run_state};
+use super::stream::{self, lost, not_loaded};
+use super::wire::{Guest, Response};
+use super::{Incoming, Migrator, failed, socket_pair};
+use crate::channel::Channel;
+
+/// The interval at which a hypervisor that is starting is checked. The agent reports one that fails.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The same while the agent has not started the unit, because it is fetching the runner.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const LOAD_POLL_INTERVAL: Duration = Duration::from_micros(200);
+const TICK: Duration = Duration::from_secs(1);
+/// A source is silent while QEMU scans the guest's memory, or virtiofsd its files.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A guest that is complete on this host, and waits for the handover.
+pub(super) struct Arrival {
+    attempt: Attempt,
+    /// When its source has paused it, on this host's clock.
+    paused_at: BootTime,
+    /// Connected in advance, to keep the pause short. Nothing else needs the monitor of a hypervisor on hold.
+    monitor: Option<Monitor>,
+    /// It outlasts the handover, because the source takes its end for a failure.
+    _source: Channel,
+}
+
+impl Migrator {
+    /// Receives the guest. Returns once the order has changed, or the migration has failed.
+    pub(super) fn receive(&mut self, order: &Order, from: NodeId) -> Result<Option<Report>, Failure> {
+        let Some((pid, guest)) = self.await_hypervisor(order)? else { return Ok(None) };
+        self.publish(order, Some(Report::Ready), None);
+        let Some(Incoming { mut channel, hello, .. }) = self.await_source(order, from) else { return Ok(None) };
+        let loaded = check_guest(&hello.guest, &guest).and_then(|()| self.load(order, &mut channel, pid));
+        let (paused_at, monitor) = match loaded {
+            Ok(Some(loaded)) => loaded,
+            Ok(None) => return Ok(None),
+            Err(failure) => {
+                channel.send(&Response::Failed(failure.clone()), &[]);
+                _ = channel.flush();
+                // The source reports this failure, or its own, of which this one is only a consequence.
+                let deadline = Instant::now() + self.settings().stall_timeout;
+                while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
+                    if !self.has_order(order) {
+                        return Ok(None);
+                    }
+                    self.mailbox.wait([], remaining);
+                }
+                return Err(failure);
+            }
+        };
+        self.arrival = Some(Arrival { attempt: order.attempt, paused_at, monitor: Some(monitor), _source: channel });
+        Ok(Some(Report::Received))
+    }
+
+    /// Waits until the hypervisor of this migration responds, and returns its process and what it can receive.
+    fn await_hypervisor(&self, order: &Order) -> Result<Option<(i32, Guest)>, Failure> {
+        while self.has_order(order) {
+            let booted = match Hold::read(self.run_dir(), &self.instance).map_err(failed)? {
+                Some(Hold::Incoming(incoming)) if incoming.attempt == order.attempt => Some(incoming.booted),
+                _ => None,
+            };
+            let interval = if booted.is_some() { START_POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
+            let found =
+                booted.and_then(|booted| self.qemu().and_then(|pid| Some((booted, pid, self.monitor(pid).ok()?))));
+            let Some((booted, pid, mut monitor)) = found else {
+                self.mailbox.wait([], interval);
+                continue;
+            };
+            if run_state(&mut monitor).map_err(failed)? != "inmigrate"
+                || Info::query(&mut monitor).map_err(failed)?.has_begun()
+            {
+                return Err(Failure::Error("the target's relay was restarted".to_owned()));
+            }
+            return Ok(Some((pid, Guest { booted, cpu: cpu_features(&mut monitor).map_err(failed)? })));
+        }
+        Ok(None)
+    }
+
+    fn await_source(&self, order: &Order, from: NodeId) -> Option<Incoming> {
+        while self.has_order(order) {
+            let incoming = self.mailbox.lock().incoming.take();
+            match incoming.filter(|incoming| (incoming.from, incoming.hello.attempt) == (from, order.attempt)) {
+                Some(incoming) => return Some(incoming),
+                None => self.mailbox.wait([], TICK),
+            };
+        }
+        None
+    }
+
+    /// Makes the guest complete on this host. Returns when its source has paused it, or `None` if the order has changed.
+    fn load(&self, order: &Order, channel: &mut Channel, pid: i32) -> Result<Option<(BootTime, Monitor)>, Failure> {
+        let ((own, other), timeout) = (socket_pair()?, self.settings().stall_timeout);
+        own.set_write_timeout(Some(timeout)).map_err(failed)?;
+        let mut monitor = self.monitor(pid)?;
+        qemu::receive(&mut monitor, other).map_err(failed)?;
+        channel.send(&Response::Welcome(boot_time::now()), &[]);
+        channel.flush().map_err(|error| lost(&error))?;
+        let (paused_at, attachments) = loop {
+            let waiting_since = Instant::now();
+            if self.mailbox.wait([channel.poll_fd()], IDLE_TIMEOUT) && !self.has_order(order) {
+                return Ok(None);
+            } else if waiting_since.elapsed() >= IDLE_TIMEOUT {
+                return Err(lost(&io::ErrorKind::TimedOut.into()));
+            }
+            if let Some(end) = stream::receive(channel, &own)? {
+                break end;
+            }
+        };
+        _ = own.shutdown(Shutdown::Write);
+        let sealed = order.copy.map(|attempt| self.shared.seal(&self.instance, attempt));
+        let attachments: Attachments = postcard::from_bytes(&attachments).map_err(failed)?;
+        attachments.write(self.run_dir(), &self.instance, &self.directory()).map_err(failed)?;
+        await_loaded(&mut monitor, timeout)?;
+        if let Some(sealed) = sealed {
+            sealed.recv_timeout(timeout).map_err(|_| Failure::CopyOutOfSync)?.map_err(failed)?;
+        }
+        Ok(Some((paused_at, monitor)))
+    }
+
+    /// Resumes the guest, and removes the hold once it could also restart.
+    pub(super) fn activate(&mut self, order: &Order) -> Option<Report> {
+        let is_held = held_for(self.run_dir(), &self.instance) == Some(order.attempt);
+        let arrival = self.arrival.as_mut().filter(|arrival| arrival.attempt == order.attempt);
+        let (paused_at, mut monitor) = arrival.map(|arrival| (arrival.paused_at, arrival.monitor.take())).unzip();
+        let resume = || self.resume_arrived(monitor.take().flatten());
+        let resumed_at = if is_held { self.persist(order, resume)? } else { None };
+        let pause = paused_at.zip(resumed_at).map(|(paused_at, resumed_at)| paused_at.until(resumed_at));
+        self.note_pause(pause);
+        let installs = |current: Order| current.step == Step::Activate { is_installed: false };
+        while self.order().is_some_and(installs) && self.has_order(order) {
+            self.mailbox.wait([], TICK);
+        }
+        if is_held {
+            self.persist(order, || run_dir::remove(&self.run_dir().vm_hold(&self.instance)).map_err(failed))?;
+        }
+        let pause_ms = pause.map(|pause| u32::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u32::MAX));
+        self.has_order(order).then_some(Report::Activated { pause_ms })
+    }
+
+    /// Returns when the guest was resumed, or `None` if it has exited or a user had paused it.
+    fn resume_arrived(&self, monitor: Option<Monitor>) -> Result<Option<BootTime>, Failure> {
+        let connect = || self.qemu().map(|pid| self.monitor(pid));
+        let Some(mut monitor) = monitor.map(Ok).or_else(connect).transpose()? else { return Ok(None) };
+        if self.run_dir().vm_paused(&self.instance).exists() {
+            return qemu::activate_disks(&mut monitor).map(|()| None).map_err(failed);
+        }
+        qemu::resume(&mut monitor).map_err(failed)?;
+        Ok(Some(boot_time::now()))
+    }
+}
+
+/// QEMU exits if the stream is invalid.
+fn await_loaded(monitor: &mut Monitor, timeout: Duration) -> Result<(), Failure> {
+    let began = Instant::now();
+    while !Info::query(monitor).map_err(|_| not_loaded())?.is_completed() {
+        if began.elapsed() > timeout {
+            return Err(not_loaded());
+        }
+        std::thread::sleep(LOAD_POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Checks that the `target`'s hypervisor is the `source`'s, with at least the same CPU features.
+fn check_guest(source: &Guest, target: &Guest) -> Result<(), Failure> {
+    if source.booted != target.booted {
+        return Err(Failure::Error("the guest has restarted".to_owned()));
+    }
+    let missing = |(name, bits): (&String, &u64)| {
+        let missing = bits & !target.cpu.get(name).copied().unwrap_or(0);
+        (missing != 0).then(|| format!("CPUID {name}, bits {missing:#x}"))
+    };
+    source.cpu.iter().find_map(missing).map_or(Ok(()), |missing| {
+        Err(Failure::Error(super::sanitise(&format!(
+            "the target lacks a CPU feature that the guest has ({missing})\n\
+             hint: set services.blixard.cpuModel to a model that all hosts support"
+        ))))
+    })
+}

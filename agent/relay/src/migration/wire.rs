@@ -1,0 +1,47 @@
+//! The messages of a live migration between relays.
+//!
+//! The protocol's version is its ALPN name. A change that an older relay cannot decode needs a new name.
+
+use std::collections::BTreeMap;
+
+use blixard_core::migration::Failure;
+use blixard_core::types::{Attempt, BootTime, InstanceId, StorePath};
+use serde::{Deserialize, Serialize};
+
+pub const PROTOCOL: &[u8] = b"blixard-migration/1";
+
+/// The CPUID bits that a guest sees, by leaf, subleaf and register. Empty on other architectures than x86.
+pub type CpuFeatures = BTreeMap<String, u64>;
+
+/// What the target's hypervisor must have in common with the source's.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Guest {
+    pub booted: StorePath,
+    pub cpu: CpuFeatures,
+}
+
+/// The first message of a connection.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Hello {
+    pub instance: InstanceId,
+    pub attempt: Attempt,
+    pub guest: Guest,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Response {
+    /// The hypervisor is waiting for the stream. The time lets the source use the target's clock.
+    Welcome(BootTime),
+    /// The connection ends. This may arrive at any time.
+    Failed(Failure),
+}
+
+/// The source's messages after [`Response::Welcome`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Message {
+    /// The payload is the next part of QEMU's stream.
+    Stream,
+    /// The source is on hold, and has paused its guest at this time of the target's clock. The payload has the files
+    /// that belong to the guest.
+    End(BootTime),
+}

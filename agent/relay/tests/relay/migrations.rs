@@ -1,0 +1,252 @@
+//! Live migrations of a guest without volumes. The test takes the place of the agents and the cluster.
+
+use std::fs;
+use std::num::{NonZeroU16, NonZeroU32};
+use std::time::{Duration, Instant};
+
+use blixard_cluster::pki::{Authority, generate_cluster_id};
+use blixard_core::manifest::MigrationPolicy;
+use blixard_core::migration::{Failure, Order, Report, Step};
+use blixard_core::types::{Attempt, NodeId, StorePath};
+use blixard_core::unit::Incoming;
+use blixard_host::guest::saved_files;
+use blixard_host::migration::{Hold, held_for, statuses};
+use blixard_host::run_dir;
+use serde_json::json;
+
+use crate::cluster::TIMEOUT;
+use crate::host::Host;
+use crate::monitor::Ending;
+use crate::network::Network;
+use crate::{MIB, instance, pattern};
+
+const ATTEMPT: Attempt = Attempt(7);
+const SOURCE: NodeId = NodeId(1);
+const TARGET: NodeId = NodeId(2);
+
+fn runner(name: &str) -> StorePath {
+    format!("/nix/store/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-{name}").parse().unwrap()
+}
+
+impl Host {
+    fn order_step(&mut self, step: Step) {
+        self.write_orders(None, Some(Order { attempt: ATTEMPT, copy: None, step }));
+    }
+
+    fn state(&self) -> &'static str {
+        self.guest.qemu.machine().state
+    }
+
+    fn is_held(&self) -> bool {
+        held_for(&self.run_dir, &instance()).is_some()
+    }
+
+    fn report(&self) -> Option<Report> {
+        Some(statuses(&self.run_dir).remove(&instance())?.report?.1)
+    }
+
+    fn wait_for_report(&self, is_awaited: impl Fn(&Report) -> bool) -> Report {
+        self.wait_until(|| self.report().as_ref().is_some_and(&is_awaited));
+        self.report().unwrap()
+    }
+
+    fn wait_for_failure(&self) -> String {
+        let Report::Failed(failure) = self.wait_for_report(|report| matches!(report, Report::Failed(_))) else {
+            unreachable!()
+        };
+        failure.to_string()
+    }
+
+    #[track_caller]
+    fn wait_until(&self, condition: impl Fn() -> bool) {
+        let began = Instant::now();
+        while !condition() {
+            assert!(began.elapsed() < TIMEOUT, "timed out with the report {:?}", self.report());
+            self.await_status();
+        }
+    }
+}
+
+struct Pair {
+    source: Host,
+    target: Host,
+    network: Network,
+    policy: MigrationPolicy,
+}
+
+impl Pair {
+    /// Returns a running guest, and a hypervisor that is waiting for it.
+    fn new() -> Self {
+        let authority = Authority::create(generate_cluster_id()).unwrap();
+        let [source, target] = [(SOURCE, "running"), (TARGET, "inmigrate")].map(|(node, state)| {
+            let mut host = Host::new(authority.identify(node).unwrap());
+            fs::create_dir(host.volume("")).unwrap();
+            host.guest.qemu.machine().state = state;
+            host.guest.boot();
+            host.start_relay();
+            host
+        });
+        source.guest.qemu.machine().memory = pattern(1, 2 * MIB);
+        run_dir::write(&source.run_dir.vm_booted(&instance()), &runner("db")).unwrap();
+        let hold = Hold::Incoming(Incoming { attempt: ATTEMPT, booted: runner("db"), has_copy: false });
+        run_dir::write(&target.run_dir.vm_hold(&instance()), &hold).unwrap();
+        Self { network: Network::to(target.address), source, target, policy: MigrationPolicy::default() }
+    }
+
+    fn prepare(&mut self, from: NodeId) {
+        self.target.order_step(Step::Receive { from, is_ready: false });
+        self.target.wait_for_report(|report| *report == Report::Ready);
+    }
+
+    /// Like [`Self::prepare`], with a target that soon reports a failure itself.
+    fn prepare_to_fail(&mut self) {
+        self.target.stop_relay();
+        self.target.stall_timeout = Duration::from_secs(5);
+        self.target.start_relay();
+        self.prepare(SOURCE);
+    }
+
+    fn send(&mut self) {
+        let (address, bandwidth_mib) = (self.network.address.to_string().parse().unwrap(), NonZeroU32::new(5));
+        self.source.order_step(Step::Send { to: TARGET, address, policy: self.policy, bandwidth_mib });
+    }
+
+    fn transfer(&mut self) {
+        self.prepare(SOURCE);
+        self.send();
+        self.target.wait_for_report(|report| *report == Report::Received);
+    }
+
+    /// Returns why the source has failed. Its guest must be running, and the target must not request the handover.
+    fn wait_for_failure(&self) -> String {
+        let failure = self.source.wait_for_failure();
+        assert_eq!((self.source.state(), self.source.is_held()), ("running", false));
+        let report = self.target.wait_for_report(|report| *report != Report::Ready);
+        assert!(matches!(report, Report::Failed(_)), "{report:?}");
+        failure
+    }
+}
+
+#[test]
+fn the_target_resumes_the_guest_only_after_the_handover() {
+    let mut pair = Pair::new();
+    fs::write(pair.source.volume(saved_files::DISK), "new").unwrap();
+    fs::write(pair.target.volume(saved_files::DISK), "old").unwrap();
+    pair.transfer();
+    let Pair { source, target, .. } = &mut pair;
+    assert_eq!((source.state(), source.is_held(), target.state()), ("postmigrate", true, "paused"));
+    assert!(target.guest.qemu.machine().memory == pattern(1, 2 * MIB));
+    assert_eq!(fs::read(target.volume(saved_files::DISK)).unwrap(), b"new");
+
+    target.order_step(Step::Activate { is_installed: false });
+    target.wait_until(|| target.guest.qemu.machine().commands.iter().any(|(name, _)| name == "announce-self"));
+    assert_eq!((target.state(), target.is_held()), ("running", true), "it could not restart without its volumes");
+    target.order_step(Step::Activate { is_installed: true });
+    target.wait_for_report(|report| matches!(report, Report::Activated { pause_ms: Some(1..) }));
+    source.stop_relay();
+    assert_eq!((source.state(), source.is_held(), target.is_held()), ("postmigrate", true, false));
+}
+
+#[test]
+fn a_guest_on_hold_resumes_only_after_an_abort() {
+    let mut pair = Pair::new();
+    pair.transfer();
+    pair.network.cut();
+    let source = &mut pair.source;
+    assert!(source.wait_for_failure().contains("connection"));
+    source.stop_relay();
+    source.stall_timeout = Duration::from_millis(1);
+    source.start_relay();
+    source.wait_for_report(|report| *report == Report::Failed(Failure::TimedOut));
+    assert_eq!((source.state(), source.is_held()), ("postmigrate", true));
+
+    source.order_step(Step::Release);
+    source.wait_for_report(|report| *report == Report::Released);
+    assert_eq!((source.state(), source.is_held()), ("running", false));
+}
+
+#[test]
+fn a_guest_that_a_user_has_paused_stays_paused_on_either_host() {
+    for is_aborted in [false, true] {
+        let mut pair = Pair::new();
+        run_dir::write(&pair.source.run_dir.vm_paused(&instance()), &()).unwrap();
+        pair.transfer();
+        let host = if is_aborted { &mut pair.source } else { &mut pair.target };
+        host.order_step(if is_aborted { Step::Release } else { Step::Activate { is_installed: true } });
+        host.wait_for_report(|report| matches!(report, Report::Released | Report::Activated { pause_ms: None }));
+        assert_eq!((host.state(), host.is_held()), ("paused", false));
+    }
+}
+
+#[test]
+fn a_complete_stream_is_not_confirmed_if_qemu_has_resumed_the_guest() {
+    let mut pair = Pair::new();
+    pair.source.guest.qemu.machine().ending = Ending::Resumes;
+    pair.prepare_to_fail();
+    pair.send();
+    assert!(pair.wait_for_failure().contains("QEMU has not completed the migration"));
+}
+
+#[test]
+fn a_guest_is_not_put_on_hold_without_a_recent_quorum() {
+    let mut pair = Pair::new();
+    pair.prepare_to_fail();
+    let target = pair.target.guest.qemu.clone();
+    let unresponsive = target.machine();
+    pair.send();
+    pair.source.wait_until(|| pair.network.traffic().is_connected());
+    let connected_at = Instant::now();
+    pair.source.wait_until(|| connected_at.elapsed() > Duration::from_secs(5));
+    drop(unresponsive);
+    assert_eq!(pair.wait_for_failure(), Failure::NoQuorum.to_string());
+}
+
+#[test]
+fn a_guest_that_does_not_converge_within_its_limits_is_cancelled() {
+    let mut pair = Pair::new();
+    pair.source.guest.qemu.machine().ending = Ending::NeverConverges;
+    (pair.policy.timeout_seconds, pair.policy.max_pause_ms) = (NonZeroU16::new(1), NonZeroU16::new(30));
+    pair.prepare_to_fail();
+    pair.send();
+    assert_eq!(pair.wait_for_failure(), Failure::NotConverged(1).to_string());
+    let machine = pair.source.guest.qemu.machine();
+    assert_eq!(machine.migration, Some("cancelled"));
+    for arguments in [
+        json!({ "downtime-limit": 30, "max-bandwidth": 5 * MIB }),
+        json!({ "capabilities": [{ "capability": "auto-converge", "state": true }] }),
+    ] {
+        assert!(machine.commands.iter().any(|(_, sent)| *sent == arguments), "{arguments}");
+    }
+}
+
+#[test]
+fn no_memory_is_sent_to_a_target_that_does_not_match() {
+    let refusal = |from, change: fn(&Host)| {
+        let mut pair = Pair::new();
+        change(&pair.source);
+        pair.prepare(from);
+        pair.send();
+        let failure = pair.source.wait_for_failure();
+        assert_eq!(pair.source.guest.qemu.machine().migration, None);
+        failure
+    };
+    assert!(refusal(NodeId(3), |_| {}).contains("does not expect this migration"));
+    assert!(refusal(SOURCE, |source| source.guest.qemu.machine().cpu_features = 4).contains("0x1.0:ECX, bits 0x4"));
+    let reboot = |source: &Host| run_dir::write(&source.run_dir.vm_booted(&instance()), &runner("other")).unwrap();
+    assert!(refusal(SOURCE, reboot).contains("the guest has restarted"));
+}
+
+#[test]
+fn the_check_names_what_cannot_migrate() {
+    for (blocker, disk, expected) in [
+        (Some("invtsc \x1b[2J"), None, "QEMU cannot migrate the guest: invtsc"),
+        (None, Some("/srv/other.img"), "/srv/other.img would stay on this host"),
+    ] {
+        let mut pair = Pair::new();
+        pair.source.guest.qemu.machine().blockers = Vec::from_iter(blocker);
+        pair.source.guest.qemu.machine().disk = disk;
+        pair.source.order_step(Step::Check);
+        let failure = pair.source.wait_for_failure();
+        assert!(failure.contains(expected) && !failure.contains('\x1b'), "{failure}");
+    }
+}

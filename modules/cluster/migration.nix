@@ -1,0 +1,45 @@
+# The cluster's CPU model, and build-time checks of VMs that must migrate live.
+{ config, lib, ... }:
+let
+  inherit (lib) optional;
+  cfg = config.services.blixard;
+
+  obstacles =
+    vm:
+    let
+      inherit (vm.evaluated.config) microvm;
+      isStore = share: share.proto == "virtiofs" && share.source == builtins.storeDir;
+    in
+    optional (vm.hypervisor != "qemu") ''only QEMU can migrate a guest. Use the hypervisor "qemu"''
+    ++ optional (vm.host != null) "the VM is pinned to ${vm.host}. Remove the VM's option host"
+    ++ optional (
+      vm.config != null && !lib.all isStore microvm.shares
+    ) ''only a share of the Nix store with proto = "virtiofs" can migrate. Keep other data on a volume''
+    ++ optional (vm.scratchVolumes != [ ]) "scratch volumes are not copied. Make them ordinary volumes";
+
+  assertions =
+    name: vm:
+    map (obstacle: {
+      assertion = false;
+      message = ''
+        services.blixard.vms.${name}: migration.live is "always", but ${obstacle}, or remove migration.live.
+      '';
+    }) (lib.optionals (vm.migration.live == "always") (lib.take 1 (obstacles vm)));
+in
+{
+  options.services.blixard.cpuModel = lib.mkOption {
+    type = lib.types.nullOr (lib.types.strMatching "[A-Za-z0-9][A-Za-z0-9_.,+=-]*");
+    default = null;
+    example = "x86-64-v3";
+    description = ''
+      CPU model of all QEMU guests that do not set `microvm.cpu`, so that they can migrate between hosts with different CPUs.
+      Unlike `microvm.cpu`, it keeps KVM. Use the highest of `"x86-64-v2"`, `"x86-64-v3"` and `"x86-64-v4"` that all hosts
+      support, or an argument for QEMU's `-cpu`, such as `"EPYC-Rome"`. If null, guests see their host's CPU. A change
+      restarts these VMs.
+    '';
+  };
+
+  config.assertions = lib.mkIf (cfg.enable or true) (
+    lib.concatLists (lib.mapAttrsToList assertions (lib.defaultTo { } cfg.vms))
+  );
+}

@@ -1,0 +1,58 @@
+# Cases for ../guests.nix: live migration, and the cluster's CPU model.
+{ lib, ... }:
+let
+  always = microvm: {
+    vm = {
+      migration.live = "always";
+      config = { inherit microvm; };
+    };
+  };
+  store = proto: {
+    inherit proto;
+    tag = "store";
+    source = "/nix/store";
+    mountPoint = "/nix/.ro-store";
+  };
+  withModel = model: microvm: {
+    host.services.blixard.cpuModel = model;
+    vm.config = { inherit microvm; };
+  };
+  template = import ../../../hosts/vms.nix {
+    site = import ../../../hosts/site.nix;
+    blixard.nixosModules.guest = ../../../modules/guest.nix;
+  };
+in
+{
+  "the template's VM can migrate" = {
+    vm = template.services.blixard.vms.web // {
+      migration.live = "always";
+    };
+    holds = { replica, ... }: replica.socket != null && replica.devices == [ ];
+  };
+  "default migration options change neither the manifest nor the runner" = {
+    vm.config = { };
+    holds = { entry, guest, ... }: !(entry ? migration) && guest.microvm.qemu.extraArgs == [ ];
+  };
+  "a guest that must migrate may share the store by virtiofs" =
+    always { shares = [ (store "virtiofs") ]; }
+    // {
+      holds = { entry, ... }: entry.migration == { live = "always"; };
+    };
+  "a guest that must migrate has no 9p share" = always { shares = [ (store "9p") ]; } // {
+    refused = ''proto = "virtiofs"'';
+  };
+  "a guest that must migrate runs under QEMU" = always { hypervisor = "cloud-hypervisor"; } // {
+    refused = "only QEMU can migrate";
+  };
+  "the cluster's CPU model keeps KVM" = withModel "x86-64-v3" { } // {
+    holds =
+      { entry, guest, ... }:
+      entry.kvm
+      && guest.microvm.cpu == null
+      && lib.hasPrefix "-cpu qemu64," (toString guest.microvm.qemu.extraArgs)
+      && lib.hasInfix "+avx2" (toString guest.microvm.qemu.extraArgs);
+  };
+  "a guest's own CPU model takes precedence" = withModel "EPYC" { cpu = "max"; } // {
+    holds = { guest, ... }: guest.microvm.qemu.extraArgs == [ ];
+  };
+}
