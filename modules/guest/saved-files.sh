@@ -65,9 +65,10 @@ walk() {
 }
 
 # Prints the lines of standard input that are not in this file. The empty line is for BusyBox, which requires a pattern.
+# Each file has patterns of its own, because the commands of a pipeline run at the same time.
 except() {
-  { echo && cat "$1"; } >"$work/patterns"
-  grep -v -x -F -f "$work/patterns" || [ $? = 1 ]
+  { echo && cat "$1"; } >"$1.patterns"
+  grep -v -x -F -f "$1.patterns" || [ $? = 1 ]
 }
 
 # Prints the names on standard input that are at or below a name in $work/roots.
