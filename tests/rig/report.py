@@ -19,15 +19,15 @@ class Report:
         self._holds = True
         self._begun, self._foreign = time.monotonic(), _foreign_seconds()
 
-    def ratio(self, what: str, sides: dict[str, list[list[float]]], gate: float, goal: float) -> None:
+    def ratio(self, what: str, sides: dict[str, list[list[float]]], gate: float | None, goal: float) -> None:
         """Of two sides, each by rounds, the median over the rounds of the ratios of their medians: at most so much."""
         print(f"{what}, ms")
         for side, rounds in sides.items():
             _print_numbers(side, [number for numbers in rounds for number in numbers])
         ratios = [statistics.median(one) / statistics.median(other) for one, other in zip(*sides.values(), strict=True)]
         ratio = statistics.median(ratios)
-        print(f"    {'ratio':<10} {ratio:>10.2f} [{min(ratios):.2f} to {max(ratios):.2f}]{self._judge(ratio, gate, goal)}",
-              flush=True)
+        verdict = "" if gate is None else self._judge(ratio, gate, goal)
+        print(f"    {'ratio':<10} {ratio:>10.2f} [{min(ratios):.2f} to {max(ratios):.2f}]{verdict}", flush=True)
 
     def at_most(self, what: str, numbers: Sequence[float], gate: float, goal: float, part: float = 0.5) -> None:
         """So large a part of these numbers is to be at most so much."""
