@@ -53,7 +53,8 @@ pub fn is_finished(last: Option<&ExitRecord>, generation: Generation, restart: R
 /// Returns the record to write after a run, or `None` if the runner never ran and the existing record must be kept.
 ///
 /// The launcher evaluated [`is_finished`] on the same record before refusing, so a runner that itself exits with
-/// [`REFUSED`] is still distinguished from a refusal.
+/// [`REFUSED`] is still distinguished from a refusal. A failed start may have had an earlier generation: the agent can
+/// install the next one before systemd runs `ExecStopPost=`.
 pub fn record(
     last: Option<&ExitRecord>,
     generation: Generation,
@@ -61,7 +62,7 @@ pub fn record(
     exit: Exit,
 ) -> Option<ExitRecord> {
     let [refused, failed] = [REFUSED, NOT_STARTED].map(|status| exit == Exit::Exited(status.into()));
-    let is_launcher_failure = last == Some(&ExitRecord { generation, exit: Exit::NotStarted }) && (refused || failed);
+    let is_launcher_failure = last.is_some_and(|last| last.exit == Exit::NotStarted) && (refused || failed);
     let is_refusal = refused && is_finished(last, generation, restart);
     (!is_launcher_failure && !is_refusal).then_some(ExitRecord { generation, exit })
 }
@@ -122,6 +123,7 @@ mod tests {
         for status in [NOT_STARTED, REFUSED] {
             let failed = Exit::Exited(status.into());
             assert_eq!(record(Some(&not_started), CURRENT_GENERATION, RestartPolicy::Never, failed), None);
+            assert_eq!(record(Some(&not_started), Generation(3), RestartPolicy::Never, failed), None);
             assert_eq!(record(None, CURRENT_GENERATION, RestartPolicy::Never, failed), Some(exit_record(2, failed)));
         }
         assert!(
