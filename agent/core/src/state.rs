@@ -251,6 +251,10 @@ impl State {
             // The cluster row determines whether anything may start at all, so every node needs it.
             nodes.extend(self.nodes.keys());
         }
+        if !(dirty.nodes.is_empty() && dirty.node_liveness.is_empty()) {
+            // The selected host may be empty already, or waiting for another server.
+            nodes.extend(self.rolling_reboot.as_ref().and_then(|reboots| reboots.current));
+        }
         Outcome { answer, nodes, changes: self.rows(dirty) }
     }
 

@@ -98,3 +98,13 @@ fn the_outcome_lists_the_nodes_whose_placements_or_tasks_changed() {
     assert_eq!(nodes(&mut fixture, None, Command::Report { node: NodeId(1), vms: vec![], tasks: vec![over] }), [1]);
     assert_eq!(nodes(&mut fixture, None, Command::SetNodeAlive { node: NodeId(1), alive: false }), [0; 0]);
 }
+
+#[test]
+fn an_empty_node_is_notified_of_its_turn_to_reboot_and_of_a_server_that_returns() {
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.propose(Command::BeginReboots { nodes: [].into() });
+    assert_eq!(nodes(&mut fixture, Some(TERM), Command::RebootNode { node: NodeId(2) }), [2]);
+    for alive in [false, true] {
+        assert_eq!(nodes(&mut fixture, Some(TERM), Command::SetNodeAlive { node: NodeId(3), alive }), [2]);
+    }
+}
