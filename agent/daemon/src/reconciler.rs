@@ -396,6 +396,7 @@ impl<U: Units> Reconciler<U> {
         self.order.hold_back(&mut actions, (observed, &known), priority_of, Instant::now());
         let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
         self.resume_restart_counts(&chosen, observed);
+        saved_files::pass_on(&self.handle, self.units.as_ref(), observed);
         self.clean_up(observed);
         // This must precede `saved_files::stage`, which records the confirmed saves for the cleanup.
         let is_unsaved = |report: &mut VmReport| {

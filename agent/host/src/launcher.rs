@@ -324,6 +324,7 @@ fn prepare_vm(
         eprintln!("blixard gate: {} will not resume automatically after a full disk: {error}", name());
     }
     let saved_files = saved_files::read(&run_dir.vm_files(&installed.unit.instance), 0);
+    let successor = run_dir::read(&run_dir.vm_successor(&installed.unit.instance)).map_err(file_error(&name()))?;
     storage
         .iter()
         .try_for_each(|storage| shared_storage::admit(run_dir, &installed.unit, storage, &ids, reception.is_some()))?;
@@ -336,7 +337,7 @@ fn prepare_vm(
     let credentials =
         credentials::read(runner, &installed.unit).and_then(|disk| credentials::install(&installed.work_dir, disk));
     credentials.map_err(|source| LauncherError::Credentials { name: name(), source })?;
-    saved_files::install(runner, &installed.work_dir, installed.unit.generation, saved_files)
+    saved_files::install(runner, &installed.work_dir, installed.unit.generation, successor, saved_files)
         .map_err(file_error(&name()))?;
     // The guest can run without a login key.
     if let Err(error) = login::install(&installed.work_dir, login) {

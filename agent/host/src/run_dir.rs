@@ -146,6 +146,10 @@ impl RunDir {
     pub fn vm_files(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.files"))
     }
+    /// Holds the last generation that has taken over from a guest that was running on this host.
+    pub fn vm_successor(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.successor"))
+    }
     /// Exists while the VM is paused by a user.
     pub fn vm_paused(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.paused"))

@@ -400,6 +400,11 @@ impl<N: NixStore> Units for Systemd<N> {
         given.map_err(file_error(&instance.to_string()))
     }
 
+    fn pass_on_files(&self, successor: &VmUnit) -> Result<(), UnitsError> {
+        let VmUnit { instance, generation, .. } = successor;
+        run_dir::write(&self.run_dir.vm_successor(instance), generation).map_err(file_error(&instance.to_string()))
+    }
+
     fn saved_files(&self, instance: &InstanceId, after: u64) -> Option<SavedFiles> {
         saved_files::read(&self.volumes.path(&instance.to_string()).join(saved_files::DISK), after)
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use blixard_cluster::server::Handle;
 use blixard_core::command::{Command, SavedFiles};
 use blixard_core::types::{InstanceId, Level};
+use blixard_core::unit::{Observed, UnitPhase};
 use blixard_host::systemd::Units;
 
 /// Interval between checks for new saves.
@@ -23,6 +24,24 @@ pub fn stage<U: Units>(handle: &Handle, units: &U) {
     for (id, saved) in given.unwrap_or_default() {
         if let Err(error) = units.stage_files(&id, saved.as_ref()) {
             tracing::warn!(error = blixard_sys::error_chain(&error), instance = %id, "a VM may start without its saved files");
+        }
+    }
+}
+
+/// Passes the saves of running guests on to the units that are about to replace them.
+pub fn pass_on<U: Units>(handle: &Handle, units: &U, observed: &Observed) {
+    let successors = handle.read(|state, _| {
+        let running = observed.vms.iter().filter(|(_, vm)| vm.phase == UnitPhase::Running);
+        let successors = running.filter(|(id, _)| !observed.holds.contains_key(*id)).filter_map(|(id, vm)| {
+            let placement = state.running_placement(id).filter(|placement| placement.node == handle.node())?;
+            (vm.installed.as_ref()?.generation < placement.unit.generation).then(|| placement.unit.clone())
+        });
+        successors.collect::<Vec<_>>()
+    });
+    for unit in &successors.unwrap_or_default() {
+        if let Err(error) = units.pass_on_files(unit) {
+            let error = blixard_sys::error_chain(&error);
+            tracing::warn!(error, instance = %unit.instance, "a VM may start without its last save");
         }
     }
 }

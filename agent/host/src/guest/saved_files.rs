@@ -66,7 +66,8 @@ pub fn image(saved: &SavedFiles) -> Vec<u8> {
 }
 
 /// Creates the disk for a starting VM from the cluster's copy of the files. Runs as the VM user. Newer files on an
-/// existing disk are kept if the VM has not run on another host in the meantime.
+/// existing disk are kept if the VM has not run on another host in the meantime. That is certain for the next generation,
+/// and for the `successor` of a guest that was running here.
 ///
 /// # Errors
 /// [`FileError::Write`].
@@ -74,6 +75,7 @@ pub fn install(
     runner: &Path,
     work_dir: &Path,
     current_generation: Generation,
+    successor: Option<Generation>,
     cluster_copy: Option<SavedFiles>,
 ) -> Result<(), FileError> {
     if !runner.join(MARKER_SCRIPT).exists() {
@@ -82,7 +84,8 @@ pub fn install(
     let (disk, generation) = (work_dir.join(DISK), work_dir.join(GENERATION_FILE));
     let before = fs::read_to_string(&generation).ok().and_then(|text| text.parse().ok()).map(Generation);
     // A deleted and recreated VM may also have the next generation, but the cluster has no files for it.
-    let follows = before.is_some_and(|before| before.0 + 1 == current_generation.0) && cluster_copy.is_some();
+    let is_next = |before: Generation| before.0 + 1 == current_generation.0 || successor == Some(current_generation);
+    let follows = before.is_some_and(is_next) && cluster_copy.is_some();
     let saved = cluster_copy.unwrap_or_default();
     let is_newer = || read(&disk, saved.number).is_some_and(|newer| newer.refused_bytes == 0);
     if !((before == Some(current_generation) || follows) && is_newer()) {
@@ -107,7 +110,7 @@ mod tests {
 
     /// Returns the files that a guest sees after a start with `generation`, if the cluster's copy is `given`.
     fn started(dir: &Path, generation: u64, given: Option<SavedFiles>) -> Option<SavedFiles> {
-        install(dir, dir, Generation(generation), given).unwrap();
+        install(dir, dir, Generation(generation), None, given).unwrap();
         read(&dir.join(DISK), 0)
     }
 
@@ -144,6 +147,20 @@ mod tests {
         fs::write(dir.join(DISK), image(&saved(8, "cut off"))).unwrap();
         assert_eq!(started(dir, 7, Some(saved(6, "since then"))), Some(saved(6, "since then")));
         assert_eq!(started(dir, 8, None), None, "another VM of that name");
+    }
+
+    #[test]
+    fn the_successor_of_a_running_guest_keeps_its_last_save_although_generations_were_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        fs::create_dir(dir.join("bin")).unwrap();
+        fs::write(dir.join(MARKER_SCRIPT), "").unwrap();
+        for (generation, expected) in [(7, saved(2, "last")), (9, saved(1, "uploaded"))] {
+            started(dir, 5, None);
+            fs::write(dir.join(DISK), image(&saved(2, "last"))).unwrap();
+            install(dir, dir, Generation(generation), Some(Generation(7)), Some(saved(1, "uploaded"))).unwrap();
+            assert_eq!(read(&dir.join(DISK), 0), Some(expected));
+        }
     }
 
     #[test]

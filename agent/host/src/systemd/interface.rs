@@ -127,6 +127,14 @@ pub trait Units: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Lets this unit start with the last save of the guest that is running here, which the cluster may not have by then.
+    ///
+    /// # Errors
+    /// Fails if that cannot be recorded.
+    fn pass_on_files(&self, _: &VmUnit) -> Result<(), UnitsError> {
+        Ok(())
+    }
+
     /// Returns the files that a guest has saved on this host, if their number is greater than `_after`.
     fn saved_files(&self, _: &InstanceId, _after: u64) -> Option<SavedFiles> {
         None
