@@ -8,8 +8,8 @@
 //! entitles the target to the guest. Only [`wire::Message::End`] does, which the source's relay sends once QEMU has
 //! completed the migration and the instance is on hold.
 //!
-//! Each migration has one thread. It keeps nothing that its successor needs after a restart: a stream that has not ended
-//! fails with the process.
+//! Each migration has one thread. Its successor after a restart needs only the hold and the status: a stream that has not
+//! ended fails with the process.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -74,6 +74,7 @@ impl Migrator {
 
     /// Runs until the instance has no order, or the relay stops.
     pub fn run(mut self) {
+        self.resume_unconfirmed();
         while let Some(order) = self.order() {
             let result = match &order.step {
                 Step::Check => self.check(&order).map(|(_, guest)| Some(Report::Checked(guest.booted))),

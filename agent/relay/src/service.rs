@@ -197,7 +197,10 @@ impl Shared {
     fn order_migrations(self: &Arc<Self>, orders: &Orders) {
         let mut migrators = lock(&self.migrators);
         migrators.retain(|_, (_, thread)| !thread.is_finished());
-        for instance in orders.keys().chain(migrators.keys()).cloned().collect::<BTreeSet<_>>() {
+        let interrupted = blixard_host::migration::statuses(&self.settings.run_dir);
+        for instance in
+            orders.keys().chain(migrators.keys()).chain(interrupted.keys()).cloned().collect::<BTreeSet<_>>()
+        {
             let order = orders.get(&instance).cloned();
             match migrators.get(&instance) {
                 Some((mailbox, _)) if mailbox.lock().order == order => {}

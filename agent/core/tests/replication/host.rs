@@ -40,6 +40,8 @@ pub struct RunDir {
     pub units: BTreeMap<InstanceId, VmUnit>,
     pub migration: Option<migration::Order>,
     pub migration_report: Option<(Attempt, migration::Report)>,
+    /// Whether a thread of the relay has begun to send the guest, and has not ended in order.
+    pub was_sending: bool,
     pub hold: Option<Hold>,
     /// The last generation of the instance that the fence has stopped in this epoch, and so never admits again.
     pub stopped: Option<Generation>,

@@ -152,9 +152,11 @@ impl World {
                 return;
             }
             (Some(Migrator { position: Position::Connecting | Position::Streaming, .. }), _) => self.resume(host),
+            (None, _) => self.resume_unconfirmed(host),
             _ => {}
         }
         let own = &mut self.hosts[host];
+        own.run.was_sending = false;
         own.run.migration_report.take_if(|_| order.is_none());
         own.relay.migrator =
             order.map(|order| Migrator { order, position: Position::Start, process: None, stream: None, steps: 0 });

@@ -101,8 +101,9 @@ impl RelayLink {
     /// A connection starts the relay, which exits once it has neither orders nor clients.
     async fn exchange(&self) {
         let (mut changes, mut socket, mut announced) = (self.handle.assignments(), None, None);
-        // Copies may have lost their orders while the host was down.
-        let mut has_leftovers = !self.volumes.standby_copies().is_empty();
+        // Copies and migrations may have lost their orders while the agent was down.
+        let mut has_leftovers =
+            !self.volumes.standby_copies().is_empty() || !blixard_host::migration::statuses(&self.run_dir).is_empty();
         loop {
             changes.mark_unchanged();
             let orders = self.write_orders().inspect_err(|error| {

@@ -118,6 +118,8 @@ impl Migrator {
         pid: i32,
         (policy, bandwidth_mib): (MigrationPolicy, NonZeroU32),
     ) -> Result<bool, Failure> {
+        // The status tells the next process that this one may have left the guest paused.
+        self.publish(order, None, None);
         let (own, other) = socket_pair()?;
         qemu::send(&mut self.monitor(pid)?, other, policy.max_pause_ms(), bandwidth_mib.get()).map_err(failed)?;
         let mut sender = Sender::new(channel, own, self.settings().stall_timeout)?;
@@ -183,8 +185,24 @@ impl Migrator {
         Ok(())
     }
 
-    /// Ends QEMU's migration, resumes the guest if that has paused it, and removes the hold.
+    /// Resumes a guest that an earlier process has sent, but not put on hold. No order may follow for it, because a
+    /// recovered cluster forgets its migrations.
+    pub(super) fn resume_unconfirmed(&self) {
+        if self.run_dir().migration_status(&self.instance).exists()
+            && held_for(self.run_dir(), &self.instance).is_none()
+            && let Err(error) = self.resume_guest()
+        {
+            tracing::warn!(instance = %self.instance, %error, "cannot resume a guest");
+        }
+    }
+
     fn resume(&self) -> Result<(), Failure> {
+        self.resume_guest()?;
+        run_dir::remove(&self.run_dir().vm_hold(&self.instance)).map_err(failed)
+    }
+
+    /// Ends QEMU's migration, and resumes the guest if that has paused it.
+    fn resume_guest(&self) -> Result<(), Failure> {
         if let Some(pid) = self.qemu() {
             let (mut monitor, began) = (self.monitor(pid)?, Instant::now());
             while Info::query(&mut monitor).map_err(failed)?.is_in_progress() {
@@ -204,6 +222,6 @@ impl Migrator {
                 }
             }
         }
-        run_dir::remove(&self.run_dir().vm_hold(&self.instance)).map_err(failed)
+        Ok(())
     }
 }

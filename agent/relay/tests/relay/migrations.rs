@@ -10,7 +10,7 @@ use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Attempt, NodeId, StorePath};
 use blixard_core::unit::Incoming;
 use blixard_host::guest::saved_files;
-use blixard_host::migration::{Hold, held_for, statuses};
+use blixard_host::migration::{Hold, Status, held_for, statuses};
 use blixard_host::run_dir;
 use serde_json::json;
 
@@ -163,6 +163,24 @@ fn a_guest_on_hold_resumes_only_after_an_abort() {
     source.order_step(Step::Release);
     source.wait_for_report(|report| *report == Report::Released);
     assert_eq!((source.state(), source.is_held()), ("running", false));
+}
+
+#[test]
+fn a_relay_without_orders_resumes_what_its_predecessor_has_sent_unless_that_is_on_hold() {
+    for (is_held, expected) in [(false, "running"), (true, "postmigrate")] {
+        let source = &mut Pair::new().source;
+        source.order(None);
+        source.stop_relay();
+        source.guest.qemu.machine().state = "postmigrate";
+        let status = source.run_dir.migration_status(&instance());
+        run_dir::write(&status, &Status::default()).unwrap();
+        if is_held {
+            run_dir::write(&source.run_dir.vm_hold(&instance()), &Hold::Sent(ATTEMPT)).unwrap();
+        }
+        source.start_relay();
+        source.wait_until(|| !status.exists());
+        assert_eq!((source.state(), source.is_held()), (expected, is_held));
+    }
 }
 
 #[test]

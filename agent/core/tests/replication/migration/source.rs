@@ -84,6 +84,7 @@ impl World {
         let booted = self.hosts[host].guest().ok_or_else(|| error("the guest is not running"))?.booted.clone();
         let (number, own) = (self.next_serial(), &self.hosts[host]);
         let (from, process) = (own.id, own.process.as_ref().map(|process| process.id));
+        self.hosts[host].run.was_sending = true;
         let stream = Stream { from, to, attempt, booted, is_accepted: false, messages: [].into() };
         self.migrations.streams.insert(number, stream);
         let migrator = self.migrator(host);
@@ -131,6 +132,13 @@ impl World {
             _ => self.resume(host),
         }
         self.finish(host, Report::Released);
+    }
+
+    /// Resumes a guest that an earlier process has sent, but not put on hold.
+    pub(super) fn resume_unconfirmed(&mut self, host: usize) {
+        if self.hosts[host].run.was_sending && self.hosts[host].run.hold.is_none() {
+            self.resume(host);
+        }
     }
 
     /// Resumes a guest that the migration has paused, and removes the hold.
