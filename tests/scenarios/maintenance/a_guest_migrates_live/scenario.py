@@ -4,6 +4,7 @@ import threading
 
 from ledger import NetworkLedger
 
+time_limit(400)
 hosts = [alpha, beta, gamma]
 
 
@@ -31,7 +32,7 @@ def change_cache(**fields):
 
 def power_on_again(host):
     """Stands in for the firmware: a rig host that shuts down would stay off."""
-    host.wait_for_shutdown(MAX_WAIT)
+    host.wait_for_shutdown(len(hosts) * MAX_WAIT)  # its turn may be the last
     host.start()
 
 

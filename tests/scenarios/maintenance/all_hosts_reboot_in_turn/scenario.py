@@ -9,7 +9,7 @@ gone = []
 
 def power_on_again(host):
     """Stands in for the firmware: a rig host that shuts down would stay off."""
-    host.wait_for_shutdown(MAX_WAIT)
+    host.wait_for_shutdown(len(hosts) * MAX_WAIT)  # its turn may be the last
     gone.append(host.name)
     host.start()
 
