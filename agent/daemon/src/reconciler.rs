@@ -260,7 +260,7 @@ impl<U: Units> Reconciler<U> {
                     self.liveness.enforce(self.checks.liveness.verdicts(), &mut observed, &self.units);
                     let starting = self.handle.read(|state, _| reconcile::starting(node, state, &observed));
                     self.starts.enforce(starting.unwrap_or_default(), &mut observed, &self.units);
-                    self.step(&observed, &mut changing, &mut reporting);
+                    self.step(&observed, has_scanned, &mut changing, &mut reporting);
                     if std::mem::take(&mut is_first) {
                         let running = observed.vms.values().filter(|vm| vm.phase == UnitPhase::Running).count();
                         tracing::info!(running, "listed this host's units");
@@ -284,7 +284,8 @@ impl<U: Units> Reconciler<U> {
             let wake =
                 self.attempts.next_retry().into_iter().chain(self.order.next_deadline(began)).fold(resync, Ord::min);
             // Rescan after any event, because a VM that has just started creates its volumes.
-            is_scan_due = (is_scan_due && !has_scanned) || had_event || self.awaits_new_volumes();
+            let is_requested = self.next_volume_scan <= Instant::now();
+            is_scan_due = (is_scan_due && !has_scanned) || is_requested || had_event || self.awaits_new_volumes();
             let wake = if is_scan_due { wake.min(self.next_volume_scan) } else { wake };
             had_event = true;
             tokio::select! {
@@ -366,7 +367,13 @@ impl<U: Units> Reconciler<U> {
         }
     }
 
-    fn step(&mut self, observed: &Observed, changing: &mut JoinSet<(String, Outcome)>, reporting: &mut JoinSet<()>) {
+    fn step(
+        &mut self,
+        observed: &Observed,
+        has_scanned: bool,
+        changing: &mut JoinSet<(String, Outcome)>,
+        reporting: &mut JoinSet<()>,
+    ) {
         let node = self.handle.node();
         let known = self.attempts.known();
         let volumes = self.volumes.as_deref();
@@ -415,6 +422,10 @@ impl<U: Units> Reconciler<U> {
         } else if !(vms.is_empty() && tasks.is_empty()) {
             self.attempts.report(&tasks);
             Some(Command::Report { node, vms, tasks })
+        } else if matches!(other, Some(Command::ReportVolumes { .. })) && !has_scanned {
+            // An earlier scan may lack volumes that the cluster has marked since, and the report would remove the mark.
+            self.next_volume_scan = Instant::now();
+            None
         } else {
             other
         };

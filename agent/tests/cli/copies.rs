@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use blixard_core::command::VolumeDirectory;
 use blixard_core::replication::{CopyReport, CopyState, Order};
 use blixard_core::types::{Level, Timestamp};
 use blixard_host::relay::{Comparison, Progress, Request, Response, Status};
@@ -257,4 +258,25 @@ async fn volumes_do_not_move_while_an_agent_is_too_old() {
         assert_says(&cluster.run(line).await, 1, &["requires feature level 7", "upgrade Blixard on alpha"]);
     }
     assert_says(&cluster.run("status").await, 0, &["db-0 running alpha"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn volumes_that_move_on_before_their_host_has_reported_them_are_removed_there() {
+    let cluster = Cluster::start(1).await;
+    assert_says(&cluster.run("vm move db --to beta --no-wait --yes").await, 0, &[]);
+    cluster.sync(ALPHA).await;
+    cluster.take_over(BETA).await;
+    cluster.hosts[ALPHA].units.state().directories.clear();
+    cluster.until("vm ls", "db-0 running beta").await;
+    assert_says(&cluster.run("vm move db --to alpha --no-wait --yes").await, 0, &[]);
+    let since = cluster.primary_order(BETA, CopyState::OutOfSync).await.since;
+    cluster.sync(BETA).await;
+    cluster.primary_order(BETA, CopyState::InSync).await;
+    let directory = VolumeDirectory { name: db().to_string(), since, ..VolumeDirectory::default() };
+    cluster.hosts[BETA].units.state().directories = vec![directory];
+    let attempt = cluster.seal(ALPHA).await;
+    cluster.until("volume ls", "db-0 beta").await;
+    cluster.report(ALPHA, attempt, CopyReport::Installed);
+    cluster.until("vm ls", "db-0 running alpha").await;
+    cluster.order(BETA, |order| (order? == Order::Remove { since }).then_some(())).await;
 }
