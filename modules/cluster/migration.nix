@@ -4,7 +4,7 @@ let
   inherit (lib) optional;
   cfg = config.services.blixard;
 
-  obstacles =
+  blockers =
     vm:
     let
       inherit (vm.evaluated.config) microvm;
@@ -19,12 +19,12 @@ let
 
   assertions =
     name: vm:
-    map (obstacle: {
+    map (blocker: {
       assertion = false;
       message = ''
-        services.blixard.vms.${name}: migration.live is "always", but ${obstacle}, or remove migration.live.
+        services.blixard.vms.${name}: migration.live is "always", but ${blocker}, or remove migration.live.
       '';
-    }) (lib.optionals (vm.migration.live == "always") (lib.take 1 (obstacles vm)));
+    }) (lib.optionals (vm.migration.live == "always") (lib.take 1 (blockers vm)));
 in
 {
   options.services.blixard.cpuModel = lib.mkOption {

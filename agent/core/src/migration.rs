@@ -27,12 +27,12 @@ use serde::{Deserialize, Serialize};
 use crate::manifest::MigrationPolicy;
 use crate::types::{Attempt, Generation, Level, NodeEpoch, NodeId, Resources, StorePath, Timestamp};
 
+mod blocked_reason;
 mod failure;
-mod obstacle;
 mod orders;
 
+pub use blocked_reason::{BlockedReason, Blocker, HostCpu, Mobility};
 pub use failure::Failure;
-pub use obstacle::{Blocker, HostCpu, Mobility, Obstacle};
 pub use orders::{Order, Orders, Step, orders};
 
 /// The feature level from which guests can migrate.

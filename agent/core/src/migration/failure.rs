@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Obstacle;
+use super::BlockedReason;
 
 /// Append new variants at the end: the position is part of the encoding.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub enum Failure {
     /// The guest changed its memory too fast for the timeout of this many seconds.
     NotConverged(u16),
     NoQuorum,
-    Blocked(Obstacle),
+    Blocked(BlockedReason),
     /// A host's error message, for a cause that lasts as long as this run of the guest.
     Unsupported(String),
     /// A host's error message.
@@ -55,7 +55,7 @@ impl fmt::Display for Failure {
                  bandwidth limit, or the VM's migration.maxPauseMs or migration.timeoutSeconds"
             ),
             Self::NoQuorum => f.write_str("the source could not reach a quorum before the handover"),
-            Self::Blocked(obstacle) => obstacle.fmt(f),
+            Self::Blocked(reason) => reason.fmt(f),
             Self::Unsupported(message) | Self::Error(message) => f.write_str(message),
         }
     }

@@ -9,7 +9,7 @@ use super::host_selection::{InfeasibleCache, Search};
 use super::migrations::{self, Departure};
 use super::{Clock, standbys};
 use crate::command::Command;
-use crate::migration::Obstacle;
+use crate::migration::BlockedReason;
 use crate::state::{Downtime, Placement, State};
 use crate::types::{InstanceId, NodeId};
 
@@ -24,7 +24,7 @@ pub enum DrainWait {
     /// Its migration is in progress, is about to be retried, or waits for that of another instance.
     Migration,
     /// The instance may leave only by a live migration, which is impossible.
-    NotLive(Obstacle),
+    NotLive(BlockedReason),
 }
 
 /// Returns the next eviction from `node`, if one is allowed now.

@@ -8,7 +8,7 @@ use super::unfit::unschedulable_reason;
 use super::{migrations, standbys};
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
-use crate::migration::Obstacle;
+use crate::migration::BlockedReason;
 use crate::state::{Instance, Placement, State};
 use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, VmName};
 
@@ -164,15 +164,15 @@ impl<'a> Search<'a> {
     }
 
     /// Selects the target of a live migration, and reserves its capacity. Volumes require their standby.
-    pub fn for_migration(&mut self, id: &InstanceId, placement: &Placement) -> Result<NodeId, Obstacle> {
+    pub fn for_migration(&mut self, id: &InstanceId, placement: &Placement) -> Result<NodeId, BlockedReason> {
         self.reserve_for_moves();
         let state = self.state;
-        let obstacle = |node| migrations::target_obstacle(state, placement, node);
+        let reason = |node| migrations::target_blocked_reason(state, placement, node);
         let node = if placement.request.disk_mib > 0 {
             state.standby(id).map(|standby| standby.node).filter(|node| self.fits_for_migration(id, placement, *node))
         } else {
             let replicas = |node| match u32::try_from(state.replicas_on(node, &id.vm)) {
-                Ok(replicas) if obstacle(node).is_none() => replicas,
+                Ok(replicas) if reason(node).is_none() => replicas,
                 _ => u32::MAX,
             };
             let needs = Demand::OfInstance(&placement.constraints, placement.unit.failover);
@@ -180,8 +180,8 @@ impl<'a> Search<'a> {
             self.examined += examined;
             found
         };
-        let node = node.ok_or(Obstacle::NoTarget)?;
-        obstacle(node).map_or(Ok(()), Err)?;
+        let node = node.ok_or(BlockedReason::NoTarget)?;
+        reason(node).map_or(Ok(()), Err)?;
         self.take_for_migration(id, placement, node);
         Ok(node)
     }

@@ -9,7 +9,7 @@ use super::standbys::moves_for_drain;
 use super::{Clock, DrainOutcome};
 use crate::command::{Command, InstancePhase};
 use crate::manifest::LiveMode;
-use crate::migration::{Decision, Failure, Migration, Mobility, Obstacle, Outcome, Phase, SINCE};
+use crate::migration::{BlockedReason, Decision, Failure, Migration, Mobility, Outcome, Phase, SINCE};
 use crate::replication::CopyState;
 use crate::state::{Downtime, Placement, State};
 use crate::types::{Failover, Hypervisor, InstanceId, NodeId};
@@ -26,8 +26,8 @@ const PREPARE_TIMEOUT_MS: u64 = 15 * 60_000;
 
 /// Returns why an instance cannot migrate to any host.
 #[must_use]
-pub fn obstacle(state: &State, id: &InstanceId) -> Option<Obstacle> {
-    let Some(placement) = state.running_placement(id) else { return Some(Obstacle::NotRunning) };
+pub fn blocked_reason(state: &State, id: &InstanceId) -> Option<BlockedReason> {
+    let Some(placement) = state.running_placement(id) else { return Some(BlockedReason::NotRunning) };
     let is_running = match placement.phase {
         InstancePhase::Running | InstancePhase::Unready => true,
         // A guest that is paused for a full disk has a message.
@@ -36,17 +36,19 @@ pub fn obstacle(state: &State, id: &InstanceId) -> Option<Obstacle> {
     };
     Some(match placement.mobility {
         _ if placement.constraints.hypervisor != Hypervisor::Qemu => {
-            Obstacle::Hypervisor(placement.constraints.hypervisor)
+            BlockedReason::Hypervisor(placement.constraints.hypervisor)
         }
-        _ if placement.constraints.host.is_some() => Obstacle::Pinned,
-        _ if state.level() < Some(SINCE) => Obstacle::FeatureLevel,
-        Some(Mobility::Blocked(blocker)) => Obstacle::Runner(blocker),
-        _ if !is_running || !state.is_alive(placement.node) => Obstacle::NotRunning,
-        None => Obstacle::Unexamined,
-        _ if state.desired_spec(id).is_none_or(|spec| !placement.matches_spec(id, &spec)) => Obstacle::UpdatePending,
-        _ if state.standby(id).is_some_and(|standby| standby.copy == CopyState::Precopied) => Obstacle::Unmirrored,
+        _ if placement.constraints.host.is_some() => BlockedReason::Pinned,
+        _ if state.level() < Some(SINCE) => BlockedReason::FeatureLevel,
+        Some(Mobility::Blocked(blocker)) => BlockedReason::Runner(blocker),
+        _ if !is_running || !state.is_alive(placement.node) => BlockedReason::NotRunning,
+        None => BlockedReason::Unexamined,
+        _ if state.desired_spec(id).is_none_or(|spec| !placement.matches_spec(id, &spec)) => {
+            BlockedReason::UpdatePending
+        }
+        _ if state.standby(id).is_some_and(|standby| standby.copy == CopyState::Precopied) => BlockedReason::Unmirrored,
         _ if matches!(state.last_migration(id), Some(Outcome::Failed { failure: Failure::Unsupported(_), .. })) => {
-            Obstacle::Failed
+            BlockedReason::Failed
         }
         _ => return old_fence(state, placement, placement.node),
     })
@@ -54,28 +56,28 @@ pub fn obstacle(state: &State, id: &InstanceId) -> Option<Obstacle> {
 
 /// Returns why an instance that could run on `node` cannot migrate there.
 #[must_use]
-pub fn target_obstacle(state: &State, placement: &Placement, node: NodeId) -> Option<Obstacle> {
+pub fn target_blocked_reason(state: &State, placement: &Placement, node: NodeId) -> Option<BlockedReason> {
     let info = |node| state.nodes().get(&node)?.info.as_ref();
     // A host registers its relay only from that level on.
     if info(node).is_some_and(|info| info.relay.is_none()) {
-        return Some(Obstacle::FeatureLevel);
+        return Some(BlockedReason::FeatureLevel);
     }
     let cpu = |node| info(node)?.cpu.as_ref();
     if cpu(placement.node).zip(cpu(node)).is_some_and(|(source, target)| source.vendor() != target.vendor()) {
-        return Some(Obstacle::CpuVendor(state.nodes().get(&node)?.name.clone()));
+        return Some(BlockedReason::CpuVendor(state.nodes().get(&node)?.name.clone()));
     }
     let model = |node| cpu(node).map(|cpu| &cpu.model);
     if placement.mobility == Some(Mobility::HostCpu) && model(placement.node) != model(node) {
         let level = state.nodes().keys().filter_map(|node| Some(cpu(*node)?.level)).filter(|level| *level > 0).min();
-        return Some(Obstacle::Cpu(state.nodes().get(&node)?.name.clone(), level.unwrap_or(0)));
+        return Some(BlockedReason::Cpu(state.nodes().get(&node)?.name.clone(), level.unwrap_or(0)));
     }
     old_fence(state, placement, node)
 }
 
-fn old_fence(state: &State, placement: &Placement, node: NodeId) -> Option<Obstacle> {
+fn old_fence(state: &State, placement: &Placement, node: NodeId) -> Option<BlockedReason> {
     let member = state.nodes().get(&node)?;
     let is_old = placement.unit.failover == Failover::Automatic && member.info.as_ref()?.fence < SINCE;
-    is_old.then(|| Obstacle::OldFence(member.name.clone()))
+    is_old.then(|| BlockedReason::OldFence(member.name.clone()))
 }
 
 /// Returns the mode with which an instance leaves a node whose drain requests `requested`.
@@ -88,22 +90,24 @@ pub fn live_mode(state: &State, id: &InstanceId, requested: LiveMode) -> LiveMod
 ///
 /// # Errors
 /// The instance cannot migrate.
-pub fn planned_target(state: &State, id: &InstanceId, outcome: DrainOutcome) -> Result<NodeId, Obstacle> {
-    obstacle(state, id).map_or(Ok(()), Err)?;
-    let placement = state.running_placement(id).ok_or(Obstacle::NotRunning)?;
+pub fn planned_target(state: &State, id: &InstanceId, outcome: DrainOutcome) -> Result<NodeId, BlockedReason> {
+    blocked_reason(state, id).map_or(Ok(()), Err)?;
+    let placement = state.running_placement(id).ok_or(BlockedReason::NotRunning)?;
     let node = match outcome {
         DrainOutcome::Moves(node) | DrainOutcome::MovesWithVolumes(node) => node,
-        DrainOutcome::DownWithVolumes if state.standby(id).is_some() => return Err(Obstacle::NoTarget),
-        DrainOutcome::DownWithVolumes | DrainOutcome::MovesWithoutVolumes(_) => return Err(Obstacle::LocalVolumes),
-        DrainOutcome::DownPinned | DrainOutcome::DownNoHost => return Err(Obstacle::NoTarget),
+        DrainOutcome::DownWithVolumes if state.standby(id).is_some() => return Err(BlockedReason::NoTarget),
+        DrainOutcome::DownWithVolumes | DrainOutcome::MovesWithoutVolumes(_) => {
+            return Err(BlockedReason::LocalVolumes);
+        }
+        DrainOutcome::DownPinned | DrainOutcome::DownNoHost => return Err(BlockedReason::NoTarget),
     };
-    match target_obstacle(state, placement, node) {
+    match target_blocked_reason(state, placement, node) {
         Some(_) if placement.request.disk_mib == 0 => {
             let mut search = Search::new(state, InfeasibleCache::new());
             search.close(placement.node);
             search.for_migration(id, placement)
         }
-        obstacle => obstacle.map_or(Ok(node), Err),
+        reason => reason.map_or(Ok(node), Err),
     }
 }
 
@@ -126,18 +130,18 @@ pub(super) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
         LiveMode::Never => return Departure::Restart,
         mode => mode == LiveMode::Always && !is_shutdown,
     };
-    let blocked = |obstacle| match obstacle {
-        Obstacle::NotRunning => Departure::Restart,
-        obstacle if insists => Departure::Wait(DrainWait::NotLive(obstacle)),
+    let blocked = |reason| match reason {
+        BlockedReason::NotRunning => Departure::Restart,
+        reason if insists => Departure::Wait(DrainWait::NotLive(reason)),
         _ => Departure::Restart,
     };
-    if let Some(obstacle) = obstacle(state, id) {
-        return blocked(obstacle);
+    if let Some(reason) = blocked_reason(state, id) {
+        return blocked(reason);
     }
     if let Some(Outcome::Failed { failure, count: count @ 1.., at }) = state.last_migration(id) {
         let is_waiting = clock.elapsed_ms(*at) < (u64::from(*count) * RETRY_DELAY_MS).min(MAX_RETRY_DELAY_MS);
         if failure.is_permanent() || (*count >= MAX_FAILURES && (is_waiting || !insists)) {
-            return blocked(Obstacle::Failed);
+            return blocked(BlockedReason::Failed);
         } else if is_waiting {
             return Departure::Wait(DrainWait::Migration);
         }
@@ -149,7 +153,7 @@ pub(super) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
     if placement.request.disk_mib > 0 && copy != Some(CopyState::InSync) {
         let is_copied = copy.is_some() || state.desired_spec(id).is_some_and(|spec| moves_for_drain(state, id, &spec));
         return match copy {
-            _ if !is_copied => blocked(Obstacle::LocalVolumes),
+            _ if !is_copied => blocked(BlockedReason::LocalVolumes),
             // The rules for a restart also wait for the copy, unless there will be none.
             None | Some(CopyState::OutOfSync) if !insists => Departure::Restart,
             _ => Departure::Wait(DrainWait::Copy),
@@ -158,7 +162,7 @@ pub(super) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
     match search.for_migration(id, placement) {
         Ok(node) if is_busy(search, node) => Departure::Wait(DrainWait::Migration),
         Ok(node) => Departure::Migrate(node),
-        Err(obstacle) => blocked(obstacle),
+        Err(reason) => blocked(reason),
     }
 }
 
@@ -184,8 +188,8 @@ pub(super) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> 
         return migration.phase.is_undecided().then(|| failure(state, id, migration, clock))?.map(abort);
     }
     let (to, placement) = (state.migration_request(id)?.to, state.running_placement(id)?);
-    if let Some(obstacle) = obstacle(state, id).or_else(|| target_obstacle(state, placement, to)) {
-        return Some(abort(Failure::Blocked(obstacle)));
+    if let Some(reason) = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, to)) {
+        return Some(abort(Failure::Blocked(reason)));
     }
     if placement.request.disk_mib > 0 {
         // The standby's own rules decide how long a copy may take.
@@ -221,7 +225,7 @@ fn failure(state: &State, id: &InstanceId, migration: &Migration, clock: Clock) 
         return Some(Failure::Stopped);
     }
     let is_overdue = clock.least_elapsed_ms(migration.phase_since) >= timeout_ms;
-    state.handover_obstacle(id, migration).or(is_overdue.then_some(Failure::TimedOut))
+    state.handover_failure(id, migration).or(is_overdue.then_some(Failure::TimedOut))
 }
 
 #[cfg(test)]

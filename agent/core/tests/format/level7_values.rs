@@ -5,7 +5,7 @@ use std::fmt::Debug;
 
 use blixard_core::format;
 use blixard_core::manifest::{AdoptionPolicy, Difference, LiveMode, UpdatePolicy, Violation, VmDifference};
-use blixard_core::migration::{Blocker, Failure, Mobility, Obstacle, Outcome, Phase};
+use blixard_core::migration::{BlockedReason, Blocker, Failure, Mobility, Outcome, Phase};
 use blixard_core::refusal::{CopyRefusal, MigrationRefusal, NodeRef};
 use blixard_core::replication::{CopyMode, CopyState, Fate, Handover};
 use blixard_core::state::{AbortReason, CopyEvent, MigrationEvent};
@@ -121,22 +121,22 @@ fn copy_lines() -> Vec<String> {
     .concat()
 }
 
-fn obstacles() -> Vec<Obstacle> {
+fn reasons() -> Vec<BlockedReason> {
     vec![
-        Obstacle::FeatureLevel,
-        Obstacle::Hypervisor(Hypervisor::Firecracker),
-        Obstacle::Pinned,
-        Obstacle::NotRunning,
-        Obstacle::Unexamined,
-        Obstacle::Runner(Blocker::HostShare),
-        Obstacle::UpdatePending,
-        Obstacle::LocalVolumes,
-        Obstacle::Unmirrored,
-        Obstacle::NoTarget,
-        Obstacle::OldFence(parse("beta")),
-        Obstacle::Cpu(parse("beta"), 3),
-        Obstacle::Failed,
-        Obstacle::CpuVendor(parse("beta")),
+        BlockedReason::FeatureLevel,
+        BlockedReason::Hypervisor(Hypervisor::Firecracker),
+        BlockedReason::Pinned,
+        BlockedReason::NotRunning,
+        BlockedReason::Unexamined,
+        BlockedReason::Runner(Blocker::HostShare),
+        BlockedReason::UpdatePending,
+        BlockedReason::LocalVolumes,
+        BlockedReason::Unmirrored,
+        BlockedReason::NoTarget,
+        BlockedReason::OldFence(parse("beta")),
+        BlockedReason::Cpu(parse("beta"), 3),
+        BlockedReason::Failed,
+        BlockedReason::CpuVendor(parse("beta")),
     ]
 }
 
@@ -152,7 +152,7 @@ fn migration_lines() -> Vec<String> {
         Failure::TimedOut,
         Failure::NotConverged(900),
         Failure::NoQuorum,
-        Failure::Blocked(Obstacle::Pinned),
+        Failure::Blocked(BlockedReason::Pinned),
         Failure::Unsupported("a".to_owned()),
         Failure::Error("a".to_owned()),
     ];
@@ -170,7 +170,7 @@ fn migration_lines() -> Vec<String> {
         lines("migration-phase", &[Checking, Preparing, Copying, Aborting, Activating]),
         lines("migration-outcome", &[Outcome::Completed { pause_ms, total_ms }, failed]),
         lines("migration-failure", &failures),
-        lines("obstacle", &obstacles()),
+        lines("reason", &reasons()),
         lines("mobility", &[Mobility::HostCpu, Mobility::NamedCpu, Mobility::Blocked(HostShare)]),
         lines("blocker", &[Script, NinePShare, HostShare, Passthrough, ScratchVolume, OldQemu]),
         lines("live-mode", &[LiveMode::Auto, LiveMode::Always, LiveMode::Never]),

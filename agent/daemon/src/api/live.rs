@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use blixard_core::command::Command;
 use blixard_core::manifest::LiveMode;
-use blixard_core::migration::{Obstacle, SINCE};
-use blixard_core::schedule::migrations::{live_mode, obstacle, planned_target, target_obstacle};
+use blixard_core::migration::{BlockedReason, SINCE};
+use blixard_core::schedule::migrations::{blocked_reason, live_mode, planned_target, target_blocked_reason};
 use blixard_core::schedule::{DrainedVolumes, drain_plan};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
@@ -22,8 +22,8 @@ pub(super) const fn mode(live: proto::Live) -> LiveMode {
     }
 }
 
-fn refuse(id: &InstanceId, obstacle: &Obstacle) -> Status {
-    let text = obstacle.to_string();
+fn refuse(id: &InstanceId, reason: &BlockedReason) -> Status {
+    let text = reason.to_string();
     let restart = "pass --no-live to restart it";
     let why = match text.split_once("\nhint: ") {
         Some((cause, hint)) => format!("{cause}; hint: {hint}, or {restart}"),
@@ -39,11 +39,14 @@ pub(super) fn is_live_move(state: &State, id: &InstanceId, to: NodeId, requested
     if placement.is_some_and(|placement| placement.node == to) {
         return Ok(false);
     }
-    match (live_mode(state, id, requested), obstacle(state, id).or_else(|| target_obstacle(state, placement?, to))) {
+    match (
+        live_mode(state, id, requested),
+        blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement?, to)),
+    ) {
         (LiveMode::Never, _) | (LiveMode::Auto, Some(_)) => Ok(false),
         // The VM's option protects a running guest only.
-        (LiveMode::Always, Some(Obstacle::NotRunning)) if requested == LiveMode::Auto => Ok(false),
-        (LiveMode::Always, Some(obstacle)) => Err(refuse(id, &obstacle)),
+        (LiveMode::Always, Some(BlockedReason::NotRunning)) if requested == LiveMode::Auto => Ok(false),
+        (LiveMode::Always, Some(reason)) => Err(refuse(id, &reason)),
         (_, None) => Ok(true),
     }
 }
@@ -56,8 +59,8 @@ pub(super) fn check_drain(
     mode: LiveMode,
 ) -> Result<(), Status> {
     let outcomes = nodes.iter().filter(|_| mode == LiveMode::Always).flat_map(|node| drain_plan(state, *node, volumes));
-    let mut obstacles = outcomes.filter_map(|(id, outcome)| Some((planned_target(state, &id, outcome).err()?, id)));
-    obstacles.find(|(obstacle, _)| *obstacle != Obstacle::NotRunning).map_or(Ok(()), |(why, id)| Err(refuse(&id, &why)))
+    let mut reasons = outcomes.filter_map(|(id, outcome)| Some((planned_target(state, &id, outcome).err()?, id)));
+    reasons.find(|(reason, _)| *reason != BlockedReason::NotRunning).map_or(Ok(()), |(why, id)| Err(refuse(&id, &why)))
 }
 
 impl Api {

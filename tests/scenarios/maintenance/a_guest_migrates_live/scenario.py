@@ -49,7 +49,7 @@ with subtest("three guests run, and one writes to a replicated volume for a clie
 
 with subtest("a guest that cannot migrate names the fix beforehand"):
     fix = 'share the Nix store with proto = "virtiofs"'
-    wait_for("the obstacle", lambda: " ".join(alpha.succeed("blixard explain web").split()), lambda said: fix in said)
+    wait_for("the fix", lambda: " ".join(alpha.succeed("blixard explain web").split()), lambda said: fix in said)
     there = wait_for_vm(hosts, "web-0")
     plan = " ".join(alpha.succeed(f"blixard node drain {there.name} --dry-run 2>&1").split())
     assert fix in plan, plan

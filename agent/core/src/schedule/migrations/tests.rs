@@ -129,7 +129,7 @@ fn drains_take_turns_at_a_common_target() {
 #[test]
 fn a_host_with_an_old_fence_takes_no_part_in_migrations_of_automatic_instances() {
     for node in [1, 2] {
-        let blocked = Some(Failure::Blocked(Obstacle::OldFence(name(node))));
+        let blocked = Some(Failure::Blocked(BlockedReason::OldFence(name(node))));
         for (failover, failure) in [(Failover::Automatic, blocked), (Failover::Manual, None)] {
             let mut fixture = Fixture::with_mobile_db(3, &VmSpec { failover, ..vm("db", 1) });
             fixture.propose(register(node, NodeInfo { fence: Level(6), ..relay_host() }));
@@ -161,12 +161,12 @@ fn only_a_guest_that_sees_its_hosts_cpu_requires_the_same_model() {
         let cpu = Some(HostCpu { model: model.to_owned(), level });
         fixture.propose(register(node, NodeInfo { cpu, ..relay_host() }));
     }
-    let obstacles = |fixture: &Fixture| {
-        [2, 3].map(|node| target_obstacle(&fixture.state, &fixture.placement(DB).unwrap(), NodeId(node)))
+    let reasons = |fixture: &Fixture| {
+        [2, 3].map(|node| target_blocked_reason(&fixture.state, &fixture.placement(DB).unwrap(), NodeId(node)))
     };
-    assert_eq!(obstacles(&fixture), [None, None]);
+    assert_eq!(reasons(&fixture), [None, None]);
     fixture.report_mobility(DB, Mobility::HostCpu);
-    assert_eq!(obstacles(&fixture), [Some(Obstacle::Cpu(name(2), 3)), None]);
+    assert_eq!(reasons(&fixture), [Some(BlockedReason::Cpu(name(2), 3)), None]);
     drain(&mut fixture, LiveMode::Auto);
     fixture.settle();
     assert_eq!(routes(&fixture), [(1, 3)]);
@@ -181,24 +181,24 @@ fn no_guest_migrates_to_a_cpu_of_another_vendor() {
     }
     fixture.migrate(DB, 2);
     fixture.settle();
-    assert_eq!(fixture.migration_failure(), Some(Failure::Blocked(Obstacle::CpuVendor(name(2)))));
+    assert_eq!(fixture.migration_failure(), Some(Failure::Blocked(BlockedReason::CpuVendor(name(2)))));
 }
 
 #[test]
-fn each_obstacle_of_an_instance_is_named() {
-    let of_spec = |spec| obstacle(&Fixture::with_mobile_db(2, &spec).state, &id(DB));
+fn each_reason_of_an_instance_is_named() {
+    let of_spec = |spec| blocked_reason(&Fixture::with_mobile_db(2, &spec).state, &id(DB));
     assert_eq!(of_spec(vm("db", 1)), None);
-    assert_eq!(of_spec(VmSpec { host: Some(name(1)), ..vm("db", 1) }), Some(Obstacle::Pinned));
+    assert_eq!(of_spec(VmSpec { host: Some(name(1)), ..vm("db", 1) }), Some(BlockedReason::Pinned));
     let hypervisor = Hypervisor::Firecracker;
-    assert_eq!(of_spec(VmSpec { hypervisor, ..vm("db", 1) }), Some(Obstacle::Hypervisor(hypervisor)));
+    assert_eq!(of_spec(VmSpec { hypervisor, ..vm("db", 1) }), Some(BlockedReason::Hypervisor(hypervisor)));
     let after = |change: fn(&mut Fixture)| {
         let mut fixture = mobile(2);
         change(&mut fixture);
-        obstacle(&fixture.state, &id(DB))
+        blocked_reason(&fixture.state, &id(DB))
     };
-    assert_eq!(after(|fixture| fixture.report(DB, InstancePhase::Starting)), Some(Obstacle::NotRunning));
-    assert_eq!(after(|fixture| fixture.set_alive(1, false)), Some(Obstacle::NotRunning));
-    assert_eq!(after(|fixture| fixture.report(DB, InstancePhase::Running)), Some(Obstacle::Unexamined));
+    assert_eq!(after(|fixture| fixture.report(DB, InstancePhase::Starting)), Some(BlockedReason::NotRunning));
+    assert_eq!(after(|fixture| fixture.set_alive(1, false)), Some(BlockedReason::NotRunning));
+    assert_eq!(after(|fixture| fixture.report(DB, InstancePhase::Running)), Some(BlockedReason::Unexamined));
     let update = |fixture: &mut Fixture| {
         fixture.declare(&[("db", vm("next", 1))]);
         let mut steps = schedule(&fixture.state, fixture.later());
@@ -207,7 +207,7 @@ fn each_obstacle_of_an_instance_is_named() {
             fixture.decide(step);
         }
     };
-    assert_eq!(after(update), Some(Obstacle::UpdatePending));
+    assert_eq!(after(update), Some(BlockedReason::UpdatePending));
 }
 
 #[test]
@@ -216,7 +216,8 @@ fn a_guest_that_cannot_migrate_is_restarted_unless_the_drain_insists() {
         let mut fixture = mobile(2);
         fixture.report_mobility(DB, Mobility::Blocked(Blocker::Passthrough));
         drain(&mut fixture, mode);
-        let wait = (mode == LiveMode::Always).then_some(DrainWait::NotLive(Obstacle::Runner(Blocker::Passthrough)));
+        let wait =
+            (mode == LiveMode::Always).then_some(DrainWait::NotLive(BlockedReason::Runner(Blocker::Passthrough)));
         assert_eq!(drain_wait(&fixture), wait);
         fixture.settle();
         assert_eq!((fixture.migration_phase(), fixture.is_db_stopping()), (None, wait.is_none()));
@@ -243,7 +244,7 @@ fn a_drain_retries_after_growing_delays_and_then_restarts_the_instance() {
 fn a_drain_that_insists_keeps_retrying() {
     let (mut fixture, failed_at) = after_three_failures(LiveMode::Always);
     let wait = DrainWaits::new(&fixture.state, failed_at.into()).of(&id(DB));
-    assert_eq!(wait, Some(DrainWait::NotLive(Obstacle::Failed)));
+    assert_eq!(wait, Some(DrainWait::NotLive(BlockedReason::Failed)));
     assert_waits(&mut fixture, failed_at, 6_000);
     assert_eq!(routes(&fixture), [(1, 2)]);
 }
@@ -337,7 +338,7 @@ fn a_guest_with_volumes_migrates_only_once_their_copy_is_in_sync() {
     let (mut requested, mut drained) = (Fixture::with_mobile_db(2, &db(1)), Fixture::with_mobile_db(2, &db(1)));
     requested.migrate(DB, 2);
     drain(&mut drained, LiveMode::Always);
-    assert_eq!(drain_wait(&drained), Some(DrainWait::NotLive(Obstacle::LocalVolumes)));
+    assert_eq!(drain_wait(&drained), Some(DrainWait::NotLive(BlockedReason::LocalVolumes)));
     drained.propose(Command::DrainVolumes { node: Some(NodeId(1)) });
     for mut fixture in [requested, drained] {
         fixture.settle();

@@ -45,7 +45,7 @@ impl State {
     }
 
     /// Returns why a migration can no longer be handed over.
-    pub fn handover_obstacle(&self, id: &InstanceId, migration: &Migration) -> Option<Failure> {
+    pub fn handover_failure(&self, id: &InstanceId, migration: &Migration) -> Option<Failure> {
         let failover = self.running_placement(id).map(|placement| placement.unit.failover);
         let has_lease = failover == Some(Failover::Manual) || self.check_armed(migration.to, migration.epoch).is_ok();
         let copy = self.standby(id).filter(|standby| standby.node == migration.to && standby.copy.is_current());
@@ -209,7 +209,7 @@ impl State {
             (Phase::Preparing, Report::Ready) if is_target => {
                 self.update_migrations(id, |record| record.current = next_phase(Phase::Copying));
             }
-            (Phase::Copying, Report::Received) if is_target => match self.handover_obstacle(id, &migration) {
+            (Phase::Copying, Report::Received) if is_target => match self.handover_failure(id, &migration) {
                 Some(failure) => self.fail_move(id, failure, (next, at)),
                 None => self.hand_over(id, migration, (next, at)),
             },

@@ -30,8 +30,8 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
             (format!("the copy of its volumes{}", target.unwrap_or_default()), None)
         }
         DrainWait::Migration => ("its live migration".to_owned(), None),
-        DrainWait::NotLive(obstacle) => {
-            let ErrorText { message, hint } = ErrorText::parse(&obstacle.to_string());
+        DrainWait::NotLive(reason) => {
+            let ErrorText { message, hint } = ErrorText::parse(&reason.to_string());
             let restart = if state.nodes().get(&node).is_some_and(|member| member.leaving) {
                 format!("run `blixard vm move {id} --to HOST --no-live` to restart it")
             } else {

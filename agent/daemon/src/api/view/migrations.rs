@@ -1,9 +1,9 @@
 //! Live migrations: their progress, and whether an instance could migrate.
 
 use blixard_core::manifest::LiveMode;
-use blixard_core::migration::{Obstacle, Outcome, Phase};
+use blixard_core::migration::{BlockedReason, Outcome, Phase};
 use blixard_core::replication::CopyState;
-use blixard_core::schedule::migrations::{live_mode, obstacle, target_obstacle};
+use blixard_core::schedule::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
@@ -14,9 +14,9 @@ use super::standbys::Relays;
 
 const STUCK_AFTER_MS: u64 = 30_000;
 
-/// Returns an obstacle as one line.
-pub fn obstacle_text(obstacle: &Obstacle) -> String {
-    obstacle.to_string().replace('\n', "; ")
+/// Returns a reason as one line.
+pub fn reason_text(reason: &BlockedReason) -> String {
+    reason.to_string().replace('\n', "; ")
 }
 
 /// Adds an instance's current and last migration to its view.
@@ -63,10 +63,10 @@ pub(super) fn explained(state: &State, id: &InstanceId) -> String {
     let Some(placement) = state.running_placement(id) else { return String::new() };
     let others = || state.nodes().keys().filter(|node| **node != placement.node);
     let excluded: Vec<(NodeId, _)> =
-        others().filter_map(|node| Some((*node, target_obstacle(state, placement, *node)?))).collect();
-    match (obstacle(state, id), excluded.first()) {
-        (Some(Obstacle::NotRunning | Obstacle::Unexamined), _) => String::new(),
-        (Some(obstacle), _) => format!("cannot migrate live: {}", obstacle_text(&obstacle)),
+        others().filter_map(|node| Some((*node, target_blocked_reason(state, placement, *node)?))).collect();
+    match (blocked_reason(state, id), excluded.first()) {
+        (Some(BlockedReason::NotRunning | BlockedReason::Unexamined), _) => String::new(),
+        (Some(reason), _) => format!("cannot migrate live: {}", reason_text(&reason)),
         _ if live_mode(state, id, LiveMode::Auto) == LiveMode::Never => {
             "migrates live only with --live, because migration.live is \"never\"".to_owned()
         }
@@ -74,7 +74,7 @@ pub(super) fn explained(state: &State, id: &InstanceId) -> String {
         (None, Some((_, first))) => {
             let hosts: Vec<_> = excluded.iter().map(|(node, _)| *node).take(super::MAX_NAMED_NODES).collect();
             let more = if excluded.len() > hosts.len() { " and others" } else { "" };
-            format!("cannot migrate live to {}{more}: {}", state.names_of(&hosts), obstacle_text(first))
+            format!("cannot migrate live to {}{more}: {}", state.names_of(&hosts), reason_text(first))
         }
     }
 }

@@ -1,13 +1,13 @@
 //! The parts of plans that concern live migrations.
 
 use blixard_core::manifest::LiveMode;
-use blixard_core::migration::Obstacle;
+use blixard_core::migration::BlockedReason;
 use blixard_core::schedule::DrainOutcome;
-use blixard_core::schedule::migrations::{live_mode, obstacle, planned_target, target_obstacle};
+use blixard_core::schedule::migrations::{blocked_reason, live_mode, planned_target, target_blocked_reason};
 use blixard_core::types::{InstanceId, NodeId};
 
 use super::{MOVE, Planner};
-use crate::api::view::migrations::obstacle_text;
+use crate::api::view::migrations::reason_text;
 
 impl Planner<'_> {
     pub(super) fn migrate(&mut self, id: &InstanceId, to: NodeId) {
@@ -25,13 +25,13 @@ impl Planner<'_> {
         }
         match planned_target(self.state, id, outcome) {
             Ok(to) => self.add_migration(id, to),
-            Err(obstacle) if mode == LiveMode::Always && obstacle != Obstacle::NotRunning => {
-                let why = obstacle_text(&obstacle);
+            Err(reason) if mode == LiveMode::Always && reason != BlockedReason::NotRunning => {
+                let why = reason_text(&reason);
                 self.plan.warnings.push(format!("the drain waits for {id}, which must migrate live but cannot: {why}"));
             }
-            Err(obstacle) => {
+            Err(reason) => {
                 if !outcome.is_down() {
-                    self.note_obstacle(id, &obstacle);
+                    self.note_reason(id, &reason);
                 }
                 return false;
             }
@@ -42,14 +42,15 @@ impl Planner<'_> {
     /// Says why an instance that restarts on `to` does not migrate there.
     pub(super) fn explain_restart(&mut self, id: &InstanceId, to: NodeId) {
         let (state, placement) = (self.state, self.state.running_placement(id));
-        if let Some(obstacle) = obstacle(state, id).or_else(|| target_obstacle(state, placement?, to)) {
-            self.note_obstacle(id, &obstacle);
+        if let Some(reason) = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement?, to)) {
+            self.note_reason(id, &reason);
         }
     }
 
-    fn note_obstacle(&mut self, id: &InstanceId, obstacle: &Obstacle) {
-        let note = format!("{} cannot migrate live: {}", id.vm, obstacle_text(obstacle));
-        if !matches!(obstacle, Obstacle::NotRunning | Obstacle::Unexamined) && self.noted.insert(id.vm.clone()) {
+    fn note_reason(&mut self, id: &InstanceId, reason: &BlockedReason) {
+        let note = format!("{} cannot migrate live: {}", id.vm, reason_text(reason));
+        if !matches!(reason, BlockedReason::NotRunning | BlockedReason::Unexamined) && self.noted.insert(id.vm.clone())
+        {
             self.plan.notes.push(note);
         }
     }

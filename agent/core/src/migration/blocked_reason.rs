@@ -44,7 +44,7 @@ impl HostCpu {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Obstacle {
+pub enum BlockedReason {
     FeatureLevel,
     Hypervisor(Hypervisor),
     Pinned,
@@ -68,7 +68,7 @@ pub enum Obstacle {
 }
 
 /// A hint is on a line of its own.
-impl fmt::Display for Obstacle {
+impl fmt::Display for BlockedReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (cause, hint) = match self {
             Self::FeatureLevel => (
