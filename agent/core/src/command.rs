@@ -14,7 +14,7 @@ use crate::format::{self, Unreadable};
 use crate::manifest::{LiveMode, Manifest, VmSpec};
 use crate::migration;
 use crate::replication::{CopyReport, StandbyDecision};
-use crate::state::Downtime;
+use crate::state::{Downtime, SchedulingDecision};
 use crate::types::{
     Address, Attempt, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId,
     NodeRole, Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
@@ -382,6 +382,11 @@ pub enum Command {
     DrainLive {
         node: Option<NodeId>,
         mode: LiveMode,
+    },
+    /// Decision: acts on an instance for a placement rule or a scheduling policy.
+    DecideScheduling {
+        instance: InstanceId,
+        decision: SchedulingDecision,
     },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]

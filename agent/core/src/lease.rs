@@ -40,5 +40,5 @@ mod liveness;
 pub mod margin;
 pub mod renewal;
 
-pub use grants::{Grants, RenewalError};
+pub use grants::{Grants, RenewalError, freeze_decision};
 pub use liveness::Liveness;

@@ -56,6 +56,8 @@ limits! {
     USE = manifest::MAX_USE_BYTES, "bytes", "entry of `uses`, path in `needs`";
     INTERFACES = manifest::networks::MAX_INTERFACES, "interfaces", "`addresses`";
     HEALTH_CHECK = 4096, "bytes", "`ready`, `live`";
+    RULE_ENTRIES = 64, "entries", "list in `placement`";
+    RELATED_INSTANCES = 2000, "instances", "replicas of the VMs that one VM's `placement` names, or whose `placement` names it";
     VM_COPIES = 1 << 20, "bytes", "copied settings of all replicas";
 
     LABELS = 256, "labels", "labels of a host, `requires` of a VM or task";
@@ -85,6 +87,7 @@ limits! {
     LOG_SOURCES = 1000, "sources", "instances and tasks of a log request to one host";
     BACKUP_NAME = 64, "bytes", "backup or snapshot name";
     VOLUME_JOBS = 1000, "entries", "peers of a volume job, jobs, problems or copies in a volume report";
+    REBALANCE_MOVES = 100, "moves", "`blixard rebalance --max-moves`";
     STORE_PATHS = 50_000, "paths", "store paths of one copy request";
 
     LOG_ENTRY = command::MAX_BYTES, "bytes", "command in the Raft log";

@@ -22,11 +22,14 @@ mod legacy;
 mod migration;
 pub mod networks;
 pub mod nodes;
+mod placement;
 mod release;
 mod violation;
 mod volumes;
 
-pub use cluster::{AdoptionPolicy, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
+pub use cluster::{
+    AdoptionPolicy, ClusterSettings, MAX_SERVERS, SchedulingPolicy, Strategy, UpdatePolicy, UpdatesPerHost,
+};
 use difference::changed;
 pub use difference::{Difference, VmDifference, differences};
 pub use encoding::strip_bom;
@@ -35,6 +38,7 @@ use json::{ROOT_PATH, from_json, unique_keys};
 pub use migration::{LiveMode, MigrationPolicy};
 pub use networks::Networks;
 pub use nodes::DeclaredNode;
+pub use placement::{PlacementRules, RuleViolation};
 pub use violation::{InvalidField, Violation};
 pub use volumes::VolumePolicy;
 
@@ -161,6 +165,9 @@ pub struct VmSpec {
     pub volumes: VolumePolicy,
     #[serde(default, with = "format::since_7")]
     pub migration: MigrationPolicy,
+    /// Boxed, because most VMs have no rules.
+    #[serde(default, with = "format::since_7")]
+    pub placement: Option<Box<PlacementRules>>,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
     #[serde(default, with = "format::since_8")]
@@ -287,7 +294,7 @@ impl Manifest {
                 }
             }
         }
-        Ok(())
+        placement::validate(&self.vms)
     }
 }
 
@@ -325,6 +332,7 @@ impl VmSpec {
             probation_seconds: None,
             volumes: VolumePolicy::default(),
             migration: MigrationPolicy::default(),
+            placement: None,
             #[cfg(feature = "next-level")]
             motto: None,
         }

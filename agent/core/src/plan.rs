@@ -107,7 +107,8 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
             Some(parts) => VmDifference::list(&parts),
         };
         match capacity.change(state, &id, placement, spec) {
-            None => {}
+            None if state.rules(&id.vm) == spec.placement.as_deref() => {}
+            None => add(&id, PlannedAction::Update, VmDifference::PlacementRules.to_string()),
             Some(PlacementChange::InPlace) => add(&id, PlannedAction::Update, differences()),
             Some(PlacementChange::Restart) => add(&id, PlannedAction::Restart, differences()),
             Some(PlacementChange::Replace) => {

@@ -76,6 +76,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
                 starts.push(UnitAction { change, reason });
             }
         } else if may_start(placement)
+            && !placement.is_held
             && state.instances()[id].incoming_copy().is_none()
             && final_exit(placement, vm).is_none()
             && health::crash_loop(id, placement, observed).is_none_or(|failing| failing.backoff_seconds == 0)

@@ -176,6 +176,7 @@ pub enum Refusal {
     WouldStayDown { instance: InstanceId },
     Copy { instance: InstanceId, why: CopyRefusal },
     Migration { instance: InstanceId, why: MigrationRefusal },
+    AntiAffinity { instance: InstanceId, other: InstanceId, node: NodeRef },
 }
 
 /// A node's id, and its name if the node is a member.

@@ -58,6 +58,7 @@ pub use workload::manifests::{ManifestRecord, PendingManifest};
 pub use workload::placement::Placement;
 pub use workload::rollouts::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
 pub use workload::runners::StartBlocker;
+pub use workload::scheduling::{Admission, RULES_SINCE, RelocationReason, SchedulingDecision, SchedulingRecord};
 pub use workload::tasks::ordering::{LastRun, MAX_QUEUED_RUNS};
 pub use workload::tasks::{
     AbortReason, AfterStop, MAX_COMMAND_BYTES as MAX_TASK_COMMAND_BYTES, MAX_TASKS, Task, TaskOrdering, is_in_future,
@@ -272,6 +273,12 @@ impl State {
         let reply =
             if is_bootstrapped { self.dispatch(index, entry.at, &entry.command) } else { Err(Refusal::NoCluster) };
         if reply.is_ok() {
+            if let Command::Move { instance, to, .. }
+            | Command::MoveVolumes { instance, to, .. }
+            | Command::Migrate { instance, to, .. } = &entry.command
+            {
+                self.record_chosen_node(instance, *to);
+            }
             self.update_traces(entry);
             self.record_audit_event(entry);
         }

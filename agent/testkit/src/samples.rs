@@ -12,9 +12,11 @@ use blixard_core::types::{
 
 mod migration;
 mod replication;
+mod scheduling;
 
 pub use migration::migration_samples;
 pub use replication::replication_samples;
+pub use scheduling::scheduling_samples;
 
 pub const TERM: Term = Term(1);
 pub const MANIFEST: &str = r#"{ "version": 1, "vms": {

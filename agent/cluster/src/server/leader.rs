@@ -22,6 +22,7 @@ const MEMBERSHIP_INTERVAL_TICKS: u64 = 10;
 
 /// Interval at which the leader checks rollouts and reboots. An instance can become ready just by running long enough.
 const ROLLOUT_INTERVAL_TICKS: u64 = 100;
+const SWEEP_INTERVAL_TICKS: u64 = 500;
 
 /// How long the bootstrapping node waits for the other configured servers before it places anything.
 const BOOTSTRAP_TIMEOUT_TICKS: u64 = 1000;
@@ -73,6 +74,8 @@ pub(super) struct LeaderState {
     pub next_membership_tick: u64,
     /// Tick of the next check of rollouts and reboots, which runs even if nothing changed.
     next_rollout_tick: u64,
+    /// Tick of the next pass for a move that the scheduler has postponed.
+    next_sweep_tick: u64,
     /// Tick of the next consistency check.
     next_consistency_tick: u64,
 }
@@ -92,6 +95,7 @@ impl LeaderState {
             next_liveness_tick: listen_at,
             next_membership_tick: look_at,
             next_rollout_tick: roll_at,
+            next_sweep_tick: 0,
             next_consistency_tick: check_at,
         }
     }
@@ -144,14 +148,18 @@ impl Server {
     /// Runs the scheduler in slices, so that this node stays responsive.
     fn schedule(&mut self) {
         let clock = self.clock();
-        if self.lead.pass.is_finished() && self.ticks >= self.lead.next_rollout_tick {
+        if self.lead.pass.may_restart() && self.ticks >= self.lead.next_rollout_tick {
             self.lead.next_rollout_tick = self.ticks + ROLLOUT_INTERVAL_TICKS;
             self.reboot_next(clock);
             self.lead.dirty |= schedule::depends_on_time(&self.view.read().state, clock);
         }
+        if self.lead.pass.is_finished() && self.ticks >= self.lead.next_sweep_tick {
+            self.lead.next_sweep_tick = self.ticks + SWEEP_INTERVAL_TICKS;
+            self.lead.dirty |= self.lead.pass.has_postponed_move();
+        }
         self.lead.dirty |= self.poll_prefetches();
-        if self.lead.pass.is_finished() && std::mem::take(&mut self.lead.dirty) {
-            self.lead.pass = Pass::at(clock);
+        if self.lead.pass.may_restart() && std::mem::take(&mut self.lead.dirty) {
+            self.lead.pass.restart(clock);
         }
         self.lead.pass.set_clock(clock);
         let (started, mut decisions) = (Instant::now(), Vec::new());

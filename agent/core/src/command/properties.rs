@@ -1,6 +1,7 @@
 //! The properties of each command: its feature level, and who may propose it.
 
 use super::{Command, ManifestOrigin};
+use crate::state::RULES_SINCE;
 use crate::types::{Level, NodeId};
 use crate::{migration, replication};
 
@@ -66,6 +67,7 @@ impl Command {
             | Self::DecideMigration { .. }
             | Self::ReportMigration { .. }
             | Self::DrainLive { .. } => migration::SINCE,
+            Self::DecideScheduling { .. } => RULES_SINCE,
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
@@ -118,6 +120,7 @@ impl Command {
                 | Self::ExpireTask { .. }
                 | Self::DecideStandby { .. }
                 | Self::DecideMigration { .. }
+                | Self::DecideScheduling { .. }
                 | Self::Bootstrap { .. }
         )
     }

@@ -166,7 +166,7 @@ impl Grants {
 
 /// Returns the decision to freeze or unfreeze failover, if due. Failover is frozen while more than a third of the nodes
 /// that are reachable or hold a lease are unreachable, which suggests a network failure. Drained nodes do not count.
-fn freeze_decision(state: &State, is_unreachable: impl Fn(NodeId) -> bool) -> Option<Command> {
+pub fn freeze_decision(state: &State, is_unreachable: impl Fn(NodeId) -> bool) -> Option<Command> {
     let is_missed = |node| is_unreachable(node) && !(state.is_evacuating(node) && state.workload_count(node) == 0);
     let unreachable = open_epochs(state).filter(|(node, ..)| is_missed(*node)).count();
     let workers = state.nodes().iter().filter(|(_, member)| member.info.is_some());

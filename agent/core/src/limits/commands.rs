@@ -126,6 +126,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::DecideMigration { .. }
         | Command::ReportMigration { .. }
         | Command::DrainLive { .. }
+        | Command::DecideScheduling { .. }
         | Command::RecordAction => Ok(()),
     }
 }

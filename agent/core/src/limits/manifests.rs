@@ -1,8 +1,11 @@
 //! The limits on manifests and VMs, including those on products of two sizes.
 
+use std::collections::BTreeMap;
+
 use super::{
     ADDRESSED_INTERFACES, DECLARED_HOSTS, Excess, HEALTH_CHECK, INSTANCES, INTERFACES, MANIFEST_COPIES, NETWORK_NAME,
-    NETWORKS, RANGE_COPIES, RANGES, REPLICAS, SYSTEM, USE, USES, VM_COPIES, VMS, check_labels,
+    NETWORKS, RANGE_COPIES, RANGES, RELATED_INSTANCES, REPLICAS, RULE_ENTRIES, SYSTEM, USE, USES, VM_COPIES, VMS,
+    check_labels,
 };
 use crate::manifest::{Manifest, VmSpec};
 use crate::types::VmName;
@@ -32,12 +35,28 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), Excess> {
         addressed += if spec.addresses.is_empty() { 0 } else { replicas };
         copies += replicas * copied_bytes(spec);
     }
+    check_related_instances(vms)?;
     INSTANCES.check("vms (replicas of all VMs)", instances)?;
     ADDRESSED_INTERFACES.check("vms (replicas times addresses)", interfaces)?;
     // A placement with addresses has a copy of all ranges, for its anti-spoofing rules.
     RANGE_COPIES
         .check("networks (ranges times replicas with addresses)", addressed * networks.values().flatten().count())?;
     MANIFEST_COPIES.check("vms (replicas times the size of requires, needs and checks)", copies)
+}
+
+/// Limits the instances that the scheduler examines for one placement.
+fn check_related_instances(vms: &BTreeMap<VmName, VmSpec>) -> Result<(), Excess> {
+    let mut related: BTreeMap<&VmName, usize> = BTreeMap::new();
+    for (name, spec) in vms {
+        let lists = spec.placement.iter().flat_map(|rules| rules.lists());
+        // A start order concerns only the VM that waits.
+        for (field, other) in lists.flat_map(|(field, named)| named.iter().map(move |other| (field, other))) {
+            *related.entry(name).or_default() += vms.get(other).map_or(0, |other| other.runners.len());
+            *related.entry(other).or_default() +=
+                if field == "after" || other == name { 0 } else { spec.runners.len() };
+        }
+    }
+    related.iter().try_for_each(|(name, count)| RELATED_INSTANCES.check(format_args!("vms.{name}.placement"), *count))
 }
 
 /// Checks one VM against the limits.
@@ -60,6 +79,13 @@ pub fn check_vm(name: &VmName, spec: &VmSpec) -> Result<(), Excess> {
     for (field, check) in [("ready", &spec.ready), ("live", &spec.live)] {
         let bytes = check.as_ref().map_or(0, |check| check.to_string().len());
         HEALTH_CHECK.check(format_args!("vms.{name}.{field}"), bytes)?;
+    }
+    if let Some(rules) = &spec.placement {
+        let lengths = rules.lists().map(|(field, vms)| (field, vms.len()));
+        for (field, length) in lengths.into_iter().chain([("preferredHosts", rules.preferred_hosts.len())]) {
+            RULE_ENTRIES.check(format_args!("vms.{name}.placement.{field}"), length)?;
+        }
+        check_labels(format_args!("vms.{name}.placement.preferredLabels"), &rules.preferred_labels)?;
     }
     let copies = spec.runners.len() * copied_bytes(spec);
     VM_COPIES.check(format_args!("vms.{name} (replicas times the size of requires, needs and checks)"), copies)

@@ -1,5 +1,7 @@
 //! Cluster-wide settings. They are part of the manifest, so that no option has to change on all hosts simultaneously.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use super::{Difference, InvalidField, Violation, changed};
@@ -30,6 +32,44 @@ pub struct ClusterSettings {
     pub updates_per_host: UpdatesPerHost,
     #[serde(with = "format::since_4")]
     pub keep_tasks_seconds: TaskRetention,
+    #[serde(with = "format::since_7")]
+    pub scheduling: SchedulingPolicy,
+}
+
+/// The `cluster.scheduling` field of a manifest. Its fields are documented in docs/formats.md.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub struct SchedulingPolicy {
+    pub strategy: Strategy,
+    /// Whether an instance that fits nowhere may stop instances with a lower priority.
+    pub preemption: bool,
+    /// Whether the scheduler moves running instances to restore spread and balance.
+    pub rebalance: bool,
+    /// Whether new instances must leave enough capacity for the loss of any one host.
+    pub reserve_failover_capacity: bool,
+}
+
+/// How the scheduler chooses among hosts that suit an instance equally well.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Strategy {
+    /// The least utilised host.
+    #[default]
+    Balance,
+    /// The first host that has room, so that the others stay empty.
+    Pack,
+}
+
+impl fmt::Display for SchedulingPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.strategy == Strategy::Pack { "pack" } else { "balance" })?;
+        let flags = [
+            ("preemption", self.preemption),
+            ("rebalance", self.rebalance),
+            ("reserveFailoverCapacity", self.reserve_failover_capacity),
+        ];
+        flags.iter().filter(|(_, is_set)| *is_set).try_for_each(|(name, _)| write!(f, ", {name}"))
+    }
 }
 
 /// How a change that requires a restart is applied to a VM's running instances.
@@ -99,6 +139,7 @@ impl Default for ClusterSettings {
             update_policy: UpdatePolicy::Rolling,
             updates_per_host: UpdatesPerHost::default(),
             keep_tasks_seconds: TaskRetention::default(),
+            scheduling: SchedulingPolicy::default(),
         }
     }
 }
@@ -129,6 +170,7 @@ impl ClusterSettings {
             changed(self.update_policy, after.update_policy).map(Difference::UpdatePolicy),
             changed(self.updates_per_host.0, after.updates_per_host.0).map(Difference::UpdatesPerHost),
             changed(self.keep_tasks_seconds.0, after.keep_tasks_seconds.0).map(Difference::KeepTasksSeconds),
+            changed(self.scheduling, after.scheduling).map(Difference::Scheduling),
         ];
         settings.into_iter().flatten().collect()
     }
@@ -157,6 +199,7 @@ mod tests {
                 update_policy: UpdatePolicy::Rolling,
                 updates_per_host: UpdatesPerHost(4),
                 keep_tasks_seconds: TaskRetention(604_800),
+                scheduling: SchedulingPolicy::default(),
             }
         );
         assert_eq!(parse("{}").unwrap(), without.cluster);
@@ -167,7 +210,8 @@ mod tests {
     fn a_changed_setting_is_shown_as_the_manifest_spells_it() {
         let after = parse(
             r#"{ "servers": 5, "replaceServersAfterSeconds": 60, "lease": "fast", "adopt": "most-hosts",
-                 "updatePolicy": "onRestart", "updatesPerHost": 2, "keepTasksSeconds": 3600 }"#,
+                 "updatePolicy": "onRestart", "updatesPerHost": 2, "keepTasksSeconds": 3600,
+                 "scheduling": { "strategy": "pack", "rebalance": true } }"#,
         );
         let differences = ClusterSettings::default().differences(&after.unwrap());
         assert_eq!(
@@ -180,6 +224,7 @@ mod tests {
                 "change cluster.updatePolicy: rolling → onRestart",
                 "change cluster.updatesPerHost: 4 → 2",
                 "change cluster.keepTasksSeconds: 604800 → 3600",
+                "change cluster.scheduling: balance → pack, rebalance",
             ]
         );
     }

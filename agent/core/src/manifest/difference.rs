@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AdoptionPolicy, STORED_SIZING, UpdatePolicy, VmSpec};
+use super::{AdoptionPolicy, STORED_SIZING, SchedulingPolicy, UpdatePolicy, VmSpec};
 use crate::types::{Failover, LeaseTerms, NodeName, Priority, VmName};
 
 /// A changed setting, host key or VM. It is displayed as one line.
@@ -28,6 +28,7 @@ pub enum Difference {
     VmAdded(VmName),
     VmRemoved(VmName),
     VmChanged(VmName, Vec<VmDifference>),
+    Scheduling([SchedulingPolicy; 2]),
 }
 
 /// A changed part of a VM's declaration.
@@ -53,6 +54,7 @@ pub enum VmDifference {
     /// Any other field of `volumes`.
     VolumeSettings,
     MigrationSettings,
+    PlacementRules,
 }
 
 impl VmDifference {
@@ -80,6 +82,7 @@ impl fmt::Display for Difference {
             Self::UpdatePolicy([before, after]) => setting("updatePolicy", &update_name(*before), &update_name(*after)),
             Self::UpdatesPerHost([before, after]) => setting("updatesPerHost", before, after),
             Self::KeepTasksSeconds([before, after]) => setting("keepTasksSeconds", before, after),
+            Self::Scheduling([before, after]) => setting("scheduling", before, after),
             Self::KeyAdded(node) => write!(f, "add the key of {node}"),
             Self::KeyRemoved(node) => write!(f, "remove the key of {node}"),
             Self::KeyChanged(node) => write!(f, "change the key of {node}"),
@@ -109,6 +112,7 @@ impl fmt::Display for VmDifference {
             Self::VolumeReplicas([before, after]) => write!(f, "volume replicas {before} → {after}"),
             Self::VolumeSettings => f.write_str("new volume settings"),
             Self::MigrationSettings => f.write_str("new migration settings"),
+            Self::PlacementRules => f.write_str("new placement rules"),
         }
     }
 }
@@ -166,6 +170,7 @@ impl VmSpec {
                 .map(VmDifference::VolumeReplicas)
                 .or_else(|| (self.volumes != after.volumes).then_some(VmDifference::VolumeSettings)),
             (self.migration != after.migration).then_some(VmDifference::MigrationSettings),
+            (self.placement != after.placement).then_some(VmDifference::PlacementRules),
         ];
         parts.into_iter().flatten().collect()
     }

@@ -32,6 +32,8 @@ impl Difference {
             Self::KeepTasksSeconds([before, after]) => {
                 &format!("tasks that are over are kept for {before} → {after} s")
             }
+            // This cannot occur below level 7.
+            Self::Scheduling(_) => "scheduling",
         };
         format!("change the cluster: {setting}")
     }
@@ -56,6 +58,7 @@ impl VmDifference {
             Self::Timeouts => "timeouts".to_owned(),
             Self::VolumeReplicas(_) | Self::VolumeSettings => "volumes".to_owned(),
             Self::MigrationSettings => "migration".to_owned(),
+            Self::PlacementRules => "placement".to_owned(),
         }
     }
 }
@@ -99,7 +102,8 @@ impl Violation {
             | Self::VolumeReplicas(_)
             | Self::ReplicationNeedsQemu(_)
             | Self::NothingToReplicate
-            | Self::PinnedReplication => "out-of-range".to_owned(),
+            | Self::PinnedReplication
+            | Self::Rule(_) => "out-of-range".to_owned(),
         }
     }
 }

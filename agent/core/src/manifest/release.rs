@@ -19,6 +19,7 @@ impl VmSpec {
             probation_seconds: other.probation_seconds,
             volumes: other.volumes,
             migration: other.migration,
+            placement: other.placement.clone(),
             ..self.clone()
         }
     }

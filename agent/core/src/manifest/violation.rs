@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::MIN_REPLACE_AFTER_SECONDS;
 use super::networks::MAX_INTERFACES;
-use super::{MAX_LABEL_KEY_BYTES, MAX_REPLICAS, MAX_USE_BYTES, MAX_USES};
+use super::{MAX_LABEL_KEY_BYTES, MAX_REPLICAS, MAX_USE_BYTES, MAX_USES, RuleViolation};
 use crate::types::{Hypervisor, NodeName, StorePath};
 use crate::unit::MAX_STOP_TIMEOUT_SECONDS;
 
@@ -57,6 +57,7 @@ pub enum Violation {
     ReplicationNeedsQemu(Hypervisor),
     NothingToReplicate,
     PinnedReplication,
+    Rule(RuleViolation),
 }
 
 impl Violation {
@@ -116,6 +117,7 @@ impl fmt::Display for Violation {
             }
             Self::NothingToReplicate => f.write_str("must be 1 for a VM without volumes"),
             Self::PinnedReplication => f.write_str("must be 1 for a VM that is pinned to a host"),
+            Self::Rule(violation) => violation.fmt(f),
         }
     }
 }

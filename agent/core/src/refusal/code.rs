@@ -124,6 +124,7 @@ impl Refusal {
             Self::WouldStayDown { .. } => "would-stay-down",
             Self::Copy { why, .. } => why.code(),
             Self::Migration { why, .. } => why.code(),
+            Self::AntiAffinity { .. } => "anti-affinity",
         }
     }
 }

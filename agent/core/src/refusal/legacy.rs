@@ -257,7 +257,8 @@ impl Refusal {
             | Self::ReplicaWarmingUp { .. }
             | Self::WouldStayDown { .. }
             | Self::Copy { .. }
-            | Self::Migration { .. } => self.code().to_owned(),
+            | Self::Migration { .. }
+            | Self::AntiAffinity { .. } => self.code().to_owned(),
         }
     }
 }

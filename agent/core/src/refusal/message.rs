@@ -159,6 +159,9 @@ impl Refusal {
             ),
             Self::Copy { instance, why } => why.message(instance),
             Self::Migration { instance, why } => why.message(instance),
+            Self::AntiAffinity { instance, other, node } => {
+                format!("cannot place {instance} on {node}: it must not share a host with {other}")
+            }
             Self::WouldStayDown { instance } => format!(
                 "cannot stop {instance}: it could not start with its current configuration\nhint: see `blixard explain \
                  {instance}`; to accept the downtime, move or restart it with --force"

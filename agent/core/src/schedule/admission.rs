@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::budget::Budget;
+use super::neighbours::{Neighbours, Role, Tentative};
 use super::unfit::check_constraints;
 use super::{Capacity, Clock, PlacementChange};
 use crate::command::Command;
@@ -78,6 +79,7 @@ fn checked_vm(command: &Command) -> Option<&VmName> {
         | Command::DecideStandby { instance, .. }
         | Command::Migrate { instance, .. }
         | Command::DecideMigration { instance, .. }
+        | Command::DecideScheduling { instance, .. }
         | Command::Restart { instance, .. } => Some(&instance.vm),
         Command::StepRollout { vm, .. } => Some(vm),
         _ => None,
@@ -117,10 +119,14 @@ fn would_stay_down(state: &State, id: &InstanceId, is_restart: bool) -> bool {
     let fits_here = match capacity.change(state, id, placement, &spec) {
         // `apply` refuses a restart on a drained node.
         Some(PlacementChange::Blocked(unfit) | PlacementChange::Move(unfit)) => unfit.evicts(),
-        _ => {
-            state.nodes().get(&placement.node).is_some_and(|node| check_constraints(node, &spec.constraints()).is_ok())
-        }
+        _ => state
+            .nodes()
+            .get(&placement.node)
+            .is_some_and(|node| check_constraints(node, &spec.constraints(), &mut Err).is_ok()),
     };
+    let neighbours = Neighbours::of(state, &Tentative::default(), id);
+    let role = if state.required_node(id, &spec).is_some() { Role::Bound } else { Role::Free };
+    let fits_here = fits_here && neighbours.allows(placement.node, role);
     // A move has its own check of the target.
     let fits = !is_restart || fits_here || capacity.explain_if_infeasible(state, id, &spec).is_none();
     !fits || state.start_blocker(id, &spec).is_some()

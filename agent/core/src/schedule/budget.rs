@@ -13,7 +13,7 @@ use super::Clock;
 use crate::command::InstancePhase;
 use crate::manifest::VmSpec;
 use crate::state::{Instance, Placement, State};
-use crate::types::{InstanceId, NodeId, Timestamp, VmName};
+use crate::types::{Failover, InstanceId, NodeId, Timestamp, VmName};
 
 /// How long a guest is assumed to keep serving while its host applies a change that needs no restart.
 const IN_PLACE_TIMEOUT_MS: u64 = 60 * 1000;
@@ -138,12 +138,29 @@ impl<'a> Budget<'a> {
     /// # Errors
     /// As [`Self::check`].
     pub fn take(&mut self, id: &InstanceId) -> Result<(), Shortfall> {
-        self.check(id)?;
+        self.check(id).map(|()| self.count_as_down(id))
+    }
+
+    /// Counts an instance as it will be after the failover of its node, before it is placed again.
+    pub(super) fn count_as_lost(&mut self, id: &InstanceId) {
+        self.count_as_down(id);
+        let placement = self.state.instances().get(id).and_then(|instance| instance.placement.as_ref());
+        if self.state.runs_everywhere(&id.vm)
+            && placement.is_some_and(|placed| placed.unit.failover == Failover::Automatic)
+        {
+            // It becomes a spare.
+            let tally = self.tally(&id.vm);
+            tally.down.remove(&id.replica);
+            let counted = tally.ready.len() + tally.warming_up.len() + tally.down.len();
+            tally.min_available = tally.min_available.min(counted.saturating_sub(1));
+        }
+    }
+
+    fn count_as_down(&mut self, id: &InstanceId) {
         let tally = self.tally(&id.vm);
         tally.ready.remove(&id.replica);
         tally.warming_up.remove(&id.replica);
         tally.down.insert(id.replica);
-        Ok(())
     }
 
     /// Takes the budget for all of these stops, or for none. Returns whether it did.
@@ -170,10 +187,11 @@ impl Tally {
         let Some(vm) = state.vm(name) else { return Self::default() };
         // A rolled-back VM runs only the replicas that its previous spec has.
         let target = state.rollout(name).map_or(&vm.spec, |rollout| rollout.target(&vm.spec));
-        let all_but_one = target.runners.len().min(vm.spec.runners.len()) - 1;
+        let counted: Vec<_> = vm.spec.instances(name).filter(|id| !state.is_spare(id)).collect();
+        let all_but_one = target.runners.len().min(counted.len()).saturating_sub(1);
         let min_available = vm.spec.min_available.map_or(all_but_one, |least| all_but_one.min(least.into()));
         let mut tally = Self { min_available, ..Self::default() };
-        for id in vm.spec.instances(name) {
+        for id in counted {
             let replicas = match readiness(state, &id, &vm.spec, clock) {
                 Readiness::Ready => &mut tally.ready,
                 Readiness::WarmingUp => &mut tally.warming_up,

@@ -1,13 +1,9 @@
 //! The free capacity of each node, on which decisions and explanations are based.
 
-use std::collections::BTreeMap;
-
-use super::unfit::{UnfitReason, check_capacity, check_constraints, check_labels, unschedulable_reason};
-use crate::command::TaskSpec;
-use crate::manifest::{Constraints, VmSpec};
-use crate::replication::Standby;
-use crate::state::{Node, Placement, State};
-use crate::types::{Failover, InstanceId, Labels, NodeId, Resources};
+use super::unfit::{Demand, Report, UnfitReason, check_capacity, check_constraints, check_host, unschedulable_reason};
+use crate::manifest::VmSpec;
+use crate::state::{Placement, State};
+use crate::types::{Failover, InstanceId, NodeId, Resources};
 
 /// The least disruptive change that brings a placement in line with a new declaration.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,55 +20,74 @@ pub enum PlacementChange {
     Blocked(UnfitReason),
 }
 
-/// The properties that a node must have, apart from capacity.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Demand<'a> {
-    OfInstance(&'a Constraints, Failover),
-    OfTask(&'a Labels),
+/// The free capacity of each registered node.
+pub struct Capacity {
+    /// Sorted by node. A node's position is its *slot*.
+    pub(super) rooms: Vec<Room>,
 }
 
-/// The free capacity of each node.
-pub struct Capacity {
+/// The capacity of one node.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room {
+    pub node: NodeId,
+    pub total: Resources,
     /// What the reservations leave.
-    free: BTreeMap<NodeId, Resources>,
-    /// See [`State::unreserved_disk_mib`]. Nodes without any have no entry.
-    unreserved_disk_mib: BTreeMap<NodeId, u64>,
+    pub free: Resources,
+    /// See [`State::unreserved_disk_mib`].
+    pub unreserved_disk_mib: u64,
+}
+
+impl Room {
+    /// Returns what is free for new instances and for growth.
+    pub fn available(&self) -> Resources {
+        Resources { disk_mib: self.free.disk_mib.saturating_sub(self.unreserved_disk_mib), ..self.free }
+    }
+
+    /// Returns the room after a reservation.
+    pub fn taken(self, request: Resources) -> Self {
+        Self { free: self.free.saturating_sub(request), ..self }
+    }
+
+    /// Returns the room after a reservation has ended. Its volumes stay.
+    pub fn released(self, reserved: Resources) -> Self {
+        let free = self.free.checked_add(Resources { disk_mib: 0, ..reserved });
+        Self { free: free.expect("these resources were subtracted earlier"), ..self }
+    }
+
+    /// Returns the utilisation of the scarcest resource, in thousandths.
+    pub fn utilisation(&self) -> u32 {
+        let part = |free: u64, total: u64| {
+            let taken = u128::from(total.saturating_sub(free)) * 1000 / u128::from(total.max(1));
+            u32::try_from(taken).unwrap_or(1000)
+        };
+        let (free, total) = (self.available(), self.total);
+        part(u64::from(free.cpus), u64::from(total.cpus))
+            .max(part(free.memory_mib, total.memory_mib))
+            .max(part(free.disk_mib, total.disk_mib))
+    }
 }
 
 impl Capacity {
     #[must_use]
     pub fn new(state: &State) -> Self {
-        let free = state.nodes().iter().filter_map(|(id, node)| {
-            let worker = node.info.as_ref()?;
-            Some((*id, worker.resources.saturating_sub(state.used(*id))))
+        let rooms = state.nodes().iter().filter_map(|(&node, member)| {
+            let total = member.info.as_ref()?.resources;
+            let free = total.saturating_sub(state.used(node));
+            Some(Room { node, total, free, unreserved_disk_mib: state.unreserved_disk_mib(node) })
         });
-        let unreserved = state.nodes().keys().map(|id| (*id, state.unreserved_disk_mib(*id)));
-        Self { free: free.collect(), unreserved_disk_mib: unreserved.filter(|(_, mib)| *mib > 0).collect() }
+        Self { rooms: rooms.collect() }
     }
 
-    /// Returns what is free on a node for new instances and for growth.
-    fn available(&self, node: NodeId) -> Option<Resources> {
-        let disk_mib = self.unreserved_disk_mib.get(&node).copied().unwrap_or(0);
-        Some(self.free.get(&node)?.saturating_sub(Resources { disk_mib, ..Resources::default() }))
+    pub(super) fn slot(&self, node: NodeId) -> Option<usize> {
+        self.rooms.binary_search_by_key(&node, |room| room.node).ok()
     }
 
-    /// Records that a new reservation covers this much of the existing volumes on a node.
-    pub(super) fn cover(&mut self, node: NodeId, disk_mib: u64) {
-        if let Some(unreserved) = self.unreserved_disk_mib.get_mut(&node) {
-            *unreserved = unreserved.saturating_sub(disk_mib);
-        }
+    pub(super) fn room(&self, node: NodeId) -> Option<Room> {
+        self.slot(node).map(|slot| self.rooms[slot])
     }
 
-    pub(super) fn take(&mut self, node: NodeId, request: Resources) {
-        if let Some(free) = self.free.get_mut(&node) {
-            *free = free.saturating_sub(request);
-        }
-    }
-
-    pub(super) fn release(&mut self, node: NodeId, taken: Resources) {
-        if let Some(free) = self.free.get_mut(&node) {
-            *free = free.checked_add(taken).expect("these resources were subtracted earlier");
-        }
+    pub(super) fn available(&self, node: NodeId) -> Resources {
+        self.room(node).map(|room| room.available()).unwrap_or_default()
     }
 
     /// Returns the change that `spec` requires of a placement, or `None` if the placement is as declared.
@@ -106,9 +121,10 @@ impl Capacity {
         if changes_failover && failover == Failover::Automatic && node.lease.arming().is_none() {
             return Some(PlacementChange::Blocked(UnfitReason::NotArmed));
         }
-        let suits = if constraints == placement.constraints { Ok(()) } else { check_constraints(node, &constraints) };
-        let free = self.available(placement.node).unwrap_or_default();
-        Some(match suits.and_then(|()| check_capacity(worker, request.cpus, growth, free)) {
+        let suits =
+            if constraints == placement.constraints { Ok(()) } else { check_constraints(node, &constraints, &mut Err) };
+        let free = self.available(placement.node);
+        Some(match suits.and_then(|()| check_capacity(worker, request.cpus, (growth, free), &mut Err)) {
             Err(reason) if placement.request.disk_mib > 0 => PlacementChange::Blocked(reason),
             Err(reason) => PlacementChange::Move(reason),
             Ok(()) if changes_failover => PlacementChange::Replace,
@@ -117,141 +133,41 @@ impl Capacity {
         })
     }
 
-    /// Returns every node with the reason why the instance cannot be placed there now, or `None` if it can.
-    #[must_use]
-    pub fn explain(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> Vec<(NodeId, Option<UnfitReason>)> {
-        let (constraints, request) = (spec.constraints(), state.request(spec));
-        let needs = Demand::OfInstance(&constraints, state.failover(spec));
-        let verdict = |node: &NodeId| (*node, self.check_instance(state, id, *node, needs, request).err());
-        let mut verdicts: Vec<_> = state.nodes().keys().map(verdict).collect();
-        if let Some((home, member)) = state.volumes_on(id).and_then(|home| Some((home, state.nodes().get(&home)?))) {
-            let standby = state.standby(id);
-            for (node, unfit) in &mut verdicts {
-                match standby.filter(|standby| standby.node == *node) {
-                    Some(standby) if standby.copy.is_current() => {}
-                    Some(_) => *unfit = unfit.take().or(Some(UnfitReason::CopyOutOfSync)),
-                    None if *node != home => *unfit = Some(UnfitReason::Volumes { on: member.name.clone() }),
-                    None if standby.is_some_and(Standby::is_switching) => {
-                        *unfit = unfit.take().or(Some(UnfitReason::VolumesLeaving));
-                    }
-                    None => {}
-                }
-            }
-        }
-        if let Err(network) = state.addresses_for(id, spec) {
-            for (_, unfit) in verdicts.iter_mut().filter(|(_, unfit)| unfit.is_none()) {
-                *unfit = Some(UnfitReason::NoAddress { network: network.to_owned() });
-            }
-        }
-        if let Some(blocker) = state.start_blocker(id, spec) {
-            for (_, unfit) in verdicts.iter_mut().filter(|(_, unfit)| unfit.is_none()) {
-                *unfit = Some(UnfitReason::Blocked(blocker.clone()));
-            }
-        }
-        verdicts
-    }
-
-    /// Returns each node's unfit reason for an instance that should move, or `None` if some node fits. The instance
-    /// keeps running until one does.
-    #[must_use]
-    pub fn explain_if_infeasible(
-        &self,
-        state: &State,
-        id: &InstanceId,
-        spec: &VmSpec,
-    ) -> Option<Vec<(NodeId, Option<UnfitReason>)>> {
-        let verdicts = self.explain(state, id, spec);
-        verdicts.iter().all(|(_, unfit)| unfit.is_some()).then_some(verdicts)
-    }
-
-    /// Like [`Self::explain`], for a task.
-    #[must_use]
-    pub fn explain_task(&self, state: &State, spec: &TaskSpec) -> Vec<(NodeId, Option<UnfitReason>)> {
-        let needs = Demand::OfTask(&spec.terms.requires);
-        let verdict = |(id, node): (&NodeId, &Node)| (*id, self.check_fit(state, *id, node, needs, spec.request).err());
-        state.nodes().iter().map(verdict).collect()
-    }
-
-    /// Returns why an instance of `spec` cannot be placed on `node` now, ignoring the location of its volumes. Returns
-    /// `None` if it can.
-    #[must_use]
-    pub fn unfit_reason(&self, state: &State, node: NodeId, spec: &VmSpec) -> Option<UnfitReason> {
-        let member = state.nodes().get(&node)?;
-        let constraints = spec.constraints();
-        let needs = Demand::OfInstance(&constraints, state.failover(spec));
-        self.check_fit(state, node, member, needs, state.request(spec)).err()
-    }
-
-    /// Like [`Self::check_fit`], for an instance that may already have volumes on the node.
+    /// Checks a node for an instance that may already have volumes or a standby there. Placement rules are not checked.
     ///
-    /// Such an instance can run nowhere else, so other directories never keep it from starting. Only the part of its
-    /// request that its volumes do not take yet must fit beside the other reservations.
+    /// An instance with volumes can run nowhere else, so other directories never keep it from starting. Only the part
+    /// of its request that its volumes do not take yet must fit beside the other reservations.
     pub(super) fn check_instance(
         &self,
         state: &State,
-        id: &InstanceId,
+        (id, node): (&InstanceId, NodeId),
+        (needs, request): (Demand<'_>, Resources),
+        report: Report<'_>,
+    ) -> Result<(), UnfitReason> {
+        let Some(member) = state.nodes().get(&node) else { return report(UnfitReason::NotRegistered) };
+        check_host(state, (node, member), needs, report)?;
+        let Some((worker, room)) = member.info.as_ref().zip(self.room(node)) else { return Ok(()) };
+        let amounts = match state.existing_volumes_mib(id, node) {
+            0 => (request.saturating_sub(state.standby_reservation(id, node)), room.available()),
+            existing_mib => {
+                (Resources { disk_mib: request.disk_mib.saturating_sub(existing_mib), ..request }, room.free)
+            }
+        };
+        // The limit on vCPUs concerns the whole instance, also where a standby has reserved them.
+        check_capacity(worker, request.cpus, amounts, report)
+    }
+
+    /// Checks a node for a request of which nothing is there yet.
+    pub(super) fn check_fit(
+        &self,
+        state: &State,
         node: NodeId,
         needs: Demand<'_>,
         request: Resources,
     ) -> Result<(), UnfitReason> {
         let member = state.nodes().get(&node).ok_or(UnfitReason::NotRegistered)?;
-        let existing_mib = state.existing_volumes_mib(id, node);
-        if existing_mib == 0 {
-            let growth = request.saturating_sub(state.standby_reservation(id, node));
-            self.check_fit(state, node, member, needs, growth)?;
-            // The limit on vCPUs concerns the whole instance, also where a standby has reserved them.
-            let worker = member.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
-            return check_capacity(worker, request.cpus, Resources::default(), Resources::default());
-        }
-        self.check_fit(state, node, member, needs, Resources { disk_mib: 0, ..request })?;
+        check_host(state, (node, member), needs, &mut Err)?;
         let worker = member.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
-        let growth = Resources { disk_mib: request.disk_mib.saturating_sub(existing_mib), ..request };
-        check_capacity(worker, request.cpus, growth, self.free.get(&node).copied().unwrap_or_default())
-    }
-
-    /// Returns the utilisation of the node's scarcest resource, in thousandths.
-    pub(super) fn utilisation(&self, state: &State, node: NodeId) -> u64 {
-        let total = state.nodes().get(&node).and_then(|node| node.info.as_ref()).map(|worker| worker.resources);
-        let (Some(total), Some(free)) = (total, self.available(node)) else { return 1000 };
-        let part = |free: u64, total: u64| {
-            let taken = u128::from(total.saturating_sub(free)) * 1000 / u128::from(total.max(1));
-            u64::try_from(taken).unwrap_or(1000)
-        };
-        part(u64::from(free.cpus), u64::from(total.cpus))
-            .max(part(free.memory_mib, total.memory_mib))
-            .max(part(free.disk_mib, total.disk_mib))
-    }
-
-    pub(super) fn check_fit(
-        &self,
-        state: &State,
-        id: NodeId,
-        node: &Node,
-        needs: Demand<'_>,
-        request: Resources,
-    ) -> Result<(), UnfitReason> {
-        let worker = node.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
-        if let Some(unfit) = unschedulable_reason(node) {
-            return Err(unfit);
-        }
-        match state.node_liveness(id) {
-            Some(status) if status.alive => {}
-            Some(status) => return Err(UnfitReason::NotAlive { since: status.since }),
-            None => return Err(UnfitReason::NotRegistered),
-        }
-        match needs {
-            Demand::OfTask(labels) => check_labels(worker, labels)?,
-            Demand::OfInstance(constraints, failover) => {
-                check_constraints(node, constraints)?;
-                if failover == Failover::Automatic && node.lease.arming().is_none() {
-                    let no_fence = worker.no_fence.clone().map(|why| UnfitReason::NoFence { why });
-                    return Err(no_fence.unwrap_or(UnfitReason::NotArmed));
-                }
-                if failover == Failover::Automatic && worker.fence < constraints.fence {
-                    return Err(UnfitReason::OldFence);
-                }
-            }
-        }
-        check_capacity(worker, request.cpus, request, self.available(id).unwrap_or_default())
+        check_capacity(worker, request.cpus, (request, self.available(node)), &mut Err)
     }
 }

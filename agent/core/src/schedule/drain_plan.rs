@@ -1,6 +1,9 @@
 //! Predicts what a drain, reboot or removal of a node does to its instances.
 
-use super::host_selection::{InfeasibleCache, Search};
+use std::collections::BTreeSet;
+
+use super::host_selection::Search;
+use super::neighbours::{followers, leaders};
 use crate::state::State;
 use crate::types::{InstanceId, NodeId};
 
@@ -19,6 +22,8 @@ pub enum DrainOutcome {
     DownPinned,
     /// The instance stays down until some node can run it.
     DownNoHost,
+    /// The instance stops, because its VM runs on every other eligible node already.
+    Stops,
 }
 
 /// What a drain does with volumes that have no standby.
@@ -41,7 +46,7 @@ impl DrainOutcome {
 /// The plan uses the scheduler's own search, so it holds unless the cluster changes.
 #[must_use]
 pub fn drain_plan(state: &State, node: NodeId, volumes: DrainedVolumes) -> Vec<(InstanceId, DrainOutcome)> {
-    let mut search = Search::new(state, InfeasibleCache::new());
+    let mut search = Search::new(state);
     search.close(node);
     let outcome = |id: &InstanceId| {
         let placement = state.instances().get(id)?.placement.as_ref()?;
@@ -51,7 +56,7 @@ pub fn drain_plan(state: &State, node: NodeId, volumes: DrainedVolumes) -> Vec<(
         } else if state.volumes_on(id).is_none() {
             search.for_leaving(id).map_or(DrainOutcome::DownNoHost, DrainOutcome::Moves)
         } else if volumes == DrainedVolumes::Abandon && !state.has_current_copy(id) {
-            search.for_new_volumes(&spec).map_or(DrainOutcome::DownNoHost, DrainOutcome::MovesWithoutVolumes)
+            search.for_new_volumes(id, &spec).map_or(DrainOutcome::DownNoHost, DrainOutcome::MovesWithoutVolumes)
         } else if let Some(standby) = state.standby(id) {
             match (search.fits_on_standby(id), standby.copy.is_current()) {
                 (true, true) => DrainOutcome::Moves(standby.node),
@@ -63,9 +68,34 @@ pub fn drain_plan(state: &State, node: NodeId, volumes: DrainedVolumes) -> Vec<(
         } else {
             DrainOutcome::DownWithVolumes
         };
-        Some((id.clone(), outcome))
+        if let DrainOutcome::Moves(target) | DrainOutcome::MovesWithVolumes(target) = outcome {
+            search.expect_on(id, target);
+        }
+        Some((
+            id.clone(),
+            if outcome.is_down() && state.runs_everywhere(&id.vm) { DrainOutcome::Stops } else { outcome },
+        ))
     };
-    state.placed_on(node).filter_map(outcome).collect()
+    let mut outcomes: Vec<_> = in_eviction_order(state, node).into_iter().filter_map(outcome).collect();
+    outcomes.sort_by(|(one, _), (other, _)| one.cmp(other));
+    outcomes
+}
+
+/// Returns the instances on `node`, with each follower right after the last of its leaders.
+fn in_eviction_order(state: &State, node: NodeId) -> Vec<&InstanceId> {
+    let mut left: BTreeSet<_> = state.placed_on(node).collect();
+    let mut next: Vec<_> = left.iter().rev().copied().collect();
+    next.sort_by_key(|id| (!state.runs_everywhere(&id.vm), state.priority_of(&id.vm)));
+    let mut order = Vec::new();
+    while let Some(id) = next.pop() {
+        let is_here = |vm| state.instances_of(vm).any(|(other, _)| left.contains(other) && !state.runs_everywhere(vm));
+        if !leaders(state, &id.vm).any(is_here) && left.remove(id) {
+            order.push(id);
+            let following = followers(state, &id.vm).into_iter().flat_map(|vm| state.instances_of(vm));
+            next.extend(following.map(|(other, _)| other).filter(|other| left.contains(other)));
+        }
+    }
+    order
 }
 
 #[cfg(test)]

@@ -1,17 +1,24 @@
 //! Evictions from nodes that are drained, rebooted or removed.
 //!
-//! One instance per node stops at a time: first those that are down anyway, last those that will stay down. An instance
-//! that must wait does not hold up the others. An instance that no other node can run stops only if an operator has
-//! accepted its downtime; see [`drain_plan`](super::drain_plan). An instance that can migrate live does so instead.
+//! One instance per node stops at a time: first those that are down anyway, last those that will stay down, and
+//! otherwise by priority, so that the important ones get the free capacity. An instance that must wait does not hold up
+//! the others. An instance that no other node can run stops only if an operator has accepted its downtime; see
+//! [`drain_plan`](super::drain_plan). An instance that can migrate live does so instead.
+//!
+//! An instance with an affinity leaves right after its leader. The instances of `everywhere` VMs may serve the others,
+//! so they stop last, and need no other node.
+
+use std::cmp::Reverse;
 
 use super::budget::{Budget, Shortfall};
-use super::host_selection::{InfeasibleCache, Search};
+use super::host_selection::Search;
 use super::migrations::{self, Departure};
+use super::neighbours::{desired_instances, leaders};
 use super::{Clock, standbys};
 use crate::command::Command;
 use crate::migration::BlockedReason;
-use crate::state::{Downtime, Placement, State};
-use crate::types::{InstanceId, NodeId};
+use crate::state::{Downtime, Instance, Placement, State};
+use crate::types::{InstanceId, NodeId, VmName};
 
 /// Why an instance stays on a node that is being drained.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,6 +32,10 @@ pub enum DrainWait {
     Migration,
     /// The instance may leave only by a live migration, which is impossible.
     NotLive(BlockedReason),
+    /// The instance must be with this VM, which has yet to get another node.
+    Leader(VmName),
+    /// The instance's VM runs on every host, and other instances are still on this one.
+    Others,
 }
 
 /// Returns the next eviction from `node`, if one is allowed now.
@@ -40,7 +51,12 @@ pub(super) fn next_eviction(
     if placed.iter().any(|(_, placement)| placement.stopping) {
         return None;
     }
-    placed.sort_by_cached_key(|(id, _)| (!budget.is_down(id), state.accepts_downtime(node, &id.vm)));
+    placed.sort_by_cached_key(|(id, _)| {
+        let priority = Reverse(state.priority_of(&id.vm));
+        let awaits_leader = awaited_leader(state, id, node).is_some();
+        let follows_now = !awaits_leader && leaders(state, &id.vm).next().is_some();
+        (awaits_leader, !budget.is_down(id), state.accepts_downtime(node, &id.vm), !follows_now, priority)
+    });
     let allowed = |(id, placement)| Some((id, placement, check(search, budget, (id, placement), clock).ok()?));
     let (id, placement, target) = placed.into_iter().find_map(allowed)?;
     if let Some(target) = target {
@@ -58,11 +74,29 @@ fn check(
     (id, placement): (&InstanceId, &Placement),
     clock: Clock,
 ) -> Result<Option<NodeId>, DrainWait> {
-    match migrations::departure(search, id, placement, clock) {
+    let state = search.state;
+    if state.runs_everywhere(&id.vm) && state.placed_on(placement.node).any(|other| !state.runs_everywhere(&other.vm)) {
+        return Err(DrainWait::Others);
+    }
+    let verdict = match migrations::departure(search, id, placement, clock) {
         Departure::Migrate(target) => Ok(Some(target)),
         Departure::Wait(wait) => Err(wait),
         Departure::Restart => check_stop(search, budget, id, placement).map(|()| None),
-    }
+    };
+    verdict.map_err(|wait| match (&wait, awaited_leader(state, id, placement.node)) {
+        (DrainWait::NoHost | DrainWait::NotLive(BlockedReason::NoTarget), Some(leader)) => {
+            DrainWait::Leader(leader.clone())
+        }
+        _ => wait,
+    })
+}
+
+/// Returns a VM that the instance must be with, and that is still on `node` or between two nodes.
+fn awaited_leader<'a>(state: &'a State, id: &InstanceId, node: NodeId) -> Option<&'a VmName> {
+    let is_unsettled =
+        |(_, instance): (_, &Instance)| instance.placement.as_ref().is_none_or(|placed| placed.node == node);
+    leaders(state, &id.vm)
+        .find(|leader| !state.runs_everywhere(leader) && desired_instances(state, leader).any(is_unsettled))
 }
 
 fn check_stop(
@@ -72,7 +106,7 @@ fn check_stop(
     placement: &Placement,
 ) -> Result<(), DrainWait> {
     budget.check(id).map_err(DrainWait::Budget)?;
-    if placement.is_finished() || search.for_leaving(id).is_some() {
+    if placement.is_finished() || search.for_leaving(id).is_some() || search.state.runs_everywhere(&id.vm) {
         return Ok(());
     }
     let state = search.state;
@@ -86,13 +120,13 @@ fn check_stop(
 }
 
 /// Returns whether an instance will be able to leave with a copy of its volumes.
-fn awaits_copy(search: &Search<'_>, id: &InstanceId, placement: &Placement) -> bool {
+fn awaits_copy(search: &mut Search<'_>, id: &InstanceId, placement: &Placement) -> bool {
     let state = search.state;
     if state.standby(id).is_some() || placement.request.disk_mib == 0 {
         return search.fits_on_standby(id);
     }
     let spec = state.desired_spec(id).filter(|spec| standbys::moves_for_drain(state, id, spec));
-    spec.is_some_and(|spec| search.standby_candidate(id, &spec, placement.node).0.is_some())
+    spec.is_some_and(|spec| search.standby_candidate(id, &spec, placement.node).is_some())
 }
 
 /// Explains why instances stay on draining nodes. It examines each VM only once.
@@ -116,7 +150,7 @@ impl<'a> DrainWaits<'a> {
             return None;
         }
         let search = self.search.get_or_insert_with(|| {
-            let mut search = Search::new(state, InfeasibleCache::new());
+            let mut search = Search::new(state);
             // Reserving for other moves would scan all instances, for each page of a status.
             search.ignore_other_moves();
             search

@@ -1,35 +1,47 @@
-//! Node selection. The least utilised nodes are examined first, so most searches end at the first node regardless of
-//! cluster size.
+//! Node selection. The candidates are examined in the order of the cluster's strategy, and a search ends at the first
+//! one whose rank cannot be beaten. So most searches end at the first node, regardless of cluster size.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
-use super::capacity::{Capacity, Demand};
-use super::unfit::unschedulable_reason;
+use super::candidates::Candidates;
+use super::capacity::{Capacity, Room};
+use super::neighbours::{Neighbours, Role, Tentative};
+use super::ranking::{Rank, Ranking, Spread};
+use super::unfit::Demand;
 use super::{migrations, standbys};
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
 use crate::migration::BlockedReason;
-use crate::state::{Instance, Placement, State};
+use crate::state::{Instance, Node, Placement, State};
 use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, VmName};
 
-/// Requests that no node can satisfy. Larger requests also fail until capacity is freed, which the next pass sees.
-pub(super) type InfeasibleCache = Vec<(Constraints, Failover, Resources)>;
+mod reservations;
+
+/// What no node can satisfy. It stays so until capacity is freed or an instance moves, which the next pass sees.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct InfeasibleCache {
+    /// Larger requests fail too.
+    requests: Vec<(Constraints, Failover, Resources)>,
+    /// The VMs whose rules leave no node for another replica, each with whether for its previous declaration.
+    vms: BTreeSet<(VmName, bool)>,
+}
 
 /// Maximum number of cached infeasible requests.
 const MAX_INFEASIBLE: usize = 32;
-/// Maximum number of unplaced instances whose capacity a move leaves free. More would take most of each slice.
-const MAX_RESERVED_UNPLACED: usize = 100;
+/// The number of instances of related VMs that one unit of the scheduler's budget examines.
+const NEIGHBOURS_PER_UNIT: usize = 16;
 
 /// The searches of one slice. Each search sees the results of the previous ones.
 pub(super) struct Search<'a> {
     pub state: &'a State,
     pub capacity: Capacity,
-    /// The number of instances and nodes examined so far.
+    /// The work so far, in units of the scheduler's budget.
     pub examined: usize,
-    /// The schedulable nodes, ordered by utilisation.
-    schedulable: BTreeSet<(u64, NodeId)>,
+    candidates: Candidates<'a>,
+    pub tentative: Tentative,
     /// The VM of the previous search, cached because its replicas are placed consecutively.
-    last: Option<LastVm>,
+    last: Option<LastVm<'a>>,
     pub infeasible: InfeasibleCache,
     /// Infeasible task requests, cached for this slice only.
     infeasible_tasks: Vec<(Labels, Resources)>,
@@ -37,59 +49,60 @@ pub(super) struct Search<'a> {
     has_reserved: bool,
     /// The sources and targets of the migrations that this slice starts.
     pub migrating: BTreeSet<NodeId>,
+    /// During a trial: the earlier capacity of each changed slot, and whether it was a candidate.
+    undo: Option<Vec<(usize, Room, bool)>>,
 }
 
-struct LastVm {
+struct LastVm<'a> {
     vm: VmName,
     /// The declaration used for the previous replica. `is_behind` is whether it is the VM's previous declaration.
     spec: VmSpec,
     is_behind: bool,
-    spread: Spread,
+    spread: Spread<'a>,
 }
 
-/// The number of a VM's replicas on each node.
-struct Spread {
-    on: BTreeMap<NodeId, u32>,
-    /// The number of schedulable nodes with each replica count.
-    nodes: BTreeMap<u32, usize>,
+/// What an instance needs of a node.
+pub(super) struct Request {
+    pub constraints: Constraints,
+    pub failover: Failover,
+    pub resources: Resources,
 }
 
-impl<'a> Search<'a> {
-    pub fn new(state: &'a State, infeasible: InfeasibleCache) -> Self {
-        let capacity = Capacity::new(state);
-        let open =
-            state.nodes().iter().filter(|(id, node)| unschedulable_reason(node).is_none() && state.is_alive(**id));
-        let open = open.map(|(id, _)| (capacity.utilisation(state, *id), *id)).collect();
+impl Request {
+    /// Returns what a new placement of `spec` needs.
+    pub fn of(state: &State, spec: &VmSpec) -> Self {
+        Self { constraints: spec.constraints(), failover: state.failover(spec), resources: state.request(spec) }
+    }
+
+    /// Returns what an instance needs to continue as it is placed.
+    fn to_continue(placement: &Placement) -> Self {
         Self {
-            state,
-            capacity,
-            examined: 0,
-            schedulable: open,
-            last: None,
-            infeasible,
-            infeasible_tasks: Vec::new(),
-            has_reserved: false,
-            migrating: BTreeSet::new(),
+            constraints: placement.constraints.clone(),
+            failover: placement.unit.failover,
+            resources: placement.reserved,
         }
     }
 
-    /// Excludes a node from all further searches, as if it were drained.
-    pub fn close(&mut self, node: NodeId) {
-        self.schedulable.remove(&(self.capacity.utilisation(self.state, node), node));
+    pub fn demand(&self) -> Demand<'_> {
+        Demand::OfInstance(&self.constraints, self.failover)
     }
+}
 
-    /// Reserves capacity on a node.
-    pub fn take(&mut self, node: NodeId, request: Resources) {
-        self.take_with_volumes(node, request, 0);
-    }
-
-    /// Reserves capacity for an instance whose volumes already take `existing_mib` on the node.
-    fn take_with_volumes(&mut self, node: NodeId, request: Resources, existing_mib: u64) {
-        let was_open = self.schedulable.remove(&(self.capacity.utilisation(self.state, node), node));
-        self.capacity.take(node, request);
-        self.capacity.cover(node, existing_mib.min(request.disk_mib));
-        if was_open {
-            self.schedulable.insert((self.capacity.utilisation(self.state, node), node));
+impl<'a> Search<'a> {
+    pub fn new(state: &'a State) -> Self {
+        let capacity = Capacity::new(state);
+        Self {
+            state,
+            candidates: Candidates::new(state, &capacity),
+            capacity,
+            examined: 0,
+            tentative: Tentative::default(),
+            last: None,
+            infeasible: InfeasibleCache::default(),
+            infeasible_tasks: Vec::new(),
+            has_reserved: false,
+            migrating: BTreeSet::new(),
+            undo: None,
         }
     }
 
@@ -100,8 +113,12 @@ impl<'a> Search<'a> {
             return None;
         }
         self.reserve_for_evictions();
-        let (found, examined) = self.first(Demand::OfTask(requires), request, |_| 0, 0);
-        self.examined += examined;
+        let mut found = None;
+        self.examined +=
+            self.candidates.scan(&self.capacity, (Demand::OfTask(requires), request.cpus), request, |room, _| {
+                found = Some(room.node);
+                ControlFlow::Break(())
+            });
         match found {
             Some(node) => self.take(node, request),
             None if self.infeasible_tasks.len() < MAX_INFEASIBLE => {
@@ -119,48 +136,37 @@ impl<'a> Search<'a> {
     }
 
     /// Selects a node for an instance of `spec` that abandons its volumes, and reserves its capacity.
-    pub fn for_new_volumes(&mut self, spec: &VmSpec) -> Option<NodeId> {
+    pub fn for_new_volumes(&mut self, id: &InstanceId, spec: &VmSpec) -> Option<NodeId> {
         self.reserve_for_moves();
-        let (constraints, request) = (spec.constraints(), self.state.request(spec));
-        let node = self.first(Demand::OfInstance(&constraints, self.state.failover(spec)), request, |_| 0, 0).0?;
-        self.take(node, request);
+        let (request, ranking) = (Request::of(self.state, spec), self.ranking(id, Role::Free, None));
+        let (_, node) = self.best(&request, (&ranking, &self.spread(&id.vm)), |_| true)?;
+        self.select(id, node, request.resources);
         Some(node)
     }
 
     /// Selects a standby for an instance of `spec` whose volumes are on `primary`, and reserves its capacity.
     pub fn for_standby(&mut self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> Option<NodeId> {
         self.reserve_for_evictions();
-        let (found, examined) = self.standby_candidate(id, spec, primary);
-        self.examined += examined;
-        self.take(found?, self.state.request(spec));
-        found
+        let node = self.standby_candidate(id, spec, primary)?;
+        self.take(node, self.state.request(spec));
+        self.tentative.standbys.insert(id.clone(), node);
+        Some(node)
     }
 
-    /// Returns the node that would become an instance's standby, and the number of nodes examined.
-    pub fn standby_candidate(&self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> (Option<NodeId>, usize) {
-        let (state, constraints, request) = (self.state, spec.constraints(), self.state.request(spec));
-        let has_copy = |node| node == primary || state.standby(id).is_some_and(|standby| standby.node == node);
-        let replicas = |node| match u32::try_from(state.replicas_on(node, &id.vm)) {
-            Ok(replicas) if !has_copy(node) => replicas,
-            _ => u32::MAX,
-        };
-        let (found, examined) =
-            self.first(Demand::OfInstance(&constraints, state.failover(spec)), request, replicas, 0);
-        (found.filter(|node| !has_copy(*node)), examined)
+    /// Returns the node that would become an instance's standby.
+    pub fn standby_candidate(&mut self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> Option<NodeId> {
+        let (state, ranking) = (self.state, self.ranking(id, Role::Standby, None));
+        let lacks_copy =
+            |room: &Room| room.node != primary && state.standby(id).is_none_or(|copy| copy.node != room.node);
+        let spread = self.spread(&id.vm).around(primary);
+        self.best(&Request::of(state, spec), (&ranking, &spread), lacks_copy).map(|(_, node)| node)
     }
 
     /// Returns whether an instance could start on its standby, once its copy is in sync, and the standby is not faulty.
     pub fn fits_on_standby(&self, id: &InstanceId) -> bool {
         let state = self.state;
         let Some((standby, spec)) = state.standby(id).zip(state.next_spec(id)) else { return false };
-        let constraints = spec.constraints();
-        standby.faulty_since.is_none()
-            && self.fits(
-                id,
-                standby.node,
-                Demand::OfInstance(&constraints, state.failover(&spec)),
-                state.request(&spec),
-            )
+        standby.faulty_since.is_none() && self.fits(id, standby.node, &Request::of(state, &spec), Role::Bound)
     }
 
     /// Selects the target of a live migration, and reserves its capacity. Volumes require their standby.
@@ -171,14 +177,11 @@ impl<'a> Search<'a> {
         let node = if placement.request.disk_mib > 0 {
             state.standby(id).map(|standby| standby.node).filter(|node| self.fits_for_migration(id, placement, *node))
         } else {
-            let replicas = |node| match u32::try_from(state.replicas_on(node, &id.vm)) {
-                Ok(replicas) if reason(node).is_none() => replicas,
-                _ => u32::MAX,
-            };
-            let needs = Demand::OfInstance(&placement.constraints, placement.unit.failover);
-            let (found, examined) = self.first(needs, placement.reserved, replicas, 0);
-            self.examined += examined;
-            found
+            let (request, ranking) = (Request::to_continue(placement), self.ranking(id, Role::Free, None));
+            let spread = self.spread(&id.vm);
+            let compatible = self.best(&request, (&ranking, &spread), |room| reason(room.node).is_none());
+            // An incompatible node supplies the reason.
+            compatible.or_else(|| self.best(&request, (&ranking, &spread), |_| true)).map(|(_, node)| node)
         };
         let node = node.ok_or(BlockedReason::NoTarget)?;
         reason(node).map_or(Ok(()), Err)?;
@@ -188,39 +191,25 @@ impl<'a> Search<'a> {
 
     /// Returns whether an instance could run on `node` as it is placed now.
     pub fn fits_for_migration(&self, id: &InstanceId, placement: &Placement, node: NodeId) -> bool {
-        self.fits(id, node, Demand::OfInstance(&placement.constraints, placement.unit.failover), placement.reserved)
+        let role = if placement.request.disk_mib > 0 { Role::Bound } else { Role::Free };
+        self.fits(id, node, &Request::to_continue(placement), role)
     }
 
     pub fn take_for_migration(&mut self, id: &InstanceId, placement: &Placement, node: NodeId) {
         self.take(node, placement.reserved.saturating_sub(self.state.standby_reservation(id, node)));
     }
 
-    fn fits(&self, id: &InstanceId, node: NodeId, needs: Demand<'_>, request: Resources) -> bool {
-        self.schedulable.contains(&(self.capacity.utilisation(self.state, node), node))
-            && self.capacity.check_instance(self.state, id, node, needs, request).is_ok()
+    fn fits(&self, id: &InstanceId, node: NodeId, request: &Request, role: Role) -> bool {
+        self.is_candidate(node)
+            && self
+                .capacity
+                .check_instance(self.state, (id, node), (request.demand(), request.resources), &mut Err)
+                .is_ok()
+            && Neighbours::of(self.state, &self.tentative, id).check(node, role, &mut Err).is_ok()
     }
 
-    /// Reserves the capacity that the instances which are leaving drained nodes will need.
-    fn reserve_for_evictions(&mut self) {
-        if !std::mem::replace(&mut self.has_reserved, true) {
-            let state = self.state;
-            let drained = state.nodes().keys().filter(|node| state.is_evacuating(**node) && state.is_alive(**node));
-            let is_stopping = |id: &&InstanceId| {
-                state.instances()[*id].placement.as_ref().is_some_and(|placement| placement.stopping)
-            };
-            for id in drained.flat_map(|node| state.placed_on(*node)).filter(is_stopping) {
-                self.for_instance(id);
-            }
-        }
-    }
-
-    pub fn has_reserved(&self) -> bool {
-        self.has_reserved
-    }
-
-    /// Makes searches for moves assume that no other instance needs capacity.
-    pub fn ignore_other_moves(&mut self) {
-        self.has_reserved = true;
+    pub fn is_candidate(&self, node: NodeId) -> bool {
+        self.capacity.slot(node).is_some_and(|slot| self.candidates.contains(slot, &self.capacity.rooms[slot]))
     }
 
     /// Returns the number of replicas on `node` of the VM that was searched last, including those just selected.
@@ -228,148 +217,133 @@ impl<'a> Search<'a> {
         self.last.as_ref().map_or(0, |last| last.spread.on(node))
     }
 
-    /// Reserves the capacity that moving and unplaced instances will need, although it still appears free.
-    fn reserve_for_moves(&mut self) {
-        if !std::mem::replace(&mut self.has_reserved, true) {
-            let leaves = |(id, instance): &(&InstanceId, &Instance)| {
-                let stops = instance.placement.as_ref().is_some_and(|placement| placement.stopping);
-                stops && self.state.is_desired(id)
-            };
-            let leaving: Vec<_> = self.state.instances().iter().filter(leaves).map(|(id, _)| id).collect();
-            for other in leaving
-                .into_iter()
-                .chain(self.state.unplaced_instances(None).take(MAX_RESERVED_UNPLACED).map(|(_, id)| id))
-            {
-                self.for_instance(other);
-            }
-        }
-    }
-
-    /// Selects a node for an unplaced instance and reserves its capacity.
+    /// Selects a node for an instance that is unplaced or will be, and reserves its capacity.
     pub fn for_instance(&mut self, id: &InstanceId) -> Option<NodeId> {
-        let is_behind = self.state.uses_previous_spec(id);
+        let state = self.state;
+        let (instance, is_behind) = (state.instances().get(id)?, state.uses_previous_spec(id));
+        if is_interchangeable(instance) && self.infeasible.vms.contains(&(id.vm.clone(), is_behind)) {
+            return None;
+        }
         let mut last = match self.last.take() {
             Some(last) if last.vm == id.vm && last.is_behind == is_behind => last,
-            other => LastVm {
-                vm: id.vm.clone(),
-                spec: self.state.desired_spec(id)?,
-                is_behind,
-                spread: match other {
-                    Some(last) if last.vm == id.vm => last.spread,
-                    _ => Spread::of(self, &id.vm),
-                },
-            },
+            _ => LastVm { vm: id.vm.clone(), spec: state.desired_spec(id)?, is_behind, spread: self.spread(&id.vm) },
         };
-        self.examined += self.state.scheduling_surcharge(&id.vm) + self.state.addressing_surcharge(&last.spec);
-        let request = self.state.request(&last.spec);
-        let found = self.node(id, &last.spec, request, &last.spread);
+        self.examined += state.scheduling_surcharge(&id.vm) + state.addressing_surcharge(&last.spec);
+        let request = Request::of(state, &last.spec);
+        let found = self.node((id, instance), &request, &mut last);
         if let Some(node) = found {
-            let growth = request.saturating_sub(self.state.standby_reservation(id, node));
-            self.take_with_volumes(node, growth, self.state.existing_volumes_mib(id, node));
+            if let Some(before) = Spread::counted_node(&self.tentative, id, instance) {
+                last.spread.remove(before);
+            }
             last.spread.add(node);
+            self.select(id, node, request.resources);
         }
         self.last = Some(last);
         found
     }
 
-    fn node(&mut self, id: &InstanceId, spec: &VmSpec, request: Resources, spread: &Spread) -> Option<NodeId> {
+    /// Returns whether an instance could start with `spec` if it had a node.
+    pub fn is_startable(&self, id: &InstanceId, spec: &VmSpec) -> bool {
         let state = self.state;
-        state.addresses_for(id, spec).ok()?;
-        if state.start_blocker(id, spec).is_some() || state.awaits_installation(id, spec) {
+        state.addresses_for(id, spec).is_ok()
+            && state.start_blocker(id, spec).is_none()
+            && !state.awaits_installation(id, spec)
+    }
+
+    fn node(
+        &mut self,
+        (id, instance): (&InstanceId, &Instance),
+        request: &Request,
+        last: &mut LastVm<'a>,
+    ) -> Option<NodeId> {
+        let (state, spec) = (self.state, &last.spec);
+        if !self.is_startable(id, spec) {
             return None;
         }
-        let (constraints, failover) = (spec.constraints(), state.failover(spec));
-        let avoided =
-            state.instances().get(id).and_then(|one| one.avoided_node(spec.runners.get(usize::from(id.replica))));
-        let needs = Demand::OfInstance(&constraints, failover);
-        let fits = |node: &NodeId| self.fits(id, *node, needs, request);
-        if let Some(home) = state.required_node(id, spec) {
-            let Some(standby) = state.standby(id) else { return Some(home).filter(fits) };
+        let home = (spec.disk_mib > 0 || spec.host.is_some()).then(|| state.required_node(id, spec)).flatten();
+        if let Some(home) = home {
+            let fits = |node: &NodeId| self.fits(id, *node, request, Role::Bound);
+            let Some(standby) = instance.standby() else { return Some(home).filter(fits) };
             // For a placed instance, the question is where it would start after a stop.
-            let is_placed = state.instances()[id].placement.is_some();
+            let is_placed = instance.placement.is_some();
             let is_usable = if is_placed { standbys::is_ready(standby) } else { state.is_promotable(id, standby.node) };
             let candidates = [(!standby.is_switching()).then_some(home), is_usable.then_some(standby.node)];
             return candidates.into_iter().flatten().find(fits);
         }
-        let bound_for = state.instances().get(id).and_then(Instance::target_node);
-        if let Some(node) = bound_for.filter(fits) {
+        if let Some(node) = instance.target_node().filter(|node| self.fits(id, *node, request, Role::Free)) {
             return Some(node);
         }
         let is_infeasible = |(other, of, least): &(Constraints, Failover, Resources)| {
-            *of == failover && least.fits_in(request) && *other == constraints
+            *of == request.failover && least.fits_in(request.resources) && *other == request.constraints
         };
-        if self.infeasible.iter().any(is_infeasible) {
+        if self.infeasible.requests.iter().any(is_infeasible) {
             return None;
         }
-        let least = spread.nodes.keys().next().copied().unwrap_or_default();
-        // The node on which the instance has failed is the last resort.
-        let replicas = |node| if Some(node) == avoided { u32::MAX } else { spread.on(node) };
-        let (found, examined) = self.first(needs, request, replicas, least);
-        if found == avoided && state.instances().get(id).is_some_and(Instance::should_move_for_crash_loop) {
+        let avoided = instance.avoided_node(spec.runners.get(usize::from(id.replica)));
+        let ranking = self.ranking(id, Role::Free, avoided);
+        let Some((rank, node)) = self.best(request, (&ranking, &last.spread), |_| true) else {
+            if ranking.neighbours.is_restrictive() {
+                self.infeasible.vms.extend(is_interchangeable(instance).then(|| (id.vm.clone(), last.is_behind)));
+            } else if self.infeasible.requests.len() < MAX_INFEASIBLE {
+                self.infeasible.requests.push((request.constraints.clone(), request.failover, request.resources));
+            }
             return None;
+        };
+        if ranking.is_shared_by_replicas() {
+            last.spread.floor = rank.crowding;
         }
-        self.examined += examined;
-        if found.is_none() && self.infeasible.len() < MAX_INFEASIBLE {
-            self.infeasible.push((constraints, failover, request));
-        }
-        found
+        (!rank.is_avoided || !instance.should_move_for_crash_loop()).then_some(node)
     }
 
-    /// Returns the feasible node with the fewest replicas and then the lowest utilisation, and the number of nodes
-    /// examined. `least` is a lower bound on the replica count of any node.
-    fn first(
-        &self,
-        needs: Demand<'_>,
-        request: Resources,
-        replicas: impl Fn(NodeId) -> u32,
-        least: u32,
-    ) -> (Option<NodeId>, usize) {
-        let (mut best, mut examined) = (None, 0);
-        for (_, node) in &self.schedulable {
-            examined += 1;
-            let count = replicas(*node);
-            if best.is_some_and(|(fewest, _)| fewest <= count) {
-                continue;
-            }
-            let member = self.state.nodes().get(node).expect("a schedulable node is a member");
-            if self.capacity.check_fit(self.state, *node, member, needs, request).is_ok() {
-                best = Some((count, *node));
-                if count <= least {
-                    break;
+    /// Forgets that the rules of `vm` leave no node for it, because a VM that it follows has just got one.
+    pub fn retry(&mut self, vm: &VmName) {
+        self.infeasible.vms.retain(|(known, _)| known != vm);
+    }
+
+    pub fn ranking(&mut self, id: &InstanceId, role: Role, avoided: Option<NodeId>) -> Ranking<'a> {
+        let ranking = Ranking::new(self.state, &self.tentative, id, role, avoided);
+        self.examined += ranking.neighbours.work / NEIGHBOURS_PER_UNIT;
+        ranking
+    }
+
+    pub fn spread(&self, vm: &VmName) -> Spread<'a> {
+        Spread::of(self.state, &self.tentative, vm)
+    }
+
+    /// Returns the feasible node with the best rank among those that `accepts`. The strategy breaks ties.
+    pub fn best(
+        &mut self,
+        request: &Request,
+        (ranking, spread): (&Ranking<'a>, &Spread<'a>),
+        accepts: impl Fn(&Room) -> bool,
+    ) -> Option<(Rank, NodeId)> {
+        let floor = Rank { crowding: spread.floor, ..Rank::default() };
+        let mut best: Option<(Rank, NodeId)> = None;
+        self.visit_suitable(request, request.resources, |room, member| {
+            if accepts(room) && ranking.neighbours.allows(room.node, ranking.role) {
+                let rank =
+                    ranking.rank(spread, (room.node, member), room.available().saturating_sub(request.resources));
+                if best.is_none_or(|(known, _)| rank < known) {
+                    best = Some((rank, room.node));
                 }
             }
-        }
-        (best.map(|(_, node)| node), examined)
+            if best.is_some_and(|(rank, _)| rank <= floor) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        best
+    }
+
+    /// Visits the candidates that suit `request`, apart from its size and the placement rules, and have `free` available.
+    pub fn visit_suitable(
+        &mut self,
+        request: &Request,
+        free: Resources,
+        visit: impl FnMut(&Room, &'a Node) -> ControlFlow<()>,
+    ) {
+        self.examined += self.candidates.scan(&self.capacity, (request.demand(), request.resources.cpus), free, visit);
     }
 }
 
-impl Spread {
-    fn of(search: &Search<'_>, vm: &VmName) -> Self {
-        let mut spread = Self { on: BTreeMap::new(), nodes: BTreeMap::from([(0, search.schedulable.len())]) };
-        let placed = search.state.instances_of(vm).filter_map(|(_, instance)| instance.placement.as_ref());
-        for placement in placed {
-            let node = placement.node;
-            if search.schedulable.contains(&(search.capacity.utilisation(search.state, node), node)) {
-                spread.add(node);
-            }
-        }
-        spread
-    }
-
-    fn on(&self, node: NodeId) -> u32 {
-        self.on.get(&node).copied().unwrap_or_default()
-    }
-
-    /// Records one more replica on a schedulable node.
-    fn add(&mut self, node: NodeId) {
-        let count = self.on.entry(node).or_default();
-        if let Some(nodes) = self.nodes.get_mut(count) {
-            *nodes -= 1;
-            if *nodes == 0 {
-                self.nodes.remove(count);
-            }
-        }
-        *count += 1;
-        *self.nodes.entry(*count).or_default() += 1;
-    }
+/// Returns whether an instance has no tie to any node, so that it fits wherever another such replica does.
+fn is_interchangeable(instance: &Instance) -> bool {
+    instance.placement.is_none() && instance.volumes_on().is_none()
 }

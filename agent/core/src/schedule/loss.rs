@@ -1,122 +1,229 @@
-//! Estimates what would happen to a node's instances if the node failed now.
+//! What would happen to the instances of a node if it failed now.
+//!
+//! The estimate runs the scheduler's own searches in the scheduler's order, and then undoes them. It needs no copy of
+//! the state, so the estimates for all nodes cost about one search per instance.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
-use super::capacity::{Capacity, Demand};
-use crate::state::State;
-use crate::types::{Failover, InstanceId, NodeId};
+use super::budget::Budget;
+use super::capacity::Room;
+use super::host_selection::{Request, Search};
+use super::neighbours::{Role, leaders};
+use super::unfit::{UnfitReason, check_capacity};
+use super::{Clock, placing, preemption};
+use crate::state::{ManualFailoverReason, State};
+use crate::types::{Failover, InstanceId, NodeId, Priority, Resources};
 
-/// The instances of one node, grouped by what would happen to them if the node failed.
+/// Maximum number of instances per lost node for which the most nearly suitable node is named.
+const MAX_DETAILS: usize = 8;
+
+/// The effects of the loss of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LossEstimate {
-    /// Instances that would start on another node.
-    pub moved: Vec<InstanceId>,
-    /// Instances that could fail over, but fit on no other node.
-    pub stranded: Vec<InstanceId>,
-    /// Instances that would wait for their node or for an operator.
-    pub waiting: Vec<InstanceId>,
+    /// The instances that would start on another node.
+    pub moved: Vec<(InstanceId, NodeId)>,
+    /// The instances that would stay down.
+    pub outages: Vec<(InstanceId, Outage)>,
 }
 
-/// The capacity of all nodes, for estimating the loss of each node in turn.
-///
-/// The scheduler searches for the least utilised node for each instance. The estimate instead goes round-robin through
-/// the nodes, least utilised first, so all estimates together cost about one fit check per instance.
-pub struct LossEstimator {
-    capacity: Capacity,
-    emptiest_first: Vec<NodeId>,
+/// Why an instance would stay down. A node with its reason is the one that comes closest.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outage {
+    /// It has manual failover. Without a reason, it would get automatic failover at its next placement.
+    Manual(Option<ManualFailoverReason>),
+    /// No reachable standby has all its writes.
+    NoCurrentCopy,
+    NoCapacity(Option<(NodeId, UnfitReason)>),
+    /// No node would do, even if it were empty.
+    NoEligibleHost(Option<(NodeId, UnfitReason)>),
+    /// It would be stopped for this instance, and then fit nowhere.
+    Preempted(InstanceId),
 }
 
-impl LossEstimator {
-    pub fn new(state: &State) -> Self {
-        let capacity = Capacity::new(state);
-        let mut emptiest_first: Vec<_> = state.nodes().keys().copied().collect();
-        emptiest_first.sort_by_cached_key(|node| capacity.utilisation(state, *node));
-        Self { capacity, emptiest_first }
+impl Outage {
+    /// Returns whether the instance could fail over, and lacks only a node.
+    pub fn is_stranded(&self) -> bool {
+        !matches!(self, Self::Manual(_) | Self::NoCurrentCopy)
+    }
+
+    /// Returns a clause such as "db needs 8192 MiB, gamma has 6100 MiB free".
+    pub fn describe(&self, state: &State, id: &InstanceId) -> String {
+        let name = if state.replicas(&id.vm) == 1 { id.vm.to_string() } else { id.to_string() };
+        let (host, reason) = match self {
+            Self::Manual(Some(ManualFailoverReason::Pinned)) => return format!("{name} is pinned to it"),
+            Self::Manual(Some(ManualFailoverReason::LocalState)) => {
+                return format!("{name} has its only volumes there");
+            }
+            Self::Manual(_) => return format!("{name} has manual failover"),
+            Self::NoCurrentCopy => return format!("{name} has no other copy of its volumes that is in sync"),
+            Self::Preempted(by) => return format!("{name} is preempted by {by}"),
+            Self::NoCapacity(None) => return format!("{name} fits on no other host"),
+            Self::NoEligibleHost(None) => return format!("{name} has no other eligible host"),
+            Self::NoCapacity(Some((node, reason))) | Self::NoEligibleHost(Some((node, reason))) => {
+                (state.name_of(*node), reason)
+            }
+        };
+        match reason {
+            UnfitReason::Memory { needs, free, .. } => format!("{name} needs {needs} MiB, {host} has {free} MiB free"),
+            UnfitReason::Cpus { needs, free, .. } | UnfitReason::OvercommittedCpus { needs, free, .. } => {
+                format!("{name} needs {needs} vCPU{}, {host} has {free} free", if *needs == 1 { "" } else { "s" })
+            }
+            reason => format!("{name} has no other eligible host ({host}: {reason})"),
+        }
+    }
+}
+
+/// Estimates the loss of each node in turn.
+pub struct LossEstimator<'a> {
+    search: Search<'a>,
+    clock: Clock,
+}
+
+impl<'a> LossEstimator<'a> {
+    pub fn new(state: &'a State, clock: Clock) -> Self {
+        let mut search = Search::new(state);
+        search.reserve_for_moves();
+        Self { search, clock }
     }
 
     /// Estimates the loss of the node `gone` alone.
-    pub fn estimate(&mut self, state: &State, gone: NodeId) -> LossEstimate {
-        let placed = state.placed_on(gone).filter_map(|id| {
-            let placement =
-                state.instances().get(id)?.placement.as_ref().filter(|placement| !placement.is_finished())?;
-            Some((id, placement.unit.failover, state.desired_spec(id)?))
-        });
-        let mut placed: Vec<_> = placed.collect();
-        placed.sort_by_key(|(_, _, spec)| Reverse(spec.priority));
-        let (mut loss, mut taken, mut next) = (LossEstimate::default(), Vec::new(), 0);
-        for (id, failover, spec) in placed {
-            let standby = state.standby(id).filter(|standby| standby.copy.is_current() && state.is_alive(standby.node));
-            if let Some(standby) = standby.filter(|_| failover == Failover::Automatic) {
-                let constraints = spec.constraints();
-                let needs = Demand::OfInstance(&constraints, state.failover(&spec));
-                match self.capacity.check_instance(state, id, standby.node, needs, state.request(&spec)) {
-                    Ok(()) => loss.moved.push(id.clone()),
-                    Err(_) => loss.stranded.push(id.clone()),
+    pub fn estimate(&mut self, gone: NodeId) -> LossEstimate {
+        estimate(&mut self.search, gone, self.clock)
+    }
+}
+
+/// The instances that are waiting for a node, in the scheduler's order.
+type Queue = BTreeSet<(Reverse<Priority>, InstanceId)>;
+
+/// Estimates the loss of `gone`, including the instances for which `search` has selected it.
+pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> LossEstimate {
+    search.try_out(|search| {
+        let (state, mut loss) = (search.state, LossEstimate::default());
+        search.close(gone);
+        let mut queue = displace(search, gone, &mut loss);
+        let mut budget = Budget::new(state, clock);
+        let (mut preempted, mut victims) = (Vec::new(), BTreeSet::new());
+        if state.settings().scheduling.preemption {
+            state.placed_on(gone).for_each(|id| budget.count_as_lost(id));
+        }
+        let mut waiting: BTreeSet<_> = queue.iter().map(|(_, id)| id.clone()).collect();
+        let mut failed: Vec<(_, InstanceId)> = Vec::new();
+        while let Some((priority, id)) = queue.pop_first() {
+            if search.is_selected(&id) {
+                continue;
+            }
+            if let Some(group) = placing::select_group(search, &id, None, |other| waiting.contains(other)) {
+                loss.moved.extend(group);
+                // As in the next pass, an instance that follows this one may have a node now.
+                if state.is_subject_to_rules(&id.vm) {
+                    queue.extend(failed.extract_if(.., |(_, other)| leaders(state, &other.vm).any(|vm| *vm == id.vm)));
                 }
                 continue;
             }
-            if failover == Failover::Manual || state.volumes_on(id).is_some() {
-                loss.waiting.push(id.clone());
+            let preemption = state
+                .settings()
+                .scheduling
+                .preemption
+                .then(|| preemption::select(search, &mut budget, &id, (&[], &victims)));
+            let Some(preemption) = preemption.flatten() else {
+                failed.push((priority, id));
                 continue;
-            }
-            let (constraints, request) = (spec.constraints(), state.request(&spec));
-            let needs = Demand::OfInstance(&constraints, state.failover(&spec));
-            let fits = |node: NodeId| {
-                let member = state.nodes().get(&node).filter(|_| node != gone);
-                member.is_some_and(|member| self.capacity.check_fit(state, node, member, needs, request).is_ok())
             };
-            let mut in_turn = (next..self.emptiest_first.len()).chain(0..next);
-            if let Some(place) = in_turn.find(|place| fits(self.emptiest_first[*place])) {
-                self.capacity.take(self.emptiest_first[place], request);
-                taken.push((self.emptiest_first[place], request));
-                next = place + 1;
-                loss.moved.push(id.clone());
-            } else {
-                loss.stranded.push(id.clone());
+            for (victim, placement) in preemption.victims {
+                search.release(preemption.node, placement.reserved);
+                queue.insert((Reverse(state.placed_priority(victim)), victim.clone()));
+                preempted.push((victim, id.clone()));
+                victims.insert(victim.clone());
+                waiting.insert(victim.clone());
             }
+            search.select(&id, preemption.node, preemption.request);
+            loss.moved.push((id, preemption.node));
         }
-        for (node, request) in taken {
-            self.capacity.release(node, request);
+        let stranded = failed.into_iter().map(|(_, id)| id).filter(|id| !search.is_selected(id));
+        for (count, id) in stranded.collect::<Vec<_>>().into_iter().enumerate() {
+            let outage = match preempted.iter().find(|(victim, _)| **victim == id) {
+                Some((_, by)) => Outage::Preempted(by.clone()),
+                None if state.runs_everywhere(&id.vm) => continue,
+                None => why_stranded(search, &id, gone, count < MAX_DETAILS),
+            };
+            loss.outages.push((id, outage));
         }
         loss
+    })
+}
+
+/// Returns the instances of `gone` that the scheduler would try to place, and records why the others would wait.
+fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Queue {
+    let (state, mut queue) = (search.state, Queue::new());
+    let arriving = search.tentative.nodes.iter().filter(|(_, node)| **node == gone).map(|(id, _)| id.clone());
+    let arriving: BTreeSet<_> = arriving.collect();
+    search.tentative.nodes.retain(|_, node| *node != gone);
+    for id in state.placed_on(gone).filter(|id| !arriving.contains(*id)).chain(&arriving) {
+        let instance = &state.instances()[id];
+        let placement = instance.placement.as_deref().filter(|_| !arriving.contains(id));
+        search.examined += 1 + state.scheduling_surcharge(&id.vm);
+        let is_needed = !search.is_selected(id) && placement.is_none_or(|placement| !placement.is_finished());
+        let Some(spec) = is_needed.then(|| state.desired_spec(id)).flatten() else { continue };
+        let has_copy =
+            instance.standby().is_some_and(|standby| standby.copy.is_current() && state.is_alive(standby.node));
+        let outage = match placement.map_or_else(|| state.failover(&spec), |placement| placement.unit.failover) {
+            Failover::Manual => Outage::Manual(state.manual_failover_reason(&spec)),
+            Failover::Automatic if spec.disk_mib > 0 && !has_copy => Outage::NoCurrentCopy,
+            Failover::Automatic => {
+                let priority = if instance.target_node().is_some() { Priority::MAX } else { spec.priority };
+                queue.insert((Reverse(priority), id.clone()));
+                continue;
+            }
+        };
+        // Such an instance serves its own host, and goes with it.
+        if !state.runs_everywhere(&id.vm) {
+            loss.outages.push((id.clone(), outage));
+        }
     }
+    queue
+}
+
+fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detailed: bool) -> Outage {
+    let state = search.state;
+    let Some(spec) = state.desired_spec(id) else { return Outage::NoEligibleHost(None) };
+    let (request, standby) = (Request::of(state, &spec), state.standby(id).map(|standby| standby.node));
+    let ranking = search.ranking(id, if standby.is_some() { Role::Bound } else { Role::Free }, None);
+    let (mut roomiest, mut excluded): (Option<Room>, _) = (None, None);
+    search.visit_suitable(&request, Resources::default(), |room, _| {
+        if standby.is_some_and(|standby| standby != room.node) {
+            return ControlFlow::Continue(());
+        }
+        if !ranking.neighbours.allows(room.node, ranking.role) {
+            excluded.get_or_insert(room.node);
+        } else if roomiest.is_none_or(|known| share(room, request.resources) > share(&known, request.resources)) {
+            roomiest = Some(*room);
+        }
+        if roomiest.is_some() && !is_detailed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    if let Some(room) = roomiest {
+        let (worker, needs) = (state.nodes()[&room.node].info.as_ref(), request.resources);
+        let growth = needs.saturating_sub(state.standby_reservation(id, room.node));
+        let reason =
+            worker.and_then(|worker| check_capacity(worker, needs.cpus, (growth, room.available()), &mut Err).err());
+        return Outage::NoCapacity(reason.filter(|_| is_detailed).map(|reason| (room.node, reason)));
+    }
+    let reason = match excluded {
+        Some(node) => ranking.neighbours.check(node, ranking.role, &mut Err).err().map(|reason| (node, reason)),
+        None => standby.or(state.nodes().keys().copied().find(|node| *node != gone)).and_then(|node| {
+            Some((node, search.capacity.check_fit(state, node, request.demand(), request.resources).err()?))
+        }),
+    };
+    Outage::NoEligibleHost(reason)
+}
+
+/// Returns the part of `request` that a node has available, in thousandths of the scarcest resource.
+fn share(room: &Room, request: Resources) -> u64 {
+    let free = room.available();
+    let part = |free: u64, needed: u64| free.saturating_mul(1000).checked_div(needed).unwrap_or(u64::MAX);
+    part(free.memory_mib, request.memory_mib).min(part(free.cpus.into(), request.cpus.into()))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::command::Command;
-    use crate::manifest::VmSpec;
-    use crate::state::tests::{Fixture, id, vm};
-
-    #[test]
-    fn the_estimate_of_stranded_instances_matches_the_scheduler() {
-        let mut seen = Vec::new();
-        for replicas in [8, 9, 12] {
-            let mut fixture = Fixture::of_nodes(3);
-            fixture.declare(&[("web", vm("web", replicas))]);
-            fixture.run();
-            let mut losses = LossEstimator::new(&fixture.state);
-            for node in [1, 2, 3].map(NodeId) {
-                let foreseen = losses.estimate(&fixture.state, node).stranded.len();
-                let mut after = fixture.clone();
-                after.decide(Command::SetNodeAlive { node, alive: false });
-                after.decide(Command::Fence { node, epoch: fixture.state.nodes()[&node].lease.epoch });
-                after.settle();
-                assert_eq!(foreseen, after.state.unplaced_instances(None).count(), "{replicas} replicas, node {node}");
-                seen.push(foreseen);
-            }
-        }
-        assert_eq!(seen, [0, 0, 0, 1, 1, 1, 4, 4, 4]);
-    }
-
-    #[test]
-    fn an_instance_with_volumes_waits_for_its_node() {
-        let mut fixture = Fixture::of_nodes(3);
-        fixture.declare(&[("db", VmSpec { disk_mib: 10, ..vm("db", 1) })]);
-        fixture.run();
-        let loss =
-            LossEstimator::new(&fixture.state).estimate(&fixture.state, NodeId(fixture.node_of("db-0").unwrap()));
-        assert_eq!(loss, LossEstimate { waiting: vec![id("db-0")], ..LossEstimate::default() });
-    }
-}
+mod tests;

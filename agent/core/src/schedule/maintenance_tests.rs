@@ -10,6 +10,7 @@ use crate::reconcile::should_reboot;
 use crate::state::tests::{Fixture, NEXT_BOOT, id, vm};
 use crate::state::{Downtime, RolloutPhase, StartBlocker};
 use crate::types::{Availability, Exit, Resources};
+use crate::types::{Priority, VmName};
 use crate::unit::Observed;
 
 fn running(nodes: u64, vms: &[(&str, VmSpec)]) -> Fixture {

@@ -4,7 +4,7 @@
 //! bandwidth limit also bounds the total.
 
 use super::drains::DrainWait;
-use super::host_selection::{InfeasibleCache, Search};
+use super::host_selection::Search;
 use super::standbys::moves_for_drain;
 use super::{Clock, DrainOutcome};
 use crate::command::{Command, InstancePhase};
@@ -99,11 +99,13 @@ pub fn planned_target(state: &State, id: &InstanceId, outcome: DrainOutcome) -> 
         DrainOutcome::DownWithVolumes | DrainOutcome::MovesWithoutVolumes(_) => {
             return Err(BlockedReason::LocalVolumes);
         }
-        DrainOutcome::DownPinned | DrainOutcome::DownNoHost => return Err(BlockedReason::NoTarget),
+        DrainOutcome::DownPinned | DrainOutcome::DownNoHost | DrainOutcome::Stops => {
+            return Err(BlockedReason::NoTarget);
+        }
     };
     match target_blocked_reason(state, placement, node) {
         Some(_) if placement.request.disk_mib == 0 => {
-            let mut search = Search::new(state, InfeasibleCache::new());
+            let mut search = Search::new(state);
             search.close(placement.node);
             search.for_migration(id, placement)
         }
@@ -128,6 +130,7 @@ pub(super) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
     let is_shutdown = *state.accepted_downtime(Some(placement.node)) == Downtime::All;
     let insists = match live_mode(state, id, state.drain_live_mode(placement.node)) {
         LiveMode::Never => return Departure::Restart,
+        _ if state.runs_everywhere(&id.vm) => return Departure::Restart,
         mode => mode == LiveMode::Always && !is_shutdown,
     };
     let blocked = |reason| match reason {
@@ -175,6 +178,7 @@ fn is_busy(search: &Search<'_>, node: NodeId) -> bool {
 /// Returns the decision that starts a migration.
 pub(super) fn start(search: &mut Search<'_>, id: &InstanceId, placement: &Placement, to: NodeId) -> Command {
     search.migrating.extend([placement.node, to]);
+    search.expect_on(id, to);
     let decision = Decision::Start { generation: placement.unit.generation, to };
     Command::DecideMigration { instance: id.clone(), decision }
 }

@@ -123,7 +123,10 @@ fn unready_instance(state: &State, clock: Clock) -> Option<&InstanceId> {
         vm.as_ref().filter(|vm| usize::from(id.replica) < vm.spec.runners.len()).is_some_and(|vm| {
             let has_finished = instance.placement.as_ref().is_some_and(|placement| placement.is_finished())
                 || instance.final_exit(id, &vm.spec).is_some();
-            !has_finished && !state.is_withheld(id) && readiness(state, id, &vm.spec, clock) != Readiness::Ready
+            !has_finished
+                && !state.is_withheld(id)
+                && !state.is_spare(id)
+                && readiness(state, id, &vm.spec, clock) != Readiness::Ready
         })
     });
     unready.map(|(id, _)| id)

@@ -82,7 +82,11 @@ impl<'a> Rollouts<'a> {
         let Some(vm) = state.vm(name).filter(|vm| vm.running) else {
             return if is_on_probation { step(RolloutStep::End) } else { Err(RolloutWait::VmStopped) };
         };
-        let declared = || state.instances_of(name).filter(|(id, _)| usize::from(id.replica) < vm.spec.runners.len());
+        let declared = || {
+            state
+                .instances_of(name)
+                .filter(|(id, _)| usize::from(id.replica) < vm.spec.runners.len() && !state.is_spare(id))
+        };
         if rollout.phase != RolloutPhase::RollingBack {
             for (id, instance) in declared() {
                 if let Some(why) = self.failure(capacity, (id, instance), &vm.spec, rollout.phase) {

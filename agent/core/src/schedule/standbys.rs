@@ -113,7 +113,7 @@ fn is_lost(state: &State, standby: &Standby, declared: &VmSpec, clock: Clock) ->
     let labels = state.nodes().get(&standby.node).and_then(|member| member.info.as_ref());
     state.is_confirmed_dead(standby.node)
         || unreachable.into_iter().chain(standby.faulty_since).any(is_overdue)
-        || labels.is_some_and(|info| unfit::check_labels(info, &declared.requires).is_err())
+        || labels.is_some_and(|info| unfit::check_labels(info, &declared.requires, &mut Err).is_err())
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ const MAX_RUNNER_CYCLE: usize = 64;
 
 /// The voluntary stops of one slice.
 pub(super) struct Stops<'a> {
-    budget: Budget<'a>,
+    pub budget: Budget<'a>,
     clock: Clock,
     /// The VMs of which an instance moves for a better spread.
     spread: BTreeSet<VmName>,
@@ -58,6 +58,9 @@ impl<'a> Stops<'a> {
             _ if state.has_outlived_its_epoch(placement) => Some(unplace),
             _ if !state.is_alive(node) => None,
             _ if state.runner_user(id, &spec).is_some() => self.breaks_runner_cycle(state, id).then_some(unplace),
+            PlacementChange::Move(unfit) if state.runs_everywhere(&id.vm) && !unfit.is_lack_of_capacity() => {
+                self.budget.take(id).is_ok().then_some(unplace)
+            }
             // Do not stop an instance for a change that no node has capacity for.
             PlacementChange::Move(_) => self.may_move(search, id).then_some(unplace),
             PlacementChange::Replace => self.budget.take(id).is_ok().then_some(unplace),

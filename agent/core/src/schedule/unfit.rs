@@ -1,11 +1,14 @@
 //! The reasons why an instance does not fit on a node, and the checks that find them.
 
-use std::fmt;
-
+use super::neighbours::Tenancy;
 use crate::command::NodeInfo;
 use crate::manifest::Constraints;
-use crate::state::{Node, StartBlocker};
-use crate::types::{Availability, Hypervisor, Labels, Need, NodeName, Resources, Timestamp};
+use crate::state::{Node, StartBlocker, State};
+use crate::types::{
+    Availability, Failover, Hypervisor, InstanceId, Labels, Need, NodeId, NodeName, Resources, Timestamp, VmName,
+};
+
+mod text;
 
 /// Why an instance or task cannot be placed on a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -85,61 +88,35 @@ pub enum UnfitReason {
     /// The instance's volumes are being moved away from the node.
     VolumesLeaving,
     Blocked(StartBlocker),
+    /// The node has, or is reserved for, an instance that must not share a host with this one.
+    AntiAffinity(InstanceId, Tenancy),
+    /// The node has no instance of this VM, which the instance must share a host with.
+    Affinity(VmName),
+    /// With the instance, the loss of this node would leave instances down for lack of capacity.
+    FailoverReserve {
+        losing: NodeName,
+    },
 }
+
+/// The properties that a node must have, apart from capacity.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Demand<'a> {
+    OfInstance(&'a Constraints, Failover),
+    OfTask(&'a Labels),
+}
+
+/// Receives each reason that a check finds. An error ends the check, so `&mut Err` yields only the first reason.
+pub(super) type Report<'a> = &'a mut dyn FnMut(UnfitReason) -> Result<(), UnfitReason>;
 
 impl UnfitReason {
     /// Returns whether this reason also evicts the instances that already run on the node.
     pub fn evicts(&self) -> bool {
         matches!(self, Self::Leaving | Self::Draining | Self::Rebooting)
     }
-}
 
-impl fmt::Display for UnfitReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotRegistered => write!(f, "has not registered yet"),
-            Self::NoFence { why } => write!(f, "has no fence, which automatic failover requires: {why}"),
-            Self::NotArmed => write!(f, "has no lease"),
-            Self::OldFence => write!(f, "has a fence that is too old for this VM; drain and reboot the host"),
-            Self::Blocked(StartBlocker::RunnerInUse(user)) => write!(f, "its runner is still in use by {user}"),
-            Self::Blocked(StartBlocker::FailedRelease) => {
-                write!(f, "it exists only in a release that failed or was rolled back")
-            }
-            Self::Leaving => write!(f, "is being removed"),
-            Self::Cordoned => write!(f, "is cordoned"),
-            Self::Draining => write!(f, "is drained"),
-            Self::Rebooting => write!(f, "is drained for a reboot"),
-            Self::NotAlive { .. } => write!(f, "is unreachable"),
-            Self::System { has, needs } => write!(f, "is {has}, needs {needs}"),
-            Self::Pinned { on } => write!(f, "the VM is pinned to {on}"),
-            Self::NoKvm => write!(f, "has no /dev/kvm, which is required unless kvm = false"),
-            Self::Hypervisor { needs } => write!(f, "does not support {needs}"),
-            Self::Label { key, has: Some(has), needs } => write!(f, "label {key} is {has:?}, needs {needs:?}"),
-            Self::Label { key, has: None, needs } => write!(f, "has no label {key}, needs {needs:?}"),
-            Self::Lacks(Need::Bridge(name)) => write!(f, "has no bridge {name}"),
-            Self::Lacks(Need::Link(name)) => write!(f, "has no network interface {name}"),
-            Self::Lacks(Need::File(path)) => write!(f, "has no file {path} that VMs can read"),
-            Self::Lacks(Need::Mount(path)) => {
-                write!(f, "has no usable shared storage at {path}; see `journalctl -u 'blixard-mount-*'` there")
-            }
-            Self::Lacks(Need::Reset) => {
-                write!(
-                    f,
-                    "has no fence that can reset it; set fence.watchdog to a device with magic close, and reboot the host"
-                )
-            }
-            Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
-            Self::OvercommittedCpus { needs, free, total, cpus } => {
-                write!(f, "{free} of {total} vCPUs free ({cpus} CPUs, overcommitted), needs {needs}")
-            }
-            Self::TooManyVcpus { needs, cpus } => write!(f, "has only {cpus} CPUs, needs {needs} for one instance"),
-            Self::Memory { needs, free, total } => write!(f, "{free} of {total} MiB memory free, needs {needs} MiB"),
-            Self::Disk { needs, free, total } => write!(f, "{free} of {total} MiB disk free, needs {needs} MiB"),
-            Self::NoAddress { network } => write!(f, "network {network} has no free address; extend its address range"),
-            Self::Volumes { on } => write!(f, "the instance's volumes are on {on}"),
-            Self::CopyOutOfSync => write!(f, "its copy of the instance's volumes is not in sync"),
-            Self::VolumesLeaving => write!(f, "the instance's volumes are moving to another host"),
-        }
+    /// Returns whether stopping other instances on the node could remove this reason.
+    pub fn is_lack_of_capacity(&self) -> bool {
+        matches!(self, Self::Cpus { .. } | Self::OvercommittedCpus { .. } | Self::Memory { .. } | Self::Disk { .. })
     }
 }
 
@@ -154,31 +131,59 @@ pub(super) fn unschedulable_reason(node: &Node) -> Option<UnfitReason> {
     }
 }
 
-pub(super) fn check_constraints(node: &Node, constraints: &Constraints) -> Result<(), UnfitReason> {
-    if let Some(on) = constraints.host.as_ref().filter(|host| **host != node.name) {
-        return Err(UnfitReason::Pinned { on: on.clone() });
+/// Checks everything about a node except its capacity and the placement rules.
+pub(super) fn check_host(
+    state: &State,
+    (id, node): (NodeId, &Node),
+    needs: Demand<'_>,
+    report: Report<'_>,
+) -> Result<(), UnfitReason> {
+    let Some(worker) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
+    unschedulable_reason(node).map_or(Ok(()), &mut *report)?;
+    match state.node_liveness(id) {
+        Some(status) if status.alive => {}
+        Some(status) => report(UnfitReason::NotAlive { since: status.since })?,
+        None => report(UnfitReason::NotRegistered)?,
     }
-    let worker = node.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
-    if worker.system != constraints.system {
-        return Err(UnfitReason::System { has: worker.system.clone(), needs: constraints.system.clone() });
+    let (constraints, failover) = match needs {
+        Demand::OfTask(labels) => return check_labels(worker, labels, report),
+        Demand::OfInstance(constraints, failover) => (constraints, failover),
+    };
+    check_constraints(node, constraints, report)?;
+    if failover == Failover::Automatic && node.lease.arming().is_none() {
+        report(worker.no_fence.clone().map_or(UnfitReason::NotArmed, |why| UnfitReason::NoFence { why }))?;
     }
-    if constraints.kvm && !worker.kvm {
-        return Err(UnfitReason::NoKvm);
+    if failover == Failover::Automatic && worker.fence < constraints.fence {
+        report(UnfitReason::OldFence)?;
     }
-    if !worker.hypervisors.contains(&constraints.hypervisor) {
-        return Err(UnfitReason::Hypervisor { needs: constraints.hypervisor });
-    }
-    if let Some(need) = constraints.needs.iter().find(|need| !worker.capabilities.contains(*need)) {
-        return Err(UnfitReason::Lacks(need.clone()));
-    }
-    check_labels(worker, &constraints.requires)
+    Ok(())
 }
 
-pub(super) fn check_labels(worker: &NodeInfo, requires: &Labels) -> Result<(), UnfitReason> {
+pub(super) fn check_constraints(node: &Node, constraints: &Constraints, report: Report<'_>) -> Result<(), UnfitReason> {
+    if let Some(on) = constraints.host.as_ref().filter(|host| **host != node.name) {
+        report(UnfitReason::Pinned { on: on.clone() })?;
+    }
+    let Some(worker) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
+    if worker.system != constraints.system {
+        report(UnfitReason::System { has: worker.system.clone(), needs: constraints.system.clone() })?;
+    }
+    if constraints.kvm && !worker.kvm {
+        report(UnfitReason::NoKvm)?;
+    }
+    if !worker.hypervisors.contains(&constraints.hypervisor) {
+        report(UnfitReason::Hypervisor { needs: constraints.hypervisor })?;
+    }
+    for need in constraints.needs.iter().filter(|need| !worker.capabilities.contains(*need)) {
+        report(UnfitReason::Lacks(need.clone()))?;
+    }
+    check_labels(worker, &constraints.requires, report)
+}
+
+pub(super) fn check_labels(worker: &NodeInfo, requires: &Labels, report: Report<'_>) -> Result<(), UnfitReason> {
     for (key, needs) in requires.iter() {
         let has = worker.labels.get(key);
         if has != Some(needs) {
-            return Err(UnfitReason::Label { key: key.clone(), has: has.cloned(), needs: needs.clone() });
+            report(UnfitReason::Label { key: key.clone(), has: has.cloned(), needs: needs.clone() })?;
         }
     }
     Ok(())
@@ -188,25 +193,25 @@ pub(super) fn check_labels(worker: &NodeInfo, requires: &Labels) -> Result<(), U
 pub(super) fn check_capacity(
     worker: &NodeInfo,
     vcpus: u32,
-    needs: Resources,
-    free: Resources,
+    (needs, free): (Resources, Resources),
+    report: Report<'_>,
 ) -> Result<(), UnfitReason> {
     if let Some(cpus) = worker.exceeded_cpus(vcpus) {
-        return Err(UnfitReason::TooManyVcpus { needs: vcpus, cpus });
+        report(UnfitReason::TooManyVcpus { needs: vcpus, cpus })?;
     }
     let total = worker.resources;
     if needs.memory_mib > free.memory_mib {
-        return Err(UnfitReason::Memory { needs: needs.memory_mib, free: free.memory_mib, total: total.memory_mib });
+        report(UnfitReason::Memory { needs: needs.memory_mib, free: free.memory_mib, total: total.memory_mib })?;
     }
     if needs.cpus > free.cpus {
         let (needs, free, total) = (needs.cpus, free.cpus, total.cpus);
-        return Err(match worker.max_vcpus {
+        report(match worker.max_vcpus {
             Some(cpus) => UnfitReason::OvercommittedCpus { needs, free, total, cpus },
             None => UnfitReason::Cpus { needs, free, total },
-        });
+        })?;
     }
     if needs.disk_mib > free.disk_mib {
-        return Err(UnfitReason::Disk { needs: needs.disk_mib, free: free.disk_mib, total: total.disk_mib });
+        report(UnfitReason::Disk { needs: needs.disk_mib, free: free.disk_mib, total: total.disk_mib })?;
     }
     Ok(())
 }

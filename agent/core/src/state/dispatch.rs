@@ -91,6 +91,9 @@ impl State {
                 Ok(self.report_migration((*node, instance), *reported, report, (attempt, at)))
             }
             Command::DrainLive { node, mode } => Ok(self.set_drain_live_mode(*node, *mode)),
+            Command::DecideScheduling { instance, decision } => {
+                self.decide_scheduling(instance, decision, (attempt, at))
+            }
             #[cfg(feature = "next-level")]
             Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
         }

@@ -13,10 +13,12 @@ use crate::replication::Fate;
 use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, VmName};
 
 mod migrations;
+mod rules;
 mod standbys;
 mod tasks;
 
 use migrations::Migrations;
+use rules::Rules;
 use standbys::Standbys;
 use tasks::TaskQueues;
 
@@ -33,6 +35,12 @@ pub(super) struct Indexes {
     unplaced: PlacementQueue,
     /// The provisionally placed instances.
     provisional: BTreeSet<InstanceId>,
+    stopping: BTreeSet<InstanceId>,
+    /// The instances that wait for their `after` list.
+    held: BTreeSet<InstanceId>,
+    /// The priorities of the placed instances, except for the default.
+    priorities: BTreeMap<InstanceId, Priority>,
+    rules: Rules,
     runners: UndeclaredRunners,
     task_queues: TaskQueues,
     pub servers: BTreeSet<NodeId>,
@@ -183,6 +191,20 @@ impl State {
         self.index.provisional.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
 
+    pub fn stopping_instances(&self) -> impl Iterator<Item = &InstanceId> {
+        self.index.stopping.iter()
+    }
+
+    /// Returns the placed instances that wait for their `after` list, starting after the cursor `after`.
+    pub fn held_instances(&self, after: Option<&InstanceId>) -> impl Iterator<Item = &InstanceId> {
+        self.index.held.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    }
+
+    /// Returns the priority of a placed instance, without decoding its VM.
+    pub fn placed_priority(&self, id: &InstanceId) -> Priority {
+        self.index.priorities.get(id).copied().unwrap_or_default()
+    }
+
     pub(super) fn undeclared_runners(&self) -> &UndeclaredRunners {
         &self.index.runners
     }
@@ -205,6 +227,11 @@ impl State {
         self.index.unplaced.after(after)
     }
 
+    /// Returns whether an instance is among the [`Self::unplaced_instances`].
+    pub fn is_queued(&self, id: &InstanceId) -> bool {
+        self.index.unplaced.0.values().any(|ids| ids.contains(id))
+    }
+
     /// Returns whether a placed instance needs updating or moving.
     pub fn is_outdated(&self, id: &InstanceId) -> bool {
         self.index.outdated.contains(id)
@@ -214,6 +241,7 @@ impl State {
     pub fn is_settled(&self) -> bool {
         self.index.outdated.is_empty()
             && self.index.unplaced.0.is_empty()
+            && self.index.held.is_empty()
             && self.pending_tasks(None).next().is_none()
             && !self.has_active_rollout()
     }
@@ -224,7 +252,7 @@ impl State {
     }
 
     /// Returns the instances of `vm`, including those being removed.
-    pub fn instances_of(&self, vm: &VmName) -> impl Iterator<Item = (&InstanceId, &Instance)> {
+    pub fn instances_of(&self, vm: &VmName) -> impl Iterator<Item = (&InstanceId, &Instance)> + use<'_> {
         let replica = |replica| InstanceId { vm: vm.clone(), replica };
         self.instances.range(replica(0)..=replica(u16::MAX))
     }
@@ -241,6 +269,7 @@ impl State {
             let rollout = self.rollouts.get(&id.vm);
             index.set_instance(id, Some(instance), vm.map(|vm| (vm, rollout)), self.must_evacuate(instance));
         }
+        self.vms.iter().for_each(|(name, vm)| index.rules.set(name, Some(vm)));
         let rolling = self.rollouts.iter().filter(|(_, rollout)| !rollout.is_idle());
         index.active_rollouts = rolling.map(|(name, _)| name.clone()).collect();
         self.tasks.iter().for_each(|(id, task)| index.set_task(*id, Some(task)));
@@ -263,6 +292,7 @@ impl State {
             let vm = decode_cached(&mut last, &self.vms, &id.vm).map(|vm| (vm, self.rollouts.get(&id.vm)));
             self.index.set_instance(&id, instance, vm, must_evacuate);
         }
+        dirty.vms.iter().for_each(|name| self.index.rules.set(name, self.vms.get(name)));
         self.index_directories(&dirty.directories);
         for name in &dirty.rollouts {
             let is_rolling = self.rollouts.get(name).is_some_and(|rollout| !rollout.is_idle());
@@ -311,35 +341,13 @@ impl State {
 impl Indexes {
     /// Rebuilds the trees in bulk to save memory: a B-tree built key by key is half empty.
     fn compact(self) -> Self {
-        let Self {
-            instances,
-            tasks,
-            disks,
-            standbys,
-            migrations,
-            outdated: changed,
-            unplaced,
-            provisional,
-            runners,
-            task_queues,
-            servers,
-            fenced,
-            active_rollouts: rolling,
-        } = self;
         Self {
-            instances: instances.compact(),
-            tasks: tasks.compact(),
-            disks,
-            standbys,
-            migrations,
-            outdated: changed.into_iter().collect(),
-            unplaced: unplaced.compact(),
-            provisional,
-            runners,
-            task_queues: task_queues.compact(),
-            servers,
-            fenced,
-            active_rollouts: rolling,
+            instances: self.instances.compact(),
+            tasks: self.tasks.compact(),
+            outdated: self.outdated.into_iter().collect(),
+            unplaced: self.unplaced.compact(),
+            task_queues: self.task_queues.compact(),
+            ..self
         }
     }
 
@@ -376,6 +384,12 @@ impl Indexes {
         self.unplaced.set(id, waits.map(|spec| if has_target { Priority::MAX } else { spec.priority }));
         set(&mut self.outdated, id, is_outdated);
         set(&mut self.provisional, id, placement.is_some_and(|placement| placement.is_provisional));
+        set(&mut self.stopping, id, placement.is_some_and(|placement| placement.stopping));
+        set(&mut self.held, id, placement.is_some_and(|placement| placement.is_held && !placement.stopping));
+        match placement.and(spec).map(|spec| spec.priority).filter(|priority| *priority != Priority::default()) {
+            Some(priority) => self.priorities.insert(id.clone(), priority),
+            None => self.priorities.remove(id),
+        };
         self.standbys.set(id, instance, vm.map(|(vm, _)| &vm.spec), must_evacuate);
         self.migrations.set(id, instance);
         self.runners.set(id, placement, vm.map(|(vm, _)| &vm.spec), instance.and(rollout));

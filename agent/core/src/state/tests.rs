@@ -11,11 +11,13 @@ mod fixture;
 mod index;
 mod migration;
 mod requests;
+mod rules;
 mod standby;
 mod vms;
 
 pub use fixture::*;
 pub use migration::{DB, relay_host};
+pub use rules::ruled;
 pub use standby::db;
 
 #[test]

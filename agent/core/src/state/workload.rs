@@ -10,5 +10,6 @@ mod placements;
 mod restarts;
 pub(super) mod rollouts;
 pub(super) mod runners;
+pub(super) mod scheduling;
 pub(super) mod tasks;
 pub(super) mod vms;

@@ -4,11 +4,13 @@
 use std::fmt::Debug;
 
 use blixard_core::format;
-use blixard_core::manifest::{AdoptionPolicy, Difference, LiveMode, UpdatePolicy, Violation, VmDifference};
+use blixard_core::manifest::{
+    AdoptionPolicy, Difference, LiveMode, RuleViolation, SchedulingPolicy, UpdatePolicy, Violation, VmDifference,
+};
 use blixard_core::migration::{BlockedReason, Blocker, Failure, Mobility, Outcome, Phase};
 use blixard_core::refusal::{CopyRefusal, MigrationRefusal, NodeRef};
 use blixard_core::replication::{CopyMode, CopyState, Fate, Handover};
-use blixard_core::state::{AbortReason, CopyEvent, MigrationEvent};
+use blixard_core::state::{AbortReason, Admission, CopyEvent, MigrationEvent, RelocationReason};
 use blixard_core::types::{Failover, Hypervisor, LeaseTerms, NodeId, Priority, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -57,6 +59,7 @@ fn violations() -> Vec<Violation> {
         Violation::ReplicationNeedsQemu(Hypervisor::Firecracker),
         Violation::NothingToReplicate,
         Violation::PinnedReplication,
+        Violation::Rule(RuleViolation::LongChain),
     ]
 }
 
@@ -75,6 +78,7 @@ fn differences() -> Vec<Difference> {
         Difference::VmAdded(parse("web")),
         Difference::VmRemoved(parse("web")),
         Difference::VmChanged(parse("web"), vec![VmDifference::Runners]),
+        Difference::Scheduling([SchedulingPolicy::default(), SchedulingPolicy { rebalance: true, ..<_>::default() }]),
     ]
 }
 
@@ -96,6 +100,7 @@ fn vm_differences() -> Vec<VmDifference> {
         VmDifference::VolumeReplicas([1, 2]),
         VmDifference::VolumeSettings,
         VmDifference::MigrationSettings,
+        VmDifference::PlacementRules,
     ]
 }
 
@@ -178,6 +183,31 @@ fn migration_lines() -> Vec<String> {
     .concat()
 }
 
+fn scheduling_lines() -> Vec<String> {
+    use RelocationReason::{Balance, Load, Preference, Rule, Spread};
+    let violations = [
+        RuleViolation::UnknownVm(parse("db")),
+        RuleViolation::NamesItself,
+        RuleViolation::Cycle(vec![parse("db"), parse("db")]),
+        RuleViolation::LongChain,
+        RuleViolation::Contradiction(parse("db")),
+        RuleViolation::NoCommonHost(parse("db")),
+        RuleViolation::PinnedTogether(parse("db")),
+        RuleViolation::TooFewReplicas(parse("db")),
+        RuleViolation::FailbackWithoutPreference,
+        RuleViolation::EverywhereWithReplication,
+    ];
+    [
+        lines("rule-violation", &violations),
+        lines("relocation-reason", &[Rule, Spread, Preference, Load, Balance]),
+        lines(
+            "admission",
+            &[Admission::New, Admission::Deferred(blixard_core::types::NodeId(2)), Admission::Displaced],
+        ),
+    ]
+    .concat()
+}
+
 #[test]
 fn the_encoding_of_each_stored_value_is_stable() {
     let now = [
@@ -195,6 +225,7 @@ fn the_encoding_of_each_stored_value_is_stable() {
         ),
         copy_lines(),
         migration_lines(),
+        scheduling_lines(),
     ]
     .concat();
     assert!(

@@ -22,6 +22,7 @@ mod level7_migration;
 mod level7_needs;
 mod level7_refusals;
 mod level7_replication;
+mod level7_scheduling;
 mod level7_tasks;
 mod level7_values;
 mod level7_volumes;

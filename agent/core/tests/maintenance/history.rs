@@ -10,6 +10,7 @@ use blixard_testkit::random::Random;
 use super::invariants::{Counts, Invariant};
 use super::mutations::Mutation;
 use super::releases::{Declaration, NAMES, Release};
+use super::rules::Rule;
 use super::world::World;
 
 /// Longer than every timeout of an operation, also if a jump of the clock has doubled it.
@@ -36,21 +37,7 @@ static STARTS: LazyLock<Vec<World>> = LazyLock::new(|| {
 /// Runs the history of `seed`. The result has the first violation, if there was one.
 pub fn simulate(seed: u64, mutation: Mutation, traces: bool) -> World {
     let random = &mut Random::new(seed);
-    let mut world = STARTS[random.index(STARTS.len())].clone();
-    (world.mutation, world.trace) = (mutation, traces.then(|| format!("{:?}\n", world.declared)));
-    world.checker.ignores_retries = mutation == Mutation::RetriesAfterAnyChange;
-    world.slice_budget = if random.percent(30) { 2 } else { usize::MAX };
-    for _ in 0..random.between(2, 8) {
-        world.disturb(random);
-        match random.below(10) {
-            0..3 => (0..random.below(6)).for_each(|_| _ = world.act(random)),
-            3..7 => world.run_for(random.between(100, 12_000), random),
-            7..9 => world.run_for(random.between(12_000, 120_000), random),
-            _ => world.run_for(random.between(120_000, 3_000_000), random),
-        }
-    }
-    world.come_to_rest(random);
-    world.check_waits();
+    let mut world = disturbed(random, (mutation, traces), false);
     if random.percent(20) {
         world.repair(random);
         world.check_converged();
@@ -63,8 +50,45 @@ pub fn simulate(seed: u64, mutation: Mutation, traces: bool) -> World {
     world
 }
 
+/// Like [`simulate`], with placement rules and scheduling policies that change along the way.
+pub fn simulate_with_rules(seed: u64, mutation: Mutation, traces: bool) -> World {
+    let random = &mut Random::new(seed);
+    let mut world = disturbed(random, (mutation, traces), true);
+    world.check_rules();
+    if world.checker.declared[1].rule == Some(Rule::After) {
+        world.repair(random);
+        world.restart_all_hosts(random);
+    } else {
+        world.check_prediction(random);
+    }
+    world
+}
+
+/// Returns a cluster that has come to rest after some operations and faults.
+fn disturbed(random: &mut Random, (mutation, traces): (Mutation, bool), has_rules: bool) -> World {
+    let mut world = STARTS[random.index(STARTS.len())].clone();
+    (world.mutation, world.trace) = (mutation, traces.then(|| format!("{:?}\n", world.declared)));
+    world.checker.ignores_retries = mutation == Mutation::RetriesAfterAnyChange;
+    world.slice_budget = if random.percent(30) { 2 } else { usize::MAX };
+    for step in 0..random.between(2, 8) {
+        if has_rules && world.has_quorum() && (step == 0 || random.percent(10)) {
+            world.change_rules(random);
+        }
+        world.disturb(random);
+        match random.below(10) {
+            0..3 => (0..random.below(6)).for_each(|_| _ = world.act(random)),
+            3..7 => world.run_for(random.between(100, 12_000), random),
+            7..9 => world.run_for(random.between(12_000, 120_000), random),
+            _ => world.run_for(random.between(120_000, 3_000_000), random),
+        }
+    }
+    world.come_to_rest(random);
+    world.check_waits();
+    world
+}
+
 impl World {
-    fn run_for(&mut self, duration_ms: u64, random: &mut Random) {
+    pub fn run_for(&mut self, duration_ms: u64, random: &mut Random) {
         let end = self.now + duration_ms;
         self.run(random, |world| {
             let next = world.next_timer().into_iter().chain(world.next_poll()).fold(end, u64::min);
@@ -125,6 +149,8 @@ impl World {
         for host in 0..self.hosts.len() {
             self.power_off(host, 30_000 + random.one_of(&[0, 2_000, 50_000, 900_000]).unwrap());
         }
+        self.checker.awaits_api = self.checker.declared[1].rule == Some(Rule::After);
+        self.checker.timed_out.clear();
         self.come_to_rest(random);
     }
 }

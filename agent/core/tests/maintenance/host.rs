@@ -11,6 +11,7 @@ use blixard_core::types::{
 use blixard_core::unit::{ExitRecord, Observed, ObservedVm, UnitPhase, Unready, VmUnit};
 
 use super::releases::{Behaviour, CPUS};
+use super::rules::rack;
 
 const BOOT_MS: u64 = 3_000;
 const SLOW_BOOT_MS: u64 = 90_000;
@@ -174,7 +175,9 @@ impl Host {
         let (boot, nonce) = (Hash::from_bytes([self.boots; 32]), Nonce([self.nonce; 16]));
         if member.boot != Some(boot) || !state.is_alive(node) {
             let resources = Resources { cpus: CPUS, memory_mib: 4096, disk_mib: 4096 };
-            let worker = NodeInfo { hypervisors: vec![Hypervisor::Qemu], ..NodeInfo::new(resources, "x86_64-linux") };
+            let labels = [("rack".to_owned(), rack(node).to_string())].into_iter().collect();
+            let worker =
+                NodeInfo { hypervisors: vec![Hypervisor::Qemu], labels, ..NodeInfo::new(resources, "x86_64-linux") };
             let (address, understands, role) = (member.address.clone(), Level::NEWEST, Self::role(node));
             return AgentStep::Propose(Command::RegisterNode {
                 node,

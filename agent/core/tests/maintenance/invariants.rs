@@ -32,6 +32,14 @@ pub enum Invariant {
     RunnerOnce,
     /// Replicas are spread after all hosts have restarted.
     Spread,
+    /// No decision breaks a required placement rule, and no instance stays against one if it could move.
+    Rules,
+    /// Failback and rebalancing leave no better host unused.
+    Preferences,
+    /// After a power cut, a VM starts only once those in its `after` list are up, or after the timeout.
+    StartOrder,
+    /// The loss of a host leaves down exactly the instances that the survival check names.
+    Prediction,
 }
 
 /// How often each kind of event has happened.
@@ -48,6 +56,9 @@ pub struct Counts {
     pub failed_releases: u64,
     pub probation_crashes: u64,
     pub power_cycles: u64,
+    pub relocations: u64,
+    pub preemptions: u64,
+    pub predicted_outages: u64,
 }
 
 /// What the cluster could know when an entry was appended.
@@ -83,6 +94,10 @@ pub struct Checker {
     is_rebooting: bool,
     /// Makes the checker attribute retries of a release to the cluster. Set by a mutation.
     pub ignores_retries: bool,
+    /// Whether `web` must wait for `api`, none of whose guests has been up since a power cut.
+    pub awaits_api: bool,
+    /// The instances whose wait for `api` has timed out.
+    pub timed_out: BTreeSet<InstanceId>,
 }
 
 fn vm_index(vm: &VmName) -> usize {
@@ -95,6 +110,7 @@ fn subject(command: &Command) -> Option<&InstanceId> {
         Command::Place { instance, .. }
         | Command::Unplace { instance, .. }
         | Command::Move { instance, .. }
+        | Command::DecideScheduling { instance, .. }
         | Command::Restart { instance, .. } => Some(instance),
         _ => None,
     }
@@ -126,6 +142,8 @@ impl Checker {
             boots: BTreeMap::new(),
             is_rebooting: false,
             ignores_retries: false,
+            awaits_api: false,
+            timed_out: BTreeSet::new(),
         }
     }
 
@@ -190,6 +208,7 @@ impl Checker {
             .keys()
             .filter(is_waiting)
             .filter(|other| all_armed && can_move(other) && !is_contested(other))
+            .filter(|other| !state.is_subject_to_rules(&other.vm) && !state.needs_admission(other))
             .count();
         let free: u32 = state.nodes().keys().map(|node| free_cpus(state, *node)).sum();
         placement(state, id).is_some_and(Placement::is_finished) || (can_move(id) && free as usize > waiting)
@@ -268,7 +287,7 @@ impl Checker {
         let (command, knowledge) = (&appended.entry.command, &appended.knowledge);
         let is_evicted = matches!(command, Command::Unplace { .. }) && state.is_evacuating(node);
         let is_announced = self.announced.contains(&(node, id.vm.clone()));
-        if is_evicted && !state.is_withheld(id) {
+        if is_evicted && !state.is_withheld(id) && !state.runs_everywhere(&id.vm) {
             self.counts.evictions += 1;
             let what = || format!("{id} was evicted from {node}, and no other host can run it");
             self.require(knowledge.has_capacity || is_announced, Invariant::AnnouncedDowntime, what);
@@ -289,6 +308,8 @@ impl Checker {
             knowledge.up.iter().filter(|(other, is_ready)| *is_ready && *other != id.replica && !was_stopped(*other));
         let rolled_back = self.rolled_back[vm_index(&id.vm)].as_ref();
         let all_but_one = rolled_back.map_or(declared.replicas, |runners| runners.len().min(declared.replicas)) - 1;
+        let needed = (0..).take(declared.replicas).map(replica).filter(|other| other == id || !state.is_spare(other));
+        let all_but_one = all_but_one.min(needed.count().saturating_sub(1));
         let mut least = declared.min_available.map_or(all_but_one, |least| all_but_one.min(least.into()));
         if state.is_evacuating(node) && is_announced {
             // The plan has said that the replicas which can run only on this host will be down.

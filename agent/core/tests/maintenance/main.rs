@@ -12,5 +12,6 @@ mod mutations;
 mod operator;
 mod outcome;
 mod releases;
+mod rules;
 mod seeds;
 mod world;

@@ -3,11 +3,12 @@
 use std::borrow::Cow;
 
 use blixard_core::command::{Command, Entry, RolloutStep};
-use blixard_core::state::{RolloutPhase, StartBlocker, State};
-use blixard_core::types::Generation;
+use blixard_core::state::{RolloutPhase, SchedulingDecision, StartBlocker, State};
+use blixard_core::types::{Generation, InstanceId};
 
-use super::history::simulate;
+use super::history::{simulate, simulate_with_rules};
 use super::invariants::{Invariant, free_cpus, placement};
+use super::releases::NAMES;
 
 /// The number of histories within which each mutation must be detected.
 const SEEDS: u64 = 20_000;
@@ -38,6 +39,16 @@ pub enum Mutation {
     IgnoresRunnerUsers,
     /// Provisional placements stay.
     NeverSpreads,
+    /// An instance is placed on the first host with a free CPU.
+    PlacesAnywhere,
+    /// No instance is placed while a host is unreachable.
+    NeverReplaces,
+    /// The sweep moves nothing.
+    NeverRelocates,
+    /// The sweep moves all replicas at once.
+    RelocatesAll,
+    /// A held instance starts at once.
+    IgnoresStartOrder,
 }
 
 impl Mutation {
@@ -64,9 +75,56 @@ impl Mutation {
                 state.is_outdated(instance) || placement(state, instance).is_none_or(|placed| !placed.is_provisional)
             }),
             Self::IgnoresRunnerUsers if decisions.is_empty() => decisions.extend(place_despite_runner_user(state)),
+            Self::PlacesAnywhere => {
+                for decision in decisions {
+                    if let Command::Place { instance, node, .. } = decision
+                        && placement(state, instance).is_none()
+                        && state.volumes_on(instance).is_none()
+                    {
+                        *node =
+                            state.nodes().keys().copied().find(|other| free_cpus(state, *other) > 0).unwrap_or(*node);
+                    }
+                }
+            }
+            Self::NeverReplaces if !state.nodes().keys().all(|node| state.is_alive(*node)) => {
+                decisions.retain(|decision| !matches!(decision, Command::Place { .. }));
+            }
+            Self::NeverRelocates => decisions.retain(|decision| !is_relocation(decision)),
+            Self::RelocatesAll if decisions.iter().any(is_relocation) => {
+                let Some(Command::DecideScheduling {
+                    decision: SchedulingDecision::Relocate { to, reason, .. }, ..
+                }) = decisions.pop()
+                else {
+                    return;
+                };
+                let relocate = |generation| SchedulingDecision::Relocate { generation, to, reason, is_live: false };
+                decisions.extend(decide_each(state, state.instances_of(&NAMES[1]).map(|(id, _)| id), relocate));
+            }
+            Self::IgnoresStartOrder if decisions.is_empty() => {
+                let allow = |generation| SchedulingDecision::AllowStart { generation, unready: None };
+                decisions.extend(decide_each(state, state.held_instances(None), allow));
+            }
             _ => {}
         }
     }
+}
+
+fn is_relocation(decision: &Command) -> bool {
+    matches!(decision, Command::DecideScheduling { decision: SchedulingDecision::Relocate { .. }, .. })
+}
+
+fn decide_each<'a>(
+    state: &State,
+    ids: impl Iterator<Item = &'a InstanceId>,
+    decision: impl Fn(Generation) -> SchedulingDecision,
+) -> Vec<Command> {
+    let decide = |id: &InstanceId| {
+        Some(Command::DecideScheduling {
+            instance: id.clone(),
+            decision: decision(placement(state, id)?.unit.generation),
+        })
+    };
+    ids.filter_map(decide).collect()
 }
 
 fn place_despite_runner_user(state: &State) -> Option<Command> {
@@ -121,4 +179,19 @@ fn a_runner_that_runs_twice_is_detected() {
 #[test]
 fn replicas_that_stay_on_one_host_are_detected() {
     assert_detected(Mutation::NeverSpreads, Invariant::Spread);
+}
+
+#[test]
+fn broken_placement_rules_are_detected() {
+    for (mutation, expected) in [
+        (Mutation::PlacesAnywhere, Invariant::Rules),
+        (Mutation::NeverReplaces, Invariant::Prediction),
+        (Mutation::NeverRelocates, Invariant::Rules),
+        (Mutation::NeverRelocates, Invariant::Preferences),
+        (Mutation::RelocatesAll, Invariant::MinAvailable),
+        (Mutation::IgnoresStartOrder, Invariant::StartOrder),
+    ] {
+        let violation = |seed| simulate_with_rules(seed, mutation, false).checker.violation;
+        assert!((0..SEEDS).filter_map(violation).any(|(found, _)| found == expected), "{mutation:?}, {expected:?}");
+    }
 }

@@ -49,7 +49,8 @@ impl World {
 
     pub fn declare(&mut self) {
         let vms = NAMES.iter().cloned().zip(self.declared.iter().map(super::releases::Declaration::spec));
-        let manifest = Manifest::new(vms.collect()).expect("the VMs have different runners");
+        let mut manifest = Manifest::new(vms.collect()).expect("the VMs have different runners");
+        manifest.cluster.scheduling = self.policy;
         self.append(Command::OfferManifest { manifest, from: ManifestOrigin::User(String::new()) });
     }
 

@@ -8,9 +8,10 @@ use blixard_core::types::InstanceId;
 
 use super::invariants::{Invariant, free_cpus, placement};
 use super::releases::NAMES;
+use super::rules::{is_allowed, is_deferred};
 use super::world::World;
 
-fn is_running(state: &State, id: &InstanceId) -> bool {
+pub fn is_running(state: &State, id: &InstanceId) -> bool {
     placement(state, id).is_some_and(|placed| placed.phase == InstancePhase::Running && !placed.stopping)
 }
 
@@ -19,10 +20,12 @@ fn is_real(state: &State, shortfall: &Shortfall) -> bool {
 }
 
 /// Returns whether no host has a CPU for an instance, or it cannot start for another reason.
-fn fits_nowhere(state: &State, id: &InstanceId) -> bool {
-    let has_cpu = |node| free_cpus(state, node) > 0;
+pub fn fits_nowhere(state: &State, id: &InstanceId) -> bool {
+    let has_cpu = |node| free_cpus(state, node) > 0 && is_allowed(state, id, node, &[]);
     let has_host = state.volumes_on(id).map_or_else(|| state.nodes().keys().copied().any(has_cpu), has_cpu);
-    !has_host || state.desired_spec(id).is_none_or(|spec| spec.vcpus > 1 || state.start_blocker(id, &spec).is_some())
+    !has_host
+        || is_deferred(state, id)
+        || state.desired_spec(id).is_none_or(|spec| spec.vcpus > 1 || state.start_blocker(id, &spec).is_some())
 }
 
 impl World {
@@ -56,7 +59,8 @@ impl World {
                 }
                 (Some(placed), _) if !state.is_evacuating(placed.node) => !placed.stopping,
                 (_, Some(DrainWait::Budget(shortfall))) => is_real(state, shortfall),
-                (_, Some(DrainWait::NoHost)) => fits_nowhere(state, id),
+                (_, Some(DrainWait::NoHost | DrainWait::Leader(_))) => fits_nowhere(state, id),
+                (Some(placed), Some(DrainWait::Others)) => state.placed_on(placed.node).any(|other| other.vm != id.vm),
                 (_, Some(DrainWait::Copy | DrainWait::Migration | DrainWait::NotLive(_)) | None) => false,
             };
             self.checker

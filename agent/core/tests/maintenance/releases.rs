@@ -6,6 +6,8 @@ use blixard_core::manifest::{UpdatePolicy, VmSpec};
 use blixard_core::types::{Failover, Hypervisor, Priority, RestartPolicy, StorePath, VmName};
 use blixard_testkit::random::Random;
 
+use super::rules::Rule;
+
 /// The CPUs of each host. Every instance takes one, unless its release fits nowhere.
 pub const CPUS: u32 = 3;
 pub const MAX_REPLICAS: usize = 3;
@@ -57,6 +59,7 @@ pub struct Declaration {
     pub has_volumes: bool,
     pub has_check: bool,
     pub min_healthy_seconds: u16,
+    pub rule: Option<Rule>,
 }
 
 /// The part of a declaration whose change may bring back a failed release.
@@ -92,6 +95,7 @@ impl Declaration {
             has_volumes: random.percent(20),
             has_check: random.percent(70),
             min_healthy_seconds: if random.percent(60) { 20 } else { 0 },
+            rule: None,
         }
     }
 
@@ -112,6 +116,7 @@ impl Declaration {
             min_healthy_seconds: Some(self.min_healthy_seconds),
             probation_seconds: Some(PROBATION_SECONDS),
             update_policy: Some(self.policy),
+            placement: self.rule.map(Rule::declared),
             ..VmSpec::new(self.runners().to_vec(), "x86_64-linux", Hypervisor::Qemu, vcpus, 64)
         }
     }

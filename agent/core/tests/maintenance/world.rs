@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 
 use blixard_core::command::{Command, Entry, NewNode};
+use blixard_core::manifest::SchedulingPolicy;
 use blixard_core::schedule::admission::{InFlight, check_request};
 use blixard_core::schedule::{self, Clock, ClockMonitor, Pass, reboots};
 use blixard_core::state::State;
@@ -38,7 +39,7 @@ pub struct Appended {
 struct Leader {
     monitor: ClockMonitor,
     in_flight: InFlight,
-    /// The scheduler's unfinished pass.
+    /// The scheduler's last pass.
     pass: Option<Pass>,
     /// Whether anything has changed since that pass began.
     is_dirty: bool,
@@ -54,6 +55,7 @@ pub struct World {
     pub state: State,
     pub hosts: Vec<Host>,
     pub declared: [Declaration; 2],
+    pub policy: SchedulingPolicy,
     pub checker: Checker,
     pub mutation: Mutation,
     /// True time, which is also every host's monotonic clock.
@@ -80,6 +82,7 @@ impl World {
             state: State::default(),
             hosts: (1..=hosts).map(|id| Host::new(NodeId(id))).collect(),
             declared,
+            policy: SchedulingPolicy::default(),
             checker: Checker::new(declared),
             mutation: Mutation::None,
             now: 0,
@@ -248,6 +251,7 @@ impl World {
             }
         }
         self.checker.check_runners(&self.hosts);
+        self.check_start_order();
     }
 
     fn lead(&mut self) {
@@ -269,20 +273,20 @@ impl World {
 
     /// Returns the decisions of the scheduler's next slices, up to the first that has any.
     fn schedule(&mut self, clock: Clock) -> Vec<Command> {
-        let mut pass = self.leader.pass.take().unwrap_or_else(|| {
+        let mut pass = self.leader.pass.take().unwrap_or_else(Pass::finished);
+        if pass.is_finished() || (pass.may_restart() && self.leader.is_dirty) {
             self.leader.is_dirty = false;
-            Pass::at(clock)
-        });
+            pass.restart(clock);
+        }
         pass.set_clock(clock);
         let mut decisions = Vec::new();
         while decisions.is_empty() && !pass.is_finished() {
             decisions = pass.decide(&self.state, self.slice_budget);
         }
         self.mutation.change_decisions(&self.state, &mut decisions);
-        if !pass.is_finished() {
-            self.leader.pass = Some(pass);
-        }
-        self.leader.is_idle = self.leader.pass.is_none() && !self.leader.is_dirty;
+        self.check_decisions(&decisions);
+        self.leader.is_idle = pass.is_finished() && !self.leader.is_dirty;
+        self.leader.pass = Some(pass);
         if self.leader.is_idle && decisions.is_empty() && self.log.is_empty() {
             self.checker.check_probations(&self.state);
         }
@@ -309,7 +313,9 @@ impl World {
     /// Returns the time of the leader's next periodic pass, if it may have anything to decide.
     pub fn next_poll(&mut self) -> Option<u64> {
         let clock = self.clock();
-        let polls = schedule::depends_on_time(&self.state, clock) || self.state.rolling_reboot().is_some();
+        let polls = schedule::depends_on_time(&self.state, clock)
+            || self.state.rolling_reboot().is_some()
+            || self.leader.pass.as_ref().is_some_and(Pass::has_postponed_move);
         (polls && self.mutation != Mutation::HasNoTimers).then(|| self.now + MIN_POLL_MS.max(2 * self.idle_ms()))
     }
 

@@ -8,7 +8,9 @@ use blixard_core::state::{RowChange, State, Table};
 use blixard_core::types::{Failover, Generation, Level, NodeId};
 
 use super::bytes::Bytes;
-use crate::samples::{MANIFEST, TERM, entry, migration_samples, offer, replication_samples, samples};
+use crate::samples::{
+    MANIFEST, TERM, entry, migration_samples, offer, replication_samples, samples, scheduling_samples,
+};
 
 const MAX_ENTRIES: u64 = 100;
 
@@ -22,7 +24,13 @@ pub fn entries(bytes: &[u8]) {
     let mut rows = BTreeMap::new();
     // Commands about copies and migrations do nothing in an early state, so any prefix of their log may stay intact.
     let (samples, intact) = if bytes.chance(96) {
-        let samples = if bytes.chance(128) { replication_samples() } else { migration_samples() };
+        let samples = if bytes.chance(85) {
+            replication_samples()
+        } else if bytes.chance(128) {
+            migration_samples()
+        } else {
+            scheduling_samples()
+        };
         let intact = 5 + bytes.below(samples.len() - 5);
         (samples, intact)
     } else {

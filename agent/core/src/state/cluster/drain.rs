@@ -105,6 +105,7 @@ impl State {
         }
         if records_time && !is_first {
             self.mark_provisional(node);
+            self.hold_starts(node, at);
         }
         self.end_reboot(node, at);
     }

@@ -30,7 +30,9 @@ use crate::command::{InstancePhase, Reply};
 use crate::manifest::VmSpec;
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{AbortReason, ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State};
+use crate::state::{
+    AbortReason, Admission, ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State,
+};
 use crate::types::{Failover, Hash, InstanceId, LeaseTerms, NodeEpoch, NodeId, Nonce, Timestamp};
 
 #[cfg(test)]
@@ -299,6 +301,9 @@ impl State {
                 instance.update_extras(|extras| extras.history.final_exit = Some(end));
             }
             self.record_instance_event(id, placement.node, what);
+        }
+        if self.needs_admission(id) && self.is_desired(id) {
+            self.update_scheduling(id, |record| record.admission = Admission::Displaced);
         }
         self.dirty.instances.insert(id.clone());
         self.drop_if_removed(id);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::MigrationEvent;
 use super::{CopyEvent, Event};
 use crate::command::AuditAction;
-use crate::state::EpochOrigin;
+use crate::state::{EpochOrigin, RelocationReason};
 use crate::types::{
     Availability, ClusterEpoch, Exit, ExitCause, Failover, Generation, Hash, InstanceId, Level, NodeEpoch, NodeName,
     VmName,
@@ -62,6 +62,10 @@ pub enum InstanceEvent {
     Killed(ExitCause),
     Copy(CopyEvent),
     Migration(MigrationEvent),
+    /// The scheduler moves the instance to this node.
+    Relocating(NodeName, RelocationReason),
+    /// The instance starts although this VM of its `after` list is not ready.
+    StartOrderTimedOut(VmName),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -100,6 +104,8 @@ pub enum StopReason {
     RolledBack,
     /// Volume replication was switched on or off, which changes the failover mode.
     FailoverChange,
+    /// This instance has a higher priority and needs the capacity.
+    Preempted(InstanceId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -200,6 +206,8 @@ impl Event {
                 InstanceEvent::Ready => "ready",
                 InstanceEvent::Copy(what) => what.kind(),
                 InstanceEvent::Migration(what) => what.kind(),
+                InstanceEvent::Relocating(..) => "relocating",
+                InstanceEvent::StartOrderTimedOut(_) => "start-order-timeout",
             },
             EventKind::Node { what, .. } => match what {
                 NodeEvent::Joined => "joined",
@@ -302,6 +310,8 @@ impl InstanceEvent {
             Self::Exited(exit) | Self::StoppedAfter(exit) => exit.to_string(),
             Self::Copy(what) => what.reason(),
             Self::Migration(what) => what.reason(),
+            Self::Relocating(to, reason) => format!("moving to {to}, which {reason}"),
+            Self::StartOrderTimedOut(vm) => format!("starting although {vm} is not ready"),
             Self::Killed(cause) => cause.to_string(),
             Self::Stopping(because) => because.to_string(),
             Self::Lost(because) => because.to_string(),
@@ -337,6 +347,7 @@ impl fmt::Display for StopReason {
             Self::Spread => f.write_str("spreading the replicas after a restart of the hosts"),
             Self::RolledBack => f.write_str("the previous configuration has no such replica"),
             Self::FailoverChange => f.write_str("volume replication changes the failover mode"),
+            Self::Preempted(by) => write!(f, "preempted by {by}, which has a higher priority"),
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::migration::Migrations;
 use crate::replication::Standby;
 use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::restarts::EarlierRestarts;
-use crate::state::{Placement, ReplicaPhase, Volumes};
+use crate::state::{Placement, ReplicaPhase, SchedulingRecord, Volumes};
 use crate::types::{Attempt, Exit, Generation, InstanceId, NodeId, StorePath, Timestamp};
 
 /// One replica of a VM, which may be in the process of removal.
@@ -42,6 +42,7 @@ pub(in crate::state) struct InstanceExtras {
     /// The attempt whose sealed copy `volumes_on` has yet to install. The instance does not start before that.
     pub incoming_copy: Option<Attempt>,
     pub migrations: Option<Box<Migrations>>,
+    pub scheduling: SchedulingRecord,
 }
 
 /// The node that an instance left because of a crash loop. An instance moves for this reason only once per runner.
@@ -101,6 +102,10 @@ impl Instance {
 
     pub fn migrations(&self) -> Option<&Migrations> {
         self.extras.as_ref()?.migrations.as_deref()
+    }
+
+    pub fn scheduling(&self) -> SchedulingRecord {
+        self.extras.as_ref().map(|extras| extras.scheduling).unwrap_or_default()
     }
 
     /// Returns the instance's phase in its VM's rollout.
@@ -181,6 +186,8 @@ struct InstanceRowRef<'a> {
     incoming_copy: Option<Attempt>,
     #[serde(with = "format::since_7")]
     migrations: Option<Migrations>,
+    #[serde(with = "format::since_7")]
+    scheduling: SchedulingRecord,
 }
 
 impl Serialize for Instance {
@@ -204,6 +211,7 @@ impl Serialize for Instance {
             standby: self.standby().copied(),
             incoming_copy: self.incoming_copy(),
             migrations: self.migrations().cloned(),
+            scheduling: self.scheduling(),
         };
         row.serialize(serializer)
     }
@@ -235,6 +243,8 @@ impl<'de> Deserialize<'de> for Instance {
             incoming_copy: Option<Attempt>,
             #[serde(with = "format::since_7")]
             migrations: Option<Box<Migrations>>,
+            #[serde(with = "format::since_7")]
+            scheduling: SchedulingRecord,
         }
         let InstanceRow {
             generation,
@@ -250,6 +260,7 @@ impl<'de> Deserialize<'de> for Instance {
             standby,
             incoming_copy,
             migrations,
+            scheduling,
         } = InstanceRow::deserialize(deserializer)?;
         let mut instance = Self { generation, placement, extras: None };
         let history = history.unwrap_or_default();
@@ -266,6 +277,7 @@ impl<'de> Deserialize<'de> for Instance {
                 standby,
                 incoming_copy,
                 migrations,
+                scheduling,
             }
         });
         Ok(instance)

@@ -162,6 +162,7 @@ impl State {
         let reserved = placement.reserved.saturating_sub(self.standby_reservation(id, to));
         self.check_schedulable(to)?;
         self.check_capacity(to, reserved)?;
+        self.check_anti_affinity(id, to)?;
         let (from, epoch) = (placement.node, self.nodes[&to].lease.epoch);
         if placement.unit.failover == Failover::Automatic {
             self.check_armed(to, epoch)?;
@@ -238,6 +239,7 @@ impl State {
         let placement = placement.expect("a migrating instance is placed");
         (placement.node, placement.epoch, placement.unit.generation) = (to, epoch, generation);
         (placement.placed_at, placement.is_provisional) = (at, false);
+        self.update_scheduling(id, |record| *record = record.after_placement(to));
         if copy.is_some() {
             self.promote(id, generation, next);
         }

@@ -55,6 +55,9 @@ pub struct Placement {
     /// Whether the runner can migrate, once the node has reported that.
     #[serde(default, with = "format::since_7")]
     pub mobility: Option<Mobility>,
+    /// Whether the node must not start the instance yet, because of its `after` list; see `schedule::start_order`.
+    #[serde(default, with = "format::since_7")]
+    pub is_held: bool,
 }
 
 impl Placement {
@@ -78,7 +81,7 @@ impl Placement {
         self.replaced_runners = replaced.take(MAX_REPLACED_RUNNERS).cloned().collect();
         let was_running = before.phase == InstancePhase::Running || before.keeps_running;
         self.keeps_running = was_running && before.unit.runner == self.unit.runner;
-        self.is_provisional = before.is_provisional;
+        (self.is_provisional, self.is_held) = (before.is_provisional, before.is_held);
     }
 
     /// Records that the node has applied this generation. Returns whether the placement changed.

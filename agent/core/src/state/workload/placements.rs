@@ -11,7 +11,9 @@ use crate::replication::Handover;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
 use crate::state::workload::vms::key_of;
-use crate::state::{CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason};
+use crate::state::{
+    Admission, CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason,
+};
 use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 
 /// A replica that joins another one this soon after their host's boot is placed provisionally.
@@ -59,6 +61,7 @@ impl State {
             before.as_ref().map_or_else(|| self.standby_reservation(id, node), |before| before.reserved);
         if before.is_none() {
             self.check_schedulable(node)?;
+            self.check_anti_affinity(id, node)?;
         }
         // Existing volumes already take their space. Nodes report sizes only from level 7.
         let existing = Resources { disk_mib: self.existing_volumes_mib(id, node), ..Resources::default() };
@@ -88,6 +91,7 @@ impl State {
             is_provisional: is_provisional && self.required_node(id, &spec).is_none() && spec.disk_mib == 0,
             is_replicated: spec.volumes.is_replicated(),
             mobility: None,
+            is_held: before.is_none() && self.has_start_order(&id.vm),
         };
         if let Some(before) = before.as_ref().filter(|_| self.level() >= Some(REPLACED_RUNNERS_SINCE)) {
             placement.inherit(before);
@@ -103,9 +107,10 @@ impl State {
         let (standby, incoming_copy) =
             (copied.and_then(Instance::standby).copied(), copied.and_then(Instance::incoming_copy));
         let migrations = self.instances[id].migrations().cloned().map(Box::new);
+        let scheduling = self.scheduling_record(id).after_placement(node);
         let mut instance = Instance::new(generation, Some(placement));
         instance.update_extras(|extras| {
-            extras.migrations = migrations;
+            (extras.migrations, extras.scheduling) = (migrations, scheduling);
             (extras.replica_phase, extras.crash_loop, extras.addresses, extras.last_exit) =
                 (replica_phase, crash_loop, assigned, last_exit);
             (extras.earlier_restarts, extras.standby, extras.incoming_copy) =
@@ -280,6 +285,7 @@ impl State {
         if self.instances.get_mut(id).is_some_and(forgets) {
             self.dirty.instances.insert(id.clone());
         }
+        self.update_scheduling(id, |record| record.admission = Admission::New);
         self.drop_if_removed(id);
     }
 

@@ -297,7 +297,9 @@ impl State {
         let Some(spec) = self.vm(&id.vm).map(|vm| vm.spec) else { return };
         let is_updated = |(id, one): (&InstanceId, &Instance)| {
             let is_as_declared = |placement: &Placement| placement.matches_spec(id, &spec);
-            usize::from(id.replica) >= spec.runners.len() || one.placement.as_deref().is_some_and(is_as_declared)
+            usize::from(id.replica) >= spec.runners.len()
+                || self.is_spare(id)
+                || one.placement.as_deref().is_some_and(is_as_declared)
         };
         if self.instances_of(&id.vm).all(is_updated) {
             self.finish_rollout(&id.vm);

@@ -38,6 +38,11 @@ impl State {
         self.vm_header(name).map_or(0, |vm| vm.runners.len())
     }
 
+    /// Returns the number of replicas of a VM that should run.
+    pub fn desired_replicas(&self, name: &VmName) -> usize {
+        self.vm_header(name).filter(|vm| vm.running).map_or(0, |vm| vm.runners.len())
+    }
+
     /// Returns whether a VM declares this instance.
     pub(in crate::state) fn is_declared(&self, id: &InstanceId) -> bool {
         self.vm_header(&id.vm).is_some_and(|vm| vm.has_replica(id.replica))

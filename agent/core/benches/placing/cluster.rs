@@ -1,0 +1,128 @@
+//! The real state machine and scheduler, without Raft.
+
+use std::time::{Duration, Instant};
+
+use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
+use blixard_core::manifest::{Manifest, PlacementRules, SchedulingPolicy, VmSpec};
+use blixard_core::schedule::{Capacity, Pass, SLICE_BUDGET};
+use blixard_core::state::State;
+use blixard_core::types::{
+    Availability, ClusterId, Hash, Hypervisor, Labels, Level, NodeEpoch, NodeId, NodeRole, Nonce, Term, Timestamp,
+    VmName,
+};
+
+use crate::workload::{Host, Vm};
+
+const TERM: Term = Term(1);
+const SYSTEM: &str = "x86_64-linux";
+
+#[derive(Default)]
+pub struct Cluster {
+    pub state: State,
+    index: u64,
+}
+
+/// The work of the scheduler's passes.
+#[derive(Default)]
+pub struct Timing {
+    pub placed: usize,
+    pub deciding: Duration,
+    pub applying: Duration,
+    /// The longest time to decide one slice, or to apply its decisions. The leader's event loop is blocked meanwhile.
+    pub longest: Duration,
+}
+
+fn gpu(is_set: bool) -> impl Iterator<Item = (String, String)> {
+    is_set.then(|| ("gpu".to_owned(), "yes".to_owned())).into_iter()
+}
+
+impl Cluster {
+    fn apply(&mut self, command: Command) {
+        self.index += 1;
+        let decided_in = command.is_decision().then_some(TERM);
+        let entry = Entry { at: Timestamp(self.index), decided_in, request: None, command };
+        let reply = self.state.apply(self.index, TERM, &entry).answer.reply;
+        assert!(reply.refusal().is_none(), "{reply:?}");
+    }
+
+    pub fn add(&mut self, host: Host) {
+        let node = NodeId(self.state.nodes().len() as u64 + 1);
+        let (name, address) = (format!("node{node}"), format!("10.0.0.1:{node}").parse().expect("an address"));
+        let (key, understands, role) = (Hash::of(name.as_bytes()), Level::NEWEST, NodeRole::Auto);
+        let first = NewNode { name: name.parse().expect("a name"), address, key, understands, role };
+        let address = first.address.clone();
+        self.apply(if node.0 == 1 {
+            let (cluster, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2]);
+            Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 3 }
+        } else {
+            Command::Admit(first)
+        });
+        let labels: Labels = gpu(host.has_gpu).chain([("rack".to_owned(), host.rack.to_string())]).collect();
+        let worker =
+            NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), labels, ..NodeInfo::new(host.resources, SYSTEM) };
+        self.apply(Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot: key });
+        self.apply(Command::Arm { node, expected: NodeEpoch(0), nonce: Nonce([9; 16]), machine: None });
+        if host.is_cordoned {
+            self.apply(Command::SetAvailability { node, availability: Availability::Cordoned, abandon_volumes: false });
+        }
+    }
+
+    /// Returns a cluster in which `vms` are declared, with names in their order.
+    pub fn new(hosts: impl IntoIterator<Item = Host>, vms: &[Vm], scheduling: SchedulingPolicy) -> Self {
+        let mut cluster = Self::default();
+        hosts.into_iter().for_each(|host| cluster.add(host));
+        let spec = |(number, vm): (usize, &Vm)| {
+            let name: VmName = format!("vm{number:06}").parse().expect("a name");
+            let runner =
+                |replica| format!("/nix/store/{}-{name}-{replica}", "a".repeat(32)).parse().expect("a store path");
+            let rules = || PlacementRules {
+                anti_affinity: [name.clone()].into(),
+                spread: Some("rack".to_owned()),
+                ..<_>::default()
+            };
+            let spec = VmSpec {
+                kvm: false,
+                // The guest's 512 MiB need 1 MiB of page tables.
+                memory_overhead_mib: Some(vm.request.memory_mib - 513),
+                requires: gpu(vm.needs_gpu).collect(),
+                placement: (vm.replicas > 1).then(|| Box::new(rules())),
+                ..VmSpec::new((0..vm.replicas).map(runner).collect(), SYSTEM, Hypervisor::Qemu, vm.request.cpus, 512)
+            };
+            (name, spec)
+        };
+        let mut manifest = Manifest::new(vms.iter().enumerate().map(spec).collect()).expect("the manifest is valid");
+        manifest.cluster.scheduling = scheduling;
+        cluster.apply(Command::OfferManifest { manifest, from: ManifestOrigin::User("bench".to_owned()) });
+        cluster
+    }
+
+    /// Runs one pass, in slices.
+    pub fn pass(&mut self, timing: &mut Timing) {
+        let mut pass = Pass::at(Timestamp(self.index));
+        while !pass.is_finished() {
+            let begun = Instant::now();
+            let decisions = pass.decide(&self.state, SLICE_BUDGET);
+            let decided = begun.elapsed();
+            timing.placed += decisions.iter().filter(|decision| matches!(decision, Command::Place { .. })).count();
+            let begun = Instant::now();
+            for decision in decisions {
+                self.apply(decision);
+            }
+            let applied = begun.elapsed();
+            (timing.deciding, timing.applying) = (timing.deciding + decided, timing.applying + applied);
+            timing.longest = timing.longest.max(decided).max(applied);
+        }
+    }
+
+    pub fn pending(&self) -> usize {
+        self.state.unplaced_instances(None).count()
+    }
+
+    /// Returns the number of pending instances that some host could run.
+    pub fn wrongly_rejected(&self) -> usize {
+        let (state, capacity) = (&self.state, Capacity::new(&self.state));
+        let fits =
+            |id| capacity.explain_if_infeasible(state, id, &state.desired_spec(id).expect("it is pending")).is_none();
+        state.unplaced_instances(None).filter(|(_, id)| fits(id)).count()
+    }
+}

@@ -1,0 +1,92 @@
+//! The reports of an ideal host, on which everything succeeds at once.
+
+use crate::command::{Command, InstancePhase, VmReport, VolumeDirectory};
+use crate::migration::{self, Phase};
+use crate::replication::{CopyReport, CopyState};
+use crate::state::State;
+use crate::types::{InstanceId, NodeId};
+
+/// Returns the next reports of `node`.
+pub(super) fn reports(state: &State, node: NodeId) -> Vec<Command> {
+    if !state.is_alive(node) {
+        return Vec::new();
+    }
+    let vms: Vec<_> = state.placed_on(node).filter_map(|id| unit_report(state, id)).collect();
+    let units = (!vms.is_empty()).then(|| Command::Report { node, vms, tasks: Vec::new() });
+    let copies = state.copies_on(node).filter_map(|id| copy_report(state, node, id));
+    let migrations = state.migrations_on(node).filter_map(|id| migration_report(state, node, id));
+    units.into_iter().chain(new_volumes(state, node)).chain(copies).chain(migrations).collect()
+}
+
+fn unit_report(state: &State, id: &InstanceId) -> Option<VmReport> {
+    let placement = state.instances().get(id)?.placement.as_deref()?;
+    let phase = match placement.phase {
+        _ if placement.stopping => InstancePhase::Stopped,
+        InstancePhase::Starting if !placement.is_held => InstancePhase::Running,
+        _ => return None,
+    };
+    Some(VmReport {
+        instance: id.clone(),
+        generation: placement.unit.generation,
+        phase,
+        restarts: placement.restarts,
+        message: String::new(),
+        ends: 0,
+        last_exit: None,
+        mobility: placement.mobility,
+    })
+}
+
+/// Returns the report of the volumes that the instances on `node` have yet to create.
+fn new_volumes(state: &State, node: NodeId) -> Option<Command> {
+    let known = state.directories_on(node);
+    let created = state.placed_on(node).filter_map(|id| {
+        let (name, since) = (id.to_string(), state.volumes_of(id).filter(|volumes| !volumes.exist)?.since);
+        let is_known = known.iter().any(|directory| (&directory.name, directory.since) == (&name, since));
+        (!is_known).then(|| VolumeDirectory { name, since, ..VolumeDirectory::default() })
+    });
+    let mut directories: Vec<_> = created.collect();
+    if directories.is_empty() {
+        return None;
+    }
+    let kept: Vec<_> = known.iter().filter(|old| directories.iter().all(|new| new.name != old.name)).cloned().collect();
+    directories.extend(kept);
+    directories.sort_by(|one, other| one.name.cmp(&other.name));
+    Some(Command::ReportVolumes { node, directories })
+}
+
+fn copy_report(state: &State, node: NodeId, id: &InstanceId) -> Option<Command> {
+    let instance = state.instances().get(id)?;
+    let report = |attempt, report| Some(Command::ReportCopy { node, instance: id.clone(), attempt, report });
+    let is_primary = instance.volumes_on() == Some(node);
+    if let Some(attempt) = instance.incoming_copy() {
+        return report(attempt, CopyReport::Installed).filter(|_| is_primary);
+    }
+    let (standby, is_placed) = (instance.standby()?, instance.placement.is_some());
+    match standby.copy {
+        copy if copy.is_behind() && is_primary && state.is_alive(standby.node) => {
+            report(standby.attempt, CopyReport::InSync)
+        }
+        CopyState::InSync | CopyState::Restoring if !is_primary && !is_placed => {
+            report(standby.attempt, CopyReport::Sealed)
+        }
+        CopyState::Sealed if is_primary && is_placed && !state.is_migrating(id) => {
+            report(standby.attempt, CopyReport::Invalidate)
+        }
+        _ => None,
+    }
+}
+
+fn migration_report(state: &State, node: NodeId, id: &InstanceId) -> Option<Command> {
+    let migration = state.migration(id)?;
+    let (from, report) = match migration.phase {
+        Phase::Checking => {
+            (migration.from, migration::Report::Checked(state.running_placement(id)?.unit.runner.clone()))
+        }
+        Phase::Preparing => (migration.to, migration::Report::Ready),
+        Phase::Copying => (migration.to, migration::Report::Received),
+        Phase::Activating => (migration.to, migration::Report::Activated { pause_ms: None }),
+        Phase::Aborting => (migration.from, migration::Report::Released),
+    };
+    (from == node).then(|| Command::ReportMigration { node, instance: id.clone(), attempt: migration.attempt, report })
+}

@@ -1,0 +1,137 @@
+//! The schedulable nodes, in the order in which the cluster's strategy tries them.
+
+use std::ops::ControlFlow;
+
+use super::capacity::{Capacity, Room};
+use super::unfit::{Demand, check_host, unschedulable_reason};
+use crate::manifest::{Constraints, Strategy};
+use crate::state::{Node, State};
+use crate::types::{Failover, Resources};
+
+/// Maximum number of different constraints for which the suitable nodes are remembered.
+const MAX_CLASSES: usize = 16;
+/// The number of nodes that one unit of the scheduler's budget skips, and the number that it checks or ranks.
+const SKIPPED_PER_UNIT: usize = 1024;
+const CHECKED_PER_UNIT: usize = 16;
+
+pub(super) struct Candidates<'a> {
+    state: &'a State,
+    strategy: Strategy,
+    /// The registered nodes, by their slot in [`Capacity`].
+    members: Vec<&'a Node>,
+    /// The schedulable nodes, sorted.
+    order: Vec<Position>,
+    classes: Vec<Class>,
+}
+
+/// A node's sort key, and its slot.
+type Position = (u32, u32);
+
+/// Which nodes suit the instances with the same constraints, as far as that has been checked.
+struct Class {
+    constraints: Constraints,
+    failover: Failover,
+    suits: Vec<Option<bool>>,
+}
+
+impl<'a> Candidates<'a> {
+    pub fn new(state: &'a State, capacity: &Capacity) -> Self {
+        let members = state.nodes().values().filter(|member| member.info.is_some()).collect();
+        let strategy = state.settings().scheduling.strategy;
+        let mut candidates = Self { state, strategy, members, order: Vec::new(), classes: Vec::new() };
+        let is_open = |(slot, room): &(usize, &Room)| {
+            unschedulable_reason(candidates.members[*slot]).is_none() && state.is_alive(room.node)
+        };
+        let open = capacity.rooms.iter().enumerate().filter(is_open);
+        candidates.order = open.map(|(slot, room)| candidates.position(slot, room)).collect();
+        candidates.order.sort_unstable();
+        candidates
+    }
+
+    fn position(&self, slot: usize, room: &Room) -> Position {
+        let key = match self.strategy {
+            Strategy::Balance => room.utilisation(),
+            // Additional labels usually stand for hardware that only some VMs need, so those nodes are filled last.
+            Strategy::Pack => {
+                let labels = self.members[slot].info.as_ref().map_or(0, |info| info.labels.len());
+                u32::try_from(labels).unwrap_or(u32::MAX)
+            }
+        };
+        (key, u32::try_from(slot).expect("a cluster has fewer than 2^32 nodes"))
+    }
+
+    pub fn contains(&self, slot: usize, room: &Room) -> bool {
+        self.order.binary_search(&self.position(slot, room)).is_ok()
+    }
+
+    /// Removes a node whose capacity is `room`. Returns whether it was a candidate.
+    pub fn remove(&mut self, slot: usize, room: &Room) -> bool {
+        self.order.binary_search(&self.position(slot, room)).map(|at| self.order.remove(at)).is_ok()
+    }
+
+    pub fn insert(&mut self, slot: usize, room: &Room) {
+        let position = self.position(slot, room);
+        self.order.insert(self.order.partition_point(|other| *other < position), position);
+    }
+
+    /// Visits the nodes that meet `needs` and have `request` available, until `visit` breaks. An instance with `vcpus`
+    /// must be allowed there. Returns the work, in units of the scheduler's budget.
+    pub fn scan(
+        &mut self,
+        capacity: &Capacity,
+        (needs, vcpus): (Demand<'_>, u32),
+        request: Resources,
+        mut visit: impl FnMut(&Room, &'a Node) -> ControlFlow<()>,
+    ) -> usize {
+        let mut for_task = Vec::new();
+        let suits = match needs {
+            Demand::OfInstance(constraints, failover) => {
+                let class = self.class(constraints, failover);
+                &mut self.classes[class].suits
+            }
+            Demand::OfTask(_) => {
+                for_task.resize(self.members.len(), None);
+                &mut for_task
+            }
+        };
+        let (mut seen, mut checked) = (0, 0);
+        for &(_, slot) in &self.order {
+            let (slot, room) = (slot as usize, &capacity.rooms[slot as usize]);
+            seen += 1;
+            if suits[slot] == Some(false) || !request.fits_in(room.available()) {
+                continue;
+            }
+            checked += 1;
+            let member = self.members[slot];
+            let check = || check_host(self.state, (room.node, member), needs, &mut Err).is_ok();
+            let allows_vcpus = || member.info.as_ref().is_some_and(|info| info.exceeded_cpus(vcpus).is_none());
+            if *suits[slot].get_or_insert_with(check) && allows_vcpus() && visit(room, member).is_break() {
+                break;
+            }
+        }
+        1 + seen / SKIPPED_PER_UNIT + checked * weight(needs) / CHECKED_PER_UNIT
+    }
+
+    /// Returns the position of the class with these constraints, which is added if necessary.
+    fn class(&mut self, constraints: &Constraints, failover: Failover) -> usize {
+        let known =
+            self.classes.iter().position(|class| class.failover == failover && class.constraints == *constraints);
+        known.unwrap_or_else(|| {
+            self.classes.truncate(MAX_CLASSES - 1);
+            self.classes.push(Class {
+                constraints: constraints.clone(),
+                failover,
+                suits: vec![None; self.members.len()],
+            });
+            self.classes.len() - 1
+        })
+    }
+}
+
+/// Returns the cost of checking a node, relative to a demand with few labels and needs.
+fn weight(needs: Demand<'_>) -> usize {
+    1 + match needs {
+        Demand::OfInstance(constraints, _) => constraints.requires.len() + constraints.needs.len(),
+        Demand::OfTask(labels) => labels.len(),
+    } / 4
+}

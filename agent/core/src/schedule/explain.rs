@@ -1,0 +1,137 @@
+//! Why an instance or task cannot be placed on each node.
+
+use std::collections::BTreeSet;
+
+use super::capacity::Capacity;
+use super::neighbours::{Neighbours, Role, Tentative};
+use super::unfit::{Demand, Report, UnfitReason};
+use crate::command::TaskSpec;
+use crate::manifest::VmSpec;
+use crate::replication::Standby;
+use crate::state::{Admission, State};
+use crate::types::{InstanceId, NodeId};
+
+/// Returns the required placement rule that the node of a running instance violates. Only the VM that declares a rule
+/// violates it.
+#[must_use]
+pub fn violated_rule(state: &State, id: &InstanceId) -> Option<UnfitReason> {
+    state.rules(&id.vm)?;
+    Neighbours::of(state, &Tentative::default(), id).violation(state.running_placement(id)?.node)
+}
+
+impl Capacity {
+    /// Returns every node with the first reason why the instance cannot be placed there now, or `None` if it can.
+    #[must_use]
+    pub fn explain(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> Vec<(NodeId, Option<UnfitReason>)> {
+        let check = self.checker(state, id, spec);
+        state.nodes().keys().map(|node| (*node, check(*node, &mut Err).err())).collect()
+    }
+
+    /// Like [`Self::explain`], with all reasons.
+    #[must_use]
+    pub fn explain_fully(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> Vec<(NodeId, Vec<UnfitReason>)> {
+        let check = self.checker(state, id, spec);
+        let reasons = |node: &NodeId| {
+            let mut reasons = Vec::new();
+            let mut collect = |reason| {
+                reasons.push(reason);
+                Ok(())
+            };
+            check(*node, &mut collect).expect("collecting never ends a check");
+            (*node, reasons)
+        };
+        state.nodes().keys().map(reasons).collect()
+    }
+
+    /// Returns a function that reports a node's reasons, the most fundamental first.
+    fn checker<'a>(
+        &'a self,
+        state: &'a State,
+        id: &'a InstanceId,
+        spec: &VmSpec,
+    ) -> impl Fn(NodeId, Report<'_>) -> Result<(), UnfitReason> + use<'a> {
+        let (constraints, failover, request) = (spec.constraints(), state.failover(spec), state.request(spec));
+        let neighbours = Neighbours::of(state, &Tentative::default(), id);
+        let home = state.volumes_on(id).and_then(|home| state.nodes().get_key_value(&home));
+        let (standby, required) = (state.standby(id).filter(|_| home.is_some()), state.required_node(id, spec));
+        let network = state.addresses_for(id, spec).err();
+        let everywhere = [
+            network.map(|network| UnfitReason::NoAddress { network: network.to_owned() }),
+            state.start_blocker(id, spec).map(UnfitReason::Blocked),
+            failover_reserve(state, id),
+        ];
+        move |node, report| {
+            let copy = standby.filter(|standby| standby.node == node);
+            let is_home = home.is_some_and(|(home, _)| *home == node);
+            if let Some((_, member)) = home.filter(|_| !is_home && copy.is_none()) {
+                report(UnfitReason::Volumes { on: member.name.clone() })?;
+            }
+            self.check_instance(state, (id, node), (Demand::OfInstance(&constraints, failover), request), report)?;
+            if copy.is_some_and(|standby| !standby.copy.is_current()) {
+                report(UnfitReason::CopyOutOfSync)?;
+            } else if is_home && standby.is_some_and(Standby::is_switching) {
+                report(UnfitReason::VolumesLeaving)?;
+            }
+            let is_bound = copy.is_some() || required == Some(node);
+            neighbours.check(node, if is_bound { Role::Bound } else { Role::Free }, report)?;
+            everywhere.iter().flatten().cloned().try_for_each(report)
+        }
+    }
+
+    /// Returns each node's unfit reason for an instance that should move, or `None` if some node fits. The instance
+    /// keeps running until one does.
+    #[must_use]
+    pub fn explain_if_infeasible(
+        &self,
+        state: &State,
+        id: &InstanceId,
+        spec: &VmSpec,
+    ) -> Option<Vec<(NodeId, Option<UnfitReason>)>> {
+        let verdicts = self.explain(state, id, spec);
+        verdicts.iter().all(|(_, unfit)| unfit.is_some()).then_some(verdicts)
+    }
+
+    /// Like [`Self::explain`], for a task.
+    #[must_use]
+    pub fn explain_task(&self, state: &State, spec: &TaskSpec) -> Vec<(NodeId, Option<UnfitReason>)> {
+        let needs = Demand::OfTask(&spec.terms.requires);
+        state.nodes().keys().map(|node| (*node, self.check_fit(state, *node, needs, spec.request).err())).collect()
+    }
+
+    /// Returns why an instance cannot move to `node` now, ignoring the location of its volumes. Returns `None` if it can.
+    #[must_use]
+    pub fn unfit_reason(&self, state: &State, id: &InstanceId, node: NodeId, spec: &VmSpec) -> Option<UnfitReason> {
+        state.nodes().get(&node)?;
+        let constraints = spec.constraints();
+        let needs = Demand::OfInstance(&constraints, state.failover(spec));
+        let is_standby = state.standby(id).is_some_and(|standby| standby.node == node);
+        let role = if is_standby { Role::Bound } else { Role::Free };
+        let rules = Neighbours::of(state, &Tentative::default(), id).check(node, role, &mut Err);
+        rules.and_then(|()| self.check_fit(state, node, needs, state.request(spec))).err()
+    }
+
+    /// Returns the unplaced replicas of an `everywhere` VM that no host is waiting for. `id` is any of its instances.
+    #[must_use]
+    pub fn spare_replicas(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> BTreeSet<u16> {
+        let unplaced =
+            state.instances_of(&id.vm).filter(|(_, one)| one.placement.is_none() && one.volumes_on().is_none());
+        let unplaced: Vec<_> = unplaced.map(|(id, _)| id).collect();
+        let Some(first) = unplaced.first() else { return BTreeSet::new() };
+        let check = self.checker(state, first, spec);
+        let mut ignore_capacity = |reason: UnfitReason| match reason {
+            UnfitReason::FailoverReserve { .. } | UnfitReason::NoAddress { .. } => Ok(()),
+            _ if reason.is_lack_of_capacity() => Ok(()),
+            _ => Err(reason),
+        };
+        let vacant = state.nodes().keys().filter(|node| check(**node, &mut ignore_capacity).is_ok()).count();
+        // A VM without any eligible host still has one pending instance, which says why.
+        let needed = vacant.max(usize::from(unplaced.len() == spec.runners.len()));
+        unplaced.iter().skip(needed).map(|id| id.replica).collect()
+    }
+}
+
+fn failover_reserve(state: &State, id: &InstanceId) -> Option<UnfitReason> {
+    let Admission::Deferred(node) = state.scheduling_record(id).admission else { return None };
+    let losing = state.nodes().get(&node).filter(|_| state.needs_admission(id))?.name.clone();
+    Some(UnfitReason::FailoverReserve { losing })
+}

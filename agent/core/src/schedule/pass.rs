@@ -1,0 +1,296 @@
+//! One pass of the scheduler: its stages, in the order of their urgency.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use super::host_selection::{InfeasibleCache, Search};
+use super::reserve::Reserve;
+use super::rollouts::Rollouts;
+use super::stops::Stops;
+use super::sweep::Sweep;
+use super::{Clock, SLICE_BUDGET, migrations, placing, preemption, spread, start_order};
+use crate::command::Command;
+use crate::state::{SchedulingDecision, State};
+use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
+
+/// One pass over all unsettled items. The caller requests the next decisions once the previous ones are applied.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Pass {
+    stage: Stage,
+    clock: Clock,
+    infeasible: InfeasibleCache,
+    /// The draining nodes whose next eviction is decided.
+    drained: BTreeSet<NodeId>,
+    /// The capacity that is kept for instances whose victims are stopping.
+    nominated: Vec<(NodeId, Resources)>,
+    sweep: Sweep,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Stage {
+    Unsettled(Cursor),
+    /// New instances, if capacity is reserved for failover.
+    Reserve(Reserve),
+    Sweep {
+        has_begun: bool,
+    },
+    Done,
+}
+
+/// The position among the unsettled items: their kind, and the last one of that kind that was examined.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Cursor {
+    Rollouts(Option<VmName>),
+    Changed(Option<InstanceId>),
+    Provisional(Option<InstanceId>),
+    /// All moves are decided.
+    Moved,
+    Unplaced(Option<(Reverse<Priority>, InstanceId)>),
+    /// After the unplaced instances, which need capacity more urgently.
+    Standbys(Option<InstanceId>),
+    Migrations(Option<InstanceId>),
+    Held(Option<InstanceId>),
+    /// Tasks that have timed out or are due for removal.
+    Due,
+    Tasks(Option<TaskId>),
+    Done,
+}
+
+/// The work on the unsettled items in one slice.
+struct Slice<'a> {
+    search: Search<'a>,
+    rollouts: Rollouts<'a>,
+    stops: Stops<'a>,
+    decisions: Vec<Command>,
+    /// Whether the next items must see the effects of the decisions.
+    is_over: bool,
+}
+
+impl Pass {
+    /// Creates a pass that starts at `now`.
+    pub fn at(now: impl Into<Clock>) -> Self {
+        Self {
+            stage: Stage::Unsettled(Cursor::Rollouts(None)),
+            clock: now.into(),
+            infeasible: InfeasibleCache::default(),
+            drained: BTreeSet::new(),
+            nominated: Vec::new(),
+            sweep: Sweep::default(),
+        }
+    }
+
+    /// Creates a completed pass.
+    pub fn finished() -> Self {
+        Self { stage: Stage::Done, ..Self::at(Timestamp(0)) }
+    }
+
+    /// Sets the time of the next slice, which sees entries that are newer than the start of the pass.
+    pub fn set_clock(&mut self, clock: Clock) {
+        self.clock = clock;
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.stage == Stage::Done
+    }
+
+    /// Returns whether the next pass may start, because nothing urgent is left of this one.
+    pub fn may_restart(&self) -> bool {
+        matches!(self.stage, Stage::Done | Stage::Sweep { has_begun: true })
+    }
+
+    /// Starts the next pass, which continues an unfinished sweep.
+    pub fn restart(&mut self, clock: Clock) {
+        *self = Self { sweep: self.sweep.continued(), ..Self::at(clock) };
+    }
+
+    /// Returns whether the pass has postponed a move that may be allowed later, although the state has not changed.
+    pub fn has_postponed_move(&self) -> bool {
+        self.sweep.is_waiting
+    }
+
+    /// Returns the next decisions, examining about `budget` instances and nodes. Returns nothing while absent members
+    /// may be running instances, because a stopped instance could not be started elsewhere.
+    #[must_use]
+    pub fn decide(&mut self, state: &State, budget: usize) -> Vec<Command> {
+        if !state.absent().is_empty() {
+            *self = Self::finished();
+        }
+        let mut decisions = Vec::new();
+        let last_stage = if Sweep::is_needed(state) { Stage::Sweep { has_begun: false } } else { Stage::Done };
+        if let Stage::Unsettled(cursor) = &self.stage {
+            let mut cursor = if is_settled(state, self.clock) { Cursor::Done } else { cursor.clone() };
+            decisions = self.decide_unsettled(state, &mut cursor, budget);
+            let reserves = state.settings().scheduling.reserve_failover_capacity;
+            self.stage = match cursor {
+                Cursor::Done if reserves && state.unplaced_instances(None).next().is_some() => {
+                    Stage::Reserve(Reserve::new())
+                }
+                Cursor::Done => last_stage.clone(),
+                cursor => Stage::Unsettled(cursor),
+            };
+        }
+        if let (Stage::Reserve(reserve), true) = (&mut self.stage, decisions.is_empty()) {
+            decisions = reserve.decide(&mut search(state, &self.nominated), self.clock, budget);
+            if reserve.is_finished {
+                self.stage = last_stage;
+            }
+        }
+        if matches!(self.stage, Stage::Sweep { .. }) && decisions.is_empty() {
+            decisions.extend(self.sweep.decide(&mut search(state, &self.nominated), self.clock, budget));
+            self.stage = if self.sweep.is_finished { Stage::Done } else { Stage::Sweep { has_begun: true } };
+        }
+        drop_shared_runners(state, &mut decisions);
+        decisions
+    }
+
+    fn decide_unsettled(&mut self, state: &State, cursor: &mut Cursor, budget: usize) -> Vec<Command> {
+        if *cursor == Cursor::Done {
+            return Vec::new();
+        }
+        let (rollouts, stops) = (Rollouts::new(state, self.clock), Stops::new(state, self.clock));
+        let mut slice =
+            Slice { search: search(state, &self.nominated), rollouts, stops, decisions: Vec::new(), is_over: false };
+        slice.search.infeasible = std::mem::take(&mut self.infeasible);
+        while *cursor != Cursor::Done && !slice.is_over && slice.search.examined < budget {
+            slice.search.examined += 1;
+            *cursor = self.step(&mut slice, cursor);
+        }
+        // Reservations end with the slice, and so does the lack of capacity that they cause.
+        if !slice.search.has_reserved() {
+            self.infeasible = slice.search.infeasible;
+        }
+        slice.decisions
+    }
+
+    /// Examines the item after `cursor`, and returns the next position.
+    fn step(&mut self, slice: &mut Slice<'_>, cursor: &Cursor) -> Cursor {
+        let (state, clock) = (slice.search.state, self.clock);
+        let Slice { search, rollouts, stops, decisions, is_over } = slice;
+        match cursor {
+            Cursor::Rollouts(after) => {
+                let Some((vm, rollout)) = state.next_rollout(after.as_ref()) else {
+                    // The next slice sees the new declarations of the replicas just selected.
+                    *is_over = !decisions.is_empty();
+                    return Cursor::Changed(None);
+                };
+                search.examined += state.scheduling_surcharge(vm) * rollout.last_good.runners.len();
+                decisions.extend(rollouts.next(&search.capacity, vm, rollout).ok());
+                Cursor::Rollouts(Some(vm.clone()))
+            }
+            Cursor::Changed(after) => match state.outdated_instances(after.as_ref()).next() {
+                Some(id) => {
+                    decisions.extend(stops.change(search, &mut self.drained, id));
+                    Cursor::Changed(Some(id.clone()))
+                }
+                None if spread::is_due(state, clock) => Cursor::Provisional(None),
+                None => Cursor::Moved,
+            },
+            Cursor::Provisional(after) => {
+                state.provisional_instances(after.as_ref()).next().map_or(Cursor::Moved, |id| {
+                    decisions.extend(stops.spread(search, id, clock));
+                    Cursor::Provisional(Some(id.clone()))
+                })
+            }
+            Cursor::Moved => {
+                // Searches for moves have reserved capacity for the unplaced instances, which are next.
+                *is_over = search.has_reserved() && !decisions.is_empty();
+                if search.has_reserved() && !*is_over {
+                    *search = self::search(state, &self.nominated);
+                }
+                Cursor::Unplaced(None)
+            }
+            Cursor::Unplaced(after) => {
+                let Some((priority, id)) = state.unplaced_instances(after.as_ref()).next() else {
+                    return Cursor::Standbys(None);
+                };
+                self.place(slice, id);
+                Cursor::Unplaced(Some((priority, id.clone())))
+            }
+            Cursor::Standbys(after) => {
+                state.unsettled_standbys(after.as_ref()).next().map_or(Cursor::Migrations(None), |id| {
+                    decisions.extend(stops.standby(search, id, clock));
+                    Cursor::Standbys(Some(id.clone()))
+                })
+            }
+            Cursor::Migrations(after) => {
+                state.migrating_instances(after.as_ref()).next().map_or(Cursor::Held(None), |id| {
+                    decisions.extend(migrations::decide(search, id, clock));
+                    Cursor::Migrations(Some(id.clone()))
+                })
+            }
+            Cursor::Held(after) => state.held_instances(after.as_ref()).next().map_or(Cursor::Due, |id| {
+                let after = state.rules(&id.vm).into_iter().flat_map(|rules| &rules.after);
+                search.examined += after.map(|vm| 1 + state.scheduling_surcharge(vm)).sum::<usize>();
+                decisions.extend(start_order::decide(state, id, clock));
+                Cursor::Held(Some(id.clone()))
+            }),
+            Cursor::Due => {
+                decisions.extend(due_tasks(state, clock.now).take(SLICE_BUDGET));
+                Cursor::Tasks(None)
+            }
+            Cursor::Tasks(after) => state.pending_tasks(*after).next().map_or(Cursor::Done, |task| {
+                let known = state.tasks().get(&task).expect("a queued task exists");
+                let node = state.is_task_eligible(task, clock.now).then(|| search.for_task(&known.spec)).flatten();
+                decisions.extend(node.map(|node| Command::PlaceTask { task, node }));
+                Cursor::Tasks(Some(task))
+            }),
+            Cursor::Done => Cursor::Done,
+        }
+    }
+
+    /// Places an unplaced instance, or makes room for it.
+    fn place(&mut self, slice: &mut Slice<'_>, id: &InstanceId) {
+        let Slice { search, stops, decisions, .. } = slice;
+        let state = search.state;
+        if search.is_selected(id) || state.needs_admission(id) {
+            return;
+        }
+        let is_waiting = |other: &InstanceId| state.is_queued(other) && !state.needs_admission(other);
+        if let Some(group) = placing::select_group(search, id, Some(self.clock), is_waiting) {
+            decisions.extend(group.into_iter().map(|selected| placing::place(state, selected)));
+        } else if state.settings().scheduling.preemption
+            && let Some(found) = preemption::select(search, &mut stops.budget, id, (&self.nominated, &BTreeSet::new()))
+        {
+            self.nominated.push((found.node, found.request));
+            search.take(found.node, found.request);
+            decisions.extend(found.victims.into_iter().map(|(victim, placement)| Command::DecideScheduling {
+                instance: victim.clone(),
+                decision: SchedulingDecision::Preempt { generation: placement.unit.generation, by: id.clone() },
+            }));
+        }
+    }
+}
+
+fn search<'a>(state: &'a State, nominated: &[(NodeId, Resources)]) -> Search<'a> {
+    let mut search = Search::new(state);
+    for (node, request) in nominated {
+        search.take(*node, *request);
+    }
+    search
+}
+
+fn is_settled(state: &State, clock: Clock) -> bool {
+    state.is_settled()
+        && state.unsettled_standbys(None).next().is_none()
+        && state.migrating_instances(None).next().is_none()
+        && !state.has_due_tasks(clock.now)
+        && !spread::is_due(state, clock)
+}
+
+/// Returns the decisions about tasks that have timed out or are due for removal.
+fn due_tasks(state: &State, now: Timestamp) -> impl Iterator<Item = Command> {
+    let overdue = state.timed_out_tasks(now).chain(state.tasks_started_in_future(now));
+    let outdated = state.prunable_tasks(now).map(|task| Command::RemoveTask { task });
+    overdue.map(|task| Command::ExpireTask { task }).chain(outdated)
+}
+
+/// Keeps only the first placement with each runner. The previous specs of two VMs may have the same one.
+fn drop_shared_runners(state: &State, decisions: &mut Vec<Command>) {
+    let mut placed = BTreeSet::new();
+    decisions.retain(|decision| {
+        let Command::Place { instance, .. } = decision else { return true };
+        let rollout = state.rollout(&instance.vm).filter(|_| state.uses_previous_spec(instance));
+        let runner = rollout.and_then(|rollout| rollout.last_good.runners.get(usize::from(instance.replica)));
+        runner.is_none_or(|runner| placed.insert(runner))
+    });
+}

@@ -1,0 +1,51 @@
+//! Decisions about unplaced instances that should run.
+
+use super::host_selection::Search;
+use super::neighbours::{desired_instances, followers, share};
+use super::{Clock, next, spread};
+use crate::command::Command;
+use crate::state::State;
+use crate::types::{InstanceId, NodeId};
+
+/// Maximum number of instances that are placed together with a leader. Any others follow in the next pass.
+const MAX_GROUP: usize = 64;
+
+/// Selects the node of an instance, and at once those of its followers that are waiting, before others take their room.
+/// The instance comes first in the result, which is `None` if it has no node.
+///
+/// The result is empty if the instance should wait for hosts that are still booting, for which `clock` is needed.
+pub(super) fn select_group(
+    search: &mut Search<'_>,
+    id: &InstanceId,
+    clock: Option<Clock>,
+    is_waiting: impl Fn(&InstanceId) -> bool,
+) -> Option<Vec<(InstanceId, NodeId)>> {
+    let (state, node) = (search.state, search.for_instance(id)?);
+    let is_free = || {
+        state.instances()[id].target_node().is_none()
+            && state.desired_spec(id).is_some_and(|spec| state.required_node(id, &spec).is_none())
+    };
+    let awaits_hosts = |clock| spread::awaits_other_hosts(state, node, clock);
+    if search.last_replicas_on(node) > 1 && clock.is_some_and(awaits_hosts) && is_free() {
+        return Some(Vec::new());
+    }
+    let (mut group, mut visited) = (vec![(id.clone(), node)], 0);
+    while let Some(vms) = group.get(visited).map(|(leader, _)| followers(state, &leader.vm)) {
+        visited += 1;
+        for vm in vms {
+            search.retry(vm);
+            let share = share(state, vm, &group[visited - 1].0.vm);
+            let waiting = desired_instances(state, vm).map(|(id, _)| id);
+            let waiting: Vec<_> = waiting.filter(|id| is_waiting(id) && !search.is_selected(id)).collect();
+            let room = MAX_GROUP.saturating_sub(group.len());
+            let selected = waiting.into_iter().take(room).filter_map(|id| Some((id.clone(), search.for_instance(id)?)));
+            group.extend(selected.take(share));
+        }
+    }
+    Some(group)
+}
+
+pub(super) fn place(state: &State, (instance, node): (InstanceId, NodeId)) -> Command {
+    let generation = next(state.instances()[&instance].generation);
+    Command::Place { instance, node, generation }
+}

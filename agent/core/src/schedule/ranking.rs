@@ -1,0 +1,212 @@
+//! How well each feasible node suits an instance. [`Rank`] lists the criteria in their order.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::neighbours::{Neighbours, Role, Tentative, desired_instances, followers, leaders, share};
+use super::unfit::check_constraints;
+use crate::manifest::{Constraints, PlacementRules};
+use crate::state::{Instance, Node, State};
+use crate::types::{InstanceId, NodeId, Resources, VmName};
+
+/// Maximum number of followers for which a leader seeks room.
+const MAX_FOLLOWERS: usize = 16;
+
+/// The cost of a node for an instance. Lower is better, and earlier fields outweigh later ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) struct Rank {
+    /// The instance has been in a crash loop there.
+    pub is_avoided: bool,
+    /// The instances that must follow this one and could not.
+    pub stranded_followers: u32,
+    pub crowding: Crowding,
+    pub unmet_affinities: u32,
+    /// The node's position among the preferred hosts.
+    pub host_preference: u32,
+    pub missing_labels: u32,
+    /// The instances that would have to move in order to follow.
+    pub moved_followers: u32,
+}
+
+/// The VM's other replicas near a node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) struct Crowding {
+    /// On nodes with the same value of the `spread` label.
+    in_domain: u32,
+    pub on_node: u32,
+}
+
+/// The number of a VM's replicas on each node and in each failure domain.
+pub(super) struct Spread<'a> {
+    state: &'a State,
+    label: Option<&'a str>,
+    on: BTreeMap<NodeId, u32>,
+    /// Nodes without the label are one domain.
+    in_domain: BTreeMap<Option<&'a String>, u32>,
+    /// No feasible node is less crowded than this, so a search may end at the first that is as good.
+    pub floor: Crowding,
+}
+
+impl<'a> Spread<'a> {
+    /// Counts the replicas of `vm`. Those on a lost or drained node do not count.
+    pub fn of(state: &'a State, tentative: &Tentative, vm: &VmName) -> Self {
+        let label = state.rules(vm).and_then(|rules| rules.spread.as_deref());
+        let mut spread =
+            Self { state, label, on: BTreeMap::new(), in_domain: BTreeMap::new(), floor: Crowding::default() };
+        for (id, instance) in state.instances_of(vm) {
+            if let Some(node) =
+                Self::counted_node(tentative, id, instance).filter(|node| !tentative.is_lost(state, *node))
+            {
+                spread.add(node);
+            }
+        }
+        spread
+    }
+
+    pub fn counted_node(tentative: &Tentative, id: &InstanceId, instance: &Instance) -> Option<NodeId> {
+        tentative.nodes.get(id).copied().or(instance.placement.as_ref().map(|placement| placement.node))
+    }
+
+    /// Returns the spread for the standby of an instance, which should be in another domain than its primary.
+    pub fn around(mut self, primary: NodeId) -> Self {
+        self.in_domain = self.domain(primary).map(|domain| (domain, 1)).into_iter().collect();
+        self
+    }
+
+    #[expect(clippy::option_option, reason = "a VM may have no spread label, and a node no value for it")]
+    fn domain(&self, node: NodeId) -> Option<Option<&'a String>> {
+        let label = self.label?;
+        Some(label_of(self.state.nodes().get(&node)?, label))
+    }
+
+    pub fn add(&mut self, node: NodeId) {
+        *self.on.entry(node).or_default() += 1;
+        if let Some(domain) = self.domain(node) {
+            *self.in_domain.entry(domain).or_default() += 1;
+        }
+    }
+
+    /// Stops counting a replica on `node`, if one is counted.
+    pub fn remove(&mut self, node: NodeId) {
+        if let Some(count) = self.on.get_mut(&node).filter(|count| **count > 0) {
+            *count -= 1;
+            if let Some(count) = self.domain(node).and_then(|domain| self.in_domain.get_mut(&domain)) {
+                *count -= 1;
+            }
+            self.floor = Crowding::default();
+        }
+    }
+
+    pub fn on(&self, node: NodeId) -> u32 {
+        self.on.get(&node).copied().unwrap_or_default()
+    }
+
+    fn crowding(&self, node: NodeId, member: &'a Node) -> Crowding {
+        let in_domain = self.label.and_then(|label| self.in_domain.get(&label_of(member, label)));
+        Crowding { in_domain: in_domain.copied().unwrap_or_default(), on_node: self.on(node) }
+    }
+}
+
+fn label_of<'a>(node: &'a Node, label: &str) -> Option<&'a String> {
+    node.info.as_ref()?.labels.get(label)
+}
+
+/// An instance that must be on the same node as the ranked one.
+struct Follower {
+    /// The nodes on which it is, or has a standby.
+    nodes: [Option<NodeId>; 2],
+    /// What it needs on any other node. `None` if its volumes tie it to `nodes`.
+    demand: Option<(Constraints, Resources)>,
+}
+
+/// Everything that ranks the nodes for one instance, apart from the spread of its replicas.
+pub(super) struct Ranking<'a> {
+    pub neighbours: Neighbours<'a>,
+    pub role: Role,
+    rules: Option<&'a PlacementRules>,
+    followers: Vec<Follower>,
+    /// For a standby: the nodes of each VM that must be beside the instance, including their standbys.
+    companions: Vec<BTreeSet<NodeId>>,
+    avoided: Option<NodeId>,
+}
+
+impl<'a> Ranking<'a> {
+    pub fn new(state: &'a State, tentative: &Tentative, id: &InstanceId, role: Role, avoided: Option<NodeId>) -> Self {
+        let (neighbours, rules) = (Neighbours::of(state, tentative, id), state.rules(&id.vm));
+        let mut ranking = Self { neighbours, role, rules, followers: Vec::new(), companions: Vec::new(), avoided };
+        if role == Role::Standby {
+            let nodes = |(id, instance)| [tentative.node_of(id, instance), tentative.standby_of(id, instance)];
+            let vms = leaders(state, &id.vm).chain(followers(state, &id.vm));
+            ranking.companions =
+                vms.map(|vm| desired_instances(state, vm).flat_map(nodes).flatten().collect()).collect();
+        } else {
+            ranking.add_followers(state, tentative, id);
+        }
+        ranking
+    }
+
+    /// Adds this leader's share of the followers that no other replica of its VM is with, and their followers.
+    fn add_followers(&mut self, state: &State, tentative: &Tentative, leader: &InstanceId) {
+        for vm in followers(state, &leader.vm) {
+            let node_of =
+                |id, instance| tentative.node_of(id, instance).filter(|node| !tentative.is_lost(state, *node));
+            let others = desired_instances(state, &leader.vm).filter(|(other, _)| *other != leader);
+            let served: BTreeSet<_> = others.filter_map(|(other, instance)| node_of(other, instance)).collect();
+            let own = state.instances().get(leader).and_then(|instance| node_of(leader, instance));
+            let with_node = desired_instances(state, vm).map(|(id, one)| (id, one, node_of(id, one)));
+            let is_unserved = |(id, _, node): &(&InstanceId, &Instance, Option<NodeId>)| {
+                node.is_none_or(|node| !served.contains(&node)) && !state.is_withheld(id)
+            };
+            let mut unserved: Vec<_> = with_node.filter(is_unserved).collect();
+            self.neighbours.work += served.len() + unserved.len();
+            // First come those that the leader would leave, and then those that would be down without it.
+            unserved.sort_by_key(|(.., node)| (node.is_none() || *node != own, node.is_some()));
+            let share = share(state, vm, &leader.vm);
+            let Some(spec) = state.vm(vm).map(|vm| vm.spec) else { continue };
+            for (id, instance, node) in unserved.into_iter().take(share) {
+                if self.followers.len() == MAX_FOLLOWERS {
+                    return;
+                }
+                let demand = instance.volumes_on().is_none().then(|| (spec.constraints(), state.request(&spec)));
+                self.followers.push(Follower { nodes: [node, tentative.standby_of(id, instance)], demand });
+                self.add_followers(state, tentative, id);
+            }
+        }
+    }
+
+    /// Returns whether the best crowding found with this ranking bounds that of the VM's next replica.
+    pub fn is_shared_by_replicas(&self) -> bool {
+        self.avoided.is_none() && self.followers.is_empty()
+    }
+
+    /// Ranks a node that would have `left` free with the instance on it.
+    pub fn rank(&self, spread: &Spread<'a>, (node, member): (NodeId, &'a Node), mut left: Resources) -> Rank {
+        let mut rank = Rank {
+            is_avoided: self.avoided == Some(node),
+            stranded_followers: count(self.companions.iter().filter(|nodes| !nodes.contains(&node))),
+            crowding: spread.crowding(node, member),
+            unmet_affinities: self.neighbours.unmet_preferences(node),
+            ..Rank::default()
+        };
+        for follower in self.followers.iter().filter(|follower| !follower.nodes.contains(&Some(node))) {
+            match &follower.demand {
+                Some((constraints, request))
+                    if request.fits_in(left) && check_constraints(member, constraints, &mut Err).is_ok() =>
+                {
+                    left = left.saturating_sub(*request);
+                    rank.moved_followers += u32::from(follower.nodes[0].is_some());
+                }
+                _ => rank.stranded_followers += 1,
+            }
+        }
+        if let Some(rules) = self.rules {
+            rank.host_preference = count(rules.preferred_hosts.iter().take_while(|host| **host != member.name));
+            let is_missing = |(key, value): &(&String, &String)| label_of(member, key) != Some(*value);
+            rank.missing_labels = count(rules.preferred_labels.iter().filter(is_missing));
+        }
+        rank
+    }
+}
+
+fn count(items: impl Iterator) -> u32 {
+    u32::try_from(items.count()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,194 @@
+//! The scheduler's decisions that follow from placement rules and cluster policy, and what the state records of them.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::{InstancePhase, Reply};
+use crate::refusal::Refusal;
+use crate::state::{EventKind, Instance, InstanceEvent, State, StopReason};
+use crate::types::{Attempt, Failover, Generation, InstanceId, Level, NodeId, Timestamp, VmName};
+
+/// The feature level that introduced placement rules.
+pub const RULES_SINCE: Level = Level(7);
+
+/// A decision about one instance. Append new variants at the end: the position is part of the encoding.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum SchedulingDecision {
+    /// Moves this generation to a node, with any volumes.
+    Relocate { generation: Generation, to: NodeId, reason: RelocationReason, is_live: bool },
+    /// Stops this generation to make room for an instance with a higher priority.
+    Preempt { generation: Generation, by: InstanceId },
+    /// Lets this generation start. `unready` is a VM of its `after` list that was not ready in time.
+    AllowStart { generation: Generation, unready: Option<VmName> },
+    /// Records that the instance is not placed because the loss of this node would then leave other instances down.
+    Defer(NodeId),
+}
+
+/// Why the scheduler moves a running instance. Append new variants at the end.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum RelocationReason {
+    /// Its host violates a required rule.
+    Rule,
+    Spread,
+    Preference,
+    /// Its host's CPUs are busy.
+    Load,
+    /// Much more is reserved on its host than on another.
+    Balance,
+}
+
+impl fmt::Display for RelocationReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Rule => "satisfies a required placement rule",
+            Self::Spread => "spreads the replicas",
+            Self::Preference => "satisfies a placement preference",
+            Self::Load => "relieves a host with busy CPUs",
+            Self::Balance => "balances the reserved resources",
+        })
+    }
+}
+
+/// What the scheduler needs to know about an instance's past. Without rules or policies, it stays at its default.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SchedulingRecord {
+    pub admission: Admission,
+    /// The node to which a user has moved the instance. Neither failback nor rebalancing takes it away from there.
+    pub chosen_node: Option<NodeId>,
+    /// The target and the time of the scheduler's last move.
+    pub last_relocation: Option<(NodeId, Timestamp)>,
+}
+
+impl SchedulingRecord {
+    pub(super) fn after_placement(self, node: NodeId) -> Self {
+        Self { admission: Admission::New, chosen_node: self.chosen_node.filter(|chosen| *chosen == node), ..self }
+    }
+}
+
+/// Whether an unplaced instance may use the capacity that is reserved for failover.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Admission {
+    /// It is new, or its VM was stopped.
+    #[default]
+    New,
+    /// See [`SchedulingDecision::Defer`].
+    Deferred(NodeId),
+    /// It has lost or left its host while it should run.
+    Displaced,
+}
+
+impl State {
+    pub fn scheduling_record(&self, id: &InstanceId) -> SchedulingRecord {
+        self.instances.get(id).map(Instance::scheduling).unwrap_or_default()
+    }
+
+    /// Returns whether an unplaced instance must leave the capacity that is reserved for failover free.
+    pub fn needs_admission(&self, id: &InstanceId) -> bool {
+        self.settings().scheduling.reserve_failover_capacity
+            && self.scheduling_record(id).admission != Admission::Displaced
+    }
+
+    /// Returns an instance that is on `node` or migrating there, and must not share a host with `id`.
+    pub fn anti_affine_instance_on(&self, id: &InstanceId, node: NodeId) -> Option<&InstanceId> {
+        let excluded = Some(self.anti_affine_vms(&id.vm)).filter(|excluded| !excluded.is_empty())?;
+        let is_incoming = |other: &&InstanceId| self.migration(other).is_some_and(|migration| migration.to == node);
+        let mut present = self.placed_on(node).chain(self.migrations_on(node).filter(is_incoming));
+        present.find(|other| *other != id && excluded.contains(&other.vm))
+    }
+
+    pub(super) fn check_anti_affinity(&self, id: &InstanceId, node: NodeId) -> Result<(), Refusal> {
+        self.anti_affine_instance_on(id, node).map_or(Ok(()), |other| {
+            Err(Refusal::AntiAffinity { instance: id.clone(), other: other.clone(), node: self.node_ref(node) })
+        })
+    }
+
+    pub(super) fn has_start_order(&self, vm: &VmName) -> bool {
+        self.rules(vm).is_some_and(|rules| !rules.after.is_empty())
+    }
+
+    pub(in crate::state) fn update_scheduling(&mut self, id: &InstanceId, change: impl FnOnce(&mut SchedulingRecord)) {
+        let mut record = self.scheduling_record(id);
+        change(&mut record);
+        if let Some(instance) = self.instances.get_mut(id).filter(|instance| instance.scheduling() != record) {
+            instance.update_extras(|extras| extras.scheduling = record);
+            self.dirty.instances.insert(id.clone());
+        }
+    }
+
+    /// Records the target of a user's move, if the scheduler could otherwise move the instance back.
+    pub(in crate::state) fn record_chosen_node(&mut self, id: &InstanceId, node: NodeId) {
+        if self.settings().scheduling.rebalance || self.rules(&id.vm).is_some_and(|rules| rules.failback) {
+            self.update_scheduling(id, |record| record.chosen_node = Some(node));
+        }
+    }
+
+    /// Makes the instances that stay placed through a boot of `node` wait for their `after` lists again.
+    pub(in crate::state) fn hold_starts(&mut self, node: NodeId, at: Timestamp) {
+        for id in self.placed_on(node).filter(|id| self.has_start_order(&id.vm)).cloned().collect::<Vec<_>>() {
+            let placement = self.instances.get_mut(&id).and_then(|instance| instance.placement.as_mut());
+            let will_start = |placement: &&mut Box<super::placement::Placement>| {
+                placement.unit.failover == Failover::Manual && !placement.stopping && !placement.is_finished()
+            };
+            if let Some(placement) = placement.filter(will_start) {
+                (placement.is_held, placement.phase, placement.phase_since) = (true, InstancePhase::Starting, at);
+                self.dirty.instances.insert(id);
+            }
+        }
+    }
+
+    pub(in crate::state) fn decide_scheduling(
+        &mut self,
+        id: &InstanceId,
+        decision: &SchedulingDecision,
+        (attempt, at): (Attempt, Timestamp),
+    ) -> Result<Reply, Refusal> {
+        match *decision {
+            SchedulingDecision::Relocate { generation, to, reason, is_live } => {
+                let from = self.node_of_generation(id, generation)?;
+                if is_live {
+                    self.request_migration((id, to), None, (attempt, at))?;
+                } else if self.volumes_on(id).is_some() {
+                    self.move_volumes(id, to, (false, None), (attempt, at))?;
+                } else {
+                    self.move_instance(id, to, false, at)?;
+                }
+                self.update_scheduling(id, |record| record.last_relocation = Some((to, at)));
+                // The event is the cause of those that the move has recorded.
+                let what = InstanceEvent::Relocating(self.nodes[&to].name.clone(), reason);
+                let node = self.nodes[&from].name.clone();
+                self.dirty.new_events.insert(0, EventKind::Instance { instance: id.clone(), node, what });
+            }
+            SchedulingDecision::Preempt { generation, ref by } => {
+                self.node_of_generation(id, generation)?;
+                self.begin_stop(id, StopReason::Preempted(by.clone()), at);
+            }
+            SchedulingDecision::AllowStart { generation, ref unready } => {
+                let node = self.node_of_generation(id, generation)?;
+                let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
+                placement.expect("the instance is placed").is_held = false;
+                self.dirty.instances.insert(id.clone());
+                if let Some(unready) = unready {
+                    self.record_instance_event(id, node, InstanceEvent::StartOrderTimedOut(unready.clone()));
+                }
+            }
+            SchedulingDecision::Defer(node) => {
+                if self.is_desired(id) && self.instances[id].placement.is_none() {
+                    self.update_scheduling(id, |record| record.admission = Admission::Deferred(node));
+                }
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Returns the node of a placement that has this generation and is not stopping.
+    fn node_of_generation(&self, id: &InstanceId, generation: Generation) -> Result<NodeId, Refusal> {
+        let placement =
+            self.running_placement(id).ok_or_else(|| Refusal::InstanceNotPlaced { instance: id.clone() })?;
+        let current = placement.unit.generation;
+        if current != generation {
+            return Err(Refusal::StaleGeneration { instance: id.clone(), current, requested: generation });
+        }
+        Ok(placement.node)
+    }
+}
