@@ -91,6 +91,19 @@ impl ConfirmOptions {
             write_err("The cluster has changed, and so has the plan.\n");
         }
     }
+
+    /// Like [`Self::confirm`], for a plan that the command then follows step by step. Returns false after a dry run.
+    ///
+    /// # Errors
+    /// The user has declined.
+    pub async fn confirm_plan(self, what: &str, shown: &OperationPlan, output: OutputFormat) -> Result<bool, CliError> {
+        write_err(&plan::text(what, Some(shown)));
+        if self.dry_run {
+            return output.print_result(DRY_RUN, || plan::json(DRY_RUN, shown)).map(|_| false);
+        }
+        let is_confirmed = self.yes || !shown.destructive || !std::io::stdin().is_terminal() || ask(what).await?;
+        if is_confirmed { Ok(true) } else { Err(CliError::Declined { what: what.to_owned() }) }
+    }
 }
 
 /// Returns the plan, or `None` if the agent is too old to compute it.

@@ -16,6 +16,7 @@ use blixard_host::volumes::adopt::AdoptError;
 use blixard_host::volumes::import::ImportError;
 
 use crate::client::{ConnectError, Route};
+use crate::commands::fit::FitError;
 
 /// An error from a CLI command.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +31,8 @@ pub enum CliError {
     ReadAuthority { path: PathBuf, source: std::io::Error },
     #[error("{path}")]
     Manifest { path: PathBuf, source: ManifestError },
+    #[error(transparent)]
+    Fit(FitError),
     #[error("{}", rpc_message(.0))]
     Rpc(tonic::Status),
     #[error(

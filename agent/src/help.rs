@@ -9,12 +9,15 @@ use clap::error::{ContextKind, ContextValue};
 const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Inspect and troubleshoot",
-        &["status", "list", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor"],
+        &["status", "list", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor", "what-if"],
     ),
     ("Manage VMs and tasks", &["vm", "volume", "task"]),
     ("Manage manifests", &["plan", "apply", "manifest"]),
-    ("Manage hosts and the cluster", &["node", "rollout", "token", "user", "cluster", "backup", "restore"]),
-    ("Validate files and run the agent", &["check-config", "check-manifest", "agent", "version"]),
+    (
+        "Manage hosts and the cluster",
+        &["node", "rebalance", "rollout", "token", "user", "cluster", "backup", "restore"],
+    ),
+    ("Validate files and run the agent", &["check-config", "check-manifest", "check-fit", "agent", "version"]),
 ];
 
 /// Adds the grouped overview to the root command. clap cannot group commands, so this uses a custom template.

@@ -10,6 +10,7 @@ pub mod migrations;
 pub mod plan;
 pub mod status;
 pub mod stdout;
+pub mod survival;
 pub mod table;
 pub mod text;
 pub mod usage;

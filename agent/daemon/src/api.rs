@@ -53,10 +53,12 @@ pub mod view;
 mod vms;
 mod volume_jobs;
 pub mod volume_reports;
+mod what_if;
 
 pub use auth::{AuthenticatedApi, Credential};
 use blixard_proto::api as proto;
 pub use caller::Caller;
+use host_loss::SurvivalCache;
 pub use instance::{GuestStream, HostFuture, Instances};
 pub use local_facts::{MemberStatus, PortStatus};
 pub use routing::ApiRouter;
@@ -147,6 +149,7 @@ impl Service {
             volume_reports: volume_reports.clone(),
             volume_job_added: volume_job_added.clone(),
             examining,
+            survival: SurvivalCache::default(),
             runtime,
         };
         let inner = proto::api_server::ApiServer::new(api).max_decoding_message_size(MAX_REQUEST_BYTES);
@@ -247,6 +250,7 @@ pub struct Api {
     volume_reports: watch::Sender<VolumeReports>,
     volume_job_added: Arc<Notify>,
     examining: Arc<Semaphore>,
+    survival: SurvivalCache,
     runtime: tokio::runtime::Handle,
 }
 
@@ -280,7 +284,7 @@ impl Api {
             }
         };
         let expected = confirmed || freshness == proto::Freshness::Stale;
-        let mut reply = status(&self.handle()?, &self.ports, &self.volume_reports).await?;
+        let mut reply = status(&self.handle()?, &self.ports, &self.volume_reports, &self.survival).await?;
         let mut has_quorum = false;
         if let Some(cluster) = &mut reply.cluster {
             cluster.confirmed = confirmed;
@@ -301,9 +305,7 @@ impl Api {
         let name: NodeName = name.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
         self.await_fresh(proto::Freshness::Linearizable).await?;
         let node = self.read(|state, _| state.node_named(&name).map(|(node, _)| node))?;
-        node.ok_or_else(|| {
-            Status::not_found(format!("host {name} not found; hint: run `blixard node ls` to list the hosts"))
-        })
+        node.ok_or_else(|| unknown_host(&name))
     }
 
     async fn change(&self, command: Command) -> Result<u64, Status> {
@@ -313,6 +315,10 @@ impl Api {
             reply => Err(Status::internal(format!("unexpected response: {reply:?}"))),
         }
     }
+}
+
+fn unknown_host(name: &NodeName) -> Status {
+    Status::not_found(format!("host {name} not found; hint: run `blixard node ls` to list the hosts"))
 }
 
 /// Parses a name or id from a request.

@@ -2,7 +2,7 @@
 
 import { buttons } from "./actions.js";
 import { cluster, detailsAt, eventList, hostBadge, linked, meters, since } from "./cluster.js";
-import { facts, h, panel, update } from "./dom.js";
+import { facts, h, lines, panel, update } from "./dom.js";
 import { instanceTable, labels } from "./tables.js";
 
 /** @type {View} */
@@ -40,7 +40,7 @@ export function oneHost(place) {
 }
 
 /** @param {Host} shown @param {NonNullable<HostDetails["loss"]>} impact */
-function loss(shown, { moved, stranded, waiting, ends_quorum }) {
+function loss(shown, { moved, stranded, waiting, ends_quorum, outages = [] }) {
   const title = shown.alive ? "If this host is lost" : "If this host stays unreachable";
   if (ends_quorum) {
     return panel(
@@ -59,6 +59,7 @@ function loss(shown, { moved, stranded, waiting, ends_quorum }) {
       "Start elsewhere": list(moved),
       "No eligible host": list(stranded),
       "Wait for the host or an operator": list(waiting),
+      Why: outages.length > 0 && lines(outages.map(({ cause }) => linked(cause))),
     }),
   );
 }

@@ -106,6 +106,7 @@ function about(shown, details) {
       ],
       Standby: shown.standby && standbyCopy(shown.standby),
       Failover: details?.explained && linked(details.explained.failover),
+      "Placement rules": details?.explained?.rules || undefined,
       Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration || undefined,
       "Last migration": shown.last_migration && lastMigration(shown.last_migration),
       Runner: details?.explained?.instance.runner,

@@ -59,6 +59,7 @@ export function overview({ root }) {
           highlights(status),
           h("section", { class: "stack", "aria-label": "Hosts" }, drawn(shown, placed)),
           unplaced.length > 0 && panel("Not placed", "", chips(unplaced)),
+          instances.length > 0 && status.losses && survival(status.losses),
         ),
         panel("Events", "", eventList(events.slice(-EVENTS))),
       ),
@@ -103,6 +104,12 @@ function highlights(status) {
     notices.length > 0 && panel("Notices", "", lines(notices.map(problemRow))),
     work.length > 0 && panel("In progress", "busy", lines(work.slice(0, FEW)), more(work.length)),
   );
+}
+
+/** Says whether the loss of any one host is survived. @param {string[]} losses */
+function survival(losses) {
+  const shown = losses.length ? lines(losses.slice(0, FEW).map(linked)) : "The loss of any one host is survived.";
+  return panel("Host failure", "", shown, losses.length > FEW && "Open a host to see the effect of its loss.");
 }
 
 /** @param {Problem} problem */

@@ -97,6 +97,8 @@ interface Status {
   reboots: { now: string; left: string[]; reason: string; halted: boolean } | null;
   /** Absent if the agent is from an older release. */
   volume_jobs?: VolumeJob[];
+  /** A line for each of the first hosts whose loss is not survived. Absent if the agent is from an older release. */
+  losses?: string[] | null;
   hosts: Difference<Host>;
   instances: Difference<Instance>;
 }
@@ -109,13 +111,20 @@ interface InstanceDetails {
     verdicts: Verdict[];
     move_targets?: Verdict[];
     migration?: string;
+    rules?: string;
   } | null;
   uses: { memory_bytes: number | null; processor_ns: number | null } | null;
 }
 
 interface HostDetails {
   history: ClusterEvent[];
-  loss: { moved: string[]; stranded: string[]; waiting: string[]; ends_quorum: boolean } | null;
+  loss: {
+    moved: string[];
+    stranded: string[];
+    waiting: string[];
+    ends_quorum: boolean;
+    outages?: { cause: string }[];
+  } | null;
 }
 
 interface OperationPlan {

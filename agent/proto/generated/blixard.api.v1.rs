@@ -30,6 +30,9 @@ pub struct StatusReply {
     /// The volume jobs that are queued or running on any host.
     #[prost(message, repeated, tag = "9")]
     pub volume_jobs: ::prost::alloc::vec::Vec<VolumeJob>,
+    /// Absent from agents of feature level 6 or lower.
+    #[prost(message, optional, tag = "10")]
+    pub survival: ::core::option::Option<Survival>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -585,6 +588,23 @@ pub struct Explained {
     /// Whether the instance can migrate live, and why not. Empty unless it is running.
     #[prost(string, tag = "5")]
     pub migration: ::prost::alloc::string::String,
+    /// The VM's placement rules, on one line. Empty if it has none.
+    #[prost(string, tag = "6")]
+    pub rules: ::prost::alloc::string::String,
+    /// For each node of `verdicts` that has an obstacle: all reasons, of which the obstacle is the first.
+    #[prost(message, repeated, tag = "7")]
+    pub ineligible: ::prost::alloc::vec::Vec<Ineligibility>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Ineligibility {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// What would remove the reason.
+    #[prost(string, tag = "3")]
+    pub remedy: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1627,7 +1647,7 @@ pub struct ForeseeLossReply {
     pub losses: ::prost::alloc::vec::Vec<Loss>,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Loss {
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
@@ -1643,6 +1663,112 @@ pub struct Loss {
     /// Whether the quorum would be lost. Nothing would then start elsewhere, and all automatic instances would stop.
     #[prost(bool, tag = "5")]
     pub ends_quorum: bool,
+    /// One for each instance in `stranded`, and then for each in `waiting`.
+    #[prost(message, repeated, tag = "6")]
+    pub outages: ::prost::alloc::vec::Vec<Outage>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Outage {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    /// no-capacity, no-eligible-host, preempted, manual-failover or copy-out-of-sync.
+    #[prost(string, tag = "2")]
+    pub code: ::prost::alloc::string::String,
+    /// A clause that names the instance, such as "db needs 8192 MiB, gamma has 6100 MiB free".
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+}
+/// Whether the cluster survives the loss of any one host.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Survival {
+    /// The reachable hosts whose loss would end the quorum or leave instances down, without `moved`. Empty if it survives.
+    #[prost(message, repeated, tag = "1")]
+    pub losses: ::prost::alloc::vec::Vec<Loss>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WhatIfRequest {
+    #[prost(oneof = "what_if_request::Change", tags = "1, 2, 3, 4")]
+    pub change: ::core::option::Option<what_if_request::Change>,
+}
+/// Nested message and enum types in `WhatIfRequest`.
+pub mod what_if_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Change {
+        /// These hosts fail at the same time.
+        #[prost(message, tag = "1")]
+        Lose(super::HostNames),
+        /// The host with this name is drained.
+        #[prost(string, tag = "2")]
+        Drain(::prost::alloc::string::String),
+        #[prost(message, tag = "3")]
+        Add(super::NewHost),
+        #[prost(message, tag = "4")]
+        Apply(super::ManifestRequest),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostNames {
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A copy of an existing host, with some changes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NewHost {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The host to copy. Empty for the one with the most memory.
+    #[prost(string, tag = "2")]
+    pub like: ::prost::alloc::string::String,
+    /// Before overcommit.
+    #[prost(uint32, optional, tag = "3")]
+    pub cpus: ::core::option::Option<u32>,
+    #[prost(uint64, optional, tag = "4")]
+    pub memory_mib: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "5")]
+    pub disk_mib: ::core::option::Option<u64>,
+    #[prost(map = "string, string", tag = "6")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WhatIfReply {
+    #[prost(message, optional, tag = "1")]
+    pub plan: ::core::option::Option<OperationPlan>,
+    /// Whether the changed cluster would survive a further loss. Absent if the change ends the quorum.
+    #[prost(message, optional, tag = "2")]
+    pub survival: ::core::option::Option<Survival>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlanRebalanceRequest {
+    #[prost(uint32, tag = "1")]
+    pub max_moves: u32,
+    /// The measured CPU usage of instances, in thousandths of a CPU. Missing instances count as idle.
+    #[prost(map = "string, uint32", tag = "2")]
+    pub cpu_millis: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlanRebalanceReply {
+    /// In the order in which to perform them.
+    #[prost(message, repeated, tag = "1")]
+    pub moves: ::prost::alloc::vec::Vec<ProposedMove>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProposedMove {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub to: ::prost::alloc::string::String,
+    /// Whether the guest would migrate live, and not restart.
+    #[prost(bool, tag = "4")]
+    pub live: bool,
+    /// What the move achieves, such as "spreads the replicas".
+    #[prost(string, tag = "5")]
+    pub why: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExamineRequest {
@@ -3349,6 +3475,52 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "AcceptCopy"));
             self.inner.unary(req, path, codec).await
         }
+        /// Runs the scheduler on a copy of the state with one change, and returns the outcome.
+        pub async fn what_if(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WhatIfRequest>,
+        ) -> std::result::Result<tonic::Response<super::WhatIfReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/WhatIf",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "WhatIf"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Proposes moves that restore spread and balance. `Move` performs them.
+        pub async fn plan_rebalance(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanRebalanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PlanRebalanceReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/PlanRebalance",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "PlanRebalance"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3757,6 +3929,19 @@ pub mod api_server {
             &self,
             request: tonic::Request<super::AcceptCopyRequest>,
         ) -> std::result::Result<tonic::Response<super::MoveReply>, tonic::Status>;
+        /// Runs the scheduler on a copy of the state with one change, and returns the outcome.
+        async fn what_if(
+            &self,
+            request: tonic::Request<super::WhatIfRequest>,
+        ) -> std::result::Result<tonic::Response<super::WhatIfReply>, tonic::Status>;
+        /// Proposes moves that restore spread and balance. `Move` performs them.
+        async fn plan_rebalance(
+            &self,
+            request: tonic::Request<super::PlanRebalanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PlanRebalanceReply>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct ApiServer<T> {
@@ -6273,6 +6458,92 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AcceptCopySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/WhatIf" => {
+                    #[allow(non_camel_case_types)]
+                    struct WhatIfSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::WhatIfRequest>
+                    for WhatIfSvc<T> {
+                        type Response = super::WhatIfReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WhatIfRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::what_if(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WhatIfSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/PlanRebalance" => {
+                    #[allow(non_camel_case_types)]
+                    struct PlanRebalanceSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::PlanRebalanceRequest>
+                    for PlanRebalanceSvc<T> {
+                        type Response = super::PlanRebalanceReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PlanRebalanceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::plan_rebalance(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PlanRebalanceSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -59,6 +59,8 @@ pub enum Rpc {
     ReportVolumeStatus,
     CancelMove,
     AcceptCopy,
+    WhatIf,
+    PlanRebalance,
 }
 
 impl Rpc {
@@ -120,6 +122,8 @@ impl Rpc {
         Self::ReportVolumeStatus,
         Self::CancelMove,
         Self::AcceptCopy,
+        Self::WhatIf,
+        Self::PlanRebalance,
     ];
 
     /// Returns the RPC's name in `api.proto`.
@@ -181,6 +185,8 @@ impl Rpc {
             Self::ReportVolumeStatus => "ReportVolumeStatus",
             Self::CancelMove => "CancelMove",
             Self::AcceptCopy => "AcceptCopy",
+            Self::WhatIf => "WhatIf",
+            Self::PlanRebalance => "PlanRebalance",
         }
     }
 

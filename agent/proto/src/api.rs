@@ -28,6 +28,27 @@ impl OperationPlan {
     }
 }
 
+impl Survival {
+    /// Returns the losses, starting with those that leave instances without a host.
+    pub fn worst_first(&self) -> impl Iterator<Item = &Loss> {
+        let part = |is_short: bool| self.losses.iter().filter(move |loss| loss.stranded.is_empty() != is_short);
+        part(true).chain(part(false))
+    }
+}
+
+impl Loss {
+    /// Returns the first few effects on one line.
+    pub fn line(&self) -> String {
+        const MAX_CAUSES: usize = 3;
+        if self.ends_quorum {
+            return format!("losing {}: the cluster loses its quorum", self.node);
+        }
+        let causes = self.outages.iter().take(MAX_CAUSES).map(|outage| outage.cause.clone());
+        let more = (self.outages.len() > MAX_CAUSES).then(|| format!("and {} more", self.outages.len() - MAX_CAUSES));
+        format!("losing {}: {}", self.node, causes.chain(more).collect::<Vec<_>>().join("; "))
+    }
+}
+
 impl From<PlanReply> for OperationPlan {
     /// Converts the plan of a manifest, which is destructive if it removes an instance.
     fn from(reply: PlanReply) -> Self {

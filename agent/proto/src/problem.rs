@@ -55,6 +55,7 @@ problem_codes! {
     StatusUnconfirmed = "status-unconfirmed", Error;
     RedundancyLost = "redundancy-lost", Error;
     NoRedundancy = "no-redundancy", Notice;
+    FailoverWithoutHost = "failover-without-host", Notice;
     FailoverFrozen = "failover-frozen", Error;
     RejoinPending = "rejoin-pending", Error;
     ServerLagging = "server-lagging", Error;
@@ -88,6 +89,7 @@ problem_codes! {
     InstanceDown = "instance-down", Error;
     InstanceDisconnected = "instance-disconnected", Error;
     InstanceCrashLoop = "instance-crash-loop", Error;
+    PlacementRuleViolated = "placement-rule-violated", Error;
     LivenessSuppressed = "liveness-suppressed", Error;
     LivenessPaused = "liveness-paused", Notice;
     DiskFull = "disk-full", Error;

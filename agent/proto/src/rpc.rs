@@ -146,6 +146,8 @@ impl Rpc {
             Self::ReportVolumeStatus => (None, Server, Safe, NotAudited),
             Self::CancelMove => (Some(Operator), Server, Unsafe, ByCommand),
             Self::AcceptCopy => (Some(Admin), Server, Unsafe, ByCommand),
+            Self::WhatIf => (Some(Operator), Server, Safe, NotAudited),
+            Self::PlanRebalance => (Some(Operator), Server, Safe, NotAudited),
         };
         Policy { role, routing, retry, audit }
     }

@@ -5,13 +5,14 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 29] = [
+const SHOWN: [&str; 31] = [
     "Amount",
     "BackupVolume",
     "Cluster",
     "CopyProgress",
     "Event",
     "Explained",
+    "Ineligibility",
     "Instance",
     "LastMigration",
     "LogLine",
@@ -21,6 +22,7 @@ const SHOWN: [&str; 29] = [
     "Migration",
     "Node",
     "OperationPlan",
+    "Outage",
     "PlanStep",
     "Problem",
     "ProblemSubject",

@@ -88,6 +88,16 @@ pub async fn top(args: &TopArgs) -> CliResult {
     }
 }
 
+/// Measures the CPU usage of the instances that use any, in thousandths of a CPU, busiest first.
+pub async fn cpu_millis(client: &mut Client) -> Result<Vec<(String, u32)>, CliError> {
+    let before = sample(client).await?;
+    tokio::time::sleep(SAMPLE_INTERVAL).await;
+    let (_, vms) = usage_between(&before, &sample(client).await?);
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the usage is small and positive")]
+    let millis = |usage: UsageRow| Some((usage.name, (usage.cpus? * 1000.0) as u32));
+    Ok(vms.into_iter().filter_map(millis).filter(|(_, millis)| *millis > 0).collect())
+}
+
 async fn sample(client: &mut Client) -> Result<Sample, CliError> {
     let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
     let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();

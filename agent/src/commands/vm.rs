@@ -2,7 +2,7 @@
 
 mod budget;
 mod check_options;
-mod move_instance;
+pub(super) mod move_instance;
 mod power_off;
 mod restart;
 mod start_stop;

@@ -5,6 +5,7 @@ use tonic::Code;
 use super::{BackupError, CliError, NotLocal, is_transport_error};
 use crate::client::ConnectError;
 use crate::client::remote::RemoteError;
+use crate::commands::fit::FitError;
 
 macro_rules! error_codes {
     ($($variant:ident = $code:literal,)*) => {
@@ -77,7 +78,10 @@ impl CliError {
             | Self::UnknownVm { .. }
             | Self::Removed { .. }
             | Self::NotLocal(NotLocal::NotFound { .. }) => ErrorCode::NotFound,
-            Self::AmbiguousInstance { .. } | Self::DuplicateLabel { .. } => ErrorCode::InvalidArgument,
+            Self::Fit(FitError::Short(_)) => ErrorCode::ResourceExhausted,
+            Self::AmbiguousInstance { .. }
+            | Self::DuplicateLabel { .. }
+            | Self::Fit(FitError::Invalid { .. } | FitError::Forecast(_)) => ErrorCode::InvalidArgument,
             Self::LocalOnly | Self::NotLocal(NotLocal::Elsewhere { .. }) => ErrorCode::WrongHost,
             Self::Backup(BackupError::Exists { .. }) => ErrorCode::AlreadyExists,
             Self::Backup(_) => ErrorCode::BackupFailed,
@@ -91,6 +95,7 @@ impl CliError {
             Self::Diverge { .. } => ErrorCode::Unavailable,
             Self::Aborted(_) => ErrorCode::Aborted,
             Self::ReadManifest { .. }
+            | Self::Fit(FitError::Read { .. })
             | Self::ReadAuthority { .. }
             | Self::WriteIdentity { .. }
             | Self::JobRecord(_)

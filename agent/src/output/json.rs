@@ -30,6 +30,8 @@ pub struct Status {
     reboots: Option<Reboots>,
     /// The backups, restores and snapshots that are queued or running.
     volume_jobs: Vec<serde_json::Value>,
+    /// Whether the loss of any one host is survived; null if the agent does not know.
+    survival: serde_json::Value,
 }
 
 #[derive(Serialize)]
@@ -274,6 +276,7 @@ impl From<proto::StatusReply> for Status {
         Self {
             healthy,
             problems: reply.problems,
+            survival: super::survival::json(reply.survival.as_ref()),
             volume_jobs: reply.volume_jobs.iter().map(super::volumes::job_json).collect(),
             problem_details: problem_details.into_iter().map(Problem::from).collect(),
             cluster: Cluster {
@@ -423,6 +426,10 @@ struct Explained {
     live_migration: Option<String>,
     /// For each host, why the instance cannot run there; null if it can.
     hosts: BTreeMap<String, Option<String>>,
+    /// The VM's placement rules; null if it has none.
+    rules: Option<String>,
+    /// Every reason against each host, with its remedy.
+    ineligible: Vec<proto::Ineligibility>,
 }
 
 pub fn explained(reply: proto::ExplainReply) -> String {
@@ -430,6 +437,8 @@ pub fn explained(reply: proto::ExplainReply) -> String {
         vm: explained.instance.unwrap_or_default().into(),
         when_lost: some(explained.failover),
         live_migration: some(explained.migration),
+        rules: some(explained.rules),
+        ineligible: explained.ineligible,
         hosts: explained.verdicts.into_iter().map(|verdict| (verdict.node, some(verdict.obstacle))).collect(),
     };
     line_of(&serde_json::json!({ "vms": reply.instances.into_iter().map(of).collect::<Vec<_>>() }))

@@ -18,6 +18,10 @@ pub fn text(what: &str, plan: Option<&OperationPlan>) -> String {
             ["warning: the agent is too old to predict which VMs stop or lose volumes".to_owned()],
         );
     };
+    with_heading(&heading, plan)
+}
+
+pub fn with_heading(heading: &str, plan: &OperationPlan) -> String {
     let row = |step: &PlanStep| -> Vec<Cell> {
         let host = if step.host.is_empty() { "-" } else { &step.host };
         [&step.action, &step.instance, host, &step.why].into_iter().map(|text| escape(text).as_str().into()).collect()
@@ -29,7 +33,7 @@ pub fn text(what: &str, plan: Option<&OperationPlan>) -> String {
         render(&["ACTION", "VM", "HOST", "DETAILS"], &rows, false)
     };
     let warnings = plan.warnings.iter().map(|warning| format!("warning: {warning}"));
-    section(&heading, table.lines().map(str::to_owned).chain(plan.notes.iter().cloned()).chain(warnings))
+    section(heading, table.lines().map(str::to_owned).chain(plan.notes.iter().cloned()).chain(warnings))
 }
 
 /// Returns a heading followed by indented lines.

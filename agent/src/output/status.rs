@@ -7,11 +7,11 @@ use blixard_proto::state::RolloutPhase;
 use blixard_sys::duration::age;
 
 use super::format::Layout;
-use super::migrations;
 use super::table::{Colour, paint};
 use super::text::{Style, count, instance_table, node_table};
 use super::volumes::{active_job, standby};
 use super::wrap::wrap;
+use super::{migrations, survival};
 
 const WIDTH: usize = 80;
 
@@ -55,6 +55,10 @@ pub fn status(reply: &proto::StatusReply, style: Style, layout: Layout) -> Strin
         for job in &reply.volume_jobs {
             text += &wrap(&active_job(job), 2, width);
         }
+    }
+    if let Some(survival) = reply.survival.as_ref().filter(|_| !reply.instances.is_empty()) {
+        text += "\nhost failure\n";
+        text.extend(survival::lines(survival).iter().map(|line| wrap(line, 2, width)));
     }
     text + &problems(reply, style, width)
 }

@@ -217,15 +217,15 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         {
             let _ = writeln!(text, "  {}", escape(line));
         }
+        if !explained.rules.is_empty() {
+            let _ = writeln!(text, "  placement rules: {}", escape(&explained.rules));
+        }
         if instance.node.is_empty() {
             let awaits_copy = instance.installing_copy || instance.standby.is_some();
             if instance.state() == Some(InstanceState::Stopped) || (awaits_copy && !instance.reason.is_empty()) {
                 let _ = writeln!(text, "  {}", escape(&instance.reason));
             }
-            for verdict in &explained.verdicts {
-                let obstacle = if verdict.obstacle.is_empty() { "eligible" } else { verdict.obstacle.as_str() };
-                let _ = writeln!(text, "  {}: {}", verdict.node, escape(obstacle));
-            }
+            text += &verdicts(explained, "eligible");
             continue;
         }
         if !instance.reason.is_empty() {
@@ -234,12 +234,23 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         let _ = writeln!(
             text,
             "  placement generation {}: unless an operator chose the host, the scheduler picked the eligible host with the \
-             fewest replicas of {}, then with the most free capacity; the instance stays while that host can run it",
+             fewest replicas of {}, then by its preferences and by free capacity; the instance stays while that host can run it",
             instance.generation, instance.vm
         );
-        for verdict in &explained.verdicts {
-            let obstacle = if verdict.obstacle.is_empty() { "also eligible" } else { verdict.obstacle.as_str() };
-            let _ = writeln!(text, "  {}: {}", verdict.node, escape(obstacle));
+        text += &verdicts(explained, "also eligible");
+    }
+    text
+}
+
+/// Lists the other hosts, each as `eligible` or with its reasons. An older agent sends one reason and no remedy.
+fn verdicts(explained: &proto::Explained, eligible: &str) -> String {
+    let (mut text, mut reasons) = (String::new(), explained.ineligible.iter().peekable());
+    for proto::Verdict { node, obstacle } in &explained.verdicts {
+        if reasons.peek().is_none_or(|next| next.node != *node) {
+            let _ = writeln!(text, "  {node}: {}", escape(if obstacle.is_empty() { eligible } else { obstacle }));
+        }
+        while let Some(proto::Ineligibility { reason, remedy, .. }) = reasons.next_if(|next| next.node == *node) {
+            let _ = writeln!(text, "  {node}: {}\n    hint: {}", escape(reason), escape(remedy));
         }
     }
     text

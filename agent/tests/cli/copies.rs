@@ -1,6 +1,6 @@
 //! Moves with volumes, and replicated volumes.
 
-mod cluster;
+pub mod cluster;
 
 use std::num::NonZeroU32;
 use std::process::Stdio;

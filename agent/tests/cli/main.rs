@@ -16,6 +16,7 @@ mod json;
 mod manual;
 mod output_format;
 mod page;
+mod placement;
 mod plans;
 mod promise;
 mod shutdown_drain;

@@ -182,6 +182,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         | Command::DecideMigration { .. }
         | Command::ReportMigration { .. }
         | Command::DrainLive { .. }
+        | Command::DecideScheduling { .. }
         | Command::RunTask(_) => return None,
         #[cfg(feature = "next-level")]
         Command::UpgradeProbe { .. } => return None,

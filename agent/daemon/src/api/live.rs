@@ -59,6 +59,7 @@ pub(super) fn check_drain(
     mode: LiveMode,
 ) -> Result<(), Status> {
     let outcomes = nodes.iter().filter(|_| mode == LiveMode::Always).flat_map(|node| drain_plan(state, *node, volumes));
+    let outcomes = outcomes.filter(|(id, _)| !state.runs_everywhere(&id.vm));
     let mut reasons = outcomes.filter_map(|(id, outcome)| Some((planned_target(state, &id, outcome).err()?, id)));
     reasons.find(|(reason, _)| *reason != BlockedReason::NotRunning).map_or(Ok(()), |(why, id)| Err(refuse(&id, &why)))
 }

@@ -128,7 +128,7 @@ fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) ->
         let is_there = instance.placement.as_ref().is_some_and(|placed| placed.node == to)
             || state.migration(id).is_some_and(|migration| migration.to == to);
         let spec = state.desired_spec(id).filter(|_| !is_there);
-        spec.and_then(|spec| Capacity::new(state).unfit_reason(state, to, &spec))
+        spec.and_then(|spec| Capacity::new(state).unfit_reason(state, id, to, &spec))
     };
     match obstacle {
         None if with_volumes && !instance.volumes().exist => Err(refuse_copy(id, CopyRefusal::NoVolumes)),

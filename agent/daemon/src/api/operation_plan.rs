@@ -121,7 +121,7 @@ impl Api {
     }
 
     /// Runs `work` on a copy of the latest state and on another thread, so that it does not delay applying entries.
-    async fn with_copy<T: Send + 'static>(
+    pub(super) async fn with_copy<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut State, &RaftStatus) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {

@@ -3,27 +3,32 @@
 
 use std::path::Path;
 
+use blixard_cluster::server::now;
 use blixard_core::manifest::Manifest;
 use blixard_core::plan::{self, PlannedAction, PlannedChange, VolumeDeclaration};
 use blixard_core::refusal::RefusalReason;
+use blixard_core::types::InstanceId;
 use blixard_host::guest::live_update;
 use blixard_host::volumes::changes;
 use blixard_proto::api as proto;
 use tonic::Status;
 
+use super::view::rules::complete_plan;
 use super::{Api, refusal_status};
 
 impl Api {
     pub(super) async fn plan_manifest(&self, manifest: &Manifest) -> Result<proto::PlanReply, Status> {
-        self.await_fresh(proto::Freshness::Linearizable).await?;
-        // Planning takes much longer than copying the state, and the event loop waits for readers.
-        let (state, copy) = (self.read(|state, _| state.clone())?, manifest.clone());
-        let planning = tokio::task::spawn_blocking(move || (plan::plan(&state, &copy), state.settings_diff(&copy)));
-        let (planned, settings) = planning.await.expect("planning does not panic");
+        let copy = manifest.clone();
+        let planning = self.with_copy(move |state, raft_status| {
+            let mut planned =
+                plan::plan(state, &copy).map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
+            complete_plan(state, (raft_status.applied, now()), &copy, &mut planned);
+            Ok((planned, state.settings_diff(&copy)))
+        });
+        let (planned, settings) = planning.await?;
         let settings = settings.iter().map(ToString::to_string).collect();
-        let planned = planned.map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
-        let stopped = planned.iter().filter(|planned| planned.action == PlannedAction::Stop).count();
-        let unchanged = u32::try_from(manifest.instances().count() + stopped - planned.len()).unwrap_or(u32::MAX);
+        let is_unchanged = |id: &InstanceId| planned.binary_search_by(|change| change.instance.cmp(id)).is_err();
+        let unchanged = u32::try_from(manifest.instances().filter(is_unchanged).count()).unwrap_or(u32::MAX);
         let planned = tokio::task::spawn_blocking(move || planned.into_iter().map(resolve).collect()).await;
         Ok(proto::PlanReply { planned: planned.expect("comparing runners does not panic"), unchanged, settings })
     }

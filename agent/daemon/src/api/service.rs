@@ -36,9 +36,10 @@ impl proto::api_server::Api for Api {
         let changes = applied.merge(reported).map_while(|change| change);
         let first = self.read_status(request.into_inner().freshness()).await?;
         let (runtime, ports, reports) = (self.runtime.clone(), self.ports.clone(), self.volume_reports.clone());
+        let survival = self.survival.clone();
         let replies = changes.then(move |()| {
-            let (handle, ports, reports) = (handle.clone(), ports.clone(), reports.clone());
-            let replied = runtime.spawn(async move { status(&handle, &ports, &reports).await });
+            let (handle, ports, reports, survival) = (handle.clone(), ports.clone(), reports.clone(), survival.clone());
+            let replied = runtime.spawn(async move { status(&handle, &ports, &reports, &survival).await });
             async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent is stopping"))) }
         });
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(first)).chain(replies))))
@@ -445,6 +446,17 @@ impl proto::api_server::Api for Api {
         request: Request<proto::ForeseeLossRequest>,
     ) -> Result<Response<proto::ForeseeLossReply>, Status> {
         self.predict_losses(&request.into_inner().node).await.map(Response::new)
+    }
+
+    async fn what_if(&self, request: Request<proto::WhatIfRequest>) -> Result<Response<proto::WhatIfReply>, Status> {
+        self.analyse(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn plan_rebalance(
+        &self,
+        request: Request<proto::PlanRebalanceRequest>,
+    ) -> Result<Response<proto::PlanRebalanceReply>, Status> {
+        self.propose_moves(request.into_inner()).await.map(Response::new)
     }
 
     type ExamineStream = Pin<Box<dyn Stream<Item = Result<proto::Examination, Status>> + Send>>;

@@ -11,6 +11,7 @@ use blixard_sys::ErrorText;
 use tokio::sync::watch;
 use tonic::Status;
 
+use super::host_loss::{SurvivalCache, check_survival};
 use super::volume_reports::{self, VolumeReports};
 use super::{PortStatus, credentials, to_status, view};
 
@@ -24,6 +25,7 @@ pub(super) async fn status(
     handle: &Handle,
     ports: &watch::Receiver<PortStatus>,
     reports: &watch::Sender<VolumeReports>,
+    survival: &SurvivalCache,
 ) -> Result<proto::StatusReply, Status> {
     let relays = volume_reports::relays(&reports.borrow());
     let page_after = |state: &State, after: Option<&InstanceId>| {
@@ -64,9 +66,12 @@ pub(super) async fn status(
     loop {
         reply.instances.extend(page.instances);
         reply.add_problems(page.problems);
-        let Some(last) = page.last else { return Ok(reply) };
+        let Some(last) = page.last else { break };
         tokio::task::yield_now().await;
         let next = handle.read(|state, _| page_after(state, Some(&last)));
         page = next.map_err(|error| to_status(&error))?;
     }
+    let survival = check_survival(handle, survival).await?;
+    reply.add_problems(view::survival::problem(&survival));
+    Ok(proto::StatusReply { survival: Some(survival), ..reply })
 }

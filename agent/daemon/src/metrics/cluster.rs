@@ -90,6 +90,16 @@ impl ClusterMetrics {
                 "VMs that would wait for this host or an operator if it is lost.",
                 |loss| number(loss.waiting.len()),
             );
+        let losses = self.status.survival.iter().flat_map(|survival| &survival.losses);
+        scrape
+            .rows(
+                losses.flat_map(|loss| loss.outages.iter().map(move |outage| (&loss.node, outage))),
+                |(host, outage)| {
+                    [instance_labels(&outage.instance), host_labels(host), vec![("cause", outage.code.clone())]]
+                        .concat()
+                },
+            )
+            .add("blixard_vm_down_after_host_loss", "Whether the VM would stay down if this host were lost.", |_| 1.0);
     }
 
     fn record_standbys(&self, scrape: &mut Scrape) {

@@ -84,29 +84,39 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
             return Ok(ExitCode::SUCCESS);
         }
     }
-    if !no_wait {
-        prefetch_runner(&mut client, found, to).await?;
-    }
-    let begun = within_budget(options.output, async || client.r#move(request.clone()).await).await?;
     if *no_wait {
+        within_budget(options.output, async || client.r#move(request.clone()).await).await?;
         return options.output.print_message(&format!("{name} is being moved to {to}"));
     }
+    move_and_wait(client, found, request, options).await
+}
+
+/// Moves the instance `found`, and waits until it runs on the target.
+pub async fn move_and_wait(
+    mut client: Client,
+    found: proto::Instance,
+    request: proto::MoveRequest,
+    options: &WriteOptions,
+) -> CliResult {
+    let (name, to) = (&request.instance, &request.to);
+    prefetch_runner(&mut client, found, to).await?;
+    let begun = within_budget(options.output, async || client.r#move(request.clone()).await).await?;
     if begun.with_volumes || begun.live {
-        return Handover { name: &name, to: to.as_str(), begun }.wait(options).await;
+        return Handover { name, to, begun }.wait(options).await;
     }
-    let progress = |status: &proto::StatusReply| move_progress(&name, to.as_str(), begun.generation, status);
+    let progress = |status: &proto::StatusReply| move_progress(name, to, begun.generation, status);
     watch(progress, client, options.path(), options.output, |_| format!("{name} is running on {to}")).await
 }
 
 /// Prefetches the runner on the target host, because the instance is down from the move until it has booted there.
-async fn prefetch_runner(client: &mut Client, moved: proto::Instance, to: &NodeName) -> Result<(), CliError> {
+async fn prefetch_runner(client: &mut Client, moved: proto::Instance, to: &str) -> Result<(), CliError> {
     let state = moved.state();
     let proto::Instance { name: instance, node, runner, .. } = moved;
-    if state != Some(InstanceState::Running) || node == to.as_str() {
+    if state != Some(InstanceState::Running) || node == to {
         return Ok(());
     }
     // If the host is unreachable or too old, leave any error to the move itself.
-    let request = proto::BringRunnerRequest { host: to.to_string(), runner };
+    let request = proto::BringRunnerRequest { host: to.to_owned(), runner };
     let Ok(response) = client.bring_runner(request).await else { return Ok(()) };
     let mut response = response.into_inner();
     let mut fetched = std::pin::pin!(response.message());

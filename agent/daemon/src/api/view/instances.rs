@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use blixard_cluster::server;
 use blixard_core::command::InstancePhase;
-use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason};
+use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason, awaited_vm};
 use blixard_core::state::{CachedState, Instance, Owner, Placement, State, Vm};
 use blixard_core::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
@@ -14,6 +14,7 @@ use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 
 use super::migrations;
+use super::rules::{self, Spares};
 use super::standbys::{self, Copies, Relays};
 use super::{addresses, failover, health, is_about_to_be_placed, maintenance, pending_reason};
 
@@ -33,9 +34,12 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
     let reserved = state.reserved_addresses();
     let mut reasons = Reasons::default();
     let mut drains = DrainWaits::new(state, server::now().into());
-    let mut page = Page::default();
+    let (mut page, mut spares) = (Page::default(), Spares::default());
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     for (id, inner) in state.instances().range::<InstanceId, _>((from, Bound::Unbounded)) {
+        if spares.contains(state, &capacity, id) {
+            continue;
+        }
         let mut shown = instance(state, id, inner);
         explain_pending(state, &capacity, id, &mut shown, &mut reasons);
         if let Some(copies) = Copies::of(state, &capacity, relays, id) {
@@ -47,6 +51,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         page.problems.extend(health::problem(&shown, inner.placement.as_deref(), problem_of(&shown)));
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
+        page.problems.extend(rules::problem(state, id));
         page.problems.extend(network_problem(state, id, inner));
         page.problems.extend(storage_problem(state, id, inner));
         page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
@@ -68,12 +73,16 @@ pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto
     // A name can be both: `web-0` is the first instance of `web`, and may also be a VM.
     let (vm, one) = (name.parse::<VmName>().ok(), name.parse::<InstanceId>().ok());
     let one = one.iter().filter_map(|id| state.instances().get_key_value(id));
-    let named = one.chain(vm.iter().flat_map(|vm| state.instances_of(vm)));
+    let mut spares = Spares::default();
+    let of_vm = vm.iter().flat_map(|vm| state.instances_of(vm));
+    let named = one.chain(of_vm.filter(|(id, _)| !spares.contains(state, &capacity, id)));
     let explained = named.skip(before).take(BATCH_SIZE).map(|(id, inner)| {
         let own = inner.placement.as_ref().map(|placement| placement.node);
-        let verdicts = state.desired_spec(id).map(|spec| capacity.explain(state, id, &spec)).unwrap_or_default();
+        let mut reasons =
+            state.desired_spec(id).map(|spec| capacity.explain_fully(state, id, &spec)).unwrap_or_default();
         // Skip the instance's current node, where it already consumes capacity.
-        let others = verdicts.into_iter().filter(|(node, _)| Some(*node) != own);
+        reasons.retain(|(node, _)| Some(*node) != own);
+        let others = reasons.iter().map(|(node, reasons)| (*node, reasons.first().cloned()));
         let verdict = |(node, obstacle): (NodeId, Option<UnfitReason>)| proto::Verdict {
             node: state.name_of(node),
             obstacle: obstacle.map(|obstacle| obstacle.to_string()).unwrap_or_default(),
@@ -95,10 +104,22 @@ pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto
             failover,
             move_targets,
             migration: migrations::explained(state, id),
+            rules: state.rules(&id.vm).map(ToString::to_string).unwrap_or_default(),
+            ineligible: reasons.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),
         }
     });
     known.extend(explained);
     known.len() == before + BATCH_SIZE
+}
+
+fn ineligible(state: &State, id: &InstanceId, node: NodeId, reasons: &[UnfitReason]) -> Vec<proto::Ineligibility> {
+    let node = state.name_of(node);
+    let shown = |reason: &UnfitReason| proto::Ineligibility {
+        node: node.clone(),
+        reason: reason.to_string(),
+        remedy: reason.remedy(id, &node),
+    };
+    reasons.iter().map(shown).collect()
 }
 
 fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto::Instance {
@@ -170,7 +191,9 @@ fn shown_state(
     if placement.stopping && inner.target_node() == Some(placement.node) {
         return (shown, placement.phase_since, "restarting on the same host".to_owned());
     }
-    (shown, placement.phase_since, reason)
+    let awaited =
+        awaited_vm(state, id, server::now().into()).map(|vm| format!("waiting for {vm} to become ready (after)"));
+    (shown, placement.phase_since, awaited.unwrap_or(reason))
 }
 
 fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (InstanceState, String) {
@@ -223,7 +246,8 @@ fn explain_pending(
         return;
     }
     let Some(spec) = state.desired_spec(id) else { return };
-    let is_unique = state.standby(id).is_some() || state.start_blocker(id, &spec).is_some();
+    let is_unique =
+        state.standby(id).is_some() || state.start_blocker(id, &spec).is_some() || state.needs_admission(id);
     let key = (id.vm.clone(), state.volumes_on(id), is_unique.then_some(id.replica));
     let (reason, is_imminent) = reasons.entry(key).or_insert_with(|| {
         let verdicts = capacity.explain(state, id, &spec);

@@ -195,7 +195,7 @@ impl Planner<'_> {
         let (mut outcomes, is_lost) = (drain_plan(state, node, volumes), !state.is_alive(node));
         outcomes.retain(|(id, outcome)| {
             is_lost
-                || matches!(outcome, DrainOutcome::MovesWithoutVolumes(_))
+                || matches!(outcome, DrainOutcome::MovesWithoutVolumes(_) | DrainOutcome::Stops)
                 || !self.leave_live(id, *outcome, self.live)
         });
         for (id, outcome) in &mut outcomes {
@@ -217,8 +217,10 @@ impl Planner<'_> {
                 DrainOutcome::DownWithVolumes => format!("{}; down {until}", self.why_tied(id, is_lost)),
                 DrainOutcome::DownPinned => format!("it is pinned to this host; down {until}"),
                 DrainOutcome::DownNoHost => "no other host can run it; down until one can".to_owned(),
+                DrainOutcome::Stops => "stops last; its VM runs on every eligible host".to_owned(),
             };
-            self.step(id, if outcome.is_down() { PlanStep::DOWN } else { MOVE }, why);
+            let action = if *outcome == DrainOutcome::Stops { PlanStep::STOP } else { MOVE };
+            self.step(id, if outcome.is_down() { PlanStep::DOWN } else { action }, why);
             self.down.extend(outcome.is_down().then(|| id.vm.clone()));
         }
         self.check_min_available(&outcomes);
@@ -235,7 +237,7 @@ impl Planner<'_> {
         let down: BTreeSet<_> = outcomes.iter().filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id).collect();
         let stopped = outcomes.iter().filter(|(id, _)| is_up(state, id)).map(|(id, _)| &id.vm);
         for name in stopped.collect::<BTreeSet<_>>() {
-            let Some(vm) = state.vm(name) else { continue };
+            let Some(vm) = state.vm(name).filter(|_| !state.runs_everywhere(name)) else { continue };
             let replicas = vm.spec.runners.len();
             let least = vm.spec.min_available.map_or(replicas.saturating_sub(1), usize::from);
             let up = || state.instances_of(name).map(|(id, _)| id).filter(|id| is_up(state, id));

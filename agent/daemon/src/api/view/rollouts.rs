@@ -30,7 +30,7 @@ pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Proble
         proto::Rollout {
             vm: vm.to_string(),
             state: shown_phase(rollout.phase).to_string(),
-            replicas: count(replicas),
+            replicas: count(state.instances_of(vm).take(replicas).filter(|(id, _)| !state.is_spare(id)).count()),
             ready: count(state.instances_of(vm).filter(ready).count()),
             since: rollout.started_at.0,
             reason: if is_blocked { format!("waiting for {waiting_for}") } else { rollout.reason.clone() },

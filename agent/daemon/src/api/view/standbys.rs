@@ -26,7 +26,7 @@ pub fn target_obstacle(state: &State, capacity: &Capacity, id: &InstanceId, node
     let spec = state.next_spec(id)?;
     let is_standby = state.standby(id).is_some_and(|standby| standby.node == node);
     let growth = state.request(&spec).saturating_sub(state.standby_reservation(id, node));
-    match capacity.unfit_reason(state, node, &spec)? {
+    match capacity.unfit_reason(state, id, node, &spec)? {
         Cpus { .. } | OvercommittedCpus { .. } | Memory { .. } | Disk { .. }
             if is_standby && state.has_room(node, growth) =>
         {

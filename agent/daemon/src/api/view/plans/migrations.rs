@@ -20,7 +20,7 @@ impl Planner<'_> {
     /// Plans the departure of an instance from a drained host, and returns true, unless it restarts with `outcome`.
     pub(super) fn leave_live(&mut self, id: &InstanceId, outcome: DrainOutcome, requested: LiveMode) -> bool {
         let mode = live_mode(self.state, id, requested);
-        if mode == LiveMode::Never {
+        if mode == LiveMode::Never || self.state.runs_everywhere(&id.vm) {
             return false;
         }
         match planned_target(self.state, id, outcome) {

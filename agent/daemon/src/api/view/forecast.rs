@@ -1,0 +1,91 @@
+//! The outcome of a what-if analysis, as the steps of a plan.
+
+use blixard_core::forecast::{Change, Forecast};
+use blixard_core::schedule::{Capacity, violated_rule};
+use blixard_core::state::{RolloutPhase, State};
+use blixard_core::types::{Failover, InstanceId, NodeId};
+use blixard_proto::api::{OperationPlan, PlanStep};
+
+use super::pending_reason;
+
+/// Returns what happens to the instances of `before`, and warns of what does not come to an end.
+pub fn plan(before: &State, forecast: &Forecast) -> OperationPlan {
+    let (after, capacity) = (forecast.state(), Capacity::new(forecast.state()));
+    let step = |Change { instance: id, from, to }| {
+        let (action, why) = match (from, to) {
+            (None, Some(to)) => ("start", format!("starts on {}", after.name_of(to))),
+            (Some(from), Some(to)) if from == to => ("restart", "gets its new runner".to_owned()),
+            (Some(_), Some(to)) => ("move", format!("moves to {}", after.name_of(to))),
+            (_, None) if !after.is_desired(&id) => (PlanStep::STOP, "no longer declared".to_owned()),
+            (_, None) if is_unneeded(after, &capacity, &id) => {
+                from?;
+                (PlanStep::STOP, "its VM runs on every eligible host".to_owned())
+            }
+            (_, None) => (PlanStep::DOWN, why_down(after, &capacity, &id)),
+        };
+        let host = from.map(|node| before.name_of(node)).unwrap_or_default();
+        Some(PlanStep { instance: id.to_string(), action: action.to_owned(), host, why })
+    };
+    with_steps(forecast.changes_since(before).into_iter().filter_map(step).collect(), warnings(before, after))
+}
+
+/// Returns the plan for the loss of `lost`, with which the quorum is lost too.
+pub fn without_quorum(state: &State, is_lost: impl Fn(NodeId) -> bool) -> OperationPlan {
+    let step = |id: &InstanceId| {
+        let placement =
+            state.running_placement(id).filter(|placed| state.is_alive(placed.node) && !placed.is_finished())?;
+        let why = match placement.unit.failover {
+            _ if is_lost(placement.node) => "nothing fails over without a quorum",
+            Failover::Automatic => "its host's lease expires without a quorum",
+            Failover::Manual => return None,
+        };
+        let host = state.name_of(placement.node);
+        Some(PlanStep { instance: id.to_string(), action: PlanStep::DOWN.to_owned(), host, why: why.to_owned() })
+    };
+    with_steps(state.instances().keys().filter_map(step).collect(), vec!["the cluster loses its quorum".to_owned()])
+}
+
+fn with_steps(steps: Vec<PlanStep>, warnings: Vec<String>) -> OperationPlan {
+    let down = steps.iter().filter(|step| step.action == PlanStep::DOWN);
+    let mut down_vms: Vec<_> = down.filter_map(|step| Some(step.instance.rsplit_once('-')?.0.to_owned())).collect();
+    down_vms.dedup();
+    OperationPlan { steps, warnings, down_vms, ..OperationPlan::default() }
+}
+
+/// Returns whether an instance of an `everywhere` VM is not missing on any eligible host.
+pub(crate) fn is_unneeded(state: &State, capacity: &Capacity, id: &InstanceId) -> bool {
+    let Some(spec) = state.desired_spec(id).filter(|_| state.runs_everywhere(&id.vm)) else { return false };
+    let is_tied = state.volumes_on(id).is_some() || state.instances()[id].placement.is_some();
+    is_tied || capacity.spare_replicas(state, id, &spec).contains(&id.replica)
+}
+
+pub(crate) fn why_down(state: &State, capacity: &Capacity, id: &InstanceId) -> String {
+    match (state.instances()[id].placement.as_ref(), state.desired_spec(id)) {
+        (None, Some(spec)) => pending_reason(state, &capacity.explain(state, id, &spec)),
+        _ => "it has manual failover, and waits for its host or for an operator".to_owned(),
+    }
+}
+
+fn warnings(before: &State, after: &State) -> Vec<String> {
+    let changed =
+        after.rollouts().filter(|(vm, rollout)| before.rollout(vm).is_none_or(|known| known.phase != rollout.phase));
+    let rollouts = changed.map(|(vm, rollout)| match rollout.phase {
+        RolloutPhase::Waiting => format!("the update of {vm} waits for `blixard vm update {vm}`"),
+        RolloutPhase::OnRestart => format!("{vm} is updated only when it restarts"),
+        _ if rollout.reason.is_empty() => format!("the update of {vm} does not finish"),
+        _ => format!("the update of {vm} fails: {}", rollout.reason),
+    });
+    let stuck = after.outdated_instances(None).filter_map(|id| {
+        let node = after.running_placement(id).map(|placed| placed.node).filter(|node| after.is_alive(*node))?;
+        Some(if after.is_evacuating(node) {
+            format!("{id} cannot leave {}", after.name_of(node))
+        } else {
+            format!("{id} keeps its previous configuration, because no host can run the new one")
+        })
+    });
+    let violations = after.instances().keys().filter_map(|id| {
+        let node = after.running_placement(id).map(|placed| placed.node).filter(|node| after.is_alive(*node))?;
+        Some(format!("{id} stays on {}, which {}", after.name_of(node), violated_rule(after, id)?))
+    });
+    rollouts.chain(stuck).chain(violations).collect()
+}

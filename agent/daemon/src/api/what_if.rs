@@ -1,0 +1,118 @@
+//! What-if analyses and proposals for rebalancing. Both run the scheduler on a copy of the state, and change nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_cluster::server::{RaftStatus, now};
+use blixard_core::command::NodeInfo;
+use blixard_core::forecast::{Forecast, ForecastError};
+use blixard_core::limits;
+use blixard_core::schedule::{Relocation, rebalance};
+use blixard_core::state::State;
+use blixard_core::types::{NodeId, NodeName, NodeRole, Resources};
+use blixard_proto::api as proto;
+use blixard_proto::api::what_if_request::Change;
+use tonic::Status;
+
+use super::manifests::parse_manifest;
+use super::view::{forecast, survival};
+use super::{Api, check_size, parse, unknown_host};
+
+impl Api {
+    pub(super) async fn analyse(&self, request: proto::WhatIfRequest) -> Result<proto::WhatIfReply, Status> {
+        let change = request.change.ok_or_else(|| Status::unimplemented("this agent does not know the change"))?;
+        self.with_copy(move |state, raft_status| analyse(state, raft_status, change)).await
+    }
+
+    pub(super) async fn propose_moves(
+        &self,
+        request: proto::PlanRebalanceRequest,
+    ) -> Result<proto::PlanRebalanceReply, Status> {
+        check_size(limits::REPORTED, "cpu_millis", request.cpu_millis.len())?;
+        check_size(limits::REBALANCE_MOVES, "max_moves", request.max_moves as usize)?;
+        let usage = request.cpu_millis.iter().map(|(id, millis)| Ok((parse(id)?, u64::from(*millis))));
+        let usage = usage.collect::<Result<BTreeMap<_, _>, Status>>()?;
+        self.with_copy(move |state, _| {
+            let shown = |Relocation { instance, from, to, reason, is_live }| proto::ProposedMove {
+                instance: instance.to_string(),
+                from: state.name_of(from),
+                to: state.name_of(to),
+                live: is_live,
+                why: reason.to_string(),
+            };
+            let moves = rebalance(state, usage, request.max_moves as usize, now().into());
+            Ok(proto::PlanRebalanceReply { moves: moves.into_iter().map(shown).collect() })
+        })
+        .await
+    }
+}
+
+fn analyse(state: &State, raft_status: &RaftStatus, change: Change) -> Result<proto::WhatIfReply, Status> {
+    let (mut future, mut voters) =
+        (Forecast::new(state.clone(), raft_status.applied, now()), survival::voters(state, raft_status));
+    let mut is_frozen = false;
+    match change {
+        Change::Lose(proto::HostNames { names }) => {
+            check_size(limits::DECLARED_HOSTS, "lose", names.len())?;
+            let lost = names.iter().map(|name| find(state, name)).collect::<Result<BTreeSet<_>, _>>()?;
+            if survival::breaks_quorum(state, &voters, |node| lost.contains(&node)) {
+                return Ok(proto::WhatIfReply {
+                    plan: Some(forecast::without_quorum(state, |node| lost.contains(&node))),
+                    survival: None,
+                });
+            }
+            is_frozen = future.lose(&lost);
+        }
+        Change::Drain(name) => future.drain(find(state, &name)?).map_err(|error| failure(&error))?,
+        Change::Add(host) => {
+            let name: NodeName = parse(&host.name)?;
+            future.add(&name, NodeRole::Auto, new_host(state, host)?).map_err(|error| failure(&error))?;
+            voters = future.state().servers().map(|(node, _)| *node).collect();
+        }
+        Change::Apply(manifest) => future.apply(parse_manifest(&manifest.json)?).map_err(|error| failure(&error))?,
+    }
+    future.settle().map_err(|error| failure(&error))?;
+    let mut plan = forecast::plan(state, &future);
+    if is_frozen {
+        plan.warnings
+            .push("more than a third of the hosts are lost, so failover waits for `blixard cluster resume`".to_owned());
+    }
+    let losses = survival::harmful_losses(future.state(), future.now().into());
+    Ok(proto::WhatIfReply { plan: Some(plan), survival: Some(survival::survival(future.state(), &voters, losses)) })
+}
+
+fn find(state: &State, name: &str) -> Result<NodeId, Status> {
+    let name: NodeName = parse(name)?;
+    state.node_named(&name).map(|(node, _)| node).ok_or_else(|| unknown_host(&name))
+}
+
+/// Returns a host like an existing one, by default that with the most memory, with the request's changes.
+fn new_host(state: &State, host: proto::NewHost) -> Result<NodeInfo, Status> {
+    let like = if host.like.is_empty() { None } else { Some(find(state, &host.like)?) };
+    let models = state.nodes().iter().filter(|(node, _)| like.is_none_or(|like| like == **node));
+    let model =
+        models.rev().filter_map(|(_, member)| member.info.as_ref()).max_by_key(|info| info.resources.memory_mib);
+    let mut info =
+        model.cloned().ok_or_else(|| Status::failed_precondition("the host to copy has not registered yet"))?;
+    let known = info.resources;
+    // The host keeps the ratio of its overcommit.
+    let vcpus = |cpus: u32| info.max_vcpus.map_or(cpus, |real| cpus.saturating_mul(known.cpus) / real.max(1));
+    info.resources = Resources {
+        cpus: host.cpus.map_or(known.cpus, vcpus),
+        memory_mib: host.memory_mib.unwrap_or(known.memory_mib),
+        disk_mib: host.disk_mib.unwrap_or(known.disk_mib),
+    };
+    info.max_vcpus = info.max_vcpus.map(|real| host.cpus.unwrap_or(real));
+    check_size(limits::LABELS, "labels", host.labels.len())?;
+    for (key, value) in host.labels {
+        info.labels.insert(key, value);
+    }
+    limits::check_labels("labels", &info.labels).map_err(|excess| Status::invalid_argument(excess.to_string()))?;
+    Ok(info)
+}
+
+fn failure(error: &ForecastError) -> Status {
+    match error {
+        ForecastError::Refused(_) => Status::failed_precondition(error.to_string()),
+        ForecastError::TooLong => Status::resource_exhausted(error.to_string()),
+    }
+}

@@ -1,0 +1,109 @@
+//! `blixard check-fit`: the survival check for a cluster that does not exist yet.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use blixard_core::command::NodeInfo;
+use blixard_core::forecast::{Forecast, ForecastError};
+use blixard_core::limits;
+use blixard_core::manifest::{Manifest, strip_bom};
+use blixard_core::state::State;
+use blixard_core::types::{Hypervisor, Level, NodeName, NodeRole, Resources};
+use blixard_daemon::api::view::{forecast, survival};
+use blixard_daemon::config::Config;
+use blixard_proto::api::PlanStep;
+use blixard_sys::input;
+use serde::Deserialize;
+
+use crate::error::{CliError, CliResult};
+use crate::manifest_file::read_manifest;
+use crate::options::OutputFormat;
+use crate::output::text::count;
+
+/// One entry of the hosts file: a machine, before the reserve and the overcommit of its configuration.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Machine {
+    config: PathBuf,
+    system: String,
+    cpus: u32,
+    #[serde(rename = "memoryMiB")]
+    memory_mib: u64,
+    #[serde(rename = "diskMiB")]
+    disk_mib: u64,
+}
+
+/// Why the VMs do not fit, or that could not be checked.
+#[derive(Debug, thiserror::Error)]
+pub enum FitError {
+    #[error("cannot read the hosts file {path}")]
+    Read { path: PathBuf, source: std::io::Error },
+    #[error("invalid hosts file {path}: {reason}")]
+    Invalid { path: PathBuf, reason: String },
+    #[error("cannot predict the placement")]
+    Forecast(#[source] ForecastError),
+    #[error("the VMs do not fit the hosts:\n  {}\nhint: add capacity, or relax the VMs' requirements", .0.join("\n  "))]
+    Short(Vec<String>),
+}
+
+pub fn check_fit(manifest: &Path, hosts: &Path, output: OutputFormat) -> CliResult {
+    let (_, manifest) = read_manifest(manifest)?;
+    let hosts = read_machines(hosts)
+        .map_err(CliError::Fit)?
+        .iter()
+        .map(|machine| host(machine, &manifest))
+        .collect::<Result<Vec<_>, _>>()?;
+    let summary = format!("{} on {}", count(manifest.vms.len(), "VM"), count(hosts.len(), "host"));
+    let waiting = check(hosts, manifest).map_err(CliError::Fit)?;
+    let verdict = if waiting.is_empty() { "and survive the loss of any one" } else { "and these do not fail over:" };
+    output.print_message(
+        &[format!("{summary} fit, {verdict}")].into_iter().chain(waiting).collect::<Vec<_>>().join("\n  "),
+    )
+}
+
+fn read_machines(path: &Path) -> Result<Vec<Machine>, FitError> {
+    let invalid = |reason: String| FitError::Invalid { path: path.to_owned(), reason };
+    let file = input::read_file(path, limits::CONFIG_FILE)
+        .map_err(|source| FitError::Read { path: path.to_owned(), source })?;
+    let json = strip_bom(&file).map_err(|error| invalid(error.to_string()))?;
+    let machines: Vec<Machine> = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
+    if machines.is_empty() { Err(invalid("it has no host".to_owned())) } else { Ok(machines) }
+}
+
+/// Returns what the host would register, if it has KVM and whatever the VMs need of it.
+fn host(machine: &Machine, manifest: &Manifest) -> Result<(NodeName, NodeRole, NodeInfo), CliError> {
+    let config = Config::check(&machine.config).map_err(CliError::Config)?;
+    let resources = Resources { cpus: machine.cpus, memory_mib: machine.memory_mib, disk_mib: machine.disk_mib };
+    let info = NodeInfo {
+        kvm: true,
+        hypervisors: config.resources.hypervisors.clone().unwrap_or_else(|| Hypervisor::ALL.to_vec()),
+        labels: config.node.labels.clone(),
+        fence: Level::NEWEST,
+        capabilities: manifest.vms.values().flat_map(|spec| &spec.needs).cloned().collect::<BTreeSet<_>>(),
+        ..NodeInfo::new(config.allocatable(resources), &machine.system)
+    };
+    Ok((config.name().clone(), config.role(), config.resources.overcommit().apply(Level::NEWEST, info)))
+}
+
+/// Places the VMs, and estimates the loss of each host. Returns a line for each host whose VMs would wait for it.
+fn check(hosts: Vec<(NodeName, NodeRole, NodeInfo)>, manifest: Manifest) -> Result<Vec<String>, FitError> {
+    let mut future = Forecast::of_hosts(hosts).map_err(FitError::Forecast)?;
+    future.apply(manifest).and_then(|()| future.settle()).map_err(FitError::Forecast)?;
+    let (state, steps) = (future.state(), forecast::plan(&State::default(), &future).steps);
+    let down = steps.into_iter().filter(|step| step.action == PlanStep::DOWN);
+    let mut faults: Vec<_> = down.map(|step| format!("{}: {}", step.instance, step.why)).collect();
+    let lacks_standby = state.instances().keys().filter(|id| {
+        state.volumes_on(id).is_some()
+            && state.standby(id).is_none()
+            && state.desired_spec(id).is_some_and(|spec| spec.volumes.is_replicated())
+    });
+    faults.extend(lacks_standby.map(|id| format!("{id}: no host can be the standby of its volumes")));
+    let mut waiting = Vec::new();
+    for loss in survival::harmful_losses(state, future.now().into()) {
+        let (stranded, others) = loss.outages.split_at(loss.stranded.len());
+        let line = |outage: &blixard_proto::api::Outage| format!("losing {}: {}", loss.node, outage.cause);
+        faults.extend(stranded.iter().map(line));
+        waiting.extend(others.iter().map(line));
+    }
+    if faults.is_empty() { Ok(waiting) } else { Err(FitError::Short(faults)) }
+}

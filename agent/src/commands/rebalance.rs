@@ -1,0 +1,74 @@
+//! `blixard rebalance`.
+
+use std::process::ExitCode;
+
+use blixard_core::limits;
+use blixard_proto::api as proto;
+use blixard_proto::compat::is_outdated_agent;
+use clap::Args;
+
+use super::top;
+use super::vm::move_instance::move_and_wait;
+use crate::client::connect;
+use crate::client::lookup::only_instance;
+use crate::confirm::ConfirmOptions;
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
+
+const WHAT: &str = "rebalance the cluster";
+
+#[derive(Args, Debug)]
+pub struct RebalanceArgs {
+    /// Maximum number of moves
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    max_moves: u32,
+    /// Do not measure the CPU usage of the VMs, which takes two seconds
+    #[arg(long)]
+    reserved_only: bool,
+    #[command(flatten)]
+    confirm: ConfirmOptions,
+    #[command(flatten)]
+    options: WriteOptions,
+}
+
+pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
+    let RebalanceArgs { max_moves, reserved_only, confirm, options } = args;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let usage = if *reserved_only { Vec::new() } else { top::cpu_millis(&mut client).await? };
+    let request = proto::PlanRebalanceRequest {
+        max_moves: *max_moves,
+        cpu_millis: usage.into_iter().take(limits::REPORTED.max).collect(),
+    };
+    let reply = client.plan_rebalance(request).await;
+    let reply =
+        reply.map_err(|status| if is_outdated_agent(&status) { CliError::NoPlan } else { CliError::Rpc(status) })?;
+    let moves = reply.into_inner().moves;
+    if !confirm.confirm_plan(WHAT, &plan(&moves), options.output).await? {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let mut completed = 0;
+    for proto::ProposedMove { instance, from, to, live, .. } in moves {
+        let found = only_instance(&mut client, &instance).await?;
+        if found.node != from {
+            options.output.print_progress(&format!("{instance} has left {from} meanwhile, and stays where it is\n"))?;
+            continue;
+        }
+        // The user has not agreed to restart a guest that the plan migrates.
+        let live = if live { proto::Live::Always } else { proto::Live::Never }.into();
+        move_and_wait(client.clone(), found, proto::MoveRequest { instance, to, live, ..<_>::default() }, options)
+            .await?;
+        completed += 1;
+    }
+    options.output.print_message(&format!("moved {}", crate::output::text::count(completed, "instance")))
+}
+
+fn plan(moves: &[proto::ProposedMove]) -> proto::OperationPlan {
+    let step = |proto::ProposedMove { instance, from, to, live, why }: &proto::ProposedMove| proto::PlanStep {
+        instance: instance.clone(),
+        action: "move".to_owned(),
+        host: from.clone(),
+        why: format!("{} {to}, which {why}", if *live { "migrates live to" } else { "restarts on" }),
+    };
+    let destructive = moves.iter().any(|proposed| !proposed.live);
+    proto::OperationPlan { steps: moves.iter().map(step).collect(), destructive, ..<_>::default() }
+}
