@@ -21,6 +21,7 @@
           "x86_64-linux"
           "aarch64-linux"
         ] (system: f nixpkgs.legacyPackages.${system});
+      site = import ./tests/scenarios/docs/getting_started_works_as_written/site.nix;
       tests =
         pkgs:
         import ./tests/lib {
@@ -76,6 +77,18 @@
       # { pkgs, hosts } → a check that fails if two NixOS configurations declare different manifests.
       lib.oneManifest = { pkgs, hosts }: pkgs.callPackage ./modules/one-manifest.nix { inherit hosts; };
 
+      # { pkgs, hosts, capacities } → a check that fails unless the VMs survive the loss of any one of these hosts.
+      lib.mkFitCheck =
+        {
+          pkgs,
+          hosts,
+          capacities,
+        }:
+        pkgs.callPackage ./modules/lib/fit-check.nix {
+          inherit hosts capacities;
+          package = self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
+        };
+
       # Files for services.prometheus.ruleFiles and for a Grafana dashboard provider.
       lib.alerts = ./modules/monitoring/alerts.yml;
       lib.dashboard = ./modules/monitoring/dashboard.json;
@@ -97,9 +110,8 @@
 
       # The template, filled in with example values.
       nixosConfigurations = import ./hosts/cluster.nix {
-        inherit lib;
+        inherit lib site;
         blixard = self;
-        site = import ./tests/scenarios/docs/getting_started_works_as_written/site.nix;
         hardware = _: ./tests/scenarios/docs/getting_started_works_as_written/hardware.nix;
       };
 
@@ -120,6 +132,13 @@
           format = pkgs.callPackage ./tests/lib/format.nix { };
           one-manifest = self.lib.oneManifest {
             inherit pkgs;
+            hosts = self.nixosConfigurations;
+          };
+        }
+        // lib.optionalAttrs (pkgs.stdenv.hostPlatform.system == "x86_64-linux") {
+          template-fit = import ./hosts/fit.nix {
+            inherit pkgs site;
+            blixard = self;
             hosts = self.nixosConfigurations;
           };
         }

@@ -8,11 +8,16 @@
   };
 
   outputs =
-    { nixpkgs, blixard, ... }:
+    { self, nixpkgs, blixard, ... }:
     {
       nixosConfigurations = import ./cluster.nix {
         inherit (nixpkgs) lib;
         inherit blixard;
+      };
+      checks.x86_64-linux.fit = import ./fit.nix {
+        inherit blixard;
+        pkgs = nixpkgs.legacyPackages.x86_64-linux;
+        hosts = self.nixosConfigurations;
       };
     };
 }

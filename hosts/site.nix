@@ -25,6 +25,14 @@
     };
   };
 
+  # The size of each host, with which `nix flake check` tests that the VMs survive the loss of one. A host that differs
+  # gets a `capacity` of its own.
+  capacity = {
+    cpus = 4;
+    memoryMiB = 8192;
+    diskMiB = 100000;
+  };
+
   # A free address in the same network for each VM instance.
   vms = {
     web-0 = "";

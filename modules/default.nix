@@ -17,6 +17,7 @@
     ./host/relay.nix
     ./cluster/migration.nix
     ./cluster/replication.nix
+    ./cluster/scheduling.nix
     ./host/runners.nix
     ./host/secret.nix
     ./host/settings.nix

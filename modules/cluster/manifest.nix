@@ -2,6 +2,7 @@
 {
   config,
   lib,
+  options,
   pkgs,
   ...
 }:
@@ -65,6 +66,9 @@ let
       stated = filterAttrs (_: value: value != null) attributes;
     in
     if stated == { } then null else stated;
+  scheduling = withoutNulls (
+    filterAttrs (name: value: value != options.services.blixard.scheduling.${name}.default) cfg.scheduling
+  );
   # The agent uses its own default for an omitted field. Every option added by a later feature level belongs here, null
   # by default, so that a manifest that does not use it is unchanged and older agents still accept it.
   optional =
@@ -80,6 +84,7 @@ let
       checks = withoutNulls (mapAttrs (_: withoutNulls) vm.checks);
       volumes = withoutNulls vm.volumePolicy;
       migration = withoutNulls vm.migrationPolicy;
+      placement = withoutNulls vm.placementRules;
       sharesStore = if vm.storeShare == null then null else true;
       inherit (vm)
         memoryOverheadMiB
@@ -275,7 +280,7 @@ in
           {
             version = 1;
             inherit (cfg) nodes;
-            cluster = filterAttrs (_: value: value != null) cfg.cluster;
+            cluster = filterAttrs (_: value: value != null) (cfg.cluster // { inherit scheduling; });
             vms = mapAttrs (_: vm: entry vm // optional vm) cfg.vms;
           }
           // lib.optionalAttrs (cfg.networks != { }) {

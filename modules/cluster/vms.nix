@@ -45,6 +45,7 @@ let
         ./vm-checks.nix
         ./vm-devices.nix
         ./vm-migration.nix
+        ./vm-placement.nix
         ./vm-shared-storage.nix
         ./vm-volumes.nix
         {

@@ -23,6 +23,7 @@ let
         ../cluster/networks.nix
         ../host/package.nix
         ../cluster/replication.nix
+        ../cluster/scheduling.nix
         ../cluster/shared-storage.nix
         ../cluster/vms.nix
         ../cluster/warnings.nix

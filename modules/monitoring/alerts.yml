@@ -100,7 +100,17 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The cluster lacks the capacity to run all VMs after the loss of one host"
-          description: "Run `blixard node ls`. Add a host or stop VMs."
+          description: "Run `blixard status`. Add a host or stop VMs."
+
+      - alert: BlixardVmWouldNotFailOver
+        expr: >-
+          max by (job, vm, host, cause)
+          (last_over_time(blixard_vm_down_after_host_loss{cause=~"no-capacity|no-eligible-host|preempted"}[150s]))
+        for: 10m
+        labels: { severity: info }
+        annotations:
+          summary: "The loss of {{ $labels.host }} would leave {{ $labels.vm }} down: {{ $labels.cause }}"
+          description: "Run `blixard what-if lose {{ $labels.host }}`."
 
       - alert: BlixardMetricsMissing
         expr: >-

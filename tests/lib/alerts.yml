@@ -26,6 +26,8 @@ tests:
       - { series: 'blixard_cluster_servers', values: 3x20 }
       - { series: 'blixard_cluster_spare_servers', values: 0x20 }
       - { series: 'blixard_host_loss_stranded_vms{host="a"}', values: 2x20 }
+      - { series: 'blixard_vm_down_after_host_loss{vm="db", replica="0", host="a", cause="no-capacity"}', values: 1x20 }
+      - { series: 'blixard_vm_down_after_host_loss{vm="nas", replica="0", host="a", cause="manual-failover"}', values: 1x20 }
     promql_expr_test:
       - expr: *firing
         eval_time: 4m
@@ -37,6 +39,7 @@ tests:
           - { labels: '{alertname="BlixardMetricsMissing", host="a"}', value: 1 }
           - { labels: '{alertname="BlixardOneLossFromNoQuorum"}', value: 1 }
           - { labels: '{alertname="BlixardOneLossFromNoRoom"}', value: 1 }
+          - { labels: '{alertname="BlixardVmWouldNotFailOver", host="a", vm="db"}', value: 1 }
 
   - name: a missed scrape at the default interval restarts no alert
     interval: 1m

@@ -20,6 +20,12 @@
     };
   };
 
+  capacity = {
+    cpus = 4;
+    memoryMiB = 8192;
+    diskMiB = 100000;
+  };
+
   vms = {
     web-0 = "10.0.0.100";
     web-1 = "10.0.0.101";

@@ -1,0 +1,9 @@
+{ cluster }:
+cluster {
+  hosts = {
+    alpha = { };
+    beta = { };
+    gamma = { };
+  };
+  settings.lease = "fast";
+}
