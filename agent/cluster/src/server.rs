@@ -124,7 +124,7 @@ pub enum LoopExit {
 /// Receives the result of the event loop when it exits.
 pub type LoopExitReceiver = oneshot::Receiver<Result<LoopExit, NodeError>>;
 
-/// Starts the event loop on the current tokio runtime. The loop may block the runtime for one short disk write.
+/// Starts the event loop on the current tokio runtime.
 pub fn start(mut parts: ServerParts) -> (Handle, LoopExitReceiver) {
     let (inbox, mut inputs) = channel(INBOX_CAPACITY);
     let notifications = Notifications::default();
@@ -215,8 +215,6 @@ struct Server {
     /// Last entry that changed the members. The directory is published once the entry's commit is durable in the WAL.
     unpublished: Option<u64>,
     watchers: AssignmentWatchers,
-    /// Whether messages were passed to the transport since this task last yielded.
-    has_sent: bool,
     notifications: Notifications,
 }
 
@@ -271,7 +269,6 @@ impl Server {
             demoted: false,
             unpublished: None,
             watchers: workers,
-            has_sent: false,
             notifications,
         }
     }
@@ -279,7 +276,7 @@ impl Server {
     async fn run(mut self, inputs: &mut Receiver<Input>) -> Result<LoopExit, NodeError> {
         self.init_from_store()?;
         self.driver.campaign_if_sole_voter();
-        self.process_ready().await?;
+        self.process_ready()?;
         let mut ticker = ticker::Ticker::start(self.driver.max_tick_burst());
         loop {
             let (input, due) = ticker.next(inputs, self.apply_queue.has_ready(), self.ticks_to_act()).await;
@@ -293,13 +290,13 @@ impl Server {
             }
             (0..due.others).for_each(|_| self.tick());
             self.apply_queue.start_slice();
-            self.process_ready().await?;
+            self.process_ready()?;
             self.run_leader_tasks();
-            self.process_ready().await?;
+            self.process_ready()?;
             self.closing |= self.demoted || self.has_stopped();
             if self.closing || self.driver.wants_checkpoint() {
                 self.checkpoint_if_due();
-                self.process_ready().await?;
+                self.process_ready()?;
             }
             if self.closing && self.is_checkpointed() {
                 return Ok(if self.demoted { LoopExit::Demoted } else { LoopExit::Stopped });

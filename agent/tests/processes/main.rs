@@ -6,6 +6,7 @@ mod disk_errors;
 mod kills;
 mod limits;
 mod relay;
+mod stalls;
 mod writer;
 
 use std::process::ExitCode;

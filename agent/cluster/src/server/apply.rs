@@ -101,7 +101,7 @@ type SettledProposal = (Waiter<CommandResponse>, ProposalOutcome, CommandRespons
 impl Server {
     /// Processes all pending Raft work in the required order: an entry is written before it is acknowledged, and
     /// acknowledged before it is applied.
-    pub(super) async fn process_ready(&mut self) -> Result<(), NodeError> {
+    pub(super) fn process_ready(&mut self) -> Result<(), NodeError> {
         self.request_read_index();
         self.apply(Vec::new())?;
         self.serve_reads();
@@ -110,7 +110,8 @@ impl Server {
                 if !self.apply_queue.is_idle() || !self.wal_writer.is_idle() || !self.checkpointer.is_idle() {
                     self.begin_checkpoint();
                     self.installing = Some(install);
-                    return self.write().await.map(|_| ());
+                    self.wal_writer.write();
+                    return Ok(());
                 }
                 self.install(install)?;
             }
@@ -134,24 +135,11 @@ impl Server {
                     break;
                 }
             }
-            if !self.write().await? && self.installing.is_none() {
+            self.wal_writer.write();
+            if self.installing.is_none() {
                 return Ok(());
             }
         }
-    }
-
-    /// Starts the pending WAL writes and returns whether they completed synchronously.
-    async fn write(&mut self) -> Result<bool, NodeError> {
-        // Later proposals can be replicated while the first is being written locally.
-        let is_busy = self.proposals.len() > 1;
-        if self.wal_writer.will_block(is_busy) && std::mem::take(&mut self.has_sent) {
-            // Yield so that the messages are sent first and the followers write in parallel.
-            tokio::task::yield_now().await;
-        }
-        let durable = self.wal_writer.write(is_busy)?;
-        let is_done = durable.is_some();
-        self.on_wal_written(durable);
-        Ok(is_done)
     }
 
     /// Handles a completed WAL write and sends the messages that were waiting for it.
@@ -169,7 +157,6 @@ impl Server {
 
     fn send(&mut self, messages: Vec<Message>) {
         self.offer_snapshots(&messages);
-        self.has_sent |= !messages.is_empty();
         self.transport.send(messages);
     }
 

@@ -2,9 +2,12 @@
 //! its writer thread, which returns it through the inbox.
 //!
 //! ```text
-//!  writes ──▶ queue ──▶ WAL: on the loop's thread if the disk is fast, otherwise on the WAL thread
+//!  writes ──▶ queue ──▶ WAL, on the WAL thread
 //!  applied rows ──▶ pending ── checkpoint due ──▶ commit index to the WAL ──▶ store, on the store thread
 //! ```
+//!
+//! The loop never writes itself. Even a fast disk sometimes stalls for longer than the election timeout, and heartbeats
+//! must continue meanwhile.
 //!
 //! Write ordering:
 //!
@@ -19,7 +22,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::time::{Duration, Instant};
 
 use blixard_core::driver::{Checkpoint, CommitOnDisk, Durable, Write};
 use blixard_core::state::{RowChange, Table};
@@ -33,21 +35,12 @@ use crate::wal::{Wal, WalError};
 /// Inbox of the event loop that owns the WAL and the store.
 type Inbox = tokio::sync::mpsc::Sender<Input>;
 
-/// The loop writes inline if syncs are faster than this. A round trip to another thread takes about as long.
-const BUSY_INLINE_SYNC_LIMIT: Duration = Duration::from_micros(250);
-/// Like [`BUSY_INLINE_SYNC_LIMIT`], for a loop that has no other work.
-const IDLE_INLINE_SYNC_LIMIT: Duration = Duration::from_millis(1);
-/// Larger writes are slow on any disk and never run inline.
-const MAX_INLINE_BYTES: usize = 256 << 10;
-
 /// The WAL and its queued writes.
 pub(super) struct WalWriter {
     wal: Option<Wal>,
     queue: Vec<Write>,
     /// First index that the WAL must retain.
     release_before: u64,
-    /// Moving average of recent write latency.
-    latency: Duration,
     thread: Sender<WalJob>,
 }
 
@@ -60,7 +53,6 @@ struct WalJob {
 /// Result of a WAL write.
 pub(crate) struct WalWritten {
     wal: Wal,
-    took: Duration,
     result: Result<Option<Durable>, WalError>,
 }
 
@@ -69,16 +61,15 @@ impl WalWriter {
         let (thread, jobs) = channel::<WalJob>();
         let work = move || {
             for WalJob { mut wal, writes, release_before } in jobs {
-                let started = Instant::now();
                 let result = wal.release_before(release_before).and_then(|()| Write::write_all(writes, &mut wal));
-                let written = WalWritten { wal, took: started.elapsed(), result };
+                let written = WalWritten { wal, result };
                 if inbox.blocking_send(Input::WalWritten(Box::new(written))).is_err() {
                     return;
                 }
             }
         };
         std::thread::Builder::new().name("log".to_owned()).spawn(work).expect(SPAWN_SUCCEEDS);
-        Self { wal: Some(wal), queue: Vec::new(), release_before: 0, latency: Duration::ZERO, thread }
+        Self { wal: Some(wal), queue: Vec::new(), release_before: 0, thread }
     }
 
     pub(super) fn add(&mut self, write: Write) {
@@ -94,43 +85,19 @@ impl WalWriter {
         self.wal.is_some() && self.queue.is_empty()
     }
 
-    /// Returns whether [`Self::write`] would block the event loop.
-    pub(super) fn will_block(&self, is_busy: bool) -> bool {
-        self.wal.is_some() && !self.queue.is_empty() && self.should_write_inline(is_busy)
-    }
-
-    /// Returns whether writing inline is faster than handing the queued writes to the WAL thread.
-    fn should_write_inline(&self, is_busy: bool) -> bool {
-        let bytes: usize = self.queue.iter().map(Write::bytes).sum();
-        let limit = if is_busy { BUSY_INLINE_SYNC_LIMIT } else { IDLE_INLINE_SYNC_LIMIT };
-        self.release_before == 0 && self.latency <= limit && bytes <= MAX_INLINE_BYTES
-    }
-
-    /// Performs the queued writes inline, or hands them to the WAL thread. Returns what an inline write made durable.
-    ///
-    /// `is_busy` means that the loop has other work to do in the meantime.
-    pub(super) fn write(&mut self, is_busy: bool) -> Result<Option<Durable>, NodeError> {
-        if self.queue.is_empty() {
-            return Ok(None);
-        }
-        let Some(mut wal) = self.wal.take() else { return Ok(None) };
-        let is_inline = self.should_write_inline(is_busy);
-        let (writes, release_before) = (std::mem::take(&mut self.queue), std::mem::take(&mut self.release_before));
-        if !is_inline {
+    /// Hands the queued writes to the WAL thread, unless it is busy.
+    pub(super) fn write(&mut self) {
+        if let Some(wal) = self.wal.take_if(|_| !self.queue.is_empty()) {
+            let (writes, release_before) = (std::mem::take(&mut self.queue), std::mem::take(&mut self.release_before));
             self.thread.send(WalJob { wal, writes, release_before }).expect("the WAL thread is running");
-            return Ok(None);
         }
-        let started = Instant::now();
-        let result = Write::write_all(writes, &mut wal);
-        self.finish_write(WalWritten { wal, took: started.elapsed(), result })
     }
 
     /// Takes the WAL back after a write.
     pub(super) fn finish_write(
         &mut self,
-        WalWritten { wal, took, result }: WalWritten,
+        WalWritten { wal, result }: WalWritten,
     ) -> Result<Option<Durable>, NodeError> {
-        self.latency = (self.latency * 7 + took) / 8;
         self.wal = Some(wal);
         result.map_err(NodeError::WriteWal)
     }
