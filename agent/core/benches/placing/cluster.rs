@@ -28,7 +28,7 @@ pub struct Timing {
     pub placed: usize,
     pub deciding: Duration,
     pub applying: Duration,
-    /// The longest time to decide one slice, or to apply its decisions. The leader's event loop is blocked meanwhile.
+    /// The longest time to decide one slice or to apply one decision, neither of which the leader's loop can interrupt.
     pub longest: Duration,
 }
 
@@ -104,13 +104,13 @@ impl Cluster {
             let decisions = pass.decide(&self.state, SLICE_BUDGET);
             let decided = begun.elapsed();
             timing.placed += decisions.iter().filter(|decision| matches!(decision, Command::Place { .. })).count();
-            let begun = Instant::now();
+            (timing.deciding, timing.longest) = (timing.deciding + decided, timing.longest.max(decided));
             for decision in decisions {
+                let begun = Instant::now();
                 self.apply(decision);
+                let applied = begun.elapsed();
+                (timing.applying, timing.longest) = (timing.applying + applied, timing.longest.max(applied));
             }
-            let applied = begun.elapsed();
-            (timing.deciding, timing.applying) = (timing.deciding + decided, timing.applying + applied);
-            timing.longest = timing.longest.max(decided).max(applied);
         }
     }
 

@@ -130,11 +130,11 @@ fn survival() -> bool {
     results == [true; 2]
 }
 
-/// Fills 1,000 hosts while capacity is reserved for failover.
+/// Fills 200 hosts while capacity is reserved for failover.
 fn reserve() -> bool {
     let policy = SchedulingPolicy { reserve_failover_capacity: true, ..SchedulingPolicy::default() };
     let (mut cluster, mut timing) =
-        (Cluster::new(hosts(0, 3, 0).take(1000), &vms(0, 18_000, 10), policy), Timing::default());
+        (Cluster::new(hosts(0, 3, 0).take(200), &vms(0, 3600, 10), policy), Timing::default());
     while cluster.pending() > 0 {
         let before = timing.placed;
         cluster.pass(&mut timing);

@@ -35,6 +35,7 @@ impl InFlight {
             | Command::RemoveVm { name }
             | Command::ControlRollout { vm: name, .. } => _ = self.vms.insert(name.clone(), index),
             Command::OfferManifest { .. }
+            | Command::OfferManifestHash { .. }
             | Command::AcceptManifest { .. }
             | Command::RollBackManifest { .. }
             | Command::SetAvailability { .. }

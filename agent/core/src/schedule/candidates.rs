@@ -1,5 +1,6 @@
 //! The schedulable nodes, in the order in which the cluster's strategy tries them.
 
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use super::capacity::{Capacity, Room};
@@ -13,14 +14,17 @@ const MAX_CLASSES: usize = 16;
 /// The number of nodes that one unit of the scheduler's budget skips, and the number that it checks or ranks.
 const SKIPPED_PER_UNIT: usize = 1024;
 const CHECKED_PER_UNIT: usize = 16;
+/// See [`Candidates::choices`].
+const NODES_PER_CHOICE: usize = 64;
+const MAX_CHOICES: usize = 32;
 
 pub(super) struct Candidates<'a> {
     state: &'a State,
     strategy: Strategy,
     /// The registered nodes, by their slot in [`Capacity`].
     members: Vec<&'a Node>,
-    /// The schedulable nodes, sorted.
-    order: Vec<Position>,
+    /// The schedulable nodes, sorted. Most selections remove the first, and insert it again near the end.
+    order: VecDeque<Position>,
     classes: Vec<Class>,
 }
 
@@ -36,15 +40,20 @@ struct Class {
 
 impl<'a> Candidates<'a> {
     pub fn new(state: &'a State, capacity: &Capacity) -> Self {
-        let members = state.nodes().values().filter(|member| member.info.is_some()).collect();
+        let members = Vec::with_capacity(capacity.rooms.len());
         let strategy = state.settings().scheduling.strategy;
-        let mut candidates = Self { state, strategy, members, order: Vec::new(), classes: Vec::new() };
-        let is_open = |(slot, room): &(usize, &Room)| {
-            unschedulable_reason(candidates.members[*slot]).is_none() && state.is_alive(room.node)
-        };
-        let open = capacity.rooms.iter().enumerate().filter(is_open);
-        candidates.order = open.map(|(slot, room)| candidates.position(slot, room)).collect();
-        candidates.order.sort_unstable();
+        let mut candidates = Self { state, strategy, members, order: VecDeque::new(), classes: Vec::new() };
+        let (mut alive, mut order) = (state.alive_nodes().peekable(), Vec::with_capacity(capacity.rooms.len()));
+        let registered = state.nodes().values().filter(|member| member.info.is_some());
+        for (slot, (member, room)) in registered.zip(&capacity.rooms).enumerate() {
+            candidates.members.push(member);
+            while alive.next_if(|node| *node < room.node).is_some() {}
+            if alive.peek() == Some(&room.node) && unschedulable_reason(member).is_none() {
+                order.push(candidates.position(slot, room));
+            }
+        }
+        order.sort_unstable();
+        candidates.order = order.into();
         candidates
     }
 
@@ -58,6 +67,17 @@ impl<'a> Candidates<'a> {
             }
         };
         (key, u32::try_from(slot).expect("a cluster has fewer than 2^32 nodes"))
+    }
+
+    /// Returns among how many equally suitable nodes a search picks the one that it leaves the least lopsided.
+    ///
+    /// First fit strands about 4 % of the capacity, on nodes that have run out of either CPUs or memory. Each further
+    /// choice keeps one more node partly filled, which only a large cluster can afford.
+    pub fn choices(&self) -> usize {
+        match self.strategy {
+            Strategy::Balance => 1,
+            Strategy::Pack => (1 + self.members.len() / NODES_PER_CHOICE).min(MAX_CHOICES),
+        }
     }
 
     pub fn contains(&self, slot: usize, room: &Room) -> bool {

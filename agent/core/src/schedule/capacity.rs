@@ -56,26 +56,39 @@ impl Room {
 
     /// Returns the utilisation of the scarcest resource, in thousandths.
     pub fn utilisation(&self) -> u32 {
-        let part = |free: u64, total: u64| {
-            let taken = u128::from(total.saturating_sub(free)) * 1000 / u128::from(total.max(1));
-            u32::try_from(taken).unwrap_or(1000)
-        };
         let (free, total) = (self.available(), self.total);
-        part(u64::from(free.cpus), u64::from(total.cpus))
-            .max(part(free.memory_mib, total.memory_mib))
-            .max(part(free.disk_mib, total.disk_mib))
+        taken(free.cpus.into(), total.cpus.into())
+            .max(taken(free.memory_mib, total.memory_mib))
+            .max(taken(free.disk_mib, total.disk_mib))
     }
+
+    /// Returns how much a reservation widens the gap between the utilisation of CPUs and that of memory.
+    pub fn added_imbalance(&self, request: Resources) -> i64 {
+        let squared = |Self { free, total, .. }: Self| {
+            i64::from(taken(free.cpus.into(), total.cpus.into()).abs_diff(taken(free.memory_mib, total.memory_mib)))
+                .pow(2)
+        };
+        squared(self.taken(request)) - squared(*self)
+    }
+}
+
+/// Returns the part of `total` that is not free, in thousandths.
+fn taken(free: u64, total: u64) -> u32 {
+    let used = total.saturating_sub(free);
+    let part = used.checked_mul(1000).map_or_else(|| used / (total / 1000), |scaled| scaled / total.max(1));
+    u32::try_from(part).unwrap_or(1000)
 }
 
 impl Capacity {
     #[must_use]
     pub fn new(state: &State) -> Self {
-        let rooms = state.nodes().iter().filter_map(|(&node, member)| {
+        let mut rooms = Vec::with_capacity(state.nodes().len());
+        rooms.extend(state.nodes_with_usage().filter_map(|(node, member, used)| {
             let total = member.info.as_ref()?.resources;
-            let free = total.saturating_sub(state.used(node));
+            let free = total.saturating_sub(used);
             Some(Room { node, total, free, unreserved_disk_mib: state.unreserved_disk_mib(node) })
-        });
-        Self { rooms: rooms.collect() }
+        }));
+        Self { rooms }
     }
 
     pub(super) fn slot(&self, node: NodeId) -> Option<usize> {

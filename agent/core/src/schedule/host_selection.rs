@@ -318,18 +318,26 @@ impl<'a> Search<'a> {
         accepts: impl Fn(&Room) -> bool,
     ) -> Option<(Rank, NodeId)> {
         let floor = Rank { crowding: spread.floor, ..Rank::default() };
-        let mut best: Option<(Rank, NodeId)> = None;
+        let (mut best, mut ties, choices) = (None::<(Rank, Room)>, 0, self.candidates.choices());
         self.visit_suitable(request, request.resources, |room, member| {
             if accepts(room) && ranking.neighbours.allows(room.node, ranking.role) {
                 let rank =
                     ranking.rank(spread, (room.node, member), room.available().saturating_sub(request.resources));
-                if best.is_none_or(|(known, _)| rank < known) {
-                    best = Some((rank, room.node));
+                match &mut best {
+                    Some((known, _)) if rank > *known || (rank == *known && ties == choices) => {}
+                    Some((known, chosen)) if rank == *known => {
+                        ties += 1;
+                        if room.added_imbalance(request.resources) < chosen.added_imbalance(request.resources) {
+                            *chosen = *room;
+                        }
+                    }
+                    _ => (best, ties) = (Some((rank, *room)), 1),
                 }
             }
-            if best.is_some_and(|(rank, _)| rank <= floor) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            let is_final = ties == choices && best.is_some_and(|(rank, _)| rank <= floor);
+            if is_final { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
-        best
+        best.map(|(rank, room)| (rank, room.node))
     }
 
     /// Visits the candidates that suit `request`, apart from its size and the placement rules, and have `free` available.

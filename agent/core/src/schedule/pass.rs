@@ -13,6 +13,10 @@ use crate::command::Command;
 use crate::state::{SchedulingDecision, State};
 use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
 
+/// Each slice starts by reading all nodes. A larger cluster gets longer slices, so that this stays a small part.
+const NODES_PER_EXTRA_UNIT: usize = 4;
+const MAX_EXTRA_UNITS: usize = 1250;
+
 /// One pass over all unsettled items. The caller requests the next decisions once the previous ones are applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pass {
@@ -151,6 +155,7 @@ impl Pass {
         let mut slice =
             Slice { search: search(state, &self.nominated), rollouts, stops, decisions: Vec::new(), is_over: false };
         slice.search.infeasible = std::mem::take(&mut self.infeasible);
+        let budget = budget.saturating_add(MAX_EXTRA_UNITS.min(state.nodes().len() / NODES_PER_EXTRA_UNIT));
         while *cursor != Cursor::Done && !slice.is_over && slice.search.examined < budget {
             slice.search.examined += 1;
             *cursor = self.step(&mut slice, cursor);

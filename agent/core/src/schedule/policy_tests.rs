@@ -193,3 +193,16 @@ fn a_sweep_that_every_slice_interrupts_still_reaches_the_last_instance() {
         matches!(&decided.collect::<Vec<_>>()[..], [Command::DecideScheduling { instance, .. }] if *instance == id("c-0"))
     );
 }
+
+#[test]
+fn a_large_cluster_packs_a_vm_beside_those_of_the_opposite_shape() {
+    let mut fixture = Fixture::of_nodes(64);
+    let shaped = |name: &'static str, vcpus, memory_mib, host: Option<&str>| {
+        (name, VmSpec { vcpus, memory_mib, host: host.map(|host| host.parse().unwrap()), ..vm(name, 1) })
+    };
+    let vms =
+        [shaped("cpu", 2, 64, Some("node1")), shaped("memory", 1, 2048, Some("node2")), shaped("new", 2, 64, None)];
+    fixture.declare_with(json!({ "strategy": "pack" }), &vms);
+    fixture.converge();
+    assert_eq!(fixture.nodes_of("new"), [2], "node 1 would have memory left, and no CPU to use it");
+}

@@ -156,11 +156,28 @@ impl State {
     /// Returns the resources reserved on `node` by instances, standbys, migrations and tasks, including instances that
     /// are stopping.
     pub fn used(&self, node: NodeId) -> Resources {
+        self.used_with(node, self.index.instances.used(node))
+    }
+
+    /// Returns each node with its [`Self::used`], faster than a lookup for each.
+    pub fn nodes_with_usage(&self) -> impl Iterator<Item = (NodeId, &super::Node, Resources)> {
+        let mut accounts = self.index.instances.nodes.iter().peekable();
+        self.nodes.iter().map(move |(&node, member)| {
+            while accounts.next_if(|(other, _)| **other < node).is_some() {}
+            let account = accounts.next_if(|(other, _)| **other == node);
+            (node, member, self.used_with(node, account.map(|(_, account)| account.used).unwrap_or_default()))
+        })
+    }
+
+    /// Returns the nodes that are [alive](Self::is_alive), in order.
+    pub fn alive_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.node_liveness.iter().filter(|(_, liveness)| liveness.alive).map(|(node, _)| *node)
+    }
+
+    fn used_with(&self, node: NodeId, by_instances: Resources) -> Resources {
         let Indexes { tasks, standbys, migrations, .. } = &self.index;
         let mut others = [tasks.used(node), standbys.reserved.used(node), migrations.targets.used(node)].into_iter();
-        others
-            .try_fold(self.index.instances.used(node), Resources::checked_add)
-            .expect("the resources placed on a node do not overflow")
+        others.try_fold(by_instances, Resources::checked_add).expect("the resources placed on a node do not overflow")
     }
 
     /// Returns the disk space that volume directories take on `node` beyond [`Self::used`]: images that are larger than

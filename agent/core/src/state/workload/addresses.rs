@@ -77,14 +77,14 @@ impl State {
     /// # Errors
     /// Returns the name of a network that has no free address.
     pub fn addresses_for<'a>(&self, id: &InstanceId, spec: &'a VmSpec) -> Result<Vec<AssignedAddresses>, &'a str> {
+        if spec.addresses.is_empty() {
+            return Ok(Vec::new());
+        }
         let instance = self.instances.get(id);
         let known = instance.map_or(&[][..], Instance::addresses);
         let stays = instance.is_some_and(|instance| instance.placement.is_some());
         if stays && known.iter().map(|assigned| &assigned.network).eq(&spec.addresses) {
             return Ok(known.to_vec());
-        }
-        if spec.addresses.is_empty() {
-            return Ok(Vec::new());
         }
         let mut taken = self.ips_of_others(id);
         let reserved = self.skips_reserved_addresses().then(|| self.reserved_addresses());

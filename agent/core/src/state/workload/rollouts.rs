@@ -86,8 +86,8 @@ impl State {
 
     /// Returns whether an instance's next placement uses the good spec instead of the newest.
     pub fn uses_previous_spec(&self, id: &InstanceId) -> bool {
-        let replica_phase = self.instances.get(id).map(Instance::replica_phase).unwrap_or_default();
-        self.rollouts.get(&id.vm).is_some_and(|rollout| rollout.uses_last_good(id.replica, replica_phase))
+        let replica_phase = || self.instances.get(id).map(Instance::replica_phase).unwrap_or_default();
+        self.rollouts.get(&id.vm).is_some_and(|rollout| rollout.uses_last_good(id.replica, replica_phase()))
     }
 
     /// Returns whether an instance stays unchanged until its VM's rollout reaches it.
