@@ -388,6 +388,11 @@ pub enum Command {
         instance: InstanceId,
         decision: SchedulingDecision,
     },
+    /// Like [`Self::OfferManifest`], for a manifest whose content the state may have already.
+    OfferManifestHash {
+        hash: Hash,
+        from: ManifestOrigin,
+    },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]
     UpgradeProbe {

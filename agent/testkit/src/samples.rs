@@ -39,7 +39,7 @@ pub fn entry(command: Command) -> Entry {
     Entry { at: Timestamp(1_700_000_000_000), decided_in, request: None, command }
 }
 
-fn joiner(id: u64) -> NewNode {
+pub fn joiner(id: u64) -> NewNode {
     let address = format!("10.0.0.{id}:7420").parse().expect("an address");
     let name = format!("node{id}").parse().expect("a name");
     NewNode { name, address, key: Hash::of(&[7]), understands: Level::OLDEST, role: NodeRole::Auto }

@@ -31,7 +31,8 @@ impl Cluster {
     }
 
     fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.run(&format!("{line} --json")).1).unwrap_or_default()
+        let (_, output) = self.run(&format!("{line} --json"));
+        output.lines().next().and_then(|first| serde_json::from_str(first).ok()).unwrap_or_default()
     }
 
     async fn until(&self, is_reached: impl Fn(&Value) -> bool) -> Value {

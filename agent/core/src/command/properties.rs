@@ -57,7 +57,7 @@ impl Command {
             Self::ExpireTask { .. } => Level(4),
             Self::SaveFiles { .. } => Level(5),
             Self::AddUser { .. } | Self::RemoveUser { .. } | Self::RecordAction => Level(6),
-            Self::AcceptDowntime { .. } => Level(7),
+            Self::AcceptDowntime { .. } | Self::OfferManifestHash { .. } => Level(7),
             Self::DecideStandby { .. }
             | Self::ReportCopy { .. }
             | Self::MoveVolumes { .. }
@@ -90,6 +90,7 @@ impl Command {
             | Self::ReturnNode { node }
             | Self::ReportRotation { node, .. }
             | Self::Arm { node, .. }
+            | Self::OfferManifestHash { from: ManifestOrigin::Host { node, .. }, .. }
             | Self::OfferManifest { from: ManifestOrigin::Host { node, .. }, .. } => Some(*node),
             _ => None,
         }

@@ -69,4 +69,6 @@ pub enum ManifestReply {
     Applied,
     /// The manifest was current earlier and has been superseded. It is pending until an operator accepts it.
     Held,
+    /// The manifest was offered by its hash, and the state lacks its content. Nothing has changed.
+    Unknown,
 }

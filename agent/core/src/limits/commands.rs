@@ -47,7 +47,9 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
             NAME.check("from", from.len()).and_then(|()| check_manifest(manifest))
         }
         Command::OfferManifest { manifest, .. } => check_manifest(manifest),
-        Command::RollBackManifest { from } => NAME.check("from", from.len()),
+        Command::RollBackManifest { from } | Command::OfferManifestHash { from: ManifestOrigin::User(from), .. } => {
+            NAME.check("from", from.len())
+        }
         Command::PutVm { name, spec, .. } => check_vm(name, spec),
         Command::ReportMigration { report: Report::Failed(failure), .. } => {
             MESSAGE.check("the error of a migration", failure.message().map_or(0, str::len))
@@ -127,6 +129,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::ReportMigration { .. }
         | Command::DrainLive { .. }
         | Command::DecideScheduling { .. }
+        | Command::OfferManifestHash { .. }
         | Command::RecordAction => Ok(()),
     }
 }

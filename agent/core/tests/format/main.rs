@@ -18,6 +18,7 @@ mod level6;
 mod level7;
 mod level7_exits;
 mod level7_maintenance;
+mod level7_manifests;
 mod level7_migration;
 mod level7_needs;
 mod level7_refusals;

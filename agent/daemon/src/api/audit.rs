@@ -110,7 +110,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         ..cluster_action(format!("{operation} {}", state.name_of(*node)))
     };
     let mut record = match command {
-        Command::OfferManifest { .. } => cluster_action("apply a manifest"),
+        Command::OfferManifest { .. } | Command::OfferManifestHash { .. } => cluster_action("apply a manifest"),
         Command::AcceptManifest { node } => of_node("accept the manifest of", node),
         Command::RollBackManifest { .. } => cluster_action("roll back the manifest"),
         Command::PutVm { name, .. } => of_vm("declare", name),

@@ -20,6 +20,7 @@ impl Api {
             ManifestReply::Equal => "equal",
             ManifestReply::Applied => "applied",
             ManifestReply::Held => "held",
+            ManifestReply::Unknown => return Err(Status::internal("the manifest was offered without its content")),
         };
         Ok(Response::new(proto::ApplyReply { hash, result: result.to_owned(), index }))
     }

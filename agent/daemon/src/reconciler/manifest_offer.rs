@@ -94,7 +94,7 @@ async fn propose(
     file: &ManifestFile,
     declared: &DeclaredManifest,
 ) -> Result<CommandResponse, ProposeError> {
-    let DeclaredManifest { manifest, activated, previous_hash: before, current_index, .. } = declared;
+    let DeclaredManifest { manifest, hash, activated, previous_hash: before, current_index } = declared;
     let (mut authority, mut current_index) = (file.authority.unwrap_or_default(), *current_index);
     let known = before.as_deref().filter(|_| file.authority.is_none() && *activated && !is_auto_upgrading());
     match known {
@@ -109,6 +109,14 @@ async fn propose(
         Some(before) => current_index = current_manifest_index(handle, before)?.unwrap_or(current_index),
     }
     let from = ManifestOrigin::Host { node: handle.node(), activated: *activated, authority, carried: current_index };
+    // Every host offers its manifest at each start, and the cluster usually has the content.
+    let by_hash = Command::OfferManifestHash { hash: *hash, from: from.clone() };
+    if handle.read(|state, _| state.level())? >= Some(by_hash.since()) {
+        let response = handle.propose(by_hash).await?;
+        if !matches!(response.reply, Reply::Manifest { result: ManifestReply::Unknown, .. }) {
+            return Ok(response);
+        }
+    }
     handle.propose(Command::OfferManifest { manifest: manifest.clone(), from }).await
 }
 

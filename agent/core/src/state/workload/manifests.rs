@@ -61,16 +61,9 @@ impl State {
     ) -> Result<Reply, Refusal> {
         manifest.validate().map_err(|InvalidField { path, reason }| Refusal::InvalidManifest { path, reason })?;
         let hash = manifest.hash();
-        let host = match from {
-            ManifestOrigin::Host { node, .. } if !self.nodes.contains_key(node) => return Err(not_a_member(*node)),
-            ManifestOrigin::Host { node, .. } => Some(*node),
-            ManifestOrigin::User(_) => None,
-        };
-        if self.current_manifest().is_some_and(|current| current.hash == hash) {
-            if let Some(node) = host {
-                self.clear_pending_manifest(node);
-            }
-            return Ok(Reply::Manifest { result: ManifestReply::Equal, hash });
+        let host = self.offering_host(from)?;
+        if self.is_current_manifest(hash) {
+            return Ok(self.confirm_manifest(host, hash));
         }
         let seen = self.was_applied(hash);
         let explicit = match from {
@@ -91,6 +84,47 @@ impl State {
             self.clear_pending_manifest(node);
         }
         Ok(reply)
+    }
+
+    /// Like [`Self::offer_manifest`] if the history or a pending manifest has the content.
+    pub(in crate::state) fn offer_manifest_hash(
+        &mut self,
+        index: u64,
+        hash: Hash,
+        from: &ManifestOrigin,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
+        let host = self.offering_host(from)?;
+        if self.is_current_manifest(hash) {
+            return Ok(self.confirm_manifest(host, hash));
+        }
+        let recorded =
+            self.manifests.values().filter(|record| record.hash == hash).find_map(|record| record.manifest.clone());
+        let pending = || self.hosts_offering(hash).next().map(|node| self.pending_manifests[&node].manifest.clone());
+        match recorded.or_else(pending) {
+            Some(manifest) => self.offer_manifest(index, &manifest, from, at),
+            None => Ok(Reply::Manifest { result: ManifestReply::Unknown, hash }),
+        }
+    }
+
+    fn offering_host(&self, from: &ManifestOrigin) -> Result<Option<NodeId>, Refusal> {
+        match from {
+            ManifestOrigin::Host { node, .. } if !self.nodes.contains_key(node) => Err(not_a_member(*node)),
+            ManifestOrigin::Host { node, .. } => Ok(Some(*node)),
+            ManifestOrigin::User(_) => Ok(None),
+        }
+    }
+
+    pub(in crate::state) fn is_current_manifest(&self, hash: Hash) -> bool {
+        self.current_manifest().is_some_and(|current| current.hash == hash)
+    }
+
+    /// Handles an offer of the current manifest.
+    fn confirm_manifest(&mut self, host: Option<NodeId>, hash: Hash) -> Reply {
+        if let Some(node) = host {
+            self.clear_pending_manifest(node);
+        }
+        Reply::Manifest { result: ManifestReply::Equal, hash }
     }
 
     /// Returns whether a new manifest still lacks a majority of hosts, counting `node` and earlier offers.
