@@ -8,7 +8,12 @@
   };
 
   outputs =
-    { self, nixpkgs, blixard, ... }:
+    {
+      self,
+      nixpkgs,
+      blixard,
+      ...
+    }:
     {
       nixosConfigurations = import ./cluster.nix {
         inherit (nixpkgs) lib;

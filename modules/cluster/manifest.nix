@@ -67,7 +67,9 @@ let
     in
     if stated == { } then null else stated;
   scheduling = withoutNulls (
-    filterAttrs (name: value: value != options.services.blixard.scheduling.${name}.default) cfg.scheduling
+    filterAttrs (
+      name: value: value != options.services.blixard.scheduling.${name}.default
+    ) cfg.scheduling
   );
   # The agent uses its own default for an omitted field. Every option added by a later feature level belongs here, null
   # by default, so that a manifest that does not use it is unchanged and older agents still accept it.

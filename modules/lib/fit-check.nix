@@ -18,7 +18,8 @@ let
   machine =
     name: host:
     let
-      capacity = capacities.${name} or (throw "lib.mkFitCheck: capacities has no entry for the host ${name}.");
+      capacity =
+        capacities.${name} or (throw "lib.mkFitCheck: capacities has no entry for the host ${name}.");
       amount = field: capacity.${field} or (throw "lib.mkFitCheck: capacities.${name} has no ${field}.");
     in
     lib.genAttrs [ "cpus" "memoryMiB" "diskMiB" ] amount

@@ -7,7 +7,8 @@
 let
   manifest =
     blixard:
-    (import ./alone.nix { inherit lib pkgs; } { services.blixard = blixard; }).services.blixard.rendered.manifest;
+    (import ./alone.nix { inherit lib pkgs; } { services.blixard = blixard; })
+    .services.blixard.rendered.manifest;
   vm = {
     runners = [ "/nix/store/${lib.concatStrings (lib.genList (_: "0") 32)}-a" ];
     vcpus = 1;
@@ -36,7 +37,14 @@ let
   plain = manifest { vms.web = vm; };
   full = manifest {
     inherit scheduling;
-    vms.web = vm // order // { placement = rules // { preferredHosts = [ "Alpha" ]; }; };
+    vms.web =
+      vm
+      // order
+      // {
+        placement = rules // {
+          preferredHosts = [ "Alpha" ];
+        };
+      };
   };
 in
 assert !(plain.cluster ? scheduling) && !(plain.vms.web ? placement);
