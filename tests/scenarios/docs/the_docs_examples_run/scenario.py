@@ -160,6 +160,23 @@ def _(block):
     run(Block(block.place, f"nixos-rebuild build\n{block.text}"))
 
 
+@prepares("blixard check-fit")
+def _(block):
+    size = {"system": "x86_64-linux", "cpus": 2, "memoryMiB": 2048, "diskMiB": 4096}
+    for host in hosts:
+        alpha.copy_from_host(host.path("/etc/blixard/config.toml"), f"{HOME}/{host.name}.toml")
+    entries = json.dumps([size | {"config": f"{host.name}.toml"} for host in hosts])
+    alpha.succeed(f"echo {shlex.quote(entries)} > {HOME}/hosts.json")
+    run(block)
+
+
+@prepares("what-if lose beta gamma")
+def _(block):
+    """The loss of two of the three servers ends the quorum, for which the exit status is 1."""
+    for line in block.lines():
+        run(Block(line.place, f"({line.text} || true) | grep 'loses its quorum'") if "beta gamma" in line.text else line)
+
+
 @prepares("vm rm scratch")
 def _(block):
     if "vm create" not in block.text:
