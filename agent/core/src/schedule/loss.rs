@@ -114,8 +114,12 @@ pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
             if search.is_selected(&id) {
                 continue;
             }
-            if let Some(group) = placing::select_group(search, &id, None, |other| waiting.contains(other)) {
-                loss.moved.extend(group);
+            // An instance that is pending already may follow this one, and take the room of a displaced one.
+            let is_waiting = |other: &InstanceId| {
+                waiting.contains(other) || (state.is_queued(other) && !state.needs_admission(other))
+            };
+            if let Some(group) = placing::select_group(search, &id, None, is_waiting) {
+                loss.moved.extend(group.into_iter().filter(|(other, _)| waiting.contains(other)));
                 // As in the next pass, an instance that follows this one may have a node now.
                 if state.is_subject_to_rules(&id.vm) {
                     queue.extend(failed.extract_if(.., |(_, other)| leaders(state, &other.vm).any(|vm| *vm == id.vm)));

@@ -5,9 +5,11 @@
 //! is halved, until a single instance is deferred.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use super::host_selection::Search;
 use super::loss::{self, Outage};
+use super::neighbours::leaders;
 use super::{Clock, placing};
 use crate::command::Command;
 use crate::state::{Admission, SchedulingDecision, State};
@@ -77,7 +79,12 @@ impl Reserve {
         budget: usize,
     ) -> (Vec<(InstanceId, NodeId)>, Option<QueuePosition>) {
         let (state, mut batch, mut last) = (search.state, Vec::new(), None);
-        let is_new = |id: &InstanceId| state.is_queued(id) && state.needs_admission(id);
+        // The search expects these VMs on nodes where they are not yet, so nothing may follow them there.
+        let moving = search.tentative.nodes.keys().filter(|id| state.instances()[*id].placement.is_some());
+        let moving: BTreeSet<_> = moving.map(|id| id.vm.clone()).collect();
+        let is_new = |id: &InstanceId| {
+            state.is_queued(id) && state.needs_admission(id) && !leaders(state, &id.vm).any(|vm| moving.contains(vm))
+        };
         for (priority, id) in state.unplaced_instances(self.after.as_ref()) {
             // An instance that was deferred before will probably be again, so it is checked alone.
             let is_alone = deferring_node(state, id).is_some();

@@ -98,3 +98,15 @@ fn an_everywhere_vm_of_higher_priority_gets_a_new_host_before_waiting_vms() {
     fixture.converge();
     assert_eq!((fixture.nodes_of("monitor"), fixture.node_of("big-0")), (vec![1, 2, 0], None));
 }
+
+#[test]
+fn the_reserve_admits_no_vm_ahead_of_the_moving_one_that_it_follows() {
+    let mut fixture = start(Fixture::of_nodes(4), &[("cache", vm("cache", 1))]);
+    fixture.set_node(1, Availability::Draining);
+    fixture.decide(Command::Unplace { instance: id("cache-0"), generation: Generation(1) });
+    let vms = [("app", ruled(vm("app", 1), json!({ "affinity": ["cache"] }))), ("cache", vm("cache", 1))];
+    fixture.declare_with(json!({ "reserveFailoverCapacity": true }), &vms);
+    assert_eq!(fixture.decisions(), []);
+    fixture.converge();
+    assert_eq!(["app-0", "cache-0"].map(|name| fixture.node_of(name)), [Some(2); 2]);
+}

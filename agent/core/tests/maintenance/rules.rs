@@ -186,6 +186,8 @@ impl World {
 
     /// Cuts the power of one host of a cluster at rest, and checks that the predicted instances stay down.
     pub fn check_prediction(&mut self, random: &mut Random) {
+        // A replica that becomes ready during the failover changes which others may be preempted.
+        self.run_for(30_000, random);
         let (host, clock) = (random.index(self.hosts.len()), self.clock());
         let (state, node) = (&self.state, self.hosts[host].id);
         let is_changing = state.has_active_rollout() || state.outdated_instances(None).next().is_some();
