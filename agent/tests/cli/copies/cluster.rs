@@ -51,6 +51,9 @@ impl Cluster {
         hosts[GAMMA].zone = "b";
         hosts[ALPHA].units.state().directories = vec![VolumeDirectory { name: db().to_string(), ..<_>::default() }];
         let cluster = Self { agents: hosts.each_ref().map(|host| Some(host.start())), hosts, here: GAMMA };
+        // The cluster is also healthy before its last host has joined.
+        let servers = cluster.hosts.iter().filter(|host| host.role != "worker").count();
+        cluster.until("status --json", &format!(r#""servers":{servers},"#)).await;
         cluster.hosts[GAMMA].api().wait_until_healthy().await;
         cluster.until("volume ls", "db-0 alpha kept").await;
         let fields =
