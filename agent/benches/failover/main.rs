@@ -40,7 +40,7 @@ struct Options {
     #[arg(long, default_value_t = 20)]
     seconds: u64,
     /// manifest: number of VMs in the manifest
-    #[arg(long, default_value_t = 20_000)]
+    #[arg(long, default_value_t = 200_000)]
     vms: u32,
     /// takeover: number of failures per round of a host with one VM
     #[arg(long, default_value_t = 10)]

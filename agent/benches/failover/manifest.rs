@@ -1,13 +1,14 @@
 //! How long a large manifest stalls the servers' event loops.
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::LeaseTerms;
+use blixard_core::types::{Hash, LeaseTerms};
 use blixard_proto::api::StatusReply;
 use blixard_testkit::bench_report::Samples;
 use blixard_testkit::machine_load::pause;
-use blixard_testkit::member::{MAX_WAIT, Member};
+use blixard_testkit::member::Member;
 
 use crate::Part;
 use crate::row::Row;
@@ -17,6 +18,7 @@ use blixard_cluster::server::TICK;
 
 /// Settling time before the manifest is applied.
 const SETTLE: Duration = Duration::from_secs(10);
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub struct Large {
     pub hosts: u32,
@@ -28,6 +30,9 @@ impl Large {
     const WORK: &str = "longest work between two ticks on the Raft thread";
     const ANSWERED: &str = "time until the manifest is current";
     const ALL: &str = "time until all VMs are placed";
+    const PLANNED: &str = "time to plan a change of one VM";
+    const RENEWALS: &str = "failed lease renewals";
+    const CHANGED: &str = "time until a change of one VM is current";
     const TERMS: &str = "leader changes";
 }
 
@@ -42,6 +47,9 @@ impl Part for Large {
             Row::new(Self::WORK, "ms, per server").each_at_most(20.0, 20.0),
             Row::new(Self::ANSWERED, "ms"),
             Row::new(Self::ALL, "ms"),
+            Row::new(Self::PLANNED, "ms"),
+            Row::new(Self::CHANGED, "ms"),
+            Row::new(Self::RENEWALS, "per round").each_at_most(0.0, 0.0),
             Row::new(Self::TERMS, "per round").each_at_most(0.0, 0.0),
         ]
     }
@@ -52,33 +60,40 @@ impl Part for Large {
         let workers = Workers::start(&servers, self.hosts, LeaseTerms::DEFAULT.renew()).await;
         pause(SETTLE).await;
         let leader = &servers.members[servers.leader().await];
-        let before = term(leader).await;
+        let (before, failed) = (term(leader).await, workers.calls.failed.load(Ordering::Relaxed));
         let logged = servers.members.each_ref().map(|member| log(member).len());
-        let manifest = self.manifest();
+        let manifest = self.manifest(0);
         let begun = Instant::now();
         servers.declare(&manifest).await;
         samples.add(Self::ANSWERED, begun.elapsed().as_secs_f64() * 1e3);
         while log(leader).matches("decision=Place").count() < self.vms as usize {
-            assert!(begun.elapsed() < MAX_WAIT, "VMs are still not placed");
-            pause(Duration::from_millis(100)).await;
+            assert!(begun.elapsed() < PLACEMENT_TIMEOUT, "VMs are still not placed");
+            pause(Duration::from_secs(1)).await;
         }
         samples.add(Self::ALL, begun.elapsed().as_secs_f64() * 1e3);
+        let (manifest, begun) = (self.manifest(1), Instant::now());
+        servers.plan(&manifest).await;
+        samples.add(Self::PLANNED, begun.elapsed().as_secs_f64() * 1e3);
+        let begun = Instant::now();
+        servers.declare(&manifest).await;
+        samples.add(Self::CHANGED, begun.elapsed().as_secs_f64() * 1e3);
+        samples.add(Self::TERMS, (term(leader).await - before) as f64);
+        samples.add(Self::RENEWALS, (workers.calls.failed.load(Ordering::Relaxed) - failed) as f64);
         for (member, logged) in servers.members.iter().zip(logged) {
             let log = &log(member)[logged..];
             samples.add(Self::LATE, most(log, "late_ticks=") * TICK.as_secs_f64() * 1e3);
             samples.add(Self::WORK, most(log, "work_us=") / 1e3);
         }
-        samples.add(Self::TERMS, (term(leader).await - before) as f64);
-        drop(workers);
         samples
     }
 }
 
 impl Large {
-    /// Returns the manifest in compact form, to stay within the size limit.
-    fn manifest(&self) -> String {
+    /// Returns the manifest. Only the first VM's runner depends on `release`.
+    fn manifest(&self, release: u32) -> String {
         let vm = |number: u32| {
-            let runner = format!("/nix/store/{}-vm{number}", "a".repeat(32));
+            let hash = Hash::of(format!("{number} {}", if number == 0 { release } else { 0 }).as_bytes());
+            let runner = format!("/nix/store/{}-vm{number}", &hash.to_string().replace('e', "z")[..32]);
             format!(
                 r#""vm{number}":{{"runners":["{runner}"],"system":"x86_64-linux","hypervisor":"qemu","vcpus":1,"memoryMiB":1024}}"#
             )

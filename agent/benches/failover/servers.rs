@@ -40,6 +40,12 @@ impl Servers {
         assert_eq!(applied.into_inner().result, "applied", "each manifest is different");
     }
 
+    pub async fn plan(&self, manifest: &str) {
+        let client = client::connect(&self.members[0].dir.join("run/api.sock")).await;
+        let request = ManifestRequest { json: manifest.into(), from: String::new() };
+        client.expect("a server listens").plan(request).await.expect("a manifest can be planned");
+    }
+
     /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> usize {
         let leads = |status: &StatusReply| status.cluster.as_ref().map(|cluster| cluster.leader.clone());

@@ -253,7 +253,7 @@ async fn identity(member: &NodeIdentity, by: &Channel, key: &NodeKey, node: Node
 }
 
 fn register(node: NodeId, address: Address) -> Command {
-    let resources = Resources { cpus: 32, memory_mib: 65_536, disk_mib: 0 };
+    let resources = Resources { cpus: 256, memory_mib: 512 << 10, disk_mib: 0 };
     let worker = Offered { kvm: true, hypervisors: vec![Hypervisor::Qemu], ..Offered::new(resources, "x86_64-linux") };
     let boot = Hash::of(&random::<16>());
     let (role, understands) = (NodeRole::Worker, Level::NEWEST);

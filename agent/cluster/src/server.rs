@@ -293,6 +293,9 @@ impl Server {
             self.process_ready()?;
             self.run_leader_tasks();
             self.process_ready()?;
+            if !self.closing {
+                self.start_copy();
+            }
             self.closing |= self.demoted || self.has_stopped();
             if self.closing || self.driver.wants_checkpoint() {
                 self.checkpoint_if_due();
@@ -330,6 +333,8 @@ impl Server {
             }
             Input::CheckpointWritten(kept) => self.on_checkpoint_written(*kept)?,
             Input::BackgroundApplied(applied) => self.finish_background_apply(*applied)?,
+            Input::CopyState(reader) => self.apply_queue.readers.push(reader),
+            Input::StateCopied => self.apply_queue.is_blocked = false,
             Input::SnapshotFetched(fetched) => self.on_snapshot_fetched(fetched.0, fetched.1)?,
             Input::ServeSnapshot(snapshot::SnapshotRequest { peer, position, answer }) => {
                 // The caller may have dropped the receiver.

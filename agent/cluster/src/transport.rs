@@ -77,6 +77,8 @@ pub const MAX_COMMAND_BYTES: usize = 5 << 20;
 pub const MAX_MESSAGE_BYTES: usize = 6 << 20;
 /// Maximum size that is decoded for a frame of messages, or for a forwarded command with its envelope.
 const MAX_FRAME_BYTES: usize = 8 << 20;
+/// Maximum encoded size of a worker's assignment, which may have all instances of the largest manifest.
+const MAX_ASSIGNMENT_BYTES: usize = 256 << 20;
 /// Idle time before a client sends a keepalive ping. Clients ping often because they may need the connection at any
 /// time. The server pings too, at the longer interval below.
 const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);

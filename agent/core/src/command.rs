@@ -41,7 +41,7 @@ pub use user::User;
 
 /// Maximum length of a report's message, in characters. Longer messages are truncated.
 pub const MAX_MESSAGE_CHARS: usize = 500;
-/// Maximum size of an encoded command, in bytes: the largest manifest plus overhead.
+/// Maximum size of an encoded command, in bytes: the largest inline manifest plus overhead.
 pub const MAX_BYTES: usize = 5 << 20;
 
 /// A command as stored in the Raft log.
@@ -388,10 +388,22 @@ pub enum Command {
         instance: InstanceId,
         decision: SchedulingDecision,
     },
-    /// Like [`Self::OfferManifest`], for a manifest whose content the state may have already.
+    /// Like [`Self::OfferManifest`], for a manifest that is uploaded in parts if the state lacks it.
     OfferManifestHash {
         hash: Hash,
         from: ManifestOrigin,
+    },
+    /// Lists the parts of the manifest `hash`, after an offer has found it unknown.
+    ListManifestParts {
+        hash: Hash,
+        parts: Vec<Hash>,
+        /// The feature level that the manifest requires.
+        level: Level,
+    },
+    /// Uploads a listed part of the manifest `hash`.
+    PutManifestPart {
+        hash: Hash,
+        bytes: Vec<u8>,
     },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]

@@ -39,11 +39,11 @@ macro_rules! limits {
 
 limits! {
     MANIFEST_FILE = manifest::MAX_BYTES, "bytes", "manifest file";
-    VMS = 20_000, "VMs", "`vms`";
-    INSTANCES = 20_000, "instances", "replicas of all VMs";
+    VMS = state::MAX_VMS, "VMs", "`vms`";
+    INSTANCES = state::MAX_VMS, "instances", "replicas of all VMs";
     ADDRESSED_INTERFACES = 10_000, "interfaces", "`addresses` of all replicas of all VMs";
     RANGE_COPIES = 500_000, "ranges", "address ranges times replicas with `addresses`";
-    MANIFEST_COPIES = 3 << 20, "bytes", "copied settings of all replicas of all VMs";
+    MANIFEST_COPIES = 64 << 20, "bytes", "copied settings of all replicas of all VMs";
     DECLARED_HOSTS = 10_000, "hosts", "`nodes`";
     NETWORKS = 256, "networks", "`networks`";
     NETWORK_NAME = 63, "bytes", "network name";
@@ -79,7 +79,8 @@ limits! {
     STORE_PATHS_FILE = 256 << 20, "bytes", "file in `manifest.store_paths`";
     ANSWER = 1024, "bytes", "answer to a prompt";
 
-    REQUEST = manifest::MAX_BYTES + (64 << 10), "bytes", "API request";
+    REQUEST = 4160 << 10, "bytes", "API request";
+    MANIFEST_REQUEST = manifest::MAX_BYTES + (64 << 10), "bytes", "API request with a manifest, from an operator or admin";
     NAME = 256, "bytes", "name, filter or origin in a request";
     REBOOT_HOSTS = 10_000, "hosts", "hosts of a rolling reboot";
     TASK_ARGUMENTS = 10_000, "arguments", "arguments of a task";
@@ -91,6 +92,8 @@ limits! {
     STORE_PATHS = 50_000, "paths", "store paths of one copy request";
 
     LOG_ENTRY = command::MAX_BYTES, "bytes", "command in the Raft log";
+    MANIFEST_PART = 120 << 10, "bytes", "part of a manifest";
+    MANIFEST_PARTS = 8192, "parts", "parts of one manifest";
     REPORTED = 20_000, "entries", "instances, tasks or volume directories in a report";
     MESSAGE = 16 << 10, "bytes", "message, reason or directory name";
     HOST_FACTS = command::MAX_HOST_ADDRESSES, "entries", "IP addresses or port errors of a host";

@@ -44,8 +44,8 @@ pub use volumes::VolumePolicy;
 
 /// The only manifest version that this agent reads.
 pub const VERSION: u32 = 1;
-/// Maximum size of a manifest file, in bytes. A manifest must fit in one log entry.
-pub const MAX_BYTES: usize = 4 << 20;
+/// Maximum size of a manifest file, in bytes: room for as many VMs as the state holds.
+pub const MAX_BYTES: usize = 256 << 20;
 /// Maximum number of replicas of one VM that `apply` accepts. New input has the lower [`limits::REPLICAS`].
 pub const MAX_REPLICAS: usize = 10_000;
 /// Maximum number of entries in a VM's `uses`, and in its `needs`.
@@ -266,6 +266,11 @@ impl Manifest {
     /// Returns the content hash. It does not depend on the file's key order or white space, or on the agent's release.
     pub fn hash(&self) -> Hash {
         Hash::of(&format::encode_row(self))
+    }
+
+    pub(crate) fn without_vms(&self) -> Self {
+        let (nodes, networks) = (self.nodes.clone(), self.networks.clone());
+        Self { version: self.version, cluster: self.cluster, vms: BTreeMap::new(), nodes, networks }
     }
 
     pub fn instances(&self) -> impl Iterator<Item = InstanceId> {

@@ -54,7 +54,8 @@ pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation, 
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory};
-pub use workload::manifests::{ManifestRecord, PendingManifest};
+pub use workload::manifest_contents::MANIFEST_PARTS_SINCE;
+pub use workload::manifests::{ManifestRecord, PendingManifest, StoredManifest};
 pub use workload::placement::Placement;
 pub use workload::rollouts::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
 pub use workload::runners::StartBlocker;
@@ -82,6 +83,8 @@ pub struct State {
     /// The manifest history, keyed by the index of the log entry that made each manifest current.
     manifests: BTreeMap<u64, ManifestRecord>,
     pending_manifests: BTreeMap<NodeId, PendingManifest>,
+    manifest_contents: workload::manifest_contents::ManifestContents,
+    known_conflict: workload::manifests::KnownConflict,
     tokens: BTreeMap<TokenId, Token>,
     /// The retained volumes of instances that are no longer declared, or are now declared without volumes.
     retained_volumes: BTreeMap<InstanceId, VolumeLocation>,
@@ -272,7 +275,7 @@ impl State {
         let is_bootstrapped = self.cluster.is_some() || matches!(entry.command, Command::Bootstrap { .. });
         let reply =
             if is_bootstrapped { self.dispatch(index, entry.at, &entry.command) } else { Err(Refusal::NoCluster) };
-        if reply.is_ok() {
+        if reply.as_ref().is_ok_and(|reply| !reply.awaits_manifest_content()) {
             if let Command::Move { instance, to, .. }
             | Command::MoveVolumes { instance, to, .. }
             | Command::Migrate { instance, to, .. } = &entry.command
@@ -348,14 +351,12 @@ impl State {
     }
     /// Returns the cluster settings of the current manifest.
     pub fn settings(&self) -> ClusterSettings {
-        let manifest = self.current_manifest().and_then(|head| head.manifest.as_ref());
-        manifest.map(|manifest| manifest.cluster).unwrap_or_default()
+        self.manifest_outline().map(|manifest| manifest.cluster).unwrap_or_default()
     }
     /// Returns the hosts that the current manifest declares.
     pub fn declared_nodes(&self) -> &BTreeMap<NodeName, DeclaredNode> {
         const NONE: &BTreeMap<NodeName, DeclaredNode> = &BTreeMap::new();
-        let manifest = self.current_manifest().and_then(|head| head.manifest.as_ref());
-        manifest.map_or(NONE, |manifest| &manifest.nodes)
+        self.manifest_outline().map_or(NONE, |manifest| &manifest.nodes)
     }
     pub fn pending_manifests(&self) -> &BTreeMap<NodeId, PendingManifest> {
         &self.pending_manifests

@@ -68,9 +68,6 @@ use volume_reports::VolumeReports;
 
 use crate::reconciler::forced_stops::ForcedStops;
 
-/// Maximum request size: the largest manifest plus framing.
-const MAX_REQUEST_BYTES: usize = limits::REQUEST.max;
-
 /// Why the API cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
@@ -152,7 +149,7 @@ impl Service {
             survival: SurvivalCache::default(),
             runtime,
         };
-        let inner = proto::api_server::ApiServer::new(api).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let inner = proto::api_server::ApiServer::new(api);
         let limiter = concurrency::RequestLimiter::default();
         Self { stage, instances, ports, forced_stops, volume_reports, volume_job_added, limiter, inner }
     }
@@ -177,7 +174,7 @@ impl Service {
         let stage = self.stage.borrow().clone();
         match stage {
             Stage::Worker(_) => routing::not_here("this host is not a server".to_owned()).into_http(),
-            Stage::Member(handle) if is_host_scoped => match routing::buffer_request(request).await {
+            Stage::Member(handle) if is_host_scoped => match routing::buffer_request(request, limits::REQUEST).await {
                 Ok(request) => self.handle_host_scoped(&handle, request).await,
                 Err(status) => status.into_http(),
             },
@@ -199,7 +196,8 @@ impl Service {
 
     async fn handle_locally(&self, request: ApiRequest) -> ApiResponse {
         let caller = Caller::read(request.headers());
-        match Caller::serve(caller, tower::Service::call(&mut self.inner.clone(), request)).await {
+        let mut service = self.inner.clone().max_decoding_message_size(routing::size_limit(&request).max);
+        match Caller::serve(caller, tower::Service::call(&mut service, request)).await {
             Ok(response) => response,
         }
     }
@@ -315,6 +313,13 @@ impl Api {
             reply => Err(Status::internal(format!("unexpected response: {reply:?}"))),
         }
     }
+}
+
+/// Runs `work` on a thread that may block.
+async fn in_background<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(format!("the request failed: {error}")))?
 }
 
 fn unknown_host(name: &NodeName) -> Status {

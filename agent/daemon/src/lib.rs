@@ -6,6 +6,7 @@ pub mod config;
 pub mod doctor;
 pub mod enrollment;
 pub mod http_listener;
+mod manifest_upload;
 mod metrics;
 pub mod reconciler;
 pub mod telemetry;

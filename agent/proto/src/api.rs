@@ -12,7 +12,7 @@ pub const SUDO_USER: &str = "blixard-sudo-user";
 /// The metadata key under which a failed call has the stable code of its error, if the code is known.
 pub const ERROR_CODE: &str = "blixard-code";
 /// Maximum response size that clients accept. The status of a large cluster exceeds tonic's default of 4 MiB.
-pub const MAX_REPLY_BYTES: usize = 64 << 20;
+pub const MAX_REPLY_BYTES: usize = 256 << 20;
 
 impl PlanStep {
     /// The action of an instance that is stopped or removed on purpose.

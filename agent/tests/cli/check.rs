@@ -128,9 +128,9 @@ fn an_invalid_manifest_is_rejected_with_its_json_path() {
 fn an_oversized_manifest_is_rejected_without_being_read() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("manifest.json");
-    File::create(&path).unwrap().set_len(100 << 20).unwrap();
+    File::create(&path).unwrap().set_len(1 << 30).unwrap();
     let message = expect_error(&["check-manifest", path.to_str().unwrap()], 1);
-    assert!(message.contains("104857600 bytes") && message.contains("4194304"), "{message}");
+    assert!(message.contains("1073741824 bytes") && message.contains("268435456"), "{message}");
     let message = expect_error(&["check-manifest", "/nowhere/manifest.json"], 1);
     assert!(message.contains("/nowhere/manifest.json"), "{message}");
     assert!(expect_error(&["check-manifest", dir.path().to_str().unwrap()], 1).contains("directory"));

@@ -366,7 +366,9 @@ impl Server {
     }
 
     fn serve_reads(&mut self) {
-        for read in self.reads.take_ready(self.applied).collect::<Vec<_>>() {
+        let mut ready = self.early_heartbeats();
+        ready.extend(self.reads.take_ready(self.applied));
+        for read in ready {
             match read {
                 Read::Barrier(waiting) => waiting.answer(()),
                 Read::Heartbeats(heartbeats) => self.grant_leases(heartbeats),

@@ -1,8 +1,10 @@
 //! Applies expensive entries on a background thread, to a copy of the state that then replaces the original.
 //!
 //! Meanwhile the server keeps handling Raft messages and serves reads from the previous state. Later entries wait.
+//! They also wait while the state is copied for a reader, whose lock would otherwise block the event loop.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::command::{CommandResponse, Entry};
@@ -10,27 +12,32 @@ use blixard_core::driver::{Committed, Content, Position};
 use blixard_core::limits::BACKGROUND_APPLY_BYTES;
 use blixard_core::state::{Outcome, State};
 use blixard_core::types::Term;
+use tokio::sync::oneshot;
 
 use super::apply::BatchEffects;
 use super::disk::{Rows, by_key};
 use super::snapshot::drop_in_background;
-use super::{Input, NodeError, Server};
+use super::{Handle, Input, NodeError, ProposeError, RaftStatus, Server};
 
 /// Maximum time that the loop spends applying entries before it handles inputs again.
 const APPLY_TIME_SLICE: Duration = Duration::from_millis(3);
+
+pub(crate) type StateCopy = (State, RaftStatus);
 
 /// Committed entries that have not been applied yet.
 pub(super) struct ApplyQueue {
     pub entries: VecDeque<Committed>,
     /// When the loop last handled inputs.
     slice_start: Instant,
-    /// An earlier entry is being applied in the background.
+    /// An earlier entry is being applied in the background, or the state is being copied.
     pub is_blocked: bool,
+    /// Readers that wait for a copy of the state.
+    pub readers: Vec<oneshot::Sender<Arc<StateCopy>>>,
 }
 
 impl ApplyQueue {
     pub fn new() -> Self {
-        Self { entries: VecDeque::new(), slice_start: Instant::now(), is_blocked: false }
+        Self { entries: VecDeque::new(), slice_start: Instant::now(), is_blocked: false, readers: Vec::new() }
     }
 
     /// Starts a new time slice. Called after the loop has handled its inputs.
@@ -85,7 +92,39 @@ pub(super) fn apply_entry(state: &mut State, Position { index, term }: Position,
     outcome
 }
 
+impl Handle {
+    /// Returns a copy of this server's state, for work that takes too long for [`Self::read`]. Concurrent callers share it.
+    ///
+    /// # Errors
+    /// `Busy`, `Stopped`.
+    pub async fn copy_state(&self) -> Result<Arc<StateCopy>, ProposeError> {
+        let (reader, copy) = oneshot::channel();
+        self.send(Input::CopyState(reader))?;
+        copy.await.map_err(|_| ProposeError::Stopped)
+    }
+}
+
 impl Server {
+    /// Starts copying the state if a reader waits for that. Called after applying entries, so that neither starves.
+    pub(super) fn start_copy(&mut self) {
+        if self.apply_queue.is_blocked || self.apply_queue.readers.is_empty() || self.installing.is_some() {
+            return;
+        }
+        self.apply_queue.is_blocked = true;
+        let (view, inbox, readers) =
+            (self.view.clone(), self.inbox.clone(), std::mem::take(&mut self.apply_queue.readers));
+        tokio::task::spawn_blocking(move || {
+            let locked = view.read();
+            let copy = Arc::new((locked.state.clone(), locked.status.clone()));
+            drop(locked);
+            // The loop may have exited, and readers may have given up.
+            let _ = inbox.blocking_send(Input::StateCopied);
+            for reader in readers {
+                let _ = reader.send(copy.clone());
+            }
+        });
+    }
+
     /// Starts applying an entry to a copy of the state. Nothing else changes the state until that finishes.
     pub(super) fn start_background_apply(&mut self, entry: Committed) {
         self.apply_queue.is_blocked = true;
@@ -136,11 +175,16 @@ mod tests {
     use blixard_core::command::{Command, ManifestOrigin, NewNode, Reply};
     use blixard_core::driver::{Driver, Recovered, Settings};
     use blixard_core::manifest::{Manifest, VmSpec};
-    use blixard_core::types::{Address, ClusterId, Hash, Hypervisor, Level, NodeRole, RaftId};
+    use blixard_core::types::{
+        Address, ClusterId, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, RaftId,
+    };
+    use blixard_core::upgrade::AgentInfo;
+    use tokio::task::JoinHandle;
 
     use super::*;
     use crate::server::{CommonParts, ServerParts, start};
     use crate::store::Store;
+    use crate::transport::Heartbeat;
     use crate::transport::tests::rig::Cluster;
     use crate::wal::Wal;
 
@@ -162,9 +206,8 @@ mod tests {
         Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
     }
 
-    #[test]
-    fn a_server_stays_responsive_while_applying_a_large_manifest_and_preserves_order() {
-        // The runtime has a single blocking thread, which the test occupies at first.
+    /// Runs `test` on a server that is armed with epoch 1. Background work waits until the test drops the sender.
+    fn with_blocked_background(test: impl AsyncFnOnce(Handle, std::sync::mpsc::Sender<()>)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build();
         runtime.unwrap().block_on(async {
             let (dir, Cluster { nodes, .. }) = (tempfile::tempdir().unwrap(), Cluster::start(1).await);
@@ -181,23 +224,60 @@ mod tests {
                 prefetcher: crate::server::Prefetcher::new(std::sync::Arc::new(())),
             });
             handle.wait_for_cluster().await.unwrap();
+            let arm = Command::Arm { node: NodeId(1), expected: NodeEpoch(0), nonce: Nonce([0; 16]), machine: None };
+            assert_eq!(handle.propose(arm).await.unwrap().reply.refusal(), None);
             let (release, released) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || released.recv());
+            test(handle, release).await;
+        });
+    }
 
-            let propose = |command| {
-                let handle = handle.clone();
-                tokio::spawn(async move { handle.propose(command).await.unwrap() })
-            };
-            let (large, next) = (propose(offer(2000)), propose(offer(1)));
-            for _ in 0..100 {
-                assert!(handle.is_responsive().await);
+    fn propose(handle: &Handle, command: Command) -> JoinHandle<CommandResponse> {
+        let handle = handle.clone();
+        tokio::spawn(async move { handle.propose(command).await.unwrap() })
+    }
+
+    /// Renews the lease ten times. Each renewal takes two ticks, which gives earlier proposals the time to commit.
+    async fn renew_lease(handle: &Handle) {
+        let renewals = async {
+            for _ in 0..10 {
+                let heartbeat =
+                    || Heartbeat { node: NodeId(1), epoch: Some(NodeEpoch(1)), agent: AgentInfo::default() };
+                while handle.handle_heartbeats(vec![heartbeat()]).await != Ok(vec![None]) {}
             }
-            assert!(!large.is_finished() && !next.is_finished());
-            assert_eq!(handle.read(|state, _| state.instances().len()).unwrap(), 0);
-            release.send(()).unwrap();
+        };
+        tokio::time::timeout(Duration::from_secs(30), renewals).await.expect("the lease is renewed");
+    }
+
+    fn instances(handle: &Handle) -> usize {
+        handle.read(|state, _| state.instances().len()).unwrap()
+    }
+
+    #[test]
+    fn a_server_renews_leases_while_applying_a_large_manifest_and_preserves_order() {
+        with_blocked_background(async |handle, release| {
+            let (large, next) = (propose(&handle, offer(2000)), propose(&handle, offer(1)));
+            renew_lease(&handle).await;
+            assert!(!large.is_finished() && !next.is_finished() && instances(&handle) == 0);
+            drop(release);
             let (large, next) = (large.await.unwrap(), next.await.unwrap());
             assert!(large.index < next.index && matches!(next.reply, Reply::Manifest { .. }), "{next:?}");
-            assert_eq!(handle.read(|state, _| state.instances().len()).unwrap(), 1);
+            assert_eq!(instances(&handle), 1);
+        });
+    }
+
+    #[test]
+    fn entries_wait_for_a_copy_of_the_state_while_leases_are_renewed() {
+        with_blocked_background(async |handle, release| {
+            let reader = handle.clone();
+            let copy = tokio::spawn(async move { reader.copy_state().await.unwrap() });
+            renew_lease(&handle).await;
+            let next = propose(&handle, offer(1));
+            renew_lease(&handle).await;
+            assert!(!copy.is_finished() && !next.is_finished());
+            drop(release);
+            next.await.unwrap();
+            assert_eq!((copy.await.unwrap().0.instances().len(), instances(&handle)), (0, 1));
         });
     }
 }

@@ -46,6 +46,9 @@ pub(crate) enum Input {
     CheckpointWritten(Box<disk::CheckpointWritten>),
     /// A background apply finished.
     BackgroundApplied(Box<background_apply::BackgroundApplied>),
+    /// Requests a copy of the state.
+    CopyState(oneshot::Sender<Arc<background_apply::StateCopy>>),
+    StateCopied,
     /// The fetch of a snapshot announced by the leader finished or failed.
     SnapshotFetched(Box<(Message, Result<snapshot::Fetched, snapshot::FetchError>)>),
     /// A follower requests the rows of a snapshot that was announced to it.

@@ -7,7 +7,7 @@ use blixard_sys::boot_time;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::reads::Heartbeats;
+use super::reads::{Heartbeats, Read};
 use super::{AttemptError, Handle, Input, Server, UNREACHABLE_TICKS, Waiter};
 use crate::transport::{Denials, Heartbeat, LeaseError};
 
@@ -134,6 +134,20 @@ impl Server {
             tracing::warn!(?decision, "proposing a failover decision");
             self.propose_decision(decision);
         }
+    }
+
+    /// Returns the confirmed heartbeats to respond to while a background apply delays later entries, which can take
+    /// longer than a lease. This is safe, because this leader has appended all these entries, and has marked the nodes
+    /// whose epochs they end. A node that may have seen one of them waits, because it would be denied wrongly.
+    pub(super) fn early_heartbeats(&mut self) -> Vec<Read> {
+        if !self.apply_queue.is_blocked || !self.may_decide() {
+            return Vec::new();
+        }
+        let view = self.view.read();
+        self.reads.take_heartbeats(|Heartbeat { node, epoch, .. }| {
+            let applied = view.state.nodes().get(node).map(|member| member.lease.epoch);
+            *epoch <= applied || (applied.is_none() && *node <= view.state.newest_node())
+        })
     }
 
     /// Responds to heartbeats after a quorum has confirmed that this node was still the leader after they arrived.

@@ -18,6 +18,8 @@ use crate::transport::ForwardError;
 
 /// Timeout for a proposal or a linearizable read.
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a proposal that activates a stored manifest waits for a leader that may still be applying it.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Why a proposal or a read failed.
 #[derive(Debug, thiserror::Error)]
@@ -63,7 +65,8 @@ impl Handle {
     /// The command is applied at most once, however often it is retried.
     ///
     /// # Errors
-    /// Always fails within [`PROPOSAL_TIMEOUT`]. Only `OutcomeUnknown` leaves open whether the command took effect.
+    /// Fails within [`PROPOSAL_TIMEOUT`], unless a leader is applying a manifest. Only `OutcomeUnknown` leaves open
+    /// whether the command took effect.
     pub async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError> {
         self.propose_for(command, None, None).await
     }
@@ -78,18 +81,18 @@ impl Handle {
         action: Option<AuditAction>,
         trace: Option<TraceParent>,
     ) -> Result<CommandResponse, ProposeError> {
-        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+        let started = Instant::now();
+        let mut deadline = started + PROPOSAL_TIMEOUT;
         let mut guard = self.client.begin_request(self.applied.load(Ordering::Relaxed));
         (guard.request.action, guard.request.trace) = (action.map(Box::new), trace);
         let encoded = encode(&command, guard.request.clone());
         if encoded.len() > command::MAX_BYTES {
             return Err(ProposeError::TooLarge { bytes: encoded.len() });
         }
-        let seconds = PROPOSAL_TIMEOUT.as_secs();
         let mut leaders = self.leaders.clone();
         let mut may_be_done = false;
         loop {
-            let leader = *leaders.borrow_and_update();
+            let (leader, seconds) = (*leaders.borrow_and_update(), (deadline - started).as_secs());
             let attempt = match self.propose_here(command.clone(), Some(guard.request.clone()), deadline).await {
                 Ok(Err(AttemptError::NotLeader(Some(leader)))) => self.forward(leader, &encoded, deadline).await,
                 Ok(attempt) => attempt,
@@ -109,6 +112,12 @@ impl Handle {
                 Err(AttemptError::NotLeader(_) | AttemptError::Lost) => {}
             }
             if Instant::now() >= deadline {
+                let may_be_applying = may_be_done && command.activates_stored_manifest() && leaders.borrow().is_some();
+                if may_be_applying && deadline < started + ACTIVATION_TIMEOUT {
+                    // The retry gets the response of the first attempt.
+                    deadline += PROPOSAL_TIMEOUT;
+                    continue;
+                }
                 let unknown = ProposeError::OutcomeUnknown { seconds };
                 return Err(if may_be_done {
                     unknown

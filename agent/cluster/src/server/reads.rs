@@ -113,6 +113,13 @@ impl Reads {
         std::mem::replace(&mut self.awaiting_apply, later).into_values().flatten()
     }
 
+    /// Removes and returns the confirmed heartbeats that need not wait until their index is applied.
+    pub fn take_heartbeats(&mut self, is_ready: impl Fn(&Heartbeat) -> bool) -> Vec<Read> {
+        let is_ready =
+            |read: &mut Read| matches!(read, Read::Heartbeats(batch) if batch.heartbeats.iter().all(&is_ready));
+        self.awaiting_apply.values_mut().flat_map(|reads| reads.extract_if(.., is_ready)).collect()
+    }
+
     /// Fails the reads whose deadline has passed.
     pub fn expire(&mut self, now: Instant) {
         let round = self.in_flight.as_mut().map(|(_, _, waiting)| waiting);

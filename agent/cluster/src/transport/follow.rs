@@ -14,7 +14,7 @@ use tonic::{Status, Streaming};
 
 use super::join::ConnectionGuard;
 use super::link::describe;
-use super::{Directory, MAX_FRAME_BYTES, Member, Tasks, Transport, agent_info, connect};
+use super::{Directory, MAX_ASSIGNMENT_BYTES, Member, Tasks, Transport, agent_info, connect};
 use crate::pki::{Clock, ExpectedPeer, NodeIdentity, member_client};
 
 /// Timeout for the response to a beat.
@@ -76,7 +76,7 @@ impl Transport {
     /// `Unreachable` or `Refused`. Another server may succeed.
     pub async fn follow(&self, to: NodeId) -> Result<Assignments, FollowError> {
         let (channel, connection) = self.shared.links.channel_with_guard(to).unzip();
-        let mut client = client(channel, to)?.max_decoding_message_size(MAX_FRAME_BYTES);
+        let mut client = client(channel, to)?.max_decoding_message_size(MAX_ASSIGNMENT_BYTES);
         let reply = client.follow(FollowRequest {}).await.map_err(|status| follow_error(to, &status))?;
         Ok(Assignments { from: to, stream: reply.into_inner(), _connection: connection })
     }

@@ -24,7 +24,7 @@ use super::admission::{Challenge, JoinService};
 use super::peer::{PeerService, no_certificate};
 use super::proxy::{API_PATHS, ApiResponse};
 use super::rate_limit::ConnectionPermit;
-use super::{KEEPALIVE_TIMEOUT, ListenerTls, MAX_FRAME_BYTES, SERVER_KEEPALIVE_INTERVAL, Shared};
+use super::{KEEPALIVE_TIMEOUT, ListenerTls, MAX_ASSIGNMENT_BYTES, MAX_FRAME_BYTES, SERVER_KEEPALIVE_INTERVAL, Shared};
 use crate::pki::peer_of;
 
 /// Timeout for the TLS handshake.
@@ -87,7 +87,7 @@ pub async fn run(listener: TcpListener, shared: Arc<Shared>) {
     let peer = PeerServer::new(PeerService::new(shared.clone()));
     let join = JoinServer::new(JoinService::new(shared.clone()));
     let port = Arc::new(Listener {
-        peer: peer.max_decoding_message_size(MAX_FRAME_BYTES).max_encoding_message_size(MAX_FRAME_BYTES),
+        peer: peer.max_decoding_message_size(MAX_FRAME_BYTES).max_encoding_message_size(MAX_ASSIGNMENT_BYTES),
         join: join.max_decoding_message_size(MAX_JOIN_BYTES),
         shared,
         peers: Arc::new(Semaphore::new(MAX_PEERS)),

@@ -1,7 +1,7 @@
 //! The properties of each command: its feature level, and who may propose it.
 
 use super::{Command, ManifestOrigin};
-use crate::state::RULES_SINCE;
+use crate::state::{MANIFEST_PARTS_SINCE, RULES_SINCE};
 use crate::types::{Level, NodeId};
 use crate::{migration, replication};
 
@@ -57,7 +57,9 @@ impl Command {
             Self::ExpireTask { .. } => Level(4),
             Self::SaveFiles { .. } => Level(5),
             Self::AddUser { .. } | Self::RemoveUser { .. } | Self::RecordAction => Level(6),
-            Self::AcceptDowntime { .. } | Self::OfferManifestHash { .. } => Level(7),
+            Self::AcceptDowntime { .. } => Level(7),
+            Self::OfferManifestHash { .. } | Self::PutManifestPart { .. } => MANIFEST_PARTS_SINCE,
+            Self::ListManifestParts { level, .. } => MANIFEST_PARTS_SINCE.max(*level),
             Self::DecideStandby { .. }
             | Self::ReportCopy { .. }
             | Self::MoveVolumes { .. }
@@ -94,6 +96,11 @@ impl Command {
             | Self::OfferManifest { from: ManifestOrigin::Host { node, .. }, .. } => Some(*node),
             _ => None,
         }
+    }
+
+    /// Returns whether the command can activate a manifest of any size, which takes seconds for the largest.
+    pub fn activates_stored_manifest(&self) -> bool {
+        matches!(self, Self::OfferManifestHash { .. } | Self::AcceptManifest { .. } | Self::RollBackManifest { .. })
     }
 
     /// Returns whether the command asserts that nothing of a node's epoch still runs. The leader accepts such a command

@@ -32,6 +32,8 @@ pub enum Reply {
     },
     /// Nothing was changed. `apply` stores this form from feature level 7 on.
     Refusal(#[serde(serialize_with = "format::serialize_with_min_level")] Box<Refusal>),
+    /// The positions of the listed parts of a manifest that must be uploaded.
+    MissingParts(Vec<usize>),
 }
 
 impl Reply {
@@ -42,6 +44,11 @@ impl Reply {
             Self::Refusal(refusal) => Some(RefusalReason::Typed(refusal)),
             _ => None,
         }
+    }
+
+    /// Returns whether an offer must be repeated once its manifest has been uploaded.
+    pub const fn awaits_manifest_content(&self) -> bool {
+        matches!(self, Self::Manifest { result: ManifestReply::Unknown | ManifestReply::Busy, .. })
     }
 
     /// Returns this reply in a form that an agent which supports only `level` can decode.
@@ -69,6 +76,8 @@ pub enum ManifestReply {
     Applied,
     /// The manifest was current earlier and has been superseded. It is pending until an operator accepts it.
     Held,
-    /// The manifest was offered by its hash, and the state lacks its content. Nothing has changed.
+    /// The manifest was offered by its hash, and the state lacks its content. The caller must upload it.
     Unknown,
+    /// Another upload is in progress. The caller must offer the hash again later.
+    Busy,
 }

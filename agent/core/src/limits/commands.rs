@@ -1,9 +1,9 @@
 //! The limits on commands. API handlers check them, and the leader checks them again for commands from its peers.
 
 use super::{
-    ADDRESS, AUDIT_TEXT, CAPABILITIES, CONFIG_ENTRIES, Excess, HOST_FACTS, MESSAGE, NAME, PEM_FILE, REBOOT_HOSTS,
-    REPORTED, SAVED_FILES, SEALED_KEYS, SYSTEM, TASK_ARGUMENTS, TASK_COMMAND, VMS, check_labels, check_manifest,
-    check_vm,
+    ADDRESS, AUDIT_TEXT, CAPABILITIES, CONFIG_ENTRIES, Excess, HOST_FACTS, MANIFEST_PART, MANIFEST_PARTS, MESSAGE,
+    NAME, PEM_FILE, REBOOT_HOSTS, REPORTED, SAVED_FILES, SEALED_KEYS, SYSTEM, TASK_ARGUMENTS, TASK_COMMAND, VMS,
+    check_labels, check_manifest, check_vm,
 };
 use crate::command::{Command, Entry, ManifestOrigin, NodeInfo};
 use crate::migration::Report;
@@ -50,6 +50,8 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         Command::RollBackManifest { from } | Command::OfferManifestHash { from: ManifestOrigin::User(from), .. } => {
             NAME.check("from", from.len())
         }
+        Command::ListManifestParts { parts, .. } => MANIFEST_PARTS.check("the manifest", parts.len()),
+        Command::PutManifestPart { bytes, .. } => MANIFEST_PART.check("a part of the manifest", bytes.len()),
         Command::PutVm { name, spec, .. } => check_vm(name, spec),
         Command::ReportMigration { report: Report::Failed(failure), .. } => {
             MESSAGE.check("the error of a migration", failure.message().map_or(0, str::len))

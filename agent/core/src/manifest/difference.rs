@@ -4,6 +4,7 @@
 //! Append new variants at the end: the position is part of the encoding. A pair is the value before and after. The
 //! variants have no named fields, for which serde would generate much more code.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -179,12 +180,12 @@ impl VmSpec {
 /// Returns one difference for each VM that differs between `before` and `after`.
 pub fn differences(
     before: &BTreeMap<VmName, VmSpec>,
-    after: &BTreeMap<VmName, VmSpec>,
+    after: &BTreeMap<VmName, impl Borrow<VmSpec>>,
 ) -> impl Iterator<Item = Difference> {
     let added = after.keys().filter(|name| !before.contains_key(*name)).cloned().map(Difference::VmAdded);
     let removed = before.keys().filter(|name| !after.contains_key(*name)).cloned().map(Difference::VmRemoved);
     let changed = before.iter().filter_map(|(name, spec)| {
-        let parts = spec.differences(after.get(name)?, None);
+        let parts = spec.differences(after.get(name)?.borrow(), None);
         (!parts.is_empty()).then(|| Difference::VmChanged(name.clone(), parts))
     });
     added.chain(removed).chain(changed)

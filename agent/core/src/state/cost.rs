@@ -28,9 +28,7 @@ impl State {
         match command {
             // These activate a manifest that is stored in the state.
             Command::AcceptManifest { .. } | Command::RollBackManifest { .. } => true,
-            Command::OfferManifestHash { hash, .. } => {
-                !self.is_current_manifest(*hash) && (self.was_applied(*hash) || !self.pending_manifests.is_empty())
-            }
+            Command::OfferManifestHash { hash, from } => self.offer_decodes(*hash, from),
             // An offer is compared with all VMs, and with all pending manifests.
             Command::OfferManifest { manifest, .. } => {
                 let new = manifest.vms.values().map(replicas_cost);

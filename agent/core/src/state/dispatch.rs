@@ -20,6 +20,8 @@ impl State {
             Command::SetNodeAlive { node, alive } => self.set_node_alive(*node, *alive, at),
             Command::OfferManifest { manifest, from } => self.offer_manifest(index, manifest, from, at),
             Command::OfferManifestHash { hash, from } => self.offer_manifest_hash(index, *hash, from, at),
+            Command::ListManifestParts { hash, parts, .. } => Ok(self.list_manifest_parts(*hash, parts, at)),
+            Command::PutManifestPart { hash, bytes } => Ok(self.put_manifest_part(*hash, bytes, at)),
             Command::AcceptManifest { node } => self.accept_manifest(index, *node, at),
             Command::RollBackManifest { from } => self.roll_back_manifest(index, from, at),
             Command::Report { node, vms, tasks } => self.report(*node, vms, tasks, at),

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::command::NodeInfo;
 use crate::format::{self, Unreadable};
-use crate::types::{InstanceId, Level, NodeId, TaskId, TaskName, TokenId, UserName, VmName};
+use crate::types::{Hash, InstanceId, Level, NodeId, TaskId, TaskName, TokenId, UserName, VmName};
 
 /// A row to write, or to delete if `value` is `None`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,6 +40,8 @@ pub(super) struct Dirty {
     pub tasks: BTreeSet<TaskId>,
     pub manifests: BTreeSet<u64>,
     pub pending_manifests: BTreeSet<NodeId>,
+    pub manifest_contents: BTreeSet<Hash>,
+    pub manifest_parts: BTreeSet<Hash>,
     pub tokens: BTreeSet<TokenId>,
     pub leases: BTreeSet<NodeId>,
     pub events: BTreeSet<u64>,
@@ -112,6 +114,12 @@ impl State {
             .pending_manifests
             .iter()
             .for_each(|id| put(Table::Held, number(id.0), row(self.pending_manifests.get(id))));
+        for hash in &dirty.manifest_contents {
+            put(Table::ManifestContents, text(hash), row(self.manifest_contents.by_manifest.get(hash)));
+        }
+        for hash in &dirty.manifest_parts {
+            put(Table::ManifestParts, text(hash), self.manifest_contents.parts.get(hash).map(Packed::bytes));
+        }
         for id in dirty.tokens {
             put(Table::Tokens, number(id.0), row(self.tokens.get(&id)));
         }
@@ -160,6 +168,8 @@ impl State {
             tasks: self.tasks.keys().copied().collect(),
             manifests: self.manifests.keys().copied().collect(),
             pending_manifests: self.pending_manifests.keys().copied().collect(),
+            manifest_contents: self.manifest_contents.by_manifest.keys().copied().collect(),
+            manifest_parts: self.manifest_contents.parts.keys().copied().collect(),
             tokens: self.tokens.keys().copied().collect(),
             leases: self.nodes.keys().copied().collect(),
             events: self.events.numbers().collect(),
@@ -266,6 +276,12 @@ impl StateLoader {
             Table::Files => _ = self.state.saved_files.insert(text_key(key)?, format::decode_row(value)?),
             Table::Users => _ = self.state.users.insert(text_key(key)?, format::decode_row(value)?),
             Table::Traces => _ = self.state.traces.insert(text_key(key)?, format::decode_row(value)?),
+            Table::ManifestContents => {
+                self.state.manifest_contents.by_manifest.insert(text_key(key)?, format::decode_row(value)?);
+            }
+            Table::ManifestParts => {
+                self.state.manifest_contents.parts.insert(text_key(key)?, Packed::from_row(value)?);
+            }
             #[cfg(feature = "next-level")]
             Table::Greetings => _ = self.state.upgrade_probes.insert(node_key(key)?, format::decode_row(value)?),
         }

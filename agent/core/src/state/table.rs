@@ -43,12 +43,16 @@ pub enum Table {
     Files,
     Users,
     Traces,
+    /// The list of parts of each uploaded manifest, keyed by the manifest's hash.
+    ManifestContents,
+    /// Slices of encoded manifests, keyed by their hash.
+    ManifestParts,
     #[cfg(feature = "next-level")]
     Greetings,
 }
 
 impl Table {
-    pub const ALL: [Self; if cfg!(feature = "next-level") { 25 } else { 24 }] = [
+    pub const ALL: [Self; if cfg!(feature = "next-level") { 27 } else { 26 }] = [
         Self::Cluster,
         Self::Counters,
         Self::Nodes,
@@ -73,6 +77,8 @@ impl Table {
         Self::Files,
         Self::Users,
         Self::Traces,
+        Self::ManifestContents,
+        Self::ManifestParts,
         #[cfg(feature = "next-level")]
         Self::Greetings,
     ];
@@ -100,6 +106,7 @@ impl Table {
             Self::Occasions => Level(4),
             Self::Files => Level(5),
             Self::Users | Self::Traces => Level(6),
+            Self::ManifestContents | Self::ManifestParts => super::MANIFEST_PARTS_SINCE,
             #[cfg(feature = "next-level")]
             Self::Greetings => Level(8),
         }
@@ -131,6 +138,8 @@ impl Table {
             Self::Files => "files",
             Self::Users => "users",
             Self::Traces => "traces",
+            Self::ManifestContents => "manifest_contents",
+            Self::ManifestParts => "manifest_parts",
             #[cfg(feature = "next-level")]
             Self::Greetings => "greetings",
         }

@@ -1,9 +1,10 @@
-//! Level 7: a host offers its manifest by hash.
+//! Level 7: a host offers its manifest by hash, and uploads it in parts.
 
 use blixard_core::command::{Command, Entry, ManifestOrigin, ManifestReply, NewNode, Reply};
+use blixard_core::format;
 use blixard_core::manifest::Manifest;
-use blixard_core::state::State;
-use blixard_core::types::{Level, NodeId};
+use blixard_core::state::{State, Table};
+use blixard_core::types::{Hash, Level, NodeId};
 use blixard_testkit::samples::{MANIFEST, TERM, entry, joiner, samples};
 
 use super::assert_golden_encoding;
@@ -32,34 +33,59 @@ fn log() -> Vec<Entry> {
     samples().into_iter().take(2).chain(commands.map(entry)).collect()
 }
 
-#[test]
-fn the_encoding_of_an_offer_by_hash_is_stable() {
-    let by_hash = |variant| entry(Command::OfferManifestHash { hash: manifest(variant).hash(), from: from(1, false) });
-    assert_golden_encoding(GOLDEN, Level(7), 0, &[log(), [0, 2].map(by_hash).into()].concat());
+/// Returns the commands that upload a manifest in two parts, after an offer has found it unknown.
+fn upload(manifest: &Manifest) -> [Command; 3] {
+    let (hash, encoded) = (manifest.hash(), format::encode_row(manifest));
+    let parts = <[&[u8]; 2]>::from(encoded.split_at(100));
+    let [first, second] = parts.map(|bytes| Command::PutManifestPart { hash, bytes: bytes.to_vec() });
+    [
+        Command::ListManifestParts { hash, parts: parts.map(Hash::of).into(), level: format::level_of(manifest) },
+        first,
+        second,
+    ]
 }
 
 #[test]
-fn an_offer_by_hash_equals_the_full_offer_once_the_content_is_stored() {
-    let mut state = State::default();
+fn the_encoding_of_uploads_is_stable() {
+    let offer = |variant, node| Command::OfferManifestHash { hash: manifest(variant).hash(), from: from(node, false) };
+    let applied = [[offer(2, 1), offer(2, 2)].as_slice(), &upload(&manifest(2)), &[offer(2, 1), offer(2, 2)]].concat();
+    let pending = [[offer(3, 1)].as_slice(), &upload(&manifest(3)), &[offer(3, 1)]].concat();
+    let unfinished = [[offer(4, 2)].as_slice(), &upload(&manifest(4))[..2]].concat();
+    let uploads = [applied, pending, unfinished].concat().into_iter().map(entry);
+    assert_golden_encoding(GOLDEN, Level(7), 0, &log().into_iter().chain(uploads).collect::<Vec<_>>());
+}
+
+#[test]
+fn an_offer_by_hash_has_the_effect_of_the_full_offer() {
+    let mut full = State::default();
     for (index, entry) in (1..).zip(log()) {
-        state.apply(index, TERM, &entry);
+        full.apply(index, TERM, &entry);
     }
+    let mut by_hash = full.clone();
     let offers = [
-        (1, from(1, false), true, ManifestReply::Equal),
-        (0, from(1, false), true, ManifestReply::Held),
-        (1, from(1, false), true, ManifestReply::Equal),
-        (0, from(2, true), true, ManifestReply::Applied),
-        (2, from(1, false), false, ManifestReply::Held),
-        (2, from(2, false), true, ManifestReply::Applied),
+        (1, from(1, false), ManifestReply::Equal),
+        (0, from(1, false), ManifestReply::Held),
+        (1, from(1, false), ManifestReply::Equal),
+        (0, from(2, true), ManifestReply::Applied),
+        (2, from(1, false), ManifestReply::Held),
+        (2, from(2, false), ManifestReply::Applied),
     ];
-    for (index, (variant, from, is_stored, result)) in (100..).zip(offers) {
-        let (manifest, before, mut by_hash) = (manifest(variant), state.all_rows(), state.clone());
-        let hash = manifest.hash();
-        let short =
-            by_hash.apply(index, TERM, &entry(Command::OfferManifestHash { hash, from: from.clone() })).answer.reply;
-        let full = state.apply(index, TERM, &entry(Command::OfferManifest { manifest, from })).answer.reply;
-        assert_eq!(full, Reply::Manifest { result, hash }, "{index}");
-        let unknown = Reply::Manifest { result: ManifestReply::Unknown, hash };
-        assert_eq!((short, by_hash.all_rows()), if is_stored { (full, state.all_rows()) } else { (unknown, before) });
+    let other_rows = |state: &State| {
+        let is_manifest =
+            |table| matches!(table, Table::Manifests | Table::Held | Table::ManifestContents | Table::ManifestParts);
+        state.all_rows().into_iter().filter(|row| !is_manifest(row.table)).collect::<Vec<_>>()
+    };
+    for (index, (variant, from, result)) in (100..).zip(offers) {
+        let (manifest, hash) = (manifest(variant), manifest(variant).hash());
+        let mut apply = |command| by_hash.apply(index, TERM, &entry(command)).answer.reply;
+        let offer = Command::OfferManifestHash { hash, from: from.clone() };
+        let mut reply = apply(offer.clone());
+        if reply.awaits_manifest_content() {
+            reply = upload(&manifest).into_iter().chain([offer]).map(apply).collect::<Vec<_>>().pop().unwrap();
+        }
+        assert_eq!(reply, Reply::Manifest { result, hash }, "{index}");
+        assert_eq!(full.apply(index, TERM, &entry(Command::OfferManifest { manifest, from })).answer.reply, reply);
+        assert_eq!(other_rows(&by_hash), other_rows(&full));
+        assert_eq!(by_hash.load_current_manifest(), full.load_current_manifest());
     }
 }

@@ -1,10 +1,11 @@
 //! No manifest within the limits makes one step of a server's event loop expensive.
 
-use blixard_core::command::{Command, NodeInfo};
+use blixard_core::command::{Command, ManifestOrigin, NodeInfo};
+use blixard_core::format;
 use blixard_core::limits::{self, Limit};
 use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::plan::plan;
-use blixard_core::types::{Availability, Need, NodeId, VmName};
+use blixard_core::types::{Availability, Hash, Level, Need, NodeId, VmName};
 use blixard_testkit::random::Random;
 use blixard_testkit::samples::offer;
 use blixard_testkit::seeds::run_seeds;
@@ -15,6 +16,9 @@ use crate::cluster::{Cluster, host, labels, register, vm};
 /// The most work in one step. This is about 10 ms in a release build; the shortest election timeout is 200 ms.
 const MAX_WORK: usize = 150_000;
 const DEFAULT_SEEDS: u64 = 16;
+/// The size of the seeded manifests. They vary what each VM declares; one separate test has the most VMs.
+const FILE_BYTES: usize = 4 << 20;
+const INSTANCES: usize = 20_000;
 
 /// Returns a size that is usually at one end of its range.
 fn size(random: &mut Random, limit: Limit) -> usize {
@@ -52,7 +56,7 @@ fn largest_manifest(spec: &VmSpec, release: &str) -> Manifest {
     let mut manifest = Manifest::parse(json).unwrap();
     let replicas = spec.runners.len();
     let file_bytes = serde_json::to_vec(spec).unwrap().len();
-    for number in 0..(limits::MANIFEST_FILE.max / file_bytes).min(limits::INSTANCES.max / replicas) {
+    for number in 0..(FILE_BYTES / file_bytes).min(INSTANCES / replicas) {
         let runners = vm(&format!("{release}{number}"), replicas).runners;
         manifest.vms.insert(name(number), VmSpec { runners, ..spec.clone() });
     }
@@ -99,6 +103,30 @@ fn no_step_is_expensive_in_the_second_half_of_the_seeds() {
     for part in [2, 3] {
         run_seeds(part, DEFAULT_SEEDS, history, drop);
     }
+}
+
+#[test]
+fn no_step_is_expensive_with_as_many_vms_as_the_state_holds() {
+    let mut cluster = Cluster::new(&host(labels(0, 0)));
+    let vms = (0..limits::VMS.max).map(|number| (name(number), vm(&number.to_string(), 1)));
+    let manifest = Manifest::new(vms.collect()).unwrap();
+    limits::check_manifest(&manifest).unwrap();
+    let (hash, encoded) = (manifest.hash(), format::encode_row(&manifest));
+    let offer = Command::OfferManifestHash { hash, from: ManifestOrigin::User(String::new()) };
+    let parts = encoded.chunks(limits::MANIFEST_PART.max);
+    cluster.apply(offer.clone());
+    cluster.apply(Command::ListManifestParts {
+        hash,
+        parts: parts.clone().map(Hash::of).collect(),
+        level: Level::OLDEST,
+    });
+    parts.for_each(|part| cluster.apply(Command::PutManifestPart { hash, bytes: part.to_vec() }));
+    cluster.apply(offer.clone());
+    cluster.apply(offer);
+    cluster.schedule(3, 4);
+    assert!(cluster.state.instances().len() == limits::VMS.max && cluster.placed() > 0);
+    let (work, step) = &cluster.longest;
+    assert!(*work <= MAX_WORK, "{step} took {work} units of work");
 }
 
 #[test]

@@ -149,6 +149,8 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         Command::AddUser { name, user } => cluster_action(format!("add the user {name} as {}", user.role)),
         Command::RemoveUser { name } => cluster_action(format!("remove the user {name}")),
         Command::Bootstrap { .. }
+        | Command::ListManifestParts { .. }
+        | Command::PutManifestPart { .. }
         | Command::Admit(_)
         | Command::RegisterNode { .. }
         | Command::Report { .. }

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use blixard_cluster::transport::{API, ApiRequest, ApiResponse};
+use blixard_core::limits;
 use blixard_core::state::CredentialHash;
 use blixard_core::types::{NodeName, UserRole};
 use blixard_proto::api::api_client::ApiClient;
@@ -24,7 +25,7 @@ use tonic::{Code, Status};
 
 use super::caller::Caller;
 use super::concurrency::RequestLimiter;
-use super::routing::buffer_request;
+use super::routing::{buffer_request, size_limit};
 use super::{ApiRouter, Service, parse};
 use crate::telemetry::traces::{self, Span};
 
@@ -97,11 +98,14 @@ impl AuthenticatedApi {
         let mut caller = self.caller(Freshness::Stale).await?;
         let least = Policy::of(rpc_name(&request)).role;
         let is_read_only = least == Some(UserRole::Viewer);
+        // Viewers cannot submit manifests, so they must not make the agent buffer one.
+        let limit = if caller.role == UserRole::Viewer { limits::REQUEST } else { size_limit(&request) };
         let (mut request, permit) = if let Credential::User(_) = self.credential {
             caller.require_role(least, format_args!("the call {}", rpc_name(&request)))?;
             let permit = self.limiter.acquire(&caller.person).await?;
             let buffered =
-                timeout(REQUEST_BODY_TIMEOUT, buffer_request(request.map(|body| self.until_revoked(body, Err)))).await;
+                timeout(REQUEST_BODY_TIMEOUT, buffer_request(request.map(|body| self.until_revoked(body, Err)), limit))
+                    .await;
             let buffered = buffered
                 .map_err(|_| Status::deadline_exceeded("timed out receiving the request; nothing was changed"))??;
             // Check after reading the body: a request could otherwise be completed after its user's removal.
@@ -110,7 +114,7 @@ impl AuthenticatedApi {
             }
             (buffered, Some(permit))
         } else {
-            (buffer_request(request).await?, None)
+            (buffer_request(request, limit).await?, None)
         };
         let parent = request.headers().get(traces::HEADER).and_then(|value| traces::read_header(value.to_str().ok()?));
         // The web UI polls constantly, so viewer RPCs do not start traces.

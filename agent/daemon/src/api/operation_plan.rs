@@ -3,6 +3,8 @@
 //! The request's command is applied to a copy of the state, so the plan is refused for the same reasons as the request.
 //! Nothing is proposed, so a plan leaves no event.
 
+use std::sync::Arc;
+
 use blixard_cluster::server::{RaftStatus, now};
 use blixard_core::command::{Command, Entry};
 use blixard_core::manifest::Manifest;
@@ -21,9 +23,10 @@ use super::downtime::rebooted_live_mode;
 use super::downtime::rebooted_volumes;
 use super::live;
 use super::manifests::parse_manifest;
+use super::plan::manifest_changes;
 use super::view::plans;
 use super::view::plans::Drains;
-use super::{Api, Caller, audit, drain, parse, refusal_status, to_status};
+use super::{Api, Caller, audit, drain, in_background, parse, refusal_status, to_status};
 
 impl Api {
     pub(super) async fn plan_request(&self, request: proto::PlanOperationRequest) -> Result<OperationPlan, Status> {
@@ -34,7 +37,10 @@ impl Api {
             caller.require_role(rpc.policy().role, format_args!("the call {}", rpc.name()))?;
         }
         match operation {
-            Operation::Apply(request) => self.plan_of_manifest(&parse_manifest(&request.json)?).await,
+            Operation::Apply(request) => {
+                let manifest = in_background(move || parse_manifest(&request.json)).await?;
+                self.with_copy(move |state, raft_status| plan_of_manifest(state, raft_status, &manifest)).await
+            }
             Operation::AcceptManifest(request) => {
                 let node = self.find_pending(&request.node).await?;
                 self.plan_of_stored_manifest(Command::AcceptManifest { node }).await
@@ -107,17 +113,13 @@ impl Api {
 
     /// Plans a command that makes a stored manifest current.
     async fn plan_of_stored_manifest(&self, command: Command) -> Result<OperationPlan, Status> {
-        let manifest = self.with_copy(move |state, raft_status| {
-            rehearse(state, raft_status, command)?;
-            let manifest = state.current_manifest().and_then(|current| current.manifest.clone());
-            Ok(manifest.expect("the current manifest is stored in full"))
-        });
-        self.plan_of_manifest(&manifest.await?).await
-    }
-
-    async fn plan_of_manifest(&self, manifest: &Manifest) -> Result<OperationPlan, Status> {
-        let changes = self.plan_manifest(manifest).await?;
-        self.read(|state, _| plans::of_manifest(state, changes))
+        self.with_copy(move |state, raft_status| {
+            let mut after = state.clone();
+            rehearse(&mut after, raft_status, command)?;
+            let manifest = after.load_current_manifest().expect("the command has made a manifest current");
+            plan_of_manifest(state, raft_status, &manifest)
+        })
+        .await
     }
 
     /// Runs `work` on a copy of the latest state and on another thread, so that it does not delay applying entries.
@@ -126,14 +128,17 @@ impl Api {
         work: impl FnOnce(&mut State, &RaftStatus) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         self.await_fresh(proto::Freshness::Linearizable).await?;
-        let handle = self.handle()?;
-        let result = tokio::task::spawn_blocking(move || {
-            let copy = handle.read(|state, raft_status| (state.clone(), raft_status.clone()));
-            let (mut state, raft_status) = copy.map_err(|error| to_status(&error))?;
+        let copy = self.handle()?.copy_state().await.map_err(|error| to_status(&error))?;
+        in_background(move || {
+            let (mut state, raft_status) = Arc::unwrap_or_clone(copy);
             work(&mut state, &raft_status)
-        });
-        result.await.map_err(|error| Status::internal(format!("cannot compute the plan: {error}")))?
+        })
+        .await
     }
+}
+
+fn plan_of_manifest(state: &State, raft_status: &RaftStatus, manifest: &Manifest) -> Result<OperationPlan, Status> {
+    Ok(plans::of_manifest(state, manifest_changes(state, raft_status, manifest)?))
 }
 
 /// Applies `command` to a copy of the state, and returns its refusal as an error.

@@ -3,35 +3,41 @@
 
 use std::path::Path;
 
-use blixard_cluster::server::now;
+use blixard_cluster::server::{RaftStatus, now};
 use blixard_core::manifest::Manifest;
 use blixard_core::plan::{self, PlannedAction, PlannedChange, VolumeDeclaration};
 use blixard_core::refusal::RefusalReason;
+use blixard_core::state::State;
 use blixard_core::types::InstanceId;
 use blixard_host::guest::live_update;
 use blixard_host::volumes::changes;
 use blixard_proto::api as proto;
 use tonic::Status;
 
+use super::manifests::parse_manifest;
 use super::view::rules::complete_plan;
-use super::{Api, refusal_status};
+use super::{Api, in_background, refusal_status};
 
 impl Api {
-    pub(super) async fn plan_manifest(&self, manifest: &Manifest) -> Result<proto::PlanReply, Status> {
-        let copy = manifest.clone();
-        let planning = self.with_copy(move |state, raft_status| {
-            let mut planned =
-                plan::plan(state, &copy).map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
-            complete_plan(state, (raft_status.applied, now()), &copy, &mut planned);
-            Ok((planned, state.settings_diff(&copy)))
-        });
-        let (planned, settings) = planning.await?;
-        let settings = settings.iter().map(ToString::to_string).collect();
-        let is_unchanged = |id: &InstanceId| planned.binary_search_by(|change| change.instance.cmp(id)).is_err();
-        let unchanged = u32::try_from(manifest.instances().filter(is_unchanged).count()).unwrap_or(u32::MAX);
-        let planned = tokio::task::spawn_blocking(move || planned.into_iter().map(resolve).collect()).await;
-        Ok(proto::PlanReply { planned: planned.expect("comparing runners does not panic"), unchanged, settings })
+    pub(super) async fn plan_manifest(&self, json: Vec<u8>) -> Result<proto::PlanReply, Status> {
+        let manifest = in_background(move || parse_manifest(&json)).await?;
+        self.with_copy(move |state, raft_status| manifest_changes(state, raft_status, &manifest)).await
     }
+}
+
+/// Returns what `manifest` would change. Reads runners, so it blocks.
+pub(super) fn manifest_changes(
+    state: &State,
+    raft_status: &RaftStatus,
+    manifest: &Manifest,
+) -> Result<proto::PlanReply, Status> {
+    let mut planned =
+        plan::plan(state, manifest).map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
+    complete_plan(state, (raft_status.applied, now()), manifest, &mut planned);
+    let settings = state.settings_diff(manifest).iter().map(ToString::to_string).collect();
+    let is_unchanged = |id: &InstanceId| planned.binary_search_by(|change| change.instance.cmp(id)).is_err();
+    let unchanged = u32::try_from(manifest.instances().filter(is_unchanged).count()).unwrap_or(u32::MAX);
+    Ok(proto::PlanReply { planned: planned.into_iter().map(resolve).collect(), unchanged, settings })
 }
 
 fn resolve(PlannedChange { instance, action, why, live, volumes }: PlannedChange) -> proto::Planned {

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use blixard_cluster::server::{Handle, PROPOSAL_TIMEOUT};
 use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ProxyError, ReplayBody, ReplayRequest};
-use blixard_core::limits::{self, Excess};
+use blixard_core::limits::{self, Excess, Limit};
 use blixard_proto::api::api_server::ApiServer;
 use blixard_proto::compat::mark_outdated_agent;
 use blixard_proto::rpc::{Policy, Retry, Routing, Rpc};
@@ -19,7 +19,7 @@ use tonic::Status;
 use tonic::server::NamedService;
 
 use super::instance::{forward_with_timeout, server_response_timeout};
-use super::{Api, MAX_REQUEST_BYTES, Service, Stage};
+use super::{Api, Service, Stage};
 
 /// Returns the last segment of the path, which is the RPC's name whether or not the request is marked for a host.
 pub fn method<B>(request: &http::Request<B>) -> &str {
@@ -29,6 +29,14 @@ pub fn method<B>(request: &http::Request<B>) -> &str {
 /// Returns which host handles `request`.
 pub fn routing_of<B>(request: &http::Request<B>) -> Routing {
     Policy::of(method(request)).routing
+}
+
+/// Returns the maximum size of `request`.
+pub fn size_limit<B>(request: &http::Request<B>) -> Limit {
+    match Rpc::from_name(method(request)) {
+        Some(Rpc::Apply | Rpc::Plan | Rpc::PlanOperation | Rpc::WhatIf) => limits::MANIFEST_REQUEST,
+        _ => limits::REQUEST,
+    }
 }
 
 /// The API with request routing. Used after authentication, and directly for the agent's own requests.
@@ -60,7 +68,10 @@ impl tower::Service<ApiRequest> for ApiRouter {
     fn call(&mut self, request: ApiRequest) -> Self::Future {
         let router = self.clone();
         async move {
-            Ok(async { router.route(buffer_request(request).await?).await }.await.unwrap_or_else(Status::into_http))
+            let limit = size_limit(&request);
+            Ok(async { router.route(buffer_request(request, limit).await?).await }
+                .await
+                .unwrap_or_else(Status::into_http))
         }
         .boxed()
     }
@@ -106,20 +117,20 @@ impl ApiRouter {
 }
 
 /// Buffers a request so that it can be retried: the whole body, or the start of a bidirectional stream.
-pub async fn buffer_request(request: ApiRequest) -> Result<ReplayRequest, Status> {
+pub async fn buffer_request(request: ApiRequest, limit: Limit) -> Result<ReplayRequest, Status> {
     let is_bidirectional = Rpc::from_name(method(&request)).is_some_and(Rpc::streams_requests);
     let (head, body) = request.into_parts();
     let request = if is_bidirectional {
-        ReplayBody::buffer_first_message(body, MAX_REQUEST_BYTES).await?
+        ReplayBody::buffer_first_message(body, limit.max).await?
     } else {
-        let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
-        ReplayBody::complete(body.map_err(|error| unread(&*error))?.to_bytes())
+        let body = Limited::new(body, limit.max).collect().await;
+        ReplayBody::complete(body.map_err(|error| unread(&*error, limit))?.to_bytes())
     };
     Ok(http::Request::from_parts(head, request))
 }
 
-fn unread(error: &(dyn std::error::Error + 'static)) -> Status {
-    let excess = Excess { field: "the request".to_owned(), found: None, limit: limits::REQUEST };
+fn unread(error: &(dyn std::error::Error + 'static), limit: Limit) -> Status {
+    let excess = Excess { field: "the request".to_owned(), found: None, limit };
     Status::out_of_range(if error.is::<LengthLimitError>() { excess.to_string() } else { error.to_string() })
 }
 

@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 
-use blixard_core::command::{Command, ManifestOrigin, Presence};
+use blixard_core::command::{Command, Presence};
 use blixard_core::limits;
 use blixard_core::manifest::VmSpec;
 use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
@@ -13,7 +13,6 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::manifests::parse_manifest;
 use super::status::status;
 use super::{Api, audit, check_size, parse, routing, to_status, view, volume_reports};
 
@@ -46,8 +45,7 @@ impl proto::api_server::Api for Api {
     }
 
     async fn plan(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::PlanReply>, Status> {
-        let manifest = parse_manifest(&request.into_inner().json)?;
-        Ok(Response::new(self.plan_manifest(&manifest).await?))
+        self.plan_manifest(request.into_inner().json).await.map(Response::new)
     }
 
     async fn plan_operation(
@@ -58,21 +56,14 @@ impl proto::api_server::Api for Api {
     }
 
     async fn apply(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::ApplyReply>, Status> {
-        let request = request.into_inner();
-        let manifest = parse_manifest(&request.json)?;
-        self.change_manifest(Command::OfferManifest { manifest, from: ManifestOrigin::User(request.from) }).await
+        self.apply_manifest(request.into_inner()).await
     }
 
     async fn list_manifests(
         &self,
         request: Request<proto::ListManifestsRequest>,
     ) -> Result<Response<proto::ListManifestsReply>, Status> {
-        self.await_fresh(request.into_inner().freshness()).await?;
-        let reply = self.read(|state, _| proto::ListManifestsReply {
-            heads: view::manifest_history(state),
-            held: view::pending_manifests(state),
-        });
-        Ok(Response::new(reply?))
+        self.manifest_list(request.into_inner().freshness()).await.map(Response::new)
     }
 
     async fn accept_manifest(

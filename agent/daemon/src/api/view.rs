@@ -2,7 +2,6 @@
 
 use blixard_cluster::pki::anchor_of;
 use blixard_cluster::server::{self, RaftStatus};
-use blixard_core::plan;
 use blixard_core::schedule::UnfitReason;
 use blixard_core::state::{EpochOrigin, State, Token, TokenUse};
 use blixard_core::types::{NodeId, TokenId};
@@ -16,6 +15,7 @@ pub mod forecast;
 mod health;
 mod instances;
 mod maintenance;
+pub mod manifests;
 mod migrations;
 mod nodes;
 pub mod plans;
@@ -50,7 +50,7 @@ pub fn overview(state: &State, raft_status: &RaftStatus) -> proto::StatusReply {
     let mut reply = proto::StatusReply {
         cluster: Some(cluster(state, raft_status)),
         nodes,
-        held: pending_manifests(state),
+        held: manifests::pending(state),
         rollouts,
         reboots: maintenance::reboots(state, clock),
         ..proto::StatusReply::default()
@@ -130,26 +130,6 @@ fn pending_reason(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> 
         .filter_map(|(node, obstacle)| Some(format!("{}: {}", state.name_of(*node), obstacle.as_ref()?)));
     let more = (verdicts.len() > MAX_NAMED_NODES).then(|| format!("and {} more", verdicts.len() - MAX_NAMED_NODES));
     format!("no eligible host: {}", each.take(MAX_NAMED_NODES).chain(more).collect::<Vec<_>>().join(" · "))
-}
-
-pub fn pending_manifests(state: &State) -> Vec<proto::Held> {
-    let held = state.pending_manifests().iter().map(|(node, held)| proto::Held {
-        node: state.name_of(*node),
-        hash: held.manifest.hash().to_string(),
-        since: held.since.0,
-        diff: plan::lines(state, &held.manifest),
-    });
-    held.collect()
-}
-
-pub fn manifest_history(state: &State) -> Vec<proto::Head> {
-    let heads = state.manifests().values().map(|record| proto::Head {
-        hash: record.hash.to_string(),
-        at: record.at.0,
-        from: state.describe_origin(&record.from),
-        diff: record.diff_lines(),
-    });
-    heads.collect()
 }
 
 pub fn tokens(state: &State) -> Vec<proto::Token> {

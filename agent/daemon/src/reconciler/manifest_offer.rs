@@ -1,17 +1,19 @@
 //! Offers this host's declared manifest to the cluster when the agent starts or reloads.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use blixard_cluster::server::{Handle, ProposeError};
-use blixard_core::command::{Command, CommandResponse, ManifestOrigin, ManifestReply, Reply};
-use blixard_core::format;
+use blixard_core::command::{CommandResponse, ManifestOrigin, ManifestReply, Reply};
 use blixard_core::limits;
 use blixard_core::manifest::{Manifest, ManifestError};
-use blixard_core::types::{Hash, Level};
+use blixard_core::state::MANIFEST_PARTS_SINCE;
+use blixard_core::types::Level;
 use blixard_host::fence;
-use blixard_sys::input;
+use blixard_sys::{input, memory};
 
 use crate::config::ManifestFile;
+use crate::manifest_upload::{EncodedManifest, Submission};
 
 /// Why a host's manifest could not be offered.
 #[derive(Debug, thiserror::Error)]
@@ -35,8 +37,7 @@ pub enum OfferTrigger {
 
 /// The manifest that this host declares.
 struct DeclaredManifest {
-    manifest: Manifest,
-    hash: Hash,
+    manifest: EncodedManifest,
     /// Whether the system was just activated with this manifest, as opposed to booted.
     activated: bool,
     /// The hash of the last manifest offered since boot.
@@ -49,12 +50,19 @@ struct DeclaredManifest {
 pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger: OfferTrigger) {
     // An earlier offer may have been aborted while it waited for a feature level.
     handle.set_awaited_level(None);
-    let declared = match read(file, marker, trigger) {
+    let reading = (file.clone(), marker.to_owned());
+    let reading = tokio::task::spawn_blocking(move || {
+        let declared = read(&reading.0, &reading.1, trigger);
+        // The parsed manifest has been freed.
+        memory::trim();
+        declared
+    });
+    let declared = match reading.await.expect("reading a manifest does not panic") {
         Ok(read) => read,
         Err(error) => return tracing::error!(error = blixard_sys::error_chain(&error), "cannot submit the manifest"),
     };
-    let hash = declared.hash;
-    handle.await_level(format::level_of(&declared.manifest)).await;
+    let hash = declared.manifest.hash;
+    handle.await_level(declared.manifest.level()).await;
     let current_index = loop {
         match propose(handle, file, &declared).await {
             Ok(CommandResponse { reply: Reply::Manifest { result: ManifestReply::Held, .. }, .. }) => {
@@ -70,7 +78,7 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger:
                 break index;
             }
             Err(error) => {
-                tracing::warn!(error = blixard_sys::error_chain(&error), "cannot submit the manifest; retrying");
+                tracing::warn!(error = blixard_sys::error_chain(&*error), "cannot submit the manifest; retrying");
                 tokio::time::sleep(super::RETRY_DELAY).await;
             }
         }
@@ -93,8 +101,8 @@ async fn propose(
     handle: &Handle,
     file: &ManifestFile,
     declared: &DeclaredManifest,
-) -> Result<CommandResponse, ProposeError> {
-    let DeclaredManifest { manifest, hash, activated, previous_hash: before, current_index } = declared;
+) -> Result<CommandResponse, Box<dyn Error + Send + Sync>> {
+    let DeclaredManifest { manifest, activated, previous_hash: before, current_index } = declared;
     let (mut authority, mut current_index) = (file.authority.unwrap_or_default(), *current_index);
     let known = before.as_deref().filter(|_| file.authority.is_none() && *activated && !is_auto_upgrading());
     match known {
@@ -109,15 +117,16 @@ async fn propose(
         Some(before) => current_index = current_manifest_index(handle, before)?.unwrap_or(current_index),
     }
     let from = ManifestOrigin::Host { node: handle.node(), activated: *activated, authority, carried: current_index };
-    // Every host offers its manifest at each start, and the cluster usually has the content.
-    let by_hash = Command::OfferManifestHash { hash: *hash, from: from.clone() };
-    if handle.read(|state, _| state.level())? >= Some(by_hash.since()) {
-        let response = handle.propose(by_hash).await?;
-        if !matches!(response.reply, Reply::Manifest { result: ManifestReply::Unknown, .. }) {
+    if handle.read(|state, _| state.level())? < Some(MANIFEST_PARTS_SINCE) {
+        return Ok(handle.propose(manifest.inline_offer(from)).await?);
+    }
+    let mut submission = Submission::new(handle, manifest);
+    loop {
+        let response = handle.propose(submission.offer(from.clone())).await?;
+        if submission.is_final(&response.reply).await? {
             return Ok(response);
         }
     }
-    handle.propose(Command::OfferManifest { manifest: manifest.clone(), from }).await
 }
 
 /// Returns the log index that made the manifest `hash` current, if this host knows it to be current.
@@ -142,13 +151,12 @@ fn read(file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Result<Dec
     let json = input::read_file(&file.path, limits::MANIFEST_FILE)
         .map_err(|source| OfferError::Read { path: path(), source })?;
     let manifest = Manifest::parse(&json).map_err(|source| OfferError::Parse { path: path(), source })?;
-    let hash = manifest.hash();
+    let manifest = EncodedManifest::new(&manifest);
     let before = std::fs::read_to_string(marker).ok().map(|before| before.trim().to_owned());
     let current_index = std::fs::read_to_string(index_file(marker)).ok().and_then(|entry| entry.trim().parse().ok());
-    let another = before.as_ref().is_some_and(|before| *before != hash.to_string());
+    let another = before.as_ref().is_some_and(|before| *before != manifest.hash.to_string());
     Ok(DeclaredManifest {
         manifest,
-        hash,
         activated: trigger == OfferTrigger::Reload || another,
         previous_hash: before,
         current_index: current_index.unwrap_or_default(),
@@ -168,8 +176,7 @@ mod tests {
         let activated = |trigger| read(&file, &marker, trigger).unwrap().activated;
         assert!(!activated(OfferTrigger::Start), "a boot");
         assert!(activated(OfferTrigger::Reload));
-        std::fs::write(&marker, read(&file, &marker, OfferTrigger::Start).unwrap().manifest.hash().to_string())
-            .unwrap();
+        std::fs::write(&marker, read(&file, &marker, OfferTrigger::Start).unwrap().manifest.hash.to_string()).unwrap();
         assert!(!activated(OfferTrigger::Start), "a crash and restart");
         std::fs::write(&marker, "another").unwrap();
         assert!(activated(OfferTrigger::Start), "a switch that restarted the agent");

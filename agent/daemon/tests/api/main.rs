@@ -1,6 +1,6 @@
 //! Tests the API over its Unix socket: responses and error codes.
 
-use blixard_core::manifest::MAX_BYTES;
+use blixard_core::limits;
 use blixard_daemon::agent::Control;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Host, manifest, runner, wait_for};
@@ -42,13 +42,15 @@ async fn an_oversized_message_is_refused_and_the_agent_keeps_running() {
     let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
     agent.wait_until_healthy().await;
-    for bytes in [MAX_BYTES + 1, 50 << 20] {
+    for bytes in [limits::MANIFEST_FILE.max + 1, limits::MANIFEST_REQUEST.max + 1] {
         let refused = agent.client().await.apply(request(vec![b' '; bytes])).await.unwrap_err();
         assert!([Code::OutOfRange, Code::InvalidArgument].contains(&refused.code()), "{refused}");
-        assert!(refused.message().contains("4194304") || refused.message().contains("limit"), "{refused}");
+        assert!(refused.message().contains("the limit is"), "{refused}");
     }
+    let explain = proto::ExplainRequest { vm: "a".repeat(limits::REQUEST.max), ..Default::default() };
+    assert_eq!(agent.client().await.explain(explain).await.unwrap_err().code(), Code::OutOfRange);
     // The largest request that the API accepts is rejected by the limit of its field.
-    let command = vec!["a".repeat(MAX_BYTES + 1000)];
+    let command = vec!["a".repeat(limits::REQUEST.max - 1000)];
     let task = proto::RunTaskRequest { command, cpus: 1, memory_mib: 1, ..Default::default() };
     let refused = agent.client().await.run_task(task).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");

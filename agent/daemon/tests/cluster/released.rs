@@ -156,7 +156,7 @@ fn assert_first_release_state(state: &State) {
     assert_eq!(head.to_string(), "580d64ced0e311b8987ae39f2ef77a379c53bd5a2f08e31657ae699449e25ceb");
     let manifest = Manifest::parse(&std::fs::read(first_release().join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash(), head);
-    assert_eq!(state.current_manifest().unwrap().manifest.as_ref(), Some(&manifest));
+    assert_eq!(state.load_current_manifest(), Some(manifest));
 
     let events: Vec<_> = state.events_after(0).map(|(_, event)| (event.kind(), event.reason())).collect();
     assert_eq!(events.iter().filter(|(kind, _)| *kind == "joined").count(), 3, "{events:?}");
@@ -169,7 +169,7 @@ fn assert_level_6_state(state: &State) {
     assert_eq!(names, ["app-0", "db-0", "solo-0", "web-0", "web-1"]);
     let manifest = Manifest::parse(&std::fs::read(level_6_release().join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash().short(), "197cbeaa038e");
-    assert_eq!(state.current_manifest().unwrap().manifest.as_ref(), Some(&manifest));
+    assert_eq!(state.load_current_manifest(), Some(manifest));
     assert_eq!(state.pending_manifests().len(), 1);
 
     // The first IPv6 address is the network address. A running VM keeps it, whatever later levels would assign.

@@ -157,9 +157,7 @@ impl State {
         self.dirty.node_infos.insert(node);
         self.dirty.node_liveness.insert(node);
         self.dirty.leases.insert(node);
-        if self.pending_manifests.remove(&node).is_some() {
-            self.dirty.pending_manifests.insert(node);
-        }
+        self.clear_pending_manifests([node]);
         self.drop_standbys_on(node);
         self.forget_directories(node);
         self.set_absence(node, None);

@@ -16,9 +16,7 @@ pub fn stopped_vms_are_unplaced_or_stopping(state: &State) {
 
 pub fn manifest_vms_match_the_current_manifest(state: &State) {
     let owned: BTreeMap<_, _> = state.manifest_vms().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
-    let head =
-        state.current_manifest().map(|head| head.manifest.clone().expect("the current manifest is stored in full").vms);
-    assert_eq!(owned, head.unwrap_or_default());
+    assert_eq!(owned, state.load_current_manifest().unwrap_or_default().vms);
 }
 
 pub fn only_the_cli_changes_cli_owned_vms(state: &State, before: &State, command: &Command) {

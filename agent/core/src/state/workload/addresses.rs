@@ -65,8 +65,7 @@ impl State {
     /// Returns the networks in which the cluster assigns addresses.
     pub fn networks(&self) -> &Networks {
         const NONE: &Networks = &Networks::new();
-        let manifest = self.current_manifest().and_then(|head| head.manifest.as_ref());
-        manifest.map_or(NONE, |manifest| &manifest.networks)
+        self.manifest_outline().map_or(NONE, |manifest| &manifest.networks)
     }
 
     /// Returns the addresses that an instance would get if placed with `spec`: its previous ones, or the first free.

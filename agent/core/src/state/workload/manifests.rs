@@ -1,16 +1,16 @@
 //! The manifest history: applying a manifest, and pending manifests that await an operator's decision.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::command::{ManifestOrigin, ManifestReply, Reply};
 use crate::format::{self, VALUES_SINCE};
-use crate::manifest::{AdoptionPolicy, Difference, InvalidField, Manifest, differences, nodes};
+use crate::manifest::{AdoptionPolicy, Difference, InvalidField, Manifest, VmSpec, differences, nodes};
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
-use crate::types::{Hash, NodeId, Timestamp};
+use crate::types::{Hash, NodeId, Timestamp, VmName};
 
 /// Maximum number of history records, which are used to recognise a manifest that a host offers again.
 const MAX_HISTORY: usize = 256;
@@ -21,6 +21,45 @@ const MAX_DIFF_LINES: usize = 100;
 /// Maximum length of the source of a manifest in an event. Longer text is truncated.
 const MAX_ORIGIN_CHARS: usize = 100;
 
+/// A manifest in the state.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StoredManifest {
+    /// The whole manifest if it has no `content`. Otherwise the history omits the VMs, and a pending manifest is empty.
+    pub(in crate::state) inline: Manifest,
+    /// The manifest's hash, if it is stored in parts.
+    #[serde(default, with = "format::since_7")]
+    pub(super) content: Option<Hash>,
+}
+
+impl StoredManifest {
+    pub fn hash(&self) -> Hash {
+        self.content.unwrap_or_else(|| self.inline.hash())
+    }
+}
+
+/// The last uploaded manifest that conflicts with a CLI-owned VM. Every host offers it, and only the first offer should
+/// have to decode it. This is a cache: it is not stored, changes no result, and is cleared when a VM or that upload
+/// changes.
+#[derive(Clone, Debug, Default)]
+pub(in crate::state) struct KnownConflict(Option<(Hash, Refusal)>);
+
+impl KnownConflict {
+    pub(super) fn forget(&mut self, manifest: Hash) {
+        self.0.take_if(|(hash, _)| *hash == manifest);
+    }
+
+    fn of(&self, manifest: Hash) -> Option<&Refusal> {
+        self.0.as_ref().filter(|(hash, _)| *hash == manifest).map(|(_, refusal)| refusal)
+    }
+}
+
+impl PartialEq for KnownConflict {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+impl Eq for KnownConflict {}
+
 /// The record of a current or previously applied manifest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ManifestRecord {
@@ -30,7 +69,7 @@ pub struct ManifestRecord {
     /// The changes that the manifest made, one per line, if it was applied below feature level 7.
     pub legacy_diff: Vec<String>,
     /// The full manifest, kept only for the newest records, for rollback.
-    pub manifest: Option<Manifest>,
+    pub manifest: Option<StoredManifest>,
     /// The changes that the manifest made, if it was applied at feature level 7 or later.
     #[serde(default, with = "format::since_7")]
     pub differences: Vec<Difference>,
@@ -47,7 +86,7 @@ impl ManifestRecord {
 /// it. An operator can accept it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingManifest {
-    pub manifest: Manifest,
+    pub manifest: StoredManifest,
     pub since: Timestamp,
 }
 
@@ -59,34 +98,21 @@ impl State {
         from: &ManifestOrigin,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        manifest.validate().map_err(|InvalidField { path, reason }| Refusal::InvalidManifest { path, reason })?;
+        validate(manifest)?;
         let hash = manifest.hash();
         let host = self.offering_host(from)?;
         if self.is_current_manifest(hash) {
             return Ok(self.confirm_manifest(host, hash));
         }
-        let seen = self.was_applied(hash);
-        let explicit = match from {
-            ManifestOrigin::Host { activated, authority, carried, .. } => {
-                *activated && (*authority || self.is_current_since(*carried))
-            }
-            ManifestOrigin::User(_) => true,
-        };
-        let waits = |node| if seen { !explicit } else { self.lacks_host_majority(hash, node) };
-        if let Some(node) = host.filter(|node| waits(*node)) {
-            self.pending_manifests.insert(node, PendingManifest { manifest: manifest.clone(), since: at });
-            self.dirty.pending_manifests.insert(node);
-            self.record_node_event(node, NodeEvent::ManifestPending { manifest: hash });
-            return Ok(Reply::Manifest { result: ManifestReply::Held, hash });
+        if let Some(node) = self.waiting_host(hash, from) {
+            return Ok(self.hold_manifest(node, StoredManifest { inline: manifest.clone(), content: None }, at));
         }
-        let reply = self.set_current_manifest(index, (manifest, hash), from.clone(), at)?;
-        if let Some(node) = host {
-            self.clear_pending_manifest(node);
-        }
+        let reply = self.set_current_manifest(index, (manifest, None), from.clone(), at)?;
+        self.clear_pending_manifests(host);
         Ok(reply)
     }
 
-    /// Like [`Self::offer_manifest`] if the history or a pending manifest has the content.
+    /// Like [`Self::offer_manifest`], if the manifest's parts have been uploaded.
     pub(in crate::state) fn offer_manifest_hash(
         &mut self,
         index: u64,
@@ -95,16 +121,77 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let host = self.offering_host(from)?;
-        if self.is_current_manifest(hash) {
-            return Ok(self.confirm_manifest(host, hash));
+        let by_hash = || StoredManifest { inline: Manifest::default(), content: Some(hash) };
+        let waiting = self.waiting_host(hash, from);
+        let reply = if self.is_current_manifest(hash) {
+            self.confirm_manifest(host, hash)
+        } else if let Some(node) = waiting.filter(|_| self.manifest_contents.is_verified(hash)) {
+            self.hold_manifest(node, by_hash(), at)
+        } else if let Some(conflict) = self.known_conflict.of(hash).filter(|_| waiting.is_none()) {
+            return Err(conflict.clone());
+        } else if let Some(manifest) = self.assemble_manifest(hash) {
+            validate(&manifest)?;
+            if let Some(node) = waiting {
+                self.hold_manifest(node, by_hash(), at)
+            } else {
+                let result = self.set_current_manifest(index, (&manifest, Some(hash)), from.clone(), at);
+                self.known_conflict = KnownConflict(result.clone().err().map(|conflict| (hash, conflict)));
+                result.inspect(|_| self.clear_pending_manifests(host))?
+            }
+        } else {
+            self.request_manifest_content(hash, at)
+        };
+        self.expire_manifest_uploads(at);
+        Ok(reply)
+    }
+
+    /// Returns whether an offer by hash decodes the manifest.
+    pub(in crate::state) fn offer_decodes(&self, hash: Hash, from: &ManifestOrigin) -> bool {
+        let is_decided = match self.waiting_host(hash, from) {
+            Some(_) => self.manifest_contents.is_verified(hash),
+            None => self.known_conflict.of(hash).is_some(),
+        };
+        !self.is_current_manifest(hash) && !is_decided && self.manifest_contents.size(hash).is_some()
+    }
+
+    /// Returns the offering host if its manifest must stay pending.
+    fn waiting_host(&self, hash: Hash, from: &ManifestOrigin) -> Option<NodeId> {
+        let ManifestOrigin::Host { node, activated, authority, carried } = *from else { return None };
+        let is_explicit = activated && (authority || self.is_current_since(carried));
+        let waits = if self.was_applied(hash) { !is_explicit } else { self.lacks_host_majority(hash, node) };
+        waits.then_some(node)
+    }
+
+    fn hold_manifest(&mut self, node: NodeId, manifest: StoredManifest, at: Timestamp) -> Reply {
+        let hash = manifest.hash();
+        self.pending_manifests.insert(node, PendingManifest { manifest, since: at });
+        self.dirty.pending_manifests.insert(node);
+        self.record_node_event(node, NodeEvent::ManifestPending { manifest: hash });
+        self.update_manifest_references();
+        Reply::Manifest { result: ManifestReply::Held, hash }
+    }
+
+    /// Returns a stored manifest in full. This takes time in proportion to [`Self::manifest_size`].
+    pub fn load_manifest(&self, stored: &StoredManifest) -> Manifest {
+        match stored.content {
+            Some(hash) => self.assemble_manifest(hash).expect("the content of a stored manifest is complete"),
+            None => stored.inline.clone(),
         }
-        let recorded =
-            self.manifests.values().filter(|record| record.hash == hash).find_map(|record| record.manifest.clone());
-        let pending = || self.hosts_offering(hash).next().map(|node| self.pending_manifests[&node].manifest.clone());
-        match recorded.or_else(pending) {
-            Some(manifest) => self.offer_manifest(index, &manifest, from, at),
-            None => Ok(Reply::Manifest { result: ManifestReply::Unknown, hash }),
-        }
+    }
+
+    /// Returns the encoded size of a manifest that is stored in parts.
+    pub fn manifest_size(&self, stored: &StoredManifest) -> Option<usize> {
+        self.manifest_contents.size(stored.content?)
+    }
+
+    /// Returns the current manifest in full.
+    pub fn load_current_manifest(&self) -> Option<Manifest> {
+        Some(self.load_manifest(self.current_manifest()?.manifest.as_ref()?))
+    }
+
+    /// Returns the current manifest, possibly without its VMs.
+    pub(in crate::state) fn manifest_outline(&self) -> Option<&Manifest> {
+        Some(&self.current_manifest()?.manifest.as_ref()?.inline)
     }
 
     fn offering_host(&self, from: &ManifestOrigin) -> Result<Option<NodeId>, Refusal> {
@@ -121,9 +208,7 @@ impl State {
 
     /// Handles an offer of the current manifest.
     fn confirm_manifest(&mut self, host: Option<NodeId>, hash: Hash) -> Reply {
-        if let Some(node) = host {
-            self.clear_pending_manifest(node);
-        }
+        self.clear_pending_manifests(host);
         Reply::Manifest { result: ManifestReply::Equal, hash }
     }
 
@@ -157,11 +242,11 @@ impl State {
         node: NodeId,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let Some(pending) = self.pending_manifests.get(&node).cloned() else {
+        let Some(PendingManifest { manifest: stored, .. }) = self.pending_manifests.get(&node) else {
             return Err(Refusal::NoPendingManifest { node: self.node_ref(node) });
         };
         let from = ManifestOrigin::Host { node, activated: true, authority: false, carried: 0 };
-        self.set_current_manifest(index, (&pending.manifest, pending.manifest.hash()), from, at)
+        self.set_current_manifest(index, (&self.load_manifest(stored), stored.content), from, at)
     }
 
     pub(in crate::state) fn roll_back_manifest(
@@ -172,10 +257,9 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let current = self.current_manifest().map(|current| current.hash);
         let earlier = self.manifests.values().rev().find(|record| Some(record.hash) != current);
-        let Some((manifest, hash)) = earlier.and_then(|record| Some((record.manifest.clone()?, record.hash))) else {
-            return Err(Refusal::NoEarlierManifest);
-        };
-        self.set_current_manifest(index, (&manifest, hash), ManifestOrigin::User(from.to_owned()), at)
+        let stored = earlier.and_then(|record| record.manifest.as_ref()).ok_or(Refusal::NoEarlierManifest)?;
+        let from = ManifestOrigin::User(from.to_owned());
+        self.set_current_manifest(index, (&self.load_manifest(stored), stored.content), from, at)
     }
 
     /// Returns the cluster and host settings in which `manifest` differs from the current manifest.
@@ -196,52 +280,51 @@ impl State {
         }
     }
 
-    /// Makes `manifest` current and clears all pending offers of it.
+    /// Makes `manifest` current and clears all pending offers of it. `content` is its hash if it is stored in parts.
     fn set_current_manifest(
         &mut self,
         index: u64,
-        (manifest, hash): (&Manifest, Hash),
+        (manifest, content): (&Manifest, Option<Hash>),
         from: ManifestOrigin,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         self.check_owners(manifest)?;
-        let before = self.manifest_vms().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
+        let inline = if content.is_some() { manifest.without_vms() } else { manifest.clone() };
+        let stored = StoredManifest { inline, content };
+        let (hash, (before, after)) = (stored.hash(), self.changed_vms(manifest));
         let settings = self.settings_diff(manifest).into_iter();
-        let changes = settings.chain(differences(&before, &manifest.vms)).take(MAX_DIFF_LINES);
+        let changes = settings.chain(differences(&before, &after)).take(MAX_DIFF_LINES);
         let (legacy_diff, differences) = if self.level() < Some(VALUES_SINCE) {
             (changes.map(|change| change.legacy_text()).collect(), Vec::new())
         } else {
             (Vec::new(), changes.collect())
         };
         let who = self.describe_origin(&from).chars().take(MAX_ORIGIN_CHARS).collect();
-        let record = ManifestRecord { hash, at, from, legacy_diff, manifest: Some(manifest.clone()), differences };
         // Insert the record first: its settings determine how the VMs are updated.
-        self.manifests.insert(index, record);
+        self.manifests
+            .insert(index, ManifestRecord { hash, at, from, legacy_diff, manifest: Some(stored), differences });
         self.dirty.manifests.insert(index);
-        self.replace_vms(manifest, at);
+        for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
+            // A VM that a user stopped stays stopped.
+            let running = self.vm_header(name).is_none_or(|vm| vm.running);
+            let vm = after.get(name).map(|spec| Vm { owner: Owner::Manifest, running, spec: (*spec).clone() });
+            self.set_vm(name, vm.as_ref(), at);
+        }
         self.record_cluster_event(ClusterEvent::ManifestApplied { manifest: hash, from: who });
         self.trim_history();
-        for node in self.hosts_offering(hash).collect::<Vec<_>>() {
-            self.clear_pending_manifest(node);
-        }
+        self.clear_pending_manifests(self.hosts_offering(hash).collect::<Vec<_>>());
+        self.update_manifest_references();
         Ok(Reply::Manifest { result: ManifestReply::Applied, hash })
     }
 
-    /// Replaces the manifest-owned VMs. The caller has checked that `manifest` conflicts with no CLI-owned VM.
-    fn replace_vms(&mut self, manifest: &Manifest, at: Timestamp) {
-        let removed = self.manifest_vms().map(|(name, _)| name).filter(|name| !manifest.vms.contains_key(name));
-        let mut changes: BTreeMap<_, _> = removed.map(|name| (name.clone(), None)).collect();
-        for (name, spec) in &manifest.vms {
-            let before = self.vm(name);
-            if before.as_ref().is_none_or(|vm| vm.spec != *spec) {
-                // A VM that a user stopped stays stopped.
-                let running = before.is_none_or(|vm| vm.running);
-                changes.insert(name.clone(), Some(Vm { owner: Owner::Manifest, running, spec: spec.clone() }));
-            }
-        }
-        for (name, vm) in changes {
-            self.set_vm(&name, vm.as_ref(), at);
-        }
+    /// Returns the current and the new declarations of the VMs that `manifest` adds, changes or removes.
+    fn changed_vms<'a>(&self, manifest: &'a Manifest) -> (BTreeMap<VmName, VmSpec>, BTreeMap<VmName, &'a VmSpec>) {
+        let declared = self.manifest_vms().map(|(name, vm)| (name, vm.value().spec));
+        let changed = declared.filter(|(name, spec)| manifest.vms.get(name) != Some(spec));
+        let before: BTreeMap<_, _> = changed.map(|(name, spec)| (name.clone(), spec)).collect();
+        let after = manifest.vms.iter().filter(|(name, _)| before.contains_key(name) || !self.vms.contains_key(name));
+        let after = after.map(|(name, spec)| (name.clone(), spec)).collect();
+        (before, after)
     }
 
     fn trim_history(&mut self) {
@@ -256,9 +339,15 @@ impl State {
         }
     }
 
-    fn clear_pending_manifest(&mut self, node: NodeId) {
-        if self.pending_manifests.remove(&node).is_some() {
-            self.dirty.pending_manifests.insert(node);
+    pub(in crate::state) fn clear_pending_manifests(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        let cleared: Vec<_> = nodes.into_iter().filter(|node| self.pending_manifests.remove(node).is_some()).collect();
+        if !cleared.is_empty() {
+            self.dirty.pending_manifests.extend(cleared);
+            self.update_manifest_references();
         }
     }
+}
+
+fn validate(manifest: &Manifest) -> Result<(), Refusal> {
+    manifest.validate().map_err(|InvalidField { path, reason }| Refusal::InvalidManifest { path, reason })
 }

@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 
+use super::manifests::KnownConflict;
 use crate::command::{Presence, Reply};
 use crate::manifest::{InvalidField, Manifest, VmSpec};
 use crate::refusal::Refusal;
@@ -151,6 +152,7 @@ impl State {
             None => self.vms.remove(name),
         };
         self.dirty.vms.insert(name.clone());
+        self.known_conflict = KnownConflict::default();
         let declared_before = before.as_ref().map(Packed::value);
         let before = before.as_ref().map(Packed::header::<VmHeader>);
         for runner in before.iter().flat_map(|vm| &vm.runners) {

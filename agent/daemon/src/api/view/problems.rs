@@ -1,5 +1,7 @@
 //! The problems of the cluster and its hosts. Instance problems are in `instances`.
 
+use std::collections::BTreeMap;
+
 use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::command::VolumeDirectory;
 use blixard_core::state::{Divergence, EpochPhase, Node, State};
@@ -93,7 +95,8 @@ fn pending_transitions(node: &proto::Node) -> impl Iterator<Item = Problem> {
 
 /// Returns a problem for each host whose manifest has not been applied.
 fn pending_manifests(state: &State) -> impl Iterator<Item = Problem> {
-    state.pending_manifests().iter().map(|(node, pending)| {
+    let mut offers = BTreeMap::new();
+    state.pending_manifests().iter().map(move |(node, pending)| {
         let (name, hash) = (state.name_of(*node), pending.manifest.hash());
         let accept = format!("`blixard manifest accept {name}`");
         if state.was_applied(hash) {
@@ -104,7 +107,7 @@ fn pending_manifests(state: &State) -> impl Iterator<Item = Problem> {
                 format!("review it with `blixard manifest ls`, then switch {name} to the current configuration or run {accept}"),
             );
         }
-        let (declaring, all) = (state.hosts_offering(hash).count(), state.nodes().len());
+        let (declaring, all) = (*offers.entry(hash).or_insert_with(|| state.hosts_offering(hash).count()), state.nodes().len());
         Problem::new(
             ProblemCode::ManifestPending,
             Subject::Host(&name),
