@@ -19,6 +19,7 @@
 //! }
 //! ```
 
+mod commit_notices;
 mod entry_cache;
 mod lost_log;
 mod membership;
@@ -75,6 +76,7 @@ pub struct Driver {
     installing: Option<u64>,
     last_read: u64,
     peer_activity: peer_activity::PeerActivity,
+    commit_notices: commit_notices::CommitNotices,
     /// Indexes of the membership changes that were returned as committed but are not applied yet.
     unapplied_changes: VecDeque<u64>,
 }
@@ -119,6 +121,7 @@ impl Driver {
             installing: None,
             last_read: 0,
             peer_activity: peer_activity::PeerActivity::default(),
+            commit_notices: commit_notices::CommitNotices::default(),
             unapplied_changes: VecDeque::new(),
         };
         driver.raw.raft.election_elapsed = driver.settings.initial_elapsed_ticks();
@@ -129,6 +132,7 @@ impl Driver {
     /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
         self.peer_activity.tick();
+        self.commit_notices.tick(&mut self.raw);
         // A single voter becomes leader immediately, and raft requires all earlier writes to be on disk by then. A
         // candidate requests votes only once its own vote is on disk: a slow disk must not make it start another
         // election before its requests have been sent.
@@ -300,6 +304,7 @@ impl Driver {
     pub fn ticks_until_timer(&self) -> usize {
         let raft = &self.raw.raft;
         let left = match self.soft_state().role {
+            Role::Leader if self.commit_notices.are_deferred() => 1,
             Role::Leader => {
                 let heartbeat = usize::from(self.settings.heartbeat_ticks).saturating_sub(raft.heartbeat_elapsed());
                 heartbeat.min(usize::from(self.settings.election_ticks).saturating_sub(raft.election_elapsed))

@@ -78,6 +78,26 @@ fn leadership_transfer_reaches_its_target_and_blocks_proposals() {
     assert_golden_trace(&world, from, include_str!("traces/transfer.txt"));
 }
 
+#[test]
+fn a_busy_leader_sends_few_commit_notices_and_the_last_within_a_tick() {
+    // The load ends in each phase of the heartbeat interval.
+    for writes in (200..250).step_by(10) {
+        let mut world = three(10);
+        let leader = world.elect();
+        let from = world.trace.len();
+        let mut last = 0;
+        for _ in 0..writes {
+            let command = world.propose(leader).unwrap();
+            last = acknowledged(&mut world, &command);
+        }
+        let notices =
+            world.trace[from..].iter().filter(|line| line.contains("MsgAppend ") && !line.contains("entries"));
+        assert!(notices.count() < writes / 2);
+        world.run_for(TICK + 2 * MILLISECOND);
+        assert!(world.ids().into_iter().all(|id| world.status(id).commit == last), "after {writes} writes");
+    }
+}
+
 /// Returns a world, its leader, and a server that has been down since before the leader's first retained entry.
 fn with_a_laggard() -> (World, RaftId, RaftId) {
     let mut world = three(4);
