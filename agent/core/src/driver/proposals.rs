@@ -88,14 +88,6 @@ impl<T> Proposals<T> {
         self.waiting = kept;
         gone.into_values().collect()
     }
-
-    pub fn len(&self) -> usize {
-        self.waiting.len()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -122,7 +114,7 @@ mod tests {
             [("first", ProposalOutcome::Superseded), ("third", ProposalOutcome::Applied)]
         );
         assert_eq!(proposals.resolve(&command(6, 3)), [("second", ProposalOutcome::Superseded)]);
-        assert!(proposals.is_empty());
+        assert!(proposals.waiting.is_empty());
     }
 
     #[test]
@@ -140,6 +132,6 @@ mod tests {
         proposals.track(at(6, 2), 20);
         assert_eq!(proposals.expire(|deadline| *deadline <= 10), [10]);
         assert_eq!(proposals.resolve(&command(5, 2)), []);
-        assert_eq!(proposals.len(), 1);
+        assert_eq!(proposals.waiting.len(), 1);
     }
 }

@@ -220,8 +220,8 @@ fn validate_neighbours(vms: &Vms, vm: &VmName, spec: &VmSpec, rules: &PlacementR
     let mut together = BTreeSet::from([vm]);
     let mut unvisited = vec![vm];
     while let Some(member) = unvisited.pop() {
-        let leaders = vms[member].placement.iter().flat_map(|rules| &rules.affinity);
-        unvisited.extend(leaders.filter(|leader| together.insert(*leader)));
+        let anchors = vms[member].placement.iter().flat_map(|rules| &rules.affinity);
+        unvisited.extend(anchors.filter(|anchor| together.insert(*anchor)));
     }
     for member in &together {
         let other = &vms[*member];

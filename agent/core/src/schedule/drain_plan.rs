@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::host_selection::Search;
-use super::neighbours::{followers, leaders};
+use super::neighbours::{anchors, dependents};
 use crate::state::State;
 use crate::types::{InstanceId, NodeId};
 
@@ -81,7 +81,7 @@ pub fn drain_plan(state: &State, node: NodeId, volumes: DrainedVolumes) -> Vec<(
     outcomes
 }
 
-/// Returns the instances on `node`, with each follower right after the last of its leaders.
+/// Returns the instances on `node`, with each dependent right after the last of its anchors.
 fn in_eviction_order(state: &State, node: NodeId) -> Vec<&InstanceId> {
     let mut left: BTreeSet<_> = state.placed_on(node).collect();
     let mut next: Vec<_> = left.iter().rev().copied().collect();
@@ -89,9 +89,9 @@ fn in_eviction_order(state: &State, node: NodeId) -> Vec<&InstanceId> {
     let mut order = Vec::new();
     while let Some(id) = next.pop() {
         let is_here = |vm| state.instances_of(vm).any(|(other, _)| left.contains(other) && !state.runs_everywhere(vm));
-        if !leaders(state, &id.vm).any(is_here) && left.remove(id) {
+        if !anchors(state, &id.vm).any(is_here) && left.remove(id) {
             order.push(id);
-            let following = followers(state, &id.vm).into_iter().flat_map(|vm| state.instances_of(vm));
+            let following = dependents(state, &id.vm).into_iter().flat_map(|vm| state.instances_of(vm));
             next.extend(following.map(|(other, _)| other).filter(|other| left.contains(other)));
         }
     }

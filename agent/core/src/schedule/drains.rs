@@ -5,7 +5,7 @@
 //! the others. An instance that no other node can run stops only if an operator has accepted its downtime; see
 //! [`drain_plan`](super::drain_plan). An instance that can migrate live does so instead.
 //!
-//! An instance with an affinity leaves right after its leader. The instances of `everywhere` VMs may serve the others,
+//! An instance with an affinity leaves right after its anchor. The instances of `everywhere` VMs may serve the others,
 //! so they stop last, and need no other node.
 
 use std::cmp::Reverse;
@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 use super::budget::{Budget, Shortfall};
 use super::host_selection::Search;
 use super::migrations::{self, Departure};
-use super::neighbours::{desired_instances, leaders};
+use super::neighbours::{anchors, desired_instances};
 use super::{Clock, standbys};
 use crate::command::Command;
 use crate::migration::BlockedReason;
@@ -33,7 +33,7 @@ pub enum DrainWait {
     /// The instance may leave only by a live migration, which is impossible.
     NotLive(BlockedReason),
     /// The instance must be with this VM, which has yet to get another node.
-    Leader(VmName),
+    Anchor(VmName),
     /// The instance's VM runs on every host, and other instances are still on this one.
     Others,
 }
@@ -53,9 +53,9 @@ pub(super) fn next_eviction(
     }
     placed.sort_by_cached_key(|(id, _)| {
         let priority = Reverse(state.priority_of(&id.vm));
-        let awaits_leader = awaited_leader(state, id, node).is_some();
-        let follows_now = !awaits_leader && leaders(state, &id.vm).next().is_some();
-        (awaits_leader, !budget.is_down(id), state.accepts_downtime(node, &id.vm), !follows_now, priority)
+        let awaits_anchor = awaited_anchor(state, id, node).is_some();
+        let follows_now = !awaits_anchor && anchors(state, &id.vm).next().is_some();
+        (awaits_anchor, !budget.is_down(id), state.accepts_downtime(node, &id.vm), !follows_now, priority)
     });
     let allowed = |(id, placement)| Some((id, placement, check(search, budget, (id, placement), clock).ok()?));
     let (id, placement, target) = placed.into_iter().find_map(allowed)?;
@@ -83,20 +83,20 @@ fn check(
         Departure::Wait(wait) => Err(wait),
         Departure::Restart => check_stop(search, budget, id, placement).map(|()| None),
     };
-    verdict.map_err(|wait| match (&wait, awaited_leader(state, id, placement.node)) {
-        (DrainWait::NoHost | DrainWait::NotLive(BlockedReason::NoTarget), Some(leader)) => {
-            DrainWait::Leader(leader.clone())
+    verdict.map_err(|wait| match (&wait, awaited_anchor(state, id, placement.node)) {
+        (DrainWait::NoHost | DrainWait::NotLive(BlockedReason::NoTarget), Some(anchor)) => {
+            DrainWait::Anchor(anchor.clone())
         }
         _ => wait,
     })
 }
 
 /// Returns a VM that the instance must be with, and that is still on `node` or between two nodes.
-fn awaited_leader<'a>(state: &'a State, id: &InstanceId, node: NodeId) -> Option<&'a VmName> {
+fn awaited_anchor<'a>(state: &'a State, id: &InstanceId, node: NodeId) -> Option<&'a VmName> {
     let is_unsettled =
         |(_, instance): (_, &Instance)| instance.placement.as_ref().is_none_or(|placed| placed.node == node);
-    leaders(state, &id.vm)
-        .find(|leader| !state.runs_everywhere(leader) && desired_instances(state, leader).any(is_unsettled))
+    anchors(state, &id.vm)
+        .find(|anchor| !state.runs_everywhere(anchor) && desired_instances(state, anchor).any(is_unsettled))
 }
 
 fn check_stop(

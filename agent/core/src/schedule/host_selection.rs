@@ -246,7 +246,8 @@ impl<'a> Search<'a> {
     pub fn is_startable(&self, id: &InstanceId, spec: &VmSpec) -> bool {
         let state = self.state;
         state.addresses_for(id, spec).is_ok()
-            && state.start_blocker(id, spec).is_none()
+            && !state.is_withheld(id)
+            && state.runner_user_after_loss(id, spec, self.tentative.failed).is_none()
             && !state.awaits_installation(id, spec)
     }
 

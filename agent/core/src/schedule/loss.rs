@@ -10,11 +10,11 @@ use std::ops::ControlFlow;
 use super::budget::Budget;
 use super::capacity::Room;
 use super::host_selection::{Request, Search};
-use super::neighbours::{Role, leaders};
+use super::neighbours::{Role, dependents, desired_instances};
 use super::unfit::{UnfitReason, check_capacity};
 use super::{Clock, placing, preemption};
 use crate::state::{ManualFailoverReason, State};
-use crate::types::{Failover, InstanceId, NodeId, Priority, Resources};
+use crate::types::{Failover, InstanceId, NodeId, Priority, Resources, VmName};
 
 /// Maximum number of instances per lost node for which the most nearly suitable node is named.
 const MAX_DETAILS: usize = 8;
@@ -102,6 +102,7 @@ pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
     search.try_out(|search| {
         let (state, mut loss) = (search.state, LossEstimate::default());
         search.close(gone);
+        search.tentative.failed = Some(gone);
         let mut queue = displace(search, gone, &mut loss);
         let mut budget = Budget::new(state, clock);
         let (mut preempted, mut victims) = (Vec::new(), BTreeSet::new());
@@ -118,11 +119,13 @@ pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
             let is_waiting = |other: &InstanceId| {
                 waiting.contains(other) || (state.is_queued(other) && !state.needs_admission(other))
             };
-            if let Some(group) = placing::select_group(search, &id, None, is_waiting) {
+            let next = queue.first().map(|(Reverse(priority), _)| *priority);
+            if let Some(group) = placing::select_group(search, &id, (None, next), is_waiting) {
                 loss.moved.extend(group.into_iter().filter(|(other, _)| waiting.contains(other)));
                 // As in the next pass, an instance that follows this one may have a node now.
-                if state.is_subject_to_rules(&id.vm) {
-                    queue.extend(failed.extract_if(.., |(_, other)| leaders(state, &other.vm).any(|vm| *vm == id.vm)));
+                for vm in dependents(state, &id.vm) {
+                    queue.extend(failed.extract_if(.., |(_, other)| other.vm == *vm));
+                    queue.extend(pending_instances(state, vm));
                 }
                 continue;
             }
@@ -143,9 +146,10 @@ pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
                 waiting.insert(victim.clone());
             }
             search.select(&id, preemption.node, preemption.request);
-            loss.moved.push((id, preemption.node));
+            loss.moved.extend(waiting.contains(&id).then_some((id, preemption.node)));
         }
-        let stranded = failed.into_iter().map(|(_, id)| id).filter(|id| !search.is_selected(id));
+        let stranded =
+            failed.into_iter().map(|(_, id)| id).filter(|id| waiting.contains(id) && !search.is_selected(id));
         for (count, id) in stranded.collect::<Vec<_>>().into_iter().enumerate() {
             let outage = match preempted.iter().find(|(victim, _)| **victim == id) {
                 Some((_, by)) => Outage::Preempted(by.clone()),
@@ -156,6 +160,12 @@ pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
         }
         loss
     })
+}
+
+/// Returns the instances of `vm` that wait for a node before the loss.
+fn pending_instances(state: &State, vm: &VmName) -> Queue {
+    let pending = desired_instances(state, vm).filter(|(id, _)| state.is_queued(id) && !state.needs_admission(id));
+    pending.filter_map(|(id, _)| Some((Reverse(state.desired_spec(id)?.priority), id.clone()))).collect()
 }
 
 /// Returns the instances of `gone` that the scheduler would try to place, and records why the others would wait.

@@ -3,8 +3,8 @@
 //! * **Anti-affinity** binds both VMs, whichever declares it. An instance also holds the hosts that it cannot do
 //!   without: that of its volumes, its standby, or the host that it is pinned to. So no later placement keeps it from
 //!   starting or failing over.
-//! * **Affinity** binds only the VM that declares it, the *follower*. It does not apply while the other VM, the
-//!   *leader*, is stopped. The leader prefers hosts on which its followers can run too; see `ranking`.
+//! * **Affinity** binds only the VM that declares it, the *dependent*. It does not apply while the other VM, the
+//!   *anchor*, is stopped. The anchor prefers hosts on which its dependents can run too; see `ranking`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +19,8 @@ pub(super) struct Tentative {
     pub standbys: BTreeMap<InstanceId, NodeId>,
     /// The nodes that are treated as drained or lost.
     pub closed: BTreeSet<NodeId>,
+    /// The closed node whose failure is estimated.
+    pub failed: Option<NodeId>,
 }
 
 impl Tentative {
@@ -192,7 +194,7 @@ impl<'a> Neighbours<'a> {
             && (role == Role::Standby || self.required.iter().all(|(_, nodes)| nodes.contains(&node)))
     }
 
-    /// Checks the required rules. A standby need not be beside a leader, which follows it after a failover.
+    /// Checks the required rules. A standby need not be beside an anchor, which follows it after a failover.
     pub fn check(&self, node: NodeId, role: Role, report: Report<'_>) -> Result<(), UnfitReason> {
         if let Some((tenancy, other)) = self.conflict(node, role) {
             report(UnfitReason::AntiAffinity(other.clone(), tenancy))?;
@@ -211,9 +213,9 @@ impl<'a> Neighbours<'a> {
             UnfitReason::AntiAffinity(other, _) if other.vm != *vm && !rules.anti_affinity.contains(&other.vm) => {
                 Ok(())
             }
-            // A leader that has no host is about to get one, or is reported as pending.
-            UnfitReason::Affinity(leader)
-                if self.required.iter().any(|(vm, nodes)| *vm == leader && nodes.is_empty()) =>
+            // An anchor that has no host is about to get one, or is reported as pending.
+            UnfitReason::Affinity(anchor)
+                if self.required.iter().any(|(vm, nodes)| *vm == anchor && nodes.is_empty()) =>
             {
                 Ok(())
             }
@@ -233,17 +235,17 @@ fn pinned_node(state: &State, vm: &VmName) -> Option<NodeId> {
 }
 
 /// Returns the VMs that must be on a host of `vm`.
-pub(super) fn followers<'a>(state: &'a State, vm: &VmName) -> Vec<&'a VmName> {
-    state.rules_naming(vm).filter(|(_, rules)| rules.affinity.contains(vm)).map(|(follower, _)| follower).collect()
+pub(super) fn dependents<'a>(state: &'a State, vm: &VmName) -> Vec<&'a VmName> {
+    state.rules_naming(vm).filter(|(_, rules)| rules.affinity.contains(vm)).map(|(dependent, _)| dependent).collect()
 }
 
-/// Returns how many instances of `follower` each instance of `leader` has to make room for.
-pub(super) fn share(state: &State, follower: &VmName, leader: &VmName) -> usize {
+/// Returns how many instances of `dependent` each instance of `anchor` has to make room for.
+pub(super) fn share(state: &State, dependent: &VmName, anchor: &VmName) -> usize {
     let count = |vm| desired_instances(state, vm).filter(|(id, _)| !state.is_withheld(id)).count();
-    count(follower).div_ceil(count(leader).max(1))
+    count(dependent).div_ceil(count(anchor).max(1))
 }
 
 /// Returns the VMs on whose hosts `vm` must be.
-pub(super) fn leaders<'a>(state: &'a State, vm: &VmName) -> impl Iterator<Item = &'a VmName> + use<'a> {
+pub(super) fn anchors<'a>(state: &'a State, vm: &VmName) -> impl Iterator<Item = &'a VmName> + use<'a> {
     state.rules(vm).into_iter().flat_map(|rules| &rules.affinity)
 }

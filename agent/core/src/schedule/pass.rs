@@ -205,10 +205,9 @@ impl Pass {
                 Cursor::Unplaced(None)
             }
             Cursor::Unplaced(after) => {
-                let Some((priority, id)) = state.unplaced_instances(after.as_ref()).next() else {
-                    return Cursor::Standbys(None);
-                };
-                self.place(slice, id);
+                let mut queue = state.unplaced_instances(after.as_ref());
+                let Some((priority, id)) = queue.next() else { return Cursor::Standbys(None) };
+                self.place(slice, id, queue.next().map(|(priority, _)| priority.0));
                 Cursor::Unplaced(Some((priority, id.clone())))
             }
             Cursor::Standbys(after) => {
@@ -243,15 +242,15 @@ impl Pass {
         }
     }
 
-    /// Places an unplaced instance, or makes room for it.
-    fn place(&mut self, slice: &mut Slice<'_>, id: &InstanceId) {
+    /// Places an unplaced instance, or makes room for it. `next` is the priority of the one after it.
+    fn place(&mut self, slice: &mut Slice<'_>, id: &InstanceId, next: Option<Priority>) {
         let Slice { search, stops, decisions, .. } = slice;
         let state = search.state;
         if search.is_selected(id) || state.needs_admission(id) {
             return;
         }
         let is_waiting = |other: &InstanceId| state.is_queued(other) && !state.needs_admission(other);
-        if let Some(group) = placing::select_group(search, id, Some(self.clock), is_waiting) {
+        if let Some(group) = placing::select_group(search, id, (Some(self.clock), next), is_waiting) {
             decisions.extend(group.into_iter().map(|selected| placing::place(state, selected)));
         } else if state.settings().scheduling.preemption
             && let Some(found) = preemption::select(search, &mut stops.budget, id, (&self.nominated, &BTreeSet::new()))

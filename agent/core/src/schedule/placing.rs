@@ -1,23 +1,24 @@
 //! Decisions about unplaced instances that should run.
 
 use super::host_selection::Search;
-use super::neighbours::{desired_instances, followers, share};
-use super::{Clock, next, spread};
+use super::neighbours::{dependents, desired_instances, share};
+use super::{Clock, spread};
 use crate::command::Command;
 use crate::state::State;
-use crate::types::{InstanceId, NodeId};
+use crate::types::{InstanceId, NodeId, Priority};
 
-/// Maximum number of instances that are placed together with a leader. Any others follow in the next pass.
+/// Maximum number of instances that are placed together with an anchor. Any others follow in the next pass.
 const MAX_GROUP: usize = 64;
 
-/// Selects the node of an instance, and at once those of its followers that are waiting, before others take their room.
-/// The instance comes first in the result, which is `None` if it has no node.
+/// Selects the node of an instance, and at once those of its dependents that are waiting, before others take their room.
+/// The instance comes first in the result, which is `None` if it has no node. `next` is the priority of the next waiting
+/// instance: with preemption, a dependent does not overtake one that would then preempt it.
 ///
 /// The result is empty if the instance should wait for hosts that are still booting, for which `clock` is needed.
 pub(super) fn select_group(
     search: &mut Search<'_>,
     id: &InstanceId,
-    clock: Option<Clock>,
+    (clock, next): (Option<Clock>, Option<Priority>),
     is_waiting: impl Fn(&InstanceId) -> bool,
 ) -> Option<Vec<(InstanceId, NodeId)>> {
     let (state, node) = (search.state, search.for_instance(id)?);
@@ -29,11 +30,15 @@ pub(super) fn select_group(
     if search.last_replicas_on(node) > 1 && clock.is_some_and(awaits_hosts) && is_free() {
         return Some(Vec::new());
     }
+    let preempting = next.filter(|_| state.settings().scheduling.preemption);
     let (mut group, mut visited) = (vec![(id.clone(), node)], 0);
-    while let Some(vms) = group.get(visited).map(|(leader, _)| followers(state, &leader.vm)) {
+    while let Some(vms) = group.get(visited).map(|(anchor, _)| dependents(state, &anchor.vm)) {
         visited += 1;
         for vm in vms {
             search.retry(vm);
+            if preempting.is_some_and(|next| state.vm(vm).is_some_and(|vm| vm.spec.priority < next)) {
+                continue;
+            }
             let share = share(state, vm, &group[visited - 1].0.vm);
             let waiting = desired_instances(state, vm).map(|(id, _)| id);
             let waiting: Vec<_> = waiting.filter(|id| is_waiting(id) && !search.is_selected(id)).collect();
@@ -46,6 +51,6 @@ pub(super) fn select_group(
 }
 
 pub(super) fn place(state: &State, (instance, node): (InstanceId, NodeId)) -> Command {
-    let generation = next(state.instances()[&instance].generation);
+    let generation = super::next(state.instances()[&instance].generation);
     Command::Place { instance, node, generation }
 }

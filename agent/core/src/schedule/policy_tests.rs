@@ -206,3 +206,14 @@ fn a_large_cluster_packs_a_vm_beside_those_of_the_opposite_shape() {
     fixture.converge();
     assert_eq!(fixture.nodes_of("new"), [2], "node 1 would have memory left, and no CPU to use it");
 }
+
+#[test]
+fn a_dependent_does_not_overtake_a_replica_of_its_anchor_that_would_preempt_it() {
+    let web = ("web", ruled(of("web", 1, 2, 100).1, json!({ "affinity": ["api"] })));
+    let mut fixture = Fixture::of_nodes(1);
+    fixture.declare_with(json!({ "preemption": true }), &[of("api", 2, 2, 900), web]);
+    let decisions = fixture.decisions();
+    let is_api =
+        |decision: &Command| matches!(decision, Command::Place { instance, .. } if instance.vm.as_str() == "api");
+    assert!(decisions.len() == 2 && decisions.iter().all(is_api), "{decisions:?}");
+}

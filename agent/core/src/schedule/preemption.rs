@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use super::budget::Budget;
 use super::capacity::Room;
 use super::host_selection::{Request, Search};
-use super::neighbours::{Role, leaders};
+use super::neighbours::{Role, anchors};
 use crate::state::{Placement, State};
 use crate::types::{InstanceId, NodeId, Priority, Resources};
 
@@ -43,7 +43,7 @@ pub(super) fn select<'a>(
     let is_victim = |other: &InstanceId| {
         state.placed_priority(other) < spec.priority
             && other.vm != id.vm
-            && !leaders(state, &id.vm).any(|leader| *leader == other.vm)
+            && !anchors(state, &id.vm).any(|anchor| *anchor == other.vm)
             && !gone.contains(other)
             && !state.is_migrating(other)
     };

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::neighbours::{Neighbours, Role, Tentative, desired_instances, followers, leaders, share};
+use super::neighbours::{Neighbours, Role, Tentative, anchors, dependents, desired_instances, share};
 use super::unfit::check_constraints;
 use crate::manifest::{Constraints, PlacementRules};
 use crate::state::{Instance, Node, State};
 use crate::types::{InstanceId, NodeId, Resources, VmName};
 
-/// Maximum number of followers for which a leader seeks room.
-const MAX_FOLLOWERS: usize = 16;
+/// Maximum number of dependents for which an anchor seeks room.
+const MAX_DEPENDENTS: usize = 16;
 
 /// The cost of a node for an instance. Lower is better, and earlier fields outweigh later ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -17,14 +17,14 @@ pub(super) struct Rank {
     /// The instance has been in a crash loop there.
     pub is_avoided: bool,
     /// The instances that must follow this one and could not.
-    pub stranded_followers: u32,
+    pub stranded_dependents: u32,
     pub crowding: Crowding,
     pub unmet_affinities: u32,
     /// The node's position among the preferred hosts.
     pub host_preference: u32,
     pub missing_labels: u32,
     /// The instances that would have to move in order to follow.
-    pub moved_followers: u32,
+    pub moved_dependents: u32,
 }
 
 /// The VM's other replicas near a node.
@@ -111,7 +111,7 @@ fn label_of<'a>(node: &'a Node, label: &str) -> Option<&'a String> {
 }
 
 /// An instance that must be on the same node as the ranked one.
-struct Follower {
+struct Dependent {
     /// The nodes on which it is, or has a standby.
     nodes: [Option<NodeId>; 2],
     /// What it needs on any other node. `None` if its volumes tie it to `nodes`.
@@ -123,7 +123,7 @@ pub(super) struct Ranking<'a> {
     pub neighbours: Neighbours<'a>,
     pub role: Role,
     rules: Option<&'a PlacementRules>,
-    followers: Vec<Follower>,
+    dependents: Vec<Dependent>,
     /// For a standby: the nodes of each VM that must be beside the instance, including their standbys.
     companions: Vec<BTreeSet<NodeId>>,
     avoided: Option<NodeId>,
@@ -132,70 +132,70 @@ pub(super) struct Ranking<'a> {
 impl<'a> Ranking<'a> {
     pub fn new(state: &'a State, tentative: &Tentative, id: &InstanceId, role: Role, avoided: Option<NodeId>) -> Self {
         let (neighbours, rules) = (Neighbours::of(state, tentative, id), state.rules(&id.vm));
-        let mut ranking = Self { neighbours, role, rules, followers: Vec::new(), companions: Vec::new(), avoided };
+        let mut ranking = Self { neighbours, role, rules, dependents: Vec::new(), companions: Vec::new(), avoided };
         if role == Role::Standby {
             let nodes = |(id, instance)| [tentative.node_of(id, instance), tentative.standby_of(id, instance)];
-            let vms = leaders(state, &id.vm).chain(followers(state, &id.vm));
+            let vms = anchors(state, &id.vm).chain(dependents(state, &id.vm));
             ranking.companions =
                 vms.map(|vm| desired_instances(state, vm).flat_map(nodes).flatten().collect()).collect();
         } else {
-            ranking.add_followers(state, tentative, id);
+            ranking.add_dependents(state, tentative, id);
         }
         ranking
     }
 
-    /// Adds this leader's share of the followers that no other replica of its VM is with, and their followers.
-    fn add_followers(&mut self, state: &State, tentative: &Tentative, leader: &InstanceId) {
-        for vm in followers(state, &leader.vm) {
+    /// Adds this anchor's share of the dependents that no other replica of its VM is with, and their dependents.
+    fn add_dependents(&mut self, state: &State, tentative: &Tentative, anchor: &InstanceId) {
+        for vm in dependents(state, &anchor.vm) {
             let node_of =
                 |id, instance| tentative.node_of(id, instance).filter(|node| !tentative.is_lost(state, *node));
-            let others = desired_instances(state, &leader.vm).filter(|(other, _)| *other != leader);
+            let others = desired_instances(state, &anchor.vm).filter(|(other, _)| *other != anchor);
             let served: BTreeSet<_> = others.filter_map(|(other, instance)| node_of(other, instance)).collect();
-            let own = state.instances().get(leader).and_then(|instance| node_of(leader, instance));
+            let own = state.instances().get(anchor).and_then(|instance| node_of(anchor, instance));
             let with_node = desired_instances(state, vm).map(|(id, one)| (id, one, node_of(id, one)));
             let is_unserved = |(id, _, node): &(&InstanceId, &Instance, Option<NodeId>)| {
                 node.is_none_or(|node| !served.contains(&node)) && !state.is_withheld(id)
             };
             let mut unserved: Vec<_> = with_node.filter(is_unserved).collect();
             self.neighbours.work += served.len() + unserved.len();
-            // First come those that the leader would leave, and then those that would be down without it.
+            // First come those that the anchor would leave, and then those that would be down without it.
             unserved.sort_by_key(|(.., node)| (node.is_none() || *node != own, node.is_some()));
-            let share = share(state, vm, &leader.vm);
+            let share = share(state, vm, &anchor.vm);
             let Some(spec) = state.vm(vm).map(|vm| vm.spec) else { continue };
             for (id, instance, node) in unserved.into_iter().take(share) {
-                if self.followers.len() == MAX_FOLLOWERS {
+                if self.dependents.len() == MAX_DEPENDENTS {
                     return;
                 }
                 let demand = instance.volumes_on().is_none().then(|| (spec.constraints(), state.request(&spec)));
-                self.followers.push(Follower { nodes: [node, tentative.standby_of(id, instance)], demand });
-                self.add_followers(state, tentative, id);
+                self.dependents.push(Dependent { nodes: [node, tentative.standby_of(id, instance)], demand });
+                self.add_dependents(state, tentative, id);
             }
         }
     }
 
     /// Returns whether the best crowding found with this ranking bounds that of the VM's next replica.
     pub fn is_shared_by_replicas(&self) -> bool {
-        self.avoided.is_none() && self.followers.is_empty()
+        self.avoided.is_none() && self.dependents.is_empty()
     }
 
     /// Ranks a node that would have `left` free with the instance on it.
     pub fn rank(&self, spread: &Spread<'a>, (node, member): (NodeId, &'a Node), mut left: Resources) -> Rank {
         let mut rank = Rank {
             is_avoided: self.avoided == Some(node),
-            stranded_followers: count(self.companions.iter().filter(|nodes| !nodes.contains(&node))),
+            stranded_dependents: count(self.companions.iter().filter(|nodes| !nodes.contains(&node))),
             crowding: spread.crowding(node, member),
             unmet_affinities: self.neighbours.unmet_preferences(node),
             ..Rank::default()
         };
-        for follower in self.followers.iter().filter(|follower| !follower.nodes.contains(&Some(node))) {
-            match &follower.demand {
+        for dependent in self.dependents.iter().filter(|dependent| !dependent.nodes.contains(&Some(node))) {
+            match &dependent.demand {
                 Some((constraints, request))
                     if request.fits_in(left) && check_constraints(member, constraints, &mut Err).is_ok() =>
                 {
                     left = left.saturating_sub(*request);
-                    rank.moved_followers += u32::from(follower.nodes[0].is_some());
+                    rank.moved_dependents += u32::from(dependent.nodes[0].is_some());
                 }
-                _ => rank.stranded_followers += 1,
+                _ => rank.stranded_dependents += 1,
             }
         }
         if let Some(rules) = self.rules {

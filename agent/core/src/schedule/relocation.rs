@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::capacity::Room;
 use super::host_selection::{Request, Search};
 use super::migrations::{blocked_reason, live_mode, target_blocked_reason};
-use super::neighbours::{Role, followers, leaders};
+use super::neighbours::{Role, anchors, dependents};
 use super::ranking::Rank;
 use crate::manifest::{LiveMode, Strategy, VmSpec};
 use crate::migration::Outcome;
@@ -84,7 +84,7 @@ pub(super) fn find(
     search.examined += state.scheduling_surcharge(&id.vm);
     // An instance with a postponed update would get it by a restart elsewhere.
     let spec = state.desired_spec(id).filter(|spec| matches!(goal, Goal::Rule) || placement.matches_spec(id, spec))?;
-    let is_in_group = leaders(state, &id.vm).next().is_some() || !followers(state, &id.vm).is_empty();
+    let is_in_group = anchors(state, &id.vm).next().is_some() || !dependents(state, &id.vm).is_empty();
     if spec.host.is_some() || (is_in_group && matches!(goal, Goal::Rebalance(_))) || !search.is_startable(id, &spec) {
         return None;
     }

@@ -1,5 +1,5 @@
 //! Admission control for `reserveFailoverCapacity`: a new instance is placed only if the loss of no node would then leave
-//! more instances without capacity than it would now. Instances that have lost or left their node may use the reserve.
+//! an instance without capacity that has it now. Instances that have lost or left their node may use the reserve.
 //!
 //! One check estimates the loss of every node, so it runs in slices, for a batch of instances at once. A batch that fails
 //! is halved, until a single instance is deferred.
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use super::host_selection::Search;
 use super::loss::{self, Outage};
-use super::neighbours::leaders;
+use super::neighbours::anchors;
 use super::{Clock, placing};
 use crate::command::Command;
 use crate::state::{Admission, SchedulingDecision, State};
@@ -83,7 +83,7 @@ impl Reserve {
         let moving = search.tentative.nodes.keys().filter(|id| state.instances()[*id].placement.is_some());
         let moving: BTreeSet<_> = moving.map(|id| id.vm.clone()).collect();
         let is_new = |id: &InstanceId| {
-            state.is_queued(id) && state.needs_admission(id) && !leaders(state, &id.vm).any(|vm| moving.contains(vm))
+            state.is_queued(id) && state.needs_admission(id) && !anchors(state, &id.vm).any(|vm| moving.contains(vm))
         };
         for (priority, id) in state.unplaced_instances(self.after.as_ref()) {
             // An instance that was deferred before will probably be again, so it is checked alone.
@@ -94,7 +94,7 @@ impl Reserve {
             search.examined += 1;
             last = Some((priority, id.clone()));
             if is_new(id) && !search.is_selected(id) {
-                batch.extend(placing::select_group(search, id, Some(clock), is_new).into_iter().flatten());
+                batch.extend(placing::select_group(search, id, (Some(clock), None), is_new).into_iter().flatten());
             }
             if batch.len() >= if is_alone { 1 } else { self.batch_size } || search.examined >= budget {
                 break;
@@ -103,7 +103,7 @@ impl Reserve {
         (batch, last)
     }
 
-    /// Looks for a node whose loss would leave more instances without capacity if the batch were placed.
+    /// Looks for a node whose loss would leave a further instance without capacity if the batch were placed.
     fn endangered_node(
         &mut self,
         search: &mut Search<'_>,
@@ -114,7 +114,8 @@ impl Reserve {
         let state = search.state;
         let shortage = |search: &mut Search<'_>, node| {
             let outages = loss::estimate(search, node, clock).outages.into_iter();
-            outages.filter(|(_, outage)| matches!(outage, Outage::NoCapacity(_) | Outage::Preempted(_))).count()
+            let short = outages.filter(|(_, outage)| matches!(outage, Outage::NoCapacity(_) | Outage::Preempted(_)));
+            short.map(|(id, _)| id).collect::<BTreeSet<_>>()
         };
         let requests: Vec<_> =
             batch.iter().filter_map(|(id, node)| Some((id, *node, state.request(&state.desired_spec(id)?)))).collect();
@@ -134,7 +135,7 @@ impl Reserve {
                 }
                 shortage(search, node)
             });
-            if with_batch > 0 && with_batch > shortage(search, node) {
+            if !with_batch.is_empty() && !with_batch.is_subset(&shortage(search, node)) {
                 return Check::Failed(node);
             }
             if is_in_order && search.examined >= budget {
@@ -152,7 +153,7 @@ fn deferring_node(state: &State, id: &InstanceId) -> Option<NodeId> {
 
 enum Check {
     Passed,
-    /// The loss of this node would leave more instances down.
+    /// The loss of this node would leave a further instance down.
     Failed(NodeId),
     Unfinished,
 }

@@ -98,7 +98,7 @@ fn a_standby_avoids_anti_affine_vms_and_is_replaced_if_the_rule_comes_later() {
 }
 
 #[test]
-fn a_leader_goes_where_its_followers_fit_and_they_follow_a_failover_and_a_move() {
+fn an_anchor_goes_where_its_dependents_fit_and_they_follow_a_failover_and_a_move() {
     let mut fixture = Fixture::of_nodes(4);
     fixture.label("gpu", &["no", "yes", "yes", "yes"]);
     let requires: Labels = [("gpu".to_owned(), "yes".to_owned())].into_iter().collect();
@@ -109,7 +109,7 @@ fn a_leader_goes_where_its_followers_fit_and_they_follow_a_failover_and_a_move()
         fixture.converge();
         (fixture.node_of("cache-0"), fixture.node_of("app-0"))
     };
-    assert_eq!(nodes(&mut fixture), (Some(2), Some(2)), "node 1 lacks the follower's label");
+    assert_eq!(nodes(&mut fixture), (Some(2), Some(2)), "node 1 lacks the dependent's label");
     move_to(&mut fixture, "cache-0", 4);
     assert_eq!(nodes(&mut fixture), (Some(4), Some(4)));
     fixture.lose_node(4);
@@ -118,7 +118,7 @@ fn a_leader_goes_where_its_followers_fit_and_they_follow_a_failover_and_a_move()
 }
 
 #[test]
-fn an_affinity_to_a_stopped_vm_does_not_apply_and_that_vm_joins_its_follower() {
+fn an_affinity_to_a_stopped_vm_does_not_apply_and_that_vm_joins_its_dependent() {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("app", ruled(vm("app", 1), json!({ "affinity": ["cache"] }))), ("cache", vm("cache", 1))]);
     for running in [false, true] {
@@ -129,14 +129,14 @@ fn an_affinity_to_a_stopped_vm_does_not_apply_and_that_vm_joins_its_follower() {
 }
 
 #[test]
-fn a_drain_moves_a_leader_and_then_its_follower_as_planned() {
+fn a_drain_moves_a_anchor_and_then_its_dependent_as_planned() {
     let app = ruled(vm("app", 1), json!({ "affinity": ["cache"] }));
     let mut fixture = start(3, &[("app", app), ("cache", vm("cache", 1))]);
     let plan = drain_plan(&fixture.state, NodeId(1), DrainedVolumes::Stay);
     assert_eq!(plan, ["app-0", "cache-0"].map(|name| (id(name), DrainOutcome::Moves(NodeId(2)))));
     fixture.set_node(1, Availability::Draining);
     let wait = DrainWaits::new(&fixture.state, fixture.now().into()).of(&id("app-0"));
-    assert_eq!(wait, Some(DrainWait::Leader(id("cache-0").vm)));
+    assert_eq!(wait, Some(DrainWait::Anchor(id("cache-0").vm)));
     fixture.converge();
     assert_eq!((fixture.node_of("cache-0"), fixture.node_of("app-0")), (Some(2), Some(2)));
 }
@@ -251,7 +251,7 @@ fn replicas_and_volume_copies_are_spread_over_a_label() {
 }
 
 #[test]
-fn a_leader_fails_over_to_the_standby_of_its_follower() {
+fn an_anchor_fails_over_to_the_standby_of_its_dependent() {
     let mut fixture = Fixture::with_replica(3);
     let filler = VmSpec { host: Some("node2".parse().unwrap()), ..vm("filler", 1) };
     fixture.declare(&[

@@ -59,7 +59,7 @@ impl World {
                 }
                 (Some(placed), _) if !state.is_evacuating(placed.node) => !placed.stopping,
                 (_, Some(DrainWait::Budget(shortfall))) => is_real(state, shortfall),
-                (_, Some(DrainWait::NoHost | DrainWait::Leader(_))) => fits_nowhere(state, id),
+                (_, Some(DrainWait::NoHost | DrainWait::Anchor(_))) => fits_nowhere(state, id),
                 (Some(placed), Some(DrainWait::Others)) => state.placed_on(placed.node).any(|other| other.vm != id.vm),
                 (_, Some(DrainWait::Copy | DrainWait::Migration | DrainWait::NotLive(_)) | None) => false,
             };

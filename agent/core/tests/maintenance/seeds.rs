@@ -42,6 +42,13 @@ fn run_shard(part: u64) {
 
 blixard_testkit::shard_tests!(run_shard);
 
+#[test]
+fn predictions_hold_in_rare_histories_with_affinity_and_preemption() {
+    for seed in [13_036, 16_955, 22_917] {
+        check(simulate_with_rules, seed);
+    }
+}
+
 mod with_rules {
     use super::{Counts, SEEDS_WITH_RULES, check, run_seeds, simulate_with_rules};
 

@@ -1,9 +1,10 @@
 use serde_json::json;
 
 use super::*;
-use crate::manifest::VmSpec;
+use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::replication::CopyReport;
 use crate::state::tests::{Fixture, db, id, ruled, vm};
+use crate::types::Availability;
 
 fn outages(fixture: &Fixture, node: u64) -> Vec<String> {
     let loss = LossEstimator::new(&fixture.state, fixture.now().into()).estimate(NodeId(node));
@@ -57,4 +58,22 @@ fn the_victim_of_a_preemption_is_the_one_that_stays_down() {
     fixture.lose_node(1);
     fixture.converge();
     assert_eq!(["db", "mail", "web"].map(|vm| fixture.nodes_of(vm)[0]), [2, 0, 3]);
+}
+
+#[test]
+fn a_runner_that_only_the_lost_host_still_runs_is_free_afterwards() {
+    let spec = VmSpec { update_policy: Some(UpdatePolicy::OnRestart), ..vm("web", 2) };
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.set_node(2, Availability::Cordoned);
+    fixture.set_node(3, Availability::Cordoned);
+    fixture.declare(&[("web", spec.clone())]);
+    fixture.converge();
+    fixture.set_node(2, Availability::Active);
+    let swapped = spec.runners.iter().rev().cloned().collect();
+    fixture.declare(&[("web", VmSpec { runners: swapped, ..spec })]);
+    assert!(fixture.state.runner_user(&id("web-0"), &fixture.state.desired_spec(&id("web-0")).unwrap()).is_some());
+    assert_eq!(outages(&fixture, 1), [""; 0]);
+    fixture.lose_node(1);
+    fixture.converge();
+    assert_eq!(fixture.nodes_of("web"), [2, 2]);
 }

@@ -9,7 +9,7 @@ use super::vms::{RunnerKey, key_of};
 use crate::command::InstancePhase;
 use crate::manifest::VmSpec;
 use crate::state::{Placement, Rollout, State};
-use crate::types::{InstanceId, Level, StorePath, VmName};
+use crate::types::{Failover, InstanceId, Level, NodeId, StorePath, VmName};
 
 /// The feature level from which a placement records the runners that it has replaced.
 pub(super) const REPLACED_RUNNERS_SINCE: Level = Level(7);
@@ -86,6 +86,11 @@ impl State {
 
     /// Returns another instance that may be running the runner of `id` in `spec`, or that needs it to restart.
     pub fn runner_user(&self, id: &InstanceId, spec: &VmSpec) -> Option<InstanceId> {
+        self.runner_user_after_loss(id, spec, None)
+    }
+
+    /// Like [`Self::runner_user`], once the lease of the node `lost` has expired.
+    pub fn runner_user_after_loss(&self, id: &InstanceId, spec: &VmSpec, lost: Option<NodeId>) -> Option<InstanceId> {
         let (index, is_behind) = (self.undeclared_runners(), self.uses_previous_spec(id));
         if index.users.is_empty() {
             return None;
@@ -103,7 +108,11 @@ impl State {
             !is_behind && self.is_desired(other) && self.uses_previous_spec(other) && self.is_previous(other, runner)
         };
         let mut others = index.users.get(&key).into_iter().flatten().chain(declaring).filter(|other| *other != id);
-        others.find(|other| self.may_run(other, runner) || needs_it(other)).cloned()
+        let is_fenced = |other: &InstanceId| {
+            let placement = self.instances.get(other).and_then(|instance| instance.placement.as_ref());
+            placement.is_some_and(|placed| Some(placed.node) == lost && placed.unit.failover == Failover::Automatic)
+        };
+        others.find(|other| (self.may_run(other, runner) && !is_fenced(other)) || needs_it(other)).cloned()
     }
 
     fn may_run(&self, id: &InstanceId, runner: &StorePath) -> bool {

@@ -30,7 +30,7 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
             (format!("the copy of its volumes{}", target.unwrap_or_default()), None)
         }
         DrainWait::Migration => ("its live migration".to_owned(), None),
-        DrainWait::Leader(vm) => (format!("{vm} to get another host (affinity)"), None),
+        DrainWait::Anchor(vm) => (format!("{vm} to get another host (affinity)"), None),
         DrainWait::Others => ("the other VMs to leave".to_owned(), None),
         DrainWait::NotLive(reason) => {
             let ErrorText { message, hint } = ErrorText::parse(&reason.to_string());
