@@ -342,10 +342,10 @@ async fn a_task_is_submitted_verbatim_and_its_exit_status_is_listed() {
 async fn an_invalid_or_oversized_manifest_is_rejected_without_side_effects() {
     let fixture = Fixture::start().await;
     let large = fixture.host.dir.path().join("large.json");
-    std::fs::File::create(&large).unwrap().set_len(50 << 20).unwrap();
+    std::fs::File::create(&large).unwrap().set_len(300 << 20).unwrap();
     let wrong = fixture.manifest(&[("web", r#", "colour": "red""#)]);
     for subcommand in ["apply", "plan"] {
-        assert!(fixture.fails(&[subcommand, large.to_str().unwrap()]).contains("52428800 bytes"));
+        assert!(fixture.fails(&[subcommand, large.to_str().unwrap()]).contains("314572800 bytes"));
         assert!(fixture.fails(&[subcommand, &wrong]).contains("vms.web.colour"));
         assert!(fixture.fails(&[subcommand, "/nowhere.json"]).contains("/nowhere.json"));
     }

@@ -52,7 +52,7 @@ fn the_encoding_of_uploads_is_stable() {
     let pending = [[offer(3, 1)].as_slice(), &upload(&manifest(3)), &[offer(3, 1)]].concat();
     let unfinished = [[offer(4, 2)].as_slice(), &upload(&manifest(4))[..2]].concat();
     let uploads = [applied, pending, unfinished].concat().into_iter().map(entry);
-    assert_golden_encoding(GOLDEN, Level(7), 0, &log().into_iter().chain(uploads).collect::<Vec<_>>());
+    assert_golden_encoding(GOLDEN, Level(7), 2, &log().into_iter().chain(uploads).collect::<Vec<_>>());
 }
 
 #[test]

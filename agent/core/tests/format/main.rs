@@ -50,8 +50,8 @@ fn name(command: &Command) -> String {
     format!("{command:?}").chars().take_while(|letter| letter.is_alphanumeric()).collect()
 }
 
-/// Asserts that `entries` and the resulting rows match the golden `file`, and that the level adds `tables` tables, each
-/// with a row.
+/// Asserts that `entries` and the resulting rows match the golden `file`, and that the rows are in `tables` of the
+/// tables that the level adds.
 fn assert_golden_encoding(file: &str, level: Level, tables: usize, entries: &[Entry]) {
     let mut state = State::default();
     for (index, entry) in (1..).zip(entries) {
@@ -72,8 +72,14 @@ fn assert_golden_encoding(file: &str, level: Level, tables: usize, entries: &[En
         assert_eq!(hex(&Entry::decode(&bytes(fields[0])).expect(fields[1]).encode()), fields[0], "{}", fields[1]);
     }
     let has_rows = |table: &&Table| rows.iter().any(|row| row[2] == table.name());
-    let of_level = Table::ALL.iter().filter(|table| table.since() == level);
-    assert!(of_level.clone().count() == tables && of_level.clone().all(|table| has_rows(&table)));
+    assert_eq!(Table::ALL.iter().filter(|table| table.since() == level).filter(has_rows).count(), tables);
+}
+
+/// A golden file of each level has rows in this many of the level's tables.
+#[test]
+fn no_table_is_added_without_a_golden_row() {
+    let tables = |level| Table::ALL.iter().filter(|table| table.since() == Level(level)).count();
+    assert_eq!([2, 3, 4, 5, 6, 7].map(tables), [2, 3, 1, 1, 2, 2]);
 }
 
 #[test]

@@ -35,9 +35,9 @@ fn a_manifest_above_a_limit_gets_a_short_error_that_names_the_field() {
         (1, VmSpec { live: format!("http://:1/{long}").parse().ok(), ..one.clone() }, "vms.vm0.live"),
         (1, vm("web", 1001), "vms.vm0.runners"),
         (1, VmSpec { requires: labels(40, 1), ..vm("web", 1000) }, "vms.vm0 (replicas times"),
-        (5, VmSpec { requires: labels(20, 1), ..vm("web", 1000) }, "vms (replicas times the size"),
+        (100, VmSpec { requires: labels(20, 1), ..vm("web", 1000) }, "vms (replicas times the size"),
         (1, VmSpec { addresses: vec!["default".to_owned(); 11], ..vm("web", 1000) }, "vms (replicas times addresses"),
-        (21, vm("web", 1000), "21000 instances"),
+        (201, vm("web", 1000), "201000 instances"),
     ] {
         let error = error(count, &spec);
         assert!(error.contains(expected) && error.len() < 300, "{expected}: {error}");

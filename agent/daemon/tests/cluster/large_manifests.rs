@@ -1,5 +1,7 @@
 //! Manifests that do not fit in one log entry.
 
+use std::path::Path;
+
 use blixard_cluster::wal::Wal;
 use blixard_core::command::{self, Command, Entry};
 use blixard_core::format;
@@ -28,9 +30,9 @@ async fn wait_for_vm(agent: &Agent, name: &str) -> proto::StatusReply {
     agent.wait_for_status(name, |status| status.instances.iter().any(runs)).await
 }
 
-/// Returns the bytes of all parts in the log of a stopped host.
-fn uploaded_bytes(host: &Host) -> usize {
-    let entries = Wal::open(&host.dir.path().join("data/raft/log")).unwrap().1.entries;
+/// Returns the bytes of all parts in a log.
+fn uploaded_bytes(log: &Path) -> usize {
+    let entries = Wal::open(log).unwrap().1.entries;
     let commands = entries.iter().filter_map(|entry| Entry::decode(&entry.data).ok()).map(|entry| entry.command);
     commands.map(|command| if let Command::PutManifestPart { bytes, .. } = command { bytes.len() } else { 0 }).sum()
 }
@@ -44,6 +46,10 @@ async fn hosts_that_declare_a_large_manifest_at_once_send_it_once_and_then_only_
         std::fs::write(host.manifest(), manifest(&[])).unwrap();
     }
     let agents = start(&hosts).await;
+    // The manifest fills the first segment, which the server then deletes.
+    let log = hosts[0].dir.path().join("data/raft/log");
+    let (first_segment, kept) = (log.join("0000000000000001.log"), hosts[0].dir.path().join("kept"));
+    std::fs::hard_link(&first_segment, &kept).unwrap();
     for (name, json) in [("first", first), ("second", large(6, "second"))] {
         for (host, agent) in hosts.iter().zip(&agents) {
             std::fs::write(host.manifest(), &json).unwrap();
@@ -57,7 +63,8 @@ async fn hosts_that_declare_a_large_manifest_at_once_send_it_once_and_then_only_
     for agent in agents {
         agent.stop().await;
     }
-    let uploaded = uploaded_bytes(&hosts[0]);
+    std::fs::rename(kept, first_segment).unwrap();
+    let uploaded = uploaded_bytes(&log);
     assert!((size..size + size / 5).contains(&uploaded), "{uploaded} bytes for a manifest of {size}");
 }
 
