@@ -2,8 +2,9 @@
 //!
 //! A batch is one frame, so it is atomic across a crash. A later frame overrides an earlier one. A segment that does
 //! not start where its predecessor ends restarts the log, because a snapshot replaced everything before it. Only the
-//! newest segment can have a torn tail. Opening the WAL rewrites and syncs that segment before its contents are used,
-//! because after a failed `fsync` the page cache may contain data that is not on disk. The directory is synced too.
+//! newest segment can have a torn tail, and its zero padding reads as one. Opening the WAL rewrites and syncs that
+//! segment before its contents are used, because after a failed `fsync` the page cache may contain data that is not on
+//! disk. The directory is synced too.
 //!
 //! The WAL is truncated only up to the store's last checkpoint. Any corruption other than a torn tail stops the node
 //! with an error; nothing is skipped.
@@ -217,6 +218,10 @@ impl<D: Disk> Wal<D> {
 
     /// Starts a new segment after the last entry.
     fn roll(&mut self) -> Result<(), WalError> {
+        // Only the newest segment may have bytes after its last frame.
+        let trimmed = self.current.file.trim();
+        let path = || self.disk.path(&segment::name(self.current.header.sequence));
+        trimmed.map_err(|source| WalError::WriteSegment { path: path(), source })?;
         let sequence = self.current.header.sequence + 1;
         let header = Header { sequence, salt: self.disk.salt(), base: self.last };
         let mut bytes = header.encode();

@@ -15,6 +15,8 @@ pub const SECTOR: usize = 512;
 struct Content {
     live: Vec<u8>,
     durable: Vec<u8>,
+    /// Whether zeros may follow the content.
+    is_padded: bool,
 }
 
 #[derive(Clone)]
@@ -154,7 +156,10 @@ fn survivor(content: &Content, random: &mut Random) -> Content {
             bytes[(sector * SECTOR).max(begin)..((sector + 1) * SECTOR).min(end)].fill(0);
         }
     }
-    Content { live: bytes.clone(), durable: bytes }
+    if content.is_padded {
+        bytes.resize(bytes.len() + random.index(2) * SECTOR, 0);
+    }
+    Content { live: bytes.clone(), durable: bytes, is_padded: false }
 }
 
 impl Disk for FaultyDisk {
@@ -207,6 +212,7 @@ impl DiskFile for FaultyFile {
         let mut image = self.disk.image();
         // After a power cut here, `survivor` decides which bytes remain.
         image.contents[self.content].live.extend(bytes);
+        image.contents[self.content].is_padded = true;
         let spent = image.count_write();
         if spent.as_ref().is_err_and(|error| error.raw_os_error().is_some()) {
             // A full disk writes only part of the data.
@@ -220,6 +226,11 @@ impl DiskFile for FaultyFile {
         image.count_write()?;
         let content = &mut image.contents[self.content];
         content.durable = content.live.clone();
+        Ok(())
+    }
+    fn trim(&mut self) -> io::Result<()> {
+        self.sync()?;
+        self.disk.image().contents[self.content].is_padded = false;
         Ok(())
     }
 }

@@ -2,12 +2,15 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher, Hasher, RandomState};
-use std::io::{self, Write};
+use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use super::WalError;
 
 const LOCK: &str = "lock";
+/// A file is extended by an eighth of its length, up to this many bytes.
+const MAX_PADDING_BYTES: u64 = 64 << 10;
 
 /// A directory of files.
 pub trait Disk {
@@ -43,7 +46,7 @@ pub trait Disk {
     fn salt(&self) -> u64;
 }
 
-/// An append-only file.
+/// An append-only file. Until it is trimmed, zeros may follow its content.
 pub trait DiskFile {
     /// # Errors
     /// Returns the I/O error. Some of the bytes may have been written.
@@ -53,6 +56,20 @@ pub trait DiskFile {
     /// # Errors
     /// Returns the I/O error. The disk's contents are then unknown, and a retry would prove nothing.
     fn sync(&mut self) -> io::Result<()>;
+    /// Durably removes the zeros after the content.
+    ///
+    /// # Errors
+    /// As [`Self::sync`].
+    fn trim(&mut self) -> io::Result<()>;
+}
+
+/// A file that is padded with zeros in advance. Most syncs then change neither its size nor its extents, and need not
+/// wait for the file system's metadata. `fallocate` would not achieve that.
+#[derive(Debug)]
+pub struct PaddedFile {
+    file: File,
+    content_bytes: u64,
+    file_bytes: u64,
 }
 
 /// A directory on the file system, locked against other agents.
@@ -100,7 +117,7 @@ impl WalDir {
 }
 
 impl Disk for WalDir {
-    type File = File;
+    type File = PaddedFile;
 
     fn names(&self) -> io::Result<Vec<String>> {
         fs::read_dir(&self.path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
@@ -108,8 +125,8 @@ impl Disk for WalDir {
     fn read(&self, name: &str) -> io::Result<Vec<u8>> {
         fs::read(self.path(name))
     }
-    fn create(&self, name: &str) -> io::Result<File> {
-        OpenOptions::new().create(true).write(true).truncate(true).open(self.path(name))
+    fn create(&self, name: &str) -> io::Result<PaddedFile> {
+        Ok(PaddedFile { file: File::create(self.path(name))?, content_bytes: 0, file_bytes: 0 })
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         fs::rename(self.path(from), self.path(to))
@@ -128,11 +145,24 @@ impl Disk for WalDir {
     }
 }
 
-impl DiskFile for File {
+impl DiskFile for PaddedFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.write_all(bytes)
+        self.file.write_all_at(bytes, self.content_bytes)?;
+        self.content_bytes += bytes.len() as u64;
+        if self.content_bytes > self.file_bytes {
+            let padding = (self.content_bytes / 8).min(MAX_PADDING_BYTES);
+            let zeros = vec![0; usize::try_from(padding).expect("the padding is small")];
+            self.file.write_all_at(&zeros, self.content_bytes)?;
+            self.file_bytes = self.content_bytes + padding;
+        }
+        Ok(())
     }
     fn sync(&mut self) -> io::Result<()> {
-        self.sync_data()
+        self.file.sync_data()
+    }
+    fn trim(&mut self) -> io::Result<()> {
+        self.file.set_len(self.content_bytes)?;
+        self.file_bytes = self.content_bytes;
+        self.file.sync_all()
     }
 }

@@ -122,7 +122,9 @@ fn a_torn_tail_is_truncated_and_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     let last = segment(dir.path(), 3);
-    let intact = fs::read(&last).unwrap();
+    let mut intact = fs::read(&last).unwrap();
+    assert_eq!(intact.last(), Some(&0), "the newest segment is padded");
+    while intact.pop_if(|byte| *byte == 0).is_some() {}
     for (cut, zeros) in [(1, 0), (1, 1), (20, 0), (20, 600), (0, 700)] {
         let mut bytes = intact[..intact.len() - cut].to_vec();
         bytes.extend(vec![0; zeros]);

@@ -32,6 +32,12 @@ fn segment(dir: &Path) -> PathBuf {
 /// Appends a record of an unknown type, with valid checksums, to the WAL.
 fn append_unknown_record(dir: &Path) {
     let mut bytes = std::fs::read(segment(dir)).unwrap();
+    // The record replaces the padding after the last frame.
+    let mut end = 48;
+    while let Some(length @ 1..) = bytes[end..].first_chunk().copied().map(u32::from_le_bytes) {
+        end += 12 + length as usize;
+    }
+    bytes.truncate(end);
     let place = [&bytes[20..28], &(bytes.len() as u64).to_le_bytes()].concat();
     let checksum = |covered: &[u8]| crc32c::crc32c(&[&place, covered].concat()).to_le_bytes();
     let record = [9, 0, 0, 0, 0];
