@@ -139,6 +139,7 @@ pub fn run<U: Units, C>(config: &Path, options: AgentOptions, connect: impl Fn(C
 where
     C: Future<Output = Result<U, UnitsError>>,
 {
+    blixard_sys::memory::merge_on_free();
     telemetry::start();
     // Abort on any panic: a node with a broken invariant must not keep running on its remaining threads.
     let print = std::panic::take_hook();

@@ -115,17 +115,18 @@ pub(super) fn by_key(changes: Vec<RowChange>) -> impl Iterator<Item = (Key, Valu
 /// The store and the rows not yet written to it.
 pub(super) struct Checkpointer {
     store: Option<Store>,
-    pending: Rows,
+    /// Later layers replace the rows of earlier ones. The store thread merges them, which takes too long for the loop.
+    pending: Vec<Rows>,
     /// A checkpoint that was cut and is waiting for the store to become idle.
-    cut: Option<(Checkpoint, Rows)>,
+    cut: Option<(Checkpoint, Vec<Rows>)>,
     /// The next checkpoint, waiting for its commit index to be durable in the WAL.
-    next: Option<(Checkpoint, Rows)>,
+    next: Option<(Checkpoint, Vec<Rows>)>,
     thread: Sender<StoreJob>,
 }
 
 struct StoreJob {
     store: Store,
-    rows: Rows,
+    rows: Vec<Rows>,
     checkpoint: Checkpoint,
     commit: CommitOnDisk,
 }
@@ -143,8 +144,12 @@ impl Checkpointer {
         let (thread, jobs) = channel::<StoreJob>();
         let work = move || {
             for StoreJob { mut store, rows, checkpoint, commit } in jobs {
+                let mut merged = Rows::new();
+                for mut layer in rows {
+                    merged.append(&mut layer);
+                }
                 let changes: Vec<RowChange> =
-                    rows.into_iter().map(|((table, key), value)| RowChange { table, key, value }).collect();
+                    merged.into_iter().map(|((table, key), value)| RowChange { table, key, value }).collect();
                 let result = store.commit(&changes, &checkpoint, commit).and_then(|()| store.reader());
                 if inbox
                     .blocking_send(Input::CheckpointWritten(Box::new(CheckpointWritten { store, changes, result })))
@@ -155,17 +160,20 @@ impl Checkpointer {
             }
         };
         background::spawn("store", work).expect(SPAWN_SUCCEEDS);
-        Self { store: Some(store), pending: Rows::new(), cut: None, next: None, thread }
+        Self { store: Some(store), pending: Vec::new(), cut: None, next: None, thread }
     }
 
     /// Queues changed rows. A later change replaces an earlier one with the same key.
     pub(super) fn add(&mut self, changes: Vec<RowChange>) {
-        self.pending.extend(by_key(changes));
+        match self.pending.last_mut() {
+            Some(last) => last.extend(by_key(changes)),
+            None => self.pending.push(by_key(changes).collect()),
+        }
     }
 
     /// Like [`Self::add`], for many rows that are already sorted.
-    pub(super) fn add_many(&mut self, mut rows: Rows) {
-        self.pending.append(&mut rows);
+    pub(super) fn add_many(&mut self, rows: Rows) {
+        self.pending.push(rows);
     }
 
     pub(super) fn is_idle(&self) -> bool {

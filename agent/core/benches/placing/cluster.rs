@@ -90,9 +90,14 @@ impl Cluster {
             };
             (name, spec)
         };
-        let mut manifest = Manifest::new(vms.iter().enumerate().map(spec).collect()).expect("the manifest is valid");
-        manifest.cluster.scheduling = scheduling;
-        cluster.apply(Command::OfferManifest { manifest, from: ManifestOrigin::User("bench".to_owned()) });
+        let declare = || {
+            let mut manifest =
+                Manifest::new(vms.iter().enumerate().map(spec).collect()).expect("the manifest is valid");
+            manifest.cluster.scheduling = scheduling;
+            cluster.apply(Command::OfferManifest { manifest, from: ManifestOrigin::User("bench".to_owned()) });
+        };
+        // On another thread, as on a server. Otherwise the allocator tidies up after the manifest in the first slice.
+        std::thread::scope(|scope| _ = scope.spawn(declare));
         cluster
     }
 
