@@ -11,6 +11,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("testkit/src/machine_load.rs", "a bench measures for a while, and looks again until a condition holds"),
     ("benches/volumes/process.rs", "waits until a server listens or a relay has reported"),
     ("measure/memory.py", "the hosts are idle for a fixed time before the measurement"),
+    ("measure/worker_memory.py", "the same"),
     ("measure/migration.py", "its guest writes to its memory ten times a second"),
     ("prelude.py", "wait_for, which scenarios wait by"),
     ("rig/driver.py", "retry, which the NixOS test driver gives a script"),

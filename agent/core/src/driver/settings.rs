@@ -48,7 +48,8 @@ impl Settings {
             max_inflight_messages: 256,
             max_uncommitted_bytes: 16 << 20,
             max_committed_bytes: 4 << 20,
-            cache_bytes: 4 << 20,
+            // About 5,000 entries, which is what etcd keeps for a follower that returns.
+            cache_bytes: 2 << 20,
             max_cache_bytes: 32 << 20,
         }
     }

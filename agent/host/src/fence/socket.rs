@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use blixard_core::fence::{FenceReply, FenceRequest};
 use blixard_core::types::BootTime;
+use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
 use rustix::net::{
@@ -54,16 +55,17 @@ pub fn send_request(path: &Path, request: &FenceRequest) -> Result<FenceReply, F
     set_socket_timeout(&socket, Timeout::Recv, timeout).map_err(unreachable)?;
     connect(&socket, &SocketAddrUnix::new(path).map_err(unreachable)?).map_err(unreachable)?;
     send(&socket, &packet, SendFlags::NOSIGNAL).map_err(no_response)?;
-    let mut packet = vec![0; MAX_REPLY_BYTES];
-    let length = loop {
-        match recv(&socket, &mut packet[..], RecvFlags::empty()) {
+    // Zeroing the buffer would keep all of it resident, once for each thread that has called.
+    let mut packet = Vec::with_capacity(MAX_REPLY_BYTES);
+    loop {
+        match recv(&socket, spare_capacity(&mut packet), RecvFlags::empty()) {
             Ok((_, 0)) => return Err(no_response(Errno::CONNRESET)),
-            Ok((_, length)) => break length,
+            Ok(_) => break,
             Err(Errno::INTR) => {}
             Err(error) => return Err(no_response(error)),
         }
-    };
-    postcard::from_bytes(&packet[..length.min(MAX_REPLY_BYTES)]).map_err(|source| FenceClientError::Decode { source })
+    }
+    postcard::from_bytes(&packet).map_err(|source| FenceClientError::Decode { source })
 }
 
 /// The fence's listening socket.
