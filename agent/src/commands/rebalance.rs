@@ -49,15 +49,22 @@ pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
     let mut completed = 0;
     for proto::ProposedMove { instance, from, to, live, .. } in moves {
         let found = only_instance(&mut client, &instance).await?;
+        let has_left = format!("{instance} has left {from} meanwhile, and stays where it is\n");
         if found.node != from {
-            options.output.print_progress(&format!("{instance} has left {from} meanwhile, and stays where it is\n"))?;
+            options.output.print_progress(&has_left)?;
             continue;
         }
         // The user has not agreed to restart a guest that the plan migrates.
         let live = if live { proto::Live::Always } else { proto::Live::Never }.into();
-        move_and_wait(client.clone(), found, proto::MoveRequest { instance, to, live, ..<_>::default() }, options)
-            .await?;
-        completed += 1;
+        let request = proto::MoveRequest { instance, to, live, ..<_>::default() };
+        match move_and_wait(client.clone(), found, request, options).await {
+            Ok(_) => completed += 1,
+            // Another move was faster.
+            Err(error) if matches!(error.refusal_code(), Some("move-not-placed" | "move-to-same-node")) => {
+                options.output.print_progress(&has_left)?;
+            }
+            Err(error) => return Err(error),
+        }
     }
     options.output.print_message(&format!("moved {}", crate::output::text::count(completed, "instance")))
 }

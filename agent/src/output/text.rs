@@ -234,7 +234,7 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         let _ = writeln!(
             text,
             "  placement generation {}: unless an operator chose the host, the scheduler picked the eligible host with the \
-             fewest replicas of {}, then by its preferences and by free capacity; the instance stays while that host can run it",
+             fewest replicas of {}, then by its preferences and by free capacity",
             instance.generation, instance.vm
         );
         text += &verdicts(explained, "also eligible");

@@ -1,10 +1,14 @@
 //! Tests of `what-if`, `rebalance` and `check-fit`, and of placement rules in `plan`, `explain` and `status`.
 
+use std::collections::BTreeSet;
+use std::process::Stdio;
+
+use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 use serde_json::{Value, json};
 
-use crate::copies::cluster::assert_says;
-use crate::{run, write};
+use crate::copies::cluster::{assert_says, finish};
+use crate::{blixard, run, write};
 
 /// Three hosts with 4 CPUs and 4,000 MiB each. They have no fences, so all VMs have manual failover.
 struct Cluster {
@@ -23,8 +27,12 @@ impl Cluster {
         cluster
     }
 
+    fn socket(&self) -> String {
+        self.hosts[0].dir.path().join("run/api.sock").display().to_string()
+    }
+
     fn run(&self, line: &str) -> (i32, String) {
-        let socket = self.hosts[0].dir.path().join("run/api.sock").display().to_string();
+        let socket = self.socket();
         let (code, out, err) =
             tokio::task::block_in_place(|| run(&line.split(' ').chain(["--socket", &socket]).collect::<Vec<_>>()));
         (code, out + &err)
@@ -131,8 +139,8 @@ async fn a_new_rule_is_planned_enforced_and_explained() {
     assert_says(&cluster.run(&format!("vm move web-0 --to {home} --yes")), 1, &["anti-affinity"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn rebalance_makes_the_moves_of_its_dry_run_and_then_has_nothing_to_do() {
+/// Returns a cluster whose three VMs are all on alpha.
+async fn unbalanced() -> Cluster {
     let cluster = Cluster::start().await;
     for host in ["beta", "gamma"] {
         assert_says(&cluster.run(&format!("node cordon {host}")), 0, &[]);
@@ -141,6 +149,12 @@ async fn rebalance_makes_the_moves_of_its_dry_run_and_then_has_nothing_to_do() {
     for host in ["beta", "gamma"] {
         assert_says(&cluster.run(&format!("node uncordon {host}")), 0, &[]);
     }
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rebalance_makes_the_moves_of_its_dry_run_and_then_has_nothing_to_do() {
+    let cluster = unbalanced().await;
     let steps = |options: &str| cluster.json(&format!("rebalance --reserved-only --dry-run{options}"))["steps"].take();
     let planned = steps("");
     assert_eq!((planned.as_array().unwrap().len(), steps(" --max-moves 1")), (2, json!([planned[0]])));
@@ -154,6 +168,30 @@ async fn rebalance_makes_the_moves_of_its_dry_run_and_then_has_nothing_to_do() {
         assert!(step["why"].as_str().unwrap().starts_with(&format!("restarts on {host},")), "{step} {status}");
     }
     assert_eq!(steps(""), json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_rebalance_leaves_all_vms_running_and_two_concurrent_ones_complete_it() {
+    let cluster = unbalanced().await;
+    let spawn = || {
+        let mut command = blixard();
+        command.args(["rebalance", "--reserved-only", "--yes", "--socket"]).arg(cluster.socket());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let mut killed = spawn();
+    let has_begun =
+        |status: &proto::StatusReply| status.instances.iter().any(|vm| vm.state != "running" || vm.node != "alpha");
+    cluster.hosts[0].api().wait_for_status("the first move", has_begun).await;
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+    let all_run = |status: &Value| instances(status).all(|vm| vm["state"] == "running");
+    cluster.until(all_run).await;
+    for child in [spawn(), spawn()] {
+        assert_says(&finish(child).await, 0, &[]);
+    }
+    let status = cluster.until(all_run).await;
+    assert_eq!(BTreeSet::from(["a", "b", "c"].map(|vm| host_of(&status, vm))).len(), 3, "{status}");
+    assert!(instances(&status).all(|vm| vm["generation"] == if vm["node"] == "alpha" { 1 } else { 2 }), "{status}");
 }
 
 #[test]
@@ -175,6 +213,10 @@ fn check_fit_fails_unless_the_loss_of_any_host_is_survived() {
     let short = check(&[large("a"), large("b"), large("c")], &machines);
     assert_says(&short, 1, &["losing beta: b needs 2633 MiB, alpha has 1367 MiB free"]);
     assert_says(&check(&[("huge", 8000, Value::Null)], &machines), 1, &["huge-0:", "4000 of 4000 MiB memory free"]);
+    assert_says(&check(&[large("a")], &json!(" ".repeat(2 << 20))), 1, &["hosts.json", "the limit is 1048576 bytes"]);
+    let truncated = write(dir, "truncated.json", &machines.to_string()[..40]);
+    let (code, _, error) = run(&["check-fit", &write(dir, "fit.json", declare(&[])), &truncated]);
+    assert_says(&(code, error), 1, &["truncated.json: EOF while parsing"]);
     assert_says(&check(&[large("a")], &json!([])), 1, &["hosts.json: it has no host"]);
     assert_says(&check(&[large("a")], &json!([{ "cpu": 1 }])), 1, &["unknown field `cpu`"]);
 }
