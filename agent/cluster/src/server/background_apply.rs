@@ -93,7 +93,7 @@ pub(super) fn apply_entry(state: &mut State, Position { index, term }: Position,
 }
 
 impl Handle {
-    /// Returns a copy of this server's state, for work that takes too long for [`Self::read`]. Concurrent callers share it.
+    /// Returns a copy of this server's state, for work that takes too long for [`Self::read`]. Callers may share it.
     ///
     /// # Errors
     /// `Busy`, `Stopped`.
@@ -238,12 +238,14 @@ mod tests {
     }
 
     /// Renews the lease ten times. Each renewal takes two ticks, which gives earlier proposals the time to commit.
+    /// It shares its batch with one for an epoch that the server has not applied.
     async fn renew_lease(handle: &Handle) {
+        let heartbeat =
+            |epoch| Heartbeat { node: NodeId(1), epoch: Some(NodeEpoch(epoch)), agent: AgentInfo::default() };
         let renewals = async {
             for _ in 0..10 {
-                let heartbeat =
-                    || Heartbeat { node: NodeId(1), epoch: Some(NodeEpoch(1)), agent: AgentInfo::default() };
-                while handle.handle_heartbeats(vec![heartbeat()]).await != Ok(vec![None]) {}
+                let batch = || handle.handle_heartbeats(vec![heartbeat(1), heartbeat(2)]);
+                while !matches!(batch().await.as_deref(), Ok([None, Some(_)])) {}
             }
         };
         tokio::time::timeout(Duration::from_secs(30), renewals).await.expect("the lease is renewed");

@@ -137,17 +137,10 @@ impl Server {
     }
 
     /// Returns the confirmed heartbeats to respond to while a background apply delays later entries, which can take
-    /// longer than a lease. This is safe, because this leader has appended all these entries, and has marked the nodes
-    /// whose epochs they end. A node that may have seen one of them waits, because it would be denied wrongly.
+    /// longer than a lease. This leader has appended all these entries, so that is as safe as a renewal before they
+    /// commit. A node that has already seen its new epoch is denied and retries, rather than delay its whole batch.
     pub(super) fn early_heartbeats(&mut self) -> Vec<Read> {
-        if !self.apply_queue.is_blocked || !self.may_decide() {
-            return Vec::new();
-        }
-        let view = self.view.read();
-        self.reads.take_heartbeats(|Heartbeat { node, epoch, .. }| {
-            let applied = view.state.nodes().get(node).map(|member| member.lease.epoch);
-            *epoch <= applied || (applied.is_none() && *node <= view.state.newest_node())
-        })
+        if self.apply_queue.is_blocked && self.may_decide() { self.reads.take_heartbeats() } else { Vec::new() }
     }
 
     /// Responds to heartbeats after a quorum has confirmed that this node was still the leader after they arrived.

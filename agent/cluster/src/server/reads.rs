@@ -113,11 +113,10 @@ impl Reads {
         std::mem::replace(&mut self.awaiting_apply, later).into_values().flatten()
     }
 
-    /// Removes and returns the confirmed heartbeats that need not wait until their index is applied.
-    pub fn take_heartbeats(&mut self, is_ready: impl Fn(&Heartbeat) -> bool) -> Vec<Read> {
-        let is_ready =
-            |read: &mut Read| matches!(read, Read::Heartbeats(batch) if batch.heartbeats.iter().all(&is_ready));
-        self.awaiting_apply.values_mut().flat_map(|reads| reads.extract_if(.., is_ready)).collect()
+    /// Removes and returns the confirmed heartbeats, whether or not their index has been applied.
+    pub fn take_heartbeats(&mut self) -> Vec<Read> {
+        let is_heartbeats = |read: &mut Read| matches!(read, Read::Heartbeats(_));
+        self.awaiting_apply.values_mut().flat_map(|reads| reads.extract_if(.., is_heartbeats)).collect()
     }
 
     /// Fails the reads whose deadline has passed.

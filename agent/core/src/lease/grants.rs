@@ -41,7 +41,7 @@ struct Grant {
 pub enum RenewalError {
     #[error("host ID {0} is not a member of this cluster")]
     NotAMember(NodeId),
-    #[error("host ID {node} is at epoch {current}, so epoch {epoch} is stale")]
+    #[error("host ID {node} is at epoch {current}, not at epoch {epoch}")]
     OtherEpoch { node: NodeId, epoch: NodeEpoch, current: NodeEpoch },
     #[error("epoch {epoch} of host ID {node} has ended")]
     Ended { node: NodeId, epoch: NodeEpoch },
