@@ -87,7 +87,7 @@ impl<'a> Submission<'a> {
         Command::OfferManifestHash { hash: self.manifest.hash, from }
     }
 
-    /// Returns whether `reply` is the result of the submission. Otherwise uploads the manifest, or waits for its sender.
+    /// Returns whether `reply` is the result of the submission. Otherwise uploads the manifest, or waits.
     pub async fn is_final(&mut self, reply: &Reply) -> Result<bool, UploadError> {
         match reply {
             Reply::Manifest { result: ManifestReply::Unknown, .. } => self.upload().await?,
@@ -112,7 +112,7 @@ impl<'a> Submission<'a> {
         for (_, range) in missing.into_iter().filter_map(|position| parts.get(position)) {
             let bytes = self.manifest.bytes[range.clone()].to_vec();
             if self.propose(Command::PutManifestPart { hash, bytes }).await? != Reply::Done {
-                // Another host has taken over.
+                // Another host has completed the upload, or it was evicted.
                 break;
             }
         }

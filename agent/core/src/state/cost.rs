@@ -28,7 +28,7 @@ impl State {
         match command {
             // These activate a manifest that is stored in the state.
             Command::AcceptManifest { .. } | Command::RollBackManifest { .. } => true,
-            Command::OfferManifestHash { hash, from } => self.offer_decodes(*hash, from),
+            Command::OfferManifestHash { hash, from } => self.is_offer_expensive(*hash, from),
             // An offer is compared with all VMs, and with all pending manifests.
             Command::OfferManifest { manifest, .. } => {
                 let new = manifest.vms.values().map(replicas_cost);

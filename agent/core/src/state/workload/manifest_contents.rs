@@ -9,7 +9,7 @@
 //! ```
 //!
 //! 1. An upload changes no VM. Only an offer does, atomically, after it has verified the hash of the whole manifest.
-//! 2. A manifest has one sender at a time. If that stalls, the next offer takes over and keeps the parts so far.
+//! 2. A second sender starts only if the first has stalled, and keeps the parts so far. Both send the same parts.
 //! 3. The content of a manifest that is pending, or stored for rollback, is complete and never changes.
 //! 4. Every part belongs to such a manifest, or to one of at most [`MAX_UPLOADS`] uploads.
 
@@ -29,7 +29,7 @@ pub const MANIFEST_PARTS_SINCE: Level = Level(7);
 const MAX_UPLOADS: usize = 4;
 /// How long an upload may make no progress before another sender can take it over, or use its slot.
 const STALL_TIMEOUT_MS: u64 = 10_000;
-/// How long an abandoned upload can be resumed.
+/// How long an abandoned upload can be resumed. After that, the next manifest removes it.
 const UPLOAD_TTL_MS: u64 = 3_600_000;
 
 /// The content of one manifest.

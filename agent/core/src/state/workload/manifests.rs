@@ -145,13 +145,19 @@ impl State {
         Ok(reply)
     }
 
-    /// Returns whether an offer by hash decodes the manifest.
-    pub(in crate::state) fn offer_decodes(&self, hash: Hash, from: &ManifestOrigin) -> bool {
+    /// Returns whether an offer by hash decodes the manifest, or hashes pending manifests that are not stored in parts.
+    pub(in crate::state) fn is_offer_expensive(&self, hash: Hash, from: &ManifestOrigin) -> bool {
+        if self.is_current_manifest(hash) {
+            return false;
+        }
+        if self.pending_manifests.values().any(|pending| pending.manifest.content.is_none()) {
+            return true;
+        }
         let is_decided = match self.waiting_host(hash, from) {
             Some(_) => self.manifest_contents.is_verified(hash),
             None => self.known_conflict.of(hash).is_some(),
         };
-        !self.is_current_manifest(hash) && !is_decided && self.manifest_contents.size(hash).is_some()
+        !is_decided && self.manifest_contents.size(hash).is_some()
     }
 
     /// Returns the offering host if its manifest must stay pending.
@@ -314,6 +320,7 @@ impl State {
         self.trim_history();
         self.clear_pending_manifests(self.hosts_offering(hash).collect::<Vec<_>>());
         self.update_manifest_references();
+        self.expire_manifest_uploads(at);
         Ok(Reply::Manifest { result: ManifestReply::Applied, hash })
     }
 

@@ -125,9 +125,24 @@ fn abandoned_uploads_are_bounded_and_expire() {
     assert_eq!(results[MAX_UPLOADS - 1..], [ManifestReply::Unknown, ManifestReply::Busy]);
     assert_eq!(result_at(&mut fixture, STALL_TIMEOUT_MS, offer(&variant(4), user())), ManifestReply::Unknown);
     send(&mut fixture, STALL_TIMEOUT_MS, &upload(&variant(4)));
-    result_at(&mut fixture, STALL_TIMEOUT_MS + UPLOAD_TTL_MS, offer(&variant(5), user()));
-    let contents = &fixture.state.manifest_contents;
-    assert_eq!((contents.by_manifest.len(), contents.parts.len()), (1, 0));
+    let inline = Command::OfferManifest { manifest: variant(5), from: user() };
+    for (next, uploads) in [(offer(&variant(5), user()), 1), (inline, 0)] {
+        let mut fixture = fixture.clone();
+        result_at(&mut fixture, STALL_TIMEOUT_MS + UPLOAD_TTL_MS, next);
+        let contents = &fixture.state.manifest_contents;
+        assert_eq!((contents.by_manifest.len(), contents.parts.len()), (uploads, 0));
+    }
+}
+
+#[test]
+fn an_offer_is_expensive_while_a_manifest_from_before_the_upgrade_is_pending() {
+    let mut fixture = Fixture::of_nodes(3);
+    submit(&mut fixture, &variant(0), user());
+    let is_expensive = |fixture: &Fixture, number| fixture.state.is_expensive(&offer(&variant(number), host(2)));
+    assert!(!is_expensive(&fixture, 2));
+    let inline = Command::OfferManifest { manifest: variant(1), from: host(1) };
+    assert_eq!(result_at(&mut fixture, 0, inline), ManifestReply::Held);
+    assert!(is_expensive(&fixture, 2) && !is_expensive(&fixture, 0));
 }
 
 #[test]
