@@ -27,7 +27,7 @@ use blixard_core::driver::{Checkpoint, CommitOnDisk, Durable, Write};
 use blixard_core::state::{RowChange, Table};
 use blixard_sys::background;
 
-use super::snapshot::drop_in_background;
+use super::garbage::Garbage;
 use super::{Input, NodeError};
 use crate::store::{CheckpointReader, Store, StoreError};
 use crate::wal::{Wal, WalError};
@@ -112,6 +112,15 @@ pub(super) fn by_key(changes: Vec<RowChange>) -> impl Iterator<Item = (Key, Valu
     changes.into_iter().map(|RowChange { table, key, value }| ((table, key), value))
 }
 
+/// Returns the last change of each row. The layers are left intact, because the loop must free what it has allocated.
+fn merge(layers: &[Rows]) -> Vec<RowChange> {
+    let mut last = BTreeMap::new();
+    last.extend(layers.iter().flatten());
+    let change =
+        |((table, key), value): (&Key, &Value)| RowChange { table: *table, key: key.clone(), value: value.clone() };
+    last.into_iter().map(change).collect()
+}
+
 /// The store and the rows not yet written to it.
 pub(super) struct Checkpointer {
     store: Option<Store>,
@@ -135,7 +144,7 @@ struct StoreJob {
 pub(crate) struct CheckpointWritten {
     store: Store,
     /// Input rows of the write.
-    changes: Vec<RowChange>,
+    rows: Vec<Rows>,
     result: Result<Option<CheckpointReader>, StoreError>,
 }
 
@@ -144,15 +153,9 @@ impl Checkpointer {
         let (thread, jobs) = channel::<StoreJob>();
         let work = move || {
             for StoreJob { mut store, rows, checkpoint, commit } in jobs {
-                let mut merged = Rows::new();
-                for mut layer in rows {
-                    merged.append(&mut layer);
-                }
-                let changes: Vec<RowChange> =
-                    merged.into_iter().map(|((table, key), value)| RowChange { table, key, value }).collect();
-                let result = store.commit(&changes, &checkpoint, commit).and_then(|()| store.reader());
+                let result = store.commit(&merge(&rows), &checkpoint, commit).and_then(|()| store.reader());
                 if inbox
-                    .blocking_send(Input::CheckpointWritten(Box::new(CheckpointWritten { store, changes, result })))
+                    .blocking_send(Input::CheckpointWritten(Box::new(CheckpointWritten { store, rows, result })))
                     .is_err()
                 {
                     return;
@@ -212,10 +215,11 @@ impl Checkpointer {
     /// Takes the store back from its thread and returns a reader of the new checkpoint.
     pub(super) fn finish_checkpoint(
         &mut self,
-        CheckpointWritten { store, changes, result }: CheckpointWritten,
+        CheckpointWritten { store, rows, result }: CheckpointWritten,
+        garbage: &mut Garbage,
     ) -> Result<CheckpointReader, NodeError> {
         self.store = Some(store);
-        drop_in_background(changes);
+        garbage.add(rows.into_iter().flatten());
         result
             .map(|reader| reader.expect("a commit merges any pending snapshot into the store"))
             .map_err(NodeError::WriteStore)

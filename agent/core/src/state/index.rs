@@ -356,6 +356,12 @@ impl State {
 }
 
 impl Indexes {
+    /// Removes the reservations of all instances. Each step of the iterator frees one entry.
+    pub(super) fn drain_instances(&mut self) -> impl Iterator<Item = ()> + use<> {
+        let ResourceLedger { holders, nodes } = std::mem::take(&mut self.instances);
+        holders.into_keys().chain(nodes.into_values().flat_map(|account| account.holders)).map(drop)
+    }
+
     /// Rebuilds the trees in bulk to save memory: a B-tree built key by key is half empty.
     fn compact(self) -> Self {
         Self {
