@@ -21,11 +21,6 @@ rustPlatform.buildRustPackage {
 
   nativeBuildInputs = [ installShellFiles ];
 
-  buildFeatures = [ "link-order" ];
-  # agent/link-order.ld lists symbols in this format, which is the default since Rust 1.97. RUSTFLAGS would replace
-  # the flags that nixpkgs sets.
-  env.NIX_RUSTFLAGS = "-C symbol-mangling-version=v0";
-
   # The tests need the whole repository; tests/all runs them.
   doCheck = false;
 

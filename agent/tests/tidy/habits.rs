@@ -12,7 +12,6 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("benches/volumes/process.rs", "waits until a server listens or a relay has reported"),
     ("measure/memory.py", "the hosts are idle for a fixed time before the measurement"),
     ("measure/worker_memory.py", "the same"),
-    ("measure/link_order.py", "the same"),
     ("measure/migration.py", "its guest writes to its memory ten times a second"),
     ("prelude.py", "wait_for, which scenarios wait by"),
     ("rig/driver.py", "retry, which the NixOS test driver gives a script"),
