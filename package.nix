@@ -10,18 +10,13 @@ rustPlatform.buildRustPackage {
 
   src = lib.fileset.toSource {
     root = ./.;
-    fileset = lib.fileset.unions [
-      ./Cargo.toml
-      ./Cargo.lock
-      # Without the two separate workspaces, which only tests use.
-      (lib.fileset.difference ./agent (lib.fileset.union ./agent/fuzz ./agent/history/checker))
-    ];
+    fileset = lib.fileset.unions (import ./agent/sources.nix);
   };
   cargoLock.lockFile = ./Cargo.lock;
 
   nativeBuildInputs = [ installShellFiles ];
 
-  # The tests need the whole repository; tests/all runs them.
+  # The tests need the whole repository; the flake's checks run them.
   doCheck = false;
 
   # The binary generates the man pages and completions, so a cross-compiled package has none.
@@ -33,7 +28,6 @@ rustPlatform.buildRustPackage {
 
   meta = {
     description = "Runs the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once";
-    homepage = "https://github.com/blixard/blixard";
     license = with lib.licenses; [
       mit
       asl20

@@ -262,4 +262,4 @@ pub(super) fn is_persisted<S: Storage>(raft: &Raft<S>) -> bool {
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
-mod traffic;
+mod traffic_tests;

@@ -390,6 +390,6 @@ fn unknown(id: TaskId) -> Refusal {
 }
 
 #[cfg(test)]
-mod simulation;
+mod simulation_tests;
 #[cfg(test)]
 mod tests;
