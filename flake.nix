@@ -34,17 +34,9 @@
       packages = eachSystem (pkgs: {
         default = self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
         blixard = pkgs.callPackage ./package.nix { };
-        docs =
-          pkgs.runCommand "blixard-docs"
-            {
-              nativeBuildInputs = [
-                pkgs.mdbook
-                pkgs.python3
-              ];
-            }
-            ''
-              mdbook build --dest-dir $out ${./docs}
-            '';
+        docs = pkgs.runCommand "blixard-docs" { nativeBuildInputs = [ pkgs.mdbook ]; } ''
+          mdbook build --dest-dir $out ${./docs}
+        '';
       });
 
       overlays.default = final: _prev: { blixard = final.callPackage ./package.nix { }; };
@@ -99,12 +91,13 @@
         welcomeText = ''
           ## Three hosts that run microVMs
 
-          1. Fill in `site.nix`: your SSH key, the network, and each host's address and interface.
-          2. For each host: `ssh root@ADDRESS nixos-generate-config --show-hardware-config > hardware-NAME.nix`
-          3. `git add .`, because a flake contains only files that Git tracks. Keep the cluster secret out of this directory.
-          4. Copy the same secret to each host, and run `nixos-rebuild switch` for each.
+          1. In `flake.nix`, set `blixard.url` to the flake reference that you passed to `-t`.
+          2. Fill in `site.nix`: your SSH key, the network, and each host's address and interface.
+          3. For each host: `ssh root@ADDRESS nixos-generate-config --show-hardware-config > hardware-NAME.nix`
+          4. `git add .`, because a flake contains only files that Git tracks. Keep the cluster secret out of this directory.
+          5. Copy the same secret to each host, and run `nixos-rebuild switch` for each.
 
-          Full instructions: <https://github.com/blixard/blixard/blob/main/docs/getting-started.md>
+          Full instructions: `docs/getting-started.md` in Blixard's repository.
         '';
       };
 

@@ -32,16 +32,14 @@ let
           blixard.nixosModules.default
           (hardware name)
           (import ./host.nix { inherit site name; })
-          (
-            { pkgs, ... }:
-            {
-              services.blixard.manifestFile = blixard.lib.mkManifest {
-                inherit pkgs;
-                modules = [ (import ./vms.nix { inherit site blixard; }) ];
-              };
-            }
-          )
+          { services.blixard.manifestFile = manifest; }
         ];
       };
+  hosts = lib.mapAttrs host site.hosts;
+  manifest = blixard.lib.mkManifest {
+    # Guests use the first host's packages, with its overlays.
+    inherit (lib.head (lib.attrValues hosts)) pkgs;
+    modules = [ (import ./vms.nix { inherit site blixard; }) ];
+  };
 in
-lib.mapAttrs host site.hosts
+hosts

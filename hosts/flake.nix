@@ -3,7 +3,8 @@
 
   inputs = {
     nixpkgs.url = "github:NixOS/nixpkgs/nixos-unstable";
-    blixard.url = "github:blixard/blixard";
+    # The flake reference that you passed to `nix flake init -t`.
+    blixard.url = "@BLIXARD_FLAKE@";
     blixard.inputs.nixpkgs.follows = "nixpkgs";
   };
 

@@ -2,6 +2,7 @@
 //!
 //! A rule that depends on a particular file reports a finding if the file is missing, so a move cannot disable it.
 
+mod addresses;
 mod habits;
 mod pages;
 mod source;
@@ -15,6 +16,7 @@ use source::Source;
 type Rule = fn(&[Source]) -> Vec<String>;
 
 const RULES: &[Rule] = &[
+    addresses::foreign_account,
     habits::orphans,
     habits::sleeping_tests,
     habits::unexplained,
@@ -44,7 +46,7 @@ fn read(folder: &Path, path: &str, sources: &mut Vec<Source>) {
     for entry in entries {
         let name = entry.file_name().to_string_lossy().into_owned();
         let kind = entry.file_type().expect("the directory entry exists");
-        let is_foreign = name.starts_with('.') && name != ".ci";
+        let is_foreign = name.starts_with('.') && !matches!(name.as_str(), ".ci" | ".github");
         let is_built =
             matches!(name.as_str(), "target" | "result" | "generated" | "__pycache__" | "Cargo.lock" | "flake.lock");
         if is_foreign || is_built || kind.is_symlink() {

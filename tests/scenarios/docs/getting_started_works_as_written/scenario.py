@@ -1,6 +1,7 @@
 """Runs the commands of docs/getting-started.md verbatim, on a workstation and three hosts, and checks their output.
 
-Only `nixos-rebuild` is a stand-in: it installs on a host the files that the module rendered from the template.
+`nixos-rebuild` is a stand-in: it installs on a host the files that the module rendered from the template.
+tests/lib/check_install.py follows the first steps with the real Nix and Git.
 """
 
 import re
@@ -41,7 +42,7 @@ sed -n 's/\(.*\) answers, boot .*/hello from \1/p'
 *) exit 1 ;;
 esac
 """,
-    "nix": f"""[ "$*" = "flake init -t github:blixard/blixard" ] || exit 1
+    "nix": f"""[ "$*" = "flake init -t $BLIXARD_FLAKE" ] || exit 1
 cp {TEMPLATE}/* .
 """,
     "nixos-rebuild": f"""host=${{3#.#}}
@@ -73,9 +74,9 @@ def take_away(host):
 
 def run(commands):
     """Runs a block of commands in the reader's directory. Returns whether it succeeded, and its output."""
-    path = f"{computer}/bin:{os.environ['PATH']}"
+    variables = {"PATH": f"{computer}/bin:{os.environ['PATH']}", "BLIXARD_FLAKE": f"git+file://{TESTS.parent}"}
     done = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", commands], cwd=computer, env=os.environ | {"PATH": path}, text=True, check=False,
+        ["bash", "-euo", "pipefail", "-c", commands], cwd=computer, env=os.environ | variables, text=True, check=False,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=MAX_WAIT,
     )
     return [done.returncode, done.stdout]

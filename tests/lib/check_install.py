@@ -1,0 +1,130 @@
+"""Follows the installation steps of the README and the tutorials from a local Git URL, with Nix and Git but no network.
+
+Each resulting flake must lock its input `blixard` to that repository. With NIX_PATH=nixpkgs=DIR:microvm=DIR, it must also
+evaluate to a host system.
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+HARDWARE = ROOT / "tests/scenarios/docs/getting_started_works_as_written/hardware.nix"
+# The flake that a reader already has, with the additions that the pages describe.
+OWN_FLAKE = """{
+  inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-unstable";
+  INPUTS
+  outputs = { nixpkgs, blixard, ... }: {
+    nixosConfigurations.alpha = nixpkgs.lib.nixosSystem {
+      system = "x86_64-linux";
+      modules = [
+        { networking.hostName = "alpha"; boot.loader.systemd-boot.enable = true; system.stateVersion = "26.05"; }
+        ./hardware.nix
+        blixard.nixosModules.default
+        ./module.nix
+      ];
+    };
+  };
+}
+"""
+
+
+def shell(script: str, directory: Path) -> str:
+    """Runs a script and returns its output. Exits if it fails."""
+    done = subprocess.run(["bash", "-euc", script], cwd=directory, capture_output=True, text=True, check=False)
+    if done.returncode:
+        sys.exit(f"failed in {directory.name}:\n{script}\n{done.stderr}")
+    return done.stdout
+
+
+def blocks(page: str, language: str) -> list[str]:
+    """Returns a page's code blocks in one language."""
+    return re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
+
+
+def isolate(scratch: Path) -> None:
+    """Gives Nix and Git their own home, store and empty registry."""
+    (scratch / "registry.json").write_text('{"version": 2, "flakes": []}')
+    settings = [
+        "experimental-features = nix-command flakes",
+        "build-users-group =",
+        "substituters =",
+        f"flake-registry = {scratch}/registry.json",
+        # `nix flake init` cannot use a chroot store.
+        f"store = local?store={scratch}/store&state={scratch}/state&log={scratch}/log",
+        "fsync-metadata = false",
+    ]
+    for name in [name for name in os.environ if name.startswith(("GIT_", "XDG_"))]:
+        del os.environ[name]
+    os.environ.update(HOME=str(scratch), NIX_CONFIG="\n".join(settings))
+
+
+def commit_work_tree(clone: Path) -> None:
+    """Creates a repository with the current files, including uncommitted changes."""
+    shutil.copytree(ROOT, clone, symlinks=True, ignore=shutil.ignore_patterns(".git", "target", ".*_cache"))
+    shell("git init -b main && git add .", clone)
+    shell("git -c user.name=test -c user.email= -c maintenance.auto=false commit -m test", clone)
+
+
+def extend_own_flake(page: str, clone: Path, flake: Path) -> None:
+    """Follows a page that adds an input and a module to an existing flake."""
+    flake.mkdir()
+    (flake / "flake.nix").write_text(OWN_FLAKE.replace("INPUTS", shell(blocks(page, "sh")[0], clone)))
+    (flake / "module.nix").write_text(blocks(page, "nix")[0])
+    shutil.copy(HARDWARE, flake)
+
+
+def use_template(clone: Path, flake: Path, query: str) -> None:
+    """Follows Getting started up to the deployment. The query is appended to the URL."""
+    page = "docs/getting-started.md"
+    locate, create, add_hardware = blocks(page, "sh")[:3]
+    flake.mkdir()
+    shell(f"{locate}BLIXARD_FLAKE+='{query}'\ncd {flake}\n{create}", clone)
+    (flake / "site.nix").write_text(blocks(page, "nix")[0])
+    shell(f"ssh() {{ cat '{HARDWARE}'; }}\n{add_hardware}", flake)
+
+
+def lock(flake: Path, clone: Path, overrides: str) -> None:
+    """Locks a flake, and checks where its input `blixard` comes from."""
+    # Checked first, so that Nix never fetches a wrong address.
+    url = shell("nix eval --raw --file flake.nix inputs.blixard.url", flake)
+    if url.partition("?")[0] != f"git+file://{clone}":
+        sys.exit(f"{flake.name}: the input blixard is {url}, not the clone")
+    locks = json.loads(shell(f"nix flake metadata --json {overrides}", flake))["locks"]
+    if locks["nodes"]["blixard"]["locked"]["rev"] != shell("git rev-parse HEAD", clone).strip():
+        sys.exit(f"{flake.name}: the input blixard is not locked to the clone's commit")
+
+
+def main(scratch: Path) -> None:
+    found = shell("nix-instantiate --find-file nixpkgs microvm || true", ROOT).splitlines()
+    can_evaluate = len(found) == 2
+    isolate(scratch)
+    empty = scratch / "empty"
+    empty.mkdir()
+    (empty / "flake.nix").write_text("{ outputs = _: { }; }")
+    nixpkgs, microvm = found if can_evaluate else [str(empty)] * 2
+    inputs = {"nixpkgs": nixpkgs, "blixard/nixpkgs": nixpkgs, "blixard/microvm": microvm}
+    overrides = " ".join(f"--override-input {name} 'path:{path}'" for name, path in inputs.items())
+
+    clone = scratch / "clone"
+    commit_work_tree(clone)
+    flakes = scratch / "flakes"
+    flakes.mkdir()
+    extend_own_flake("README.md", clone, flakes / "quick-start")
+    extend_own_flake("docs/existing-flake.md", clone, flakes / "existing-flake")
+    use_template(clone, flakes / "getting-started", query="")
+    use_template(clone, flakes / "getting-started-on-a-branch", query="?ref=main&shallow=1")
+    for flake in sorted(flakes.iterdir()):
+        lock(flake, clone, overrides)
+        evaluate = f"nix eval --raw {overrides} .#nixosConfigurations.alpha.config.system.build.toplevel.drvPath"
+        print(f"{flake.name}:", shell(evaluate, flake) if can_evaluate else "locked; evaluation requires NIX_PATH")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        main(Path(temporary).resolve())
