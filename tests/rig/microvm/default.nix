@@ -1,7 +1,7 @@
 # Real microVMs without nixpkgs: a runner for each guest, with the runner contract of microvm.nix.
 #
 #   bin/microvm-run        becomes the hypervisor; sockets are relative to the working directory
-#   bin/microvm-shutdown   requests a guest shutdown and waits for it
+#   bin/microvm-shutdown   requests a guest shutdown
 #   bin/tap-up, tap-down   as in microvm.nix, for hosts that use them
 #   share/microvm/         hypervisor, tap-interfaces, tap-flags, system
 #
@@ -171,10 +171,10 @@ let
       snapshot = "${booted workload memoryMiB}/state";
       migrates = workload.migrates or false;
       # A runner that passes -incoming does not migrate, so a guest that should gets it through the script's arguments.
-      resumes = if migrates then ''"$@"'' else "-incoming fd:9 9< ${snapshot}";
+      resumes = if migrates then ''"$@"'' else "-incoming file:${snapshot}";
       chooseStart =
         if migrates && devices == "" then
-          ''[ -n "''${BLIXARD_INCOMING-}" ] || { set -- -incoming fd:9; exec 9< ${snapshot}; }''
+          ''[ -n "''${BLIXARD_INCOMING-}" ] || set -- -incoming file:${snapshot}''
         else
           "";
       observed = if migrates then "" else "-chardev socket,id=observer,path=${observer}";
@@ -183,16 +183,6 @@ let
     ''
       #!/bin/sh
       set -eu
-      # If boot notification is enabled, notify once the guest responds. As with microvm.nix, the notifier exits immediately.
-      if [ -n "''${NOTIFY_SOCKET-}" ]; then
-        {
-          until printf 'GET / HTTP/1.0\r\n\r\n' | ${socat}/bin/socat -t 2 - TCP4:${address}:80,connect-timeout=1 2> /dev/null |
-            ${busybox}/bin/busybox grep -q answers; do
-            ${busybox}/bin/busybox sleep 0.1
-          done
-          echo READY=1 | ${socat}/bin/socat -t 0 - "UNIX-SENDTO:$NOTIFY_SOCKET"
-        } &
-      fi
       read -r boot < /proc/sys/kernel/random/uuid
       for number in ${toString numbers}; do
         [ -e disk$number.img ] || ${busybox}/bin/busybox truncate -s 8M disk$number.img
@@ -206,7 +196,7 @@ let
         ${observed} ${workload.backends observer} ${begins}
     '';
 
-  # -t: under systemd, standard input is at EOF immediately, but socat must still wait for the guest.
+  # Like microvm.nix's script under systemd, this returns after half a second even if the guest is still running.
   shutdown = instance: ''
     #!/bin/sh
     [ -S ${instance}.sock ] || exit 0
@@ -214,7 +204,7 @@ let
     (
       echo '{"execute":"qmp_capabilities"}'
       echo '{"execute":"input-send-event","arguments":{"events":['"$(key ctrl),$(key alt),$(key delete)"']}}'
-    ) | ${socat}/bin/socat -t 60 STDIO UNIX:${instance}.sock,shut-none
+    ) | ${socat}/bin/socat STDIO UNIX:${instance}.sock,shut-none
   '';
 
   tapUp = tap: ''

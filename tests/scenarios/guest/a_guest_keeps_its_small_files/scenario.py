@@ -21,7 +21,7 @@ with subtest("a guest saves its key, and the cluster stores it"):
     apply(alpha, wanted | {"vms": {}})
     wait_for("the VM to be gone", lambda: status(alpha)["vms"], lambda seen: not seen)
     # A full boot, with one more disk.
-    saves = f"touch bin/blixard-saved-files && sed -i 's#-incoming fd:9 9< [^ ]*#{DISK}#' bin/microvm-run"
+    saves = f"touch bin/blixard-saved-files && sed -i 's#-incoming file:[^ ]*#{DISK}#' bin/microvm-run"
     (runner,) = {add_changed_runner(host, wanted["vms"]["db"]["runners"][0], saves) for host in hosts}
     apply(alpha, wanted | {"vms": {"db": wanted["vms"]["db"] | {"runners": [runner]}}})
     before = wait_for_vm(hosts, "db-0")

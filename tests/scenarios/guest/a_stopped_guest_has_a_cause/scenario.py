@@ -9,12 +9,14 @@ IDLE_QEMU = "trap 'exit 0' TERM; tail -f /dev/null & wait"
 PANIC = "echo '[    1.500000] Kernel panic - not syncing: test'"
 PERL = "perl -MIO::Socket::UNIX -e"
 LISTEN = f"umask 077; exec {PERL} '$socket = IO::Socket::UNIX->new(Local => q(notify.vsock), Listen => 1); <STDIN>'"
+# As with microvm.nix, the sender is a child process that exits immediately.
+NOTIFY = f"{PERL} 'IO::Socket::UNIX->new(Type => SOCK_DGRAM, Peer => $ENV{{NOTIFY_SOCKET}})->send(q(READY=1))'"
 # Name: hypervisor, microvm-run, microvm-shutdown, and the VM's options.
 STAND_INS = {
     "halts": ("firecracker", f"echo '[    1.500000] reboot: System halted'; {IDLE}", None, {"restart": "on-failure"}),
     "quotes": ("firecracker", f"echo 'old-log[7]: [    1.500000] reboot: System halted'; {IDLE}", None, {}),
     "resets": ("cloud-hypervisor", f"{PANIC}; echo '[    0.000000] Linux version 6'; {IDLE}", None, {"restart": "never"}),
-    "vsock": ("cloud-hypervisor", LISTEN, None, {}),
+    "vsock": ("cloud-hypervisor", f"{NOTIFY}; {LISTEN}", None, {"notifies": True}),
     "hog": ("qemu", "exec awk 'BEGIN { text = \"x\"; while (1) text = text text }'", None, {"restart": "never"}),
     "deaf": ("qemu", IDLE_QEMU, "true", {}),
     "mute": ("kvmtool", IDLE_QEMU, None, {}),
@@ -70,8 +72,8 @@ with subtest("each VM that stops by itself has its cause"):
     expect("hog", "failed", "out-of-memory", "out of memory", "ended")
     expect("late", "failed", "start-timeout", "killed after the start timeout", "ended")
 
-with subtest("guests that pass their check, quote a halt message or pin their CPUs keep running"):
-    for name in ["checked", "quotes", "pinned"]:
+with subtest("guests that notify, pass their check, quote a halt message or pin their CPUs keep running"):
+    for name in ["vsock", "checked", "quotes", "pinned"]:
         assert wait_for_state(alpha, f"{name}-0", "running")["restarts"] == 0, events(name)
     assert "no boot notification" in alpha.get_unit_property(unit(alpha, "checked-0"), "StatusText")
 

@@ -7,6 +7,6 @@ cluster {
   };
   vms.web = {
     replicas = 2;
-    notifies = true;
+    ready = "http://192.168.1.100/";
   };
 }

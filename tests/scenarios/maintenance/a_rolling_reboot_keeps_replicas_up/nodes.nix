@@ -1,4 +1,4 @@
-# One replica per host. Each reports its own readiness.
+# One replica per host, each with a readiness check.
 { cluster }:
 cluster {
   hosts = {
@@ -8,6 +8,6 @@ cluster {
   };
   vms.web = {
     replicas = 3;
-    notifies = true;
+    ready = "http://192.168.1.100/";
   };
 }
