@@ -4,8 +4,6 @@
   name,
   # the number of replicas that need an address
   replicas,
-  # whether it uses the host's store
-  sharesStore ? false,
 }:
 { lib, pkgs, ... }:
 let
@@ -15,6 +13,8 @@ let
       web = 100;
       db = 110;
       huge = 120;
+      shop = 170;
+      assets = 190;
     }
     .${name};
 in
@@ -31,13 +31,6 @@ in
         mac = "02:00:00:00:01:${lib.toLower (lib.toHexString first)}";
       }
     ];
-    shares = lib.optional sharesStore {
-      proto = "9p";
-      tag = "ro-store";
-      source = "/nix/store";
-      mountPoint = "/nix/.ro-store";
-      readOnly = true;
-    };
     # A nested guest, always emulated, even if KVM is available. The "microvm" machine type occasionally hangs without
     # KVM.
     cpu = "max";

@@ -2,11 +2,13 @@
 { config, pkgs, ... }:
 let
   inherit (config.networking) primaryIPAddress;
+  # For two guests and the host's reserve.
+  memoryMiB = 3072;
 in
 {
   virtualisation = {
     cores = 2;
-    memorySize = 3072;
+    memorySize = memoryMiB;
     diskSize = 4096;
     # A scenario adds a path to it.
     writableStore = true;
@@ -28,6 +30,7 @@ in
     ];
   };
   services.blixard.openFirewall = true;
+  services.blixard.settings.resources.memory_mib = memoryMiB;
   environment.etc."saved-files.sh".source = ../../modules/guest/saved-files.sh;
   environment.systemPackages = [
     pkgs.curl

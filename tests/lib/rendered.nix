@@ -2,6 +2,7 @@
 # options page.
 {
   nixpkgs ? <nixpkgs>,
+  microvm ? <microvm>,
 }:
 let
   system = "x86_64-linux";
@@ -122,8 +123,44 @@ let
       host.services.blixard.rendered
     else
       throw (lib.concatMapStrings (assertion: assertion.message) failed);
+
+  # The manifest and the configs that a scenario has in NixOS VMs, where its guests are microvm.nix guests.
+  onNixos =
+    scenario:
+    let
+      modules = import (directories.${scenario} + "/nodes.nix") {
+        cluster = import ./cluster.nix {
+          inherit lib;
+          carry = { vms, settings }: {
+            microvm = toString microvm;
+            vms = import ./declare.nix { inherit lib; } vms;
+            cluster = settings;
+          };
+        };
+      };
+      evaluated = lib.mapAttrsToList (
+        _: host:
+        alone {
+          imports = [
+            host
+            ./host.nix
+          ];
+        }
+      ) modules;
+      inherit (rendered (lib.head evaluated)) manifest;
+      # The real paths change with nixpkgs.
+      withPlaceholders =
+        name: vm: vm // { runners = lib.imap0 (k: _: runner "${name}-${toString k}") vm.runners; };
+    in
+    {
+      configs = map (host: host.services.blixard.rendered.config) evaluated;
+      manifest = manifest // {
+        vms = lib.mapAttrs withPlaceholders manifest.vms;
+      };
+    };
 in
 {
+  onNixos = lib.genAttrs (lib.importJSON ./on-nixos.json) onNixos;
   options = import ./options.nix { inherit lib pkgs; };
   units = common;
   defaults = {
