@@ -1,0 +1,54 @@
+name: Check
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  flake:
+    name: nix flake check
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - name: Give Nix builders access to KVM
+        run: |
+          echo 'KERNEL=="kvm", MODE="0666"' | sudo tee /etc/udev/rules.d/99-kvm.rules
+          sudo udevadm control --reload
+          sudo chmod 666 /dev/kvm
+      - uses: cachix/install-nix-action@v31
+        with:
+          extra_nix_config: system-features = big-parallel kvm nixos-test
+      # The runner has memory for the hosts of one scenario at a time.
+      - run: nix flake check --keep-going --max-jobs 1 --print-build-logs
+      - name: Follow the installation steps with the locked nixpkgs
+        run: |
+          NIX_PATH=$(nix flake archive --json | jq -r '.inputs | "nixpkgs=\(.nixpkgs.path):microvm=\(.microvm.path)"')
+          export NIX_PATH
+          python3 tests/lib/check_install.py
+
+  all:
+    name: tests/all
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      # The rig's hosts run Debian, so the agent must link against Debian's glibc.
+      - name: Run tests/all on Debian 12
+        run: |
+          docker run --rm --init --privileged --cgroupns=host \
+            --volume /dev:/dev --volume /tmp --volume /var/cache/blixard-rig \
+            --volume "$PWD:/source" --workdir /source rust:1-bookworm \
+            sh -c 'apt-get update && apt-get install --yes --no-install-recommends npm && tests/all'
