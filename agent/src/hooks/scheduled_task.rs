@@ -196,7 +196,11 @@ fn millis(time: Duration) -> u64 {
 
 /// Returns the first occurrence after `after`, if any. systemd evaluates `calendar`, so the result matches its timer.
 fn next(calendar: &str, after: Duration) -> Result<Option<Duration>, CliError> {
-    let output = Command::new("systemd-analyze")
+    next_with(&mut Command::new("systemd-analyze"), calendar, after)
+}
+
+fn next_with(analyze: &mut Command, calendar: &str, after: Duration) -> Result<Option<Duration>, CliError> {
+    let output = analyze
         .args(["calendar", &format!("--base-time=@{}", after.as_secs()), "--", calendar])
         .env("LC_ALL", "C")
         .output()
@@ -310,7 +314,9 @@ mod tests {
     fn a_local_time_that_occurs_twice_runs_once_even_if_the_first_run_is_late() {
         // 02:30 in Berlin is at 00:30 and at 01:30 UTC on 2026-10-25.
         let (first, minutes) = (Duration::from_secs(1_792_888_200), |count: u64| Duration::from_secs(60 * count));
-        let next = |after| next("*-*-* 02:30 Europe/Berlin", after);
+        // A POSIX rule, because a Nix builder has no time zone database.
+        let berlin = "CET-1CEST,M3.5.0,M10.5.0/3";
+        let next = |after| next_with(Command::new("systemd-analyze").env("TZ", berlin), "*-*-* 02:30", after);
         for late in [0, 40] {
             let (mut last, mut runs) = (first.saturating_sub(minutes(24 * 60)), 0);
             for now in [late, 60, 61, 120].map(|after| first + minutes(after)) {

@@ -198,7 +198,9 @@ mod tests {
     fn the_incoming_command_runs_the_script_and_the_prelude_and_pauses_qemu() {
         let directory = tempfile::tempdir().unwrap();
         let program = directory.path().join("qemu-system-x86_64");
-        std::os::unix::fs::symlink("/bin/echo", &program).unwrap();
+        // If this process wrote the file, a fork in another test could keep it open, and executing it would fail.
+        let install = r#"printf '#!/bin/sh\necho "$@"\n' > "$0" && chmod +x "$0""#;
+        assert!(Command::new("sh").args(["-c", install]).arg(&program).status().unwrap().success());
         let text = format!("#!/bin/sh -e\necho $0\nexec '{}' \\\n  -name 'a b' # a comment\n", program.display());
         let output = QemuScript::parse(text).unwrap().incoming(Path::new("/run"), "echo prelude\n").output().unwrap();
         assert_eq!(String::from_utf8(output.stdout).unwrap(), "/run\nprelude\n-S -incoming defer -name a b\n");

@@ -165,7 +165,7 @@ fn paths_that_depend_on_the_old_directory_are_named() {
 }
 
 #[test]
-fn a_linked_image_is_copied_unless_it_is_missing_or_foreign() {
+fn a_linked_image_is_copied_unless_it_is_missing() {
     let vm = Installed::with("");
     let target = vm.0.path().join("large.img");
     symlink("/nowhere", vm.path("booted")).unwrap();
@@ -173,12 +173,15 @@ fn a_linked_image_is_copied_unless_it_is_missing_or_foreign() {
     assert!(matches!(vm.read(), Err(AdoptError::MissingImage { .. })));
     fs::write(&target, "data").unwrap();
     assert_eq!(vm.read().unwrap().images["data.img"].bytes, 4);
+}
 
-    // The link belongs to this user, or to nobody if the test runs as root. Its target belongs to root.
-    symlink("/etc/passwd", vm.path("foreign.img")).unwrap();
-    if rustix::process::geteuid().is_root() {
-        lchown(vm.path("foreign.img"), Some(65_534), None).unwrap();
-    }
+#[test]
+fn as_root_a_link_to_another_users_file_is_refused() {
+    let vm = Installed::with("");
+    let target = vm.0.path().join("large.img");
+    fs::write(&target, "data").unwrap();
+    symlink(&target, vm.path("foreign.img")).unwrap();
+    lchown(vm.path("foreign.img"), Some(65_534), None).unwrap();
     assert!(matches!(vm.read(), Err(AdoptError::ForeignLink(_))));
 }
 

@@ -286,8 +286,9 @@ fn a_partition_is_imported_and_the_others_are_named() {
     host.assert_refused(&host.request("disk"), "the GPT data is truncated or damaged");
 }
 
+/// A Nix builder cannot set the setuid bit or extended attributes.
 #[test]
-fn a_directory_keeps_its_links_modes_and_attributes() {
+fn as_root_a_directory_keeps_its_links_modes_and_attributes() {
     let host = Host::new();
     host.run(
         r"mkdir -p tree/{empty,many,lost+found}; cd tree; seq 99999 > file; ln file hard; chmod 4751 file; chmod 710 .

@@ -103,8 +103,9 @@ mod tests {
     use crate::volumes::import::directory::build;
     use crate::volumes::import::workspace::Workspace;
 
+    /// A Nix builder cannot set the setuid bit or extended attributes.
     #[test]
-    fn every_kind_of_difference_is_found() {
+    fn as_root_every_kind_of_difference_is_found() {
         type Change = fn(&Path) -> io::Result<()>;
         let changes: [(&str, Change); 6] = [
             ("data", |root| fs::write(root.join("a"), "DATA")),
