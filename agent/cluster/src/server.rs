@@ -33,7 +33,6 @@ mod consistency;
 mod disk;
 mod feature_level;
 mod followers;
-mod garbage;
 mod handle;
 mod heartbeat_relay;
 pub(crate) mod input;
@@ -174,7 +173,6 @@ struct Server {
     /// A snapshot waiting to be installed until both the WAL and the store are idle.
     installing: Option<Install>,
     apply_queue: background_apply::ApplyQueue,
-    garbage: garbage::Garbage,
     view: local_view::SharedView,
     /// Location of the store. An incoming snapshot is spooled next to it.
     store_dir: FsStoreDir,
@@ -256,7 +254,6 @@ impl Server {
             applied,
             applied_term,
             proposals: Proposals::default(),
-            garbage: garbage::Garbage::default(),
             reads: reads::Reads::default(),
             lead: leader::LeaderState::new(parts.consistency_check_ticks),
             prefetcher: parts.prefetcher,
@@ -282,8 +279,7 @@ impl Server {
         self.process_ready()?;
         let mut ticker = ticker::Ticker::start(self.driver.max_tick_burst());
         loop {
-            let has_more = self.apply_queue.has_ready() || !self.garbage.is_empty();
-            let (input, due) = ticker.next(inputs, has_more, self.ticks_to_act()).await;
+            let (input, due) = ticker.next(inputs, self.apply_queue.has_ready(), self.ticks_to_act()).await;
             (0..due.idle).for_each(|_| self.tick());
             if let Some(input) = input {
                 self.handle_input(input)?;
@@ -297,7 +293,6 @@ impl Server {
             self.process_ready()?;
             self.run_leader_tasks();
             self.process_ready()?;
-            self.garbage.free_slice();
             if !self.closing {
                 self.start_copy();
             }

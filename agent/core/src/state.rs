@@ -31,7 +31,6 @@ mod rows;
 mod sessions;
 mod storage;
 mod table;
-mod teardown;
 mod traces;
 mod workload;
 
@@ -53,7 +52,6 @@ pub use rows::{RowChange, RowError, StateLoader};
 pub use sessions::SESSION_WINDOW;
 pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation, Volumes};
 pub use table::Table;
-pub use teardown::Teardown;
 pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory};
 pub use workload::manifest_contents::MANIFEST_PARTS_SINCE;

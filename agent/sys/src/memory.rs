@@ -12,12 +12,6 @@ pub fn merge_on_free() {
     }
 }
 
-/// Sorts the blocks that were just freed into the allocator's bins, so that a later allocation need not sort many.
-pub fn sort_free_blocks() {
-    // glibc does that for any request that is too large for its per-thread cache.
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(4096)));
-}
-
 /// Releases all unused heap pages. glibc keeps every page below the highest one in use, so memory from log entries or
 /// rows that were read and dropped would otherwise stay resident forever.
 pub fn trim() {

@@ -328,7 +328,7 @@ impl Server {
 
     /// Handles a completed checkpoint and releases the WAL entries that are no longer needed.
     pub(super) fn on_checkpoint_written(&mut self, kept: super::disk::CheckpointWritten) -> Result<(), NodeError> {
-        let reader = self.checkpointer.finish_checkpoint(kept, &mut self.garbage)?;
+        let reader = self.checkpointer.finish_checkpoint(kept)?;
         let is_awaited = self.driver.wants_checkpoint();
         let needed = self.driver.checkpointed(reader.checkpoint().clone());
         if is_awaited {

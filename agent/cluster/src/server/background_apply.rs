@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::apply::BatchEffects;
 use super::disk::{Rows, by_key};
-use super::garbage::drop_in_background;
+use super::snapshot::drop_in_background;
 use super::{Handle, Input, NodeError, ProposeError, RaftStatus, Server};
 
 /// Maximum time that the loop spends applying entries before it handles inputs again.
@@ -163,7 +163,7 @@ impl Server {
         let before = std::mem::replace(&mut view.state, state);
         self.checkpointer.add_many(rows);
         self.settle(&entry, &answer, &mut changed);
-        self.garbage.add(before.into_teardown());
+        drop_in_background((before, entry));
         let servers = self.driver.membership();
         self.finish_batch(view, changed, &servers);
         Ok(())

@@ -27,7 +27,7 @@ use blixard_core::driver::{Checkpoint, CommitOnDisk, Durable, Write};
 use blixard_core::state::{RowChange, Table};
 use blixard_sys::background;
 
-use super::garbage::Garbage;
+use super::snapshot::drop_in_background;
 use super::{Input, NodeError};
 use crate::store::{CheckpointReader, Store, StoreError};
 use crate::wal::{Wal, WalError};
@@ -112,15 +112,6 @@ pub(super) fn by_key(changes: Vec<RowChange>) -> impl Iterator<Item = (Key, Valu
     changes.into_iter().map(|RowChange { table, key, value }| ((table, key), value))
 }
 
-/// Returns the last change of each row. The layers are left intact, because the loop must free what it has allocated.
-fn merge(layers: &[Rows]) -> Vec<RowChange> {
-    let mut last = BTreeMap::new();
-    last.extend(layers.iter().flatten());
-    let change =
-        |((table, key), value): (&Key, &Value)| RowChange { table: *table, key: key.clone(), value: value.clone() };
-    last.into_iter().map(change).collect()
-}
-
 /// The store and the rows not yet written to it.
 pub(super) struct Checkpointer {
     store: Option<Store>,
@@ -144,7 +135,7 @@ struct StoreJob {
 pub(crate) struct CheckpointWritten {
     store: Store,
     /// Input rows of the write.
-    rows: Vec<Rows>,
+    changes: Vec<RowChange>,
     result: Result<Option<CheckpointReader>, StoreError>,
 }
 
@@ -153,9 +144,15 @@ impl Checkpointer {
         let (thread, jobs) = channel::<StoreJob>();
         let work = move || {
             for StoreJob { mut store, rows, checkpoint, commit } in jobs {
-                let result = store.commit(&merge(&rows), &checkpoint, commit).and_then(|()| store.reader());
+                let mut merged = Rows::new();
+                for mut layer in rows {
+                    merged.append(&mut layer);
+                }
+                let changes: Vec<RowChange> =
+                    merged.into_iter().map(|((table, key), value)| RowChange { table, key, value }).collect();
+                let result = store.commit(&changes, &checkpoint, commit).and_then(|()| store.reader());
                 if inbox
-                    .blocking_send(Input::CheckpointWritten(Box::new(CheckpointWritten { store, rows, result })))
+                    .blocking_send(Input::CheckpointWritten(Box::new(CheckpointWritten { store, changes, result })))
                     .is_err()
                 {
                     return;
@@ -215,11 +212,10 @@ impl Checkpointer {
     /// Takes the store back from its thread and returns a reader of the new checkpoint.
     pub(super) fn finish_checkpoint(
         &mut self,
-        CheckpointWritten { store, rows, result }: CheckpointWritten,
-        garbage: &mut Garbage,
+        CheckpointWritten { store, changes, result }: CheckpointWritten,
     ) -> Result<CheckpointReader, NodeError> {
         self.store = Some(store);
-        garbage.add(rows.into_iter().flatten());
+        drop_in_background(changes);
         result
             .map(|reader| reader.expect("a commit merges any pending snapshot into the store"))
             .map_err(NodeError::WriteStore)
@@ -231,32 +227,9 @@ impl Checkpointer {
     }
 
     /// Discards the rows that a snapshot replaces.
-    pub(super) fn discard_pending(&mut self, garbage: &mut Garbage) {
-        let cut = self.cut.take().into_iter().flat_map(|(_, rows)| rows);
-        garbage.add(cut.chain(std::mem::take(&mut self.pending)).flatten());
+    pub(super) fn discard_pending(&mut self) {
+        drop_in_background((std::mem::take(&mut self.pending), self.cut.take()));
     }
 }
 
 const SPAWN_SUCCEEDS: &str = "a thread can be spawned at startup";
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn changes(rows: &[(u8, Option<u8>)]) -> Vec<RowChange> {
-        let change = |&(key, value): &(u8, Option<u8>)| RowChange {
-            table: Table::Vms,
-            key: vec![key],
-            value: value.map(|value| [value].into()),
-        };
-        rows.iter().map(change).collect()
-    }
-
-    #[test]
-    fn the_last_layer_that_writes_or_deletes_a_row_wins() {
-        let first = changes(&[(1, Some(1)), (2, Some(1)), (3, None), (4, Some(1))]);
-        let second = changes(&[(0, Some(2)), (1, Some(2)), (2, None), (3, Some(2))]);
-        let merged = merge(&[by_key(first).collect(), by_key(second).collect()]);
-        assert_eq!(merged, changes(&[(0, Some(2)), (1, Some(2)), (2, None), (3, Some(2)), (4, Some(1))]));
-    }
-}

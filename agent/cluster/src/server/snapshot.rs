@@ -21,6 +21,7 @@ use std::time::Duration;
 use blixard_core::driver::{Checkpoint, Install, Message, Position, announced_snapshot};
 use blixard_core::state::{RowError, State, StateLoader};
 use blixard_core::types::{NodeId, RaftId};
+use blixard_sys::memory;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
@@ -199,8 +200,8 @@ impl Server {
             view.status.set_servers(checkpoint.membership.clone());
             std::mem::replace(&mut view.state, state)
         };
-        self.garbage.add(before.into_teardown());
-        self.checkpointer.discard_pending(&mut self.garbage);
+        drop_in_background(before);
+        self.checkpointer.discard_pending();
         self.set_applied(position);
         for waiting in self.proposals.abandon_up_to(position.index) {
             waiting.fail(AttemptError::Unknown);
@@ -282,6 +283,14 @@ const TASK_COMPLETES: &str = "the task neither panics nor is cancelled";
 
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect(TASK_COMPLETES)
+}
+
+/// Drops a large value on another thread, so that freeing it does not block the event loop.
+pub(super) fn drop_in_background<T: Send + 'static>(large: T) {
+    tokio::task::spawn_blocking(move || {
+        drop(large);
+        memory::trim();
+    });
 }
 
 /// A request for the rows of a snapshot that this node has announced.

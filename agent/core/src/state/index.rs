@@ -356,13 +356,6 @@ impl State {
 }
 
 impl Indexes {
-    /// Removes the reservations and the placement queue. Each step of the iterator frees one entry.
-    pub(super) fn take_instances(&mut self) -> impl Iterator<Item = ()> + use<> {
-        let ResourceLedger { holders, nodes } = std::mem::take(&mut self.instances);
-        let unplaced = std::mem::take(&mut self.unplaced).0.into_values().flatten();
-        holders.into_keys().chain(nodes.into_values().flat_map(|account| account.holders)).chain(unplaced).map(drop)
-    }
-
     /// Rebuilds the trees in bulk to save memory: a B-tree built key by key is half empty.
     fn compact(self) -> Self {
         Self {

@@ -11,7 +11,6 @@ const BYTES_PER_UNIT: usize = 256;
 
 thread_local! {
     static WORK: Cell<usize> = const { Cell::new(0) };
-    static FREED: Cell<usize> = const { Cell::new(0) };
 }
 
 struct Counting;
@@ -19,7 +18,7 @@ struct Counting;
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-// SAFETY: Both methods delegate to the system allocator, and the counters neither allocate nor have a destructor.
+// SAFETY: Both methods delegate to the system allocator, and the counter neither allocates nor has a destructor.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         WORK.set(WORK.get() + 1 + layout.size() / BYTES_PER_UNIT);
@@ -28,7 +27,6 @@ unsafe impl GlobalAlloc for Counting {
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        FREED.set(FREED.get() + 1);
         // SAFETY: The caller upholds the same contract.
         unsafe { System.dealloc(pointer, layout) }
     }
@@ -39,11 +37,4 @@ pub fn measure<T>(step: impl FnOnce() -> T) -> (T, usize) {
     let before = WORK.get();
     let result = step();
     (result, WORK.get() - before)
-}
-
-/// Returns the result of `step` and the number of blocks that it freed.
-pub fn count_freed<T>(step: impl FnOnce() -> T) -> (T, usize) {
-    let before = FREED.get();
-    let result = step();
-    (result, FREED.get() - before)
 }

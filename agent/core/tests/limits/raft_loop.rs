@@ -5,13 +5,12 @@ use blixard_core::format;
 use blixard_core::limits::{self, Limit};
 use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::plan::plan;
-use blixard_core::state::MAX_EVENTS;
 use blixard_core::types::{Availability, Hash, Level, Need, NodeId, VmName};
 use blixard_testkit::random::Random;
 use blixard_testkit::samples::offer;
 use blixard_testkit::seeds::run_seeds;
 
-use crate::allocations::{count_freed, measure};
+use crate::allocations::measure;
 use crate::cluster::{Cluster, host, labels, register, vm};
 
 /// The most work in one step. This is about 10 ms in a release build; the shortest election timeout is 200 ms.
@@ -154,29 +153,4 @@ fn planning_does_not_decode_a_vm_once_per_replica() {
     let (planned, work) = measure(|| plan(&cluster.state, &next).unwrap());
     assert_eq!(planned.len(), limits::REPLICAS.max);
     assert!(work <= MAX_WORK, "planning took {work} units of work");
-}
-
-#[test]
-fn a_teardown_frees_every_vm_and_instance_in_small_steps() {
-    /// Returns the most blocks that one step frees, and the number that remain after the last step.
-    fn teardown(vms: usize) -> (usize, usize) {
-        let mut cluster = Cluster::new(&host(labels(0, 0)));
-        let put = |n: usize| Command::PutVm { name: name(n), spec: vm(&n.to_string(), 1), running: true, must: None };
-        let (placed, pending) = (0..vms / 2, vms / 2..vms);
-        placed.for_each(|number| cluster.apply(put(number)));
-        cluster.schedule(vms, usize::MAX);
-        cluster.report();
-        pending.for_each(|number| cluster.apply(put(number)));
-        assert_eq!(cluster.placed(), vms / 2);
-        let (mut teardown, mut longest) = count_freed(|| cluster.state.into_teardown());
-        while let (Some(()), freed) = count_freed(|| teardown.next()) {
-            longest = longest.max(freed);
-        }
-        (longest, count_freed(|| drop(teardown)).1)
-    }
-    // Both sizes fill the event log, whose length is limited.
-    let (vms, more) = (MAX_EVENTS, 4000);
-    let ((_, rest), (longest, rest_of_more)) = (teardown(vms), teardown(vms + more));
-    assert!(longest <= 16, "one step freed {longest} blocks");
-    assert!(rest_of_more <= rest + more / 100, "{more} more VMs left {rest_of_more} blocks instead of {rest}");
 }
