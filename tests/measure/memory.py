@@ -52,4 +52,4 @@ for role, hosts in {"server": servers, "worker": [delta, epsilon]}.items():
         pages = {unit: frames(process) for unit, process in processes(host).items()}
         print(f"{host.name}, resident MB:", ", ".join(f"{unit} {megabytes(own):.1f}" for unit, own in pages.items()))
         totals.append(megabytes(set().union(*pages.values())))
-    report.at_most(f"all processes of a {role}, MB", totals, gate=64, goal=32)
+    report.at_most(f"all processes of a {role}, MB", totals, gate=48, goal=48)

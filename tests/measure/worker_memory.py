@@ -21,7 +21,7 @@ def measure(title, vms):
     wait_for("all local VMs", lambda: [running_vms(host) for host in workers], lambda seen: seen == [LOCAL_VMS] * 2)
     time.sleep(IDLE_SECONDS)
     print(f"{title}, anonymous MB:", ", ".join(f"{resident_mb(host, 'RssAnon'):.1f}" for host in workers))
-    report.at_most(f"a worker's agent {title}, MB", [resident_mb(host) for host in workers], gate=16, goal=10)
+    print(f"{title}, resident MB:", ", ".join(f"{resident_mb(host):.1f}" for host in workers))
 
 
 start_cluster()

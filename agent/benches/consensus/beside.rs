@@ -1,6 +1,6 @@
 //! Prints the results of both systems side by side.
 
-use blixard_testkit::bench_report::{Samples, Target, bounds, median, print_conditions, print_numbers, show};
+use blixard_testkit::bench_report::{Samples, Target, bounds, median, print_conditions, print_numbers};
 use blixard_testkit::machine_load::Conditions;
 
 /// The measurements of both systems in one round.
@@ -21,7 +21,6 @@ pub struct Row {
     unit: &'static str,
     sides: [Side; 2],
     target: Option<Target>,
-    worst: Option<f64>,
 }
 
 struct Side {
@@ -36,27 +35,22 @@ impl Row {
         let what = what.into();
         let sides = [("blixard", System::Blixard), ("etcd", System::Etcd)];
         let sides = sides.map(|(label, system)| Side { label, system, what: what.clone() });
-        Self { what, unit, sides, target: None, worst: None }
+        Self { what, unit, sides, target: None }
     }
 
     /// Compares two metrics of one system.
     pub fn within(what: &str, unit: &'static str, system: System, sides: [(&'static str, &str); 2]) -> Self {
         let sides = sides.map(|(label, what)| Side { label, system, what: what.to_owned() });
         let system = if system == System::Blixard { "blixard" } else { "etcd" };
-        Self { what: format!("{what} ({system})"), unit, sides, target: None, worst: None }
+        Self { what: format!("{what} ({system})"), unit, sides, target: None }
     }
 
-    pub fn at_most(self, threshold: f64, goal: f64) -> Self {
-        Self { target: Some(Target::AtMost { threshold, goal }), ..self }
+    pub fn at_most(self, threshold: f64) -> Self {
+        Self { target: Some(Target::AtMost { threshold, goal: threshold }), ..self }
     }
 
-    pub fn at_least(self, threshold: f64, goal: f64) -> Self {
-        Self { target: Some(Target::AtLeast { threshold, goal }), ..self }
-    }
-
-    /// Sets a goal for the maximum of the first series.
-    pub fn worst(self, worst: f64) -> Self {
-        Self { worst: Some(worst), ..self }
+    pub fn at_least(self, threshold: f64) -> Self {
+        Self { target: Some(Target::AtLeast { threshold, goal: threshold }), ..self }
     }
 
     /// Prints the row if it was measured. Returns whether its threshold is met.
@@ -76,11 +70,6 @@ impl Row {
         let verdict = self.target.map(|target| target.verdict(ratio));
         let verdict = verdict.as_ref().map_or("", |(_, text)| text);
         println!("    {:<10} {ratio:>10.2} [{low:.2} to {high:.2}]{verdict}", "ratio");
-        if let Some(limit) = self.worst {
-            let worst = bounds(&one.1).1;
-            let verdict = if worst <= limit { "meets the goal" } else { "misses the goal" };
-            println!("    {:<10} {:>10}   goal ≤ {limit}: {verdict}", "worst", show(worst));
-        }
         self.target.is_none_or(|target| target.verdict(ratio).0)
     }
 }

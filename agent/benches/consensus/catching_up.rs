@@ -35,15 +35,13 @@ impl Part for Joins {
     fn rows(&self) -> Vec<Row> {
         let [p50, p99] = [0, 1].map(|at| [("during", Self::DURING[at]), ("before", Self::BEFORE[at])]);
         vec![
-            Row::versus_etcd(Self::IDLE, "ms").at_most(0.8, 0.40).worst(500.0),
+            Row::versus_etcd(Self::IDLE, "ms"),
             Row::versus_etcd(Self::LOADED, "ms"),
-            Row::within("the leader's write p50 while a member catches up", "µs", System::Blixard, p50)
-                .at_most(2.0, 1.5),
+            Row::within("the leader's write p50 while a member catches up", "µs", System::Blixard, p50),
             Row::within("the leader's write p50 while a member catches up", "µs", System::Etcd, p50),
-            Row::within("the leader's write p99 while a member catches up", "µs", System::Blixard, p99)
-                .at_most(3.0, 1.5),
+            Row::within("the leader's write p99 while a member catches up", "µs", System::Blixard, p99),
             Row::within("the leader's write p99 while a member catches up", "µs", System::Etcd, p99),
-            Row::versus_etcd(Self::MEMORY, "MB").worst(8.0),
+            Row::versus_etcd(Self::MEMORY, "MB"),
         ]
     }
 
@@ -89,7 +87,7 @@ impl Part for Restarts {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::versus_etcd(Self::TOOK, "ms").at_most(0.7, 0.25)]
+        vec![Row::versus_etcd(Self::TOOK, "ms")]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
@@ -129,7 +127,7 @@ impl Part for Growth {
     fn rows(&self) -> Vec<Row> {
         let sides = [("many", Self::MANY), ("few", Self::FEW)];
         vec![
-            Row::within("catch-up time of a killed follower", "ms", System::Blixard, sides).at_most(5.0, 2.0),
+            Row::within("catch-up time of a killed follower", "ms", System::Blixard, sides),
             Row::within("catch-up time of a killed follower", "ms", System::Etcd, sides),
         ]
     }

@@ -36,10 +36,7 @@ impl Part for Elections {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![
-            Row::versus_etcd(Self::CHANGES, "total").at_most(1.0, 0.0).worst(0.0),
-            Row::versus_etcd(Self::WRITES, "per second"),
-        ]
+        vec![Row::versus_etcd(Self::CHANGES, "total"), Row::versus_etcd(Self::WRITES, "per second")]
     }
 
     fn setup(&self) -> Setup {

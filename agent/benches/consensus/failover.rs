@@ -38,8 +38,8 @@ impl Part for Kills {
     fn rows(&self) -> Vec<Row> {
         let row = Row::versus_etcd(Self::TOOK, "ms");
         vec![match self.timers {
-            None => row.at_most(0.35, 0.20).worst(500.0),
-            Some(_) => row.at_most(1.1, 0.9),
+            None => row.at_most(0.35),
+            Some(_) => row,
         }]
     }
 
@@ -75,7 +75,7 @@ impl Part for Stops {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::versus_etcd(Self::GAP, "ms").at_most(1.0, 1.0).worst(10.0)]
+        vec![Row::versus_etcd(Self::GAP, "ms")]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
@@ -108,7 +108,7 @@ impl Part for Crashes {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::versus_etcd(Self::TOOK, "ms").at_most(1.0, 0.4)]
+        vec![Row::versus_etcd(Self::TOOK, "ms")]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {

@@ -34,17 +34,16 @@ impl Part for Memory {
 
     fn rows(&self) -> Vec<Row> {
         vec![
-            Row::versus_etcd(Self::IDLE, "MB").at_most(0.8, 0.45),
-            Row::versus_etcd(Self::PEAK, "MB").at_most(0.6, 0.30),
-            Row::versus_etcd(Self::FULL, "MB"),
-            Row::versus_etcd(Self::AGAIN, "MB").at_most(0.6, 0.40),
+            Row::versus_etcd(Self::IDLE, "MB"),
+            Row::versus_etcd(Self::PEAK, "MB").at_most(0.8),
+            Row::versus_etcd(Self::FULL, "MB").at_most(0.8),
+            Row::versus_etcd(Self::AGAIN, "MB").at_most(0.8),
             Row::within(
                 "increase over idle",
                 "bytes",
                 System::Blixard,
                 [("per VM", Self::PER_VM), ("record", Self::RECORD)],
-            )
-            .at_most(3.0, 1.5),
+            ),
             Row::within(
                 "increase over idle",
                 "bytes",

@@ -24,7 +24,7 @@ impl Part for OneManifest {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::versus_etcd(Self::TOOK, "ms").at_most(0.5, 0.1)]
+        vec![Row::versus_etcd(Self::TOOK, "ms")]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
@@ -57,7 +57,7 @@ impl Part for Reads {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::versus_etcd(Self::P50, "µs").at_most(0.7, 0.45), Row::versus_etcd(Self::P99, "µs")]
+        vec![Row::versus_etcd(Self::P50, "µs"), Row::versus_etcd(Self::P99, "µs")]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {

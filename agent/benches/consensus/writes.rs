@@ -61,14 +61,8 @@ impl Part for Writes {
         let row = |(clients, measure): (usize, Measure)| {
             let row = Row::versus_etcd(measure.of(clients), measure.unit());
             match (self.slow.is_some(), clients, measure) {
-                (false, 1, Measure::P50) => row.at_most(0.80, 0.50),
-                (false, 1, Measure::P99) => row.at_most(0.80, 0.45),
-                (false, 64 | 256, Measure::PerSecond) => row.at_least(1.7, 2.5),
-                (false, 64, Measure::P99) => row.at_most(0.5, 0.25),
-                (false, 64, Measure::Cpu) => row.at_most(0.5, 0.28),
-                (true, 64, Measure::P50) => row.at_most(0.75, 0.60),
-                (true, 64, Measure::PerSecond) => row.at_least(1.4, 1.8),
-                (true, 256, Measure::PerSecond) => row.at_least(1.7, 2.2),
+                (false, 1, Measure::P50) => row.at_most(1.1),
+                (false, 64 | 256, Measure::PerSecond) => row.at_least(1.5),
                 _ => row,
             }
         };

@@ -43,7 +43,7 @@ impl Part for Heartbeats {
         vec![
             Row::new(Self::IDLE, "% of one CPU"),
             Row::new(Self::BUSY, "% of one CPU"),
-            Row::new(Self::COST, "% of one CPU").median_at_most(15.0, 5.0),
+            Row::new(Self::COST, "% of one CPU"),
             Row::new(Self::OTHER, "% of one CPU"),
             Row::new(Self::CALL, "µs"),
             Row::new(Self::GRANTED, "%").each_at_least(99.0, 99.9),

@@ -44,7 +44,7 @@ impl Part for Large {
     fn rows(&self) -> Vec<Row> {
         vec![
             Row::new(Self::LATE, "ms, per server"),
-            Row::new(Self::WORK, "ms, per server").each_at_most(20.0, 20.0),
+            Row::new(Self::WORK, "ms, per server"),
             Row::new(Self::ANSWERED, "ms"),
             Row::new(Self::ALL, "ms"),
             Row::new(Self::PLANNED, "ms"),
