@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use blixard_core::types::Level;
 use blixard_core::{limits, untrusted};
 use blixard_daemon::agent::{self, AgentOptions};
 use blixard_host::launcher::LauncherArgs;
@@ -322,7 +323,7 @@ Examples:
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
-    /// Show the version of this program
+    /// Show the version and feature level of this program
     #[command(after_long_help = "\
 Examples:
   blixard version")]
@@ -406,7 +407,9 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::CheckFit { file, hosts, output } => finish(fit::check_fit(&file, &hosts, output)),
         Command::Version { output } => {
             let version = env!("CARGO_PKG_VERSION");
-            finish(output.print_result(&format!("blixard {version}"), || serde_json::json!({ "version": version })))
+            let level = Level::NEWEST.0;
+            let text = format!("blixard {version}\nfeature level {level}");
+            finish(output.print_result(&text, || serde_json::json!({ "version": version, "featureLevel": level })))
         }
         Command::CompleteNames { words } => finish(print(&completion::names(&command(), &words))),
         Command::Manual { directory } => finish(manual::write(&directory, &command())),

@@ -1,5 +1,6 @@
 //! Aliases and shortcuts for users of kubectl, incus and qm.
 
+use blixard_core::types::Level;
 use serde_json::Value;
 
 use super::agent_commands::{Fixture, row};
@@ -29,9 +30,12 @@ fn synonyms_select_the_same_command() {
 
 #[test]
 fn version_needs_no_agent() {
-    assert_eq!(run(&["version"]), run(&["--version"]));
+    let first_line = concat!("blixard ", env!("CARGO_PKG_VERSION"), "\n");
+    assert_eq!(run(&["--version"]).1, first_line);
+    assert_eq!(run(&["version"]).1, format!("{first_line}feature level {}\n", Level::NEWEST));
     let json: Value = serde_json::from_str(&run(&["version", "--json"]).1).unwrap();
     assert_eq!(json["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(json["featureLevel"], Level::NEWEST.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
