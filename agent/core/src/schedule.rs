@@ -26,6 +26,7 @@ mod host_selection;
 mod loss;
 pub mod migrations;
 mod neighbours;
+mod new_cluster;
 mod pass;
 mod placing;
 mod preemption;

@@ -120,7 +120,8 @@ impl Pass {
             *self = Self::finished();
         }
         let mut decisions = Vec::new();
-        let last_stage = if Sweep::is_needed(state) { Stage::Sweep { has_begun: false } } else { Stage::Done };
+        self.sweep.late_hosts.update(state, self.clock);
+        let last_stage = if self.sweep.is_needed(state) { Stage::Sweep { has_begun: false } } else { Stage::Done };
         if let Stage::Unsettled(cursor) = &self.stage {
             let mut cursor = if is_settled(state, self.clock) { Cursor::Done } else { cursor.clone() };
             decisions = self.decide_unsettled(state, &mut cursor, budget);

@@ -2,7 +2,7 @@
 
 use super::host_selection::Search;
 use super::neighbours::{dependents, desired_instances, share};
-use super::{Clock, spread};
+use super::{Clock, new_cluster, spread};
 use crate::command::Command;
 use crate::state::State;
 use crate::types::{InstanceId, NodeId, Priority};
@@ -26,7 +26,8 @@ pub(super) fn select_group(
         state.instances()[id].target_node().is_none()
             && state.desired_spec(id).is_some_and(|spec| state.required_node(id, &spec).is_none())
     };
-    let awaits_hosts = |clock| spread::awaits_other_hosts(state, node, clock);
+    let awaits_hosts =
+        |clock| spread::awaits_other_hosts(state, node, clock) || new_cluster::awaits_hosts(state, id, clock);
     if search.last_replicas_on(node) > 1 && clock.is_some_and(awaits_hosts) && is_free() {
         return Some(Vec::new());
     }

@@ -53,7 +53,7 @@ impl Loads {
 pub(super) enum Goal<'a> {
     /// The instance must leave its node.
     Rule,
-    /// The VM has `failback`.
+    /// The VM has `failback`, or a host has joined a new cluster late.
     Failback,
     /// The operator or the cluster's policy asks for spread and balance. No volumes are copied for that.
     Rebalance(&'a Loads),

@@ -2,20 +2,20 @@
 //!
 //! The first host to return would get all replicas. So a second replica briefly waits for the other hosts. If it is
 //! placed beside the first one nevertheless, the placement is provisional: it moves once a host with fewer replicas has
-//! booted. So does one that has stayed beside another through its host's reboot. No other placement is ever moved for
-//! balance.
+//! booted. So does one that has stayed beside another through its host's reboot. For a cluster's first start, see
+//! `new_cluster`.
 
-use super::Clock;
 use super::budget::Budget;
 use super::host_selection::Search;
+use super::{Clock, new_cluster};
 use crate::command::{Command, InstancePhase};
 use crate::state::{Instance, Node, Rollout, State};
 use crate::types::{Availability, InstanceId, NodeId};
 
 /// How long after a host's boot a second replica waits for other hosts.
-const WAIT_MS: u64 = 30 * 1000;
+pub(super) const WAIT_MS: u64 = 30 * 1000;
 /// How long after its boot a host receives provisionally placed replicas.
-const WINDOW_MS: u64 = 60 * 60 * 1000;
+pub(super) const WINDOW_MS: u64 = 60 * 60 * 1000;
 
 /// Returns whether an instance should wait for another host instead of joining a replica on `node`.
 pub(super) fn awaits_other_hosts(state: &State, node: NodeId, clock: Clock) -> bool {
@@ -40,10 +40,11 @@ pub(super) fn is_due(state: &State, clock: Clock) -> bool {
         && state.nodes().keys().any(|node| has_booted_within(state, *node, WINDOW_MS, clock))
 }
 
-/// Returns whether any host has booted so recently that instances may be waiting for others.
+/// Returns whether any host has booted or joined so recently that instances may be waiting for others.
 pub(super) fn may_be_waiting(state: &State, clock: Clock) -> bool {
     // The margin allows for one more pass after the wait has ended.
     state.nodes().keys().any(|node| has_booted_within(state, *node, 2 * WAIT_MS, clock))
+        || new_cluster::joined_within(state, 2 * WAIT_MS, clock).next().is_some()
 }
 
 /// Returns the decision to move a provisionally placed instance, if that improves the spread.

@@ -9,6 +9,7 @@ use super::Clock;
 use super::budget::{Budget, Readiness, readiness};
 use super::host_selection::Search;
 use super::neighbours::{Neighbours, Role, Tenancy};
+use super::new_cluster::LateHosts;
 use super::relocation::{self, Goal, Loads, Relocation};
 use crate::command::{Command, InstancePhase};
 use crate::replication::StandbyDecision;
@@ -30,20 +31,25 @@ pub(super) struct Sweep {
     /// Whether a move is postponed, so that the mere passing of time may allow it.
     pub is_waiting: bool,
     pub is_finished: bool,
+    pub late_hosts: LateHosts,
 }
 
 /// A move is wanted, but not yet.
 struct Postponed;
 
 impl Sweep {
-    pub fn is_needed(state: &State) -> bool {
-        state.next_enforced_vm(None).is_some() || state.settings().scheduling.rebalance
+    pub fn is_needed(&self, state: &State) -> bool {
+        state.next_enforced_vm(None).is_some() || self.covers_all_vms(state)
+    }
+
+    fn covers_all_vms(&self, state: &State) -> bool {
+        state.settings().scheduling.rebalance || self.late_hosts.exist(state)
     }
 
     /// Returns the sweep of the next pass.
     pub fn continued(&self) -> Self {
         let after = self.after.clone().filter(|_| !self.is_finished);
-        Self { is_stale: after.is_some(), after, ..Self::default() }
+        Self { is_stale: after.is_some(), after, late_hosts: self.late_hosts, ..Self::default() }
     }
 
     /// Examines instances until one needs a decision, or the budget is used up.
@@ -52,7 +58,7 @@ impl Sweep {
         while search.examined < budget {
             search.examined += 1;
             self.after = self.next(search.state).cloned();
-            match self.after.as_ref().map(|id| decide(search, id, is_quiet, clock)) {
+            match self.after.as_ref().map(|id| decide(search, id, is_quiet, self.late_hosts, clock)) {
                 Some(Ok(None)) => {}
                 Some(Ok(decision)) => return decision,
                 Some(Err(Postponed)) => self.is_waiting = true,
@@ -70,7 +76,7 @@ impl Sweep {
         let from = self.after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         let (next, _) = state.instances().range::<InstanceId, _>((from, Bound::Unbounded)).next()?;
         let vm = self.after.as_ref().map(|id| &id.vm);
-        if state.settings().scheduling.rebalance || vm == Some(&next.vm) {
+        if self.covers_all_vms(state) || vm == Some(&next.vm) {
             return Some(next);
         }
         state.instances_of(state.next_enforced_vm(vm)?).next().map(|(id, _)| id)
@@ -90,6 +96,7 @@ fn decide(
     search: &mut Search<'_>,
     id: &InstanceId,
     is_quiet: bool,
+    late_hosts: LateHosts,
     clock: Clock,
 ) -> Result<Option<Command>, Postponed> {
     let state = search.state;
@@ -111,7 +118,8 @@ fn decide(
     }
     let fails_back = state.rules(&id.vm).is_some_and(|rules| rules.failback);
     let failback = fails_back.then(|| relocation::find(search, id, placement, Goal::Failback)).flatten();
-    let Some(found) = failback.or_else(|| rebalance(search, id, placement)) else { return Ok(None) };
+    let found = failback.or_else(|| late_hosts.find_move(search, id, placement));
+    let Some(found) = found.or_else(|| rebalance(search, id, placement)) else { return Ok(None) };
     let target = (state.node_liveness(found.to).map(|liveness| liveness.since), state.nodes()[&found.to].booted_at);
     let is_stable = [target.0, target.1].into_iter().flatten().all(|since| clock.least_elapsed_ms(since) >= STABLE_MS);
     let is_ready = state.vm(&id.vm).is_some_and(|vm| readiness(state, id, &vm.spec, clock) == Readiness::Ready);

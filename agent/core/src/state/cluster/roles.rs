@@ -18,13 +18,18 @@ impl State {
     /// Returns the eventual number of servers, given the hosts listed at bootstrap and the manifest's target. It is at
     /// least the current number.
     pub(in crate::state) fn configured_servers(&self) -> usize {
-        let listed = self.cluster.as_ref().map_or(0, |cluster| cluster.listed_servers);
-        let joined = usize::try_from(self.counters.node.0).unwrap_or(usize::MAX);
         let wanted = self.settings().servers;
         let may_serve = self.nodes.values().filter(|node| node.role != NodeRole::Worker && !node.leaving);
         // This runs for every placement and there may be thousands of nodes, so stop counting at the target.
-        let may_serve = may_serve.take(wanted).count() + listed.saturating_sub(joined);
+        let may_serve = may_serve.take(wanted).count() + self.unjoined_servers();
         may_serve.min(wanted).max(self.servers().count())
+    }
+
+    /// Returns how many fewer hosts have ever joined than were listed as servers at bootstrap.
+    pub(crate) fn unjoined_servers(&self) -> usize {
+        let listed = self.cluster.as_ref().map_or(0, |cluster| cluster.listed_servers);
+        let joined = usize::try_from(self.counters.node.0).unwrap_or(usize::MAX);
+        listed.saturating_sub(joined)
     }
 
     pub fn node_of_raft(&self, raft: RaftId) -> Option<(NodeId, &Node)> {
