@@ -9,7 +9,7 @@
 //! From level 7 on, `apply` stores refusals, manifest differences and task abort reasons as values. The golden line of
 //! a value shows the variant and its fields, and `core/tests/format` pins its encoding.
 //!
-//! To add a text, gate it on the unreleased level in `apply`, add a case, and copy the line that the failing test prints
+//! To add a text, gate it on an unreleased level in `apply`, add a case, and copy the line that the failing test prints
 //! into that level's file. The tidy test reports string literals in `apply` that no file has.
 
 mod cluster;
@@ -58,8 +58,8 @@ const CASES: &[fn(&mut Cluster)] = &[
 const FROZEN: &str = "\
 `apply` stores this text in rows that servers hash and compare. If it differs between two releases, a server diverges \
 and stops during a rolling upgrade.
-If the level is released: restore the text and do not edit the golden file. Gate new or reworded text on a later level.
-If the level is not released: add the `now` lines to its golden file.";
+Levels up to 7 are released: restore the text and do not edit the golden file. Gate new or reworded text on a later level.
+For an unreleased level: add the `now` lines to its golden file.";
 
 /// Text by the name of its case.
 type Texts = BTreeMap<String, String>;

@@ -9,6 +9,7 @@ use blixard_cluster::wal::{Replay, Wal};
 use blixard_core::command::{Command, Entry, TaskPhase};
 use blixard_core::driver::{Content, Driver, Message, Position, Recovered, Role, Settings, Write};
 use blixard_core::manifest::Manifest;
+use blixard_core::replication::CopyState;
 use blixard_core::state::{Owner, RolloutPhase, RowChange, State, StateLoader, Table};
 use blixard_core::types::{Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName};
 use blixard_daemon::agent::recovery;
@@ -41,6 +42,11 @@ fn first_release() -> PathBuf {
 /// Returns the fixture directory of the release with feature level 6.
 fn level_6_release() -> PathBuf {
     Path::new(RELEASES).join("6")
+}
+
+/// Returns the fixture directory of the release with feature level 7.
+fn level_7_release() -> PathBuf {
+    Path::new(RELEASES).join("7")
 }
 
 /// Returns an uninitialised host with the fixture cluster's secret.
@@ -191,17 +197,39 @@ fn assert_level_6_state(state: &State) {
     assert!(state.events_after(0).any(|(_, event)| event.user().is_some()));
 }
 
+/// Asserts that the state has everything that `tests/released/record.py` created with feature level 7.
+fn assert_level_7_state(state: &State) {
+    assert_eq!(state.level(), Some(Level(7)));
+    let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
+    assert_eq!(names, ["app-0", "mail-0", "solo-0", "web-0", "web-1"]);
+    let manifest = Manifest::parse(&std::fs::read(level_7_release().join("manifest.json")).unwrap()).unwrap();
+    assert_eq!(manifest.hash(), state.current_manifest().unwrap().hash);
+    assert_eq!(state.load_current_manifest(), Some(manifest));
+
+    let mail = "mail-0".parse().unwrap();
+    assert_eq!(state.standby(&mail).unwrap().copy, CopyState::InSync);
+    assert!(state.events_after(0).any(|(_, event)| event.kind() == "migrated"));
+    let rollouts: Vec<_> = state.rollouts().map(|(vm, rollout)| (vm.as_str(), rollout.phase)).collect();
+    assert_eq!(rollouts, [("app", RolloutPhase::Waiting)]);
+    let tasks: Vec<_> = state.tasks().values().map(|task| task.phase).collect();
+    assert_eq!(tasks, [Exit::Exited(0), Exit::TimedOut].map(|exit| Some(TaskPhase::Ended(exit))));
+    assert_eq!(state.users()[&"oncall".parse().unwrap()].role, UserRole::Operator);
+    assert_eq!(state.tokens().len(), 1);
+}
+
 #[test]
-fn servers_and_the_backup_of_level_6_keep_all_data() {
+fn servers_and_the_backups_of_levels_6_and_7_keep_all_data() {
+    recover(&level_6_release(), assert_level_6_state);
+    recover(&level_7_release(), assert_level_7_state);
+}
+
+/// Loads each server and the backup of a release as a recovery does, and checks their states.
+fn recover(release: &Path, assert_state: fn(&State)) {
     for name in SERVERS {
-        assert_level_6_state(
-            recovery::load_survivor(host(&level_6_release(), name).config(), Level::NEWEST).unwrap().state(),
-        );
+        assert_state(recovery::load_survivor(host(release, name).config(), Level::NEWEST).unwrap().state());
     }
-    let backup = level_6_release().join("beta.backup");
-    assert_level_6_state(
-        recovery::load_backup(&backup, uninitialised_host("alpha").config(), Level::NEWEST).unwrap().state(),
-    );
+    let backup = release.join("beta.backup");
+    assert_state(recovery::load_backup(&backup, uninitialised_host("alpha").config(), Level::NEWEST).unwrap().state());
 }
 
 #[test]
@@ -313,6 +341,7 @@ fn converge(servers: &mut [Server; 2], index: u64) -> usize {
 fn two_released_servers_resume_as_a_quorum_and_stay_consistent() {
     resume_as_quorum(&first_release(), assert_first_release_state, "db");
     resume_as_quorum(&level_6_release(), assert_level_6_state, "solo");
+    resume_as_quorum(&level_7_release(), assert_level_7_state, "solo");
 }
 
 /// Starts both servers of a release, checks their states, and starts a `stopped` VM.

@@ -4,5 +4,6 @@ mod backups;
 mod faults;
 mod host;
 mod mounted;
+mod released;
 mod restic;
 mod restores;

@@ -81,3 +81,22 @@ fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     }
     file.write_all(content)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_keep_the_positions_that_a_released_relay_expects() {
+        let directory = tempfile::tempdir().unwrap();
+        let run_files = ["login", "switch", "alive", "addresses", "paused", "clock-behind"];
+        let paths = run_files.map(|suffix| format!("vms/db-0.{suffix}"));
+        let disks = [".saved-files", "login.pub"].map(str::to_owned);
+        for (content, path) in (b'a'..).zip(paths.iter().chain(&disks)) {
+            run_dir::write_bytes(&directory.path().join(path), &[content]).unwrap();
+        }
+        let files = Attachments::read(&RunDir::new(directory.path()), &"db-0".parse().unwrap(), directory.path());
+        let released = b"\x06\x01\x01a\x01\x01b\x01\x01c\x01\x01d\x01\x01e\x01\x01f\x02\x01\x01g\x01\x01h";
+        assert_eq!(postcard::to_stdvec(&files.unwrap()).unwrap(), released);
+    }
+}

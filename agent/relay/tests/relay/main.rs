@@ -12,6 +12,7 @@ mod network;
 mod older_copies;
 mod peer;
 mod peers;
+mod released;
 mod replicas;
 mod resyncs;
 mod verify;

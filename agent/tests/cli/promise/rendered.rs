@@ -49,9 +49,9 @@ fn an_unchanged_declaration_keeps_its_manifest() {
 /// Includes hidden commands, because a unit can be older than the agent in `services.blixard.package`.
 #[test]
 fn the_command_lines_of_a_released_module_are_accepted() {
-    let lines = std::fs::read_to_string(released("commands.jsonl")).unwrap();
-    assert!(!lines.is_empty());
-    for line in lines.lines() {
+    let level_6 = include_str!("../../released/6/module/commands.jsonl");
+    let level_7 = include_str!("../../released/7/module/commands.jsonl");
+    for line in level_6.lines().chain(level_7.lines()) {
         let arguments: Vec<String> = serde_json::from_str(line).unwrap();
         Cli::try_parse_from(arguments).unwrap_or_else(|error| panic!("{line}: {error}"));
     }

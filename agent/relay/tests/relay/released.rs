@@ -1,0 +1,114 @@
+//! Compatibility with the relay of the release with feature level 7: its messages, and its copy on disk.
+
+use std::fmt::Debug;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use blixard_core::migration::{BlockedReason, Failure};
+use blixard_core::replication::{CopyMode, Denial};
+use blixard_core::types::{Attempt, BootTime};
+use blixard_relay::migration::wire as migration;
+use blixard_relay::wire::{self, Content, Extent, Hello, ImageSpec, Request, Response};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::cluster::Cluster;
+use crate::host::Images;
+use crate::instance;
+use crate::peer::frame;
+
+const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/7");
+
+/// Returns a line with the frame of each message. The tests of peers show that a relay uses the same framing.
+fn lines<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, messages: &[T]) -> String {
+    let line = |message: &T| {
+        let bytes = frame(message, &[]);
+        assert_eq!(&postcard::from_bytes::<T>(&bytes[8..]).unwrap(), message);
+        let digits: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{name} {}\n", digits.concat())
+    };
+    messages.iter().map(line).collect()
+}
+
+/// Compares messages with the file that is named after their protocol.
+fn assert_released(protocol: &[u8], lines: &[String]) {
+    let name = str::from_utf8(protocol).unwrap().replace('/', "-");
+    let released = fs::read_to_string(format!("{RELEASE}/{name}.txt")).unwrap();
+    let now = lines.concat();
+    assert!(now == released, "a released relay cannot decode these messages of {name}:\n{now}");
+}
+
+#[test]
+fn the_messages_about_volumes_keep_their_released_bytes() {
+    let hello = Hello {
+        instance: instance(),
+        attempt: Attempt(300),
+        resumes: true,
+        images: vec![ImageSpec { name: "data.img".to_owned(), bytes: 1 << 40 }],
+        allocated_bytes: 4096,
+        lineages: [[1; 16], [2; 16]],
+    };
+    let extent = Extent { image: 1, offset: 1 << 33, bytes: 512 };
+    let requests = [
+        Request::Write(extent),
+        Request::Zero(extent),
+        Request::Compare(extent, None),
+        Request::Compare(extent, Some([3; 32])),
+        Request::Repair(extent, [4; 32]),
+        Request::Finish,
+        Request::Note,
+        Request::Ping,
+    ];
+    let mut responses = vec![Response::Done, Response::Differs, Response::Failed("why".to_owned())];
+    responses.extend([Content::Known, Content::Blank, Content::Unknown].map(Response::Welcome));
+    responses.extend([Denial::Unexpected, Denial::Sealed, Denial::Lost].map(Response::Denied));
+    let all = [lines("hello", &[hello]), lines("request", &requests), lines("response", &responses)];
+    assert_released(wire::PROTOCOL, &all);
+    assert_eq!(wire::MAX_PAYLOAD_BYTES, 4 << 20, "a released relay sends and accepts this much");
+}
+
+#[test]
+fn the_messages_of_a_migration_keep_their_released_bytes() {
+    let booted = "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-microvm-qemu-db-0".parse().unwrap();
+    let guest = migration::Guest { booted, cpu: [("leaf".to_owned(), 1 << 31)].into() };
+    let hello = migration::Hello { instance: instance(), attempt: Attempt(300), guest };
+    let messages = [migration::Message::Stream, migration::Message::End(BootTime(1 << 40))];
+    let failures = [
+        Failure::Cancelled,
+        Failure::Stopped,
+        Failure::TargetUnavailable,
+        Failure::CopyOutOfSync,
+        Failure::TimedOut,
+        Failure::NotConverged(900),
+        Failure::NoQuorum,
+        Failure::Blocked(BlockedReason::CpuVendor("beta".parse().unwrap())),
+        Failure::Unsupported("why".to_owned()),
+        Failure::Error("why".to_owned()),
+    ];
+    let mut responses = vec![migration::Response::Welcome(BootTime(1 << 41))];
+    responses.extend(failures.map(migration::Response::Failed));
+    let all = [lines("hello", &[hello]), lines("message", &messages), lines("response", &responses)];
+    assert_released(migration::PROTOCOL, &all);
+}
+
+#[test]
+fn a_released_copy_is_restored_from_its_undo_log_and_promoted() {
+    let mut cluster = Cluster::new(CopyMode::Replica, 1);
+    cluster.hosts[1].stop_relay();
+    let standby = cluster.standby();
+    let mut tar = Command::new("tar");
+    tar.args(["--no-same-owner", "--transform=s/mail-0/db-0/", "-xzf"]).arg(Path::new(RELEASE).join("standby.tar.gz"));
+    assert!(tar.current_dir(&standby.directory).status().unwrap().success());
+    assert!(cluster.copy().0["disk0.img"].starts_with(&vec![b'B'; 3 << 20]), "the resync has overwritten the copy");
+
+    cluster.hosts[1].start_relay();
+    cluster.record.attempt = Attempt(1000);
+    cluster.accept_older_copy();
+    cluster.promote();
+    let empty = vec![0; 16 << 20];
+    let mut written = empty.clone();
+    written[..3 << 20].fill(b'A');
+    assert_eq!(cluster.volumes(), Images([("disk0.img".to_owned(), written), ("disk1.img".to_owned(), empty)].into()));
+    assert_eq!(cluster.primary().volumes.read_note("db-0").unwrap().ids().len(), 2);
+}

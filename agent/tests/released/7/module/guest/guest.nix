@@ -1,0 +1,112 @@
+# The guest module: an SSH server that the cluster can log in to, and a default readiness check.
+#
+# Each start of a VM uses a new key. The launcher writes the public key to login.pub in the working directory. The guest
+# sees that file as a small disk, because every hypervisor supports disks.
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
+let
+  file = "/run/blixard-login/key";
+  inherit (config.services) openssh;
+  # The host cannot reach a guest through user networking or a macvtap.
+  isOnBridge =
+    interface:
+    lib.elem interface.type [
+      "bridge"
+      "tap"
+    ];
+  # Whether the host can log in, which an `exec:` check requires.
+  letsIn =
+    openssh.enable
+    && lib.elem 22 openssh.ports
+    && (
+      openssh.openFirewall
+      || !config.networking.firewall.enable
+      || lib.elem 22 config.networking.firewall.allowedTCPPorts
+    )
+    && import ./admits-root.nix { inherit lib; } openssh
+    && lib.any isOnBridge config.microvm.interfaces;
+  check = pkgs.writeShellScriptBin "blixard-ready" ''
+    exec ${pkgs.runtimeShell} ${./ready.sh} ${lib.escapeShellArgs config.blixard.ignoredUnits}
+  '';
+in
+{
+  # A guest that imports both this file and its public path gets the module once.
+  key = toString ../guest.nix;
+
+  options.blixard = {
+    ready = lib.mkOption {
+      type = lib.types.nullOr lib.types.str;
+      default = if letsIn then "exec:blixard-ready" else null;
+      defaultText = lib.literalMD "`\"exec:blixard-ready\"`, if the VM's host can log in as root on port 22";
+      description = ''
+        Default for the VM's `ready` option. {command}`blixard-ready` passes once `default.target` is reached, unless a unit that the
+        target depends on has failed or is in a crash loop.
+      '';
+    };
+    ignoredUnits = lib.mkOption {
+      type = lib.types.listOf lib.types.str;
+      default = [ ];
+      example = [
+        "smartd.service"
+        "acme-*.service"
+      ];
+      description = "Units whose failure affects neither readiness nor updates: full names, or shell patterns.";
+    };
+  };
+
+  config = {
+    # These restart at every logout.
+    blixard.ignoredUnits = [ "*getty@*.service" ];
+    environment.systemPackages = [ check ];
+    services.openssh = {
+      enable = lib.mkDefault true;
+      settings.PermitRootLogin = lib.mkDefault "prohibit-password";
+      # Only root can read the file, so the key applies only to root.
+      authorizedKeysFiles = [ file ];
+    };
+    microvm = {
+      # After the other volumes, so that they keep their drive letters.
+      volumes = lib.mkAfter [
+        {
+          image = "login.pub";
+          autoCreate = false;
+          readOnly = true;
+          mountPoint = null;
+          size = 0;
+        }
+      ];
+      # A manually started runner has no key, but the hypervisor requires the disk.
+      preStart = "[ -e login.pub ] || printf '%4095s\\n' > login.pub";
+    };
+    systemd.services.blixard-login = {
+      description = "Key with which the cluster logs in";
+      wantedBy = [ "multi-user.target" ];
+      # Early enough for a socket-activated SSH server.
+      unitConfig.DefaultDependencies = false;
+      after = [ "local-fs.target" ];
+      before = [
+        "sshd.service"
+        "sshd.socket"
+        "sshd-vsock.socket"
+      ];
+      serviceConfig = {
+        Type = "oneshot";
+        RemainAfterExit = true;
+        RuntimeDirectory = "blixard-login";
+        RuntimeDirectoryMode = "0700";
+        UMask = "0077";
+      };
+      # The disk is identified by its size of 8 sectors.
+      script = ''
+        for size in /sys/block/vd*/size; do
+          disk=''${size%/size}
+          if [ "$(< "$size")" = 8 ]; then cat "/dev/''${disk##*/}" > ${file}; fi
+        done
+      '';
+    };
+  };
+}

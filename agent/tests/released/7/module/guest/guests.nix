@@ -1,0 +1,134 @@
+# Evaluates microvm.nix guest configurations and builds their runners.
+{ cfg, lib }:
+let
+  inherit (lib) genList mkOption;
+  replica = import ./replica.nix { inherit lib; };
+
+  buildRunners =
+    name: vm:
+    genList (
+      k:
+      let
+        guest = vm.evaluated;
+        own = replica name vm k;
+        addressed = lib.filter (interface: networkOf interface != null) own.interfaces;
+      in
+      (import (cfg.microvm + "/lib") { inherit lib; }).buildRunner {
+        inherit (guest) pkgs;
+        inherit (guest.config.system.build) toplevel;
+        microvmConfig =
+          own
+          // lib.optionalAttrs (guest.config.blixard.networks != [ ]) {
+            binScripts = own.binScripts // {
+              blixard-addresses = lib.concatLines (
+                map (interface: "#: ${interface.mac} ${interface.id}") addressed
+              );
+            };
+          };
+      }
+    ) vm.replicas;
+
+  # The network in which the cluster assigns an address to an interface, or null.
+  networkOf =
+    interface:
+    let
+      name = if interface.bridge or null == null then "default" else interface.bridge;
+    in
+    if
+      lib.elem interface.type [
+        "bridge"
+        "tap"
+      ]
+      && cfg.networks ? ${name}
+    then
+      name
+    else
+      null;
+  # The networks in which a VM gets addresses, in the order of its interfaces.
+  networksOf =
+    vm:
+    let
+      bridged = lib.filter (
+        interface: !lib.elem interface.id vm.unbridgedInterfaces
+      ) vm.evaluated.config.microvm.interfaces;
+      networks = lib.filter (name: name != null) (map networkOf bridged);
+    in
+    lib.optionals (networks != [ ] && vm.clusterAddresses) networks;
+
+  evaluate =
+    name: vm:
+    let
+      guest = evaluated name vm;
+      declaresOptions = guest: (builtins.tryEval (guest.options.microvm.mem ? type)).success;
+      # A mistyped option fails that test too, and must get the module system's own message.
+      unchecked = guest.extendModules { modules = [ { _module.check = false; } ]; };
+    in
+    if cfg.microvm == null then
+      throw ''
+        services.blixard.vms.${name}.config is a microvm.nix guest, but services.blixard.microvm is not set.
+        Import the flake's nixosModules.default, or set services.blixard.microvm to microvm.nix's source.
+      ''
+    else if !declaresOptions guest && !declaresOptions unchecked then
+      throw ''
+        services.blixard.vms.${name}.config imports a different version of microvm.nix than the one that Blixard adds to every VM.
+        Remove that import, or set services.blixard.microvm to the source of that version.
+      ''
+    else
+      guest;
+
+  evaluated =
+    name: vm:
+    import (vm.pkgs.path + "/nixos/lib/eval-config.nix") {
+      inherit lib;
+      inherit (vm) pkgs specialArgs;
+      inherit (vm.pkgs.stdenv.hostPlatform) system;
+      prefix = [
+        "services"
+        "blixard"
+        "vms"
+        name
+        "config"
+      ];
+      modules = [
+        (cfg.microvm + "/nixos-modules/microvm")
+        {
+          networking.hostName = lib.mkDefault name;
+          # Every replica gets its own host name when it starts, and /etc/hostname would sometimes win over that.
+          environment.etc.hostname.enable = lib.mkDefault false;
+          microvm.machineId = lib.mkDefault null;
+        }
+        {
+          # The unit already sandboxes the hypervisor, and does not allow it to create namespaces.
+          microvm.crosvm.extraArgs = [ "--disable-sandbox" ];
+          # Shutdown is requested with a key press, and this machine type has no keyboard by default.
+          microvm.qemu.extraArgs = lib.optionals vm.pkgs.stdenv.hostPlatform.isAarch64 [
+            "-device"
+            "virtio-keyboard-pci"
+          ];
+          boot.kernelModules = lib.optional vm.pkgs.stdenv.hostPlatform.isAarch64 "virtio_input";
+        }
+        {
+          # These are printed with the host's own messages, so they must name the VM.
+          options.warnings = mkOption { apply = map (text: "services.blixard.vms.${name}: ${text}"); };
+          options.assertions = mkOption {
+            apply = map (each: each // { message = "services.blixard.vms.${name}: ${each.message}"; });
+          };
+        }
+        ./addresses.nix
+        (import ./cpu-model.nix cfg.cpuModel)
+        ./credentials.nix
+        ./grow-volumes.nix
+        ./saved-files.nix
+        {
+          blixard = {
+            inherit (vm) credentials savedFiles scratchVolumes;
+            networks = map (network: cfg.networks.${network}) (networksOf vm);
+          };
+        }
+        vm.config
+      ];
+    };
+in
+{
+  inherit buildRunners evaluate networksOf;
+}

@@ -1,0 +1,107 @@
+"""Records what a release stores. agent/tests/released/README.md describes the command and the result."""
+# The hosts and the names in tests/prelude.py are predefined.
+# ruff: noqa: F821
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+from machine import Machine
+
+OUTPUT = Path(os.environ["BLIXARD_FIXTURES"])
+DATA = "/var/lib/blixard"
+hosts = [alpha, beta, gamma]
+time_limit(600)
+
+
+def export(host: Machine, command: str) -> None:
+    """Runs a command in an empty directory of the host, and copies what it leaves there."""
+    host.succeed(f"rm -rf /export && mkdir /export && cd /export && {command}")
+    shutil.copytree(host.root / "export", OUTPUT, dirs_exist_ok=True)
+
+
+def runner(name: str, script: str = "true") -> str:
+    run = f"{script}; exec tail -f /dev/null"
+    paths = [add_stand_in_runner(host, f"microvm-qemu-{name}", "qemu", run, 'kill "$MAINPID"') for host in hosts]
+    return paths[0]
+
+
+def fill_volume(host: Machine, letter: str, mib: int) -> None:
+    """Stops mail, fills the start of its first volume, and starts it."""
+    host.succeed("blixard vm stop mail --wait")
+    standby = next(other for other in [alpha, beta] if other is not host)
+    standby.wait_until_succeeds(f"grep -q Sealed {DATA}/vms/.standby/mail-0/copy.json", timeout=MAX_WAIT)
+    host.succeed(f"head -c {mib}M /dev/zero | tr '\\0' {letter} | dd of={DATA}/vms/mail-0/disk0.img conv=notrunc")
+    host.succeed("blixard vm start mail --wait")
+
+
+with subtest("VMs, tasks, users and refusals"):
+    for host in hosts:
+        config = host.root / "etc/blixard/config.toml"
+        text = config.read_text().replace("[resources]\n", "[resources]\ncpu_overcommit = 4\n")
+        config.write_text(text + "\n[relay]\nbandwidth_mib = 2\n")
+    start_all()
+    wait_for_cluster(hosts)
+    # An image counts as a volume once it has been written to.
+    writes = [f"dd if=/dev/zero of={DATA}/vms/mail-0/disk{disk}.img count=8 conv=notrunc,fsync" for disk in range(2)]
+    wait_for_vm(hosts, "mail-0").succeed(*writes)
+    small = {"system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 32, "kvm": False}
+    rules = {"antiAffinity": ["web"], "after": ["mail"], "afterTimeoutSeconds": 1}
+    wanted = manifest(alpha)
+    wanted["cluster"]["scheduling"] = {"preemption": True}
+    wanted["vms"]["web"] = small | {"runners": [runner("web-0"), runner("web-1")], "placement": rules}
+    wanted["vms"]["app"] = small | {"runners": [runner("app-0")], "updatePolicy": "manual", "stopTimeoutSeconds": 5}
+    apply(alpha, wanted)
+    wait_for_state(alpha, "app-0", "running")
+    wanted["vms"]["app"]["runners"] = [runner("app-next")]
+    apply(alpha, wanted)
+    source, target = wait_until_in_sync(hosts, "mail-0")
+    for name in ["solo", "old"]:
+        path = runner(name, "truncate -s 4M data.img")
+        options = f"--vcpus 1 --memory 32 --disk 4 --no-kvm --host {source.name}"
+        alpha.succeed(f"blixard vm create {name} --runner {path} {options}")
+        wait_for_state(alpha, f"{name}-0", "running")
+    alpha.succeed("blixard vm stop solo", "blixard vm rm old")
+    crashing = row(status(alpha)["vms"], "instance", "web-0")
+    named(hosts, crashing["node"]).succeed("systemctl kill --signal=KILL blixard-auto@web-0")
+    alpha.succeed("blixard task run --memory 32 --wait -- /bin/true")
+    alpha.fail("blixard task run --memory 32 --wait --timeout 1s -- /usr/bin/tail -f /dev/null")
+    alpha.succeed("blixard user add oncall --role operator --out /tmp/oncall", "blixard token create")
+    alpha.succeed("blixard node cordon gamma")
+    alpha.fail("blixard vm rm web")
+    gamma.succeed("systemctl restart blixard.service")
+    wait_for_cluster(hosts)
+
+with subtest("a volume, its snapshot and its backup"):
+    fill_volume(source, "A", 3)
+    wait_until_in_sync(hosts, "mail-0")
+    source.succeed("blixard volume snapshot mail released")
+    source.succeed("mkdir /srv/backup", "blixard volume backup mail --to /srv/backup")
+    export(source, f"tar -cSzf primary.tar.gz -C {DATA} vms -C /srv backup")
+
+with subtest("the run directories during a live migration"):
+    alpha.succeed(f"blixard vm move mail-0 --to {target.name} --live --bandwidth-mib 8 --no-wait")
+    source.wait_until_succeeds("grep -q sent_bytes /run/blixard/relay/migrations/mail-0.json", timeout=MAX_WAIT)
+    for name, host in {"source": source, "target": target}.items():
+        files = "find vms relay -type f ! -name '*.login' ! -name identity.json"
+        export(host, f"mkdir -p run/{name} && cd /run/blixard && cp --parents $({files}) /export/run/{name}")
+    wait_for_vm([target], "mail-0")
+    wait_for_no_migration(hosts, "mail-0")
+    primary, standby = wait_until_in_sync(hosts, "mail-0")
+
+with subtest("a standby copy in the middle of a resync"):
+    fill_volume(primary, "B", 16)
+    image = f"{DATA}/vms/.standby/mail-0/images/disk0.img"
+    standby.wait_until_succeeds(f'[ "$(od -An -tc -j {3 << 20} -N 1 {image} | xargs)" = B ]', timeout=MAX_WAIT)
+    standby.succeed("systemctl kill --signal=STOP blixard-relay.service", f"test -d {DATA}/vms/.standby/mail-0/undo")
+    export(standby, f"tar -cSzf standby.tar.gz -C {DATA} vms/.standby")
+    standby.succeed("systemctl kill --signal=CONT blixard-relay.service")
+    wait_until_in_sync(hosts, "mail-0")
+
+with subtest("a killed server, a backup and a stopped server"):
+    wait_until_all_applied(hosts)
+    gamma.succeed("systemctl kill --signal=STOP blixard.service")
+    export(gamma, f"cp -r {DATA}/raft gamma")
+    export(beta, f"blixard backup beta.backup && systemctl stop blixard.service && cp -r {DATA}/raft beta")
+    (OUTPUT / "manifest.json").write_text(json.dumps(wanted, indent=2) + "\n")

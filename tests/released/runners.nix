@@ -1,0 +1,118 @@
+# Fails if a guest gets another runner or manifest than in the release with feature level 7: an upgrade would restart it.
+#
+# A runner's hash changes with nixpkgs, so the expected runners are built with a copy of the release's guest modules.
+# Never edit the guests.
+{
+  lib,
+  pkgs,
+  runCommand,
+  # microvm.nix's source
+  microvm,
+}:
+let
+  released = ../../agent/tests/released/7/module;
+  tap = id: mac: {
+    type = "tap";
+    inherit id mac;
+  };
+  volume = {
+    image = "data.img";
+    mountPoint = "/var";
+    size = 1024;
+  };
+
+  # `modules` is the directory of the modules that a guest imports itself.
+  vms = modules: {
+    job.config.imports = [ (modules + "/job.nix") ];
+    job.config.blixard.job.script = "true";
+    web = {
+      replicas = 2;
+      credentials.token = "/run/secrets/token";
+      savedFiles = [ "/var/lib/acme" ];
+      after = [ "db" ];
+      placement.antiAffinity = [ "web" ];
+      checks.ready.timeoutSeconds = 5;
+      probationSeconds = 60;
+      config = {
+        imports = [ (modules + "/guest.nix") ];
+        microvm.interfaces = [ (tap "vm-web" "02:00:00:00:00:10") ];
+        microvm.shares = [
+          {
+            proto = "virtiofs";
+            tag = "store";
+            source = "/nix/store";
+            mountPoint = "/nix/.ro-store";
+            readOnly = true;
+          }
+        ];
+      };
+    };
+    db = {
+      volumes.replicas = 2;
+      migration.maxPauseMs = 300;
+      snapshotBeforeUpdate = true;
+      stopTimeoutSeconds = 600;
+      config.microvm = {
+        volumes = [ volume ];
+        interfaces = [ (tap "vm-db" "02:00:00:00:00:20") ];
+      };
+    };
+    files = {
+      sharedStorage.mountPoint = "/srv/shared";
+      sharedStorage.fencing = "reset";
+      config.microvm = {
+        hypervisor = "cloud-hypervisor";
+        vsock.cid = 10;
+        volumes = [ volume ];
+      };
+    };
+  };
+
+  # The expected manifest is the same on every builder.
+  guestPkgs = import pkgs.path { system = "x86_64-linux"; };
+  hostWith =
+    modules:
+    import ../lib/alone.nix { inherit lib pkgs; } {
+      networking.hostName = "alpha";
+      services.blixard = {
+        inherit microvm;
+        enable = true;
+        settings.cluster.servers = [ "alpha@192.168.1.1:7420" ];
+        networks.default.addresses = [ "192.168.1.200-192.168.1.220/24" ];
+        scheduling.preemption = true;
+        vms = lib.mapAttrs (_: vm: vm // { pkgs = guestPkgs; }) (vms modules);
+      };
+    };
+
+  releasedRunners =
+    let
+      cfg = (hostWith (released + "/guest")).services.blixard;
+      guests = import (released + "/guest/guests.nix") { inherit cfg lib; };
+      build = name: vm: guests.buildRunners name (vm // { evaluated = guests.evaluate name vm; });
+    in
+    lib.mapAttrs (name: vm: map toString (build name vm)) cfg.vms;
+
+  host = hostWith ../../modules;
+  inherit (host.services.blixard.rendered) manifest;
+  withoutRunners = manifest // {
+    vms = lib.mapAttrs (_: vm: removeAttrs vm [ "runners" ]) manifest.vms;
+  };
+  changed = lib.filterAttrs (
+    name: vm: map toString vm.runners != releasedRunners.${name}
+  ) manifest.vms;
+  failed = lib.filter (assertion: !assertion.assertion) host.assertions;
+in
+if failed != [ ] then
+  throw (lib.concatMapStrings (assertion: assertion.message) failed)
+else if withoutRunners != lib.importJSON (released + "/guests.json") then
+  throw ''
+    Unchanged guests get another manifest than in the release with feature level 7:
+    ${builtins.toJSON withoutRunners}
+  ''
+else if changed != { } then
+  throw ''
+    These unchanged guests get other runners than in the release with feature level 7: ${toString (lib.attrNames changed)}
+    Make the change depend on a new option.
+  ''
+else
+  runCommand "released-runners" { } "touch $out"
