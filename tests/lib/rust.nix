@@ -34,7 +34,7 @@ in
 
   rust-tests = check "tests" {
     nativeBuildInputs = lib.attrVals (lib.attrNames programs) pkgs;
-    # Not cargoCheckHook: it uses the release profile, whose link-time optimisation takes minutes for each test program.
+    # Not cargoCheckHook: it uses the release profile, which builds slowly and has no overflow checks.
     buildPhase = ''
       export HOME=$TMPDIR
       # The shell completions need a bash with readline, which stdenv's lacks.
