@@ -57,7 +57,7 @@ let
     leaseMs = milliseconds 600000 "Lease duration, counted from when the host sent its last granted renewal";
     renewMs = milliseconds 150000 "Interval between lease renewals, at most a quarter of {option}`leaseMs`";
     killMs = milliseconds 600000 "Time that the fence has to stop the VMs after the lease expires";
-    waitMs = milliseconds 4294967295 "Time after which other hosts start the VMs of an unreachable host, slightly more than {option}`leaseMs` plus {option}`killMs`";
+    waitMs = milliseconds 4294967295 "Minimum time after which other hosts start the VMs of an unreachable host, slightly more than {option}`leaseMs` plus {option}`killMs`";
   };
   # Returns null if no attribute remains.
   withoutNulls =
@@ -127,7 +127,7 @@ in
         default = "default";
         description = ''
           Lease timing for automatic failover. An unreachable host fences its VMs, and other hosts then start them.
-          Failover takes 16 seconds with "default", 9 with "fast" (for wired local networks), and 50 with "relaxed" (for
+          Failover takes 18 seconds with "default", 10 with "fast" (for wired local networks), and 54 with "relaxed" (for
           networks and hosts that stall). A host that stalls for longer than its lease loses these VMs. Instead of a
           preset, you can set the four durations; the system build fails if they are inconsistent. A change takes effect
           on each host at its next boot.

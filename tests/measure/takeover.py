@@ -2,7 +2,7 @@
 
 LOSSES = int(os.environ.get("BLIXARD_ROUNDS", "10"))
 ROUND_TIMEOUT = 120
-LEASE, WAIT = 5, 9  # seconds, of the profile `fast`
+LEASE, WAIT = 5, 10.2  # seconds, of the profile `fast`
 STATUS = "ask-fence /run/blixard/fence.sock '\"Status\"'"
 
 

@@ -296,7 +296,7 @@ impl Fence {
 
     /// Returns the next step. Call this after every request and at the previous step's `wake` time.
     ///
-    /// `is_empty` is whether the slice has no processes, and none of their writes still waits for shared storage.
+    /// `is_empty` is whether all admitted processes have exited, and none of their writes still waits for shared storage.
     pub fn tick(&mut self, now: BootTime, is_empty: bool) -> FenceStep {
         self.expire(now);
         let period = now.after(self.keepalive_interval());
@@ -470,13 +470,10 @@ impl Fence {
         }
     }
 
-    /// Starts killing all instances; the kill timeout counts from `since`. Watchdog keepalives continue for half of the
-    /// kill timeout that remains after the device timeout, so the host is reset in time if a process does not die.
+    /// Starts killing all instances. Watchdog keepalives continue for a short time after `since`, so the host is reset
+    /// in time if a process does not die.
     fn clear(&mut self, since: BootTime) {
-        let keepalive_window = self.terms.map_or(Duration::ZERO, |terms| {
-            let device = Duration::from_secs(terms.device_timeout_seconds().into());
-            terms.kill().saturating_sub(device) / 2
-        });
+        let keepalive_window = self.terms.map_or(Duration::ZERO, LeaseTerms::keepalive_window);
         self.phase = Phase::Clearing { seen_empty: false, pet_until: since.after(keepalive_window) };
     }
 

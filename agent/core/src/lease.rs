@@ -14,12 +14,13 @@
 //! latency, including forwarding by another server, can only shorten the lease. The leader grants the renewal once a
 //! read round that started after the request has confirmed its leadership.
 //!
-//! A new leader assumes that all leases were renewed when its term began. A node without a renewal for W (`waitMs` of
-//! the terms it armed with) is marked and gets no further renewals. The `Fence` decision then ends its epoch and
+//! A new leader assumes that all leases were renewed when its term began. A node without a renewal for W (see
+//! [`failover_wait`]) is marked and gets no further renewals. The `Fence` decision then ends its epoch and
 //! releases its automatic instances. Other commands that end an epoch (`ConfirmDead`, removal of a dead node) are also
 //! rejected until W has elapsed.
 //!
-//! W covers the lease and the kill timeout, with a clock rate error of 0.5%. That is sufficient whichever server leads:
+//! W covers the lease, the kill timeout and a reset by the watchdog device, with a clock rate error of 0.5%. That is
+//! sufficient whichever server leads:
 //!
 //! * The same leader has waited for W since its last grant.
 //! * An earlier leader's read round was confirmed by a server that later voted for the new leader. So the node sent its
@@ -40,5 +41,5 @@ mod liveness;
 pub mod margin;
 pub mod renewal;
 
-pub use grants::{Grants, RenewalError, freeze_decision};
+pub use grants::{Grants, RenewalError, failover_wait, freeze_decision};
 pub use liveness::Liveness;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::command::Command;
 use crate::state::{Arming, FailoverState, State};
-use crate::types::{BootTime, NodeEpoch, NodeId};
+use crate::types::{BootTime, Failover, LeaseTerms, Need, NodeEpoch, NodeId};
 
 /// Maximum interval between two checks of all leases. It bounds the delay until a new lease is tracked, and until a
 /// decision is made or repeated.
@@ -116,7 +116,9 @@ impl Grants {
             if grant.epoch != epoch {
                 *grant = fresh;
             }
-            let ends = grant.at.after(arming.terms.wait());
+            let earliest = grant.at.after(arming.terms.wait());
+            // This runs every second, so it reads only the placements of overdue nodes.
+            let ends = if now < earliest { earliest } else { grant.at.after(failover_wait(state, node, arming.terms)) };
             grant.marked |= now >= ends;
             if grant.marked {
                 decisions.push(Command::Fence { node, epoch });
@@ -154,7 +156,7 @@ impl Grants {
         }
         let known = self.by_node.get(&node).filter(|known| known.epoch == epoch);
         let at = known.map_or(self.since, |known| known.at);
-        let left = now.until(at.after(arming.terms.wait()));
+        let left = now.until(at.after(failover_wait(state, node, arming.terms)));
         if left > Duration::ZERO {
             let seconds = left.as_millis().div_ceil(1000);
             return Some(format!("{name} may still hold a lease and run its instances; try again in {seconds} s"));
@@ -162,6 +164,17 @@ impl Grants {
         self.by_node.insert(node, Grant { epoch, at, marked: true });
         None
     }
+}
+
+/// Returns how long after its last grant a node that armed with `terms` can neither run automatic instances nor deliver
+/// their writes.
+pub fn failover_wait(state: &State, node: NodeId, terms: LeaseTerms) -> Duration {
+    let uses_shared_storage = state
+        .placed_on(node)
+        .filter_map(|id| state.instances().get(id)?.placement.as_ref())
+        .filter(|placement| placement.unit.failover == Failover::Automatic)
+        .any(|placement| Need::mount_point(&placement.constraints.needs).is_some());
+    if uses_shared_storage { terms.wait_with_shared_storage() } else { terms.wait() }
 }
 
 /// Returns the decision to freeze or unfreeze failover, if due. Failover is frozen while more than a third of the nodes
@@ -189,14 +202,14 @@ mod tests {
     use crate::command::{InstancePhase, ManifestOrigin};
     use crate::manifest::Manifest;
     use crate::state::tests::{Fixture, NEXT_BOOT, vm};
-    use crate::types::{Availability, Hash, LeaseTerms, Nonce};
+    use crate::types::{Availability, Hash, Nonce};
 
     fn at(seconds: u64) -> BootTime {
         BootTime(seconds * 1_000_000_000)
     }
 
-    /// `wait` of the default terms, in seconds.
-    const WAIT: u64 = 16;
+    /// `wait` of the default terms, rounded up to seconds.
+    const WAIT: u64 = 18;
 
     /// Returns the command that arms node 1 again on `machine`.
     fn arm(expected: u64, machine: Option<&str>) -> Command {
@@ -303,7 +316,7 @@ mod tests {
             |machine, second| grants.rejection_reason(&fixture.state, &arm(2, Some(machine)), at(second));
         assert_eq!(objection("its machine", 12), None);
         let why = objection("a clone", 12).expect("the clone must wait");
-        assert!(why.contains("node1") && why.contains("in 15 s"), "{why}");
+        assert!(why.contains("node1") && why.contains("in 17 s"), "{why}");
         assert!(objection("a clone", 10 + WAIT).is_some());
         assert_eq!(objection("a clone", 11 + WAIT), None);
     }
@@ -484,6 +497,6 @@ mod tests {
         grants.decide(&fixture.state, |_| false, BootTime(10_500_000_000));
         assert_eq!(looks(&grants), at(11), "the next check is not due yet");
         grants.expired(&fixture.state, BootTime(9_500_000_000 + WAIT * 1_000_000_000));
-        assert_eq!(looks(&grants), at(10 + WAIT), "earlier than a second later");
+        assert_eq!(looks(&grants), at(10).after(LeaseTerms::DEFAULT.wait()), "earlier than a second later");
     }
 }

@@ -2,9 +2,10 @@
 
 use super::{Capacity, UnfitReason};
 use crate::command::{Command, InstancePhase, NodeInfo, Reply};
+use crate::lease::Grants;
 use crate::manifest::VmSpec;
 use crate::state::tests::{Fixture, id, register, vm, worker};
-use crate::types::{Failover, Need, NodeEpoch, NodeId};
+use crate::types::{BootTime, Failover, Need, NodeEpoch, NodeId};
 
 const MOUNT: &str = "mount:/mnt";
 const RESET: &str = "fence:reset";
@@ -56,6 +57,25 @@ fn with_a_reset_an_instance_fails_over_to_a_host_that_can_reset() {
     assert_eq!(fixture.node_of("db-0"), Some(3));
     let verdicts = Capacity::new(&fixture.state).explain(&fixture.state, &id("db-0"), &db(&[MOUNT, RESET])[0].1);
     assert_eq!(verdicts[1], (NodeId(2), Some(UnfitReason::Lacks(Need::Reset))));
+}
+
+#[test]
+fn the_leader_waits_longer_for_a_host_that_may_hold_unsynced_writes() {
+    let at = |ms: u64| BootTime(ms * 1_000_000);
+    let node = NodeId(1);
+    for (needs, wait_ms) in [(&[][..], 17_800), (&[MOUNT], 17_800), (&[MOUNT, RESET], 24_400)] {
+        let mut fixture = running(needs);
+        // The placement counts, whatever is declared by now.
+        fixture.declare(&[]);
+        let state = &fixture.state;
+        let mut grants = Grants::default();
+        grants.grant(state, node, NodeEpoch(1), at(0)).unwrap();
+
+        let confirm_dead = Command::ConfirmDead { node, abandon_volumes: false };
+        assert!(grants.rejection_reason(state, &confirm_dead, at(wait_ms - 1)).is_some(), "{needs:?}");
+        assert_eq!(grants.decide(state, |_| false, at(wait_ms - 1)), [], "{needs:?}");
+        assert_eq!(grants.decide(state, |_| false, at(wait_ms)), [Command::Fence { node, epoch: NodeEpoch(1) }]);
+    }
 }
 
 #[test]

@@ -19,6 +19,11 @@ const ELECTION_MS: u32 = 1000;
 const MIN_KILL_MS: u32 = 2000;
 /// Maximum lease duration. A longer lease would effectively disable failover.
 const MAX_LEASE_MS: u32 = 600_000;
+/// How many times a watchdog device may count its timeout down before it resets the host. Intel's TCO timer counts
+/// twice on some boards, and Linux corrects for that only in the first version of the device.
+const DEVICE_COUNTDOWNS: u32 = 2;
+/// Allowance for the resolution of a watchdog device: one tick of the TCO timer.
+const DEVICE_TICK_MS: u32 = 600;
 
 /// Counts how often a node has armed its fence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -166,10 +171,47 @@ impl LeaseTerms {
         Duration::from_millis(self.kill.into())
     }
 
-    /// Returns how long the leader waits after its last grant before it fails instances over.
+    /// Returns how long the leader waits after its last grant before it fails instances over: `waitMs`, or until the
+    /// slowest watchdog device has reset the host, if that is later.
+    ///
+    /// [`Self::new`] cannot require the longer time, because stored terms must stay valid.
     #[must_use]
     pub fn wait(self) -> Duration {
-        Duration::from_millis(self.wait.into())
+        self.wait_for_reset(self.device_delay_ms())
+    }
+
+    /// Returns the wait for a host that may hold unsynced writes to shared storage.
+    ///
+    /// The kernel restarts the device's timer when a fence dies, which can happen just before the reset. The VMs die
+    /// with the fence, but only the reset discards their writes. It cannot happen twice, because the next fence does
+    /// not open the device while writes are unsynced.
+    #[must_use]
+    pub fn wait_with_shared_storage(self) -> Duration {
+        self.wait_for_reset(2 * self.device_delay_ms())
+    }
+
+    /// Returns the wait that covers a reset `delay_ms` after the fence's last keepalive.
+    fn wait_for_reset(self, delay_ms: u32) -> Duration {
+        // Rounded, because users see it.
+        let needed = min_wait_ms(self.lease, self.keepalive_window_ms() + delay_ms).next_multiple_of(100);
+        Duration::from_millis(self.wait.max(needed).into())
+    }
+
+    /// Returns the longest time from a keepalive to the reset.
+    fn device_delay_ms(self) -> u32 {
+        DEVICE_COUNTDOWNS * self.device_timeout_seconds() * 1000 + DEVICE_TICK_MS
+    }
+
+    /// Returns how long a fence keeps sending keepalives after the lease has expired, while its instances die.
+    ///
+    /// A fence outlives upgrades, so the leader relies on this and on the device timeout being equal in all releases.
+    #[must_use]
+    pub fn keepalive_window(self) -> Duration {
+        Duration::from_millis(self.keepalive_window_ms().into())
+    }
+
+    fn keepalive_window_ms(self) -> u32 {
+        (self.kill - self.device_timeout_seconds() * 1000).div_ceil(2)
     }
 
     /// Returns the fence's watchdog timeout, a third of the kill timeout. A fence that sends no keepalive for this long
@@ -179,7 +221,7 @@ impl LeaseTerms {
         self.kill() / 3
     }
 
-    /// Returns the timeout after which the watchdog device resets the host: two thirds of the kill timeout.
+    /// Returns the timeout that the fence sets on the watchdog device: two thirds of the kill timeout.
     #[must_use]
     pub fn device_timeout_seconds(self) -> u32 {
         self.kill * 2 / 3000
@@ -262,7 +304,7 @@ impl<'de> Visitor<'de> for ProfileOrTimes {
 fn min_wait_ms(lease: u32, kill: u32) -> u32 {
     let (fast, slow) = (1000 + CLOCK_ERROR_PER_MILLE, 1000 - CLOCK_ERROR_PER_MILLE);
     let min = (fast * u64::from(lease)).div_ceil(slow) + (fast * u64::from(kill)).div_ceil(1000);
-    u32::try_from(min).expect("both durations are at most ten minutes")
+    u32::try_from(min).expect("both durations are less than an hour")
 }
 
 #[cfg(test)]
@@ -296,6 +338,21 @@ mod tests {
             let min = f64::from(min_wait_ms(lease, kill));
             assert!(min >= exact && min < exact + 2.0, "{min} {exact}");
         }
+    }
+
+    #[test]
+    fn the_wait_is_lengthened_only_if_it_does_not_cover_the_reset() {
+        let generous = LeaseTerms::new(10_000, 2_000, 5_000, 20_000).unwrap();
+        let all = [LeaseTerms::FAST, LeaseTerms::DEFAULT, LeaseTerms::RELAXED, generous];
+        assert_eq!(all.map(|terms| terms.wait().as_millis()), [10_200, 17_800, 53_600, 20_000]);
+        assert_eq!(all.map(|terms| terms.wait_with_shared_storage().as_millis()), [14_800, 24_400, 74_300, 24_400]);
+    }
+
+    #[test]
+    fn the_watchdog_times_are_those_of_released_fences() {
+        let all = [LeaseTerms::FAST, LeaseTerms::DEFAULT, LeaseTerms::RELAXED];
+        assert_eq!(all.map(LeaseTerms::device_timeout_seconds), [2, 3, 10]);
+        assert_eq!(all.map(|terms| terms.keepalive_window().as_millis()), [500, 1_000, 2_500]);
     }
 
     #[test]

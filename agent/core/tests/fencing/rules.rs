@@ -147,7 +147,7 @@ fn armed_and_paused(seed: u64, mutation: Mutation, time: Time) -> World {
 fn a_deadline_counts_from_when_the_renewal_was_sent() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
-        for slow in [2_500, 5_000] {
+        for slow in [2_500, 5_000, 7_500] {
             delay_messages(&mut world, slow * MILLISECOND);
             world.run_for(6 * SECOND);
         }

@@ -3,7 +3,7 @@
 servers = [alpha, beta, gamma]
 hosts = [*servers, delta]
 # Of the profile `fast`: how long the cluster waits for a host that has no lease renewed.
-WAIT = 9
+WAIT = 10.2
 
 
 with subtest("three servers, and a worker that runs an automatic VM"):

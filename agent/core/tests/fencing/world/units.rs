@@ -116,7 +116,9 @@ impl World {
         };
         if let (FenceRequest::Arm { terms, .. }, FenceReply::Done) = (&request, &reply) {
             process.watchdog = u64::try_from(terms.fence_watchdog().as_micros()).expect("the timeout fits in 64 bits");
-            host.watchdog.timeout = Some(u64::from(terms.device_timeout_seconds()) * SECOND);
+            // Every second host has a device that counts down twice, as Intel's TCO timer can.
+            let countdowns = if id.0.is_multiple_of(2) { 2 } else { 1 };
+            host.watchdog.timeout = Some(countdowns * u64::from(terms.device_timeout_seconds()) * SECOND);
         }
         host.fence = Some(process);
         self.run_fence(id);

@@ -1,5 +1,6 @@
 //! Describes what happens to instances when their nodes are lost.
 
+use blixard_core::lease::failover_wait;
 use blixard_core::manifest::VmSpec;
 use blixard_core::state::{EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
 use blixard_core::types::{Failover, InstanceId, Need};
@@ -142,7 +143,8 @@ fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>,
         Some(Failover::Automatic) => {
             let armed = node.and_then(|node| node.lease.arming()).map(|arming| arming.terms);
             let terms = armed.unwrap_or(state.settings().lease);
-            let (lease, wait) = (terms.lease().as_secs_f64(), terms.wait().as_secs_f64());
+            let lease = terms.lease().as_secs_f64();
+            let wait = placement.map_or(terms.wait(), |placed| failover_wait(state, placed.node, terms)).as_secs_f64();
             let later = manual_cause.map(|manual_cause| {
                 format!("; failover becomes manual at its next placement, {}", manual_reason(manual_cause))
             });
@@ -325,7 +327,7 @@ mod tests {
         let mut cluster = Cluster::of(3, true);
         cluster.declare(spec());
         let automatic = "automatic failover: if its host is unreachable for 10 s, the instance is stopped there and \
-             starts elsewhere after 16 s";
+             starts elsewhere after 17.8 s";
         assert_eq!(cluster.explained(), automatic);
         cluster.declare(manual());
         let told = cluster.explained();
