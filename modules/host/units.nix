@@ -50,6 +50,17 @@ let
   # At shutdown, these units stop only after the host has been drained.
   drained.before = [ "blixard-drain.service" ];
 
+  # The agent looks for /dev/kvm once, and udev may load the driver later. A module that does not fit the CPU is ignored.
+  kvmModules = [
+    "modprobe@kvm_amd.service"
+    "modprobe@kvm_intel.service"
+  ];
+
+  # systemd resolves char-watchdog when the fence starts, so the kernel's watchdog core must be loaded by then.
+  watchdogModules =
+    optional (fence.watchdog != "none") "modprobe@watchdog.service"
+    ++ optional (fence.watchdog == "/dev/watchdog") "blixard-softdog.service";
+
   # These targets are reached when the host resumes.
   sleepTargets = [
     "hibernate.target"
@@ -127,20 +138,22 @@ in
   config = mkIf cfg.enable {
     systemd.services.blixard = {
       description = "Blixard agent";
-      documentation = [ "https://github.com/blixard/blixard" ];
+      documentation = [ "man:blixard(1)" ];
       wantedBy = [ "multi-user.target" ];
       wants = [
         "network-online.target"
         "blixard-consoles.service"
         "blixard-fence.service"
-      ];
+      ]
+      ++ kvmModules;
       after = [
         "network-online.target"
         "blixard-consoles.service"
         "blixard-fence.service"
         "dbus.service"
         "nix-daemon.socket"
-      ];
+      ]
+      ++ kvmModules;
       # ssh is for `exec:` checks.
       path = [
         config.nix.package
@@ -233,12 +246,12 @@ in
     # the cluster re-arms it.
     systemd.services.blixard-fence = template // {
       description = "Blixard fence";
-      documentation = [ "https://github.com/blixard/blixard" ];
+      documentation = [ "man:blixard(1)" ];
       wantedBy = [ "multi-user.target" ];
       conflicts = [ "sleep.target" ];
       before = [ "sleep.target" ];
-      wants = optional (fence.watchdog == "/dev/watchdog") "blixard-softdog.service";
-      after = optional (fence.watchdog == "/dev/watchdog") "blixard-softdog.service";
+      wants = watchdogModules;
+      after = watchdogModules;
       startLimitIntervalSec = 0;
       serviceConfig =
         confined
@@ -247,6 +260,9 @@ in
           Type = "notify";
           ExecStart = "${blixard} fence run --config /etc/blixard/config.toml";
           ExecStop = "${blixard} fence end --config /etc/blixard/config.toml";
+          # The restart waits for the cleanup of all VMs, and the watchdog device does not. The status is ignored,
+          # because the package may be a release without this command.
+          ExecStopPost = "-${blixard} fence clear --config /etc/blixard/config.toml";
           Restart = "always";
           RestartSec = "100ms";
           # Applies until the fence is armed. The lease terms then determine the timeout.
@@ -266,10 +282,11 @@ in
           # A private /tmp needs disk space, and the disk may be full.
           PrivateTmp = false;
           DevicePolicy = "closed";
-          # With the default setting, the fence may use any watchdog that can reset the host.
-          DeviceAllow =
-            optional (fence.watchdog != "none") "${fence.watchdog} rw"
-            ++ optional (fence.watchdog == "/dev/watchdog") "char-watchdog rw";
+          # The class includes devices whose driver is loaded after the fence has started.
+          DeviceAllow = lib.optionals (fence.watchdog != "none") [
+            "${fence.watchdog} rw"
+            "char-watchdog rw"
+          ];
           MemoryDenyWriteExecute = true;
           SystemCallFilter = [
             "@system-service"

@@ -12,7 +12,7 @@
 //! cannot write immediately. Its memory is locked, and it opens no file on a disk after startup.
 //!
 //! If one component of the host fails, another stops the automatic instances, always within the time that the cluster
-//! waits (K, `killMs`):
+//! waits. K is `killMs`:
 //!
 //! | failure | instances are stopped by |
 //! | --- | --- |
@@ -20,10 +20,10 @@
 //! | the fence dies | PID 1, because their units are bound to it; the restarted fence first kills what remains |
 //! | the fence hangs | PID 1, through `WatchdogSec=` (a third of K), then as above |
 //! | PID 1 hangs | the fence, which does not depend on PID 1 |
-//! | both, or an unkillable process | the watchdog device, which resets the host (after two thirds of K) |
+//! | both, or an unkillable process | the watchdog device, which resets the host (its timeout is two thirds of K) |
 //! | writes to shared storage stay unsynced | the watchdog device, as for an unkillable process |
 //!
-//! The watchdog device keeps running when the fence dies, and the next fence takes it over only once no instance runs.
+//! The watchdog device keeps running when the fence dies, and [`clear`] stops it only once no instance runs.
 //! The fence cannot be armed if the device does not support the timeout that the lease terms require, or if the host is
 //! virtual and the configuration does not allow that. The fence's status reports the reason. A NixOS switch never
 //! restarts the fence, so it may be older than the agent: request types may only be added.
@@ -46,6 +46,7 @@ use process::FenceProcess;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::process::getpid;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
@@ -90,8 +91,33 @@ pub fn socket_path(run_dir: &Path) -> PathBuf {
 /// # Errors
 /// Fails if the fence cannot continue. The next fence process first kills all automatic instances.
 pub fn run(settings: FenceSettings) -> Result<(), FenceError> {
-    let FenceSettings { socket, control_groups, watchdog, hypervisor } = settings;
+    let path = settings.socket.clone();
+    let listener = Listener::bind(&path).map_err(|source| FenceError::Listen { path, source })?;
     let mut systemd = Notifier::from_env();
+    if let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE) {
+        systemd.warn(format!("running without locked memory: {error}"));
+    }
+    serve(prepare(settings, systemd), &listener).map_err(|source| FenceError::Wait { source })
+}
+
+/// Finishes the work of a fence that has died: kills the automatic instances, and stops the watchdog device once they
+/// are gone and their writes are synced.
+///
+/// systemd runs this at once. It starts the next fence only after it has cleaned up every VM, which can take longer
+/// than the device's timeout.
+pub fn clear(settings: FenceSettings) {
+    if settings.watchdog.is_none() {
+        return;
+    }
+    let mut process = prepare(settings, Notifier::journal_only());
+    process.handle(now(), &FenceRequest::End, getpid());
+    while let Some(wake) = process.step(now()) {
+        std::thread::sleep(now().until(wake));
+    }
+}
+
+fn prepare(settings: FenceSettings, mut systemd: Notifier) -> FenceProcess {
+    let FenceSettings { socket, control_groups, watchdog, hypervisor } = settings;
     if let Err(error) = priority::raise() {
         systemd.warn(format!("running without real-time priority: {error}"));
     }
@@ -102,12 +128,7 @@ pub fn run(settings: FenceSettings) -> Result<(), FenceError> {
         None => Box::new(NoWatchdog),
     };
     let unsynced = unsynced::directory(&RunDir::new(socket.parent().unwrap_or(&socket)), Failover::Automatic);
-    let listener = Listener::bind(&socket).map_err(|source| FenceError::Listen { path: socket, source })?;
-    if let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE) {
-        systemd.warn(format!("running without locked memory: {error}"));
-    }
-    serve(FenceProcess::new(slice, unsynced, watchdog, systemd, unable), &listener)
-        .map_err(|source| FenceError::Wait { source })
+    FenceProcess::new(slice, unsynced, watchdog, systemd, unable)
 }
 
 /// Runs the event loop until shutdown is requested.

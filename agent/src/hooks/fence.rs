@@ -1,6 +1,6 @@
 //! `blixard fence`, which `blixard-fence.service` runs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use blixard_core::fence::FenceRequest;
@@ -25,22 +25,19 @@ pub enum FenceCommand {
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
     },
+    /// Stop the VMs and then the watchdog device of a fence that has died (`ExecStopPost=`)
+    Clear {
+        /// Configuration file of this host
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+    },
 }
 
 /// Runs or stops the fence. Returns when the fence has exited.
 pub fn run(command: &FenceCommand) -> Result<ExitCode, CliError> {
     match command {
-        FenceCommand::Run { config } => {
-            let config = Config::load(config).map_err(CliError::Config)?;
-            let is_allowed = config.fence.allow_virtual_hosts;
-            fence::run(FenceSettings {
-                socket: fence::socket_path(&config.node.run_dir),
-                control_groups: fence::cgroup_root(),
-                watchdog: config.fence.watchdog,
-                hypervisor: inventory::hypervisor().filter(|_| !is_allowed),
-            })
-            .map_err(CliError::Fence)?;
-        }
+        FenceCommand::Run { config } => fence::run(settings(config)?).map_err(CliError::Fence)?,
+        FenceCommand::Clear { config } => fence::clear(settings(config)?),
         FenceCommand::End { config } => {
             let config = Config::load(config).map_err(CliError::Config)?;
             fence::send_request(&fence::socket_path(&config.node.run_dir), &FenceRequest::End)
@@ -48,4 +45,14 @@ pub fn run(command: &FenceCommand) -> Result<ExitCode, CliError> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn settings(config: &Path) -> Result<FenceSettings, CliError> {
+    let config = Config::load(config).map_err(CliError::Config)?;
+    Ok(FenceSettings {
+        socket: fence::socket_path(&config.node.run_dir),
+        control_groups: fence::cgroup_root(),
+        watchdog: config.fence.watchdog,
+        hypervisor: inventory::hypervisor().filter(|_| !config.fence.allow_virtual_hosts),
+    })
 }

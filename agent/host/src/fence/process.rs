@@ -7,7 +7,7 @@ use blixard_core::types::{BootTime, LeaseTerms, Nonce};
 use rustix::process::Pid;
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use super::slice::Slice;
+use super::slice::{self, Slice};
 use super::systemd::Notifier;
 use super::watchdog::Watchdog;
 use crate::shared_storage::unsynced;
@@ -16,6 +16,8 @@ use crate::shared_storage::unsynced;
 pub struct FenceProcess {
     fence: Fence,
     slice: Slice,
+    /// While the fence is clearing, the cgroups that have not been empty since its first kill.
+    dying_units: Option<Vec<PathBuf>>,
     /// The records of automatic instances whose writes may not have reached their shared storage.
     unsynced: PathBuf,
     watchdog: Box<dyn Watchdog>,
@@ -32,7 +34,7 @@ impl FenceProcess {
         systemd: Notifier,
         unable: Option<Unable>,
     ) -> Self {
-        Self { fence: Fence::default(), slice, unsynced, watchdog, systemd, unable }
+        Self { fence: Fence::default(), slice, dying_units: None, unsynced, watchdog, systemd, unable }
     }
 
     /// Handles a request from the process `caller`.
@@ -47,6 +49,10 @@ impl FenceProcess {
                     FenceReply::Refused(FenceRefusal::Unable(unable))
                 }
             },
+            FenceRequest::Renewed { .. } if reply == FenceReply::Done => {
+                self.watchdog.adopt_hardware();
+                reply
+            }
             FenceRequest::CanReset if !self.watchdog.resets_host() => FenceReply::Refused(FenceRefusal::NoWatchdog),
             _ => reply,
         }
@@ -55,20 +61,31 @@ impl FenceProcess {
     /// Performs the next step. Returns the deadline for the following step, or `None` if the fence should exit.
     pub fn step(&mut self, now: BootTime) -> Option<BootTime> {
         // The slice comes first, because only a process in it adds a record.
-        let step = self.fence.tick(now, self.slice.is_empty() && unsynced::is_empty(&self.unsynced));
+        let is_empty = self.instances_have_exited() && unsynced::is_empty(&self.unsynced);
+        let step = self.fence.tick(now, is_empty);
         match step.action {
             Action::Wait => {}
             Action::Kill => {
                 if let Err(error) = self.slice.kill() {
                     self.systemd.warn(format!("cannot kill the processes in {}: {error}", self.slice));
                 }
+                if self.dying_units.is_none() {
+                    self.dying_units = self.slice.units().ok();
+                }
             }
             Action::GenerateNonce => {
+                self.dying_units = None;
                 let nonce = self.prepare_arming();
                 self.fence.ready(nonce);
                 self.systemd.ready();
             }
             Action::Exit => {
+                // An earlier fence may have left the device running.
+                if self.unable.is_none()
+                    && let Err(error) = self.watchdog.open()
+                {
+                    self.systemd.warn(error.to_string());
+                }
                 self.watchdog.disarm();
                 return None;
             }
@@ -80,6 +97,16 @@ impl FenceProcess {
         }
         self.systemd.keep_alive(now, self.fence.stage().to_string());
         Some(step.wake)
+    }
+
+    /// Returns whether every process that a fence has admitted is gone.
+    ///
+    /// systemd runs each unit's cleanup in the slice, so with many VMs the slice can stay populated for longer than the
+    /// watchdog allows. A clearing fence admits nothing, so it is enough that each unit has been empty once.
+    fn instances_have_exited(&mut self) -> bool {
+        let Some(units) = &mut self.dying_units else { return self.slice.is_empty() };
+        units.retain(|unit| !slice::is_empty(unit));
+        units.is_empty()
     }
 
     /// Opens the watchdog device, which starts its timer, and generates the single-use nonce for arming.

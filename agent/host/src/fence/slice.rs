@@ -45,6 +45,21 @@ impl Slice {
         is_empty(&self.path())
     }
 
+    /// Returns the cgroups of the slice's units.
+    ///
+    /// # Errors
+    /// Fails if the slice cannot be read.
+    pub fn units(&self) -> io::Result<Vec<PathBuf>> {
+        let mut units = Vec::new();
+        for entry in fs::read_dir(self.path())? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                units.push(entry.path());
+            }
+        }
+        Ok(units)
+    }
+
     /// Kills all processes in the slice at once, including their children.
     ///
     /// # Errors

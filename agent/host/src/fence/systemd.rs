@@ -30,6 +30,11 @@ impl Notifier {
         Self::new(std::env::var_os("NOTIFY_SOCKET"), Box::new(io::stderr()))
     }
 
+    /// Creates a notifier for a process that is not the service's main process.
+    pub fn journal_only() -> Self {
+        Self { socket: None, ..Self::from_env() }
+    }
+
     pub fn new(path: Option<OsString>, journal: Box<dyn Write>) -> Self {
         let socket = path.and_then(|path| {
             let socket = UnixDatagram::unbound().ok()?;

@@ -12,6 +12,7 @@ use rustix::process::{Pid, getpid};
 
 use super::*;
 
+mod clearing;
 mod shared_storage;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -45,6 +45,10 @@ pub trait Watchdog {
     /// Fails if the device does not support the timeout.
     fn set_timeout(&mut self, seconds: u32) -> Result<(), Unable>;
 
+    /// Adds a hardware device that has appeared since the timeout was set, if only the software watchdog has the
+    /// timeout. udev may load the driver at any time after the fence has started.
+    fn adopt_hardware(&mut self) {}
+
     /// Restarts the timer. Does nothing if the watchdog is not open.
     ///
     /// # Errors
@@ -67,35 +71,80 @@ pub trait Watchdog {
 #[derive(Debug)]
 pub struct Device {
     path: PathBuf,
-    /// The last device has the timeout from the lease terms.
-    open: Vec<(PathBuf, File)>,
+    open: Vec<OpenDevice>,
+    /// The devices that another program had open. They stay that program's, even while it restarts.
+    busy: Vec<PathBuf>,
+    timeout_seconds: Option<u32>,
+}
+
+#[derive(Debug)]
+struct OpenDevice {
+    candidate: Candidate,
+    file: File,
+    /// Whether the device has accepted the timeout from the lease terms.
+    has_timeout: bool,
+}
+
+/// A device that can reset the host.
+#[derive(Debug)]
+struct Candidate {
+    path: PathBuf,
+    is_software: bool,
+    /// Whether its timer is running, for another program or for a fence that has died.
+    is_active: bool,
+}
+
+impl OpenDevice {
+    fn set_timeout(&mut self, seconds: u32) -> Result<(), Unable> {
+        let result = set_timeout(&self.candidate.path, &self.file, seconds);
+        self.has_timeout = result.is_ok();
+        result
+    }
 }
 
 impl Device {
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), open: Vec::new() }
+        Self { path: path.into(), open: Vec::new(), busy: Vec::new(), timeout_seconds: None }
     }
 
-    /// Opens the next untried device.
-    fn open_next(&mut self) -> Result<(), Unable> {
-        let candidates =
+    /// Returns the devices that are neither open nor busy, in order of preference.
+    fn untried(&self) -> Vec<Candidate> {
+        let mut candidates =
             if self.path == Path::new(DEFAULT_DEVICE) { usable_devices(Path::new(CLASS)) } else { Vec::new() };
-        let named = vec![self.path.clone()];
-        let mut first = None;
-        for path in if candidates.is_empty() { named } else { candidates } {
-            if self.open.iter().any(|(open, _)| *open == path) {
-                continue;
+        if candidates.is_empty() {
+            candidates.push(Candidate { path: self.path.clone(), is_software: false, is_active: false });
+        }
+        let is_open = |path: &Path| self.open.iter().any(|device| device.candidate.path == path);
+        candidates.retain(|candidate| !is_open(&candidate.path) && !self.busy.contains(&candidate.path));
+        candidates
+    }
+
+    fn open_device(&mut self, candidate: Candidate) -> Result<&mut OpenDevice, Unable> {
+        let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("the flag fits in an i32");
+        match fs::OpenOptions::new().write(true).custom_flags(flags).open(&candidate.path) {
+            Ok(file) => {
+                self.open.push(OpenDevice { candidate, file, has_timeout: false });
+                Ok(self.open.last_mut().expect("a device was just added"))
             }
-            let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("the flag fits in an i32");
-            match fs::OpenOptions::new().write(true).custom_flags(flags).open(&path) {
-                Ok(file) => {
-                    self.open.push((path, file));
-                    return Ok(());
+            Err(error) => {
+                if error.kind() == io::ErrorKind::ResourceBusy {
+                    self.busy.push(candidate.path.clone());
                 }
-                Err(error) => _ = first.get_or_insert(unable(&path, &error)),
+                Err(unable(&candidate.path, &error))
             }
         }
-        Err(first.unwrap_or_else(|| unable(&self.path, &"no other device is available")))
+    }
+
+    /// Opens further devices until one accepts the timeout, unless a hardware device already has it.
+    fn open_best(&mut self, seconds: u32) {
+        if self.open.iter().any(|device| device.has_timeout && !device.candidate.is_software) {
+            return;
+        }
+        for candidate in self.untried() {
+            if self.open_device(candidate).and_then(|device| device.set_timeout(seconds)).is_ok() {
+                return;
+            }
+        }
     }
 }
 
@@ -105,19 +154,22 @@ fn unable(device: &Path, reason: &dyn fmt::Display) -> Unable {
 
 /// Returns the devices that can reset the host, according to sysfs. The software watchdog comes last, because it does
 /// not help if the kernel hangs.
-fn usable_devices(class: &Path) -> Vec<PathBuf> {
+fn usable_devices(class: &Path) -> Vec<Candidate> {
     let mut able = Vec::new();
     for entry in fs::read_dir(class).into_iter().flatten().flatten() {
         let value = |file| fs::read_to_string(entry.path().join(file)).unwrap_or_default().trim().to_owned();
         let options = value("options");
         let options = options.strip_prefix("0x").and_then(|digits| u32::from_str_radix(digits, 16).ok()).unwrap_or(0);
         if options & WDIOF_ALARMONLY == 0 {
-            let name = entry.file_name();
-            able.push((value("identity") == SOFTDOG, name.len(), Path::new("/dev").join(name)));
+            able.push(Candidate {
+                path: Path::new("/dev").join(entry.file_name()),
+                is_software: value("identity") == SOFTDOG,
+                is_active: value("state") == "active",
+            });
         }
     }
-    able.sort();
-    able.into_iter().map(|(.., path)| path).collect()
+    able.sort_by_key(|device| (device.is_software, device.path.as_os_str().len(), device.path.clone()));
+    able
 }
 
 fn set_timeout(path: &Path, file: &File, seconds: u32) -> Result<(), Unable> {
@@ -143,28 +195,38 @@ fn supports_magic_close(file: &File) -> bool {
 impl Watchdog for Device {
     /// The device is open while the fence is armed, and so whenever a VM with automatic failover starts.
     fn resets_host(&self) -> bool {
-        self.open.last().is_none_or(|(_, file)| supports_magic_close(file))
+        self.open.is_empty() || self.open.iter().any(|device| device.has_timeout && supports_magic_close(&device.file))
     }
 
+    /// Opens the preferred device, and all others that an earlier fence has left running.
     fn open(&mut self) -> Result<(), Unable> {
-        if self.open.is_empty() { self.open_next() } else { Ok(()) }
+        if !self.open.is_empty() {
+            return Ok(());
+        }
+        // Without any device the host has no fence, so one that was busy is worth another attempt.
+        self.busy.clear();
+        let mut first_error = None;
+        for candidate in self.untried() {
+            if (self.open.is_empty() || candidate.is_active)
+                && let Err(error) = self.open_device(candidate)
+            {
+                first_error.get_or_insert(error);
+            }
+        }
+        first_error.filter(|_| self.open.is_empty()).map_or(Ok(()), Err)
     }
 
     fn set_timeout(&mut self, seconds: u32) -> Result<(), Unable> {
-        let set = |(path, file): &(PathBuf, File)| set_timeout(path, file, seconds);
-        let mut first = match self.open.last().map(set) {
-            Some(Ok(())) => return Ok(()),
-            Some(Err(error)) => error,
-            None => return Err(unable(&self.path, &"the device is not open")),
-        };
-        while self.open_next().is_ok() {
-            match self.open.last().map(set) {
-                Some(Err(_)) | None => {}
-                Some(Ok(())) => return Ok(()),
-            }
+        if self.open.is_empty() {
+            return Err(unable(&self.path, &"the device is not open"));
         }
-        // One of the earlier devices may support the next lease terms.
-        self.open.rotate_left(1);
+        self.timeout_seconds = Some(seconds);
+        let errors: Vec<_> = self.open.iter_mut().filter_map(|device| device.set_timeout(seconds).err()).collect();
+        self.open_best(seconds);
+        if self.open.iter().any(|device| device.has_timeout) {
+            return Ok(());
+        }
+        let mut first = errors.into_iter().next().expect("an open device has rejected the timeout");
         if let Unable::Watchdog { reason, .. } = &mut first
             && self.open.len() > 1
         {
@@ -173,12 +235,18 @@ impl Watchdog for Device {
         Err(first)
     }
 
+    fn adopt_hardware(&mut self) {
+        if let Some(seconds) = self.timeout_seconds {
+            self.open_best(seconds);
+        }
+    }
+
     fn pet(&mut self) -> io::Result<()> {
-        self.open.iter_mut().try_for_each(|(_, file)| file.write_all(b"1"))
+        self.open.iter_mut().try_for_each(|device| device.file.write_all(b"1"))
     }
 
     fn disarm(&mut self) {
-        for (_, mut file) in self.open.drain(..) {
+        for OpenDevice { mut file, .. } in self.open.drain(..) {
             // If the timer keeps running, the host must shut down before it expires.
             let _ = file.write_all(MAGIC_CLOSE);
         }
@@ -227,8 +295,9 @@ mod tests {
             fs::write(class.path().join(name).join("options"), format!("{options}\n")).unwrap();
         }
         let named = ["watchdog2", "watchdog10", "watchdog0"].map(|name| Path::new("/dev").join(name));
-        assert_eq!(usable_devices(class.path()), named);
-        assert_eq!(usable_devices(Path::new("/nowhere")), [""; 0].map(PathBuf::from));
+        let found: Vec<_> = usable_devices(class.path()).into_iter().map(|device| device.path).collect();
+        assert_eq!(found, named);
+        assert!(usable_devices(Path::new("/nowhere")).is_empty());
     }
 
     #[test]
@@ -237,6 +306,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut device = Device::new(file.path());
         device.open().unwrap();
+        device.open[0].has_timeout = true;
         assert!(!device.resets_host());
     }
 
