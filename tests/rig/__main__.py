@@ -1,7 +1,8 @@
 """Run scenarios on the rig, or measure there.
 
-    python3 tests/rig                            every scenario, side by side
+    python3 tests/rig                            every scenario on containers, side by side
     python3 tests/rig CLAIM...                   these
+    python3 tests/rig --kvm [SCENARIO...]        the scenarios on hosts with KVM, or these of them, one at a time
     python3 tests/rig --hosts-of SCENARIO FILE.py
                                                  run a script on the hosts of a scenario, in place of its scenario.py
     python3 tests/rig --measure [PART...]        what is in tests/measure, or these parts of it
@@ -17,6 +18,7 @@ import subprocess
 import sys
 
 from arguments import hosts_of
+from catalog import kvm_scenarios
 from driver import measure, prepare, run_scenario, run_script
 from host import shell_in
 from install import agent_binary, claims, parts
@@ -41,27 +43,32 @@ def main(arguments: list[str]) -> int:
         scenario, script = hosts_of(arguments[1:], claims())
         agent = agent_binary(os.environ.get("BLIXARD_BIN"))
         if not is_isolated():
-            prepare()
+            prepare([scenario])
         isolate()
         return 0 if run_script(scenario, script, agent) else 1
-    option = arguments[:1] if arguments[:1] == ["--measure"] else []
-    asked, known, run = arguments[len(option):], *((parts(), measure) if option else (claims(), run_scenario))
+    option = arguments[:1] if arguments[:1] in (["--measure"], ["--kvm"]) else []
+    run = measure if option == ["--measure"] else run_scenario
+    if option:
+        known = parts() if option == ["--measure"] else kvm_scenarios()
+    else:
+        known = sorted(set(claims()) - set(kvm_scenarios()))
+    asked = arguments[len(option):] or known
     unknown = set(asked) - set(known)
     if unknown:
         sys.exit(f"rig: there is no {', '.join(sorted(unknown))}; there are: {', '.join(known)}")
     agent = agent_binary(os.environ.get("BLIXARD_BIN"))
     if len(asked) == 1:
         if not is_isolated():
-            prepare()
+            prepare(asked)
         isolate()
         return 0 if run(asked[0], agent) else 1
-    prepare()
+    prepare(asked)
     if option:
-        failed = [one for one in asked or known
+        failed = [one for one in asked
                   if subprocess.run([sys.executable, sys.argv[0], *option, one], check=False).returncode]
     else:
-        failed = run_all(asked or known)
-    print(f"{len(asked or known) - len(failed)} passed, {len(failed)} failed" + "".join(f"\n  {one}" for one in failed))
+        failed = run_all(asked)
+    print(f"{len(asked) - len(failed)} passed, {len(failed)} failed" + "".join(f"\n  {one}" for one in failed))
     return min(len(failed), 99)
 
 

@@ -15,3 +15,8 @@ def scenario_directories(root: Path = SCENARIOS) -> dict[str, Path]:
             raise SystemExit(f"rig: duplicate scenario {directory.name} in the areas {areas}\nhint: rename one of them")
         found[directory.name] = directory
     return found
+
+
+def kvm_scenarios() -> list[str]:
+    """Returns the scenarios whose hosts are virtual machines. They run only on request."""
+    return [name for name, directory in scenario_directories().items() if directory.parent.name == "kvm"]

@@ -14,13 +14,13 @@ LIBRARY = "/opt/rig/clock.so"
 OFFSET = "/var/lib/rig-clock"
 
 
-def library() -> Path:
+def library(source: Path = SOURCE) -> Path:
     """Compiled once."""
 
     def compile_into(into: Path) -> None:
-        subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", into / "clock.so", SOURCE], check=True)
+        subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", into / "clock.so", source], check=True)
 
-    return obtain("clock", digest(SOURCE.read_text()), compile_into) / "clock.so"
+    return obtain(source.stem, digest(source.read_text()), compile_into) / "clock.so"
 
 
 def give_own_clock(host: Host, unit: str) -> None:

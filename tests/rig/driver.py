@@ -6,18 +6,20 @@ import shutil
 import signal
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from cache import CACHE, tell
+from catalog import kvm_scenarios
 from clients import Clients
 from host import RUN
 from image import image
 from install import MEASURED, TESTS, downgrade, example, hosts, install, instances, script, upgrade
 from isolation import cgroups
-from journal import save_journal
-from machine import Failure, Machine
+from kvm.disk import boot_files
+from kvm.rig import KvmRig
+from machine import BaseMachine, Failure, Machine
 from network import Network, run
 from observer import Observer
 from pulses import Pulses
@@ -29,13 +31,18 @@ SCENARIO_TIMEOUT = 240
 PRELUDE = TESTS / "prelude.py"
 
 
-def prepare() -> None:
+def prepare(scenarios: Sequence[str] = ()) -> None:
     """Download and build what a rig is made of. Outside, since there is no network inside."""
-    store(instances())
+    if set(scenarios) & set(kvm_scenarios()):
+        boot_files()
+    else:
+        store(instances())
 
 
 class Rig:
     """The hosts of one scenario and the network between them. Only inside of `isolate`."""
+
+    timeout = SCENARIO_TIMEOUT
 
     def __init__(self, names: list[str]) -> None:
         nix, self.runners = store(instances())
@@ -61,19 +68,31 @@ class Rig:
         for machine in self.machines:
             machine.start()
 
-    def names(self, claim: str) -> dict[str, Any]:
-        """What a script finds defined. The last line is what the NixOS test driver has nothing of."""
-        given: dict[str, Any] = {machine.name.replace("-", "_"): machine for machine in self.machines}
-        if len(self.machines) == 1:
-            given["machine"] = self.machines[0]
-        return given | {
-            "machines": self.machines, "network": self.network, "os": os, "subtest": subtest, "retry": retry,
-            "start_all": self.start_all, "join_all": lambda: [machine.wait_for_shutdown() for machine in self.machines],
-            "example": example, "keep": lambda file: keep(claim, file), "scratch": RUN, "time_limit": signal.alarm,
-            "upgrade": upgrade, "downgrade": downgrade, "observer": self.observer, "http_get": http_get, "Clients": Clients,
+    def names(self) -> dict[str, Any]:
+        """Returns the names that only scripts on these hosts have."""
+        return {
+            "upgrade": upgrade, "downgrade": downgrade, "observer": self.observer, "Clients": Clients,
             "Takeover": Takeover, "boot_by_hand": lambda host: boot_by_hand(host, self.runners), "BY_HAND": BY_HAND,
-            "quantile": quantile, "pulses": self.pulses,
+            "pulses": self.pulses,
         }
+
+    def check(self) -> None:
+        self.observer.check()
+        self.pulses.check()
+
+
+def _names(rig: Rig | KvmRig, claim: str) -> dict[str, Any]:
+    """What a script finds defined. The last two lines are what the NixOS test driver has nothing of."""
+    given: dict[str, Any] = {machine.name.replace("-", "_"): machine for machine in rig.machines}
+    if len(rig.machines) == 1:
+        given["machine"] = rig.machines[0]
+    return given | {
+        "machines": rig.machines, "network": rig.network, "os": os, "subtest": subtest, "retry": retry,
+        "start_all": rig.start_all, "join_all": lambda: [machine.wait_for_shutdown() for machine in rig.machines],
+        "example": example, "keep": lambda file: keep(claim, file), "scratch": RUN, "time_limit": signal.alarm,
+        "http_get": http_get, "quantile": quantile, **rig.names(),
+    }
+
 
 @contextlib.contextmanager
 def subtest(name: str) -> Iterator[None]:
@@ -99,38 +118,40 @@ def retry(fn: Callable[[bool], bool], timeout: int = 900) -> None:
 
 def run_scenario(claim: str, agent: Path) -> bool:
     """Run it, and say what went wrong if something did."""
-    rig = Rig.of(claim, agent)
-    return _run(claim, rig, [script(claim)], rig.names(claim))
+    return _run_on_hosts_of(claim, claim, script(claim), agent)
 
 
 def run_script(scenario: str, file: Path, agent: Path) -> bool:
     """Runs a script on the hosts of a scenario. The logs are named after the script."""
-    rig = Rig.of(scenario, agent)
-    return _run(file.stem, rig, [file], rig.names(file.stem))
+    return _run_on_hosts_of(scenario, file.stem, file, agent)
+
+
+def _run_on_hosts_of(scenario: str, title: str, file: Path, agent: Path) -> bool:
+    rig = KvmRig(scenario, agent) if scenario in kvm_scenarios() else Rig.of(scenario, agent)
+    return _run(title, rig, [file], _names(rig, title))
 
 
 def measure(part: str, agent: Path) -> bool:
     """Measure it, and say whether each of its gates holds."""
     rig, report = Rig.of(MEASURED.name, agent), Report()
     scripts = [MEASURED / "prelude.py", MEASURED / f"{part}.py"]
-    return _run(part, rig, scripts, rig.names(MEASURED.name) | {"report": report}) and report.end()
+    return _run(part, rig, scripts, _names(rig, MEASURED.name) | {"report": report}) and report.end()
 
 
-def _run(title: str, rig: Rig, scripts: list[Path], names: dict[str, Any]) -> bool:
+def _run(title: str, rig: Rig | KvmRig, scripts: list[Path], names: dict[str, Any]) -> bool:
     begun = time.monotonic()
     print(title, flush=True)
 
     def too_long(*_: object) -> None:
-        raise Failure(f"it takes longer than it may (a scenario {SCENARIO_TIMEOUT} s, if it doesn't say otherwise)")
+        raise Failure(f"it takes longer than it may (a scenario {rig.timeout} s, if it doesn't say otherwise)")
 
     signal.signal(signal.SIGALRM, too_long)
-    signal.alarm(SCENARIO_TIMEOUT)
+    signal.alarm(rig.timeout)
     try:
         for script in (PRELUDE, *scripts):
             names["__file__"] = str(script)
             exec(compile(script.read_text(), script, "exec"), names)  # as one script, which is what NixOS makes of it
-        rig.observer.check()
-        rig.pulses.check()
+        rig.check()
     except BaseException as error:  # a failed `assert` of the scenario, Ctrl-C, and a bug of its own alike
         signal.alarm(0)
         _explain(title, error, rig, scripts)
@@ -143,7 +164,7 @@ def _run(title: str, rig: Rig, scripts: list[Path], names: dict[str, Any]) -> bo
     return True
 
 
-def _explain(claim: str, error: BaseException, rig: Rig, scripts: list[Path]) -> None:
+def _explain(claim: str, error: BaseException, rig: Rig | KvmRig, scripts: list[Path]) -> None:
     where = [frame for frame in traceback.extract_tb(error.__traceback__)
              if Path(frame.filename) in scripts
              or frame.filename.startswith(str(TESTS)) and not frame.filename.startswith(str(TESTS / "rig"))]
@@ -165,10 +186,10 @@ def keep(claim: str, file: Path) -> Path:
     return Path(shutil.copy(file, logs(claim)))
 
 
-def show_hosts(machines: list[Machine], logs: Path) -> None:
+def show_hosts(machines: Sequence[BaseMachine], logs: Path) -> None:
     """What there is to know of hosts on which something went wrong, in short on stderr and at length in `logs`."""
     for machine in machines:
-        lines = save_journal(machine, logs / f"{machine.name}.log")
+        lines = machine.save_journal(logs / f"{machine.name}.log")
         state = "is off"
         if machine.is_running():
             state = machine.execute("blixard status 2>&1 || true; systemctl --failed --no-legend", timeout=20)[1].rstrip()

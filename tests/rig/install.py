@@ -12,7 +12,7 @@ import rendered_files
 from catalog import scenario_directories
 from host import PATH
 from image import put
-from machine import Machine
+from machine import BaseMachine, Machine
 
 TESTS = Path(__file__).resolve().parent.parent
 MEASURED = TESTS / "measure"
@@ -100,7 +100,7 @@ def instances(claim: str = "*") -> set[str]:
     return {instance for text in manifests for instance in STAND_IN_RUNNER.findall(text)}
 
 
-def install(machine: Machine, claim: str, agent: Path, runners: dict[str, str]) -> None:
+def install(machine: BaseMachine, claim: str, agent: Path, runners: dict[str, str]) -> None:
     """Before the host's first boot."""
     units = machine.root / "etc/systemd/system"
     secret = None

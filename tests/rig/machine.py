@@ -9,10 +9,14 @@ import os
 import shlex
 import shutil
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
+from pathlib import Path
 
 from clock import give_own_clock, set_clock
 from host import REBOOT, Host
+from journal import save_journal
+from network import Network
 
 INTERVAL = 0.1
 
@@ -21,7 +25,42 @@ class Failure(AssertionError):
     """A scenario's expectation was not met. The text is all that needs to be read."""
 
 
-class Machine(Host):
+class BaseMachine(ABC):
+    """The methods that both kinds of host have: containers, and the virtual machines in kvm/."""
+
+    name: str
+    network: Network
+    root: Path
+    binds: list[tuple[Path, str]]
+    poll_interval = INTERVAL
+
+    @abstractmethod
+    def is_running(self) -> bool: ...
+
+    @abstractmethod
+    def power_on(self) -> None: ...
+
+    @abstractmethod
+    def connect(self) -> None: ...
+
+    @abstractmethod
+    def run_command(self, command: str, timeout: float | None) -> tuple[int, str]: ...
+
+    @abstractmethod
+    def last_stderr(self) -> str: ...
+
+    @abstractmethod
+    def power_off(self, timeout: float) -> None: ...
+
+    @abstractmethod
+    def wait_off(self, timeout: float) -> int: ...
+
+    @abstractmethod
+    def pull_plug(self) -> None: ...
+
+    @abstractmethod
+    def save_journal(self, into: Path) -> list[str]: ...
+
     # -- commands
 
     def execute(self, command: str, check_return: bool = True, check_output: bool = True,
@@ -74,7 +113,7 @@ class Machine(Host):
         while not test():
             if time.monotonic() > deadline:
                 raise Failure(f"{self.name}: waited {timeout} s for {what}; last seen:\n{last_seen().strip()}")
-            time.sleep(INTERVAL)
+            time.sleep(self.poll_interval)
 
     def wait_for_unit(self, unit: str, user: str | None = None, timeout: int = 900) -> None:
         """Until the unit is active; at once an error if it failed, or is inactive with nothing about to start it."""
@@ -157,6 +196,17 @@ class Machine(Host):
     def wait_for_shutdown(self, timeout: float = 60) -> None:
         self.wait_off(timeout)
 
+    def block(self) -> None:
+        """Unplug the network cable."""
+        self.network.carrier(self.name, False)
+
+    def unblock(self) -> None:
+        self.network.carrier(self.name, True)
+
+
+class Machine(Host, BaseMachine):
+    """A host that is a container."""
+
     def reboot(self) -> None:
         self.connect()
         self.run_command("systemctl reboot", 30)
@@ -164,12 +214,8 @@ class Machine(Host):
         assert status == REBOOT, f"{self.name}: the reboot ended with {status}"
         self.power_on()
 
-    def block(self) -> None:
-        """Unplug the network cable."""
-        self.network.carrier(self.name, False)
-
-    def unblock(self) -> None:
-        self.network.carrier(self.name, True)
+    def save_journal(self, into: Path) -> list[str]:
+        return save_journal(self, into)
 
     # -- a clock of its own
 

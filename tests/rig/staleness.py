@@ -13,12 +13,18 @@ from rendered_files import Table
 
 SHARED = "shared.sha256"
 SHARED_INPUTS = [
+    "flake.lock",
     "modules/**/*.nix",
     "tests/lib/alone.nix",
     "tests/lib/cluster.nix",
+    "tests/lib/declare.nix",
+    "tests/lib/guest.nix",
+    "tests/lib/host.nix",
+    "tests/lib/on-nixos.json",
     "tests/lib/options.nix",
     "tests/lib/rendered.nix",
     "tests/lib/scenarios.nix",
+    "tests/lib/workloads.nix",
     "tests/render",
     "tests/rig/rendered_files.py",
 ]

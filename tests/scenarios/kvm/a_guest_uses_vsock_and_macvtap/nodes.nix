@@ -1,0 +1,8 @@
+{ cluster }:
+let
+  inherit (import ../common.nix) guest host;
+in
+cluster {
+  hosts.alpha = host;
+  vms.db = guest;
+}

@@ -1,0 +1,7 @@
+{ cluster }:
+let
+  inherit (import ../common.nix) host;
+in
+cluster {
+  hosts.alpha = host;
+}

@@ -1,0 +1,29 @@
+{ cluster }:
+let
+  inherit (import ../common.nix) guest host witness;
+  mountPoint = "/mnt/vms";
+  client = {
+    imports = [ host ];
+    services.blixard.sharedStorage.mountPoints = [ mountPoint ];
+  };
+in
+cluster {
+  hosts = {
+    alpha = witness;
+    beta = client;
+    gamma = client;
+  };
+  vms.vault = guest // {
+    sharedStorage = {
+      inherit mountPoint;
+      fencing = "reset";
+    };
+    sharedInstances = [
+      {
+        inherit mountPoint;
+        instance = "vault-0";
+        shares = [ ];
+      }
+    ];
+  };
+}
