@@ -11,6 +11,7 @@ builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
   guests = ./guests.nix;
   refusals = ./refusals.nix;
   released-guests = ../released/guests.nix;
+  released-runners = ../released/runners.nix;
 }
 // {
   networks = pkgs.callPackage ./networks.nix { };

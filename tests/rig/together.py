@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from pathlib import Path
 
 from cache import CACHE
 from install import instances, script
@@ -28,6 +29,10 @@ BOOTING = {"a_guest_keeps_its_small_files": 3, "a_running_vms_volumes_are_backed
            "a_migrated_guest_keeps_its_setup": 2, "the_docs_examples_run": 2, "the_page_shows_300_hosts": 4}
 # Guests and their hosts share the CPUs: 2 guests per CPU leave a third of the time idle, and 3.5 leave a tenth.
 GUESTS_AT_ONCE = int(os.environ.get("BLIXARD_GUESTS", 3 * (os.cpu_count() or 1)))
+# Many scenarios only wait for leases to expire. One more may start after each interval in which the CPUs were this idle.
+IDLE_INTERVAL = 3
+IDLE_SHARE = 0.3
+GUESTS_WHEN_IDLE = GUESTS_AT_ONCE * 3 // 2
 LAST_RUN = CACHE / "last-run.json"  # scenario → whether it passed, and the seconds that it took
 SHOWN_LINES = 40, 160  # at the start, which has the failure, and at the end
 
@@ -54,16 +59,27 @@ def _run_side_by_side(claims: list[str]) -> dict[str, Result]:
     """A scenario starts once there is capacity for its guests. Smaller scenarios may start before a larger one."""
     results: dict[str, Result] = {}
     waiting, running = {claim: _guests(claim) for claim in claims}, dict[Future[Result], tuple[str, int]]()
-    with ThreadPoolExecutor(GUESTS_AT_ONCE) as pool:
+    limit = GUESTS_AT_ONCE
+    with ThreadPoolExecutor(GUESTS_WHEN_IDLE) as pool:
         while waiting or running:
-            free = GUESTS_AT_ONCE - sum(guests for _, guests in running.values())
+            free = limit - sum(guests for _, guests in running.values())
+            limit = GUESTS_AT_ONCE
             if claim := next((claim for claim, guests in waiting.items() if guests <= free), None):
                 running[pool.submit(_run, claim)] = claim, waiting.pop(claim)
                 continue
-            for ended in wait(running, return_when=FIRST_COMPLETED).done:
+            idle_before = _idle_seconds()
+            done = wait(running, IDLE_INTERVAL, FIRST_COMPLETED).done
+            if _idle_seconds() - idle_before > IDLE_SHARE * IDLE_INTERVAL:
+                limit = GUESTS_WHEN_IDLE
+            for ended in done:
                 claim, _ = running.pop(ended)
                 results[claim] = ended.result()
     return results
+
+
+def _idle_seconds() -> float:
+    """Returns for how long the average CPU has been idle since boot."""
+    return float(Path("/proc/uptime").read_text().split()[1]) / (os.cpu_count() or 1)
 
 
 def _guests(claim: str) -> int:
