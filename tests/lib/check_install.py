@@ -65,10 +65,11 @@ def isolate(scratch: Path) -> None:
 
 
 def commit_work_tree(clone: Path) -> None:
-    """Creates a repository with the current files, including uncommitted changes."""
+    """Creates a shallow repository with the current files, including uncommitted changes."""
     shutil.copytree(ROOT, clone, symlinks=True, ignore=shutil.ignore_patterns(".git", "target", ".*_cache"))
     shell("git init -b main && git add .", clone)
     shell("git -c user.name=test -c user.email= -c maintenance.auto=false commit -m test", clone)
+    shell("git rev-parse HEAD > .git/shallow", clone)
 
 
 def extend_own_flake(page: str, clone: Path, flake: Path) -> None:
@@ -118,7 +119,7 @@ def main(scratch: Path) -> None:
     extend_own_flake("README.md", clone, flakes / "quick-start")
     extend_own_flake("docs/existing-flake.md", clone, flakes / "existing-flake")
     use_template(clone, flakes / "getting-started", query="")
-    use_template(clone, flakes / "getting-started-on-a-branch", query="?ref=main&shallow=1")
+    use_template(clone, flakes / "getting-started-on-a-branch", query="&ref=main")
     for flake in sorted(flakes.iterdir()):
         lock(flake, clone, overrides)
         evaluate = f"nix eval --raw {overrides} .#nixosConfigurations.alpha.config.system.build.toplevel.drvPath"
