@@ -130,19 +130,19 @@ build_tests() {
   fi
 }
 
-# rust_tests [CARGO_OPTION...]
+# rust_tests [TEST_OPTION...]
 rust_tests() {
   skip_root=
   # Under sudo, run_cargo runs as the calling user.
   [ "$(id -u)" = 0 ] && [ "${SUDO_USER:-root}" = root ] || skip_root=--skip=as_root_
+  # Most of these tests wait for agents that are nearly idle.
+  set -- -- --test-threads "$((3 * $(nproc)))" ${skip_root:+"$skip_root"} "$@"
   if bwrap --unshare-all --ro-bind / / true 2>/dev/null; then
-    set -- "$@" --config "target.'cfg(unix)'.runner = 'tests/lib/like_nix_builder.py'"
+    set -- --config "target.'cfg(unix)'.runner = 'tests/lib/like_nix_builder.py'" "$@"
   else
     skip "a Nix builder's restrictions for the Rust tests" "this user cannot create user namespaces"
   fi
-  # Most of these tests wait for agents that are nearly idle.
-  check "Rust tests" run_cargo test --workspace --locked --no-fail-fast "$@" -- \
-    --test-threads "$((3 * $(nproc)))" ${skip_root:+"$skip_root"}
+  check "Rust tests" run_cargo test --workspace --locked --no-fail-fast "$@"
   [ -z "$skip_root" ] || skip "the Rust tests named as_root_*" "they mount a file system, which requires root"
 }
 
