@@ -234,9 +234,10 @@ fn watchdog(host: &Host, _: &Cluster) -> Vec<Verdict> {
             "see `journalctl -u blixard-fence` on the host; changing the setting requires a reboot",
         ),
         (_, [only]) if only == SOFTDOG => warning(
-            "the only watchdog is the kernel's software watchdog, which fails if the kernel does",
+            "the only watchdog that fires in time is the kernel's software watchdog, which fails if the kernel does",
             "enable the hardware watchdog in the firmware, and add its driver to boot.kernelModules: iTCO_wdt, \
-             sp5100_tco or ipmi_watchdog",
+             sp5100_tco or ipmi_watchdog; if `wdctl` shows one already, use a longer lease or stop the program that \
+             has it open, and reboot the host",
         ),
         (_, all) => ok(format!("the watchdog is {}", all.join(", "))),
     }]

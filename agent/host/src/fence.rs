@@ -38,6 +38,7 @@ mod watchdog;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use blixard_core::fence::{FenceRefusal, FenceReply, FenceRequest, Unable};
 use blixard_core::types::{BootTime, Failover};
@@ -59,6 +60,10 @@ use watchdog::{Device, NoWatchdog, Watchdog};
 
 use crate::run_dir::RunDir;
 use crate::shared_storage::unsynced;
+
+/// The least idle time after a step. The fence has real-time priority, so slow steps in a row would otherwise take the
+/// CPU from the processes that it is waiting for.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
 
 /// The host resources that the fence uses.
 #[derive(Clone, Debug)]
@@ -111,7 +116,7 @@ pub fn clear(settings: FenceSettings) {
     }
     let mut process = prepare(settings, Notifier::journal_only());
     process.handle(now(), &FenceRequest::End, getpid());
-    while let Some(wake) = process.step(now()) {
+    while let Some(wake) = step(&mut process) {
         std::thread::sleep(now().until(wake));
     }
 }
@@ -131,11 +136,17 @@ fn prepare(settings: FenceSettings, mut systemd: Notifier) -> FenceProcess {
     FenceProcess::new(slice, unsynced, watchdog, systemd, unable)
 }
 
+/// Performs a step. Returns the time of the next one, or `None` if the fence should exit.
+fn step(process: &mut FenceProcess) -> Option<BootTime> {
+    let wake = process.step(now())?;
+    Some(wake.max(now().after(MIN_PAUSE)))
+}
+
 /// Runs the event loop until shutdown is requested.
 fn serve(mut process: FenceProcess, listener: &Listener) -> io::Result<()> {
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
     let (mut clients, mut shutdown_clients) = (Vec::<Client>::new(), Vec::new());
-    while let Some(wake) = process.step(now()) {
+    while let Some(wake) = step(&mut process) {
         let wake = clients.iter().map(|client| client.deadline).fold(wake, BootTime::min);
         wait(&timer, wake, listener, &clients)?;
         listener.accept(&mut clients, now());

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use blixard_core::fence::{FenceReply, FenceRequest, FenceStatus, Stage};
 use blixard_core::types::{InstanceId, StorePath};
 use blixard_core::unit::{HostUsage, UnitPhase, Usage, VmUnit};
+use blixard_host::fence::send_request;
 use blixard_host::inventory;
 use blixard_host::inventory::devices::{self, Bridge};
 use blixard_host::net::firewall;
@@ -104,6 +106,16 @@ impl<U: Units> Instances for LocalInstances<U> {
     }
 }
 
+/// Returns the watchdog timeout that the fence's lease terms require, in seconds, if the fence is armed.
+fn armed_device_timeout(run_dir: &RunDir) -> Option<u32> {
+    match send_request(&run_dir.fence(), &FenceRequest::Status).ok()? {
+        FenceReply::Status(FenceStatus { stage: Stage::Armed { terms, .. }, .. }) => {
+            Some(terms.device_timeout_seconds())
+        }
+        _ => None,
+    }
+}
+
 /// Collects this machine's diagnostics, blocking while it times disk writes. Missing `needed` bridges are omitted.
 fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examination, String> {
     let (classes, own) = (Path::new(devices::CLASSES), config.vms.bridge.clone());
@@ -139,7 +151,7 @@ fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examinatio
     let writes = devices::time_writes(&config.raft_dir());
     Ok(proto::Examination {
         wants_watchdog: config.fence.watchdog.is_some(),
-        watchdogs: devices::watchdogs(classes),
+        watchdogs: devices::watchdogs(classes, armed_device_timeout(&run_dir).unwrap_or(u32::MAX)),
         kvm: devices::has_kvm(),
         bridges: own.map(bridge).into_iter().chain(others).collect(),
         fsync_us: writes.iter().flatten().map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)).collect(),

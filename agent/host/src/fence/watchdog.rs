@@ -45,8 +45,8 @@ pub trait Watchdog {
     /// Fails if the device does not support the timeout.
     fn set_timeout(&mut self, seconds: u32) -> Result<(), Unable>;
 
-    /// Adds a hardware device that has appeared since the timeout was set, if only the software watchdog has the
-    /// timeout. udev may load the driver at any time after the fence has started.
+    /// Switches from the software watchdog to a hardware device that has appeared since the timeout was set.
+    /// udev may load the driver at any time after the fence has started.
     fn adopt_hardware(&mut self) {}
 
     /// Restarts the timer. Does nothing if the watchdog is not open.
@@ -67,7 +67,7 @@ pub trait Watchdog {
 /// A kernel watchdog device: the configured one, or any usable one.
 ///
 /// If a device does not support the timeout that the lease terms require, the next is tried. A device may keep running
-/// after it is closed, so all opened devices stay open and are petted.
+/// after it is closed, so opened hardware stays open and is petted.
 #[derive(Debug)]
 pub struct Device {
     path: PathBuf,
@@ -92,6 +92,8 @@ struct Candidate {
     is_software: bool,
     /// Whether its timer is running, for another program or for a fence that has died.
     is_active: bool,
+    /// Whether a magic close is known to stop its timer.
+    can_stop: bool,
 }
 
 impl OpenDevice {
@@ -99,6 +101,15 @@ impl OpenDevice {
         let result = set_timeout(&self.candidate.path, &self.file, seconds);
         self.has_timeout = result.is_ok();
         result
+    }
+
+    fn resets_host(&self) -> bool {
+        self.has_timeout && supports_magic_close(&self.file)
+    }
+
+    fn stop(mut self) {
+        // If the timer keeps running, the host must shut down before it expires.
+        let _ = self.file.write_all(MAGIC_CLOSE);
     }
 }
 
@@ -112,7 +123,12 @@ impl Device {
         let mut candidates =
             if self.path == Path::new(DEFAULT_DEVICE) { usable_devices(Path::new(CLASS)) } else { Vec::new() };
         if candidates.is_empty() {
-            candidates.push(Candidate { path: self.path.clone(), is_software: false, is_active: false });
+            candidates.push(Candidate {
+                path: self.path.clone(),
+                is_software: false,
+                is_active: false,
+                can_stop: false,
+            });
         }
         let is_open = |path: &Path| self.open.iter().any(|device| device.candidate.path == path);
         candidates.retain(|candidate| !is_open(&candidate.path) && !self.busy.contains(&candidate.path));
@@ -165,6 +181,7 @@ fn usable_devices(class: &Path) -> Vec<Candidate> {
                 path: Path::new("/dev").join(entry.file_name()),
                 is_software: value("identity") == SOFTDOG,
                 is_active: value("state") == "active",
+                can_stop: value("nowayout") == "0",
             });
         }
     }
@@ -195,7 +212,7 @@ fn supports_magic_close(file: &File) -> bool {
 impl Watchdog for Device {
     /// The device is open while the fence is armed, and so whenever a VM with automatic failover starts.
     fn resets_host(&self) -> bool {
-        self.open.is_empty() || self.open.iter().any(|device| device.has_timeout && supports_magic_close(&device.file))
+        self.open.is_empty() || self.open.iter().any(OpenDevice::resets_host)
     }
 
     /// Opens the preferred device, and all others that an earlier fence has left running.
@@ -239,6 +256,11 @@ impl Watchdog for Device {
         if let Some(seconds) = self.timeout_seconds {
             self.open_best(seconds);
         }
+        // After a downgrade, the next fence would take over only the hardware.
+        if self.open.iter().any(|device| !device.candidate.is_software && device.resets_host()) {
+            let is_superseded = |device: &mut OpenDevice| device.candidate.is_software && device.candidate.can_stop;
+            self.open.extract_if(.., is_superseded).for_each(OpenDevice::stop);
+        }
     }
 
     fn pet(&mut self) -> io::Result<()> {
@@ -246,10 +268,7 @@ impl Watchdog for Device {
     }
 
     fn disarm(&mut self) {
-        for OpenDevice { mut file, .. } in self.open.drain(..) {
-            // If the timer keeps running, the host must shut down before it expires.
-            let _ = file.write_all(MAGIC_CLOSE);
-        }
+        self.open.drain(..).for_each(OpenDevice::stop);
     }
 }
 

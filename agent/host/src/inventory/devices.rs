@@ -30,10 +30,11 @@ pub fn has_kvm() -> bool {
     File::options().read(true).write(true).open("/dev/kvm").is_ok()
 }
 
-/// Returns the identities of the active watchdogs.
-pub fn watchdogs(classes: &Path) -> Vec<String> {
+/// Returns the identities of the active watchdogs, except those with a longer timeout than `max_timeout_seconds`.
+pub fn watchdogs(classes: &Path, max_timeout_seconds: u32) -> Vec<String> {
     let active = entries(&classes.join("watchdog")).filter(|device| value(device, "state") == "active");
-    active.map(|device| value(&device, "identity")).collect()
+    let in_time = active.filter(|device| value(device, "timeout").parse().unwrap_or(u32::MAX) <= max_timeout_seconds);
+    in_time.map(|device| value(&device, "identity")).collect()
 }
 
 /// Returns the bridge called `name`, if it exists.
@@ -95,17 +96,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_active_watchdogs_are_listed() {
+    fn only_active_watchdogs_that_fire_in_time_are_listed() {
         let classes = tempfile::tempdir().unwrap();
-        for (device, state, identity) in
-            [("watchdog0", "inactive\n", "iTCO_wdt\n"), ("watchdog1", "active\n", "Software Watchdog\n")]
-        {
+        for (device, state, identity, timeout) in [
+            ("watchdog0", "inactive\n", "wdat_wdt\n", "2\n"),
+            ("watchdog1", "active\n", "Software Watchdog\n", "2\n"),
+            ("watchdog2", "active\n", "iTCO_wdt\n", "30\n"),
+        ] {
             let dir = classes.path().join("watchdog").join(device);
             fs::create_dir_all(&dir).unwrap();
             fs::write(dir.join("state"), state).unwrap();
             fs::write(dir.join("identity"), identity).unwrap();
+            fs::write(dir.join("timeout"), timeout).unwrap();
         }
-        assert_eq!(watchdogs(classes.path()), ["Software Watchdog"]);
+        assert_eq!(watchdogs(classes.path(), 2), ["Software Watchdog"]);
     }
 
     #[test]
