@@ -4,7 +4,7 @@
 KEYS = r"printf '%64s\necho answer $((6 * 7))\nreboot -f\n' > share/microvm/keys"
 # A test runner whose guest has no tap and no observer.
 ALONE = r"""sed -i -e 's/-netdev tap[^ ]*/-netdev hubport,id=net0,hubid=0/' -e 's/-chardev socket[^ ]*//' \
-  -e 's| 9< | < "${0%/*}/../share/microvm/keys" 9< |' bin/microvm-run"""
+  -e 's| -incoming | < "${0%/*}/../share/microvm/keys" -incoming |' bin/microvm-run"""
 
 with subtest("the task prints the guest's console, and exits with the guest"):
     start_all()
