@@ -44,6 +44,8 @@ pub enum CliError {
     Unknown { kind: &'static str, name: String },
     #[error("{}\nhint: {LIST_VMS_HINT}", vm_not_found(name))]
     UnknownVm { name: String },
+    #[error("{0:?} is not a copy that was set aside\nhint: `blixard volume ls` lists them as given-up")]
+    NotSetAside(String),
     #[error("{name} was removed")]
     Removed { name: String },
     #[error("cannot start ssh\nhint: check that ssh is in PATH")]

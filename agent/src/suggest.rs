@@ -66,7 +66,10 @@ impl Candidate<'_> {
             )
             | ("volume", "import" | "backup" | "snapshot" | "cancel")
             | ("task", "run" | "cancel") => Impact::Workload,
-            ("vm" | "task", "rm") | ("volume", "restore" | "rollback" | "delete-snapshot") => Impact::WorkloadLoss,
+            ("vm" | "task", "rm")
+            | ("volume", "restore" | "rollback" | "delete-snapshot" | "delete-copy" | "restore-copy") => {
+                Impact::WorkloadLoss
+            }
             ("node", "cordon" | "uncordon" | "drain")
             | ("manifest", "accept" | "rollback")
             | ("rollout", "end")

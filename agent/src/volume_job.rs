@@ -7,6 +7,7 @@ mod error;
 mod operations;
 mod restart;
 mod restore;
+mod set_aside;
 mod standby;
 
 use std::path::{Path, PathBuf};
@@ -230,9 +231,13 @@ impl Job {
         self.discard_replacement()?;
         self.operation().clean_up()?;
         // The job may have been killed just after it had replaced the volumes.
-        if matches!(self.spec.operation(), Some(VolumeOperation::Restore | VolumeOperation::Rollback)) {
+        if matches!(
+            self.spec.operation(),
+            Some(VolumeOperation::Restore | VolumeOperation::Rollback | VolumeOperation::RestoreCopy)
+        ) {
             invalidate_copy(&self.config, &self.instance)?;
         }
+        self.release_restored_copy()?;
         Err(JobError::Killed)
     }
 }

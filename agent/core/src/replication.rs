@@ -124,7 +124,7 @@ pub enum CopyReport {
     Failed(String),
     /// From the standby: see [`CopyState::Sealed`].
     Sealed,
-    /// From the standby: the date of its last complete copy.
+    /// From the standby: see [`CopyRecord::held_at`].
     Holds(Option<Timestamp>),
     /// From the new primary: the sealed copy has become its volumes.
     Installed,

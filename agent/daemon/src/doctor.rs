@@ -405,10 +405,14 @@ fn orphans(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
         volumes.node == host.node.name && volumes.state() != Some(VolumeState::Used) && !volumes.is_copy()
     });
     let volumes = left.map(|proto::Volumes { directory, state, .. }| {
-        let directory = directory.escape_debug();
+        let step = if blixard_host::volumes::set_aside::instance_of(directory).is_some() {
+            format!("run `blixard volume delete-copy {directory} --on {}`", host.node.name)
+        } else {
+            format!("delete vms/{} in the host's data directory", directory.escape_debug())
+        };
         warning(
-            format!("no VM uses the volumes in {directory} ({state})"),
-            format!("if the data is no longer needed, delete vms/{directory} in the host's data directory"),
+            format!("no VM uses the volumes in {} ({state})", directory.escape_debug()),
+            format!("if the data is no longer needed, {step}"),
         )
     });
     or_ok(units.chain(volumes), "no orphaned units or volumes")

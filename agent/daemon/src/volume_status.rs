@@ -31,6 +31,7 @@ mod context;
 pub(crate) mod copies;
 mod declared;
 mod disk_full;
+mod set_aside;
 
 use context::Context;
 
@@ -69,8 +70,7 @@ pub async fn run<U: Units>(
         report.problems.truncate(MAX_ENTRIES);
         supervisor.step(&observed, &mut starting);
         let is_empty = volume_reports::is_empty(&report);
-        let has_changed =
-            (&report.jobs, &report.problems, &report.copies) != (&sent.jobs, &sent.problems, &sent.copies);
+        let has_changed = report != sent && !(is_empty && volume_reports::is_empty(&sent));
         if has_changed || !is_empty && sent_at.elapsed() >= REFRESH_INTERVAL {
             api.publish_volume_report(&handle, &report).await;
             (sent, sent_at) = (report, Instant::now());
@@ -109,12 +109,20 @@ fn adopt_leftovers(jobs: &JobDir, volumes: &VolumeDir, host: &NodeName) -> Resul
 fn report(context: &Context, jobs: &[ObservedJob]) -> proto::VolumeReport {
     let copies = copies::statuses(&context.run_dir);
     let mut problems = copies::problems(&context.host, &copies);
+    let directories = context.volumes.set_aside_directories();
+    problems.extend(set_aside::problems(&context.host, &directories));
     problems.extend(backups::problems(context, jobs));
     problems.extend(disk_full::problems(context));
     problems.extend(declared::problems(context));
     let is_shown = |job: &&proto::VolumeJob| !job.is_finished() && !job.is_listing();
     let jobs = jobs.iter().map(|job| &job.record.job).filter(is_shown).take(MAX_ENTRIES).cloned().collect();
-    proto::VolumeReport { host: context.host.clone(), jobs, problems, copies }
+    proto::VolumeReport {
+        host: context.host.clone(),
+        jobs,
+        problems,
+        copies,
+        set_aside: set_aside::copies(&directories),
+    }
 }
 
 /// Returns the queue of a backup or verification. The jobs of one queue run in turn, so that they do not saturate the

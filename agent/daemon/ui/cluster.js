@@ -151,7 +151,7 @@ export const hostLink = (name) => name && h("a", { href: `#/hosts/${name}` }, na
 export const instanceLink = (name) => h("a", { href: `#/vms/${name}` }, name);
 
 /** Renders the second copy of an instance's volumes, with the progress of its sync. @param {Standby} standby */
-export function standbyCopy({ host, purpose, state, complete_at, progress, writes_wait }) {
+export function standbyCopy({ host, purpose, state, complete_at, unclean, progress, writes_wait }) {
   const done = progress ? progress.total_bytes - progress.remaining_bytes : 0;
   return h(
     "span",
@@ -162,7 +162,7 @@ export function standbyCopy({ host, purpose, state, complete_at, progress, write
     badge(toneOf(state), state.replaceAll("-", " ")),
     writes_wait && [" ", badge("bad", "writes wait")],
     progress && ` ${size(done / 2 ** 20)} of ${size(progress.total_bytes / 2 ** 20)}`,
-    complete_at > 0 && `; complete copy of ${moment(complete_at)}`,
+    complete_at > 0 && `; ${unclean ? "unclean" : "complete"} copy of ${moment(complete_at)}`,
     progress && bar(done / (progress.total_bytes || 1)),
   );
 }

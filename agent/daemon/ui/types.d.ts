@@ -59,6 +59,7 @@ interface Standby {
   purpose: string;
   state: string;
   complete_at: number;
+  unclean: boolean;
   progress: { remaining_bytes: number; total_bytes: number } | null;
   writes_wait: boolean;
 }

@@ -45,6 +45,10 @@ pub struct Status {
     pub writes_wait: bool,
     /// The last error, with a hint on a line of its own. It stays until the copy is in sync.
     pub error: Option<String>,
+    /// Which of the primary's images is missing, shortened or replaced.
+    pub damage: Option<String>,
+    /// Whether the standby's older copy may lack some of its last writes.
+    pub is_unclean: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -75,7 +79,7 @@ pub enum Response {
     Failed(String),
 }
 
-/// The result of comparing volumes with their copy. If they differ, the relay resyncs the copy.
+/// The result of comparing volumes with their copy. If they differ, the standby sets the copy aside and gets a new one.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Comparison {
     pub total_bytes: u64,

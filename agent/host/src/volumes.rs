@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   vms/db-0/data.img             the current volumes of db-0
-//!   vms/db-0.given-up-1/data.img  abandoned volumes, which only an operator removes
+//!   vms/db-0.given-up-1/data.img  volumes that were set aside, which only an operator deletes
 //!   vms/.volumes/db-0.json        the note: the generation that created them, their ids and their backups
 //!   vms/.gathered-db-0/           new volumes that are being restored or adopted
 //!   vms/.standby/db-0/            the copy of volumes whose primary is another host
@@ -16,7 +16,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use blixard_core::command::VolumeDirectory;
-use blixard_core::types::{Generation, InstanceId, Timestamp};
+use blixard_core::types::{InstanceId, Timestamp};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::fs::{Mode, OFlags, open};
 
@@ -46,6 +46,7 @@ pub mod resize;
 pub mod restic;
 pub mod restore;
 pub mod runner_script;
+pub mod set_aside;
 pub mod snapshots;
 pub mod space;
 pub mod staging;
@@ -53,10 +54,11 @@ mod standby;
 mod start_check;
 pub mod store;
 pub mod verify;
+pub mod watch;
 
 use backup_history::BackupSchedule;
 use declared::{DeclaredVolume, word};
-use note::{Note, Notes};
+use note::Note;
 
 const GIVEN_UP: &str = ".given-up-";
 /// Extensions of disk images. A file with another extension is an image if it is large enough for a file system.
@@ -71,7 +73,8 @@ const BLOCK: u64 = 512;
 pub enum VolumesError {
     #[error(
         "{instance} is waiting for its volumes: {what} in {}\n\
-         hint: put the volumes back, or abandon them with `blixard vm move {instance} --to HOST --abandon-volumes`",
+         hint: put the volumes back, move the VM to its standby if that is in sync, or restore a copy or a backup; \
+         `blixard volume ls` lists the copies",
         path.display()
     )]
     Missing { instance: String, what: String, path: PathBuf },
@@ -94,6 +97,10 @@ pub enum VolumesError {
     Unsynced { path: PathBuf, source: io::Error },
     #[error("cannot move the abandoned volumes in {} aside", path.display())]
     SetAside { path: PathBuf, source: io::Error },
+    #[error("this host has no set-aside copy {}\nhint: `blixard volume ls` lists them as given-up", word(.0))]
+    NotSetAside(String),
+    #[error("cannot delete {}\nhint: check the disk, and that nothing is mounted there", path.display())]
+    Delete { path: PathBuf, source: io::Error },
 }
 
 /// The parent of all instances' volume directories.
@@ -228,36 +235,6 @@ impl VolumeDir {
         }
     }
 
-    /// Sets aside the volumes created at generation `since`, if they exist.
-    ///
-    /// # Errors
-    /// `SetAside`, `Note`.
-    pub fn set_aside(&self, instance: &InstanceId, since: Generation) -> Result<(), VolumesError> {
-        self.set_aside_locked(&self.lock_notes()?, instance, since)
-    }
-
-    fn set_aside_locked(&self, _: &Notes<'_>, instance: &InstanceId, since: Generation) -> Result<(), VolumesError> {
-        let name = instance.to_string();
-        let path = self.path(&name);
-        if self.read_note(&name).unwrap_or_default().since != since || !path.exists() {
-            return Ok(());
-        }
-        let aside = self.next_aside_name(&name);
-        let moved = fs::rename(&path, self.path(&aside)).and_then(|()| {
-            match fs::rename(self.note_path(&name), self.note_path(&aside)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => Ok(()),
-            }
-        });
-        moved.map_err(|source| VolumesError::SetAside { path, source })
-    }
-
-    /// Returns the next free name for an instance's set-aside volumes.
-    pub fn next_aside_name(&self, name: &str) -> String {
-        let mut names = (1_u32..).map(|number| format!("{name}{GIVEN_UP}{number}"));
-        names.find(|aside| !self.path(aside).exists()).expect("a directory has finitely many entries")
-    }
-
     /// Returns the bytes allocated to an instance's files, excluding holes, or `None` if they cannot be read.
     pub fn disk_usage(&self, instance: &InstanceId) -> Option<u64> {
         let files = fs::read_dir(self.path(&instance.to_string())).ok()?;
@@ -352,6 +329,8 @@ fn changed_at(entry: &fs::DirEntry) -> Timestamp {
 
 #[cfg(test)]
 mod tests {
+    use blixard_core::types::Generation;
+
     use super::*;
 
     struct Host {
@@ -419,7 +398,7 @@ mod tests {
             host.remove(missing);
             for exist in [true, false] {
                 let error = host.begin(NOW.0, exist).unwrap_err().to_string();
-                assert!(error.contains("db-0 is waiting") && error.contains("--abandon-volumes"), "{error}");
+                assert!(error.contains("db-0 is waiting") && error.contains("put the volumes back"), "{error}");
             }
             host.volumes.verify(&"db-0".parse().unwrap(), &host.runner).unwrap_err();
         }

@@ -347,6 +347,9 @@ pub struct Standby {
     /// Whether the guest's writes wait, because neither the standby nor a quorum responds.
     #[prost(bool, tag = "7")]
     pub writes_wait: bool,
+    /// Whether a power loss or a disk error may have cost the copy of `complete_at` some of its last writes.
+    #[prost(bool, tag = "8")]
+    pub unclean: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -872,6 +875,12 @@ pub struct Volumes {
     /// The runner that the instance would get if its VM were rolled back now. Empty if there is nothing to roll back to.
     #[prost(string, tag = "7")]
     pub rollback_runner: ::prost::alloc::string::String,
+    /// The space that the images can take, or that they do take if they were set aside. 0 if it is unknown.
+    #[prost(uint64, tag = "8")]
+    pub size_mib: u64,
+    /// Present for a directory that was set aside, while its host is reachable.
+    #[prost(message, optional, tag = "9")]
+    pub set_aside: ::core::option::Option<SetAsideCopy>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -899,8 +908,8 @@ pub struct VolumeJobSpec {
     /// Such as db-0.
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
-    /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback, undo-update or
-    /// verify-standby.
+    /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback, undo-update,
+    /// verify-standby, delete-copy or restore-copy.
     #[prost(string, tag = "2")]
     pub operation: ::prost::alloc::string::String,
     /// The host's configured target: directory or restic. Empty selects the first of these that the host has. In a job,
@@ -908,9 +917,10 @@ pub struct VolumeJobSpec {
     #[prost(string, tag = "3")]
     pub target: ::prost::alloc::string::String,
     /// The name of the backup or snapshot. Empty selects the latest, all for verify, and a timestamp for snapshot.
+    /// For delete-copy and restore-copy, the name of the set-aside directory.
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
-    /// For restore and rollback: restart the instance with the new volumes, or start it if it is stopped.
+    /// For restore, rollback and restore-copy: restart the instance with the new volumes, or start it if it is stopped.
     #[prost(bool, tag = "5")]
     pub restart: bool,
     /// For restore: the name of another VM, which gets a copy of the volumes.
@@ -1030,6 +1040,23 @@ pub struct VolumeReport {
     pub problems: ::prost::alloc::vec::Vec<Problem>,
     #[prost(message, repeated, tag = "4")]
     pub copies: ::prost::alloc::vec::Vec<RelayStatus>,
+    #[prost(message, repeated, tag = "5")]
+    pub set_aside: ::prost::alloc::vec::Vec<SetAsideCopy>,
+}
+/// A directory of volumes that are no longer used, and that only an operator deletes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAsideCopy {
+    #[prost(string, tag = "1")]
+    pub directory: ::prost::alloc::string::String,
+    /// When a standby's copy was last current, or when a primary's volumes were set aside, as Unix time in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub at: u64,
+    /// Such as abandoned, former-standby or copies-differed. docs/volumes.md lists all.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// Whether a power loss or a disk error may have cost the copy some of its last writes.
+    #[prost(bool, tag = "4")]
+    pub unclean: bool,
 }
 /// What a host's relay is doing for one instance. See `Standby` for the fields.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1048,6 +1075,11 @@ pub struct RelayStatus {
     /// Present on the source of a live migration.
     #[prost(message, optional, tag = "6")]
     pub memory: ::core::option::Option<MemoryProgress>,
+    /// On a primary: which image is missing, shortened or replaced. May be empty.
+    #[prost(string, tag = "7")]
+    pub damage: ::prost::alloc::string::String,
+    #[prost(bool, tag = "8")]
+    pub unclean: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportVolumeStatusReply {}

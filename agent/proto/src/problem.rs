@@ -102,6 +102,9 @@ problem_codes! {
     VolumeTooSmall = "volume-too-small", Error;
     VolumeUnreserved = "volume-unreserved", Error;
     VolumeSizeMismatch = "volume-size-mismatch", Notice;
+    VolumeDamaged = "volume-damaged", Error;
+    VolumeConflict = "volume-conflict", Error;
+    CopyUnclean = "copy-unclean", Notice;
     StandbyMissing = "standby-missing", Error;
     StandbyOutOfSync = "standby-out-of-sync", Notice;
     StandbyUnavailable = "standby-unavailable", Notice;

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use blixard_core::replication::{CopyReport, CopyState, Guard, Order, PrimaryOrder};
 use blixard_core::types::Generation;
-use blixard_host::relay::{Progress, Response, Status, write_line};
+use blixard_host::relay::{Progress, Status};
 use blixard_host::run_dir;
+use blixard_host::volumes::watch::Event;
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,7 @@ use crate::chunks::{CHUNK_BYTES, Chunks};
 use crate::wire::Lineage;
 use crate::worker::Worker;
 
+mod damage;
 mod guest;
 mod link;
 mod nbd;
@@ -49,6 +51,9 @@ struct Stored {
     mirrors: Option<Mirrors>,
     /// The files as they were when every change was last accounted for, while no hypervisor is mirrored.
     stamp: Option<Stamp>,
+    /// Whether a comparison has found a difference that the note does not record yet.
+    #[serde(default)]
+    differs: bool,
 }
 
 pub struct Primary<'a> {
@@ -73,6 +78,8 @@ pub struct Primary<'a> {
     is_precopied: bool,
     verification: Option<Verification>,
     sent_bytes: u64,
+    /// See [`Status::damage`].
+    damage: Option<String>,
     error: Option<String>,
     /// Whether `error` should end a move.
     has_failed: bool,
@@ -93,7 +100,10 @@ impl<'a> Primary<'a> {
         let guard =
             Guard::recover(stored.as_ref().map(|stored| stored.guard), order.as_ref().map(|order| order.attempt));
         let since = order.as_ref().map(|order| order.since).unwrap_or_default();
-        let state = Stored { guard, ..stored.clone().unwrap_or(Stored { since, guard, mirrors: None, stamp: None }) };
+        let state = Stored {
+            guard,
+            ..stored.clone().unwrap_or(Stored { since, guard, mirrors: None, stamp: None, differs: false })
+        };
         let mut primary = Self {
             worker,
             order,
@@ -110,13 +120,17 @@ impl<'a> Primary<'a> {
             is_precopied: false,
             verification: None,
             sent_bytes: 0,
+            damage: None,
             error: None,
             has_failed: false,
             progress: None,
         };
-        if primary.serve()
-            && let Err(error) = run_dir::remove(&path)
-        {
+        if !primary.serve() {
+            return;
+        }
+        // From now on, the guest starts without asking the relay.
+        _ = primary.record_event(Event::Unwatched);
+        if let Err(error) = run_dir::remove(&path) {
             tracing::warn!(error = error_chain(&error), "cannot remove a primary's state");
         }
     }
@@ -165,7 +179,7 @@ impl<'a> Primary<'a> {
             for (ticket, write) in std::mem::take(&mut self.unanswered) {
                 self.acknowledge_alone(ticket, write);
             }
-            mailbox.lock().diverging.drain(..).for_each(|client| drop(write_line(&client, &Response::Done)));
+            self.allow_starts();
         }
         self.store();
         self.publish();
@@ -261,6 +275,8 @@ impl<'a> Primary<'a> {
                 .stalled_since
                 .is_some_and(|since| now - since >= self.worker.settings().stall_timeout + WAIT_SHOWN_AFTER),
             error: self.guest.error.clone().or_else(|| self.error.clone()),
+            damage: self.damage.clone(),
+            is_unclean: false,
         });
     }
 }

@@ -1,6 +1,6 @@
 //! The standby's role: keeps a copy for the ordered primary, and seals it once the instance has stopped.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_core::replication::{CopyMode, Denial, Order, StandbyOrder, StandbyStep};
 use blixard_core::types::Attempt;
@@ -15,6 +15,7 @@ use crate::worker::Worker;
 mod copy;
 mod flusher;
 mod session;
+mod set_aside;
 mod undo;
 
 pub use copy::{Copy, CopyError};
@@ -52,7 +53,7 @@ impl Standby {
             }
             if self.copy.is_damaged() {
                 self.close();
-                self.copy.forget()?;
+                self.copy.forget(worker);
             }
             let is_ready = self.copy.take_base(worker, &order)?;
             if self.session.is_some() && order.mode != CopyMode::Move {
@@ -60,7 +61,7 @@ impl Standby {
                 self.copy.update(|stored| stored.is_temporary = false)?;
             }
             if let Some(incoming) = incoming {
-                self.admit(&order, incoming, is_ready);
+                self.admit(worker, &order, incoming, is_ready);
             }
             if let Some((attempt, result)) =
                 sealing.filter(|(attempt, _)| self.copy.record().may_seal(&order, *attempt))
@@ -79,7 +80,8 @@ impl Standby {
                 _ => None,
             };
             let error = lock(&worker.shared.listen_error).clone().or_else(|| self.error.clone());
-            worker.publish(Status { report, error, ..Status::default() });
+            let is_unclean = self.copy.record().unclean_at.is_some();
+            worker.publish(Status { report, error, is_unclean, ..Status::default() });
             self.exchange(worker);
         }
     }
@@ -90,14 +92,15 @@ impl Standby {
         self.copy.seal(attempt)
     }
 
-    /// Serves the session until something other than the copy's data may have changed.
+    /// Serves the session until something other than the copy's data may have changed, or its files are due for a check.
     fn exchange(&mut self, worker: &Worker) {
         let Some(session) = &mut self.session else {
             worker.mailbox.wait([], TICK);
             return;
         };
         let before = self.copy.record();
-        while self.copy.record() == before {
+        let began = Instant::now();
+        while self.copy.record() == before && began.elapsed() < TICK {
             let is_woken = worker.mailbox.wait([session.poll_fd()], TICK);
             match session.serve(&mut self.copy) {
                 Ok(()) if is_woken => return,
@@ -113,7 +116,7 @@ impl Standby {
         }
     }
 
-    fn admit(&mut self, order: &StandbyOrder, mut incoming: Incoming, is_ready: bool) {
+    fn admit(&mut self, worker: &Worker, order: &StandbyOrder, mut incoming: Incoming, is_ready: bool) {
         let verdict = |copy: &Copy| {
             if is_ready {
                 copy.record().admit(order, incoming.from, incoming.hello.attempt, incoming.hello.resumes)
@@ -130,7 +133,7 @@ impl Standby {
             _ = incoming.channel.flush();
             return;
         }
-        match Session::open(&mut self.copy, order.mode, incoming) {
+        match Session::open(worker, &mut self.copy, order.mode, incoming) {
             Ok(session) => (self.session, self.error) = (Some(session), None),
             Err(error) => self.error = Some(error_chain(&error)),
         }

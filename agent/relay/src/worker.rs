@@ -92,7 +92,9 @@ impl Worker {
     fn remove(&self, since: Generation) -> Result<(), CopyError> {
         Copy::discard(self)?;
         let volumes = &self.settings().volumes;
-        if let Some(note) = volumes.copied_files(&self.instance, since).filter(|_| self.activity() == Activity::Idle) {
+        if let Some(note) = volumes.copied_files(&self.instance, since).filter(|_| self.activity() == Activity::Idle)
+            && !volumes.set_aside_if_damaged(&self.instance, &note)?
+        {
             volumes.remove_superseded(&self.instance, &note, None).map_err(CopyError::Remove)?;
             tracing::info!(instance = %self.instance, "removed the volumes of a VM that has moved");
         }

@@ -80,12 +80,11 @@ Examples:
     Exec(ssh::SshArgs),
     /// List the volumes of VMs and their hosts
     ///
-    /// Volumes are kept when their VM is no longer declared. Abandoned volumes are set aside on their host; delete the
-    /// directory there to free the space.
+    /// Volumes are kept when their VM is no longer declared. Volumes that were abandoned or replaced are set aside on
+    /// their host, until `blixard volume delete-copy` deletes them.
     #[command(after_long_help = "\
 Examples:
-  blixard vm volumes
-  ssh alpha rm -r /var/lib/blixard/vms/db-0.given-up-1")]
+  blixard vm volumes")]
     Volumes {
         #[command(flatten)]
         options: ReadOptions,

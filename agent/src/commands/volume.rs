@@ -7,6 +7,7 @@ mod jobs;
 pub mod meter;
 pub mod request;
 mod restore;
+mod set_aside;
 pub mod snapshot;
 mod standby;
 
@@ -79,7 +80,7 @@ Examples:
     /// Read backups in full and compare them with their checksums, or compare volumes with their standby's copy
     ///
     /// The exit status is 1 if a backup is damaged. `blixard status` then reports it too. With --standby, the exit
-    /// status is 1 if the copy differs, and a resync starts.
+    /// status is 1 if the copy differs. The standby then sets its version aside, and gets a new copy.
     #[command(after_long_help = "\
 Examples:
   blixard volume verify db
@@ -88,13 +89,29 @@ Examples:
     Verify(backup::VerifyArgs),
     /// Continue from a standby's older copy, after the host with the volumes is lost
     ///
-    /// All writes after the date of the copy are lost. `blixard status` shows the date, if there is a complete copy.
+    /// All writes after the date of the copy are lost. `blixard status` shows the date, if there is such a copy. It is
+    /// unclean if the standby has lost power too, and may then be corrupt.
     /// The volumes on the lost host are set aside when it returns. The command prints its plan first, and asks on a
     /// terminal.
     #[command(after_long_help = "\
 Examples:
   blixard volume accept-copy db --date 2026-12-21T02:00:05Z")]
     AcceptCopy(standby::AcceptCopyArgs),
+    /// Make a copy that was set aside the volumes of its VM again
+    ///
+    /// The copy must be on the host that has the VM's volumes, unless that host is confirmed dead; move the VM there
+    /// first. The current volumes are set aside and remain on disk. The VM must be stopped, unless --restart is given.
+    #[command(after_long_help = "\
+Examples:
+  blixard volume restore-copy db-0.given-up-1 --on beta --restart")]
+    RestoreCopy(set_aside::RestoreCopyArgs),
+    /// Delete a copy that was set aside
+    ///
+    /// `blixard volume ls` lists these copies as given-up, each with its size, date and reason.
+    #[command(after_long_help = "\
+Examples:
+  blixard volume delete-copy db-0.given-up-1 --on alpha")]
+    DeleteCopy(set_aside::CopyArgs),
     /// Restore the volumes of a VM from a backup
     ///
     /// The backup is copied and verified first. The current volumes are then set aside and remain on disk. The VM must
@@ -166,6 +183,8 @@ impl VolumeCommand {
             Self::Restore(args) => args.directory.is_some(),
             Self::Ls { .. }
             | Self::AcceptCopy(_)
+            | Self::RestoreCopy(_)
+            | Self::DeleteCopy(_)
             | Self::Snapshot(_)
             | Self::Snapshots(_)
             | Self::Rollback(_)
@@ -184,6 +203,8 @@ pub async fn run(command: VolumeCommand) -> CliResult {
         VolumeCommand::Backups(args) => backup::list_backups(&args).await,
         VolumeCommand::Verify(args) => backup::verify(&args).await,
         VolumeCommand::AcceptCopy(args) => standby::accept_copy(&args).await,
+        VolumeCommand::RestoreCopy(args) => set_aside::restore(&args).await,
+        VolumeCommand::DeleteCopy(args) => set_aside::delete(&args).await,
         VolumeCommand::Restore(args) => restore::restore(&args).await,
         VolumeCommand::Snapshot(args) => snapshot::take(&args).await,
         VolumeCommand::Snapshots(args) => snapshot::list(&args).await,

@@ -76,6 +76,7 @@ impl CliError {
             Self::Unknown { .. }
             | Self::UnknownJob { .. }
             | Self::UnknownVm { .. }
+            | Self::NotSetAside(_)
             | Self::Removed { .. }
             | Self::NotLocal(NotLocal::NotFound { .. }) => ErrorCode::NotFound,
             Self::Fit(FitError::Short(_)) => ErrorCode::ResourceExhausted,

@@ -383,16 +383,28 @@ struct Volumes {
     state: String,
     /// Time of the last backup; 0 if there is none.
     backed_up: u64,
+    #[serde(rename = "sizeMiB")]
+    size_mib: Option<u64>,
+    set_aside: Option<SetAside>,
+}
+
+#[derive(Serialize)]
+struct SetAside {
+    at: u64,
+    reason: String,
+    unclean: bool,
 }
 
 /// Renders the volumes of all nodes.
 pub fn volumes(volumes: Vec<proto::Volumes>) -> String {
-    let of = |proto::Volumes { node, directory, instance, state, backed_up, .. }| Volumes {
+    let of = |proto::Volumes { node, directory, instance, state, backed_up, size_mib, set_aside, .. }| Volumes {
         directory,
         instance,
         node,
         state,
         backed_up,
+        size_mib: Some(size_mib).filter(|mib| *mib > 0),
+        set_aside: set_aside.map(|proto::SetAsideCopy { at, reason, unclean, .. }| SetAside { at, reason, unclean }),
     };
     let volumes: Vec<_> = volumes.into_iter().map(of).collect();
     line_of(&serde_json::json!({ "volumes": volumes }))

@@ -343,15 +343,19 @@ pub fn tokens(reply: &proto::ListTokensReply, style: Style) -> String {
 pub fn volumes(volumes: &[proto::Volumes], style: Style) -> String {
     let row = |volumes: &proto::Volumes| -> Vec<Cell> {
         let colour = if volumes.state() == Some(VolumeState::Used) { Colour::Good } else { Colour::Faint };
+        let size = (volumes.size_mib > 0).then(|| super::volumes::size(volumes.size_mib.saturating_mul(1 << 20)));
+        let set_aside = volumes.set_aside.as_ref().map(super::volumes::set_aside);
         vec![
             volumes.directory.as_str().into(),
             volumes.node.as_str().into(),
             Cell::new(&volumes.state, colour),
             style.since(volumes.backed_up).into(),
+            or_dash(&size.unwrap_or_default()).into(),
+            or_dash(&set_aside.unwrap_or_default()).into(),
         ]
     };
     let rows: Vec<Vec<Cell>> = volumes.iter().map(row).collect();
-    render(&["DIRECTORY", "HOST", "STATE", "LAST BACKUP"], &rows, style.coloured)
+    render(&["DIRECTORY", "HOST", "STATE", "LAST BACKUP", "SIZE", "SET ASIDE"], &rows, style.coloured)
 }
 
 pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {

@@ -64,9 +64,16 @@ pub fn standby(standby: &proto::Standby) -> String {
         let _ = write!(text, ", {done} of {}, {sent} sent", size(total_bytes));
     }
     if standby.complete_at > 0 {
-        let _ = write!(text, "; complete copy of {}", copy_date(standby.complete_at));
+        let kind = if standby.unclean { "unclean" } else { "complete" };
+        let _ = write!(text, "; {kind} copy of {}", copy_date(standby.complete_at));
     }
     plain(&(text + if standby.writes_wait { "; writes wait" } else { "" }))
+}
+
+/// Describes a set-aside copy, such as `former-standby, 2026-12-21T02:00:05Z, unclean`.
+pub fn set_aside(copy: &proto::SetAsideCopy) -> String {
+    let unclean = if copy.unclean { ", unclean" } else { "" };
+    plain(&format!("{}, {}{unclean}", copy.reason, copy_date(copy.at)))
 }
 
 /// Describes the progress of the copy of an instance's volumes, if one is being made.
@@ -81,6 +88,7 @@ pub fn standby_json(standby: &proto::Standby) -> Value {
         "purpose": standby.purpose,
         "state": standby.state,
         "completeAt": positive(standby.complete_at),
+        "unclean": standby.unclean,
         "remainingBytes": standby.progress.map(|progress| progress.remaining_bytes),
         "totalBytes": standby.progress.map(|progress| progress.total_bytes),
         "sentBytes": standby.sent_bytes,

@@ -21,6 +21,11 @@ pub enum JobError {
     )]
     Elsewhere { instance: InstanceId, node: String },
     #[error(
+        "the volumes of {instance} are on {node}\nhint: first run `blixard vm move {instance} --to {host}`, or \
+         `blixard node confirm-dead {node}` if that host is lost"
+    )]
+    CopyElsewhere { instance: InstanceId, node: String, host: String },
+    #[error(
         "the volumes of {instance} were on {node}, which is dead\nhint: add --restart to start it on this host instead"
     )]
     Lost { instance: InstanceId, node: String },
@@ -71,8 +76,9 @@ pub enum JobError {
     #[error("its copy on {host} is not in sync\nhint: wait for the resync; `blixard status` shows its progress")]
     OutOfSync { host: String },
     #[error(
-        "the copy of {images} on {host} differs in up to {differing_bytes} bytes, so a resync has started\nhint: \
-         check the disks and the memory of both hosts; the resync overwrites the copy"
+        "the copy of {images} on {host} differs in up to {differing_bytes} bytes, so it is set aside and a new \
+         one is made\nhint: check the disks and the memory of both hosts, and the VM's data; `blixard status` shows how \
+         to choose a version"
     )]
     CopyDiffers { host: String, images: String, differing_bytes: u64 },
     #[error("{0} is moving to another host\nhint: wait for the move, or run `blixard vm move {0} --cancel`")]

@@ -72,6 +72,8 @@ impl Job {
                     ..Outcome::default()
                 })
             }
+            VolumeOperation::DeleteCopy => self.delete_copy(),
+            VolumeOperation::RestoreCopy => self.restore_copy(),
             VolumeOperation::Rollback => self.restore(&operation.snapshots(), "snapshot"),
             VolumeOperation::UndoUpdate => self.undo_update(),
         }

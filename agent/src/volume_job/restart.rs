@@ -146,6 +146,7 @@ impl Job {
         }
         let replaced = self.wait_for_replacement(runner.is_none());
         self.discard_replacement().and(replaced)?;
+        self.release_restored_copy()?;
         let message = format!("the volumes of {} were replaced; the previous ones were set aside", self.instance);
         Ok(Outcome { message, warnings: self.start(false)?.into_iter().collect(), backups: Vec::new() })
     }

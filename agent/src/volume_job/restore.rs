@@ -32,11 +32,27 @@ impl Job {
         let role = self.role()?;
         let (catalog, operation) = (store.catalog(&self.progress)?, self.operation());
         let backup = operation.choose(&catalog, self.name())?;
-        let mut staged = self.stage(store, backup, role)?;
+        let staged = self.stage(store, backup, role)?;
         // The cluster may have changed during the copy.
         if self.role()? != role {
             return Err(OperationError::Changed.into());
         }
+        let source = match role {
+            Role::Copy => format!("{noun} {} of {}", backup.name, self.spec.instance),
+            Role::Own | Role::Moved => format!("{noun} {}", backup.name),
+        };
+        let mut outcome = self.put_in_place(staged, role, &source)?;
+        outcome.warnings.extend(self.mount_warning(store));
+        Ok(outcome)
+    }
+
+    /// Replaces the instance's volumes with those staged from `source`, and starts it if that was requested.
+    pub(super) fn put_in_place(
+        &self,
+        mut staged: StagedRestore,
+        role: Role,
+        source: &str,
+    ) -> Result<Outcome, JobError> {
         self.progress.check().map_err(OperationError::from)?;
         let aside = self.volumes.path(&self.volumes.next_aside_name(&self.instance.to_string()));
         if self.spec.restart && role == Role::Own && self.is_placed_here()? {
@@ -50,23 +66,22 @@ impl Job {
             }
             self.wait_until_reported()?;
         }
+        self.release_restored_copy()?;
         let mut warnings = std::mem::take(&mut staged.warnings);
-        warnings.extend(self.mount_warning(store));
         if self.spec.restart {
             warnings.extend(self.start(role == Role::Moved)?);
         }
-        let (instance, name) = (&self.instance, backup.name);
+        let instance = &self.instance;
         let message = match role {
             Role::Copy => format!(
-                "{instance} has a copy of {noun} {name} of {}; declare {} to start it on {}",
-                self.spec.instance,
+                "{instance} has a copy of {source}; declare {} to start it on {}",
                 instance.vm,
                 self.config.name()
             ),
             _ if aside.exists() => {
-                format!("{instance} was restored from {noun} {name}; the previous volumes are in {}", aside.display())
+                format!("{instance} was restored from {source}; the previous volumes are in {}", aside.display())
             }
-            _ => format!("{instance} was restored from {noun} {name}"),
+            _ => format!("{instance} was restored from {source}"),
         };
         Ok(Outcome { message, warnings, backups: Vec::new() })
     }
@@ -123,7 +138,7 @@ impl Job {
     }
 
     /// Checks that the instance may get new volumes on this host, and returns what they are to it.
-    fn role(&self) -> Result<Role, JobError> {
+    pub(super) fn role(&self) -> Result<Role, JobError> {
         let (instance, own) = (self.instance.clone(), self.config.name());
         if !self.spec.restore_as.is_empty() {
             self.cluster.ensure_unused(&instance, own)?;

@@ -47,7 +47,7 @@ async fn a_move_shows_its_progress_and_ends_once_the_copy_is_installed() {
         cluster.until("status", "db-0 on alpha, moving to beta: syncing, 4.0 MiB of 8.0 MiB, 1.0 MiB sent").await;
     assert_says(&shown, 0, &["moving to beta; waiting for the copy of its volumes"]);
     let expected = json!({
-        "host": "beta", "purpose": "move", "state": "syncing", "completeAt": null,
+        "host": "beta", "purpose": "move", "state": "syncing", "completeAt": null, "unclean": false,
         "remainingBytes": 4 << 20, "totalBytes": 8 << 20, "sentBytes": 1 << 20, "writesWait": false,
     });
     assert_eq!(cluster.standby().await, expected);
@@ -214,6 +214,32 @@ async fn an_older_copy_is_accepted_only_by_the_date_that_status_prints() {
     cluster.take_over(BETA).await;
     let outcome = ["db-0 loses every write after 2027-01-15T08:00:00Z", "db-0 is running on beta"];
     assert_says(&finish(accepting).await, 0, &outcome);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_primary_leads_to_its_copy_and_an_unclean_copy_comes_with_a_warning() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.sync(ALPHA).await;
+    cluster.until("status", "replica on beta: in sync").await;
+    let attempt = cluster.primary_order(ALPHA, CopyState::InSync).await.attempt;
+    cluster.set_status(ALPHA, &Status { damage: Some("data.img is missing".to_owned()), ..Status::default() });
+    let damaged =
+        cluster.until("status", "volume-damaged: the volumes of db-0 on alpha are damaged: data.img is").await;
+    assert_says(&damaged, 1, &["`blixard vm move db-0 --to beta`"]);
+
+    cluster.report(ALPHA, attempt, CopyReport::Invalidate);
+    let attempt = cluster.primary_order(ALPHA, CopyState::OutOfSync).await.attempt;
+    cluster.stop(ALPHA).await;
+    cluster.wait_until_lost().await;
+    let report = Some((attempt, CopyReport::Holds(Some(Timestamp(1_800_000_000_999)))));
+    cluster.set_status(BETA, &Status { report, is_unclean: true, ..Status::default() });
+    let lost = cluster.until("status", "beta has an unclean copy of 2027-01-15T08:00:00Z").await;
+    assert_says(&lost, 1, &["notice copy-unclean", "; unclean copy of"]);
+    assert!(!lost.1.contains("--abandon-volumes"), "{lost:?}");
+    assert_says(&cluster.run("node confirm-dead alpha").await, 0, &[]);
+    cluster.until("vm ls", "db-0 pending").await;
+    let plan = cluster.run("volume accept-copy db-0 --date 2027-01-15T08:00:00Z --dry-run").await;
+    assert_says(&plan, 0, &["the copy of db-0 is unclean", "may be corrupt"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

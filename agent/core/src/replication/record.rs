@@ -15,6 +15,9 @@ pub struct CopyRecord {
     pub unsynced_in: Option<Hash>,
     /// When the last complete copy was current. While the content is partial, an undo log can restore that copy.
     pub complete_at: Option<Timestamp>,
+    /// Replaces `complete_at` once that copy may have lost some of its last writes. Only an operator can choose it.
+    #[serde(default)]
+    pub unclean_at: Option<Timestamp>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -48,21 +51,26 @@ pub enum StandbyStep {
 }
 
 impl CopyRecord {
-    /// Accounts for writes that were lost with an earlier boot. Returns whether there may have been any.
-    pub fn recover(&mut self, boot: Hash) -> bool {
-        let is_lost = self.unsynced_in.is_some_and(|written_in| written_in != boot);
-        if is_lost {
-            self.lose_writes();
-        }
-        is_lost
+    /// Returns whether unsynced writes may have been lost with a boot before `boot`.
+    pub fn has_lost_writes(&self, boot: Hash) -> bool {
+        self.unsynced_in.is_some_and(|written_in| written_in != boot)
     }
 
-    /// Records that an unknown subset of the unsynced writes is missing.
-    pub fn lose_writes(&mut self) {
-        if self.content != Content::Partial {
-            self.complete_at = None;
+    /// Records that an unknown subset of the unsynced writes is missing. The last write on disk is of `written_at`.
+    pub fn lose_writes(&mut self, written_at: Timestamp) {
+        if self.content != Content::Partial
+            && let Some(complete_at) = self.complete_at.take()
+        {
+            // The date must change, because an operator may just have accepted the complete copy by its date.
+            self.unclean_at = Some(written_at.max(Timestamp(complete_at.0.saturating_add(1))));
         }
-        (self.content, self.unsynced_in) = (Content::Partial, None);
+        self.content = Content::Partial;
+        self.unsynced_in = None;
+    }
+
+    /// Returns the date of the copy that an operator can accept, and that a resync preserves until it ends.
+    pub fn held_at(&self) -> Option<Timestamp> {
+        self.complete_at.or(self.unclean_at)
     }
 
     /// Checks a connection from the node `from`. A primary `resumes` while it holds a claim, and otherwise resyncs.
@@ -92,6 +100,7 @@ impl CopyRecord {
     /// Ends a resync after a sync, or resumes. `unsynced_in` is this boot, unless every write will be synced.
     pub fn complete(&mut self, unsynced_in: Option<Hash>, now: Timestamp) {
         (self.content, self.unsynced_in, self.complete_at) = (Content::Complete, unsynced_in, Some(now));
+        self.unclean_at = None;
     }
 
     /// Records that the connection, last used at `at`, has ended and the files are synced.
@@ -121,12 +130,12 @@ impl CopyRecord {
         let report = |report| Some(StandbyStep::Report(report));
         let is_complete = (self.attempt, self.content) == (order.attempt, Content::Complete);
         match order.copy {
-            CopyState::OutOfSync | CopyState::Precopied if self.complete_at == order.complete_at => None,
-            CopyState::OutOfSync | CopyState::Precopied => report(CopyReport::Holds(self.complete_at)),
+            CopyState::OutOfSync | CopyState::Precopied if self.held_at() == order.complete_at => None,
+            CopyState::OutOfSync | CopyState::Precopied => report(CopyReport::Holds(self.held_at())),
             CopyState::Sealed if self.is_sealed(order.attempt) => None,
             _ if self.is_sealed(order.attempt) => report(CopyReport::Sealed),
             CopyState::InSync if is_complete => order.is_stopped.then_some(StandbyStep::Seal),
-            CopyState::Restoring if self.complete_at == order.complete_at => Some(StandbyStep::Seal),
+            CopyState::Restoring if self.held_at() == order.complete_at => Some(StandbyStep::Seal),
             _ => report(CopyReport::Invalidate),
         }
     }

@@ -14,7 +14,7 @@ pub enum Invariant {
     NothingLost,
     /// So does a copy that the cluster records as in sync or sealed, unless its host knows better.
     CopyIsCurrent,
-    /// An accepted older copy is one earlier crash-consistent state.
+    /// An accepted older copy is one earlier crash-consistent state, unless its host reports it as unclean.
     OlderCopyIsConsistent,
     /// At most one hypervisor executes the guest, and none continues from memory that another has advanced or replaced.
     OneGuest,
@@ -131,12 +131,15 @@ impl World {
         self.checker.counts.promotions += 1;
         self.checker.superseded = before.place;
         if standby.handover == Some(Handover::OlderCopy) {
-            let blocks = self.hosts[index_of(standby.node)].copy.map(|copy| copy.image.disk);
+            let copy = self.hosts[index_of(standby.node)].copy;
+            let is_unclean = copy.is_some_and(|copy| copy.record.unclean_at.is_some());
+            let blocks = copy.map(|copy| copy.image.disk);
             let holds = blocks.is_some_and(|blocks| self.checker.history.iter().any(|earlier| earlier.admits(blocks)));
-            self.require(holds, Invariant::OlderCopyIsConsistent, Self::describe);
+            self.require(holds || is_unclean, Invariant::OlderCopyIsConsistent, Self::describe);
             self.checker.counts.older_copies += 1;
             self.checker.waived.extend(self.checker.superseded.take());
             self.checker.expected = blocks.map(Expected::exactly);
+            self.checker.history.extend(self.checker.expected);
         }
     }
 

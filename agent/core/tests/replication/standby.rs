@@ -24,8 +24,11 @@ impl World {
             return;
         }
         let (boot, ignores_boot) = (self.hosts[host].boot(), self.mutation == Mutation::IgnoresBoot);
-        if let Some(copy) = self.hosts[host].copy.as_mut().filter(|_| !ignores_boot) {
-            copy.record.recover(boot);
+        let now = self.now();
+        if let Some(copy) =
+            self.hosts[host].copy.as_mut().filter(|copy| !ignores_boot && copy.record.has_lost_writes(boot))
+        {
+            copy.record.lose_writes(now);
         }
         let primary = self.read_primary_order(host);
         let order = self.hosts[host].run.order.clone();
@@ -214,7 +217,7 @@ impl World {
     fn write(&mut self, host: usize, block: usize, value: u32) {
         let keeps_undo_log = self.mutation != Mutation::SkipsUndoLog;
         let copy = self.copy(host);
-        if keeps_undo_log && copy.record.content == Content::Partial && copy.record.complete_at.is_some() {
+        if keeps_undo_log && copy.record.content == Content::Partial && copy.record.held_at().is_some() {
             copy.undo[block].get_or_insert(copy.image.cache[block]);
         }
         copy.image.cache[block] = value;

@@ -3,6 +3,7 @@
 //! The request's command is applied to a copy of the state, so the plan is refused for the same reasons as the request.
 //! Nothing is proposed, so a plan leaves no event.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_cluster::server::{RaftStatus, now};
@@ -27,6 +28,7 @@ use super::plan::manifest_changes;
 use super::view::plans;
 use super::view::plans::Drains;
 use super::{Api, Caller, audit, drain, in_background, parse, refusal_status, to_status};
+use crate::volume_status::copies::UNCLEAN_COPY;
 
 impl Api {
     pub(super) async fn plan_request(&self, request: proto::PlanOperationRequest) -> Result<OperationPlan, Status> {
@@ -79,7 +81,7 @@ impl Api {
                 self.plan_of(Command::ConfirmDead { node: self.find_node(&name).await?, abandon_volumes }).await
             }
             Operation::Move(request) => self.plan_of(self.move_command(&request).await?).await,
-            Operation::AcceptCopy(request) => self.plan_of(self.accept_command(&request).await?).await,
+            Operation::AcceptCopy(request) => self.plan_acceptance(&request).await,
             Operation::RemoveVm(request) => {
                 let name: VmName = parse(&request.name)?;
                 let command = Command::RemoveVm { name: name.clone() };
@@ -91,6 +93,17 @@ impl Api {
                 self.plan_of(command).await.map_err(|error| self.vm_error(&name, error))
             }
         }
+    }
+
+    /// Only the standby knows whether its copy is unclean, so the state's plan lacks that warning.
+    async fn plan_acceptance(&self, request: &proto::AcceptCopyRequest) -> Result<OperationPlan, Status> {
+        let mut plan = self.plan_of(self.accept_command(request).await?).await?;
+        let relays = super::volume_reports::relays(&self.volume_reports.borrow());
+        let mut statuses = relays.values().flat_map(BTreeMap::values);
+        if statuses.any(|status| status.instance == request.instance && status.unclean) {
+            plan.warnings.push(format!("the copy of {} is unclean: {UNCLEAN_COPY}", request.instance));
+        }
+        Ok(plan)
     }
 
     async fn plan_of(&self, command: Command) -> Result<OperationPlan, Status> {

@@ -270,8 +270,9 @@ impl proto::api_server::Api for Api {
         request: Request<proto::ListVolumesRequest>,
     ) -> Result<Response<proto::ListVolumesReply>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
-        let reply = self.read(|state, _| proto::ListVolumesReply { volumes: view::volumes(state) });
-        Ok(Response::new(reply?))
+        let mut volumes = self.read(|state, _| view::volumes(state))?;
+        super::volume_reports::describe_set_aside(&self.volume_reports.borrow(), &mut volumes);
+        Ok(Response::new(proto::ListVolumesReply { volumes }))
     }
 
     async fn transfer_leader(

@@ -125,6 +125,8 @@ fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
         VolumeOperation::Restore => "restore the volumes of",
         VolumeOperation::Snapshot => "snapshot the volumes of",
         VolumeOperation::DeleteSnapshot => "delete a snapshot of",
+        VolumeOperation::DeleteCopy => "delete a set-aside copy of",
+        VolumeOperation::RestoreCopy => "restore a set-aside copy of",
         VolumeOperation::Rollback | VolumeOperation::UndoUpdate => "roll back the volumes of",
         VolumeOperation::Verify
         | VolumeOperation::VerifyStandby

@@ -47,9 +47,19 @@ pub(super) fn relays(reports: &VolumeReports) -> Relays {
     current.map(|(host, (_, report))| (host.clone(), by_instance(report))).collect()
 }
 
+/// Adds the date and the reason to each set-aside directory whose host has reported them.
+pub(super) fn describe_set_aside(reports: &VolumeReports, volumes: &mut [proto::Volumes]) {
+    for (_, report) in reports.values().filter(|(received, _)| received.elapsed() < EXPIRY) {
+        let by_name: BTreeMap<_, _> = report.set_aside.iter().map(|copy| (&copy.directory, copy)).collect();
+        for shown in volumes.iter_mut().filter(|shown| shown.node == report.host) {
+            shown.set_aside = by_name.get(&shown.directory).copied().cloned();
+        }
+    }
+}
+
 /// Returns whether a report has nothing to show.
 pub fn is_empty(report: &proto::VolumeReport) -> bool {
-    report.jobs.is_empty() && report.problems.is_empty() && report.copies.is_empty()
+    report.jobs.is_empty() && report.problems.is_empty() && report.copies.is_empty() && report.set_aside.is_empty()
 }
 
 fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::VolumeReport) {
@@ -69,7 +79,8 @@ fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::
 impl Api {
     pub(super) fn receive_volume_report(&self, report: proto::VolumeReport) -> Result<(), Status> {
         let host: NodeName = parse(&report.host)?;
-        if report.jobs.len().max(report.problems.len()).max(report.copies.len()) > MAX_ENTRIES {
+        let counts = [report.jobs.len(), report.problems.len(), report.copies.len(), report.set_aside.len()];
+        if counts.iter().any(|count| *count > MAX_ENTRIES) {
             return Err(Status::invalid_argument(format!("a volume report has at most {MAX_ENTRIES} entries")));
         }
         if self.read(|state, _| state.node_named(&host).is_none())? {

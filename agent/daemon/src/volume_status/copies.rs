@@ -1,4 +1,4 @@
-//! What this host's relay is doing, and the problem of guests whose writes wait.
+//! What this host's relay is doing, and the problems that only this host knows of: writes that wait, and unclean copies.
 
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,9 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use super::PROGRESS_INTERVAL;
 use crate::api::volume_reports::MAX_ENTRIES;
 
+/// What it means that a copy is unclean.
+pub const UNCLEAN_COPY: &str = "a power loss or a disk error may have cost it any of its last writes, even flushed ones, \
+    so its file systems and databases may be corrupt";
 /// Maximum length of a relay's error in a report.
 const MAX_ERROR_CHARS: usize = 1000;
 
@@ -35,10 +38,13 @@ pub fn statuses(run_dir: &RunDir) -> Vec<RelayStatus> {
         sent_bytes: status.sent_bytes,
         writes_wait: status.writes_wait,
         error: status.error.unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect(),
+        damage: status.damage.unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect(),
+        unclean: status.is_unclean,
     });
     let mut statuses: Vec<_> = statuses.collect();
     statuses.sort_by_key(|status| {
-        (!status.writes_wait, status.memory.is_none(), status.progress.is_none(), status.error.is_empty())
+        let is_at_risk = status.writes_wait || status.unclean || !status.damage.is_empty();
+        (!is_at_risk, status.memory.is_none(), status.progress.is_none(), status.error.is_empty())
     });
     statuses.truncate(MAX_ENTRIES);
     statuses
@@ -64,5 +70,14 @@ pub fn problems(host: &str, statuses: &[RelayStatus]) -> Vec<Problem> {
             "start its standby or a majority of the servers, and check the network; the writes then continue",
         )
     };
-    statuses.iter().filter(|status| status.writes_wait).map(problem).collect()
+    let unclean = |RelayStatus { instance, .. }: &RelayStatus| {
+        Problem::new(
+            ProblemCode::CopyUnclean,
+            Subject::Instance(instance),
+            format!("the copy of {instance} on {host} is unclean: {UNCLEAN_COPY}"),
+            "wait for its resync; accept it only if the primary's volumes are lost and no backup is recent enough",
+        )
+    };
+    let waiting = statuses.iter().filter(|status| status.writes_wait).map(problem);
+    waiting.chain(statuses.iter().filter(|status| status.unclean).map(unclean)).collect()
 }

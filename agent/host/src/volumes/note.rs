@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::backup_history::BackupHistory;
 use super::declared::DeclaredVolume;
+use super::set_aside::SetAside;
+use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
 
 const NOTES: &str = ".volumes";
@@ -55,6 +57,13 @@ pub struct Note {
     /// The volumes that the runner of the last start listed.
     #[serde(default)]
     pub declared: Option<Vec<DeclaredVolume>>,
+    #[serde(default)]
+    pub watch: Watch,
+    /// The latest change that must not overwrite an earlier copy.
+    #[serde(default)]
+    pub fork: Option<Fork>,
+    #[serde(default)]
+    pub set_aside: Option<SetAside>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -68,16 +77,21 @@ pub struct Volume {
 
 /// Tells a renamed file from a new one. File systems reuse inode numbers at once, so the creation time is needed too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct FileIdentity {
+pub struct FileIdentity {
     inode: u64,
     created_ns: Option<u64>,
 }
 
 impl FileIdentity {
-    fn of(path: &Path) -> Option<Self> {
-        let file = fs::metadata(path).ok()?;
+    pub fn of(path: &Path) -> Option<Self> {
+        fs::metadata(path).ok().as_ref().map(Self::from)
+    }
+}
+
+impl From<&fs::Metadata> for FileIdentity {
+    fn from(file: &fs::Metadata) -> Self {
         let created = file.created().ok().and_then(|created| created.duration_since(UNIX_EPOCH).ok());
-        Some(Self { inode: file.ino(), created_ns: created.and_then(|created| created.as_nanos().try_into().ok()) })
+        Self { inode: file.ino(), created_ns: created.and_then(|created| created.as_nanos().try_into().ok()) }
     }
 }
 

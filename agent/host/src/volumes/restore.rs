@@ -1,4 +1,4 @@
-//! Restores an instance's volumes from a backup or snapshot.
+//! Restores an instance's volumes from a backup, a snapshot or a set-aside copy.
 //!
 //! The copy is staged and verified next to the current volumes, which the guest may still be using. Only then does it
 //! replace them, while the instance is stopped.
@@ -139,6 +139,42 @@ impl Operation<'_> {
         }
         if metadata.sequence == 0 {
             warnings.push("the backup is from a release without checksums, so only its sizes were checked".to_owned());
+        }
+        Ok(StagedRestore { staged, warnings })
+    }
+
+    /// Links the images of the set-aside directory `name` into the instance's staging directory, which copies no data.
+    ///
+    /// # Errors
+    /// The directory does not exist or has no images, or a link fails. The directory is unchanged.
+    pub fn stage_set_aside(&self, name: &str, role: Role, owner: &AccountIds) -> Result<StagedRestore, OperationError> {
+        let source = self.volumes.set_aside_path(self.instance, name)?;
+        let images = self.volumes.images(name)?.unwrap_or_default();
+        if images.is_empty() {
+            return Err(OperationError::NoVolumes(source));
+        }
+        let kept = self.volumes.read_note(name).unwrap_or_default();
+        let staged = Staged::create(self.volumes, self.instance, owner)?;
+        staged.link_from(&source)?;
+        let mut warnings = Vec::new();
+        if role == Role::Own {
+            staged.carry_over()?;
+            let present = self.volumes.images(&self.instance.to_string())?.unwrap_or_default();
+            let others = present.difference(&images);
+            warnings.extend(others.map(|image| format!("{image:?} is not in {name}, and keeps its current data")));
+        }
+        staged.seal(|note| {
+            if role != Role::Own {
+                *note = Note::default();
+            }
+            let before = note.ids();
+            for (image, volume) in kept.volumes.iter().filter(|(image, _)| images.contains(*image)) {
+                note.set_id(image, &staged.path().join(image), volume.id.clone());
+            }
+            note.backups.replaced = &(&note.backups.replaced | &before) - &note.ids();
+        })?;
+        if kept.set_aside.is_some_and(|found| found.is_unclean) {
+            warnings.push(format!("{name} may lack some of its last writes; check the guest's file systems and data"));
         }
         Ok(StagedRestore { staged, warnings })
     }

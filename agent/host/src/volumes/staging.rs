@@ -16,6 +16,8 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::cleanup::SCRATCH;
 use super::note::Note;
+use super::set_aside::Reason;
+use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError};
 use crate::launcher::account::AccountIds;
 
@@ -67,7 +69,12 @@ impl Staged {
     /// `Stage`.
     pub fn carry_over(&self) -> Result<(), VolumesError> {
         let current = self.volumes.path(&self.instance.to_string());
-        if current.exists() { link_missing(&current, &self.path, MAX_DEPTH).map_err(self.error()) } else { Ok(()) }
+        if current.exists() { self.link_from(&current) } else { Ok(()) }
+    }
+
+    /// Hard-links everything in `directory` that has no replacement here.
+    pub(super) fn link_from(&self, directory: &Path) -> Result<(), VolumesError> {
+        link_missing(directory, &self.path, MAX_DEPTH).map_err(self.error())
     }
 
     /// Makes the staged volumes durable and ready to replace the current ones. `describe` completes their note, which
@@ -81,12 +88,28 @@ impl Staged {
         opened_up.and_then(|()| File::open(&self.path)?.sync_all()).map_err(self.error())?;
         let name = staged_name(&self.instance);
         let images = self.volumes.images(&name)?.unwrap_or_default();
-        let mut note = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
-        note.images = BTreeSet::new();
+        let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
+        let mut note = Note { images: BTreeSet::new(), watch: Watch::Off, ..current.clone() };
         describe(&mut note);
+        if let Some(reason) = self.fork_reason(&current, &note) {
+            note.fork = Some(Fork::new(reason));
+        }
         note.forget_missing(&images);
         note.observe(&self.path, &images);
         self.volumes.lock_notes()?.write(&name, &note)
+    }
+
+    /// Returns why a standby must keep its copy: the volumes that are about to be set aside here may lack its data.
+    fn fork_reason(&self, current: &Note, staged: &Note) -> Option<Reason> {
+        let directory = self.volumes.path(&self.instance.to_string());
+        let is_missing = |image: &String| !fs::metadata(directory.join(image)).is_ok_and(|file| file.len() > 0);
+        if let Some(damage) = current.watch.damage(&directory) {
+            Some(damage.reason)
+        } else if current.used_images().any(is_missing) {
+            Some(Reason::ImageMissing)
+        } else {
+            (!staged.ids().is_subset(&current.ids())).then_some(Reason::PrimaryRestored)
+        }
     }
 
     fn error(&self) -> impl Fn(io::Error) -> VolumesError {
@@ -120,7 +143,10 @@ impl VolumeDir {
         if !self.has_sealed(instance) {
             return Ok(None);
         }
-        let (path, aside) = (self.path(&name), self.path(&self.next_aside_name(&name)));
+        let path = self.path(&name);
+        let aside_name = self.next_aside_name(&name);
+        let aside = self.path(&aside_name);
+        let previous_note = self.read_note(&name).unwrap_or_default();
         let swap = || -> io::Result<Option<PathBuf>> {
             if !path.exists() {
                 return fs::rename(self.path(&staged), &path).map(|()| None);
@@ -138,6 +164,9 @@ impl VolumeDir {
             .and_then(|()| notes.sync())
             .and_then(|()| File::open(&self.0)?.sync_all());
         finished.map_err(|source| VolumesError::Unsynced { path, source })?;
+        if previous.is_some() {
+            self.record_reason(&notes, &aside_name, previous_note, Reason::Replaced);
+        }
         Ok(Some(Replaced { previous }))
     }
 

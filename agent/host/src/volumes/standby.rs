@@ -10,7 +10,9 @@ use blixard_core::types::{Generation, InstanceId};
 
 use super::fd_link;
 use super::note::Note;
+use super::set_aside::Reason;
 use super::staging::ignore_missing;
+use super::watch::Watch;
 use super::{VolumeDir, VolumesError};
 use crate::launcher::account::AccountIds;
 
@@ -82,7 +84,7 @@ impl VolumeDir {
             self.notify_agent();
             return linked.map_err(|source| VolumesError::Stage { path: self.path(&name), source });
         }
-        self.set_aside_locked(&notes, instance, self.read_note(&name).unwrap_or_default().since)?;
+        self.set_aside_locked(&notes, instance, self.read_note(&name).unwrap_or_default().since, Reason::Replaced)?;
         self.adopt_copy(&name, images, note, owner, |note| notes.write(&name, note))
     }
 
@@ -98,7 +100,9 @@ impl VolumeDir {
         owner: &AccountIds,
     ) -> Result<(), VolumesError> {
         let (notes, name) = (self.lock_notes()?, self.next_aside_name(&instance.to_string()));
-        self.adopt_copy(&name, images, note, owner, |note| notes.write(&name, note))
+        let names = file_names(images).map_err(|source| VolumesError::Stage { path: images.to_owned(), source })?;
+        let write = |own: &Note| notes.write(&name, &Note { watch: Watch::of(images, &names), ..own.clone() });
+        self.adopt_copy(&name, images, note, owner, write)
     }
 
     /// Gives the images of a copy to their owner, and returns their note on this host.
@@ -107,6 +111,7 @@ impl VolumeDir {
         let names = file_names(images).map_err(failed)?;
         let mut own =
             Note { images: names.intersection(&note.images).cloned().collect(), volumes: [].into(), ..note.clone() };
+        own.watch = Watch::Off;
         for image in &names {
             owner.chown(&images.join(image)).map_err(failed)?;
             if let Some(volume) = note.volumes.get(image) {

@@ -12,6 +12,7 @@ use blixard_core::types::{Generation, InstanceId};
 use super::declared::{self, DeclaredVolume, find, word};
 use super::note::Note;
 use super::runner_script::RunnerScript;
+use super::set_aside::Reason;
 use super::{VolumeDir, VolumesError};
 
 impl VolumeDir {
@@ -34,7 +35,7 @@ impl VolumeDir {
         // were created before the cluster was restored.
         let is_earlier = |note: &Note| note.since > Generation(0) && note.since < since;
         if let Some(earlier) = note.take_if(|note| is_earlier(note)) {
-            self.set_aside_locked(&lock, instance, earlier.since)?;
+            self.set_aside_locked(&lock, instance, earlier.since, Reason::Abandoned)?;
         }
         let declared = declared::read(runner);
         let images = self.images_of(&name, note.as_ref(), declared.as_deref())?;
@@ -52,7 +53,7 @@ impl VolumeDir {
                 noted.images.retain(|image| images.contains(image));
             }
         }
-        let written = lock.write(&name, &Note { since: since.max(noted.since), declared, ..noted });
+        let written = lock.write(&name, &Note { since: since.max(noted.since), declared, set_aside: None, ..noted });
         // A full disk must not prevent a start. The launcher reaches the same verdict with the previous note.
         if is_recorded { Ok(()) } else { written }
     }

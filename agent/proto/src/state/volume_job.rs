@@ -18,6 +18,10 @@ states! {
         UndoUpdate => "undo-update",
         /// Compares the volumes with their standby's copy.
         VerifyStandby => "verify-standby",
+        /// Deletes a set-aside directory.
+        DeleteCopy => "delete-copy",
+        /// Makes a set-aside directory the instance's volumes.
+        RestoreCopy => "restore-copy",
     }
 }
 
@@ -43,7 +47,9 @@ impl VolumeOperation {
             | Self::DeleteSnapshot
             | Self::Rollback
             | Self::UndoUpdate
-            | Self::VerifyStandby => false,
+            | Self::VerifyStandby
+            | Self::DeleteCopy
+            | Self::RestoreCopy => false,
         }
     }
 }

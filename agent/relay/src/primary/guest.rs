@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::replication::Guard;
 use blixard_host::volumes::note::Note;
+use blixard_host::volumes::watch::Event;
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
@@ -164,6 +165,7 @@ impl Primary<'_> {
             self.guest.request = None;
             self.complete(outcome);
         }
+        self.watch_images(activity);
         match activity {
             Activity::Qemu(pid) => self.watch_qemu(pid),
             Activity::Idle => self.watch_files(),
@@ -218,13 +220,16 @@ impl Primary<'_> {
         let is_unchanged = !self.state.guard.may_diverge() || self.worker.activity() == Activity::Idle;
         let stamp = self.source.as_ref().map_or_else(|| self.stamp().ok(), Source::stamp).filter(|_| is_unchanged);
         self.state.stamp = self.state.stamp.take().or(stamp);
+        if is_unchanged && self.order.is_some() {
+            _ = self.record_event(Event::Stopped);
+        }
         if !is_clean {
             // QEMU writes the image first, so the image may have writes that never reached the relay.
             self.mark_all_dirty();
         }
     }
 
-    /// Ends a claim if the files of a stopped instance change. Missing files do not, because the copy is all that is left.
+    /// Ends a claim if the files of a stopped instance are edited. Damage does not, because the copy is all that is left.
     fn watch_files(&mut self) {
         match self.state.guard {
             // The stamp was lost with the previous boot.
@@ -232,7 +237,7 @@ impl Primary<'_> {
             Guard::Inherited(_) | Guard::Held(_) => {}
             _ => return,
         }
-        if self.stamp().is_ok_and(|stamp| self.state.stamp.as_ref() != Some(&stamp)) {
+        if self.damage.is_none() && self.stamp().is_ok_and(|stamp| self.state.stamp.as_ref() != Some(&stamp)) {
             self.state.guard.invalidate();
         }
     }

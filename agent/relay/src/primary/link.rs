@@ -201,6 +201,11 @@ impl Primary<'_> {
         {
             return self.fail(error_chain(&error));
         }
+        if self.state.guard.may_diverge()
+            && let Err(error) = self.prepare_resync(tracking)
+        {
+            return self.fail(error_chain(&error));
+        }
         let (Some(order), Some(source)) = (&self.order, &self.source) else { return };
         let (lineage, note, now) = (blixard_cluster::pki::random(), self.encoded_note(), Instant::now());
         let hello = Hello {

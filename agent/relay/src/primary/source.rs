@@ -70,9 +70,7 @@ pub fn survey(volumes: &VolumeDir, instance: &InstanceId, since: Generation) -> 
     let directory = volumes.path(&name);
     let mut note = volumes.note_since(instance, since).ok_or_else(|| SourceError::Missing(directory.clone()))?;
     let images = volumes.images(&name)?.unwrap_or_default();
-    let is_used =
-        |image: &&String| note.declared.as_ref().is_none_or(|all| all.iter().any(|volume| volume.image == **image));
-    if let Some(missing) = note.images.difference(&images).find(is_used) {
+    if let Some(missing) = note.used_images().find(|image| !images.contains(*image)) {
         return Err(SourceError::Missing(directory.join(missing)));
     }
     note.images = images.into_iter().filter(|image| !VolumeDir::is_runtime_disk(image)).collect();

@@ -137,6 +137,7 @@ impl Primary<'_> {
         if differing > 0 {
             tracing::error!(instance = %self.worker.instance, differing_bytes, "a copy differs from its volumes");
             self.dirty.append(&mut verification.differing);
+            self.state.differs = true;
             self.state.guard.invalidate();
         }
         verification.respond(&Response::Verified(comparison));

@@ -6,6 +6,7 @@
 //!                     undo/       the last complete copy's version of the chunks that a resync has overwritten
 //! ```
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -15,7 +16,7 @@ use std::time::UNIX_EPOCH;
 use blixard_core::replication::{Content, CopyMode, CopyRecord, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, Hash, Timestamp};
 use blixard_host::volumes::VolumesError;
-use blixard_host::volumes::note::Note;
+use blixard_host::volumes::note::{FileIdentity, Note};
 use blixard_host::volumes::space::SpaceError;
 use blixard_sys::wall_clock;
 use rustix::fs::OFlags;
@@ -42,7 +43,8 @@ pub enum CopyError {
     #[error("cannot remove the volumes of a VM that has moved")]
     Remove(#[source] io::Error),
     #[error(
-        "{} MiB are required, but {} has only {} MiB free\nhint: free some space there",
+        "{} MiB are required, but {} has only {} MiB free\nhint: free some space there; `blixard volume ls` lists the \
+         copies that were set aside, and `blixard volume delete-copy` deletes one",
         needed.div_ceil(1 << 20), path.display(), free >> 20
     )]
     Full { path: PathBuf, needed: u64, free: u64 },
@@ -72,6 +74,12 @@ pub struct Stored {
     pub note: Note,
     /// Whether the copy exists only for a move, so that the primary's volumes make it redundant.
     pub is_temporary: bool,
+    /// The files of `images`. Empty if an older release has made the copy.
+    #[serde(default)]
+    pub files: BTreeMap<String, FileIdentity>,
+    /// Whether the images, if there are any, are what damage has left of a complete copy.
+    #[serde(default)]
+    pub has_remains: bool,
 }
 
 pub struct Copy {
@@ -87,7 +95,10 @@ impl Copy {
         let directory = worker.settings().volumes.standby_path(&worker.instance);
         let path = directory.join(RECORD);
         let stored = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
+            // Images are created after their record, so any that exist have lost it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Ok(Stored { has_remains: true, ..Stored::default() })
+            }
             read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
         };
         let images = worker.settings().volumes.standby_images(&worker.instance);
@@ -98,9 +109,9 @@ impl Copy {
             stored: stored.map_err(|source| CopyError::Record { path, source })?,
         };
         if copy.is_damaged() {
-            copy.forget()?;
-        } else if copy.stored.record.recover(worker.boot) {
-            copy.stored.lineage = None;
+            copy.forget(worker);
+        } else if copy.record().has_lost_writes(worker.boot) {
+            copy.stored = copy.after_lost_writes()?;
         } else if copy.record().content != Content::Sealed && copy.images().exists() {
             let used_at = copy.modified_at().max(copy.record().complete_at.unwrap_or_default());
             // A full disk leaves the record unchanged, which is safe.
@@ -116,18 +127,42 @@ impl Copy {
             .all(|image| fs::metadata(self.images().join(&image.name)).is_ok_and(|file| file.len() >= image.bytes))
     }
 
-    /// Returns whether someone has removed or truncated an image of the last complete copy.
+    /// Returns whether someone has removed, shortened or replaced an image of the last complete copy.
     pub fn is_damaged(&self) -> bool {
-        !self.has_files(&self.stored.images)
+        !self.stored.images.iter().all(|image| self.is_intact(image))
     }
 
-    /// Makes this a copy about which nothing is known.
-    pub fn forget(&mut self) -> Result<(), CopyError> {
-        self.stored = Stored::default();
-        match fs::remove_file(self.directory.join(RECORD)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.error()(error)),
-            _ => Ok(()),
+    fn is_intact(&self, image: &ImageSpec) -> bool {
+        let Ok(file) = fs::metadata(self.images().join(&image.name)) else { return false };
+        file.len() >= image.bytes
+            && self.stored.files.get(&image.name).is_none_or(|known| *known == FileIdentity::from(&file))
+    }
+
+    /// Gives up a damaged copy. Its remains are kept until a resync replaces them.
+    pub fn forget(&mut self, worker: &Worker) {
+        let has_remains = self.record().held_at().is_some();
+        if has_remains && self.record().content == Content::Partial {
+            let intact: Vec<_> = self.stored.images.iter().filter(|image| self.is_intact(image)).cloned().collect();
+            // The remains count as unclean, whether or not this succeeds.
+            _ = undo::roll_back(&self.undo(), &self.images(), &intact);
         }
+        if !self.is_empty() {
+            tracing::warn!(instance = %worker.instance, "an image of the copy was removed, shortened or replaced");
+        }
+        let Stored { note, is_temporary, .. } = self.stored.clone();
+        self.overwrite(Stored { note, is_temporary, has_remains, ..Stored::default() });
+    }
+
+    /// Replaces a record that claims too much. If the disk cannot store the new one, the copy has none.
+    pub fn overwrite(&mut self, stored: Stored) {
+        if self.update(|known| known.clone_from(&stored)).is_err() {
+            _ = fs::remove_file(self.directory.join(RECORD));
+            self.stored = stored;
+        }
+    }
+
+    pub fn stored(&self) -> &Stored {
+        &self.stored
     }
 
     pub fn record(&self) -> CopyRecord {
@@ -144,7 +179,7 @@ impl Copy {
 
     /// Returns the images of the last complete copy, if there is one.
     pub fn complete_images(&self) -> &[ImageSpec] {
-        if self.record().complete_at.is_some() { &self.stored.images } else { &[] }
+        if self.record().held_at().is_some() { &self.stored.images } else { &[] }
     }
 
     pub fn images(&self) -> PathBuf {
@@ -193,15 +228,22 @@ impl Copy {
 
     /// Records that the disk has lost writes, and returns the `error` that shows it.
     pub fn lose_writes(&mut self, error: io::Error) -> CopyError {
-        let lose = |stored: &mut Stored| {
-            stored.record.lose_writes();
-            stored.lineage = None;
-        };
-        if self.update(lose).is_err() {
-            _ = fs::remove_file(self.directory.join(RECORD));
-            lose(&mut self.stored);
-        }
+        let remains =
+            || Stored { record: CopyRecord::default(), lineage: None, has_remains: true, ..self.stored.clone() };
+        let stored = self.after_lost_writes().unwrap_or_else(|_| remains());
+        self.overwrite(stored);
         self.error()(error)
+    }
+
+    /// Returns the record after a loss of unsynced writes, which makes a complete copy an unclean one.
+    fn after_lost_writes(&self) -> Result<Stored, CopyError> {
+        if self.record().content != Content::Partial {
+            // A log that an ended resync has left must not be applied to this copy.
+            self.remove_undo()?;
+        }
+        let mut stored = Stored { lineage: None, ..self.stored.clone() };
+        stored.record.lose_writes(self.modified_at());
+        Ok(stored)
     }
 
     /// Syncs the copy after its connection, last used at `used_at`, has ended.
@@ -239,7 +281,7 @@ impl Copy {
         remove_tree(&self.undo()).map_err(self.error())
     }
 
-    fn modified_at(&self) -> Timestamp {
+    pub fn modified_at(&self) -> Timestamp {
         let entries = fs::read_dir(self.images()).into_iter().flatten().flatten();
         let times = entries.filter_map(|entry| entry.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok());
         Timestamp(times.max().and_then(|time| time.as_millis().try_into().ok()).unwrap_or_else(wall_clock::now))
@@ -252,6 +294,9 @@ impl Copy {
         let Some(note) = order.base.and_then(|since| volumes.copied_files(instance, since)) else { return Ok(true) };
         if worker.activity() != Activity::Idle {
             return Ok(false);
+        }
+        if volumes.set_aside_if_damaged(instance, &note)? {
+            return Ok(true);
         }
         if self.record().attempt == order.attempt && self.stored.lineage.is_some() {
             if order.copy.is_current() {
@@ -272,8 +317,10 @@ impl Copy {
         // After an interruption, some images have been moved before, and it is unknown which.
         let Some(images) = images.filter(|images| !images.is_empty()) else { return Ok(true) };
         let (written_at, is_temporary) = (self.modified_at(), order.mode == CopyMode::Move);
+        let files = identities(&self.images(), &images);
         self.update(|stored| {
             stored.record.complete(None, written_at);
+            stored.files = files;
             (stored.images, stored.note, stored.is_temporary) = (images, note, is_temporary);
         })?;
         Ok(true)
@@ -290,24 +337,19 @@ impl Copy {
         } else if settings.volumes.note_since(instance, since).is_none() {
             return Err(CopyError::Missing { path: copy.directory });
         }
-        remove_tree(&copy.directory).map_err(copy.error())
+        copy.remove()
     }
 
-    /// Removes a copy that the cluster no longer knows. A complete replica may be the only one left, so it is set aside.
-    pub fn discard(worker: &Worker) -> Result<(), CopyError> {
-        let (settings, instance) = (worker.settings(), &worker.instance);
-        if !settings.volumes.standby_path(instance).exists() {
-            return Ok(());
-        }
-        let mut copy = Self::load(worker)?;
-        if copy.record().complete_at.is_some() && !copy.stored.is_temporary {
-            copy.seal(Attempt(0))?;
-            settings.volumes.set_copy_aside(instance, &copy.images(), &copy.stored.note, &settings.owner)?;
-            tracing::info!(%instance, "set aside a copy that is no longer needed");
-        }
-        _ = fs::remove_file(copy.directory.join(RECORD));
-        remove_tree(&copy.directory).map_err(copy.error())
+    /// Deletes the copy. The record goes last, because images without one would be kept.
+    pub fn remove(self) -> Result<(), CopyError> {
+        remove_tree(&self.images).and_then(|()| remove_tree(&self.directory)).map_err(self.error())
     }
+}
+
+/// Returns the identities of the `images` in `directory`.
+pub fn identities(directory: &Path, images: &[ImageSpec]) -> BTreeMap<String, FileIdentity> {
+    let identity = |image: &ImageSpec| Some((image.name.clone(), FileIdentity::of(&directory.join(&image.name))?));
+    images.iter().filter_map(identity).collect()
 }
 
 pub fn sync_directory(path: &Path) -> io::Result<()> {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use blixard_core::replication::{Content, CopyMode, Denial};
 use blixard_core::types::{Attempt, Timestamp};
 use blixard_host::volumes::copy::disable_copy_on_write;
-use blixard_host::volumes::note::Note;
+use blixard_host::volumes::note::{FileIdentity, Note};
 use blixard_host::volumes::space::ensure_free;
 use blixard_sys::{error_chain, wall_clock};
 use rustix::event::PollFd;
@@ -24,6 +24,7 @@ use crate::chunks::{CHUNK_BYTES, covering};
 use crate::image::{self, ChunkBuffer, next_data, open_direct, open_file};
 use crate::mailbox::Incoming;
 use crate::wire::{self, Digest, Extent, Hello, ImageSpec, MAX_IMAGE_BYTES, MAX_IMAGES, Request, Response};
+use crate::worker::Worker;
 
 /// The number of repaired chunks that the disk may be writing before the oldest is read back.
 const MAX_UNVERIFIED: usize = 32;
@@ -74,9 +75,9 @@ pub struct Session {
 
 impl Session {
     /// Prepares the copy for an admitted connection, and responds to its first message.
-    pub fn open(copy: &mut Copy, mode: CopyMode, incoming: Incoming) -> Result<Self, SessionError> {
+    pub fn open(worker: &Worker, copy: &mut Copy, mode: CopyMode, incoming: Incoming) -> Result<Self, SessionError> {
         let Incoming { mut channel, hello, note, .. } = incoming;
-        let opened = Target::open(copy, mode, &hello, &note);
+        let opened = Target::open(worker, copy, mode, &hello, &note);
         let response = opened
             .as_ref()
             .map_or_else(|error| Response::Failed(error_chain(error)), |(_, content)| Response::Welcome(*content));
@@ -151,26 +152,29 @@ fn is_valid(images: &[ImageSpec]) -> bool {
 
 impl Target {
     fn open(
+        worker: &Worker,
         copy: &mut Copy,
         mode: CopyMode,
         hello: &Hello,
         note: &[u8],
     ) -> Result<(Self, wire::Content), SessionError> {
-        let note = serde_json::from_slice(note).map_err(|_| SessionError::Invalid)?;
+        let note: Note = serde_json::from_slice(note).map_err(|_| SessionError::Invalid)?;
         if !is_valid(&hello.images) || (hello.resumes && hello.images != copy.complete_images()) {
             return Err(SessionError::Invalid);
         }
         let (syncs_writes, failed) = (mode == CopyMode::SyncedReplica, copy.error());
-        let is_known = copy.lineage() == Some(hello.lineages[0]) && copy.has_files(&hello.images);
         if !hello.resumes {
+            copy.choose_base(worker, &note, mode)?;
             Self::prepare_resync(copy, hello)?;
         }
+        let is_known = copy.lineage() == Some(hello.lineages[0]) && copy.has_files(&hello.images);
         let boot = copy.boot();
         copy.update(|stored| {
             if hello.resumes {
                 stored.record.complete((!syncs_writes).then_some(boot), Timestamp(wall_clock::now()));
             } else {
                 stored.record.begin(hello.attempt, boot);
+                stored.has_remains = false;
             }
             (stored.lineage, stored.is_temporary) =
                 (Some(hello.lineages[usize::from(!is_known)]), mode == CopyMode::Move);
@@ -192,7 +196,7 @@ impl Target {
     fn prepare_resync(copy: &mut Copy, hello: &Hello) -> Result<(), CopyError> {
         copy.create().map_err(copy.error())?;
         copy.sync()?;
-        if copy.record().content != Content::Partial || copy.record().complete_at.is_none() {
+        if copy.record().content != Content::Partial || copy.record().held_at().is_none() {
             copy.remove_undo()?;
         }
         let files = fs::read_dir(copy.images()).into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok());
@@ -235,7 +239,10 @@ impl Target {
             }
             Request::Finish if is_resyncing => self.finish(copy)?,
             Request::Note => {
-                self.note = serde_json::from_slice(payload).map_err(|_| SessionError::Invalid)?;
+                let note: Note = serde_json::from_slice(payload).map_err(|_| SessionError::Invalid)?;
+                // A later fork applies to the next resync.
+                let fork = if is_resyncing { &self.note.fork } else { &copy.stored().note.fork };
+                self.note = Note { fork: fork.clone(), ..note };
                 if !is_resyncing {
                     copy.update(|stored| stored.note = self.note.clone())?;
                 }
@@ -253,7 +260,10 @@ impl Target {
             return Ok(());
         }
         tracing::warn!(path = %copy.images().display(), "dropping the last complete copy for lack of space");
-        copy.update(|stored| stored.record.complete_at = None)?;
+        copy.update(|stored| {
+            stored.record.complete_at = None;
+            stored.record.unclean_at = None;
+        })?;
         self.images.iter_mut().for_each(|image| image.undo = None);
         copy.remove_undo()
     }
@@ -333,8 +343,11 @@ impl Target {
         self.verify_while(copy, |unverified| !unverified.is_empty())?;
         copy.sync()?;
         let unsynced_in = (!self.syncs_writes).then_some(copy.boot());
+        let identity = |image: &Image| Ok((image.spec.name.clone(), FileIdentity::from(&image.file.metadata()?)));
+        let files = self.images.iter().map(identity).collect::<io::Result<_>>().map_err(copy.error())?;
         copy.update(|stored| {
             stored.record.complete(unsynced_in, Timestamp(wall_clock::now()));
+            stored.files = files;
             stored.images = self.images.iter().map(|image| image.spec.clone()).collect();
             stored.note = self.note.clone();
         })?;

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use blixard_core::replication::{CopyMode, CopyState};
+use blixard_host::volumes::set_aside::Reason;
 
 use crate::cluster::Cluster;
 use crate::guest::Change;
 use crate::host::{edit, resize};
-use crate::{DATA, MIB, pattern};
+use crate::{DATA, MIB, instance, pattern};
 
 /// A small file system for the volumes of the second host.
 struct SmallDisk(PathBuf);
@@ -69,6 +70,7 @@ fn as_root_a_resync_gives_up_the_older_copy_if_its_undo_log_does_not_fit() {
     cluster.wait_for_copy(CopyState::Sealed);
     cluster.hosts[0].stop_relay();
     edit(&cluster.primary().volume(DATA), 0, &pattern(1, IMAGE_MIB * MIB));
+    cluster.primary().expect_edits();
     cluster.invalidate();
     cluster.wait_for(|cluster| cluster.record.complete_at.is_some());
     cluster.network().hold_after(80 * MIB);
@@ -76,6 +78,21 @@ fn as_root_a_resync_gives_up_the_older_copy_if_its_undo_log_does_not_fit() {
     cluster.wait_for(|cluster| cluster.record.complete_at.is_none());
     assert_eq!(cluster.record.copy, CopyState::OutOfSync, "a partial copy must not be offered as the older one");
     cluster.network().release();
+    cluster.wait_for_copy(CopyState::Sealed);
+    cluster.assert_equal();
+}
+
+#[test]
+fn as_root_a_repair_without_room_for_both_versions_waits_until_an_operator_deletes_one() {
+    let mut cluster = Cluster::new(CopyMode::Replica, 8);
+    let _disk = SmallDisk::mount(&cluster, 12);
+    cluster.start_guest();
+    cluster.stop_guest();
+    let intact = cluster.volumes();
+    edit(&cluster.primary().volume(DATA), MIB, b"a mistake");
+    cluster.wait_for(|cluster| cluster.primary().has_error("blixard volume delete-copy"));
+    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageEdited, intact)]);
+    cluster.standby().volumes.delete_set_aside(&instance(), "db-0.given-up-1").unwrap();
     cluster.wait_for_copy(CopyState::Sealed);
     cluster.assert_equal();
 }

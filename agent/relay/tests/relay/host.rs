@@ -19,6 +19,8 @@ use blixard_host::launcher::account::AccountIds;
 use blixard_host::relay::{OrdersFile, Request, Status, statuses, write_line};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::VolumeDir;
+use blixard_host::volumes::set_aside::Reason;
+use blixard_host::volumes::watch::Watch;
 use blixard_relay::{Relay, Settings};
 use blixard_testkit::address::free_address;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -178,6 +180,17 @@ impl Host {
 
     pub fn has_error(&self, text: &str) -> bool {
         self.status().error.is_some_and(|error| error.contains(text))
+    }
+
+    /// Returns the reason and the content of each set-aside directory.
+    pub fn set_aside(&self) -> Vec<(Reason, Images)> {
+        let directories = self.volumes.set_aside_directories().into_iter();
+        directories.map(|(name, found)| (found.reason, Images::of(&self.volumes.path(&name)))).collect()
+    }
+
+    /// Makes earlier edits count as a guest's writes, as a start does. The relay must be stopped.
+    pub fn expect_edits(&self) {
+        self.volumes.update_note("db-0", |note| note.watch = Watch::Off).unwrap();
     }
 
     /// Returns a path among the instance's volumes.

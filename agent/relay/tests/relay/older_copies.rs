@@ -20,6 +20,7 @@ fn interrupt_resync(change: impl FnOnce(&Host)) -> (Cluster, Images) {
     edit(&cluster.primary().volume(DATA), 0, &vec![0; 1 << 20]);
     edit(&cluster.primary().volume(DATA), MIB, &pattern(2, 15 * MIB));
     change(cluster.primary());
+    cluster.primary().expect_edits();
     cluster.network().hold_after(2 * MIB + MIB / 2);
     cluster.invalidate();
     cluster.send_orders();

@@ -96,18 +96,47 @@ fn cut_power_of_standby(cluster: &mut Cluster, lose_writes: impl FnOnce(&Cluster
     cluster.hosts[1].start_relay();
 }
 
-#[test]
-fn a_standby_that_has_lost_power_has_no_complete_copy_until_it_is_compared() {
-    let mut cluster = Cluster::replicated(2);
+/// Returns a cluster whose standby has lost a write with its power, and has reported that.
+fn with_unclean_copy() -> Cluster {
+    let mut cluster = Cluster::replicated(4);
     cluster.write(MIB, Change::Data(pattern(1, 4096)));
     cluster.network().traffic().refuses_connections = true;
     cut_power_of_standby(&mut cluster, |cluster| edit(&cluster.standby().copy(DATA), MIB, b"older data"));
     cluster.wait_for_copy(CopyState::OutOfSync);
-    cluster.wait_for(|cluster| cluster.standby().status().report.is_none());
-    assert_eq!(cluster.record.complete_at, None);
+    cluster.wait_for(|cluster| cluster.record.complete_at.is_some() && cluster.standby().status().is_unclean);
+    cluster
+}
+
+#[test]
+fn the_copy_of_a_standby_that_has_lost_power_is_unclean_until_it_is_compared() {
+    let mut cluster = with_unclean_copy();
     cluster.network().traffic().refuses_connections = false;
     cluster.wait_for_copy(CopyState::InSync);
     cluster.assert_equal();
+    cluster.wait_for(|cluster| !cluster.standby().status().is_unclean);
+}
+
+#[test]
+fn an_unclean_copy_survives_an_interrupted_resync_and_can_be_accepted() {
+    let mut cluster = with_unclean_copy();
+    let unclean = cluster.copy();
+    cluster.write(0, Change::Data(pattern(2, 4 * MIB)));
+    cluster.network().hold_after(2 * MIB + MIB / 2);
+    cluster.network().traffic().refuses_connections = false;
+    cluster.wait_for(|cluster| cluster.network().traffic().is_held() && cluster.copy() != unclean);
+    cluster.accept_older_copy();
+    cluster.promote();
+    assert_eq!(cluster.volumes(), unclean);
+}
+
+#[test]
+fn an_unclean_copy_without_an_order_is_set_aside() {
+    let mut cluster = with_unclean_copy();
+    let unclean = cluster.copy();
+    cluster.record.standby = None;
+    cluster.wait_for(|cluster| cluster.hosts[1].volumes.standby_copies().is_empty());
+    assert_eq!(Images::of(&cluster.hosts[1].volumes.path("db-0.given-up-1")), unclean);
+    assert!(cluster.hosts[1].volumes.set_aside_directories()["db-0.given-up-1"].is_unclean);
 }
 
 #[test]

@@ -98,8 +98,8 @@ fn an_image_that_is_edited_or_replaced_while_its_guest_is_stopped_ends_the_attem
 #[test]
 fn a_resync_after_a_change_of_one_percent_transfers_at_most_three_percent() {
     let (mut random, mut cluster) = (seeded(), Cluster::replicated(100));
-    cluster.primary().guest.kill();
     edit(&cluster.primary().volume(DATA), random.u64(..99 * MIB), &pattern(1, MIB));
+    cluster.primary().guest.kill();
     let before = cluster.network().traffic().bytes;
     cluster.start_guest();
     cluster.wait_for_copy(CopyState::InSync);

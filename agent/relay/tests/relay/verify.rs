@@ -6,6 +6,7 @@ use std::thread;
 
 use blixard_core::replication::{CopyMode, CopyState};
 use blixard_host::relay::{Comparison, RelayError, verify};
+use blixard_host::volumes::set_aside::Reason;
 
 use crate::cluster::Cluster;
 use crate::guest::Change;
@@ -18,16 +19,18 @@ fn compare(cluster: &mut Cluster) -> Result<Comparison, RelayError> {
 }
 
 #[test]
-fn a_copy_that_differs_is_reported_and_repaired() {
+fn a_copy_that_differs_is_reported_and_set_aside_before_it_is_repaired() {
     let mut cluster = Cluster::replicated(4);
     let equal = Comparison { total_bytes: 4 * MIB, ..Comparison::default() };
     assert_eq!(compare(&mut cluster).unwrap(), equal);
     let attempt = cluster.record.attempt;
     edit(&cluster.standby().copy(DATA), 2 * MIB, b"a flipped bit");
+    let other_version = cluster.copy();
     let differing = Comparison { differing_bytes: MIB, differing_images: [DATA.to_owned()].into(), ..equal };
     assert_eq!(compare(&mut cluster).unwrap(), differing);
     cluster.wait_for(|cluster| cluster.record.attempt != attempt && cluster.record.copy == CopyState::InSync);
     cluster.assert_equal();
+    assert_eq!(cluster.standby().set_aside(), [(Reason::CopiesDiffered, other_version)]);
 }
 
 #[test]

@@ -299,7 +299,8 @@ pub fn print_outcome(job: &proto::VolumeJob, output: OutputFormat) -> Result<boo
         Some(VolumeOperation::Snapshot) => ("snapshot", ErrorCode::BackupFailed),
         Some(VolumeOperation::ListSnapshots) => ("list the snapshots of", ErrorCode::BackupFailed),
         Some(VolumeOperation::DeleteSnapshot) => ("delete a snapshot of", ErrorCode::BackupFailed),
-        Some(VolumeOperation::Restore) => ("restore", ErrorCode::RestoreFailed),
+        Some(VolumeOperation::DeleteCopy) => ("delete a copy of", ErrorCode::BackupFailed),
+        Some(VolumeOperation::Restore | VolumeOperation::RestoreCopy) => ("restore", ErrorCode::RestoreFailed),
         Some(VolumeOperation::Rollback | VolumeOperation::UndoUpdate) => ("roll back", ErrorCode::RestoreFailed),
     };
     let mut text = failure(job);

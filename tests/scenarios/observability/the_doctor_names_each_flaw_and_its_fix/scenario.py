@@ -71,7 +71,7 @@ with subtest("a mismatched MTU"):
 
 with subtest("volumes that no VM uses"):
     one.succeed("mkdir -p /var/lib/blixard/vms/db-0.given-up-1; echo > /var/lib/blixard/vms/db-0.given-up-1/data.img")
-    assert "vms/db-0.given-up-1" in wait_for_findings((one, "orphans"))[0]["fix"]
+    assert "delete-copy db-0.given-up-1" in wait_for_findings((one, "orphans"))[0]["fix"]
     one.succeed("rm -r /var/lib/blixard/vms/db-0.given-up-1")
 
 with subtest("two followers that cannot reach each other, which status does not show"):

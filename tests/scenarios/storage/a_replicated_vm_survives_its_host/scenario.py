@@ -7,6 +7,7 @@ from power import Power
 
 INSTANCE = "ledger-0"
 STANDBY_IMAGE = f"/var/lib/blixard/vms/.standby/{INSTANCE}/images/disk1.img"
+UNUSED_MIB = 100  # an offset that the guest never writes
 VERIFY = "blixard volume verify ledger --standby"
 MAX_STALL_SECONDS = 15  # the standby's timeout of 5 s, an election, and a busy machine
 
@@ -35,9 +36,8 @@ def explanations():
     return "\n".join([row(seen["vms"], "instance", INSTANCE).get("reason") or "", *problems])
 
 
-def write_to_copy(host, byte):
-    """Changes a byte that the guest never writes."""
-    host.succeed(f"printf '{byte}' | dd of={STANDBY_IMAGE} bs=1M seek=100 conv=notrunc,nocreat")
+def set_aside_copies():
+    return [one for one in json.loads(gamma.succeed("blixard volume ls --json"))["volumes"] if one["setAside"]]
 
 
 with subtest("the hosts with data have a copy each"):
@@ -60,11 +60,31 @@ with subtest("the guest writes while an agent is down, and the copy stays in syn
         assert (stall := ledger.take_longest_stall()) < 4, f"a write took {stall:.1f} s"
         assert standby_of(gamma, INSTANCE)["state"] == "in-sync"
 
-with subtest("a verification finds a damaged copy"):
-    write_to_copy(standby, "X")
+with subtest("a verification finds a difference, and the standby keeps its version"):
+    earliest = ledger.mark()
+    standby.succeed(f"printf X | dd of={STANDBY_IMAGE} bs=1M seek={UNUSED_MIB} conv=notrunc,nocreat")
     assert "disk1.img" in gamma.fail(f"{VERIFY} 2>&1", timeout=MAX_WAIT)
-    write_to_copy(standby, "\\0")
+    wait_for("the conflict", explanations, lambda said: "restore-copy" in said)
     wait_for_equal_copies()
+    latest = ledger.mark()
+    (kept,) = wait_for("the listing", set_aside_copies, bool)
+    assert (kept["node"], kept["setAside"]["reason"]) == (standby.name, "copies-differed") and kept["sizeMiB"], kept
+    assert not status(gamma)["healthy"]
+
+with subtest("an operator follows the hint to use the standby's version, and deletes the other"):
+    move, restore, _ = re.findall(r"`(blixard (?:vm move|volume \S+-copy) [^`]+)`", explanations())
+    assert f"--to {standby.name}" in gamma.fail(f"{restore} 2>&1", timeout=MAX_WAIT)
+    gamma.succeed(move, timeout=MAX_WAIT)
+    primary, standby = wait_for_equal_copies()
+    ledger.expect_rewind(earliest, latest)
+    gamma.succeed(restore, timeout=MAX_WAIT)
+    assert wait_for_equal_copies() == (primary, standby)
+    assert standby.succeed(f"dd if={STANDBY_IMAGE} bs=1 skip={UNUSED_MIB}M count=1 status=none") == "X"
+    (previous,) = wait_for("the listing", set_aside_copies, lambda seen: [one["setAside"]["reason"] for one in seen] == ["replaced"])
+    gamma.succeed(f"blixard volume delete-copy {previous['directory']} --on {primary.name}", timeout=MAX_WAIT)
+    primary.fail(f"test -e /var/lib/blixard/vms/{previous['directory']}")
+    wait_for_health(gamma)
+    first = ledger.wait_for_writes()
 
 with subtest("a backup and a snapshot leave the copy in sync, and a rollback applies to both copies"):
     primary.succeed("mkdir /srv/backup", "blixard volume backup ledger --to /srv/backup", timeout=MAX_WAIT)
@@ -141,3 +161,4 @@ with subtest("the newer volumes of the returning host do not replace it"):
     primary.start()
     assert wait_for_equal_copies() == (standby, primary)
     assert ledger.wait_for_writes() is accepted
+    assert [one for one in status(gamma)["problemDetails"] if one["code"] == "volume-conflict"] == []

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::command::VolumeDirectory;
+use blixard_core::replication::Standby;
 use blixard_core::state::{Divergence, EpochPhase, Node, State};
-use blixard_core::types::{Availability, NodeId};
+use blixard_core::types::{Availability, InstanceId, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
@@ -53,7 +54,13 @@ fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
         let home = state.volumes_on(&id).or_else(|| Some(state.retained_volumes(&id)?.node));
         home == Some(NodeId(node.id)) && !state.has_current_copy(&id)
     };
-    let remove = if state.directories_on(NodeId(node.id)).iter().any(has_volumes) {
+    let has_older_copy = |id: &InstanceId| {
+        let is_older = |standby: &Standby| !standby.copy.is_current() && standby.complete_at.is_some();
+        state.volumes_on(id) == Some(NodeId(node.id)) && state.standby(id).is_some_and(is_older)
+    };
+    let remove = if state.copies_on(NodeId(node.id)).any(has_older_copy) {
+        format!("`blixard node remove {name} --dead` (accept the older copies of its volumes first)")
+    } else if state.directories_on(NodeId(node.id)).iter().any(has_volumes) {
         format!("`blixard node remove {name} --dead --abandon-volumes` (restore its volumes elsewhere first)")
     } else {
         format!("`blixard node remove {name} --dead`")

@@ -86,7 +86,12 @@ impl<'a> Copies<'a> {
             progress,
             sent_bytes: relay.map_or(0, |relay| relay.sent_bytes),
             writes_wait: relay.is_some_and(|relay| relay.writes_wait),
+            unclean: self.is_unclean(standby),
         }
+    }
+
+    fn is_unclean(&self, standby: &Standby) -> bool {
+        standby.complete_at.is_some() && self.relay(standby.node).is_some_and(|relay| relay.unclean)
     }
 
     /// Returns the report of a reachable node's relay.

@@ -17,6 +17,8 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
         backed_up: directory.backed_up.0,
         backup_due: directory.backup_due.0,
         rollback_runner: rollback_runner(state, &directory.name).unwrap_or_default(),
+        size_mib: directory.size_mib,
+        set_aside: None,
     });
     let mut shown: Vec<_> = shown.collect();
     shown.extend(state.nodes().keys().flat_map(|node| state.copies_on(*node).filter_map(|id| copy(state, *node, id))));

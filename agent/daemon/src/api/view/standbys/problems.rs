@@ -31,7 +31,29 @@ impl Copies<'_> {
         if standby.handover.is_some() {
             return self.stuck_move(standby).or_else(|| self.out_of_sync(standby));
         }
-        self.unreserved(standby).or_else(|| self.out_of_sync(standby)).or_else(|| self.unavailable(standby))
+        self.damaged(standby)
+            .or_else(|| self.unreserved(standby))
+            .or_else(|| self.out_of_sync(standby))
+            .or_else(|| self.unavailable(standby))
+    }
+
+    /// Describes a primary on which an image is missing, shortened or replaced.
+    fn damaged(&self, standby: &Standby) -> Option<Problem> {
+        let Self { state, id, .. } = *self;
+        let damage = &self.relay(self.primary).filter(|relay| !relay.damage.is_empty())?.damage;
+        let host = state.name_of(standby.node);
+        let hint = if standby.copy.is_current() {
+            format!("continue from the intact copy with `blixard vm move {id} --to {host}`")
+        } else {
+            let older = standby.complete_at.map(|at| format!(", stop the VM and run {}", accept_command(id, at)));
+            format!(
+                "if the guest is running, leave it running until the copy on {host} is in sync; otherwise put the image \
+                 back{}, or restore a backup with `blixard volume restore {id} --restart`",
+                older.unwrap_or_default()
+            )
+        };
+        let message = format!("the volumes of {id} on {} are damaged: {damage}", state.name_of(self.primary));
+        Some(self.new_problem(ProblemCode::VolumeDamaged, message, hint))
     }
 
     fn new_problem(&self, code: ProblemCode, message: String, hint: String) -> Problem {
@@ -73,9 +95,10 @@ impl Copies<'_> {
         let Self { state, id, .. } = *self;
         let host = state.name_of(self.primary);
         let confirm = format!("make sure that it is powered off, run `blixard node confirm-dead {host}`, and then");
+        let kind = if standby.is_some_and(|standby| self.is_unclean(standby)) { "an unclean" } else { "a complete" };
         let (copy, step) = match standby.and_then(|standby| Some((state.name_of(standby.node), standby.complete_at?))) {
             Some((standby, at)) => (
-                format!("{standby} has a complete copy of {}", copy_date(at.0)),
+                format!("{standby} has {kind} copy of {}", copy_date(at.0)),
                 format!(
                     "{} run {}, which loses all later writes",
                     if self.instance.placement.is_some() { &confirm } else { "" },
@@ -84,7 +107,10 @@ impl Copies<'_> {
             ),
             None => (
                 "there is no complete copy".to_owned(),
-                format!("{confirm} restore a backup with `blixard volume restore {id} --restart --on HOST`"),
+                format!(
+                    "{confirm} restore a backup with `blixard volume restore {id} --restart --on HOST`, or a copy that \
+                     `blixard volume ls` lists as given-up with `blixard volume restore-copy`"
+                ),
             ),
         };
         self.new_problem(

@@ -1,0 +1,286 @@
+//! The directories of volumes that are no longer used, and that may still hold the only good version of some data.
+//!
+//! Only an operator deletes one. A former standby's copy may instead become the start of a new copy of the same volumes.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use blixard_core::types::{Generation, InstanceId, Timestamp};
+use blixard_sys::wall_clock;
+use serde::{Deserialize, Serialize};
+
+use super::claim::Claim;
+use super::note::{FileIdentity, Note, Notes};
+use super::staging::ignore_missing;
+use super::watch::Watch;
+use super::{GIVEN_UP, VolumeDir, VolumesError};
+
+/// Why volumes were set aside.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Reason {
+    Abandoned,
+    Replaced,
+    FormerStandby,
+    DamagedStandby,
+    DamagedPrimary,
+    PrimaryRestored,
+    ImageShortened,
+    ImageReplaced,
+    ImageEdited,
+    ImageMissing,
+    CopiesDiffered,
+    PrimaryOlder,
+    /// An older release has recorded no reason, or a newer one another reason.
+    #[serde(other)]
+    Unknown,
+}
+
+impl Reason {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Abandoned => "abandoned",
+            Self::Replaced => "replaced",
+            Self::FormerStandby => "former-standby",
+            Self::DamagedStandby => "damaged-standby",
+            Self::DamagedPrimary => "damaged-primary",
+            Self::PrimaryRestored => "primary-restored",
+            Self::ImageShortened => "image-shortened",
+            Self::ImageReplaced => "image-replaced",
+            Self::ImageEdited => "image-edited",
+            Self::ImageMissing => "image-missing",
+            Self::CopiesDiffered => "copies-differed",
+            Self::PrimaryOlder => "primary-older",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    /// Describes the cause, if an operator has to decide whether this version or the primary's is the right one.
+    pub fn conflict(self) -> Option<&'static str> {
+        match self {
+            Self::ImageShortened => Some("an image was shortened on the primary"),
+            Self::ImageReplaced => Some("an image was replaced on the primary"),
+            Self::ImageEdited => Some("an image was changed on the primary while the VM was stopped"),
+            Self::ImageMissing => Some("an image was lost on the primary, and restored to an earlier state"),
+            Self::CopiesDiffered => Some("a comparison found a difference between the copies"),
+            Self::PrimaryOlder => Some("the primary's volumes are older than the standby's copy"),
+            Self::Abandoned
+            | Self::Replaced
+            | Self::FormerStandby
+            | Self::DamagedStandby
+            | Self::DamagedPrimary
+            | Self::PrimaryRestored
+            | Self::Unknown => None,
+        }
+    }
+}
+
+/// What the note of a set-aside directory says about it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SetAside {
+    pub reason: Reason,
+    /// When a standby's copy was last current, or when a primary's volumes were set aside.
+    pub at: Timestamp,
+    /// Whether a power loss or a disk error may have cost the copy some of its last writes.
+    pub is_unclean: bool,
+}
+
+/// A former standby's copy that a resync can start from.
+#[derive(Debug)]
+pub struct Reusable {
+    name: String,
+    pub path: PathBuf,
+    /// The size of each image.
+    pub images: BTreeMap<String, u64>,
+    pub note: Note,
+    pub set_aside: SetAside,
+    _claim: Claim,
+}
+
+/// Returns the instance of a set-aside directory, or `None` for any other name.
+pub fn instance_of(name: &str) -> Option<InstanceId> {
+    let (instance, number) = name.split_once(GIVEN_UP)?;
+    let is_number = !number.is_empty() && number.bytes().all(|digit| digit.is_ascii_digit());
+    instance.parse().ok().filter(|id: &InstanceId| is_number && id.to_string() == instance)
+}
+
+impl Note {
+    /// Returns why a resync from the volumes of `primary` must not overwrite the copy that has this note.
+    pub fn reason_to_keep(&self, primary: &Self) -> Option<Reason> {
+        // An older release drops the fork.
+        if let Some(fork) = primary.fork.as_ref().filter(|fork| self.fork.as_ref() != Some(*fork)) {
+            return Some(fork.reason);
+        }
+        let has_ids = !self.volumes.is_empty() && !primary.volumes.is_empty();
+        if primary.since < self.since {
+            Some(Reason::PrimaryOlder)
+        } else if !has_ids || !self.ids().is_disjoint(&primary.ids()) {
+            None
+        } else if primary.since == self.since {
+            Some(Reason::ImageReplaced)
+        } else {
+            Some(Reason::Abandoned)
+        }
+    }
+}
+
+impl VolumeDir {
+    /// Sets aside the volumes created at generation `since`, if they exist.
+    ///
+    /// # Errors
+    /// `SetAside`, `Note`.
+    pub fn set_aside(&self, instance: &InstanceId, since: Generation) -> Result<(), VolumesError> {
+        self.set_aside_locked(&self.lock_notes()?, instance, since, Reason::Abandoned)
+    }
+
+    /// Sets aside superseded volumes if they have a change that their successors lack. Returns whether they have.
+    ///
+    /// # Errors
+    /// `SetAside`, `Note`.
+    pub fn set_aside_if_damaged(&self, instance: &InstanceId, note: &Note) -> Result<bool, VolumesError> {
+        let is_damaged = matches!(note.watch, Watch::Damaged(_));
+        if is_damaged {
+            self.set_aside_locked(&self.lock_notes()?, instance, note.since, Reason::DamagedPrimary)?;
+        }
+        Ok(is_damaged)
+    }
+
+    pub(super) fn set_aside_locked(
+        &self,
+        notes: &Notes<'_>,
+        instance: &InstanceId,
+        since: Generation,
+        reason: Reason,
+    ) -> Result<(), VolumesError> {
+        let name = instance.to_string();
+        let path = self.path(&name);
+        let note = self.read_note(&name).unwrap_or_default();
+        if note.since != since || !path.exists() {
+            return Ok(());
+        }
+        let aside = self.next_aside_name(&name);
+        fs::rename(&path, self.path(&aside))
+            .and_then(|()| ignore_missing(fs::rename(self.note_path(&name), self.note_path(&aside))))
+            .map_err(|source| VolumesError::SetAside { path, source })?;
+        self.record_reason(notes, &aside, note, reason);
+        Ok(())
+    }
+
+    /// Writes the note of a directory that has just been set aside. On a full disk, its reason stays unknown.
+    pub(super) fn record_reason(&self, notes: &Notes<'_>, name: &str, note: Note, reason: Reason) {
+        let set_aside = SetAside { reason, at: Timestamp(wall_clock::now()), is_unclean: false };
+        _ = notes.write(name, &Note { set_aside: Some(set_aside), watch: Watch::Off, ..note });
+        self.notify_agent();
+    }
+
+    /// Returns the next free name for an instance's set-aside volumes.
+    pub fn next_aside_name(&self, name: &str) -> String {
+        let mut names = (1_u32..).map(|number| format!("{name}{GIVEN_UP}{number}"));
+        names.find(|aside| !self.path(aside).exists()).expect("a directory has finitely many entries")
+    }
+
+    /// Returns all set-aside directories, by name.
+    pub fn set_aside_directories(&self) -> BTreeMap<String, SetAside> {
+        let describe = |name: String| {
+            let directory = fs::symlink_metadata(self.path(&name)).ok().filter(fs::Metadata::is_dir)?;
+            // The rename is normally the last change of the directory.
+            let at = Timestamp(u64::try_from(directory.ctime()).unwrap_or_default().saturating_mul(1000));
+            let recorded = self.read_note(&name).and_then(|note| note.set_aside);
+            Some((name, recorded.unwrap_or(SetAside { reason: Reason::Unknown, at, is_unclean: false })))
+        };
+        self.names().into_iter().filter(|name| instance_of(name).is_some()).filter_map(describe).collect()
+    }
+
+    /// Returns the path of an instance's set-aside directory `name`.
+    ///
+    /// # Errors
+    /// `NotSetAside`.
+    pub fn set_aside_path(&self, instance: &InstanceId, name: &str) -> Result<PathBuf, VolumesError> {
+        let path = self.path(name);
+        let is_own = instance_of(name).as_ref() == Some(instance);
+        if is_own && fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
+            Ok(path)
+        } else {
+            Err(VolumesError::NotSetAside(name.to_owned()))
+        }
+    }
+
+    /// Deletes a set-aside directory. The caller must have claimed the instance with [`VolumeDir::claim`].
+    ///
+    /// # Errors
+    /// `NotSetAside`, `Delete`.
+    pub fn delete_set_aside(&self, instance: &InstanceId, name: &str) -> Result<(), VolumesError> {
+        let path = self.set_aside_path(instance, name)?;
+        fs::remove_dir_all(&path)
+            .and_then(|()| self.remove_orphaned_note(name))
+            .map_err(|source| VolumesError::Delete { path, source })
+    }
+
+    /// Deletes a set-aside directory if all of its images have become the instance's volumes.
+    ///
+    /// # Errors
+    /// `Read`, `Delete`.
+    pub fn release_set_aside(&self, instance: &InstanceId, name: &str) -> Result<(), VolumesError> {
+        let current = self.path(&instance.to_string());
+        let is_in_use =
+            |image: &String| FileIdentity::of(&self.path(name).join(image)) == FileIdentity::of(&current.join(image));
+        let images = self.images(name)?.unwrap_or_default();
+        if !images.is_empty() && images.iter().all(is_in_use) { self.delete_set_aside(instance, name) } else { Ok(()) }
+    }
+
+    /// Removes the note of a directory that is gone, unless another directory has taken its name.
+    fn remove_orphaned_note(&self, name: &str) -> io::Result<()> {
+        let _notes = self.lock_notes().map_err(io::Error::other)?;
+        if !self.path(name).exists() {
+            ignore_missing(fs::remove_file(self.note_path(name)))?;
+        }
+        self.notify_agent();
+        File::open(self.root())?.sync_all()
+    }
+
+    /// Returns the latest former standby's copy that is an unchanged earlier state of the volumes of `primary`.
+    pub fn reusable_copy(&self, instance: &InstanceId, primary: &Note) -> Option<Reusable> {
+        let mut candidates: Vec<_> = self.set_aside_directories().into_iter().collect();
+        candidates.retain(|(name, found)| {
+            found.reason == Reason::FormerStandby && instance_of(name).as_ref() == Some(instance)
+        });
+        candidates.sort_by_key(|(_, found)| found.at);
+        candidates.into_iter().rev().find_map(|(name, set_aside)| {
+            let claim = self.claim(instance).ok()?;
+            let note = self.read_note(&name)?;
+            let is_same = !note.volumes.is_empty() && note.ids().is_subset(&primary.ids());
+            if !is_same || note.reason_to_keep(primary).is_some() {
+                return None;
+            }
+            let path = self.path(&name);
+            let images = note.watch.intact_images(&path)?;
+            // An operator may have added files, and a link may be a volume that is in use.
+            let is_own_image = |entry: io::Result<fs::DirEntry>| {
+                let Ok(entry) = entry else { return false };
+                let is_image = entry.file_name().to_str().is_some_and(|name| images.contains_key(name));
+                is_image && entry.metadata().is_ok_and(|file| file.is_file() && file.nlink() == 1)
+            };
+            if !fs::read_dir(&path).ok()?.all(is_own_image) {
+                return None;
+            }
+            let note = Note { set_aside: None, watch: Watch::Off, ..note };
+            Some(Reusable { name, path, images, note, set_aside, _claim: claim })
+        })
+    }
+
+    /// Moves a reusable copy to the empty directory `images`.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub fn reuse_copy(&self, copy: &Reusable, images: &Path) -> io::Result<()> {
+        fs::rename(&copy.path, images)?;
+        File::open(images.parent().unwrap_or(images))?.sync_all()?;
+        self.remove_orphaned_note(&copy.name)
+    }
+}
+
+#[cfg(test)]
+mod tests;

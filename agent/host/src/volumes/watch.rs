@@ -1,0 +1,258 @@
+//! Notices changes of replicated images that no guest has made, so that a resync does not destroy the other version.
+//!
+//! The primary's relay keeps a fingerprint of each image in the note, where it survives a reboot. Before changed images
+//! are used or copied, the note gets a new [`Fork`]. A standby whose copy lacks that fork sets the copy aside.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use blixard_core::types::{Generation, InstanceId};
+use serde::{Deserialize, Serialize};
+
+use super::declared::word;
+use super::note::{FileIdentity, Note};
+use super::set_aside::Reason;
+use super::{VolumeDir, VolumesError, random_hex};
+
+/// The point from which the volumes no longer continue their earlier copies.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Fork {
+    id: String,
+    pub reason: Reason,
+}
+
+impl Fork {
+    pub fn new(reason: Reason) -> Self {
+        Self { id: random_hex(16), reason }
+    }
+}
+
+/// What is known about a directory's images.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Watch {
+    /// Any change is expected, because a runner may create and replace images.
+    #[default]
+    Off,
+    Images(BTreeMap<String, Fingerprint>),
+    /// An image has changed, and has been neither used nor copied since.
+    Damaged(Damage),
+    /// A change has been copied. Until the guest runs, further changes belong to it, so one edit sets one copy aside.
+    Forked,
+}
+
+/// A change of an image that no guest has made.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Damage {
+    pub image: String,
+    pub reason: Reason,
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let change = match self.reason {
+            Reason::ImageShortened => "shortened",
+            Reason::ImageReplaced => "replaced",
+            _ => "changed",
+        };
+        write!(f, "{} was {change}", word(&self.image))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Fingerprint {
+    file: FileIdentity,
+    bytes: u64,
+    /// Absent while a guest may write the image.
+    times: Option<Times>,
+}
+
+/// A file's mtime and ctime, as seconds and nanoseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Times {
+    modified: (i64, i64),
+    changed: (i64, i64),
+}
+
+/// What happens to the watched volumes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Event {
+    /// The guest runs, and its writes are mirrored.
+    Running,
+    /// No guest runs, and none starts without [`Event::Start`].
+    Stopped,
+    /// A guest may run without either of these events.
+    Unwatched,
+    /// It is unknown whether a runner has begun, so no new fingerprints are taken.
+    Inspection,
+    /// A runner is about to use the volumes.
+    Start,
+    /// A resync is about to read the files that a running guest has open.
+    LiveResync,
+    /// A resync is about to read the files in the directory.
+    Resync,
+    /// A comparison has found a difference from the copy.
+    Difference,
+}
+
+impl Fingerprint {
+    fn of(file: &Metadata) -> Self {
+        let times = Times { modified: (file.mtime(), file.mtime_nsec()), changed: (file.ctime(), file.ctime_nsec()) };
+        Self { file: FileIdentity::from(file), bytes: file.len(), times: Some(times) }
+    }
+
+    /// Returns how the image has changed, unless a guest could have done that.
+    fn change(&self, now: &Self) -> Option<Reason> {
+        let is_same_file = self.file == now.file;
+        match self.times.zip(now.times) {
+            _ if is_same_file && now.bytes < self.bytes => Some(Reason::ImageShortened),
+            None => (!is_same_file).then_some(Reason::ImageReplaced),
+            Some((before, after)) => {
+                // A new link changes only the ctime, and a power loss may undo the last change of both.
+                let is_written = after.modified != before.modified && after.changed > before.changed;
+                (is_written || !is_same_file).then_some(Reason::ImageEdited)
+            }
+        }
+    }
+}
+
+/// Returns the fingerprints of those `images` that exist.
+fn fingerprints<'a>(directory: &Path, images: impl IntoIterator<Item = &'a String>) -> BTreeMap<String, Fingerprint> {
+    let fingerprint =
+        |image: &String| Some((image.clone(), Fingerprint::of(&fs::metadata(directory.join(image)).ok()?)));
+    images.into_iter().filter_map(fingerprint).collect()
+}
+
+fn forget_times(images: &mut BTreeMap<String, Fingerprint>) {
+    for fingerprint in images.values_mut() {
+        fingerprint.times = None;
+    }
+}
+
+fn find_damage(before: &BTreeMap<String, Fingerprint>, now: &BTreeMap<String, Fingerprint>) -> Option<Damage> {
+    before
+        .iter()
+        .find_map(|(image, known)| Some(Damage { image: image.clone(), reason: known.change(now.get(image)?)? }))
+}
+
+impl Watch {
+    /// Begins to watch `images`, which nothing should change.
+    pub(super) fn of<'a>(directory: &Path, images: impl IntoIterator<Item = &'a String>) -> Self {
+        Self::Images(fingerprints(directory, images))
+    }
+
+    /// Returns the size of each watched image, if all exist and none has changed.
+    pub(super) fn intact_images(&self, directory: &Path) -> Option<BTreeMap<String, u64>> {
+        let Self::Images(before) = self else { return None };
+        let now = fingerprints(directory, before.keys());
+        let is_intact = now.len() == before.len() && find_damage(before, &now).is_none();
+        is_intact.then(|| now.into_iter().map(|(image, found)| (image, found.bytes)).collect())
+    }
+
+    /// Returns the damage that is recorded, or that the images show now. A missing image may still be put back.
+    pub(super) fn damage(&self, directory: &Path) -> Option<Damage> {
+        match self {
+            Self::Images(before) => find_damage(before, &fingerprints(directory, before.keys())),
+            Self::Damaged(damage) => Some(damage.clone()),
+            Self::Off | Self::Forked => None,
+        }
+    }
+
+    /// Compares the images with their fingerprints, and takes new ones.
+    fn renew(&mut self, mut now: BTreeMap<String, Fingerprint>, is_running: bool) {
+        if is_running {
+            forget_times(&mut now);
+        }
+        match self {
+            Self::Images(before) => match find_damage(before, &now) {
+                Some(damage) => *self = Self::Damaged(damage),
+                None => before.append(&mut now),
+            },
+            Self::Forked if !is_running => {}
+            Self::Off | Self::Forked => *self = Self::Images(now),
+            Self::Damaged(_) => {}
+        }
+    }
+
+    fn expect_writes(&mut self) {
+        if let Self::Images(images) = self {
+            forget_times(images);
+        }
+    }
+}
+
+impl Note {
+    /// Returns the images that have been volumes, and that the last start has used.
+    pub fn used_images(&self) -> impl Iterator<Item = &String> {
+        let is_used =
+            |image: &&String| self.declared.as_ref().is_none_or(|all| all.iter().any(|volume| volume.image == **image));
+        self.images.iter().filter(is_used)
+    }
+
+    fn record_event(&mut self, directory: &Path, event: Event) {
+        if matches!(event, Event::Running | Event::Unwatched | Event::LiveResync) {
+            self.watch.expect_writes();
+        }
+        match event {
+            Event::Running | Event::Stopped => {
+                let now = fingerprints(directory, self.used_images());
+                self.watch.renew(now, event == Event::Running);
+            }
+            Event::Unwatched | Event::Inspection => {
+                if let Some(damage) = self.watch.damage(directory) {
+                    self.watch = Watch::Damaged(damage);
+                }
+            }
+            Event::Difference => self.fork = Some(Fork::new(Reason::CopiesDiffered)),
+            Event::Start | Event::LiveResync | Event::Resync => {
+                // The guest still has the file that was replaced.
+                let is_read = |damage: &Damage| event != Event::LiveResync || damage.reason != Reason::ImageReplaced;
+                if let Some(damage) = self.watch.damage(directory).filter(is_read) {
+                    self.fork = Some(Fork::new(damage.reason));
+                    self.watch = Watch::Forked;
+                }
+                if event == Event::Start {
+                    self.watch = Watch::Off;
+                }
+            }
+        }
+    }
+}
+
+impl VolumeDir {
+    /// Records an event of the volumes of generation `since`. Returns any damage that has not been used or copied yet.
+    ///
+    /// # Errors
+    /// `Note` if a fork cannot be recorded. Otherwise a full disk must prevent neither a start nor a move.
+    pub fn watch_images(
+        &self,
+        instance: &InstanceId,
+        since: Generation,
+        event: Event,
+    ) -> Result<Option<Damage>, VolumesError> {
+        let name = instance.to_string();
+        let after_event = |mut note: Note| {
+            note.record_event(&self.path(&name), event);
+            note
+        };
+        let Some(before) = self.note_since(instance, since) else { return Ok(None) };
+        let mut after = after_event(before.clone());
+        // Most events change nothing, and need no lock. With the lock, no restore is between its images and its note.
+        if after != before {
+            let written = self.lock_notes().and_then(|notes| {
+                let Some(current) = self.note_since(instance, since) else { return Ok(()) };
+                after = after_event(current);
+                notes.write(&name, &after)
+            });
+            if after.fork != before.fork {
+                written?;
+            }
+        }
+        Ok(if let Watch::Damaged(damage) = after.watch { Some(damage) } else { None })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,150 @@
+use std::fs::File;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use super::*;
+
+type Change = fn(&Host);
+
+struct Host {
+    _directory: tempfile::TempDir,
+    volumes: VolumeDir,
+    image: PathBuf,
+}
+
+impl Host {
+    fn after(event: Event) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let volumes = VolumeDir::new(directory.path());
+        let image = volumes.path("db-0").join("data.img");
+        fs::create_dir_all(volumes.path("db-0")).unwrap();
+        fs::write(&image, "customers").unwrap();
+        volumes.update_note("db-0", |_| {}).unwrap();
+        let host = Self { _directory: directory, volumes, image };
+        assert_eq!(host.record(event), None);
+        host
+    }
+
+    fn try_record(&self, event: Event) -> Result<Option<Damage>, VolumesError> {
+        self.volumes.watch_images(&"db-0".parse().unwrap(), Generation(0), event)
+    }
+
+    fn record(&self, event: Event) -> Option<Reason> {
+        self.try_record(event).unwrap().map(|damage| damage.reason)
+    }
+
+    fn fork(&self) -> Option<Fork> {
+        self.volumes.read_note("db-0").unwrap().fork
+    }
+
+    /// Writes until the file system's clock has advanced.
+    fn write(&self) {
+        let changed = || Fingerprint::of(&fs::metadata(&self.image).unwrap()).times;
+        let before = changed();
+        while changed() == before {
+            fs::write(&self.image, "suppliers").unwrap();
+        }
+    }
+
+    fn shorten(&self) {
+        File::options().write(true).open(&self.image).unwrap().set_len(4).unwrap();
+    }
+
+    fn replace(&self) {
+        let other = self.image.with_extension("new");
+        fs::write(&other, "customers").unwrap();
+        fs::rename(other, &self.image).unwrap();
+    }
+}
+
+#[test]
+fn a_change_that_no_guest_has_made_forks_the_volumes_before_they_are_used() {
+    let cases: [(Event, Change, Reason); 5] = [
+        (Event::Running, Host::shorten, Reason::ImageShortened),
+        (Event::Running, Host::replace, Reason::ImageReplaced),
+        (Event::Stopped, Host::shorten, Reason::ImageShortened),
+        (Event::Stopped, Host::replace, Reason::ImageEdited),
+        (Event::Stopped, Host::write, Reason::ImageEdited),
+    ];
+    for (state, change, reason) in cases {
+        for usage in [Event::Start, Event::Resync] {
+            let host = Host::after(state);
+            change(&host);
+            assert_eq!(host.record(usage), None);
+            assert_eq!(host.fork().map(|fork| fork.reason), Some(reason), "{state:?}, {usage:?}");
+        }
+        let host = Host::after(state);
+        change(&host);
+        assert_eq!(host.record(state), Some(reason));
+        assert_eq!(host.fork(), None);
+    }
+}
+
+#[test]
+fn runners_guests_links_and_a_missing_image_that_returns_cause_no_fork() {
+    let host = Host::after(Event::Running);
+    host.write();
+    host.record(Event::Stopped);
+    let away = host.volumes.path("away");
+    fs::hard_link(&host.image, &away).unwrap();
+    fs::remove_file(&host.image).unwrap();
+    host.record(Event::Stopped);
+    fs::rename(away, &host.image).unwrap();
+    host.record(Event::Start);
+    host.replace();
+    for event in [Event::Running, Event::Stopped, Event::Unwatched] {
+        assert_eq!(host.record(event), None);
+    }
+    host.write();
+    host.record(Event::Resync);
+    assert_eq!(host.fork(), None);
+}
+
+#[test]
+fn times_that_a_power_loss_has_undone_are_no_edit() {
+    let host = Host::after(Event::Stopped);
+    let on_disk = Fingerprint::of(&fs::metadata(&host.image).unwrap());
+    host.write();
+    File::open(&host.image).unwrap().set_modified(SystemTime::now() + Duration::from_secs(1)).unwrap();
+    let in_memory = Fingerprint::of(&fs::metadata(&host.image).unwrap());
+    assert_eq!(in_memory.change(&on_disk), None);
+    assert_eq!(on_disk.change(&in_memory), Some(Reason::ImageEdited));
+}
+
+#[test]
+fn a_long_edit_forks_once_and_the_watch_resumes_with_the_guest() {
+    let host = Host::after(Event::Stopped);
+    let edit = || {
+        host.record(Event::Stopped);
+        host.write();
+        host.record(Event::Resync);
+        host.fork().unwrap()
+    };
+    let first = edit();
+    assert_eq!(edit(), first);
+    host.record(Event::Running);
+    assert_ne!(edit(), first);
+}
+
+#[test]
+fn an_image_that_is_replaced_under_its_guest_forks_only_when_the_new_file_is_used() {
+    let host = Host::after(Event::Running);
+    host.replace();
+    host.record(Event::Running);
+    assert_eq!(host.record(Event::LiveResync), Some(Reason::ImageReplaced));
+    assert_eq!(host.fork(), None);
+    host.record(Event::Start);
+    assert!(host.fork().is_some());
+}
+
+#[test]
+fn a_note_that_cannot_be_written_prevents_only_the_use_of_damaged_images() {
+    let host = Host::after(Event::Stopped);
+    fs::create_dir(host.volumes.notes_path("db-0.tmp")).unwrap();
+    host.try_record(Event::Start).unwrap();
+    host.shorten();
+    assert_eq!(host.record(Event::Stopped), Some(Reason::ImageShortened));
+    for event in [Event::Start, Event::Resync, Event::Difference] {
+        host.try_record(event).unwrap_err();
+    }
+}

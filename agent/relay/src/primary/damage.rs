@@ -1,0 +1,68 @@
+//! Reports changes of the images that the guest has not made, and records them before they can reach the standby.
+
+use blixard_host::relay::{Response, write_line};
+use blixard_host::volumes::VolumesError;
+use blixard_host::volumes::declared::word;
+use blixard_host::volumes::set_aside::Reason;
+use blixard_host::volumes::watch::{Damage, Event};
+use blixard_sys::error_chain;
+
+use super::Primary;
+use super::guest::Tracking;
+use super::source::SourceError;
+use crate::qemu::Activity;
+
+impl Primary<'_> {
+    pub(super) fn record_event(&self, event: Event) -> Result<Option<Damage>, VolumesError> {
+        self.worker.settings().volumes.watch_images(&self.worker.instance, self.state.since, event)
+    }
+
+    /// Looks for images that are missing, shortened or replaced. An edit is not reported, because a resync follows it.
+    pub(super) fn watch_images(&mut self, activity: Activity) {
+        let Some(order) = &self.order else { return };
+        let event = match activity {
+            Activity::Qemu(_) if self.is_mirrored() => Event::Running,
+            Activity::Qemu(_) => Event::Unwatched,
+            Activity::Idle if !order.is_placed => Event::Stopped,
+            // A launcher may be waiting for the check, or a runner may have passed it.
+            Activity::Idle | Activity::Other => Event::Inspection,
+        };
+        let damage = self.record_event(event).ok().flatten().filter(|damage| damage.reason != Reason::ImageEdited);
+        self.damage = match self.note() {
+            Err(SourceError::Missing(path)) => Some(format!("{} is missing", word(path))),
+            _ => damage.as_ref().map(Damage::to_string),
+        };
+        // A resync repeats this, and fails with the error.
+        _ = self.record_difference();
+    }
+
+    /// Records the result of a comparison that has found a difference.
+    pub(super) fn record_difference(&mut self) -> Result<(), VolumesError> {
+        if self.state.differs {
+            self.record_event(Event::Difference)?;
+            self.state.differs = false;
+        }
+        Ok(())
+    }
+
+    /// Makes sure that the note tells the standby to keep its version, if a resync would copy an unexplained change.
+    pub(super) fn prepare_resync(&mut self, tracking: Tracking) -> Result<(), VolumesError> {
+        self.record_difference()?;
+        self.record_event(if tracking == Tracking::Stopped { Event::Resync } else { Event::LiveResync }).map(drop)
+    }
+
+    /// Lets the waiting launchers continue. They grow a shortened image, so they must not if that cannot be recorded.
+    pub(super) fn allow_starts(&mut self) {
+        let clients = std::mem::take(&mut self.worker.mailbox.lock().diverging);
+        if clients.is_empty() {
+            return;
+        }
+        let response = match self.record_difference().and_then(|()| self.record_event(Event::Start)) {
+            Ok(_) => Response::Done,
+            Err(error) => Response::Failed(format!("its volumes differ from their copy: {}", error_chain(&error))),
+        };
+        for client in clients {
+            _ = write_line(&client, &response);
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Sets a standby's copy aside where it would otherwise be deleted or overwritten, and takes an earlier one back.
+
+use std::fs;
+
+use blixard_core::replication::{CopyMode, CopyRecord};
+use blixard_core::types::Attempt;
+use blixard_host::volumes::note::Note;
+use blixard_host::volumes::set_aside::{Reason, SetAside};
+
+use super::copy::{Copy, CopyError, Stored, identities};
+use crate::wire::ImageSpec;
+use crate::worker::Worker;
+
+impl Copy {
+    /// Removes a copy that the cluster no longer knows. A replica may be the only one left, so it is set aside.
+    pub fn discard(worker: &Worker) -> Result<(), CopyError> {
+        if !worker.settings().volumes.standby_path(&worker.instance).exists() {
+            return Ok(());
+        }
+        let mut copy = Self::load(worker)?;
+        if copy.is_worth_keeping() {
+            let reason = if copy.stored().has_remains { Reason::DamagedStandby } else { Reason::FormerStandby };
+            copy.set_aside(worker, reason)?;
+        }
+        copy.remove()
+    }
+
+    /// Chooses the images that a resync from the volumes of `primary` overwrites.
+    pub fn choose_base(&mut self, worker: &Worker, primary: &Note, mode: CopyMode) -> Result<(), CopyError> {
+        if let Some(reason) = self.stored().note.reason_to_keep(primary).filter(|_| self.is_worth_keeping()) {
+            self.set_aside(worker, reason)?;
+        }
+        // A move's copy is deleted if the move ends.
+        if mode != CopyMode::Move && self.is_empty() { self.reuse(worker, primary) } else { Ok(()) }
+    }
+
+    /// Returns whether the images are an earlier state of the volumes, or what damage has left of one.
+    fn is_worth_keeping(&self) -> bool {
+        let stored = self.stored();
+        (stored.record.held_at().is_some() || stored.has_remains) && !stored.is_temporary && !self.is_empty()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        !fs::read_dir(self.images()).is_ok_and(|mut entries| entries.next().is_some())
+    }
+
+    fn set_aside(&mut self, worker: &Worker, reason: Reason) -> Result<(), CopyError> {
+        let record = self.record();
+        let at = record.held_at().unwrap_or_else(|| self.modified_at());
+        if record.held_at().is_some() {
+            self.seal(Attempt(0))?;
+        }
+        let set_aside = SetAside { reason, at, is_unclean: record.complete_at.is_none() };
+        let note = Note { set_aside: Some(set_aside), ..self.stored().note.clone() };
+        let settings = worker.settings();
+        settings.volumes.set_copy_aside(&worker.instance, &self.images(), &note, &settings.owner)?;
+        tracing::info!(instance = %worker.instance, reason = reason.as_str(), "set a copy aside");
+        self.overwrite(Stored::default());
+        Ok(())
+    }
+
+    /// Makes the copy that this host has set aside as a former standby its last complete copy again, if there is one.
+    fn reuse(&mut self, worker: &Worker, primary: &Note) -> Result<(), CopyError> {
+        let volumes = &worker.settings().volumes;
+        let Some(earlier) = volumes.reusable_copy(&worker.instance, primary) else { return Ok(()) };
+        let images: Vec<_> =
+            earlier.images.iter().map(|(name, bytes)| ImageSpec { name: name.clone(), bytes: *bytes }).collect();
+        let mut record = CopyRecord::default();
+        if earlier.set_aside.is_unclean {
+            record.unclean_at = Some(earlier.set_aside.at);
+        } else {
+            record.complete(None, earlier.set_aside.at);
+        }
+        let files = identities(&earlier.path, &images);
+        self.create().map_err(self.error())?;
+        self.remove_undo()?;
+        // A record without its images is forgotten, whereas images without a record would lose their date.
+        self.update(|stored| {
+            *stored = Stored { record, images, files, note: earlier.note.clone(), ..Stored::default() }
+        })?;
+        volumes.reuse_copy(&earlier, &self.images()).map_err(self.error())?;
+        tracing::info!(instance = %worker.instance, "reusing a copy that was set aside");
+        Ok(())
+    }
+}

@@ -1,0 +1,178 @@
+//! Images that are deleted, shortened, replaced or edited on either host. No step destroys the other version.
+
+use std::fs;
+use std::path::Path;
+
+use blixard_core::replication::{CopyMode, CopyState};
+use blixard_core::types::Generation;
+use blixard_host::volumes::set_aside::Reason;
+
+use crate::cluster::Cluster;
+use crate::guest::Change;
+use crate::host::{edit, resize};
+use crate::{DATA, MIB, instance, pattern};
+
+fn replace(path: &Path) {
+    let other = path.with_file_name(".new");
+    fs::write(&other, pattern(7, fs::metadata(path).unwrap().len())).unwrap();
+    fs::rename(other, path).unwrap();
+}
+
+type Damage = fn(&Path);
+
+/// Each with the text that a primary reports.
+const DAMAGES: [(Damage, &str); 3] = [
+    (|path| fs::remove_file(path).unwrap(), "is missing"),
+    (|path| resize(path, MIB), "was shortened"),
+    (replace, "was replaced"),
+];
+
+fn wait_for_damage(cluster: &mut Cluster, text: &str) {
+    cluster.wait_for(|cluster| cluster.primary().status().damage.is_some_and(|damage| damage.contains(text)));
+}
+
+#[test]
+fn a_damaged_standby_is_noticed_while_its_connection_is_idle_and_gets_a_new_copy() {
+    for (damage, _) in DAMAGES {
+        let mut cluster = Cluster::replicated(2);
+        damage(&cluster.standby().copy(DATA));
+        cluster.wait_for_resync();
+        cluster.assert_equal();
+        assert_eq!(cluster.standby().set_aside(), []);
+    }
+}
+
+#[test]
+fn a_damaged_primary_is_reported_and_its_copy_stays_in_sync_until_it_is_promoted() {
+    for (damage, text) in DAMAGES {
+        let mut cluster = Cluster::replicated(2);
+        let intact = cluster.volumes();
+        let attempt = cluster.record.attempt;
+        damage(&cluster.primary().volume(DATA));
+        wait_for_damage(&mut cluster, text);
+        cluster.stop_guest();
+        assert_eq!(cluster.record.attempt, attempt, "{text}");
+        cluster.promote();
+        assert_eq!(cluster.volumes(), intact, "{text}");
+    }
+}
+
+#[test]
+fn a_replaced_image_is_set_aside_when_the_vm_has_moved_to_its_copy() {
+    for standby in [None, Some(0)] {
+        let mut cluster = Cluster::replicated(2);
+        replace(&cluster.primary().volume(DATA));
+        let replacement = cluster.volumes();
+        wait_for_damage(&mut cluster, "was replaced");
+        cluster.stop_guest();
+        cluster.promote();
+        cluster.record.standby = standby;
+        cluster.wait_for(|cluster| cluster.hosts[0].set_aside() == [(Reason::DamagedPrimary, replacement.clone())]);
+    }
+}
+
+#[test]
+fn an_image_that_is_shortened_while_its_host_is_down_does_not_replace_the_copy() {
+    let mut cluster = Cluster::replicated(3);
+    let intact = cluster.volumes();
+    cluster.hosts[0].stop_relay();
+    cluster.primary().guest.kill();
+    fs::remove_file(cluster.primary().run_dir.relay_primary(&instance())).unwrap();
+    resize(&cluster.primary().volume(DATA), MIB);
+    cluster.hosts[0].start_relay();
+    cluster.launch();
+    // The launcher grows the image to its declared size.
+    resize(&cluster.primary().volume(DATA), 3 * MIB);
+    cluster.primary().guest.boot();
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.assert_equal();
+    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageShortened, intact)]);
+    assert_eq!(cluster.primary().status().damage, None);
+}
+
+#[test]
+fn the_version_from_before_an_edit_is_kept_once() {
+    let mut cluster = Cluster::replicated(2);
+    let intact = cluster.volumes();
+    cluster.stop_guest();
+    for seed in 1..=3 {
+        edit(&cluster.primary().volume(DATA), MIB, &pattern(seed, 4096));
+        cluster.wait_for_copy(CopyState::OutOfSync);
+        cluster.wait_for_copy(CopyState::Sealed);
+        cluster.assert_equal();
+    }
+    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageEdited, intact)]);
+}
+
+#[test]
+fn stops_crashes_and_failovers_set_nothing_aside() {
+    let mut cluster = Cluster::replicated(2);
+    let stops: [fn(&mut Cluster); 4] = [
+        Cluster::stop_guest,
+        |cluster| cluster.primary().guest.quit(),
+        |cluster| cluster.primary().guest.kill(),
+        |cluster| {
+            cluster.stop_guest();
+            cluster.promote();
+            cluster.record.standby = Some(0);
+        },
+    ];
+    for (seed, stop) in (1..).zip(stops) {
+        cluster.write(0, Change::Data(pattern(seed, 4096)));
+        stop(&mut cluster);
+        cluster.start_guest();
+        cluster.wait_for_copy(CopyState::InSync);
+    }
+    assert!(cluster.hosts.iter().all(|host| host.set_aside().is_empty()));
+}
+
+#[test]
+fn volumes_of_an_earlier_generation_do_not_replace_the_copy() {
+    let mut cluster = Cluster::new(CopyMode::Replica, 2);
+    cluster.wait_for_copy(CopyState::Sealed);
+    let newer = cluster.copy();
+    cluster.hosts[0].stop_relay();
+    cluster.primary().volumes.update_note("db-0", |note| note.since = Generation(0)).unwrap();
+    cluster.record.since = Generation(0);
+    cluster.invalidate();
+    cluster.send_orders();
+    cluster.hosts[0].start_relay();
+    cluster.wait_for_copy(CopyState::Sealed);
+    assert_eq!(cluster.standby().set_aside(), [(Reason::PrimaryOlder, newer)]);
+}
+
+#[test]
+fn what_damage_has_left_of_a_copy_is_set_aside_without_an_order() {
+    for lost in ["log.img", "../copy.json"] {
+        let mut cluster = Cluster::new(CopyMode::Replica, 2);
+        edit(&cluster.primary().volume("log.img"), 0, &pattern(1, MIB));
+        cluster.wait_for_copy(CopyState::Sealed);
+        cluster.hosts[0].stop_relay();
+        cluster.hosts[1].stop_relay();
+        fs::remove_file(cluster.standby().copy(lost)).unwrap();
+        let remains = cluster.copy();
+        cluster.record.standby = None;
+        cluster.send_orders();
+        cluster.hosts[1].start_relay();
+        cluster.wait_for(|cluster| cluster.hosts[1].volumes.standby_copies().is_empty());
+        assert_eq!(cluster.hosts[1].set_aside(), [(Reason::DamagedStandby, remains)]);
+    }
+}
+
+#[test]
+fn a_former_standby_resyncs_its_earlier_copy_under_the_undo_log() {
+    let mut cluster = Cluster::replicated(16);
+    let earlier = cluster.volumes();
+    cluster.record.standby = None;
+    cluster.wait_for(|cluster| {
+        cluster.hosts[1].volumes.standby_copies().is_empty() && cluster.primary().run_dir.relay_primaries().is_empty()
+    });
+    cluster.write(0, Change::Data(pattern(1, 4 * MIB)));
+    cluster.record.standby = Some(1);
+    cluster.invalidate();
+    cluster.network().hold_after(2 * MIB + MIB / 2);
+    cluster.wait_for(|cluster| cluster.network().traffic().is_held() && cluster.copy() != earlier);
+    assert_eq!(cluster.standby().set_aside(), []);
+    cluster.accept_older_copy();
+    assert_eq!(cluster.copy(), earlier);
+}

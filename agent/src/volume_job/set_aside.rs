@@ -1,0 +1,42 @@
+//! The jobs that delete a set-aside copy, or make it the instance's volumes.
+
+use blixard_host::launcher::account::AccountIds;
+use blixard_proto::state::VolumeOperation;
+
+use super::{Job, JobError, Outcome};
+
+impl Job {
+    pub(super) fn delete_copy(&self) -> Result<Outcome, JobError> {
+        self.volumes.delete_set_aside(&self.instance, &self.spec.name)?;
+        Ok(Outcome {
+            message: format!("{} on {} was deleted", self.spec.name, self.config.name()),
+            ..Outcome::default()
+        })
+    }
+
+    pub(super) fn restore_copy(&self) -> Result<Outcome, JobError> {
+        let name = &self.spec.name;
+        self.volumes.set_aside_path(&self.instance, name)?;
+        if let Some(shown) = self.cluster.instance(&self.instance)? {
+            self.ensure_not_shared(&shown.runner)?;
+        }
+        let role = self.role().map_err(|error| match error {
+            JobError::Elsewhere { instance, node } => {
+                JobError::CopyElsewhere { instance, node, host: self.config.name().to_string() }
+            }
+            other => other,
+        })?;
+        let owner = AccountIds::lookup(&self.config.vm_account(), None)?;
+        let mut staged = self.operation().stage_set_aside(name, role, &owner)?;
+        staged.name_empty_volumes(self.volumes.read_note(&self.instance.to_string()).as_ref(), None);
+        self.put_in_place(staged, role, name)
+    }
+
+    /// Removes the directory of a copy whose images have become the volumes. It has only further links to them.
+    pub(super) fn release_restored_copy(&self) -> Result<(), JobError> {
+        if self.spec.operation() == Some(VolumeOperation::RestoreCopy) {
+            self.volumes.release_set_aside(&self.instance, &self.spec.name)?;
+        }
+        Ok(())
+    }
+}
