@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyMode, Denial, Order, StandbyOrder, StandbyStep};
+use blixard_core::replication::{CopyMode, CopyState, Denial, Order, StandbyOrder, StandbyStep};
 use blixard_core::types::Attempt;
 use blixard_host::relay::Status;
 use blixard_sys::error_chain;
@@ -73,7 +73,8 @@ impl Standby {
             }
             // Closing may have revealed a write error.
             if self.copy.record().step(&order) == Some(StandbyStep::Seal) {
-                self.error = self.copy.seal(order.attempt).err().map(|error| error_chain(&error));
+                let marked = self.copy.update(|stored| stored.is_accepted = order.copy == CopyState::Restoring);
+                self.error = marked.and_then(|()| self.copy.seal(order.attempt)).err().map(|error| error_chain(&error));
             }
             let report = match self.copy.record().step(&order) {
                 Some(StandbyStep::Report(report)) => Some((order.attempt, report)),

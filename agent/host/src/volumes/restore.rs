@@ -156,11 +156,21 @@ impl Operation<'_> {
         let kept = self.volumes.read_note(name).unwrap_or_default();
         let staged = Staged::create(self.volumes, self.instance, owner)?;
         staged.link_from(&source)?;
+        // A volume that was renamed since is restored under its new name, unless the copy has another file of that name.
+        let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
+        let mut ids = BTreeMap::new();
+        for (image, volume) in kept.volumes.iter().filter(|(image, _)| images.contains(*image)) {
+            let renamed = current.volumes.iter().find(|(_, other)| other.id == volume.id).map(|(name, _)| name);
+            let target = renamed.filter(|name| !staged.path().join(name).exists()).unwrap_or(image);
+            std::fs::rename(staged.path().join(image), staged.path().join(target))
+                .map_err(OperationError::writing(staged.path()))?;
+            ids.insert(target.clone(), volume.id.clone());
+        }
         let mut warnings = Vec::new();
         if role == Role::Own {
             staged.carry_over()?;
             let present = self.volumes.images(&self.instance.to_string())?.unwrap_or_default();
-            let others = present.difference(&images);
+            let others = present.difference(&images).filter(|image| !ids.contains_key(*image));
             warnings.extend(others.map(|image| format!("{image:?} is not in {name}, and keeps its current data")));
         }
         staged.seal(|note| {
@@ -168,8 +178,8 @@ impl Operation<'_> {
                 *note = Note::default();
             }
             let before = note.ids();
-            for (image, volume) in kept.volumes.iter().filter(|(image, _)| images.contains(*image)) {
-                note.set_id(image, &staged.path().join(image), volume.id.clone());
+            for (image, id) in ids {
+                note.set_id(&image, &staged.path().join(&image), id);
             }
             note.backups.replaced = &(&note.backups.replaced | &before) - &note.ids();
         })?;

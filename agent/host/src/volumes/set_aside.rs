@@ -141,7 +141,7 @@ impl VolumeDir {
     /// # Errors
     /// `SetAside`, `Note`.
     pub fn set_aside_if_damaged(&self, instance: &InstanceId, note: &Note) -> Result<bool, VolumesError> {
-        let is_damaged = matches!(note.watch, Watch::Damaged(_));
+        let is_damaged = note.watch.damage.is_some();
         if is_damaged {
             self.set_aside_locked(&self.lock_notes()?, instance, note.since, Reason::DamagedPrimary)?;
         }
@@ -172,7 +172,7 @@ impl VolumeDir {
     /// Writes the note of a directory that has just been set aside. On a full disk, its reason stays unknown.
     pub(super) fn record_reason(&self, notes: &Notes<'_>, name: &str, note: Note, reason: Reason) {
         let set_aside = SetAside { reason, at: Timestamp(wall_clock::now()), is_unclean: false };
-        _ = notes.write(name, &Note { set_aside: Some(set_aside), watch: Watch::Off, ..note });
+        _ = notes.write(name, &Note { set_aside: Some(set_aside), watch: Watch::default(), ..note });
         self.notify_agent();
     }
 
@@ -224,11 +224,17 @@ impl VolumeDir {
     /// # Errors
     /// `Read`, `Delete`.
     pub fn release_set_aside(&self, instance: &InstanceId, name: &str) -> Result<(), VolumesError> {
-        let current = self.path(&instance.to_string());
-        let is_in_use =
-            |image: &String| FileIdentity::of(&self.path(name).join(image)) == FileIdentity::of(&current.join(image));
-        let images = self.images(name)?.unwrap_or_default();
-        if !images.is_empty() && images.iter().all(is_in_use) { self.delete_set_aside(instance, name) } else { Ok(()) }
+        let files = |directory: &str| -> Result<Vec<_>, VolumesError> {
+            let images = self.images(directory)?.unwrap_or_default();
+            Ok(images.iter().filter_map(|image| FileIdentity::of(&self.path(directory).join(image))).collect())
+        };
+        let kept = files(name)?;
+        let current = files(&instance.to_string())?;
+        if !kept.is_empty() && kept.iter().all(|file| current.contains(file)) {
+            self.delete_set_aside(instance, name)
+        } else {
+            Ok(())
+        }
     }
 
     /// Removes the note of a directory that is gone, unless another directory has taken its name.
@@ -266,7 +272,7 @@ impl VolumeDir {
             if !fs::read_dir(&path).ok()?.all(is_own_image) {
                 return None;
             }
-            let note = Note { set_aside: None, watch: Watch::Off, ..note };
+            let note = Note { set_aside: None, watch: Watch::default(), ..note };
             Some(Reusable { name, path, images, note, set_aside, _claim: claim })
         })
     }

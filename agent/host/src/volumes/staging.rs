@@ -89,7 +89,7 @@ impl Staged {
         let name = staged_name(&self.instance);
         let images = self.volumes.images(&name)?.unwrap_or_default();
         let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
-        let mut note = Note { images: BTreeSet::new(), watch: Watch::Off, ..current.clone() };
+        let mut note = Note { images: BTreeSet::new(), watch: Watch::default(), ..current.clone() };
         describe(&mut note);
         if let Some(reason) = self.fork_reason(&current, &note) {
             note.fork = Some(Fork::new(reason));
@@ -103,12 +103,13 @@ impl Staged {
     fn fork_reason(&self, current: &Note, staged: &Note) -> Option<Reason> {
         let directory = self.volumes.path(&self.instance.to_string());
         let is_missing = |image: &String| !fs::metadata(directory.join(image)).is_ok_and(|file| file.len() > 0);
-        if let Some(damage) = current.watch.damage(&directory) {
+        if let Some(damage) = current.watch.current_damage(&directory) {
             Some(damage.reason)
         } else if current.used_images().any(is_missing) {
             Some(Reason::ImageMissing)
         } else {
-            (!staged.ids().is_subset(&current.ids())).then_some(Reason::PrimaryRestored)
+            let has_other_ids = !staged.volumes.is_empty() && staged.ids().is_disjoint(&current.ids());
+            (has_other_ids || staged.since != current.since).then_some(Reason::PrimaryRestored)
         }
     }
 

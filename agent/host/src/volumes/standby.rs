@@ -111,7 +111,7 @@ impl VolumeDir {
         let names = file_names(images).map_err(failed)?;
         let mut own =
             Note { images: names.intersection(&note.images).cloned().collect(), volumes: [].into(), ..note.clone() };
-        own.watch = Watch::Off;
+        own.watch = Watch::default();
         for image in &names {
             owner.chown(&images.join(image)).map_err(failed)?;
             if let Some(volume) = note.volumes.get(image) {

@@ -13,6 +13,7 @@ use super::declared::{self, DeclaredVolume, find, word};
 use super::note::Note;
 use super::runner_script::RunnerScript;
 use super::set_aside::Reason;
+use super::watch::Event;
 use super::{VolumeDir, VolumesError};
 
 impl VolumeDir {
@@ -47,6 +48,8 @@ impl VolumeDir {
         let mut noted = note.unwrap_or_default();
         if let Some(images) = &images {
             self.check(&name, &noted, images, runner, declared.as_deref())?;
+            // Without a standby, the relay does not learn of this start.
+            noted.record_event(&self.path(&name), Event::Start);
             noted.observe(&self.path(&name), images);
             noted.forget_missing(images);
             if declared.is_some() {

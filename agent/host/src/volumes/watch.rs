@@ -30,17 +30,17 @@ impl Fork {
     }
 }
 
-/// What is known about a directory's images.
+/// What is known about a directory's images. It is empty from each start, because a runner may create and replace them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Watch {
-    /// Any change is expected, because a runner may create and replace images.
-    #[default]
-    Off,
-    Images(BTreeMap<String, Fingerprint>),
-    /// An image has changed, and has been neither used nor copied since.
-    Damaged(Damage),
-    /// A change has been copied. Until the guest runs, further changes belong to it, so one edit sets one copy aside.
-    Forked,
+#[serde(default)]
+pub struct Watch {
+    /// The images as they were before any damage.
+    images: BTreeMap<String, Fingerprint>,
+    /// A change that has been neither used nor copied.
+    pub(super) damage: Option<Damage>,
+    /// Whether a change has been copied since the guest last ran. Further edits belong to it, so that a long edit sets
+    /// only one copy aside.
+    has_forked: bool,
 }
 
 /// A change of an image that no guest has made.
@@ -131,55 +131,46 @@ fn forget_times(images: &mut BTreeMap<String, Fingerprint>) {
     }
 }
 
+/// Returns the most severe change.
 fn find_damage(before: &BTreeMap<String, Fingerprint>, now: &BTreeMap<String, Fingerprint>) -> Option<Damage> {
-    before
-        .iter()
-        .find_map(|(image, known)| Some(Damage { image: image.clone(), reason: known.change(now.get(image)?)? }))
+    let damage = |(image, known): (&String, &Fingerprint)| {
+        Some(Damage { image: image.clone(), reason: known.change(now.get(image)?)? })
+    };
+    let rank = |damage: &Damage| (damage.reason != Reason::ImageShortened, damage.reason != Reason::ImageReplaced);
+    before.iter().filter_map(damage).min_by_key(rank)
 }
 
 impl Watch {
     /// Begins to watch `images`, which nothing should change.
     pub(super) fn of<'a>(directory: &Path, images: impl IntoIterator<Item = &'a String>) -> Self {
-        Self::Images(fingerprints(directory, images))
+        Self { images: fingerprints(directory, images), ..Self::default() }
     }
 
     /// Returns the size of each watched image, if all exist and none has changed.
     pub(super) fn intact_images(&self, directory: &Path) -> Option<BTreeMap<String, u64>> {
-        let Self::Images(before) = self else { return None };
-        let now = fingerprints(directory, before.keys());
-        let is_intact = now.len() == before.len() && find_damage(before, &now).is_none();
+        let now = fingerprints(directory, self.images.keys());
+        let is_intact = now.len() == self.images.len() && find_damage(&self.images, &now).is_none();
         is_intact.then(|| now.into_iter().map(|(image, found)| (image, found.bytes)).collect())
     }
 
     /// Returns the damage that is recorded, or that the images show now. A missing image may still be put back.
-    pub(super) fn damage(&self, directory: &Path) -> Option<Damage> {
-        match self {
-            Self::Images(before) => find_damage(before, &fingerprints(directory, before.keys())),
-            Self::Damaged(damage) => Some(damage.clone()),
-            Self::Off | Self::Forked => None,
-        }
+    pub(super) fn current_damage(&self, directory: &Path) -> Option<Damage> {
+        self.damage_in(&fingerprints(directory, self.images.keys()))
     }
 
-    /// Compares the images with their fingerprints, and takes new ones.
-    fn renew(&mut self, mut now: BTreeMap<String, Fingerprint>, is_running: bool) {
-        if is_running {
-            forget_times(&mut now);
-        }
-        match self {
-            Self::Images(before) => match find_damage(before, &now) {
-                Some(damage) => *self = Self::Damaged(damage),
-                None => before.append(&mut now),
-            },
-            Self::Forked if !is_running => {}
-            Self::Off | Self::Forked => *self = Self::Images(now),
-            Self::Damaged(_) => {}
-        }
-    }
-
-    fn expect_writes(&mut self) {
-        if let Self::Images(images) = self {
-            forget_times(images);
-        }
+    fn damage_in(&self, now: &BTreeMap<String, Fingerprint>) -> Option<Damage> {
+        // A guest's write can regrow a shortened image. Without a guest, that is an edit, such as `cp` makes.
+        let is_final = |damage: &Damage| {
+            damage.reason == Reason::ImageShortened
+                && self.images.get(&damage.image).is_none_or(|known| known.times.is_none())
+        };
+        let damage = self
+            .damage
+            .clone()
+            .filter(is_final)
+            .or_else(|| find_damage(&self.images, now))
+            .or_else(|| self.damage.clone());
+        damage.filter(|damage| !self.has_forked || damage.reason != Reason::ImageEdited)
     }
 }
 
@@ -191,32 +182,30 @@ impl Note {
         self.images.iter().filter(is_used)
     }
 
-    fn record_event(&mut self, directory: &Path, event: Event) {
+    pub(super) fn record_event(&mut self, directory: &Path, event: Event) {
+        let mut now = fingerprints(directory, self.used_images());
+        let watch = &mut self.watch;
         if matches!(event, Event::Running | Event::Unwatched | Event::LiveResync) {
-            self.watch.expect_writes();
+            forget_times(&mut watch.images);
+            forget_times(&mut now);
+            watch.has_forked = false;
         }
-        match event {
-            Event::Running | Event::Stopped => {
-                let now = fingerprints(directory, self.used_images());
-                self.watch.renew(now, event == Event::Running);
+        watch.damage = watch.damage_in(&now);
+        match (event, watch.damage.as_ref().map(|damage| damage.reason)) {
+            (Event::Running | Event::Stopped, None) => watch.images.append(&mut now),
+            (Event::Difference, _) => self.fork = Some(Fork::new(Reason::CopiesDiffered)),
+            (Event::Start, reason) => {
+                self.fork = reason.map(Fork::new).or(self.fork.take());
+                *watch = Watch::default();
             }
-            Event::Unwatched | Event::Inspection => {
-                if let Some(damage) = self.watch.damage(directory) {
-                    self.watch = Watch::Damaged(damage);
-                }
+            // The guest still has the file that was replaced.
+            (Event::LiveResync | Event::Resync, Some(reason))
+                if event == Event::Resync || reason != Reason::ImageReplaced =>
+            {
+                self.fork = Some(Fork::new(reason));
+                *watch = Watch { images: now, damage: None, has_forked: event == Event::Resync };
             }
-            Event::Difference => self.fork = Some(Fork::new(Reason::CopiesDiffered)),
-            Event::Start | Event::LiveResync | Event::Resync => {
-                // The guest still has the file that was replaced.
-                let is_read = |damage: &Damage| event != Event::LiveResync || damage.reason != Reason::ImageReplaced;
-                if let Some(damage) = self.watch.damage(directory).filter(is_read) {
-                    self.fork = Some(Fork::new(damage.reason));
-                    self.watch = Watch::Forked;
-                }
-                if event == Event::Start {
-                    self.watch = Watch::Off;
-                }
-            }
+            _ => {}
         }
     }
 }
@@ -250,7 +239,7 @@ impl VolumeDir {
                 written?;
             }
         }
-        Ok(if let Watch::Damaged(damage) = after.watch { Some(damage) } else { None })
+        Ok(after.watch.damage)
     }
 }
 

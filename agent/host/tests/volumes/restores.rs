@@ -104,3 +104,26 @@ fn a_rollback_to_an_older_snapshot_keeps_the_newer_ones_whatever_the_guest_was_d
         assert_eq!(text_of(&host.path("data.img")), name);
     }
 }
+
+#[test]
+fn a_set_aside_copy_is_restored_under_the_current_names_and_then_released() {
+    const ASIDE: &str = "db-0.given-up-1";
+    let (_dir, host) = new_host();
+    let instance = "db-0".parse().unwrap();
+    host.back_up("older", 0);
+    host.write("data.img", "newer");
+    host.restore(None).unwrap();
+    fs::rename(host.path("data.img"), host.path("postgres.img")).unwrap();
+    let ids = host.volumes.update_note("db-0", |_| {}).unwrap().ids();
+
+    let staged = host.operation().stage_set_aside(ASIDE, Role::Own, &Host::owner()).unwrap();
+    assert_eq!(staged.warnings, [""; 0]);
+    host.volumes.release_set_aside(&instance, ASIDE).unwrap();
+    assert_eq!(host.contents_of(ASIDE), volumes(&[("data.img", "newer")]), "it is not in use yet");
+    host.volumes.replace_with_staged(&instance).unwrap();
+    host.volumes.release_set_aside(&instance, ASIDE).unwrap();
+    assert_eq!(host.contents(), volumes(&[("postgres.img", "newer")]));
+    assert_eq!(host.contents_of("db-0.given-up-2"), volumes(&[("postgres.img", "older")]));
+    assert!(!host.volumes.path(ASIDE).exists());
+    assert_eq!(host.volumes.update_note("db-0", |_| {}).unwrap().ids(), ids);
+}

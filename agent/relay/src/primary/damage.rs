@@ -27,7 +27,11 @@ impl Primary<'_> {
             // A launcher may be waiting for the check, or a runner may have passed it.
             Activity::Idle | Activity::Other => Event::Inspection,
         };
-        let damage = self.record_event(event).ok().flatten().filter(|damage| damage.reason != Reason::ImageEdited);
+        let mut damage = self.record_event(event).ok().flatten();
+        if damage.take_if(|damage| damage.reason == Reason::ImageEdited).is_some() {
+            // The stamp misses an edit that was made while this host was down.
+            self.state.guard.invalidate();
+        }
         self.damage = match self.note() {
             Err(SourceError::Missing(path)) => Some(format!("{} is missing", word(path))),
             _ => damage.as_ref().map(Damage::to_string),
@@ -46,9 +50,20 @@ impl Primary<'_> {
     }
 
     /// Makes sure that the note tells the standby to keep its version, if a resync would copy an unexplained change.
-    pub(super) fn prepare_resync(&mut self, tracking: Tracking) -> Result<(), VolumesError> {
+    pub(super) fn prepare_resync(&mut self, tracking: Tracking) -> Result<(), SourceError> {
         self.record_difference()?;
-        self.record_event(if tracking == Tracking::Stopped { Event::Resync } else { Event::LiveResync }).map(drop)
+        match self.record_event(if tracking == Tracking::Stopped { Event::Resync } else { Event::LiveResync })? {
+            // The image was opened after its replacement, so it is not the file that the guest writes.
+            Some(Damage { image, .. }) if self.source.as_ref().is_some_and(|source| source.is_in_directory(&image)) => {
+                Err(SourceError::Replaced(image))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether an image was shortened after the resync began. The resync has taken its end for a hole.
+    pub(super) fn is_shortened(&self) -> bool {
+        matches!(self.record_event(Event::Inspection), Ok(Some(Damage { reason: Reason::ImageShortened, .. })))
     }
 
     /// Lets the waiting launchers continue. They grow a shortened image, so they must not if that cannot be recorded.

@@ -109,6 +109,7 @@ impl Primary<'_> {
                 mirrors.active.is_some()
                     && activity == Activity::Qemu(mirrors.pid)
                     && self.unmirrored_change().is_none()
+                    && !self.is_shortened()
             }
             (None, Activity::Idle) => self.state.stamp.is_some() && self.stamp().ok() == self.state.stamp,
             (None, _) => false,

@@ -10,7 +10,7 @@ use blixard_core::types::{Generation, InstanceId};
 use blixard_host::volumes::checksum::is_zero;
 use blixard_host::volumes::cleanup::SCRATCH;
 use blixard_host::volumes::declared::word;
-use blixard_host::volumes::note::Note;
+use blixard_host::volumes::note::{FileIdentity, Note};
 use blixard_host::volumes::{VolumeDir, VolumesError};
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +33,12 @@ pub enum SourceError {
         word(.0)
     )]
     Unsupported(PathBuf),
+    #[error(
+        "cannot copy the volumes: {} was replaced while the VM was running\n\
+         hint: save the guest's data from inside the guest, because its next start uses the new file",
+        word(.0)
+    )]
+    Replaced(String),
     #[error("cannot copy the volumes: the limits are {MAX_IMAGES} images of {} TiB each", MAX_IMAGE_BYTES >> 40)]
     TooLarge,
     #[error("cannot read {}\nhint: check the disk", word(path))]
@@ -133,6 +139,13 @@ impl Source {
     pub fn stamp(&self) -> Option<Stamp> {
         let entry = |image: &Image| Some(Stamp::entry(&image.spec.name, &image.file.metadata().ok()?));
         self.images.iter().map(entry).collect::<Option<_>>().map(Stamp)
+    }
+
+    /// Returns whether the open image `name` is the file that has this name now.
+    pub fn is_in_directory(&self, name: &str) -> bool {
+        let open =
+            self.images.iter().find(|image| image.spec.name == name).and_then(|image| image.file.metadata().ok());
+        open.as_ref().map(FileIdentity::from) == FileIdentity::of(&self.directory.join(name))
     }
 
     pub fn specs(&self) -> Vec<ImageSpec> {

@@ -17,7 +17,9 @@ use blixard_core::replication::{Content, CopyMode, CopyRecord, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, Hash, Timestamp};
 use blixard_host::volumes::VolumesError;
 use blixard_host::volumes::note::{FileIdentity, Note};
+use blixard_host::volumes::set_aside::Reason;
 use blixard_host::volumes::space::SpaceError;
+use blixard_host::volumes::watch::Fork;
 use blixard_sys::wall_clock;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -80,6 +82,9 @@ pub struct Stored {
     /// Whether the images, if there are any, are what damage has left of a complete copy.
     #[serde(default)]
     pub has_remains: bool,
+    /// Whether an operator has accepted the copy although it was out of sync.
+    #[serde(default)]
+    pub is_accepted: bool,
 }
 
 pub struct Copy {
@@ -331,7 +336,11 @@ impl Copy {
         let (settings, instance) = (worker.settings(), &worker.instance);
         let copy = Self::load(worker)?;
         if copy.record().is_sealed(attempt) {
-            let note = Note { since, ..copy.stored.note.clone() };
+            let mut note = Note { since, ..copy.stored.note.clone() };
+            if copy.stored.is_accepted {
+                // A former standby may have a newer or cleaner copy.
+                note.fork = Some(Fork::new(Reason::PrimaryRestored));
+            }
             settings.volumes.install_copy(instance, &copy.images(), &note, &settings.owner)?;
             tracing::info!(%instance, "the copy has become the VM's volumes");
         } else if settings.volumes.note_since(instance, since).is_none() {

@@ -175,6 +175,7 @@ impl Target {
             } else {
                 stored.record.begin(hello.attempt, boot);
                 stored.has_remains = false;
+                stored.is_accepted = false;
             }
             (stored.lineage, stored.is_temporary) =
                 (Some(hello.lineages[usize::from(!is_known)]), mode == CopyMode::Move);

@@ -176,3 +176,67 @@ fn a_former_standby_resyncs_its_earlier_copy_under_the_undo_log() {
     cluster.accept_older_copy();
     assert_eq!(cluster.copy(), earlier);
 }
+
+#[test]
+fn a_former_standby_keeps_its_copy_after_an_older_one_was_accepted() {
+    let mut cluster = Cluster::new(CopyMode::Replica, 2);
+    cluster.wait_for_copy(CopyState::Sealed);
+    let earlier = cluster.copy();
+    cluster.record.standby = Some(2);
+    cluster.invalidate();
+    cluster.wait_for(|cluster| cluster.record.copy == CopyState::Sealed && !cluster.hosts[1].set_aside().is_empty());
+    cluster.hosts[0].stop_relay();
+    cluster.invalidate();
+    cluster.accept_older_copy();
+    cluster.promote();
+    cluster.record.standby = Some(1);
+    cluster.wait_for_copy(CopyState::Sealed);
+    assert_eq!(cluster.standby().set_aside(), [(Reason::FormerStandby, earlier)]);
+}
+
+#[test]
+fn an_image_that_is_shortened_during_a_resync_does_not_replace_the_last_complete_copy() {
+    let mut cluster = Cluster::replicated(64);
+    let complete = cluster.copy();
+    cluster.network().traffic().refuses_connections = true;
+    cluster.invalidate();
+    cluster.wait_for(|cluster| !cluster.network().traffic().is_connected());
+    for offset in (0..64).step_by(4) {
+        cluster.write(offset * MIB, Change::Data(pattern(1, 4 * MIB)));
+    }
+    cluster.network().hold_after(MIB);
+    cluster.network().traffic().refuses_connections = false;
+    cluster.wait_for(|cluster| cluster.network().traffic().is_held());
+    resize(&cluster.primary().volume(DATA), 60 * MIB);
+    cluster.network().release();
+    cluster.wait_for_copy(CopyState::InSync);
+    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageShortened, complete)]);
+}
+
+#[test]
+fn a_restarted_relay_does_not_copy_a_file_that_has_replaced_the_guests() {
+    let mut cluster = Cluster::replicated(2);
+    let intact = cluster.copy();
+    cluster.hosts[0].stop_relay();
+    replace(&cluster.primary().volume(DATA));
+    cluster.invalidate();
+    cluster.send_orders();
+    cluster.hosts[0].start_relay();
+    cluster.wait_for(|cluster| cluster.primary().has_error("was replaced while the VM was running"));
+    assert_eq!(cluster.copy(), intact);
+}
+
+#[test]
+fn an_edit_while_the_host_is_down_ends_the_attempt() {
+    let mut cluster = Cluster::replicated(2);
+    let intact = cluster.volumes();
+    cluster.stop_guest();
+    cluster.hosts[0].stop_relay();
+    fs::remove_file(cluster.primary().run_dir.relay_primary(&instance())).unwrap();
+    edit(&cluster.primary().volume(DATA), MIB, b"a change from a rescue system");
+    cluster.hosts[0].start_relay();
+    cluster.wait_for_copy(CopyState::OutOfSync);
+    cluster.wait_for_copy(CopyState::Sealed);
+    cluster.assert_equal();
+    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageEdited, intact)]);
+}

@@ -190,7 +190,7 @@ impl Host {
 
     /// Makes earlier edits count as a guest's writes, as a start does. The relay must be stopped.
     pub fn expect_edits(&self) {
-        self.volumes.update_note("db-0", |note| note.watch = Watch::Off).unwrap();
+        self.volumes.update_note("db-0", |note| note.watch = Watch::default()).unwrap();
     }
 
     /// Returns a path among the instance's volumes.

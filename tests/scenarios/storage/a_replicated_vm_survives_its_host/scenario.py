@@ -72,7 +72,7 @@ with subtest("a verification finds a difference, and the standby keeps its versi
     assert not status(gamma)["healthy"]
 
 with subtest("an operator follows the hint to use the standby's version, and deletes the other"):
-    move, restore, _ = re.findall(r"`(blixard (?:vm move|volume \S+-copy) [^`]+)`", explanations())
+    move, restore, _ = re.findall(r"`(blixard (?:vm move|volume restore-copy|volume delete-copy) [^`]+)`", explanations())
     assert f"--to {standby.name}" in gamma.fail(f"{restore} 2>&1", timeout=MAX_WAIT)
     gamma.succeed(move, timeout=MAX_WAIT)
     primary, standby = wait_for_equal_copies()

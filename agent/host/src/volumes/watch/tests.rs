@@ -148,3 +148,34 @@ fn a_note_that_cannot_be_written_prevents_only_the_use_of_damaged_images() {
         host.try_record(event).unwrap_err();
     }
 }
+
+#[test]
+fn an_image_that_is_shortened_after_an_edit_forks_again() {
+    let host = Host::after(Event::Stopped);
+    host.write();
+    host.record(Event::Resync);
+    host.shorten();
+    assert_eq!(host.record(Event::Stopped), Some(Reason::ImageShortened));
+    host.record(Event::Start);
+    assert_eq!(host.fork().unwrap().reason, Reason::ImageShortened);
+}
+
+#[test]
+fn an_image_that_regains_its_size_was_edited_unless_its_guest_was_running() {
+    for (state, reason) in [(Event::Stopped, Reason::ImageEdited), (Event::Running, Reason::ImageShortened)] {
+        let host = Host::after(state);
+        host.shorten();
+        assert_eq!(host.record(state), Some(Reason::ImageShortened));
+        host.write();
+        assert_eq!(host.record(Event::Stopped), Some(reason));
+    }
+}
+
+#[test]
+fn a_runner_may_replace_an_image_at_a_start_without_a_standby() {
+    let host = Host::after(Event::Running);
+    host.volumes.prepare(&"db-0".parse().unwrap(), Generation(0), true, &host.volumes.path("runner")).unwrap();
+    host.replace();
+    assert_eq!(host.record(Event::Running), None);
+    assert_eq!(host.fork(), None);
+}
