@@ -80,7 +80,8 @@ with subtest("an operator follows the hint to use the standby's version, and del
     gamma.succeed(restore, timeout=MAX_WAIT)
     assert wait_for_equal_copies() == (primary, standby)
     assert standby.succeed(f"dd if={STANDBY_IMAGE} bs=1 skip={UNUSED_MIB}M count=1 status=none") == "X"
-    (previous,) = wait_for("the listing", set_aside_copies, lambda seen: [one["setAside"]["reason"] for one in seen] == ["replaced"])
+    (previous,) = wait_for("the listing", set_aside_copies,
+                           lambda seen: [one["setAside"]["reason"] for one in seen] == ["replaced"])
     gamma.succeed(f"blixard volume delete-copy {previous['directory']} --on {primary.name}", timeout=MAX_WAIT)
     primary.fail(f"test -e /var/lib/blixard/vms/{previous['directory']}")
     wait_for_health(gamma)
