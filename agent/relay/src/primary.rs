@@ -171,9 +171,11 @@ impl<'a> Primary<'a> {
             // Without a quorum, the launcher gives up and asks again for as long as that lasts.
             mailbox.lock().diverging.retain(|mut client| !matches!(client.read(&mut [0]), Ok(0)));
         }
+        // The request is taken first, so that it is judged by a state of the hypervisor that is no older than itself.
+        let verifying = mailbox.lock().verifying.take();
         self.watch_guest();
         self.watch_connection();
-        self.watch_verification();
+        self.watch_verification(verifying);
         if self.state.guard.may_diverge() {
             self.stalled_since = None;
             for (ticket, write) in std::mem::take(&mut self.unanswered) {

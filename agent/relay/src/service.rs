@@ -173,7 +173,6 @@ impl Shared {
             }
         };
         self.order_migrations(&migrations);
-        workers.retain(|_, (_, thread)| !thread.is_finished());
         let known = orders.keys().chain(workers.keys()).cloned();
         let all: BTreeSet<_> = known.chain(run_dir.relay_primaries()).chain(volumes.standby_copies()).collect();
         for instance in all {
@@ -238,6 +237,16 @@ impl Shared {
         *mailbox.lock() = inbox;
         let worker = Worker::new(Arc::clone(self), instance.clone(), boot, Arc::clone(&mailbox));
         Ok((mailbox, thread::Builder::new().name(instance.to_string()).spawn(move || worker.run())?))
+    }
+
+    /// Forgets an instance's thread, unless an order has arrived for it. Returns whether the thread may exit.
+    pub(crate) fn retire(&self, instance: &InstanceId) -> bool {
+        let mut workers = lock(&self.workers);
+        let has_order = workers.get(instance).is_some_and(|(mailbox, _)| mailbox.lock().order.is_some());
+        if !has_order {
+            workers.remove(instance);
+        }
+        !has_order
     }
 
     fn mailbox_of(&self, instance: &InstanceId) -> Option<Arc<Mailbox>> {

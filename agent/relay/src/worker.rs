@@ -59,7 +59,12 @@ impl Worker {
             self.refuse_clients();
             match result {
                 Ok(None) => continue,
-                Ok(Some(_)) if order.is_none() => break,
+                Ok(Some(_)) if order.is_none() => {
+                    self.remove_status();
+                    if self.shared.retire(&self.instance) {
+                        return;
+                    }
+                }
                 Ok(Some(report)) => self.publish(Status { report, ..Status::default() }),
                 Err(error) => self.publish(Status { error: Some(error_chain(&error)), ..Status::default() }),
             }
@@ -67,6 +72,11 @@ impl Worker {
                 self.mailbox.wait([], RETRY_DELAY);
             }
         }
+        self.remove_status();
+    }
+
+    fn remove_status(&mut self) {
+        self.published = None;
         if let Err(error) = run_dir::remove(&self.settings().run_dir.relay_status(&self.instance)) {
             tracing::warn!(instance = %self.instance, error = error_chain(&error), "cannot remove a status");
         }

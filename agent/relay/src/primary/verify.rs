@@ -58,8 +58,7 @@ impl Verification {
 }
 
 impl Primary<'_> {
-    pub(super) fn watch_verification(&mut self) {
-        let client = self.worker.mailbox.lock().verifying.take();
+    pub(super) fn watch_verification(&mut self, client: Option<UnixStream>) {
         if let Some(client) = client {
             self.begin_verification(client);
         }
