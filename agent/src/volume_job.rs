@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use blixard_core::types::{InstanceId, Timestamp};
 use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::{JobDir, JobId, JobLock, JobRecord};
+use blixard_host::launcher::account::{AccountError, AccountIds, KVM_GROUP};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::claim::Claim;
 use blixard_host::volumes::error::OperationError;
@@ -245,6 +246,10 @@ impl Job {
 impl Guest for Job {
     fn state(&self) -> RunState {
         RunState::of(&self.run_dir, &self.instance)
+    }
+
+    fn account(&self) -> Result<AccountIds, AccountError> {
+        AccountIds::lookup(&self.config.vm_account(), Some(KVM_GROUP))
     }
 
     fn is_home(&self) -> bool {

@@ -1,5 +1,5 @@
-# The service that resumes guests which QEMU paused for lack of space. It exits when no QEMU guest has a writable disk, and the
-# launcher starts it again through the socket.
+# The service that detects full, failed and hanging disks, and resumes the guests that QEMU paused for them. It exits on a host
+# without volumes or writable disks, and the launcher or the agent starts it again through the socket.
 { config, lib, ... }:
 let
   cfg = config.services.blixard;
@@ -41,10 +41,10 @@ in
           "CAP_SETUID"
         ];
         # An image may be a link to any file system.
-        ProtectHome = "read-only";
+        ProtectHome = false;
         DevicePolicy = "closed";
-        # The directory of the VMs may not exist yet.
-        ReadWritePaths = [ "/run/blixard" ];
+        # It must see whether the file systems of the volumes are writable.
+        ProtectSystem = "full";
         UMask = "0077";
         MemoryDenyWriteExecute = true;
         PrivateNetwork = true;

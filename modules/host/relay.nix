@@ -79,6 +79,15 @@ in
             link to the cluster and the guests.
           '';
         };
+        compare_interval_hours = mkOption {
+          type = types.nullOr (types.ints.between 0 87600);
+          default = null;
+          example = 720;
+          description = ''
+            Interval at which this host compares the volumes of each running VM with their replica, at 16 MiB/s and for one VM
+            at a time. If null, it is 168, which is one week. 0 disables the comparisons.
+          '';
+        };
       };
     };
   };

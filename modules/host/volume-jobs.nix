@@ -34,11 +34,13 @@ let
       KillMode = "mixed";
       UMask = "0077";
       ReadWritePaths = map path writable;
-      # Volumes belong to the VM user.
+      # Volumes belong to the VM user, as whom it opens any that is a link.
       CapabilityBoundingSet = [
         "CAP_CHOWN"
         "CAP_DAC_OVERRIDE"
         "CAP_FOWNER"
+        "CAP_SETGID"
+        "CAP_SETUID"
       ];
       IOSchedulingClass = "best-effort";
       IOSchedulingPriority = 7;
@@ -53,7 +55,7 @@ let
       SystemCallFilter = [
         "@system-service"
         "~@privileged @resources"
-        "@chown"
+        "@chown @setuid"
       ];
     };
   };

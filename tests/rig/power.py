@@ -9,7 +9,8 @@ import fcntl
 import os
 import struct
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from host import Host
 from network import run
@@ -19,13 +20,15 @@ DISK_SIZE = "1G"
 RELEASE_TIMEOUT = 30
 FS_IOC_SHUTDOWN = 0x8004587D
 NOLOGFLUSH = 2
+FIFREEZE = 0xC0045877
+FITHAW = 0xC0045878
 
 
 class Power:
     """The power supply of some hosts. Create it before they boot."""
 
     def __init__(self, hosts: Iterable[Host]) -> None:
-        self._disks = {host.name: _Disk(host) for host in hosts}
+        self._disks = {host.name: Disk(host, DATA_DIR) for host in hosts}
 
     def cut(self, *hosts: Host) -> None:
         """Cuts the power of these hosts at the same moment. Their peers receive nothing, not even a TCP reset."""
@@ -40,24 +43,39 @@ class Power:
             self._disks[host.name].remount()
 
 
-class _Disk:
-    def __init__(self, host: Host) -> None:
+class Disk:
+    """A file system that a host has at `mount_point`, and that can fail. Create it before the host boots."""
+
+    def __init__(self, host: Host, mount_point: str) -> None:
         assert not host.is_running(), f"{host.name} has already booted"
         self._image, self._directory = host.directory / "data.ext4", host.directory / "data"
         run("mkfs.ext4", "-q", "-b", "4096", "-E", "lazy_itable_init=0,lazy_journal_init=1", str(self._image), DISK_SIZE)
         self._mount()
         (self._directory / "lost+found").rmdir()
         run("sync", "--file-system", str(self._directory))
-        host.writable_binds.append((self._directory, DATA_DIR))
+        host.writable_binds.append((self._directory, mount_point))
 
     def _mount(self) -> None:
         self._directory.mkdir()
         run("mount", "-t", "ext4", "-o", "loop", str(self._image), str(self._directory))
 
     def shut_down(self) -> None:
+        """Makes all reads and writes fail."""
+        self._control(FS_IOC_SHUTDOWN, NOLOGFLUSH)
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Makes all writes hang."""
+        self._control(FIFREEZE, 0)
+        try:
+            yield
+        finally:
+            self._control(FITHAW, 0)
+
+    def _control(self, request: int, argument: int) -> None:
         directory = os.open(self._directory, os.O_RDONLY)
         try:
-            fcntl.ioctl(directory, FS_IOC_SHUTDOWN, struct.pack("I", NOLOGFLUSH))
+            fcntl.ioctl(directory, request, struct.pack("I", argument))
         finally:
             os.close(directory)
 

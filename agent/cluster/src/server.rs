@@ -407,7 +407,8 @@ impl Server {
         if let Some(reply) = self.rejection(&command) {
             return waiting.answer(CommandResponse { index: NO_ENTRY_INDEX, reply });
         }
-        if let Err(response) = self.ensure_level(format::level_of_entry(&entry)) {
+        let level = format::level_of_entry(&entry).max(self.view.read().state.level_for(&command));
+        if let Err(response) = self.ensure_level(level) {
             // The caller may have dropped the receiver.
             let _ = waiting.answer.send(response);
             return;

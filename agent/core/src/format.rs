@@ -246,8 +246,9 @@ since!(since_4, 4);
 since!(since_5, 5);
 since!(since_6, 6);
 since!(since_7, 7);
-#[cfg(feature = "next-level")]
 since!(since_8, 8);
+#[cfg(feature = "next-level")]
+since!(since_9, 9);
 
 /// A field value whose required level depends on the value, because later levels extended the field's range.
 pub trait MinLevel {

@@ -170,7 +170,7 @@ pub struct VmSpec {
     pub placement: Option<Box<PlacementRules>>,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
-    #[serde(default, with = "format::since_8")]
+    #[serde(default, with = "format::since_9")]
     pub motto: Option<String>,
 }
 

@@ -6,7 +6,7 @@ use crate::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskR
 use crate::schedule::reboots::quorum_blocker;
 use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task, Volumes};
 use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
-use crate::unit::{Incoming, Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
+use crate::unit::{DiskFault, Incoming, Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
 
 mod exits;
 mod health;
@@ -43,7 +43,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
                 stops.push(stop(UnitChange::StopVm(id.clone()), Reason::FailoverChanged));
             }
             // An update waits, because a guest that cannot write cannot shut down either.
-            Some(_) if observed.disk_full.contains(id) => {}
+            Some(_) if observed.disk_faults.contains_key(id) => {}
             Some(placement) => {
                 let other = vm.installed.as_ref().is_none_or(|unit| unit.runner != placement.unit.runner);
                 let is_live_update = updates_live(id, placement, vm, observed, attempts);
@@ -59,7 +59,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
             stops.push(stop(UnitChange::StopTask(*id), Reason::TaskOver));
         }
     }
-    let is_blocked = |id| observed.disk_full.contains(id) || migrations::is_held(state, id, observed);
+    let is_blocked = |id| observed.disk_faults.contains_key(id) || migrations::is_held(state, id, observed);
     for (id, placement) in placements_here(node, state).filter(|(id, _)| !is_blocked(*id)) {
         let vm = observed.vms.get(id);
         let installed = vm.and_then(|vm| vm.installed.as_ref());
@@ -178,11 +178,13 @@ pub fn report_volumes(node: NodeId, state: &State, found: &[VolumeDirectory]) ->
     (state.tracks_volumes() && !is_known).then(report)
 }
 
-/// Returns whether this rejoined node should report its return: it has nothing left to stop, so it runs only what is
-/// placed on it.
+/// Returns whether this rejoined node should report its return: it runs only what is placed on it, and the cluster knows
+/// the volume directories `found` there, which may be newer than the recorded ones.
 #[must_use]
-pub fn should_report_return(node: NodeId, state: &State, actions: &[UnitAction]) -> bool {
-    state.absent().get(&node) == Some(&Absence::Rejoined) && !actions.iter().any(|action| action.change.is_stop())
+pub fn should_report_return(node: NodeId, state: &State, actions: &[UnitAction], found: &[VolumeDirectory]) -> bool {
+    state.absent().get(&node) == Some(&Absence::Rejoined)
+        && !actions.iter().any(|action| action.change.is_stop())
+        && report_volumes(node, state, found).is_none()
 }
 
 /// The attempts to change instances and tasks, keyed by name, as far as actions and reports depend on them.
@@ -215,6 +217,8 @@ impl KnownAttempts {
 const PAUSE_REPORTS_SINCE: Level = Level(4);
 /// The message of an instance that is paused for lack of space.
 const DISK_FULL: &str = "the host's disk is full; hint: free some space, and the guest resumes automatically";
+/// The message of an instance that is paused because its writes fail.
+const DISK_FAILING: &str = "the guest's writes fail with IO errors; hint: see `blixard status`";
 
 /// Returns reports for this node's instances and tasks whose state differs from the cluster's record.
 #[must_use]
@@ -238,9 +242,9 @@ pub fn report(
             // disk clone, with the instance still running on the original machine.
             return None;
         }
-        let is_disk_full = reports_pauses && observed.disk_full.contains(id);
+        let disk_fault = observed.disk_faults.get(id).filter(|_| reports_pauses);
         let phase = match phase_of(placement, vm, !message.is_empty()) {
-            InstancePhase::Running | InstancePhase::Starting if is_disk_full => InstancePhase::Paused,
+            InstancePhase::Running | InstancePhase::Starting if disk_fault.is_some() => InstancePhase::Paused,
             InstancePhase::Running => match observed.unready.get(id) {
                 Some(Unready { was_ready: true, .. }) => InstancePhase::Unready,
                 Some(_) => InstancePhase::Starting,
@@ -251,8 +255,11 @@ pub fn report(
         };
         let message = match phase {
             InstancePhase::Unready => observed.unready.get(id).map(|unready| unready.why.clone()).unwrap_or_default(),
-            InstancePhase::Paused if is_disk_full => DISK_FULL.to_owned(),
-            InstancePhase::Paused => String::new(),
+            InstancePhase::Paused => match disk_fault {
+                Some(DiskFault::Full) => DISK_FULL.to_owned(),
+                Some(DiskFault::Failing) => DISK_FAILING.to_owned(),
+                None => String::new(),
+            },
             // The error of an earlier failed start no longer applies.
             InstancePhase::Running => {
                 observed.faults.get(id).map(|fault| fault.chars().take(MAX_MESSAGE_CHARS).collect()).unwrap_or_default()

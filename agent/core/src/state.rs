@@ -50,6 +50,7 @@ pub use events::{
 };
 pub use rows::{RowChange, RowError, StateLoader};
 pub use sessions::SESSION_WINDOW;
+pub use storage::shared::STORAGE_IDS_SINCE;
 pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation, Volumes};
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
@@ -134,6 +135,9 @@ pub struct Cluster {
     pub failover_state: FailoverState,
     /// The number of servers listed in the bootstrap host's configuration, and so expected to join.
     pub listed_servers: usize,
+    /// The identity of the shared storage on which the first VM that needed each mount point was placed.
+    #[serde(default, with = "crate::format::since_8")]
+    pub storage_ids: BTreeMap<String, Hash>,
 }
 
 /// The last id allocated of each kind. Ids start at 1 and are never reused.
@@ -255,6 +259,9 @@ impl State {
             // The cluster row determines whether anything may start at all, so every node needs it.
             nodes.extend(self.nodes.keys());
         }
+        // The target of a move keeps its copy while the primary is unreachable.
+        let copies = dirty.node_liveness.iter().flat_map(|node| self.copies_on(*node));
+        nodes.extend(copies.filter_map(|id| self.move_target(id)));
         if !(dirty.nodes.is_empty() && dirty.node_liveness.is_empty()) {
             // The selected host may be empty already, or waiting for another server.
             nodes.extend(self.rolling_reboot.as_ref().and_then(|reboots| reboots.current));
@@ -312,6 +319,7 @@ impl State {
             absent: BTreeMap::new(),
             failover_state: FailoverState::Enabled,
             listed_servers,
+            storage_ids: BTreeMap::new(),
         });
         self.dirty.cluster = true;
         self.admit(first, at)

@@ -194,7 +194,7 @@ impl Level {
     /// The level that every agent supports.
     pub const OLDEST: Self = Self(1);
     /// The newest level that this agent supports.
-    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 8 } else { 7 });
+    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 9 } else { 8 });
 }
 number_newtype!(
     /// A Raft term. Each term has at most one leader.

@@ -250,8 +250,8 @@ pub struct Observed {
     pub crash_loops: BTreeMap<InstanceId, CrashLoop>,
     /// The instances whose guests are paused.
     pub paused: BTreeSet<InstanceId>,
-    /// The subset that is paused only for lack of disk space, and resumes automatically.
-    pub disk_full: BTreeSet<InstanceId>,
+    /// The paused guests that wait for their disks.
+    pub disk_faults: BTreeMap<InstanceId, DiskFault>,
     /// The instances that were killed as no longer alive, each with the symptom, until they run again.
     pub killed: BTreeMap<InstanceId, String>,
     /// The instances whose hypervisors run and have not sent their boot notification.
@@ -266,6 +266,14 @@ pub struct Observed {
     pub holds: BTreeMap<InstanceId, Attempt>,
     /// Whether the installed runners can migrate. Only QEMU's are listed.
     pub mobility: BTreeMap<InstanceId, Mobility>,
+}
+
+/// Why a hypervisor has paused its guest at a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskFault {
+    /// The file system or a quota is full.
+    Full,
+    Failing,
 }
 
 /// How a host starts the hypervisor for a guest that is about to arrive.

@@ -345,6 +345,15 @@ fn refusal_status(reason: RefusalReason<'_>) -> Status {
     status
 }
 
+/// Like [`refusal_status`], with a safer hint if `state` allows one.
+fn refusal_status_in(state: &State, reason: RefusalReason<'_>) -> Status {
+    let hint = view::surviving_copies::removal_hint(state, &reason);
+    let status = refusal_status(reason);
+    let Some(hint) = hint else { return status };
+    let message = blixard_sys::ErrorText::parse(status.message()).message;
+    Status::with_metadata(status.code(), format!("{message}\nhint: {hint}"), status.metadata().clone())
+}
+
 /// Maps a proposal error to its gRPC status. This is the only such mapping.
 fn to_status(error: &ProposeError) -> Status {
     let text = blixard_sys::error_chain(error);

@@ -11,9 +11,10 @@ use tonic::{Code, Status};
 
 mod network;
 mod relay;
+mod volumes;
 
 /// Each check's name, its message when all hosts pass, and its per-host function.
-pub const CHECKS: [(&str, &str, Check); 16] = [
+pub const CHECKS: [(&str, &str, Check); 17] = [
     ("clock", "the clocks are within a second of each other", clock),
     ("watchdog", "every fence has a watchdog device", watchdog),
     ("kvm", "every host can use KVM", kvm),
@@ -24,6 +25,7 @@ pub const CHECKS: [(&str, &str, Check); 16] = [
     ("macvtap", "no macvtap has IPv6 enabled on its host", network::macvtap),
     ("fsync", "disk write latency is low enough", fsync),
     ("disk", "all disks have enough free space", disk),
+    ("volumes", "no disk with volumes has a fault, and all data directories are persistent", volumes::volumes),
     ("ports", "all hosts are reachable and can reach every server", ports),
     ("relay", "every relay is available and can reach its standbys", relay::relay),
     ("certificates", "no certificate is about to expire", certificates),

@@ -3,6 +3,7 @@
 pub mod agent;
 pub mod api;
 pub mod config;
+mod disk_task;
 pub mod doctor;
 pub mod enrollment;
 pub mod http_listener;

@@ -4,23 +4,25 @@
 //! It changes nothing until this node has applied a read index obtained after the agent started. Each instance has at
 //! most one attempt in progress.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, ProposeError, now};
 use blixard_core::command::{Command, InstancePhase, TraceParent, VmReport, VolumeDirectory};
 use blixard_core::reconcile::{self, UnitChange};
+use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId};
+use blixard_core::types::{Hash, InstanceId, NodeId};
 use blixard_core::unit::{CrashLoop, Observed, UnitPhase};
 use blixard_host::health::HealthChecks;
-use blixard_host::systemd::Units;
+use blixard_host::systemd::{Units, UnitsError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 mod attempts;
 pub mod cleanup;
+pub mod failed_disks;
 pub mod forced_stops;
 pub mod lease;
 pub mod liveness;
@@ -41,6 +43,8 @@ use relay::RelayLink;
 use start_order::StartOrder;
 use start_timeout::StartTimers;
 
+use crate::disk_task::DiskTask;
+
 /// Interval between full resyncs. It is long because notifications are reliable and observing hundreds of VMs is slow.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Resync interval while a unit is starting or stopping. systemd sends no notification when a process that outlived its
@@ -50,6 +54,8 @@ const TRANSITION_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const CRASH_LOOP_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between scans of the volume directories.
 const VOLUME_SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the reconciler waits for a scan, after which it continues with the previous one.
+const VOLUME_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed operation.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -117,6 +123,8 @@ pub async fn run<U: Units>(
         attempts: Attempts::default(),
         volumes: None,
         next_volume_scan: Instant::now(),
+        volume_scan: DiskTask::new(VOLUME_SCAN_TIMEOUT),
+        storage_ids: None,
         health_changes: checks.changes(),
         checks,
         reboot_requested_at: None,
@@ -215,6 +223,9 @@ struct Reconciler<U> {
     volumes: Option<Vec<VolumeDirectory>>,
     /// The time of the next volume scan.
     next_volume_scan: Instant,
+    volume_scan: DiskTask<Result<Vec<VolumeDirectory>, UnitsError>>,
+    /// The identities of the shared storage, as the launcher knows them.
+    storage_ids: Option<BTreeMap<String, Hash>>,
     /// The health checks of the guests that declare them.
     checks: HealthChecks,
     /// Notifies of changes to health check results.
@@ -331,9 +342,29 @@ impl<U: Units> Reconciler<U> {
             return false;
         }
         self.next_volume_scan = now + VOLUME_SCAN_INTERVAL;
-        match self.units.directories().await {
-            Ok(found) => self.volumes = Some(found),
-            Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "cannot list this host's volumes"),
+        let units = Arc::clone(&self.units);
+        match self.volume_scan.run(|| tokio::spawn(async move { units.directories().await })).await {
+            Some(Ok(found)) => self.volumes = Some(found),
+            Some(Err(error)) => {
+                tracing::warn!(error = blixard_sys::error_chain(&error), "cannot list this host's volumes");
+            }
+            None => tracing::warn!("cannot list this host's volumes, because their disk does not respond"),
+        }
+        true
+    }
+
+    /// Tells the launcher which shared storage the cluster expects. Returns whether it knows that.
+    fn publish_storage_ids(&mut self) -> bool {
+        let Ok(ids) = self.handle.read(|state, _| state.storage_ids().clone()) else { return false };
+        if self.storage_ids.as_ref() != Some(&ids) {
+            if let Err(error) = self.units.expect_storage(&ids) {
+                tracing::warn!(
+                    error = blixard_sys::error_chain(&error),
+                    "cannot record the identities of the shared storage"
+                );
+                return false;
+            }
+            self.storage_ids = Some(ids);
         }
         true
     }
@@ -381,7 +412,7 @@ impl<U: Units> Reconciler<U> {
             self.forced_stops.remove_completed(node, state);
             let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
             actions.append(&mut reconcile::reconcile(node, state, observed, &known));
-            let returns = reconcile::should_report_return(node, state, &actions);
+            let returns = volumes.is_some_and(|found| reconcile::should_report_return(node, state, &actions, found));
             let other = reconcile::report_reception(node, state, observed, &known)
                 .or_else(|| reconcile::report_volumes(node, state, volumes?));
             let reboots = reconcile::should_reboot(node, state, observed);
@@ -398,6 +429,9 @@ impl<U: Units> Reconciler<U> {
         if self.relay.write_orders().is_err() {
             // Without current orders, the launcher cannot know that a copy is in sync. The link logs the error.
             actions.retain(|action| !matches!(action.change, UnitChange::StartVm(_, _, Some(_))));
+        }
+        if !self.publish_storage_ids() {
+            actions.retain(|action| !matches!(action.change, UnitChange::StartVm(..)));
         }
         let priority_of = |id: &InstanceId| self.handle.read(|state, _| state.priority_of(&id.vm)).unwrap_or_default();
         self.order.hold_back(&mut actions, (observed, &known), priority_of, Instant::now());
@@ -437,13 +471,17 @@ impl<U: Units> Reconciler<U> {
 
 /// Proposes `update`, then the final saves of the `unsaved` instances. A later step reports their stops.
 async fn report<U: Units>(handle: Handle, units: Arc<U>, update: Option<Command>, unsaved: Vec<InstanceId>) {
-    if let Some(update) = update
-        && let Err(error) = handle.propose(update).await
-    {
-        tracing::warn!(error = blixard_sys::error_chain(&error), "cannot send this host's report to the cluster");
-        tokio::time::sleep(RETRY_DELAY).await;
+    if let Some(update) = update {
+        let error = match handle.propose(update).await {
+            Ok(response) => response.reply.refusal().map(RefusalReason::one_line),
+            Err(error) => Some(blixard_sys::error_chain(&error)),
+        };
+        if let Some(error) = error {
+            tracing::warn!(error, "cannot send this host's report to the cluster");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
-    saved_files::upload(&handle, units.as_ref(), &unsaved).await;
+    saved_files::upload(&handle, &units, &unsaved).await;
     if unsaved.iter().any(|id| saved_files::is_pending(&handle, units.as_ref(), id)) {
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -72,6 +72,9 @@ pub struct JobRecord {
     /// The inode of the staged volume directory, which shows whether it has replaced the instance's.
     #[prost(uint64, tag = "4")]
     pub staged_inode: u64,
+    /// The same for a directory that is a file system of its own, and so keeps its inode.
+    #[prost(uint64, tag = "5")]
+    pub staged_id: u64,
 }
 
 impl JobRecord {
@@ -79,7 +82,7 @@ impl JobRecord {
         let (host, id, started_at) = (host.to_owned(), id.0.clone(), wall_clock::now());
         let job =
             proto::VolumeJob { host, id, spec: Some(spec), state: state.to_string(), started_at, ..<_>::default() };
-        Self { job, created_ns: boot_time::now().0, has_paused_guest: false, staged_inode: 0 }
+        Self { job, created_ns: boot_time::now().0, has_paused_guest: false, staged_inode: 0, staged_id: 0 }
     }
 
     /// Ends the job without success, in the state `Failed` or `Cancelled`.

@@ -24,20 +24,24 @@ use tokio::task::JoinSet;
 use crate::api::Service;
 use crate::api::volume_reports::{self, MAX_ENTRIES, REFRESH_INTERVAL};
 use crate::config::Config;
+use crate::disk_task::DiskTask;
 use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob};
 
 mod backups;
 mod context;
 pub(crate) mod copies;
 mod declared;
-mod disk_full;
+mod disks;
 mod set_aside;
 
 use context::Context;
+use disks::DiskFaults;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval while a job is running, and at which the relay's statuses are read.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a report waits for the disk of the volumes, after which it repeats the last findings there.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a job's unit is started, to run it or to clean up after it, before the job is given up.
 const MAX_STARTS: u32 = 4;
 
@@ -51,21 +55,30 @@ pub async fn run<U: Units>(
 ) {
     let (run_dir, volumes) = (RunDir::new(&config.node.run_dir), VolumeDir::new(&config.node.data_dir));
     let jobs = JobDir::new(&run_dir);
-    if let Err(error) = adopt_leftovers(&jobs, &volumes, config.name()) {
+    let mut disk = DiskTask::new(DISK_TIMEOUT);
+    let mut findings = Findings::default();
+    let adopt = {
+        let (jobs, volumes, host) = (jobs.clone(), volumes.clone(), config.name().clone());
+        move || adopt_leftovers(&jobs, &volumes, &host)
+    };
+    if let Ok(Ok(Err(error))) = tokio::time::timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(adopt)).await {
         tracing::warn!(error = error_chain(&error), "cannot schedule the cleanup of an interrupted volume operation");
     }
     let mut supervisor = Supervisor { units, jobs: jobs.clone(), starting: BTreeSet::new(), starts: BTreeMap::new() };
     let (mut starting, mut sent, mut sent_at) = (JoinSet::new(), proto::VolumeReport::default(), Instant::now());
     loop {
-        let gathered = handle.read(|state, _| Context::gather(state, handle.node(), &volumes, &run_dir));
+        let faults = DiskFaults::read(&run_dir);
+        let gathered = handle.read(|state, _| {
+            (Context::gather(state, handle.node(), &volumes), faults.problems(state, handle.node(), &volumes))
+        });
         // The read fails if the agent is shutting down.
-        let Ok(context) = gathered else { return };
-        let jobs = jobs.clone();
-        let observe = move || {
-            let observed = jobs.all();
-            (report(&context, &observed), observed)
-        };
-        let Ok((mut report, observed)) = tokio::task::spawn_blocking(observe).await else { return };
+        let Ok((context, disk_problems)) = gathered else { return };
+        let all_jobs = jobs.clone();
+        let inspect = move || Findings::of(&context, &all_jobs.all());
+        findings = disk.run(|| tokio::task::spawn_blocking(inspect)).await.unwrap_or(findings);
+        let observed = jobs.all();
+        let mut report = report(config.name().as_str(), &run_dir, &observed, &findings);
+        report.problems.splice(..0, disk_problems);
         report.problems.extend(other_problems.borrow_and_update().iter().cloned());
         report.problems.truncate(MAX_ENTRIES);
         supervisor.step(&observed, &mut starting);
@@ -106,23 +119,30 @@ fn adopt_leftovers(jobs: &JobDir, volumes: &VolumeDir, host: &NodeName) -> Resul
     Ok(())
 }
 
-fn report(context: &Context, jobs: &[ObservedJob]) -> proto::VolumeReport {
-    let copies = copies::statuses(&context.run_dir);
-    let mut problems = copies::problems(&context.host, &copies);
-    let directories = context.volumes.set_aside_directories();
-    problems.extend(set_aside::problems(&context.host, &directories));
-    problems.extend(backups::problems(context, jobs));
-    problems.extend(disk_full::problems(context));
-    problems.extend(declared::problems(context));
+/// The part of a report that is read from the disk of the volumes.
+#[derive(Default)]
+struct Findings {
+    problems: Vec<proto::Problem>,
+    set_aside: Vec<proto::SetAsideCopy>,
+}
+
+impl Findings {
+    fn of(context: &Context, jobs: &[ObservedJob]) -> Self {
+        let directories = context.volumes.set_aside_directories();
+        let mut problems = set_aside::problems(&context.host, &directories);
+        problems.extend(backups::problems(context, jobs));
+        problems.extend(declared::problems(context));
+        Self { problems, set_aside: set_aside::copies(&directories) }
+    }
+}
+
+fn report(host: &str, run_dir: &RunDir, jobs: &[ObservedJob], findings: &Findings) -> proto::VolumeReport {
+    let copies = copies::statuses(run_dir);
+    let mut problems = copies::problems(host, &copies);
+    problems.extend(findings.problems.iter().cloned());
     let is_shown = |job: &&proto::VolumeJob| !job.is_finished() && !job.is_listing();
     let jobs = jobs.iter().map(|job| &job.record.job).filter(is_shown).take(MAX_ENTRIES).cloned().collect();
-    proto::VolumeReport {
-        host: context.host.clone(),
-        jobs,
-        problems,
-        copies,
-        set_aside: set_aside::copies(&directories),
-    }
+    proto::VolumeReport { host: host.to_owned(), jobs, problems, copies, set_aside: findings.set_aside.clone() }
 }
 
 /// Returns the queue of a backup or verification. The jobs of one queue run in turn, so that they do not saturate the

@@ -1,27 +1,33 @@
-//! The disk watch service, which detects guests that QEMU paused for lack of space and resumes them.
+//! The disk watch service, which detects full, failed and hanging disks, and resumes the guests that QEMU paused for them.
 //!
 //! ```text
-//!   launcher ── disk-watch.sock ──▶ gate disk-watch ──▶ INSTANCE.disk-full ──▶ agent
-//!                                          ╰── one thread for each guest ◀── QMP ──▶ QEMU
+//!   launcher ── disk-watch.sock ──▶ gate disk-watch ──▶ INSTANCE.disk-full, INSTANCE.disk-error ──▶ agent
+//!   agent ───────────╯                     │        ╰─▶ file-systems.json ────────────────────────────╯
+//!                                          ├── one thread for each guest ◀── QMP ──▶ QEMU
+//!                                          ╰── one thread for each probe of a file system
 //! ```
 //!
-//! The service is independent of the agent, which the same full disk may have stopped, and writes only to the run
-//! directory. It exits when no guest has a writable disk, and systemd starts it again at the next request.
+//! The service is independent of the agent, which the same full disk may have stopped. It exits when no guest has a
+//! writable disk and the agent requests no probes, and systemd starts it again at the next request.
 
+pub mod file_systems;
 mod guest;
-mod qemu;
+pub(crate) mod qemu;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_core::types::InstanceId;
-use blixard_core::unit::VmUnit;
+use blixard_core::unit::{DiskFault, VmUnit};
+use file_systems::Prober;
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
 
@@ -30,8 +36,8 @@ use crate::run_dir::{self, InstalledVm, RunDir};
 
 /// Interval between checks for finished threads.
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum size of a request, which is the name of an instance.
-const MAX_REQUEST_BYTES: usize = 256;
+/// Maximum size of a request, which is the name of an instance or an absolute path.
+const MAX_REQUEST_BYTES: usize = 4096;
 
 /// The record of a guest that is paused for lack of space.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -42,15 +48,48 @@ pub struct DiskFull {
     pub required_bytes: u64,
 }
 
-/// Returns the record of a guest that is paused for lack of space.
-pub fn read(run_dir: &RunDir, instance: &InstanceId) -> Option<DiskFull> {
-    run_dir::read(&run_dir.vm_disk_full(instance)).ok().flatten()
+/// The record of a guest whose disk has returned IO errors.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DiskError {
+    /// As in [`DiskFull`].
+    pub image: String,
+    /// Whether QEMU has paused the guest and keeps its writes. Otherwise the guest has seen the errors, and the record
+    /// stays until it exits.
+    pub is_paused: bool,
+}
+
+/// The records of one guest.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct GuestFaults {
+    pub full: Option<DiskFull>,
+    pub error: Option<DiskError>,
+}
+
+impl GuestFaults {
+    pub fn read(run_dir: &RunDir, instance: &InstanceId) -> Self {
+        Self {
+            full: run_dir::read(&run_dir.vm_disk_full(instance)).ok().flatten(),
+            error: run_dir::read(&run_dir.vm_disk_error(instance)).ok().flatten(),
+        }
+    }
+
+    /// Returns why QEMU has paused the guest, if it has.
+    pub fn pause(&self) -> Option<DiskFault> {
+        let is_failing = self.error.as_ref().is_some_and(|error| error.is_paused);
+        self.full.as_ref().map(|_| DiskFault::Full).or(is_failing.then_some(DiskFault::Failing))
+    }
+}
+
+/// Returns the guests whose disks have returned IO errors.
+pub fn errors(run_dir: &RunDir) -> BTreeMap<InstanceId, DiskError> {
+    let error = |instance: InstanceId| GuestFaults::read(run_dir, &instance).error.map(|error| (instance, error));
+    instances(run_dir, ".disk-error").filter_map(error).collect()
 }
 
 /// Returns the guests that wait for space, except those that would stay paused anyway.
 pub fn waiting(run_dir: &RunDir) -> BTreeMap<InstanceId, DiskFull> {
     let recorded = instances(run_dir, ".disk-full").filter(|instance| !is_paused_by_user(run_dir, instance));
-    recorded.filter_map(|instance| read(run_dir, &instance).map(|full| (instance, full))).collect()
+    recorded.filter_map(|instance| GuestFaults::read(run_dir, &instance).full.map(|full| (instance, full))).collect()
 }
 
 /// Prevents an automatic resume of a guest until the returned file is closed. Call it before pausing a QEMU guest:
@@ -77,12 +116,21 @@ fn is_paused_by_user(run_dir: &RunDir, instance: &InstanceId) -> bool {
 
 /// Requests that the current run of a VM is watched, if its hypervisor is QEMU. Never blocks.
 pub(crate) fn request(run_dir: &RunDir, vm: &VmUnit) -> io::Result<()> {
-    if !is_qemu(vm) {
-        return Ok(());
-    }
+    if is_qemu(vm) { send(run_dir, vm.instance.to_string().as_bytes()) } else { Ok(()) }
+}
+
+/// Requests a probe of the file systems with the volumes in `root`, which is a resolved path. Never blocks.
+///
+/// # Errors
+/// The service's socket does not exist.
+pub fn request_probes(run_dir: &RunDir, root: &Path) -> io::Result<()> {
+    send(run_dir, root.as_os_str().as_bytes())
+}
+
+fn send(run_dir: &RunDir, request: &[u8]) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
-    match socket.send_to(vm.instance.to_string().as_bytes(), run_dir.disk_watch()) {
+    match socket.send_to(request, run_dir.disk_watch()) {
         // The queue is full, so the service has yet to start. It then finds all running VMs.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
         sent => sent.map(drop),
@@ -99,13 +147,19 @@ fn instances(run_dir: &RunDir, suffix: &str) -> impl Iterator<Item = InstanceId>
     entries.filter_map(move |entry| entry.file_name().to_str()?.strip_suffix(suffix)?.parse().ok())
 }
 
-/// Runs the service until no guest needs it. Requests arrive on standard input.
+/// The agent watches unit states, and rereads the run directory when this unit's state changes.
+fn notify_agent() {
+    let _ = sd_notify::notify(&[NotifyState::Reloading]).and_then(|()| sd_notify::notify(&[NotifyState::Ready]));
+}
+
+/// Runs the service until it has no work. Requests arrive on standard input.
 pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
     let requests = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     requests.set_read_timeout(Some(REAP_INTERVAL))?;
     sd_notify::notify(&[NotifyState::Ready])?;
     let mut pending: BTreeSet<InstanceId> = instances(run_dir, ".json").collect();
     let mut threads = BTreeMap::<InstanceId, JoinHandle<()>>::new();
+    let mut prober = Prober::new(run_dir);
     loop {
         threads.retain(|_, thread| !thread.is_finished());
         // The request for a new run stays pending until the thread of the previous run has finished.
@@ -118,9 +172,14 @@ pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
             threads.insert(instance, thread::Builder::new().spawn(move || guest::watch(&run_dir, &installed))?);
         }
         let mut request = [0; MAX_REQUEST_BYTES];
-        match requests.recv(&mut request) {
+        let received = requests.recv(&mut request);
+        let now = Instant::now();
+        prober.collect(now);
+        let is_idle = threads.is_empty() && prober.is_idle(now);
+        match received {
+            Ok(length) if request[0] == b'/' => prober.begin(Path::new(OsStr::from_bytes(&request[..length])), now)?,
             Ok(length) => pending.extend(String::from_utf8_lossy(&request[..length]).parse::<InstanceId>().ok()),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock && threads.is_empty() => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock && is_idle => return Ok(()),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
             Err(error) => return Err(error),
         }

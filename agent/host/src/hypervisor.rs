@@ -2,9 +2,8 @@
 //!
 //! The socket is found on the hypervisor's command line, so any runner works unchanged. Only the VM user may connect.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,6 +13,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connec
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
+use crate::volumes::pinned::Pinned;
 use crate::volumes::qemu::qmp::Monitor;
 
 /// Timeout for QEMU to accept a shutdown request. The caller repeats the request.
@@ -109,9 +109,8 @@ impl ControlSocket {
 
     fn connect(&self, timeout: Duration) -> io::Result<UnixStream> {
         let (directory, name) = self.split();
-        // The path may be too long for a socket address.
-        let directory = File::open(directory)?;
-        let address = SocketAddrUnix::new(format!("/proc/self/fd/{}/{name}", directory.as_raw_fd()))?;
+        let socket = Pinned::socket(directory, Path::new(name))?;
+        let address = SocketAddrUnix::new(socket.path())?;
         let stream =
             UnixStream::from(socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?);
         stream.set_read_timeout(Some(timeout))?;

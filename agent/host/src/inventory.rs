@@ -8,6 +8,7 @@ use blixard_core::types::{Hypervisor, Resources};
 
 mod cpu;
 pub mod devices;
+pub mod persistence;
 mod usage;
 
 pub use cpu::cpu;

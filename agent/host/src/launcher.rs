@@ -56,6 +56,7 @@ use crate::console::service;
 use crate::disk_watch;
 use crate::fence::{processes_of, send_request};
 use crate::guest::{credentials, login, saved_files, shares, vsock};
+use crate::migration::script::QemuScript;
 use crate::net::bridge;
 use crate::net::tap::Taps;
 use crate::run_dir;
@@ -105,7 +106,7 @@ pub enum LauncherCommand {
     },
     /// Run the console service, which serves the serial consoles of all VMs
     Consoles,
-    /// Run the disk watch service, which resumes guests that QEMU paused for lack of space
+    /// Run the disk watch service, which detects full and failed disks, and resumes the guests that wait for them
     DiskWatch,
     /// Run the monitor of a shared mount, which reports it as usable and syncs the writes of stopped VMs
     Mount {
@@ -239,7 +240,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
         let seconds = state.remaining(backoff::now()).as_secs();
         return Err(RefusedStart::BackingOff { name: id.to_string(), ends: state.in_a_row, seconds }.into());
     }
-    for pause_file in [RunDir::vm_paused, RunDir::vm_disk_full, RunDir::vm_clock_behind] {
+    for pause_file in [RunDir::vm_paused, RunDir::vm_disk_full, RunDir::vm_disk_error, RunDir::vm_clock_behind] {
         run_dir::remove(&pause_file(run_dir, id)).map_err(file_error(&id))?;
     }
     if last.is_some_and(|last| last.exit == Exit::NotStarted) {
@@ -295,20 +296,21 @@ fn prepare_vm(
     let runner = Path::new(installed.unit.runner.as_str());
     let storage = shared_storage::declared(&installed.unit)?;
     // The note of a VM that has moved to shared storage still lists its local images.
-    let volumes = installed.work_dir.ancestors().nth(2).map(VolumeDir::new);
-    let local = volumes.as_ref().filter(|_| storage.is_none() && incoming.is_none());
-    let noted_images = local.map(|volumes| volumes.verify(&installed.unit.instance, runner));
+    let volumes = VolumeDir::new(installed.work_dir.ancestors().nth(2).expect("it is in a data directory"));
+    let is_local = storage.is_none() && incoming.is_none();
+    let noted_images = is_local.then(|| volumes.verify(&installed.unit.instance, runner));
     let noted_images = noted_images.transpose().map_err(LauncherError::Volumes)?.unwrap_or_default();
-    // The guest writes before the relay can mirror its disks. Missing volumes must leave the copy in sync.
+    volumes.create_directory(&installed.unit.instance, &ids).map_err(LauncherError::Directory)?;
+    if !noted_images.is_empty() {
+        workdir::check_disk(installed, &ids)?;
+    }
+    // The guest writes before the relay can mirror its disks. Missing or failed volumes must leave the copy in sync.
     crate::relay::diverge(run_dir, &installed.unit.instance)
         .map_err(|source| RefusedStart::CopyInSync { name: name(), source })?;
-    make_work_dir(&installed.work_dir, &ids)?;
     let booted = incoming.as_ref().map_or(&installed.unit.runner, |incoming| &incoming.booted);
     run_dir::write(&run_dir.vm_booted(&installed.unit.instance), booted).map_err(file_error(&name()))?;
-    let open = |(incoming, volumes)| Reception::open(incoming, &installed.unit.instance, &volumes, &ids);
-    let reception = incoming.map(|incoming| (incoming, volumes.expect("a working directory is in a data directory")));
-    let reception =
-        reception.map(open).transpose().map_err(|source| LauncherError::Reception { name: name(), source })?;
+    let reception = incoming.map(|incoming| Reception::open(incoming, &installed.unit.instance, &volumes, &ids));
+    let reception = reception.transpose().map_err(|source| LauncherError::Reception { name: name(), source })?;
     for previous_run_file in [RunDir::vm_switch, RunDir::vm_alive, RunDir::vm_failing, RunDir::vm_addresses] {
         run_dir::remove(&previous_run_file(run_dir, &installed.unit.instance)).map_err(file_error(&name()))?;
     }
@@ -360,7 +362,12 @@ fn execute_vm(installed: &InstalledVm, terminal: Terminal, reception: Option<Rec
     // A guest that arrives has sent its boot notification on its source.
     let awaits_boot = installed.unit.notifies && reception.is_none();
     let mut command = match reception.map(|reception| reception.command(&installed.work_dir)) {
-        None => Command::new(runner_file(installed, "microvm-run")),
+        None => {
+            let program = runner_file(installed, "microvm-run");
+            QemuScript::read(&program)
+                .and_then(|script| script.pausing(&program))
+                .unwrap_or_else(|| Command::new(program))
+        }
         Some(Ok(command)) => command,
         Some(Err(source)) => return LauncherError::Reception { name: installed.unit.instance.to_string(), source },
     };

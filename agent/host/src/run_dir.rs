@@ -102,6 +102,10 @@ impl RunDir {
     pub fn disk_watch(&self) -> PathBuf {
         self.0.join("disk-watch.sock")
     }
+    /// Holds [`FileSystems`](crate::disk_watch::file_systems::FileSystems) while one of them has a fault.
+    pub fn file_systems(&self) -> PathBuf {
+        self.0.join("file-systems.json")
+    }
     /// Holds the instances that are disconnected from the network, with the reason for each.
     pub fn taps(&self) -> PathBuf {
         self.0.join("taps.json")
@@ -161,6 +165,10 @@ impl RunDir {
     /// Holds a [`DiskFull`](crate::disk_watch::DiskFull) while QEMU has paused the guest for lack of space.
     pub fn vm_disk_full(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.disk-full"))
+    }
+    /// Holds a [`DiskError`](crate::disk_watch::DiskError) once a disk of the guest has returned IO errors.
+    pub fn vm_disk_error(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.disk-error"))
     }
     /// Exists from the end of such a pause until the agent sets the guest's clock.
     pub fn vm_clock_behind(&self, instance: &InstanceId) -> PathBuf {

@@ -15,8 +15,10 @@
 //! 4. An image is created only on the mounted storage, and only for a new instance or at an operator's request.
 //! 5. A run writes to an image only while no other instance has a [claim](claims) on it. A claim lasts as
 //!    long as the record.
+//! 6. A VM starts only on the storage with the [`identity`] that the cluster has recorded for its mount point.
 
 pub(crate) mod claims;
+pub mod identity;
 pub mod monitor;
 pub(crate) mod start;
 pub(crate) mod unsynced;
@@ -26,6 +28,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use blixard_core::limits;
+use blixard_core::types::Hash;
 use blixard_sys::input;
 use rustix::fs::{Access, AtFlags, CWD};
 use serde::{Deserialize, Serialize};
@@ -73,6 +76,13 @@ pub enum StorageError {
     NotGranted(PathBuf),
     #[error("no file system is mounted at {}\nhint: mount it", word(.0))]
     NotMounted(PathBuf),
+    #[error(
+        "the file system at {} is not the storage that the cluster's VMs have used\n\
+         hint: mount the same one on all hosts; if the VMs' data has moved to this one, write {expected} to {}",
+        word(mount_point),
+        word(identity::path(mount_point))
+    )]
+    Foreign { mount_point: PathBuf, expected: Hash },
     #[error(
         "the VM user cannot write to {}: {cause}\n\
          hint: if this is the right file system, create the directory and give it to the VM user, whose uid must be the \

@@ -20,7 +20,7 @@ mod services;
 mod switch;
 mod volume_jobs;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use blixard_core::command::{SavedFiles, VolumeDirectory};
 use blixard_core::fence::{FenceRefusal, FenceReply, FenceRequest};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::state::Volumes;
-use blixard_core::types::{ExitCause, Failover, InstanceId, NodeEpoch, StorePath, TaskId, Timestamp};
+use blixard_core::types::{ExitCause, Failover, Hash, InstanceId, NodeEpoch, StorePath, TaskId, Timestamp};
 use blixard_core::unit::{ExitRecord, GuestAccess, Observed, TaskUnit, UnitPhase, Usage, VmUnit};
 use blixard_sys::wall_clock;
 use bus::Bus;
@@ -51,6 +51,7 @@ use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
 use crate::nix::{Archives, NixError, NixStore, StorePeers};
 use crate::run_dir::{self, Account, FileError, InstalledTask, InstalledVm, RunDir, RunRecord};
+use crate::shared_storage::identity;
 use crate::task_output::retention::Pruner;
 use crate::volumes::VolumeDir;
 use crate::volumes::backup_history::{BackupSchedule, TargetKind};
@@ -70,7 +71,7 @@ const SIGSTOP: i32 = 19;
 const START_JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keeps the VMs' taps attached to the bridge. Its state changes when it has something to report.
 const TAPS_UNIT: &str = "blixard-taps.service";
-/// Detects guests that are paused for lack of space. Its state also changes when it has something to report.
+/// Detects full and failed disks. Its state also changes when it has something to report.
 const DISK_WATCH_UNIT: &str = "blixard-disk-watch.service";
 
 /// The host settings that apply to every unit.
@@ -204,6 +205,7 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_paused,
             RunDir::vm_pausing,
             RunDir::vm_disk_full,
+            RunDir::vm_disk_error,
             RunDir::vm_clock_behind,
             RunDir::vm_login,
             RunDir::vm_booted,
@@ -352,7 +354,7 @@ impl<N: NixStore> Units for Systemd<N> {
         let unit = vm_unit(&vm.instance, vm.failover);
         let usage = self.services.usage(&unit).await.map_err(|source| UnitsError::Measure { unit, source })?;
         let (received_bytes, sent_bytes) = network::traffic(vm);
-        let disk_bytes = self.volumes.disk_usage(&vm.instance);
+        let disk_bytes = self.disk_usage(&vm.instance).await;
         Ok(Usage { disk_bytes, received_bytes, sent_bytes, ..usage })
     }
 
@@ -398,6 +400,10 @@ impl<N: NixStore> Units for Systemd<N> {
         let given = saved
             .map_or_else(|| run_dir::remove(&path), |saved| run_dir::write_bytes(&path, &saved_files::image(saved)));
         given.map_err(file_error(&instance.to_string()))
+    }
+
+    fn expect_storage(&self, ids: &BTreeMap<String, Hash>) -> Result<(), UnitsError> {
+        identity::expect(&self.run_dir, ids).map_err(file_error("the shared storage"))
     }
 
     fn pass_on_files(&self, successor: &VmUnit) -> Result<(), UnitsError> {

@@ -8,6 +8,8 @@
 //!   vms/.standby/db-0/            the copy of volumes whose primary is another host
 //!   vms/.snapshots/db-0/NAME/     a snapshot
 //! ```
+//!
+//! An instance whose directory is a file system of its own has another layout: see [`dedicated`].
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt};
@@ -31,6 +33,7 @@ pub mod claim;
 pub mod cleanup;
 pub mod copy;
 pub mod declared;
+pub mod dedicated;
 pub mod directory;
 pub mod error;
 pub mod fd_link;
@@ -40,6 +43,8 @@ mod left_out;
 pub mod mounts;
 pub mod note;
 pub mod operation;
+pub mod pinned;
+pub mod probe;
 pub mod progress;
 pub mod qemu;
 pub mod resize;
@@ -95,6 +100,8 @@ pub enum VolumesError {
     Stage { path: PathBuf, source: io::Error },
     #[error("the volumes in {} were replaced, but cannot be synced\nhint: check the disk", path.display())]
     Unsynced { path: PathBuf, source: io::Error },
+    #[error("cannot finish exchanging the files in {}\nhint: check the disk; the exchange then continues", path.display())]
+    Switch { path: PathBuf, source: io::Error },
     #[error("cannot move the abandoned volumes in {} aside", path.display())]
     SetAside { path: PathBuf, source: io::Error },
     #[error("this host has no set-aside copy {}\nhint: `blixard volume ls` lists them as given-up", word(.0))]
@@ -113,9 +120,29 @@ impl VolumeDir {
         Self(data_dir.join("vms"))
     }
 
-    /// Returns the directory with an instance's volumes.
+    /// Returns the directory with an instance's current, staged or set-aside volumes.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.0.join(name)
+        match name.strip_prefix(staging::STAGED_PREFIX).or_else(|| Some(name.split_once(GIVEN_UP)?.0)) {
+            Some(instance) => self.locate(instance, name),
+            None => self.0.join(name),
+        }
+    }
+
+    /// Returns the names that [`Self::path`] accepts.
+    fn try_names(&self) -> io::Result<BTreeSet<String>> {
+        let list = |directory: &Path| -> io::Result<Vec<String>> {
+            let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
+            Ok(entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+        };
+        let mut names = list(&self.0)?;
+        let areas: Vec<_> = names.iter().filter_map(|name| self.area(name)).collect();
+        // The failed file system of one instance must not hide the others.
+        names.extend(areas.iter().flat_map(|area| list(area).unwrap_or_default()));
+        Ok(names.into_iter().collect())
+    }
+
+    fn names(&self) -> BTreeSet<String> {
+        self.try_names().unwrap_or_default()
     }
 
     /// Returns whether a file with this name and size counts as a volume.
@@ -157,19 +184,18 @@ impl VolumeDir {
     /// # Errors
     /// `Read`, `Note`.
     pub fn find(&self, schedule: &BackupSchedule, now: Timestamp) -> Result<Vec<VolumeDirectory>, VolumesError> {
-        let read = |source| VolumesError::Read { path: self.0.clone(), source };
-        let entries = match fs::read_dir(&self.0) {
+        let names = match self.try_names() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(read)?,
+            names => names.map_err(|source| VolumesError::Read { path: self.0.clone(), source })?,
         };
         let mut found = Vec::new();
-        for entry in entries {
-            let entry = entry.map_err(read)?;
-            let Ok(name) = entry.file_name().into_string() else { continue };
-            if !is_known(&name) || !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+        for name in names.into_iter().filter(|name| is_known(name)) {
+            let directory = fs::symlink_metadata(self.path(&name)).ok();
+            if directory.as_ref().is_some_and(|directory| !directory.is_dir()) {
                 continue;
             }
-            let Some(note) = self.scan(&name, changed_at(&entry), schedule, now)? else { continue };
+            self.resume_switch(&name)?;
+            let Some(note) = self.scan(&name, changed_at(directory), schedule, now)? else { continue };
             let (Note { since, written, backed_up, .. }, backup_due) = (&note, note.next_backup_due(schedule, now));
             found.push(VolumeDirectory {
                 size_mib: self.size_mib(&name, &note),
@@ -181,7 +207,6 @@ impl VolumeDir {
                 ..VolumeDirectory::default()
             });
         }
-        found.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(found)
     }
 
@@ -209,11 +234,17 @@ impl VolumeDir {
     ) -> Result<Option<Note>, VolumesError> {
         let update = || -> Result<_, VolumesError> {
             let before = self.read_note(name);
-            let images = self.images_of(name, before.as_ref(), None)?;
+            let images = match self.images_of(name, before.as_ref(), None) {
+                // The directory's own file system has failed. Its volumes still count.
+                Err(_) if before.is_some() => None,
+                images => images?,
+            };
             let mut note = before.clone().unwrap_or_else(|| Note { written: changed_at, ..Note::default() });
             // After a change of the VM group's gid, the directory is unreadable until the VM's next start.
             let has_volumes = !images.as_ref().unwrap_or(&note.images).is_empty();
-            note.observe(&self.path(name), &images.unwrap_or_default());
+            if let Some(images) = &images {
+                note.observe(&self.path(name), images);
+            }
             if !name.contains(GIVEN_UP) {
                 note.expect_backups(schedule, now);
             }
@@ -235,6 +266,21 @@ impl VolumeDir {
         }
     }
 
+    /// Returns the current directories that have volumes and a note. Unlike [`Self::find`], this changes nothing.
+    ///
+    /// # Errors
+    /// `Read`.
+    pub fn generations(&self) -> Result<Vec<VolumeDirectory>, VolumesError> {
+        let mut found = Vec::new();
+        for name in self.names().into_iter().filter(|name| name.parse::<InstanceId>().is_ok()) {
+            let Some(note) = self.read_note(&name) else { continue };
+            if !self.images(&name)?.unwrap_or(note.images).is_empty() {
+                found.push(VolumeDirectory { name, since: note.since, ..VolumeDirectory::default() });
+            }
+        }
+        Ok(found)
+    }
+
     /// Returns the bytes allocated to an instance's files, excluding holes, or `None` if they cannot be read.
     pub fn disk_usage(&self, instance: &InstanceId) -> Option<u64> {
         let files = fs::read_dir(self.path(&instance.to_string())).ok()?;
@@ -253,6 +299,17 @@ impl VolumeDir {
         self.images_of(name, note.as_ref(), None)
     }
 
+    /// Returns the disks of an instance, or `None` if permission is denied. Backups, snapshots, moves and replication all
+    /// copy exactly these: its images, and the small files that a guest may use as disks, such as firmware variables.
+    ///
+    /// # Errors
+    /// `Read`.
+    pub fn disks(&self, instance: &InstanceId) -> Result<Option<BTreeSet<String>>, VolumesError> {
+        let Some(mut disks) = self.images(&instance.to_string())? else { return Ok(None) };
+        disks.extend(self.small_disks(instance));
+        Ok(Some(disks))
+    }
+
     /// Like [`Self::images`], with the list of a runner that is about to start.
     fn images_of(
         &self,
@@ -265,8 +322,8 @@ impl VolumeDir {
         let counts = |image: &str, file: &fs::Metadata| {
             match lists.into_iter().flatten().find_map(|list| declared::find(list, image)) {
                 _ if note.is_some_and(|note| note.images.contains(image)) => file.len() > 0,
-                // The runner has not formatted it yet; see `resize`.
-                Some(volume) if volume.auto_create && file.blocks() == 0 && !name.starts_with('.') => false,
+                // The runner has not formatted it yet; see `resize`. ZFS counts one block for an empty file.
+                Some(volume) if volume.auto_create && file.blocks() <= 1 && !name.starts_with('.') => false,
                 Some(_) => file.len() > 0,
                 None => is_image(image, file.len()),
             }
@@ -277,7 +334,7 @@ impl VolumeDir {
                 let entry = entry?;
                 let Ok(name) = entry.file_name().into_string() else { continue };
                 // A symlink may point to another disk, but the credentials link resolves to a file of this process.
-                if fs::read_link(entry.path()).is_ok_and(|to| to.starts_with("/proc")) {
+                if Self::is_runtime_disk(&name) || fs::read_link(entry.path()).is_ok_and(|to| to.starts_with("/proc")) {
                     continue;
                 }
                 if fs::metadata(entry.path()).is_ok_and(|file| file.is_file() && counts(&name, &file)) {
@@ -321,8 +378,8 @@ fn is_image(name: &str, bytes: u64) -> bool {
     IMAGE_EXTENSIONS.contains(&extension) && bytes > 0 || bytes >= MIN_IMAGE_BYTES && extension != "log"
 }
 
-fn changed_at(entry: &fs::DirEntry) -> Timestamp {
-    let changed = entry.metadata().and_then(|entry| entry.modified()).ok();
+fn changed_at(directory: Option<fs::Metadata>) -> Timestamp {
+    let changed = directory.and_then(|directory| directory.modified().ok());
     let since = changed.and_then(|changed| changed.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

@@ -1868,6 +1868,21 @@ pub struct Examination {
     /// Absent if the agent is too old to report it.
     #[prost(message, optional, tag = "22")]
     pub relay: ::core::option::Option<HostRelay>,
+    /// Absent if the agent is too old to report it.
+    #[prost(message, optional, tag = "23")]
+    pub storage: ::core::option::Option<HostStorage>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HostStorage {
+    /// The full, failed and hanging disks with volumes, and the guests that they affect.
+    #[prost(message, repeated, tag = "1")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// The parts of the data directory that are on tmpfs or ramfs.
+    #[prost(string, repeated, tag = "2")]
+    pub in_memory: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the data directory is on a root file system that seems to be erased at boot.
+    #[prost(bool, tag = "3")]
+    pub is_on_ephemeral_root: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HostRelay {

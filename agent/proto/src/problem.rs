@@ -93,7 +93,10 @@ problem_codes! {
     LivenessSuppressed = "liveness-suppressed", Error;
     LivenessPaused = "liveness-paused", Notice;
     DiskFull = "disk-full", Error;
+    DiskFailed = "disk-failed", Error;
+    DiskHanging = "disk-hanging", Error;
     SharedStorageUnavailable = "shared-storage-unavailable", Error;
+    SharedStorageMismatch = "shared-storage-mismatch", Error;
     AddressConflict = "address-conflict", Error;
     BackupOverdue = "backup-overdue", Error;
     BackupFailed = "backup-failed", Notice;

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use blixard_host::volumes::checksum::is_zero;
 use rustix::fs::{FallocateFlags, Mode, OFlags, SeekFrom, fallocate, open, seek};
@@ -14,6 +15,9 @@ use crate::wire::Digest;
 
 /// The alignment of direct IO, and the size of the smallest hole.
 pub const PAGE_BYTES: usize = 4096;
+const ZFS_MAGIC: i128 = 0x2fc1_2fc1;
+/// ZFS syncs its pool every 5 seconds by default.
+const ZFS_SYNC_TIME: Duration = Duration::from_secs(30);
 
 /// Returns a number of bytes that fits into a buffer.
 pub fn size(bytes: u64) -> usize {
@@ -38,8 +42,24 @@ pub fn open_direct(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Returns the first offset from `offset` that is not in a hole, or `u64::MAX`.
+/// Returns the first offset from `offset` that may hold data, or `u64::MAX`.
 pub fn next_data(file: &File, offset: u64) -> u64 {
+    let kind = rustix::fs::fstatfs(file).map_or(0, |found| i128::from(found.f_type));
+    let idle_for = || file.metadata().ok()?.modified().ok()?.elapsed().ok();
+    if is_seek_cheap(kind, idle_for) { seek_data(file, offset) } else { offset }
+}
+
+/// To find a hole in a file with unsynced changes, ZFS blocks the file's writers until the whole pool is synced.
+fn is_seek_cheap(kind: i128, idle_for: impl FnOnce() -> Option<Duration>) -> bool {
+    kind != ZFS_MAGIC || idle_for().is_some_and(|idle| idle >= ZFS_SYNC_TIME)
+}
+
+/// Returns whether a file that nothing is writing consists of holes.
+pub fn is_blank(file: &File) -> bool {
+    seek_data(file, 0) == u64::MAX
+}
+
+fn seek_data(file: &File, offset: u64) -> u64 {
     match seek(file, SeekFrom::Data(offset)) {
         Err(Errno::NXIO) => u64::MAX,
         found => found.unwrap_or(offset),
@@ -104,3 +124,6 @@ impl ChunkBuffer {
         Ok(&aligned[..size(bytes)])
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -15,6 +15,7 @@
 
 mod channel;
 mod chunks;
+mod handoff;
 mod image;
 mod mailbox;
 pub mod migration;
@@ -50,6 +51,8 @@ pub struct Settings {
     pub bandwidth_mib: Option<NonZeroU32>,
     /// The limit of a live migration, in MiB/s.
     pub migration_bandwidth_mib: NonZeroU32,
+    /// The interval at which each copy is compared with its volumes.
+    pub compare_interval: Option<Duration>,
     pub stall_timeout: Duration,
     pub hypervisors: Arc<dyn Hypervisors>,
 }

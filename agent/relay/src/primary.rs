@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::replication::{CopyReport, CopyState, Guard, Order, PrimaryOrder};
-use blixard_core::types::Generation;
+use blixard_core::types::{Generation, Timestamp};
 use blixard_host::relay::{Progress, Status};
 use blixard_host::run_dir;
 use blixard_host::volumes::watch::Event;
@@ -77,6 +77,10 @@ pub struct Primary<'a> {
     /// Whether a pass has ended although the hypervisor is not mirrored.
     is_precopied: bool,
     verification: Option<Verification>,
+    /// When a scheduled comparison last ended, in case the note cannot record that.
+    compared_at: Timestamp,
+    /// The error of an image that a comparison could not read.
+    unreadable: Option<String>,
     sent_bytes: u64,
     /// See [`Status::damage`].
     damage: Option<String>,
@@ -119,6 +123,8 @@ impl<'a> Primary<'a> {
             stalled_since: None,
             is_precopied: false,
             verification: None,
+            compared_at: Timestamp(0),
+            unreadable: None,
             sent_bytes: 0,
             damage: None,
             error: None,
@@ -147,8 +153,8 @@ impl<'a> Primary<'a> {
                 if self.order.is_none() && self.state.mirrors.is_none() {
                     return true;
                 }
-                let is_quiet =
-                    self.verification.is_none() && self.order.as_ref().is_some_and(|order| order.copy.is_current());
+                let is_quiet = self.verification.as_ref().is_none_or(Verification::is_scheduled)
+                    && self.order.as_ref().is_some_and(|order| order.copy.is_current());
                 next_tick = Instant::now() + if is_quiet && !self.guest.is_starting() { SLOW_TICK } else { TICK };
             }
             let is_changed = self.transfer();
@@ -193,6 +199,9 @@ impl<'a> Primary<'a> {
             Some(Order::Primary(order)) if order.since == before.since => Some(order.clone()),
             _ => None,
         };
+        if order.is_none() {
+            self.worker.replace_handoff(self.handoff());
+        }
         let attempt = order.as_ref().map(|order| order.attempt);
         let is_new =
             order.as_ref().is_none_or(|order| (order.attempt, order.standby) != (before.attempt, before.standby));
@@ -277,7 +286,7 @@ impl<'a> Primary<'a> {
                 .stalled_since
                 .is_some_and(|since| now - since >= self.worker.settings().stall_timeout + WAIT_SHOWN_AFTER),
             error: self.guest.error.clone().or_else(|| self.error.clone()),
-            damage: self.damage.clone(),
+            damage: self.damage.clone().or_else(|| self.unreadable.clone()),
             is_unclean: false,
         });
     }

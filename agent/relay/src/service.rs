@@ -21,6 +21,7 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::net::{SendFlags, send};
 
 use crate::channel::Channel;
+use crate::handoff::Handoff;
 use crate::mailbox::{Inbox, Incoming, Mailbox};
 use crate::migration::{self, Migrator};
 use crate::standby::CopyError;
@@ -45,6 +46,10 @@ pub(crate) struct Shared {
     pub listen_error: Mutex<Option<String>>,
     /// Each large resync that is running has a clone.
     pub resync_turns: Mutex<Arc<()>>,
+    /// The scheduled comparison that is running has a clone.
+    pub comparison_turn: Mutex<Arc<()>>,
+    /// They outlive an instance's thread, because a former primary has no order until the new one has installed its copy.
+    pub handoffs: Mutex<BTreeMap<InstanceId, Handoff>>,
     workers: Mutex<BTreeMap<InstanceId, Thread>>,
     migrators: Mutex<BTreeMap<InstanceId, Thread<migration::Inbox>>>,
     /// Wakes the main thread.
@@ -70,6 +75,8 @@ impl Relay {
             watchers: Mutex::default(),
             listen_error: Mutex::default(),
             resync_turns: Mutex::default(),
+            comparison_turn: Mutex::default(),
+            handoffs: Mutex::default(),
             workers: Mutex::default(),
             migrators: Mutex::default(),
             mailbox: Mailbox::new()?,

@@ -25,6 +25,8 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// Runs until the order is no longer that of a standby, or the relay stops.
 pub fn run(worker: &mut Worker) -> Result<(), CopyError> {
+    // A copy must be on the file system on which it would become the volumes.
+    worker.settings().volumes.create_area(&worker.instance, &worker.settings().owner)?;
     let mut standby = Standby { copy: Copy::load(worker)?, session: None, error: None };
     let result = standby.serve(worker);
     standby.close();
@@ -56,8 +58,8 @@ impl Standby {
                 self.copy.forget(worker);
             }
             let is_ready = self.copy.take_base(worker, &order)?;
-            if self.session.is_some() && order.mode != CopyMode::Move {
-                // A move's copy becomes a replica when replication is switched on.
+            if order.mode != CopyMode::Move && self.copy.stored().is_temporary {
+                // A move's copy becomes a replica when replication is switched on, or when its primary is lost.
                 self.copy.update(|stored| stored.is_temporary = false)?;
             }
             if let Some(incoming) = incoming {
@@ -66,7 +68,9 @@ impl Standby {
             if let Some((attempt, result)) =
                 sealing.filter(|(attempt, _)| self.copy.record().may_seal(&order, *attempt))
             {
-                _ = result.send(self.seal_for_migration(attempt));
+                let sealed = self.seal_for_migration(attempt);
+                worker.replace_handoff(self.copy.handoff());
+                _ = result.send(sealed);
             }
             if self.copy.record().step(&order) == Some(StandbyStep::Seal) {
                 self.close();
@@ -75,6 +79,7 @@ impl Standby {
             if self.copy.record().step(&order) == Some(StandbyStep::Seal) {
                 let marked = self.copy.update(|stored| stored.is_accepted = order.copy == CopyState::Restoring);
                 self.error = marked.and_then(|()| self.copy.seal(order.attempt)).err().map(|error| error_chain(&error));
+                worker.replace_handoff(self.copy.handoff());
             }
             let report = match self.copy.record().step(&order) {
                 Some(StandbyStep::Report(report)) => Some((order.attempt, report)),

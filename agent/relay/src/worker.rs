@@ -10,10 +10,11 @@ use blixard_host::run_dir;
 use blixard_sys::error_chain;
 
 use crate::Settings;
+use crate::handoff::Handoff;
 use crate::mailbox::Mailbox;
 use crate::primary::Primary;
 use crate::qemu::Activity;
-use crate::service::Shared;
+use crate::service::{Shared, lock};
 use crate::standby::{self, Copy, CopyError};
 
 /// The delay before a failed change of the files is tried again.
@@ -38,6 +39,19 @@ impl Worker {
 
     pub fn activity(&self) -> Activity {
         self.settings().hypervisors.activity(&self.instance)
+    }
+
+    /// Replaces what the last role has left for the next, and returns it.
+    pub fn replace_handoff(&self, handoff: Option<Handoff>) -> Option<Handoff> {
+        let mut handoffs = lock(&self.shared.handoffs);
+        match handoff {
+            Some(handoff) => handoffs.insert(self.instance.clone(), handoff),
+            None => handoffs.remove(&self.instance),
+        }
+    }
+
+    pub fn has_handoff(&self) -> bool {
+        lock(&self.shared.handoffs).contains_key(&self.instance)
     }
 
     /// Runs until the instance has no order and has left nothing behind, or the relay stops.
@@ -101,6 +115,7 @@ impl Worker {
 
     fn remove(&self, since: Generation) -> Result<(), CopyError> {
         Copy::discard(self)?;
+        self.replace_handoff(None);
         let volumes = &self.settings().volumes;
         if let Some(note) = volumes.copied_files(&self.instance, since).filter(|_| self.activity() == Activity::Idle)
             && !volumes.set_aside_if_damaged(&self.instance, &note)?

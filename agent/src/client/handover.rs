@@ -52,7 +52,7 @@ impl Handover<'_> {
         };
         let done =
             |status: &proto::StatusReply| match self.find(status).map(|shown| (shown.state(), &shown.last_migration)) {
-                Some((_, Some(last))) if self.begun.live => {
+                Some((_, Some(last))) if self.begun.live && last.error.is_empty() => {
                     format!("{name} has migrated to {to}: that {}", migrations::outcome(last))
                 }
                 Some((Some(InstanceState::Running), _)) => format!("{name} is running on {to}"),
@@ -94,7 +94,10 @@ impl Handover<'_> {
         let text = format!("{name} is {}{why}", shown.state);
         let is_moving =
             |standby: &proto::Standby| standby.host == *to && standby.purpose() == Some(StandbyPurpose::Move);
-        if begun.live && shown.migration.is_none() {
+        // A failed disk turns a live migration into a restart.
+        let is_restart = shown.last_migration.as_ref().is_none_or(|last| !last.error.is_empty())
+            && (shown.volumes_host == *to || shown.standby.as_ref().is_some_and(is_moving));
+        if begun.live && shown.migration.is_none() && !is_restart {
             return Some(self.end_of_migration(shown, &text));
         }
         Some(match shown.state() {

@@ -45,6 +45,7 @@ fn serve(config: &Config, path: &Path) -> io::Result<ExitCode> {
         listen: config.relay_listen(),
         bandwidth_mib: config.relay.bandwidth_mib,
         migration_bandwidth_mib: config.relay.migration_bandwidth_mib,
+        compare_interval: config.relay.compare_interval(),
         stall_timeout: STALL_TIMEOUT,
     })?;
     let control = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -62,8 +63,7 @@ fn serve(config: &Config, path: &Path) -> io::Result<ExitCode> {
 
 /// Stops the relay once its own settings have changed, because a switch leaves it running.
 fn restart_on_new_settings(relay: &Relay, config: &Config, path: &Path) -> mpsc::Receiver<()> {
-    let settings =
-        |config: &Config| (config.relay_listen(), config.relay.bandwidth_mib, config.relay.migration_bandwidth_mib);
+    let settings = |config: &Config| (config.relay_listen(), config.relay.clone());
     let (relay, path, current, (sender, changed)) = (relay.clone(), path.to_owned(), settings(config), mpsc::channel());
     std::thread::spawn(move || {
         while !Config::load(&path).is_ok_and(|config| settings(&config) != current) {

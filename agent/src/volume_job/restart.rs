@@ -30,7 +30,10 @@ impl Job {
         staged: &StagedRestore,
         runner: Option<&StorePath>,
     ) -> Result<(), JobError> {
-        self.update(|record| record.staged_inode = inode(staged.path()).unwrap_or_default())?;
+        self.update(|record| {
+            record.staged_inode = inode(staged.path()).unwrap_or_default();
+            record.staged_id = staged.id();
+        })?;
         // From here on, a cleanup completes the job instead of undoing it.
         self.progress.begin(Step::Restarting, 0);
         self.publish_progress()?;
@@ -65,7 +68,9 @@ impl Job {
     }
 
     fn is_replaced(&self) -> bool {
-        inode(&self.volumes.path(&self.instance.to_string())) == Some(self.record().staged_inode)
+        let record = self.record();
+        inode(&self.volumes.path(&self.instance.to_string())) == Some(record.staged_inode)
+            || self.volumes.has_taken_effect(&self.instance, record.staged_id)
     }
 
     fn is_staged(&self) -> Result<bool, JobError> {

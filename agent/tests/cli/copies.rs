@@ -238,6 +238,10 @@ async fn a_damaged_primary_leads_to_its_copy_and_an_unclean_copy_comes_with_a_wa
     assert!(!lost.1.contains("--abandon-volumes"), "{lost:?}");
     assert_says(&cluster.run("node confirm-dead alpha").await, 0, &[]);
     cluster.until("vm ls", "db-0 pending").await;
+    for line in ["node remove alpha --dead", "node remove alpha --dead --dry-run", "status"] {
+        let said = cluster.run(line).await;
+        assert!(said.1.contains("accept-copy db-0") && !said.1.contains("--abandon-volumes"), "{line}: {said:?}");
+    }
     let plan = cluster.run("volume accept-copy db-0 --date 2027-01-15T08:00:00Z --dry-run").await;
     assert_says(&plan, 0, &["the copy of db-0 is unclean", "may be corrupt"]);
 }
@@ -279,7 +283,7 @@ async fn volumes_do_not_move_while_an_agent_is_too_old() {
     let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     hosts[ALPHA].traits.max_level = Level(6);
     let cluster = Cluster::of(hosts, 1).await;
-    cluster.until("status", "7 once Blixard is upgraded on alpha").await;
+    cluster.until("status", "8 once Blixard is upgraded on alpha").await;
     for line in ["vm move db --to beta", "node drain alpha --with-volumes", "rollout reboot --with-volumes"] {
         assert_says(&cluster.run(line).await, 1, &["requires feature level 7", "upgrade Blixard on alpha"]);
     }

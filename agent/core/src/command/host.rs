@@ -1,6 +1,6 @@
 //! What a host reports about itself when it joins and when it registers its capacity.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -56,6 +56,9 @@ pub struct NodeInfo {
     pub relay: Option<Address>,
     #[serde(default, with = "format::since_7")]
     pub cpu: Option<HostCpu>,
+    /// The identity of the shared storage at each mount point that a VM needs.
+    #[serde(default, with = "format::since_8")]
+    pub storage_ids: BTreeMap<String, Hash>,
 }
 
 impl NodeInfo {
@@ -75,6 +78,7 @@ impl NodeInfo {
             addresses: BTreeSet::new(),
             relay: None,
             cpu: None,
+            storage_ids: BTreeMap::new(),
         }
     }
 

@@ -73,7 +73,7 @@ impl Command {
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
-            Self::UpgradeProbe { .. } => Level(8),
+            Self::UpgradeProbe { .. } => Level(9),
         }
     }
 

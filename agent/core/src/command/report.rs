@@ -32,6 +32,13 @@ pub struct VolumeDirectory {
     pub fate: Fate,
 }
 
+impl VolumeDirectory {
+    /// Returns the instance whose volumes these were, if they have been set aside.
+    pub fn set_aside_from(&self) -> Option<InstanceId> {
+        self.name.split_once('.')?.0.parse().ok()
+    }
+}
+
 /// The state of an instance, as reported by the node on which it was placed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VmReport {

@@ -144,6 +144,8 @@ fn check_host(host: &NodeInfo) -> Result<(), Excess> {
     HOST_FACTS.check("the host's IP addresses", host.addresses.len())?;
     HOST_FACTS.check("the host's port errors", host.port_faults.len())?;
     CAPABILITIES.check("the needs that the host meets", host.capabilities.len())?;
+    CAPABILITIES.check("the host's shared mounts", host.storage_ids.len())?;
+    host.storage_ids.keys().try_for_each(|path| MESSAGE.check("a mount point of the host", path.len()))?;
     let mut messages = host.port_faults.iter().chain(&host.no_fence);
     messages.try_for_each(|message| MESSAGE.check("an error message of the host", message.len()))
 }

@@ -150,7 +150,7 @@ fn a_guest_on_a_full_disk_is_paused_and_neither_checked_nor_updated_until_it_res
     let booting = Observed { booting: [id("web-0")].into(), ..observed(&fixture, UnitPhase::Starting) };
     let [full, full_at_boot] = [running.clone(), booting].map(|units| Observed {
         paused: [id("web-0")].into(),
-        disk_full: [id("web-0")].into(),
+        disk_faults: [(id("web-0"), crate::unit::DiskFault::Full)].into(),
         ..units
     });
     for units in [&full, &full_at_boot] {

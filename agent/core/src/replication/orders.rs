@@ -84,7 +84,10 @@ fn order(node: NodeId, state: &State, instance: &Instance, base: Option<Generati
     let standby = instance.standby()?;
     let (attempt, copy, is_placed) = (standby.attempt, standby.copy, instance.placement.is_some());
     if node != primary {
-        let (mode, complete_at) = (standby.mode, standby.complete_at);
+        // A move's copy is deleted with its order, unless it may be the only one left.
+        let is_primary_lost = state.node_liveness(primary).is_some_and(|liveness| !liveness.alive);
+        let mode = if is_primary_lost && standby.mode == CopyMode::Move { CopyMode::Replica } else { standby.mode };
+        let complete_at = standby.complete_at;
         let is_stopped = !is_placed;
         return Some(Order::Standby(StandbyOrder { attempt, copy, mode, primary, is_stopped, complete_at, base }));
     }

@@ -159,7 +159,18 @@ impl<'a> Search<'a> {
         let lacks_copy =
             |room: &Room| room.node != primary && state.standby(id).is_none_or(|copy| copy.node != room.node);
         let spread = self.spread(&id.vm).around(primary);
-        self.best(&Request::of(state, spec), (&ranking, &spread), lacks_copy).map(|(_, node)| node)
+        let mut request = Request::of(state, spec);
+        let found = self.best(&request, (&ranking, &spread), lacks_copy);
+        if found.is_some() || !spec.volumes.is_replicated() {
+            return found.map(|(_, node)| node);
+        }
+        // A former standby reuses the copy that it has set aside, so that copy needs no further space.
+        let disk_mib = request.resources.disk_mib;
+        state.set_aside_mib(id).into_iter().find_map(|(node, size_mib)| {
+            request.resources.disk_mib = disk_mib.saturating_sub(size_mib);
+            let reuses = |room: &Room| room.node == node && room.free.disk_mib >= disk_mib && lacks_copy(room);
+            self.best(&request, (&ranking, &spread), reuses).map(|(_, node)| node)
+        })
     }
 
     /// Returns whether an instance could start on its standby, once its copy is in sync, and the standby is not faulty.

@@ -51,10 +51,14 @@ impl State {
         let standbys = self.copies_on(node).filter_map(|id| Some(self.standby(id)?.node));
         let targets = self.migrations_on(node).filter_map(|id| Some(self.migration(id)?.to));
         let peers: BTreeSet<NodeId> = standbys.chain(targets).filter(|peer| *peer != node).collect();
+        // A standby keeps its copy, and keeps it current, while the primary is unreachable.
+        let primaries = self.copies_on(node).filter_map(|id| self.instances.get(id)?.volumes_on());
+        let sources: BTreeSet<NodeId> = primaries.filter(|primary| *primary != node).collect();
         let rows = self.rows(Dirty {
             vms: prioritised.cloned().collect(),
             cluster: true,
-            nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(peers.clone()).collect(),
+            nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(&peers | &sources).collect(),
+            node_liveness: sources,
             node_infos: peers,
             instances: self
                 .placed_on(node)

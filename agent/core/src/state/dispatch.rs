@@ -38,7 +38,7 @@ impl State {
             Command::RemoveNode { node, dead, abandon_volumes } => self.remove_node(*node, *dead, *abandon_volumes, at),
             Command::ForgetNode { node } => self.forget_node(*node),
             Command::Rejoin { host, was_in } => self.rejoin_by_secret(host, *was_in),
-            Command::ReturnNode { node } => self.return_node(*node),
+            Command::ReturnNode { node } => self.return_node(*node, at),
             Command::CreateToken { token, secret, ttl_ms, role } => {
                 self.create_token(*token, *secret, (*ttl_ms, *role), at)
             }
@@ -62,7 +62,9 @@ impl State {
             Command::ConfirmDead { node, abandon_volumes } => self.confirm_dead(*node, *abandon_volumes, at),
             Command::SetFailoverFrozen { is_frozen } => Ok(self.set_failover_frozen(*is_frozen, at)),
             Command::ResumeFailover => self.resume_failover(),
-            Command::ReportVolumes { node, directories } => self.report_volumes(*node, directories),
+            Command::ReportVolumes { node, directories } => {
+                self.report_volumes(*node, directories).inspect(|_| self.adopt_newer_volumes(at))
+            }
             Command::StepRollout { vm, began, step } => self.step_rollout(vm, *began, step, at),
             Command::ControlRollout { vm, back } => self.steer_rollout(vm, *back, at),
             Command::Restart { instance, .. } => self.restart(instance, at),

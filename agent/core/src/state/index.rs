@@ -186,6 +186,11 @@ impl State {
         self.index.disks.unreserved_mib(node)
     }
 
+    /// Returns the nodes that have set a directory of an instance aside, each with the size of the largest.
+    pub fn set_aside_mib(&self, id: &InstanceId) -> Vec<(NodeId, u64)> {
+        self.index.disks.set_aside_mib(id)
+    }
+
     /// Returns the reported size of the volumes with which an instance would run on `node`, or 0 if it has none there.
     pub fn existing_volumes_mib(&self, id: &InstanceId, node: NodeId) -> u64 {
         self.index.disks.size_mib(node, id).filter(|_| self.volumes_on(id) == Some(node)).unwrap_or(0)
@@ -318,8 +323,9 @@ impl State {
         self.index_needs(dirty.vms.iter().chain(&dirty.rollouts).chain(&dirty.previous_specs));
         dirty.tasks.iter().for_each(|id| self.index.set_task(*id, self.tasks.get(id)));
         dirty.nodes.iter().chain(&dirty.node_infos).for_each(|id| self.index.set_node(*id, self.nodes.get(id)));
-        // A primary needs the address of its standby's relay.
-        let copies = dirty.nodes.iter().chain(&dirty.node_infos).flat_map(|node| self.copies_on(*node));
+        // A primary needs the address of its standby's relay, and a standby whether its primary is reachable.
+        let changed = dirty.nodes.iter().chain(&dirty.node_infos).chain(&dirty.node_liveness);
+        let copies = changed.flat_map(|node| self.copies_on(*node));
         let peers = copies.flat_map(|id| self.index.standbys.nodes_of(id));
         let has_work = |node: &NodeId| {
             self.directories_on(*node).iter().any(|directory| directory.fate != Fate::Kept || directory.abandoned)

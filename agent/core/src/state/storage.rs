@@ -1,6 +1,9 @@
 //! Storage state: volumes, their copies, and the files that guests save.
 
 pub(super) mod disk_ledger;
+mod failed_disks;
+mod newer_volumes;
 mod saved_files;
+pub(super) mod shared;
 mod standby;
 pub(super) mod volumes;

@@ -108,7 +108,7 @@ impl Table {
             Self::Users | Self::Traces => Level(6),
             Self::ManifestContents | Self::ManifestParts => super::MANIFEST_PARTS_SINCE,
             #[cfg(feature = "next-level")]
-            Self::Greetings => Level(8),
+            Self::Greetings => Level(9),
         }
     }
 

@@ -105,7 +105,7 @@ fn vm_differences() -> Vec<VmDifference> {
 }
 
 fn copy_lines() -> Vec<String> {
-    use CopyEvent::{Assigned, Dropped, MoveFailed, OlderCopyAccepted, Promoted};
+    use CopyEvent::{Assigned, Dropped, MoveFailed, NewerVolumes, OlderCopyAccepted, Promoted};
     use CopyRefusal::{Current, Installing, MayBeRunning, NoCompleteCopy, NoVolumes, OtherDate, Stale};
     use CopyState::{InSync, OutOfSync, Precopied, Restoring, Sealed};
     let beta = || NodeRef { id: NodeId(2), name: Some(parse("beta")) };
@@ -113,11 +113,14 @@ fn copy_lines() -> Vec<String> {
     let refusals =
         [Stale, NoVolumes, Installing, unreachable, MayBeRunning, Current, NoCompleteCopy, OtherDate, not_promoted];
     let (promoted, failed) = (Promoted(parse("beta")), MoveFailed("a".to_owned()));
-    let events = [Assigned, CopyEvent::InSync, CopyEvent::OutOfSync, Dropped, promoted, failed, OlderCopyAccepted];
+    let events =
+        [Assigned, CopyEvent::InSync, CopyEvent::OutOfSync, Dropped, promoted, failed, OlderCopyAccepted, NewerVolumes];
+    let mut events = lines("copy-event", &events);
+    assert_eq!(events.pop().unwrap(), "copy-event 07 NewerVolumes", "level 8 has added it");
     let requested = Handover::Move { force: true, bandwidth_mib: Some(parse("50")) };
     [
         lines("copy-refusal", &refusals),
-        lines("copy-event", &events),
+        events,
         lines("copy-state", &[OutOfSync, Precopied, InSync, Sealed, Restoring]),
         lines("copy-mode", &[CopyMode::Move, CopyMode::Replica, CopyMode::SyncedReplica]),
         lines("handover", &[requested, Handover::Drain, Handover::OlderCopy]),

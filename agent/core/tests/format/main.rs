@@ -2,6 +2,7 @@
 //!
 //! `golden/1.txt` was written by the first release. It has one entry of each kind and all rows of the resulting state.
 //! `golden/2.txt` to `golden/7.txt` have the same for the additions of each later level. All of them are released.
+//! `golden/8.txt` may still change.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +28,7 @@ mod level7_scheduling;
 mod level7_tasks;
 mod level7_values;
 mod level7_volumes;
+mod level8;
 #[cfg(feature = "next-level")]
 mod next_level;
 

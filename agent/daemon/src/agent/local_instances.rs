@@ -7,14 +7,16 @@ use std::sync::Arc;
 use blixard_core::fence::{FenceReply, FenceRequest, FenceStatus, Stage};
 use blixard_core::types::{InstanceId, StorePath};
 use blixard_core::unit::{HostUsage, UnitPhase, Usage, VmUnit};
+use blixard_host::disk_watch::file_systems::FileSystems;
 use blixard_host::fence::send_request;
-use blixard_host::inventory;
 use blixard_host::inventory::devices::{self, Bridge};
+use blixard_host::inventory::{self, persistence};
 use blixard_host::net::firewall;
 use blixard_host::net::ruleset::{Families, Ruleset};
 use blixard_host::nix::Archives;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::Units;
+use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
@@ -116,6 +118,21 @@ fn armed_device_timeout(run_dir: &RunDir) -> Option<u32> {
     }
 }
 
+/// Examines the persistence of the data directory. The API adds the problems of its disks.
+fn examine_storage(config: &Config) -> proto::HostStorage {
+    let mut directories = vec![config.raft_dir()];
+    // Even a look at a hanging disk may not return.
+    if !FileSystems::read(&RunDir::new(&config.node.run_dir)).has_fault() {
+        directories.push(VolumeDir::new(&config.node.data_dir).root().to_owned());
+    }
+    let in_memory = directories.iter().filter(|directory| persistence::is_in_memory(directory));
+    proto::HostStorage {
+        problems: Vec::new(),
+        in_memory: in_memory.map(|directory| directory.display().to_string()).collect(),
+        is_on_ephemeral_root: directories.iter().any(|directory| persistence::is_on_ephemeral_root(directory)),
+    }
+}
+
 /// Collects this machine's diagnostics, blocking while it times disk writes. Missing `needed` bridges are omitted.
 fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examination, String> {
     let (classes, own) = (Path::new(devices::CLASSES), config.vms.bridge.clone());
@@ -157,6 +174,7 @@ fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examinatio
         fsync_us: writes.iter().flatten().map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)).collect(),
         fsync_fault: writes.err().map(|error| error.to_string()).unwrap_or_default(),
         network: Some(network),
+        storage: Some(examine_storage(config)),
         disk_bytes: usage.disk_bytes,
         free_disk_bytes: usage.free_disk_bytes,
         ..proto::Examination::default()

@@ -21,6 +21,7 @@ use blixard_core::driver::{LogStore as _, Position, Recovered};
 use blixard_core::format::Unreadable;
 use blixard_core::state::{BeginEpochError, EpochOrigin, InitialNode, RowError, State, StateLoader};
 use blixard_core::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, NodeRole, RaftId, Term};
+use blixard_host::volumes::{VolumeDir, VolumesError};
 use rustix::fs::{CWD, RenameFlags};
 
 use super::data::{self, Data, Replica};
@@ -78,6 +79,8 @@ pub enum RecoveryError {
          hint: move it away"
     )]
     ArchiveExists { path: PathBuf },
+    #[error("cannot tell whether this host has newer volumes\nhint: repair their disk, or unmount it if they are lost")]
+    Volumes(#[source] VolumesError),
     #[error("cannot write the new Raft log")]
     WriteWal(#[source] WalError),
     #[error("cannot write the new store")]
@@ -162,6 +165,7 @@ impl Survivor {
         let begun =
             self.state.begin_epoch(EpochOrigin::Recovered, InitialNode::Survivor(self.node()), random_tag(), now());
         let ids = begun.map_err(RecoveryError::Begin)?;
+        adopt_volumes(&mut self.state, &self.config, ids.0)?;
         let key = self.enrollment.identity.key().map_err(RecoveryError::Identity)?;
         let Self { config, dir, recovered, state, authority, .. } = &self;
         let enrollment = first_enrollment(state, authority, &key, ids)?;
@@ -264,6 +268,7 @@ impl Restorable {
             .state
             .begin_epoch(EpochOrigin::Restored, beginner, random_tag(), now())
             .map_err(RecoveryError::Begin)?;
+        adopt_volumes(&mut self.state, &self.config, ids.0)?;
         let Self { config, data, head, state, authority } = &self;
         let enrollment = first_enrollment(state, authority, &key, ids)?;
         let recovered = Recovered { base: head.position, ..Recovered::default() }.force_new_group(ids.1);
@@ -273,6 +278,13 @@ impl Restorable {
         fs::remove_dir_all(&blank).map_err(|source| RecoveryError::Write { path: blank, source })?;
         Ok(enrollment.identity.epoch)
     }
+}
+
+/// Lets the new epoch use the volumes on this host that are newer than those in its state.
+fn adopt_volumes(state: &mut State, config: &Config, node: NodeId) -> Result<(), RecoveryError> {
+    let found = VolumeDir::new(&config.node.data_dir).generations().map_err(RecoveryError::Volumes)?;
+    state.adopt_initial_volumes(node, &found, now());
+    Ok(())
 }
 
 /// The initial data of a node in a new epoch.

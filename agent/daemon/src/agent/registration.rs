@@ -1,5 +1,6 @@
 //! Registers this host with the cluster: before the reconciler starts, and again whenever the host changes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,10 +9,13 @@ use blixard_cluster::server::Handle;
 use blixard_core::command::{Command, NodeInfo};
 use blixard_core::migration;
 use blixard_core::replication;
-use blixard_core::types::Level;
+use blixard_core::state::STORAGE_IDS_SINCE;
+use blixard_core::types::{Hash, Level, Need};
+use blixard_host::disk_watch::file_systems::FileSystems;
 use blixard_host::inventory;
 use blixard_host::net::host_addresses;
 use blixard_host::run_dir::RunDir;
+use blixard_host::shared_storage::monitor;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
 use tokio::sync::watch;
@@ -33,8 +37,8 @@ use crate::volume_status;
 const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The feature level from which a fence resets its host for unsynced writes to shared storage.
 const FENCE_RESETS_SINCE: Level = Level(7);
-/// How often the agent checks whether the host's addresses have changed.
-const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the agent checks whether the host's addresses or the condition of its disk have changed.
+const FACTS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn start_reconciler<U: Units, F>(
     HostContext { config, secrets, api, .. }: &HostContext<U, F>,
@@ -76,18 +80,38 @@ pub fn start_reconciler<U: Units, F>(
     let registration = move || {
         let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
         let understands = own.registered_level();
-        let has = file_access::met(&own, &checked.borrow(), &run_dir, has_watchdog && fence >= FENCE_RESETS_SINCE);
+        let mut has = file_access::met(&own, &checked.borrow(), &run_dir, has_watchdog && fence >= FENCE_RESETS_SINCE);
+        let storage_ids = identify_storage(&own, &run_dir, &mut has);
         let fence = NodeInfo::fence_at(understands, fence);
         let port_faults = NodeInfo::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
         let addresses = NodeInfo::addresses_at(understands, host_addresses::read(&run_dir));
         let relay = (understands >= replication::SINCE).then(|| relay_address.clone());
         let cpu = cpu.clone().filter(|_| understands >= migration::SINCE);
-        let worker =
-            NodeInfo { no_fence, fence, capabilities: has, port_faults, addresses, relay, cpu, ..offered.clone() };
+        let mut worker = NodeInfo {
+            no_fence,
+            fence,
+            capabilities: has,
+            port_faults,
+            addresses,
+            relay,
+            cpu,
+            storage_ids,
+            ..offered.clone()
+        };
+        if FileSystems::read(&run_dir).root.is_failed() {
+            worker.resources.disk_mib = 0;
+        }
         let worker = overcommit.apply(understands, worker);
         Command::RegisterNode { node, address: address.clone(), understands, role, worker, secrets, boot }
     };
     let (own, holds, forced_stops) = (handle.clone(), held.clone(), api.forced_stops().clone());
+    let failed_disks = reconciler::failed_disks::run(
+        handle.clone(),
+        Arc::clone(&units),
+        RunDir::new(&config.node.run_dir),
+        VolumeDir::new(&config.node.data_dir),
+        forced_stops.clone(),
+    );
     tasks.spawn(async move {
         // Register before arming the fence: by then, a command about the previous boot is applied or rejected.
         let mut accepted = reconciler::register(&own, &registration).await;
@@ -105,10 +129,27 @@ pub fn start_reconciler<U: Units, F>(
         tokio::join!(
             reconciler::saved_files::upload_periodically(own.clone(), units.clone()),
             reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops, (liveness, relay)),
+            failed_disks,
             again
         );
     });
     Ok(())
+}
+
+/// Returns the identities of the shared storage among the needs `met`, and removes the mounts that have a wrong one.
+fn identify_storage(own: &Handle, run_dir: &RunDir, met: &mut BTreeSet<Need>) -> BTreeMap<String, Hash> {
+    let mut found = BTreeMap::new();
+    if own.registered_level() < STORAGE_IDS_SINCE {
+        return found;
+    }
+    let expected = own.read(|state, _| state.storage_ids().clone()).unwrap_or_default();
+    met.retain(|need| {
+        let Need::Mount(path) = need else { return true };
+        let Some(id) = monitor::mounted_id(run_dir, path.as_ref()) else { return true };
+        found.insert(path.clone(), id);
+        expected.get(path).is_none_or(|expected| *expected == id)
+    });
+    found
 }
 
 /// Waits until this host has changed and must register again. Returns false if the node has stopped.
@@ -127,10 +168,11 @@ async fn next_registration(
         ports.mark_unchanged();
         readable.mark_unchanged();
         revisions.mark_unchanged();
-        let addresses = host_addresses::read(run_dir);
-        let other_addresses = async {
-            while host_addresses::read(run_dir) == addresses {
-                tokio::time::sleep(ADDRESS_INTERVAL).await;
+        let read_facts = || (host_addresses::read(run_dir), FileSystems::read(run_dir).root);
+        let facts = read_facts();
+        let other_facts = async {
+            while read_facts() == facts {
+                tokio::time::sleep(FACTS_INTERVAL).await;
             }
         };
         if registration() != *accepted {
@@ -149,7 +191,7 @@ async fn next_registration(
             changed = readable.changed() => changed,
             changed = revisions.changed(), if may_rise => changed,
             () = other_needs => Ok(()),
-            () = other_addresses => Ok(()),
+            () = other_facts => Ok(()),
             () = tokio::time::sleep(NEEDS_CHECK_INTERVAL), if !needs.is_empty() => Ok(()),
         };
         if changed.is_err() {

@@ -8,7 +8,7 @@ use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use tonic::Status;
 
 use super::caller::Caller;
-use super::{Api, permissions, refusal_status, to_status};
+use super::{Api, permissions, refusal_status_in, to_status};
 use crate::telemetry::traces::Span;
 
 impl Api {
@@ -29,7 +29,7 @@ impl Api {
         let _span = trace.and_then(|_| Span::begin("commit", trace));
         let response = handle.propose_for(command, record, trace).await.map_err(|error| to_status(&error))?;
         match response.reply.refusal() {
-            Some(reason) => Err(refusal_status(reason)),
+            Some(reason) => Err(self.read(|state, _| refusal_status_in(state, reason))?),
             None => Ok(response),
         }
     }

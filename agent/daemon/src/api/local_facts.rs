@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::instance::forward_with_timeout;
+use super::volume_reports;
 use super::{Api, Service, to_status};
 
 /// Timeout for a reachability probe of a server.
@@ -78,6 +79,8 @@ impl Api {
         let permit = permit.map_err(|_| {
             Status::resource_exhausted("earlier checks of this host are still running; its disk may be unresponsive")
         })?;
+        let host = self.read(|state, raft_status| state.name_of(raft_status.node))?;
+        let disk_problems = volume_reports::disk_problems(&self.volume_reports.borrow(), &host);
         let examined = async move {
             let _turn = permit;
             let (machine, live, unreached) = tokio::join!(machine, live, unreachable_servers(&handle));
@@ -87,6 +90,8 @@ impl Api {
             let orphans = live.iter().filter(|id| !placed.contains(id) && !placed_now.contains(id));
             let certificate = handle.certificate();
             let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+            let mut machine = machine.map_err(Status::unavailable)?;
+            machine.storage.get_or_insert_default().problems = disk_problems;
             Ok(proto::Examination {
                 asked_at,
                 answered_at: now().0,
@@ -100,7 +105,7 @@ impl Api {
                 lease: margin(&handle)
                     .map(|least| proto::LeaseMargin { least_ms: millis(least.left), usual_ms: millis(least.usual) }),
                 orphans: orphans.map(ToString::to_string).collect(),
-                ..machine.map_err(Status::unavailable)?
+                ..machine
             })
         };
         // Spawn, because a request from another host is otherwise handled on the consensus thread.

@@ -17,7 +17,7 @@ use tonic::Status;
 use super::drain::unknown;
 use super::live;
 use super::view::standbys::target_obstacle;
-use super::{Api, check_size, parse, refusal_status};
+use super::{Api, check_size, parse, refusal_status, volume_reports};
 
 impl Api {
     pub(super) async fn move_instance(&self, request: proto::MoveRequest) -> Result<proto::MoveReply, Status> {
@@ -54,7 +54,13 @@ impl Api {
             let with_volumes = !abandon_volumes && state.volumes_on(&instance).is_some();
             check_move(state, &instance, to, with_volumes).map(|()| with_volumes)
         })??;
-        let mode = live::mode(request.live());
+        let mode = match live::mode(request.live()) {
+            // QEMU cannot hand over a disk that it cannot flush.
+            LiveMode::Auto if volume_reports::has_failed_disk(&self.volume_reports.borrow(), &instance) => {
+                LiveMode::Never
+            }
+            mode => mode,
+        };
         if abandon_volumes && mode == LiveMode::Always {
             return Err(Status::invalid_argument("a live migration cannot abandon volumes"));
         }

@@ -27,7 +27,7 @@ use super::manifests::parse_manifest;
 use super::plan::manifest_changes;
 use super::view::plans;
 use super::view::plans::Drains;
-use super::{Api, Caller, audit, drain, in_background, parse, refusal_status, to_status};
+use super::{Api, Caller, audit, drain, in_background, parse, refusal_status, refusal_status_in, to_status};
 use crate::volume_status::copies::UNCLEAN_COPY;
 
 impl Api {
@@ -173,7 +173,7 @@ fn rehearse(copy: &mut State, raft_status: &RaftStatus, command: Command) -> Res
     }
     let entry = Entry { at: now(), decided_in: Some(raft_status.term), request: None, command };
     let reply = copy.apply(raft_status.applied + 1, raft_status.term, &entry).answer.reply;
-    reply.refusal().map_or(Ok(()), |reason| Err(refusal_status(reason)))
+    reply.refusal().map_or(Ok(()), |reason| Err(refusal_status_in(copy, reason)))
 }
 
 fn rpc_of(operation: &Operation) -> Rpc {

@@ -27,6 +27,7 @@ mod secret;
 pub mod standbys;
 mod stuck_tasks;
 pub mod survival;
+pub mod surviving_copies;
 mod tasks;
 pub mod upgrade;
 mod volumes;

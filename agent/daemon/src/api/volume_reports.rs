@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use blixard_cluster::server::Handle;
 use blixard_cluster::transport::{API, ReplayBody};
 use blixard_core::limits;
-use blixard_core::types::NodeName;
+use blixard_core::types::{InstanceId, NodeName};
 use blixard_proto::api as proto;
-use blixard_proto::problem::ProblemCode;
+use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::rpc::Rpc;
 use futures_util::future::join_all;
 use prost::Message as _;
@@ -45,6 +45,21 @@ pub(super) fn relays(reports: &VolumeReports) -> Relays {
         report.copies.iter().filter_map(|copy| Some((copy.instance.parse().ok()?, copy.clone()))).collect()
     };
     current.map(|(host, (_, report))| (host.clone(), by_instance(report))).collect()
+}
+
+/// Returns whether a host reports that the disk of an instance has failed.
+pub(super) fn has_failed_disk(reports: &VolumeReports, instance: &InstanceId) -> bool {
+    let subject = Some(Subject::Instance(&instance.to_string()).into());
+    let current = reports.values().filter(|(received, _)| received.elapsed() < EXPIRY);
+    let mut problems = current.flat_map(|(_, report)| &report.problems);
+    problems.any(|problem| problem.code == ProblemCode::DiskFailed.as_str() && problem.subject == subject)
+}
+
+/// Returns the problems of full, failed and hanging disks that `host` reports.
+pub(super) fn disk_problems(reports: &VolumeReports, host: &str) -> Vec<proto::Problem> {
+    let codes = [ProblemCode::DiskFull, ProblemCode::DiskFailed, ProblemCode::DiskHanging].map(ProblemCode::as_str);
+    let own = reports.values().filter(|(_, report)| report.host == host).flat_map(|(_, report)| &report.problems);
+    own.filter(|problem| codes.contains(&problem.code.as_str())).cloned().collect()
 }
 
 /// Adds the date and the reason to each set-aside directory whose host has reported them.

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
+use std::time::Duration;
 
 use blixard_core::types::Address;
 use serde::Deserialize;
@@ -12,7 +13,7 @@ const DEFAULT_PORT: NonZeroU16 = NonZeroU16::new(7424).expect("the port is not z
 /// This leaves a part of a gigabit link to the cluster and the guests.
 const DEFAULT_MIGRATION_BANDWIDTH_MIB: NonZeroU32 = NonZeroU32::new(100).expect("the limit is not zero");
 
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Relay {
     pub port: NonZeroU16,
@@ -22,6 +23,14 @@ pub struct Relay {
     pub bandwidth_mib: Option<NonZeroU32>,
     /// The limit of a live migration, in MiB/s.
     pub migration_bandwidth_mib: NonZeroU32,
+    /// The interval at which each replica is compared with its volumes; 0 for never.
+    pub compare_interval_hours: u32,
+}
+
+impl Relay {
+    pub fn compare_interval(&self) -> Option<Duration> {
+        (self.compare_interval_hours > 0).then(|| Duration::from_secs(u64::from(self.compare_interval_hours) * 3600))
+    }
 }
 
 impl Default for Relay {
@@ -31,6 +40,7 @@ impl Default for Relay {
             address: None,
             bandwidth_mib: None,
             migration_bandwidth_mib: DEFAULT_MIGRATION_BANDWIDTH_MIB,
+            compare_interval_hours: 7 * 24,
         }
     }
 }

@@ -26,6 +26,7 @@ fn healthy(name: &str) -> Host {
         }],
         network: Some(proto::HostNetwork::default()),
         relay: Some(proto::HostRelay { has_socket: true, ..<_>::default() }),
+        storage: Some(proto::HostStorage::default()),
         fsync_us: vec![900, 500_000, 1000],
         disk_bytes: 1000,
         free_disk_bytes: 500,
@@ -52,7 +53,7 @@ fn failing_checks(
 #[test]
 fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
     type Flaw = fn(&mut Host);
-    let flaws: [(&str, Severity, Flaw); 33] = [
+    let flaws: [(&str, Severity, Flaw); 36] = [
         ("clock", Warning, |host| host.clock_offset_ms = (2000, 2010)),
         ("clock", Fault, |host| host.clock_offset_ms = (-90_000, -89_990)),
         ("watchdog", Warning, |host| host.facts.wants_watchdog = false),
@@ -74,6 +75,16 @@ fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
         ("fsync", Warning, |host| host.facts.fsync_us[0] = 30_000),
         ("fsync", Fault, |host| host.facts.fsync_fault.push('x')),
         ("disk", Warning, |host| host.facts.free_disk_bytes = 50),
+        ("volumes", Fault, |host| host.facts.storage.as_mut().unwrap().in_memory.push("/var/lib".to_owned())),
+        ("volumes", Warning, |host| host.facts.storage.as_mut().unwrap().is_on_ephemeral_root = true),
+        ("volumes", Fault, |host| {
+            host.facts
+                .storage
+                .as_mut()
+                .unwrap()
+                .problems
+                .push(proto::Problem { hint: "fix".to_owned(), ..<_>::default() });
+        }),
         ("ports", Fault, |host| host.facts.port_faults.push("taken".to_owned())),
         ("relay", Warning, |host| host.facts.relay = Some(proto::HostRelay::default())),
         ("relay", Fault, |host| host.facts.relay = Some(proto::HostRelay { has_copies: true, ..<_>::default() })),

@@ -53,14 +53,23 @@ pub async fn upload_periodically<U: Units>(handle: Handle, units: Arc<U>) {
         let Ok(placed) = handle.read(|state, _| state.placed_on(handle.node()).cloned().collect::<Vec<_>>()) else {
             return;
         };
-        upload(&handle, units.as_ref(), &placed).await;
+        upload(&handle, &units, &placed).await;
     }
 }
 
 /// Sends the new saves of `guests` to the cluster.
-pub async fn upload<U: Units>(handle: &Handle, units: &U, guests: &[InstanceId]) {
-    for id in guests {
-        let Some(saved) = newer_save(handle, units, id) else { continue };
+pub async fn upload<U: Units>(handle: &Handle, units: &Arc<U>, guests: &[InstanceId]) {
+    if guests.is_empty() {
+        return;
+    }
+    // The saves are on the disk of the volumes, which may hang.
+    let read = {
+        let handle = handle.clone();
+        let units = Arc::clone(units);
+        let guests = guests.to_vec();
+        move || guests.into_iter().filter_map(|id| Some((newer_save(&handle, &*units, &id)?, id))).collect::<Vec<_>>()
+    };
+    for (saved, id) in tokio::task::spawn_blocking(read).await.unwrap_or_default() {
         let bytes = saved.archive.len();
         match handle.propose(Command::SaveFiles { node: handle.node(), instance: id.clone(), saved }).await {
             Ok(response) => {

@@ -6,14 +6,12 @@ use blixard_core::command::InstancePhase;
 use blixard_core::replication::Fate;
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
-use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 
 /// A copy of the relevant cluster state, so that files are read without blocking the state.
 pub struct Context {
     pub host: String,
     pub volumes: VolumeDir,
-    pub run_dir: RunDir,
     /// The instances whose volume directories this host has reported.
     pub instances: Vec<InstanceId>,
     /// Those of `instances` that have started here with their current declaration.
@@ -27,7 +25,7 @@ pub struct StartedInstance {
 }
 
 impl Context {
-    pub fn gather(state: &State, node: NodeId, volumes: &VolumeDir, run_dir: &RunDir) -> Self {
+    pub fn gather(state: &State, node: NodeId, volumes: &VolumeDir) -> Self {
         let current =
             state.directories_on(node).iter().filter(|directory| !directory.abandoned && directory.fate == Fate::Kept);
         let instances: Vec<InstanceId> = current.filter_map(|directory| directory.name.parse().ok()).collect();
@@ -44,6 +42,6 @@ impl Context {
             has_started.then(|| StartedInstance { id: id.clone(), runner, disk_mib: placement.request.disk_mib })
         });
         let started = started.collect();
-        Self { host: state.name_of(node), volumes: volumes.clone(), run_dir: run_dir.clone(), instances, started }
+        Self { host: state.name_of(node), volumes: volumes.clone(), instances, started }
     }
 }

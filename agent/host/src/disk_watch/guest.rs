@@ -7,19 +7,24 @@ use std::{fs, io, thread};
 use blixard_core::types::InstanceId;
 use blixard_sys::error_chain;
 use rustix::process::Pid;
-use sd_notify::NotifyState;
+use serde::Serialize;
 use serde_json::json;
 
-use super::{DiskFull, is_held, qemu, read};
+use super::qemu::{self, Cause};
+use super::{DiskError, DiskFull, GuestFaults, is_held, notify_agent};
 use crate::fence::processes_of;
 use crate::hypervisor::ControlSocket;
 use crate::launcher::account::{AccountIds, KVM_GROUP};
 use crate::launcher::stop::oldest;
 use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::volumes::probe::{Condition, probe};
+use crate::volumes::qemu::qmp::Monitor;
 use crate::volumes::space::HOST_RESERVE_BYTES;
 
 /// Interval between polls. QEMU sends events only to its one client, and a permanent connection would block all others.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The counters of failed requests cost QEMU more than its status, so only every few polls read them.
+const POLLS_PER_COUNT: u64 = 5;
 /// Timeout for each response of QEMU. The next poll tries again.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a runner may take to start a QEMU with a monitor. It creates its volumes first.
@@ -38,11 +43,24 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
     {
         let ids = AccountIds::lookup(&installed.account, Some(KVM_GROUP));
         match ids.and_then(|ids| ids.join_groups().map(|()| ids)) {
-            Ok(ids) => Guest { run_dir, installed, ids, control, backoff: ResumeBackoff::default() }.poll_while(main),
-            Err(error) => eprintln!("blixard gate: cannot watch {id} for a full disk: {}", error_chain(&error)),
+            Ok(ids) => {
+                let guest = Guest {
+                    run_dir,
+                    installed,
+                    ids,
+                    control,
+                    backoff: ResumeBackoff::default(),
+                    has_retried: false,
+                    retried_requests: 0,
+                    failed_image: None,
+                };
+                guest.poll_while(main);
+            }
+            Err(error) => eprintln!("blixard gate: cannot watch the disks of {id}: {}", error_chain(&error)),
         }
     }
-    if fs::remove_file(run_dir.vm_disk_full(id)).is_ok() {
+    let removed = [run_dir.vm_disk_full(id), run_dir.vm_disk_error(id)].map(|record| fs::remove_file(record).is_ok());
+    if removed.contains(&true) {
         notify_agent();
     }
 }
@@ -65,11 +83,6 @@ fn wait_for_qemu(installed: &InstalledVm, main: Pid) -> Option<ControlSocket> {
     }
 }
 
-/// The agent watches unit states, and rereads the run directory when this unit's state changes.
-fn notify_agent() {
-    let _ = sd_notify::notify(&[NotifyState::Reloading]).and_then(|()| sd_notify::notify(&[NotifyState::Ready]));
-}
-
 struct Guest<'a> {
     run_dir: &'a RunDir,
     installed: &'a InstalledVm,
@@ -77,53 +90,138 @@ struct Guest<'a> {
     ids: AccountIds,
     control: ControlSocket,
     backoff: ResumeBackoff,
+    /// Whether the writes of the current pause have been retried although there was space.
+    has_retried: bool,
+    /// The number of failed requests for which QEMU has paused the guest. Some devices count those too.
+    retried_requests: u64,
+    /// An image whose errors the guest has seen.
+    failed_image: Option<String>,
+}
+
+/// An image whose writes QEMU holds back.
+struct Stall {
+    record: DiskFull,
+    is_full: bool,
+    has_space: bool,
 }
 
 impl Guest<'_> {
     fn poll_while(mut self, main: Pid) {
         let id = &self.installed.unit.instance;
-        while processes_of(id).contains(&main) {
-            // A poll fails while QEMU starts, exits, hangs or serves another client. The record then stays as it is.
-            if let Ok(full) = self.poll()
-                && full != read(self.run_dir, id)
-            {
-                if let Err(error) = record(self.run_dir, id, full.as_ref()) {
-                    eprintln!("blixard gate: {}", error_chain(&error));
-                }
-                notify_agent();
+        for round in (0_u64..).take_while(|_| processes_of(id).contains(&main)) {
+            // A poll fails while QEMU starts, exits, hangs or serves another client. The records then stay as they are.
+            if let Ok(faults) = self.poll(round.is_multiple_of(POLLS_PER_COUNT)) {
+                record(self.run_dir, id, &faults);
             }
             thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Returns why the guest is paused, and resumes it if there is space. Only the next poll shows whether that worked.
-    fn poll(&mut self) -> io::Result<Option<DiskFull>> {
-        let connect = || self.ids.with_user(|| self.control.monitor(MONITOR_TIMEOUT)).map_err(io::Error::other)?;
-        let images = qemu::full_images(&mut connect()?).map_err(io::Error::other)?;
-        // The monitor is disconnected meanwhile, because a file system may hang.
-        let measure = || images.iter().map(|image| space_for(&self.installed.work_dir.join(image))).min_by_key(|s| s.0);
-        let Some((has_space, full)) = self.ids.with_user(measure).map_err(io::Error::other)? else { return Ok(None) };
-        if has_space && self.backoff.is_due(Instant::now()) {
-            let mut monitor = connect()?;
-            // Both are checked while connected, so a pause is either seen here or reaches QEMU after the resume.
-            let is_still_full = !qemu::full_images(&mut monitor).map_err(io::Error::other)?.is_empty();
-            if is_still_full && !is_held(self.run_dir, &self.installed.unit.instance) {
-                self.backoff.record(Instant::now());
-                monitor.execute("cont", &json!({})).map_err(io::Error::other)?;
-            }
+    fn connect(&self) -> io::Result<Monitor> {
+        self.ids.with_user(|| self.control.monitor(MONITOR_TIMEOUT)).map_err(io::Error::other)?
+    }
+
+    /// Returns the guest's faults, and resumes it if its writes may succeed. Only the next poll shows whether they did.
+    fn poll(&mut self, counts_failures: bool) -> io::Result<GuestFaults> {
+        let mut monitor = self.connect()?;
+        let stalled = qemu::stalled_images(&mut monitor).map_err(io::Error::other)?;
+        let mut failures = None;
+        if counts_failures || !stalled.is_empty() {
+            failures = qemu::failed_requests(&mut monitor).map_err(io::Error::other)?;
         }
-        Ok(Some(full))
+        // A file system may hang.
+        drop(monitor);
+        let work_dir = &self.installed.work_dir;
+        match failures {
+            Some((_, count)) if !stalled.is_empty() => self.retried_requests = count,
+            Some((image, count)) if count > self.retried_requests => {
+                self.failed_image = Some(printable(&work_dir.join(image)));
+            }
+            _ => {}
+        }
+        let error = self.failed_image.clone().map(|image| DiskError { image, is_paused: false });
+        let examine_all = || {
+            let stalls = stalled.iter().map(|(image, cause)| examine(&work_dir.join(image), *cause));
+            stalls.min_by_key(|stall| stall.has_space)
+        };
+        let Some(stall) = self.ids.with_user(examine_all).map_err(io::Error::other)? else {
+            self.has_retried = false;
+            return Ok(GuestFaults { full: None, error });
+        };
+        self.has_retried &= !stall.is_full;
+        let faults = if stall.is_full {
+            GuestFaults { full: Some(stall.record), error }
+        } else if self.has_retried {
+            GuestFaults { full: None, error: Some(DiskError { image: stall.record.image, is_paused: true }) }
+        } else {
+            // One error may be transient, or that of a quota which has been raised since.
+            GuestFaults::read(self.run_dir, &self.installed.unit.instance)
+        };
+        if stall.has_space && self.backoff.is_due(Instant::now()) && self.resume()? {
+            self.has_retried = !stall.is_full;
+        }
+        Ok(faults)
+    }
+
+    /// Makes QEMU retry the writes, unless the guest must stay paused. Returns whether it has.
+    fn resume(&mut self) -> io::Result<bool> {
+        let mut monitor = self.connect()?;
+        // Both are checked while connected, so a pause is either seen here or reaches QEMU after the resume.
+        let is_stalled = !qemu::stalled_images(&mut monitor).map_err(io::Error::other)?.is_empty();
+        if !is_stalled || is_held(self.run_dir, &self.installed.unit.instance) {
+            return Ok(false);
+        }
+        self.backoff.record(Instant::now());
+        monitor.execute("cont", &json!({})).map(|_| true).map_err(io::Error::other)
     }
 }
 
-fn record(run_dir: &RunDir, id: &InstanceId, full: Option<&DiskFull>) -> Result<(), run_dir::FileError> {
-    if let Some(full) = full {
-        eprintln!("blixard gate: {id} is paused: no space left for {}", full.image);
-        return run_dir::write(&run_dir.vm_disk_full(id), full);
+/// Updates the records of a guest, and notifies the agent of a change.
+fn record(run_dir: &RunDir, id: &InstanceId, faults: &GuestFaults) {
+    fn store(path: &Path, record: Option<&impl Serialize>) -> Result<(), run_dir::FileError> {
+        record.map_or_else(|| run_dir::remove(path), |record| run_dir::write(path, record))
     }
-    eprintln!("blixard gate: {id} is no longer paused for lack of space");
-    let noted = run_dir::write(&run_dir.vm_clock_behind(id), &());
-    run_dir::remove(&run_dir.vm_disk_full(id)).and(noted)
+    let before = GuestFaults::read(run_dir, id);
+    if before == *faults {
+        return;
+    }
+    match faults {
+        GuestFaults { full: Some(full), .. } => {
+            eprintln!("blixard gate: {id} is paused: no space left for {}", full.image);
+        }
+        GuestFaults { error: Some(error), .. } => eprintln!("blixard gate: {id} has IO errors on {}", error.image),
+        _ => eprintln!("blixard gate: {id} no longer waits for its disk"),
+    }
+    let has_resumed = before.pause().is_some() && faults.pause().is_none();
+    let results = [
+        if has_resumed { run_dir::write(&run_dir.vm_clock_behind(id), &()) } else { Ok(()) },
+        store(&run_dir.vm_disk_error(id), faults.error.as_ref()),
+        store(&run_dir.vm_disk_full(id), faults.full.as_ref()),
+    ];
+    for error in results.into_iter().filter_map(Result::err) {
+        eprintln!("blixard gate: {}", error_chain(&error));
+    }
+    notify_agent();
+}
+
+/// Finds out whether the writes to an image fail for lack of space. QEMU takes an exceeded quota for an IO error.
+fn examine(image: &Path, cause: Cause) -> Stall {
+    let (has_space, record) = space_for(image);
+    if cause == Cause::NoSpace {
+        return Stall { record, is_full: true, has_space };
+    }
+    let real = fs::canonicalize(image).unwrap_or_else(|_| image.to_owned());
+    let is_full = match probe(real.parent().unwrap_or(&real), record.required_bytes) {
+        Condition::Full => true,
+        Condition::Working => !has_space,
+        Condition::Failed(_) | Condition::Hanging => false,
+    };
+    Stall { record, is_full, has_space: !is_full }
+}
+
+fn printable(path: &Path) -> String {
+    let printable = |character: char| if character.is_control() { '?' } else { character };
+    path.to_string_lossy().chars().map(printable).take(MAX_PATH_CHARS).collect()
 }
 
 /// Returns whether the file system of an image has enough space for a resume. If that is unknown, a resume finds out.
@@ -132,9 +230,7 @@ fn space_for(image: &Path) -> (bool, DiskFull) {
     let (free_bytes, required_bytes) = rustix::fs::statvfs(&real).map_or((u64::MAX, HOST_RESERVE_BYTES), |stat| {
         (stat.f_bavail.saturating_mul(stat.f_frsize), required_bytes(stat.f_blocks.saturating_mul(stat.f_frsize)))
     });
-    let printable = |character: char| if character.is_control() { '?' } else { character };
-    let image = real.to_string_lossy().chars().map(printable).take(MAX_PATH_CHARS).collect();
-    (free_bytes >= required_bytes, DiskFull { image, required_bytes })
+    (free_bytes >= required_bytes, DiskFull { image: printable(&real), required_bytes })
 }
 
 /// Returns the free space at which a guest is resumed. With less, it would soon be paused again.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::volumes::qemu::drives::image_path;
 use crate::volumes::qemu::qmp::{Monitor, MonitorError};
@@ -16,16 +16,54 @@ pub fn has_writable_disk(arguments: &[&str]) -> bool {
     })
 }
 
-/// Returns the images for whose lack of space QEMU has paused its guest, relative to QEMU's working directory.
-///
-/// Returns none for a guest that runs, that a client has paused, or that another I/O error has paused.
-pub fn full_images(monitor: &mut Monitor) -> Result<Vec<PathBuf>, MonitorError> {
+/// Why a write has failed, as far as QEMU can tell.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cause {
+    NoSpace,
+    Other,
+}
+
+/// Returns the images for whose errors QEMU has paused its guest, relative to QEMU's working directory.
+pub fn stalled_images(monitor: &mut Monitor) -> Result<Vec<(PathBuf, Cause)>, MonitorError> {
     if monitor.execute("query-status", &json!({}))?["status"] != "io-error" {
         return Ok(Vec::new());
     }
     let disks = monitor.execute("query-block", &json!({}))?;
-    let full = disks.as_array().into_iter().flatten().filter(|disk| disk["io-status"] == "nospace");
-    Ok(full.map(|disk| image_path(disk["inserted"]["file"].as_str().unwrap_or_default())).collect())
+    let stalled = |disk: &Value| match disk["io-status"].as_str()? {
+        "nospace" => Some((image_of(disk), Cause::NoSpace)),
+        "failed" => Some((image_of(disk), Cause::Other)),
+        _ => None,
+    };
+    Ok(all(&disks).filter_map(stalled).collect())
+}
+
+/// Returns the writable image with the most failed requests, and their number on all writable images, if any has failed.
+pub fn failed_requests(monitor: &mut Monitor) -> Result<Option<(PathBuf, u64)>, MonitorError> {
+    let statistics = monitor.execute("query-blockstats", &json!({}))?;
+    let failures = |device: &Value| {
+        let counters = ["failed_rd_operations", "failed_wr_operations", "failed_flush_operations"];
+        counters.iter().filter_map(|counter| device["stats"][counter].as_u64()).fold(0, u64::saturating_add)
+    };
+    if all(&statistics).all(|device| failures(device) == 0) {
+        return Ok(None);
+    }
+    let disks = monitor.execute("query-block", &json!({}))?;
+    // A guest can make a write to a read-only disk fail.
+    let of_writable = |device: &Value| {
+        let disk = all(&disks).find(|disk| disk["device"] == device["device"] && disk["qdev"] == device["qdev"])?;
+        (disk["inserted"]["ro"] == false).then(|| (image_of(disk), failures(device)))
+    };
+    let images: Vec<_> = all(&statistics).filter_map(of_writable).filter(|(_, count)| *count > 0).collect();
+    let total = images.iter().map(|(_, count)| *count).fold(0, u64::saturating_add);
+    Ok(images.into_iter().max_by_key(|(_, count)| *count).map(|(image, _)| (image, total)))
+}
+
+fn all(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn image_of(disk: &Value) -> PathBuf {
+    image_path(disk["inserted"]["file"].as_str().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -50,27 +88,49 @@ mod tests {
         }
     }
 
-    fn images(status: &str, io_status: &str, file: &str) -> Vec<PathBuf> {
+    /// Returns a monitor that gives these responses, and its other end.
+    fn monitor(responses: &[Value]) -> (Monitor, UnixStream) {
         let (own, mut qemu) = UnixStream::pair().unwrap();
+        writeln!(qemu, "{}", json!({ "QMP": {} })).unwrap();
+        for response in [json!({})].iter().chain(responses) {
+            writeln!(qemu, "{}", json!({ "return": response })).unwrap();
+        }
+        (Monitor::handshake(own, "qmp".into()).unwrap(), qemu)
+    }
+
+    fn images(status: &str, io_status: &str, file: &str) -> Vec<(PathBuf, Cause)> {
         let disks = json!([
             { "io-status": "ok", "inserted": { "file": "other.img" } },
             { "io-status": io_status, "inserted": { "file": file } },
         ]);
-        writeln!(qemu, "{}", json!({ "QMP": {} })).unwrap();
-        for response in [json!({}), json!({ "status": status }), disks] {
-            writeln!(qemu, "{}", json!({ "return": response })).unwrap();
-        }
-        full_images(&mut Monitor::handshake(own, "qmp".into()).unwrap()).unwrap()
+        stalled_images(&mut monitor(&[json!({ "status": status }), disks]).0).unwrap()
     }
 
     #[test]
-    fn only_a_pause_for_lack_of_space_has_full_images() {
-        let data = [PathBuf::from("data.img")];
-        assert_eq!(images("io-error", "nospace", "data.img"), data);
+    fn only_a_pause_for_an_error_has_stalled_images() {
+        let data = |cause| [(PathBuf::from("data.img"), cause)];
+        assert_eq!(images("io-error", "nospace", "data.img"), data(Cause::NoSpace));
+        assert_eq!(images("io-error", "failed", "data.img"), data(Cause::Other));
         let filtered = r#"json:{"driver":"copy-before-write","file":{"driver":"raw","file":{"filename":"data.img"}}}"#;
-        assert_eq!(images("io-error", "nospace", filtered), data);
-        for (status, io_status) in [("io-error", "failed"), ("paused", "nospace"), ("running", "ok")] {
+        assert_eq!(images("io-error", "nospace", filtered), data(Cause::NoSpace));
+        for (status, io_status) in [("paused", "nospace"), ("running", "ok")] {
             assert!(images(status, io_status, "data.img").is_empty(), "{status} {io_status}");
         }
+    }
+
+    #[test]
+    fn only_the_failed_requests_of_writable_disks_count() {
+        let failed = |reads: u64| {
+            let statistics = json!([
+                { "device": "store", "stats": { "failed_wr_operations": 9 } },
+                { "device": "vdb", "stats": { "failed_rd_operations": reads, "invalid_wr_operations": 4 } },
+            ]);
+            let disks = json!([
+                { "device": "store", "inserted": { "file": "/nix/store/a", "ro": true } },
+                { "device": "vdb", "inserted": { "file": "data.img", "ro": false } },
+            ]);
+            failed_requests(&mut monitor(&[statistics, disks]).0).unwrap()
+        };
+        assert_eq!([0, 2].map(failed), [None, Some(("data.img".into(), 2))]);
     }
 }

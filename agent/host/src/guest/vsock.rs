@@ -3,7 +3,8 @@
 //! Most hypervisors use the host kernel's vsock, which addresses each guest by its CID. Cloud Hypervisor and
 //! Firecracker instead create one Unix socket for all of a guest's ports. Only the VM user can open that socket, and
 //! the agent is root without capabilities, so an ACL grants it access. Cloud Hypervisor sets a umask that clears the
-//! ACL's mask, so a helper process restores the mask whenever the socket is created.
+//! ACL's mask, so a helper process restores the mask whenever the socket is created. Without an ACL, as on ZFS by default,
+//! the same helper opens the socket to the VM's group, of which the agent is a member.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
@@ -40,17 +41,18 @@ pub fn endpoint(runner: &Path, work_dir: &Path) -> Option<VsockEndpoint> {
     }
 }
 
-/// Grants root access to the Unix socket that the runner will create. Runs as the VM user. On a file system without
-/// ACLs, the host can reach the guest only over the network.
+/// Grants root access to the Unix socket that the runner will create. Runs as the VM user.
 pub fn grant_root_access(runner: &Path, work_dir: &Path) {
     if !matches!(endpoint(runner, work_dir), Some(VsockEndpoint::Socket(_))) {
         return;
     }
     let attempt = || -> io::Result<()> {
-        setxattr(work_dir, DEFAULT_ACL_XATTR, &root_acl(), XattrFlags::empty())?;
-        // The kernel ignores the umask for files under a default ACL, but not for sockets, so keep the group bits.
-        let _ = umask(Mode::RWXO);
-        if crate::launcher::hypervisor_of(runner).is_some_and(|name| name == "cloud-hypervisor") {
+        let has_acl = setxattr(work_dir, DEFAULT_ACL_XATTR, &root_acl(), XattrFlags::empty()).is_ok();
+        if has_acl {
+            // The kernel ignores the umask for files under a default ACL, but not for sockets, so keep the group bits.
+            let _ = umask(Mode::RWXO);
+        }
+        if !has_acl || crate::launcher::hypervisor_of(runner).is_some_and(|name| name == "cloud-hypervisor") {
             Command::new(std::env::current_exe()?).args(["gate", "vsock"]).arg(work_dir).spawn()?;
         }
         Ok(())

@@ -10,6 +10,7 @@ use tokio::net::UnixStream;
 
 use crate::guest::exec::GuestStream;
 use crate::guest::vsock::{VsockEndpoint, endpoint};
+use crate::volumes::pinned::Pinned;
 
 /// Timeout for a vsock connection. It is short because the caller then falls back to the network.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -44,7 +45,8 @@ fn connect_kernel(guest: &SockAddr) -> io::Result<UnixStream> {
 
 /// Connects through a hypervisor's Unix socket: sends `CONNECT`, and reads the response sent once the guest accepts.
 async fn connect_unix(socket: &Path, port: u16) -> io::Result<UnixStream> {
-    let mut stream = UnixStream::connect(socket).await?;
+    let socket = Pinned::socket(Path::new("."), socket)?;
+    let mut stream = UnixStream::connect(socket.path()).await?;
     stream.write_all(format!("CONNECT {port}\n").as_bytes()).await?;
     let mut response = Vec::new();
     // Read byte by byte, because everything after the line comes from the guest.

@@ -107,6 +107,20 @@ impl AccountIds {
         switch(Uid::ROOT).map(|()| result).map_err(|error| self.drop_error(error))
     }
 
+    /// Runs `action` on a thread that has the account's user and groups, and no capabilities.
+    ///
+    /// # Errors
+    /// [`AccountError::Drop`].
+    pub fn run_as<T: Send>(&self, action: impl FnOnce() -> T + Send) -> Result<T, AccountError> {
+        let run = || {
+            if rustix::process::geteuid().as_raw() != self.uid {
+                self.drop_privileges()?;
+            }
+            Ok(action())
+        };
+        std::thread::scope(|scope| scope.spawn(run).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    }
+
     fn drop_error(&self, error: rustix::io::Errno) -> AccountError {
         AccountError::Drop { uid: self.uid, gid: self.gid, source: error.into() }
     }

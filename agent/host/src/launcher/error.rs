@@ -41,6 +41,8 @@ pub enum RefusedStart {
     FenceUnreachable { name: String, source: FenceClientError },
     #[error("cannot start {name} yet")]
     CopyInSync { name: String, source: RelayError },
+    #[error("cannot start {name}: the file system of its volumes has failed: {cause}\nhint: see `blixard status`")]
+    DiskFailed { name: String, cause: String },
     #[error("cannot start {name}: its live migration is not decided yet")]
     Migrating { name: String },
     #[error("not restarting {name}: its last run ended with {}, and its restart policy is {policy:?}", last.exit)]
@@ -76,6 +78,8 @@ pub enum LauncherError {
     Taps { name: String, source: TapError },
     #[error("cannot configure the devices of {name}")]
     Devices { name: String, source: DeviceError },
+    #[error("cannot create the working directory")]
+    Directory(#[source] VolumesError),
     #[error("cannot create the working directory {}", path.display())]
     WorkDir { path: PathBuf, source: io::Error },
     #[error("cannot notify systemd that {name} has started")]
@@ -88,7 +92,7 @@ pub enum LauncherError {
     Purge(#[source] io::Error),
     #[error("cannot serve VM consoles")]
     Consoles(#[source] io::Error),
-    #[error("cannot watch VMs for full disks")]
+    #[error("cannot watch the disks")]
     DiskWatch(#[source] io::Error),
     #[error(
         "cannot find the runner program {}\nhint: check that the store path is a microVM runner",

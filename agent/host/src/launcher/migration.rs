@@ -42,6 +42,11 @@ pub struct Reception {
 impl Reception {
     /// Opens the images of the copy, which only root can reach, and gives them to the VM user.
     pub fn open(incoming: Incoming, id: &InstanceId, volumes: &VolumeDir, owner: &AccountIds) -> io::Result<Self> {
+        if incoming.has_copy && !volumes.is_beside(id, &volumes.standby_images(id)) {
+            return Err(io::Error::other(
+                "its copy is not on the file system of its directory; move it once with --no-live",
+            ));
+        }
         let mut images = Vec::new();
         let entries = incoming.has_copy.then(|| fs::read_dir(volumes.standby_images(id))).transpose()?;
         for entry in entries.into_iter().flatten() {

@@ -9,7 +9,7 @@ use super::error::LauncherError;
 use super::{env_var, file_error};
 use crate::run_dir::RunDir;
 use crate::shared_storage::start::GRANT_VARIABLE;
-use crate::shared_storage::{SharedStorage, StorageError, claims, unsynced};
+use crate::shared_storage::{SharedStorage, StorageError, claims, identity, unsynced};
 
 /// Returns what a VM uses of shared storage, if anything.
 pub fn declared(unit: &VmUnit) -> Result<Option<SharedStorage>, LauncherError> {
@@ -35,6 +35,9 @@ pub fn admit(
     };
     storage.check_host(run_dir, env_var(GRANT_VARIABLE).as_deref(), unit.failover).map_err(failed)?;
     as_user(&|| storage.check_mount())?;
+    if let Some(expected) = identity::expected(run_dir, &storage.mount_point).map_err(file_error(&unit.instance))? {
+        as_user(&|| identity::check(&storage.mount_point, expected))?;
+    }
     let run = unsynced::add(run_dir, &unit.instance, unit.failover, storage).map_err(file_error(&unit.instance))?;
     as_user(&|| if is_incoming { claims::join(storage, &run) } else { claims::take(storage, &run) })
 }

@@ -8,9 +8,11 @@ use blixard_core::types::InstanceId;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Gid, Mode, OFlags, Uid};
 
 use super::account::AccountIds;
-use crate::run_dir::RunDir;
+use super::error::{LauncherError, RefusedStart};
+use crate::run_dir::{InstalledVm, RunDir};
 use crate::volumes::VolumeDir;
 use crate::volumes::cleanup::SCRATCH;
+use crate::volumes::probe::{Condition, probe};
 
 /// Deletes all of an instance's files except its volumes, unless the instance has been placed on this host again.
 ///
@@ -20,6 +22,16 @@ pub fn purge(run_dir: &RunDir, data_dir: &Path, instance: &InstanceId) -> io::Re
     let volumes = VolumeDir::new(data_dir);
     let _lock = volumes.lock(FlockOperation::LockExclusive)?;
     if run_dir.vm(instance).try_exists()? { Ok(()) } else { volumes.purge(instance) }
+}
+
+/// Refuses a start on a file system that has failed.
+pub fn check_disk(installed: &InstalledVm, ids: &AccountIds) -> Result<(), LauncherError> {
+    let name = installed.unit.instance.to_string();
+    match ids.with_user(|| probe(&installed.work_dir, 0)) {
+        Ok(Condition::Failed(cause)) => Err(RefusedStart::DiskFailed { name, cause }.into()),
+        Ok(_) => Ok(()),
+        Err(source) => Err(LauncherError::Account { name, source }),
+    }
 }
 
 /// Transfers an existing working directory and its files to the VM user, whose uid or gid may have changed.

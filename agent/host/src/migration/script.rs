@@ -1,6 +1,6 @@
-//! The QEMU command of a runner's script: whether it can migrate, and its variant that waits for a guest.
+//! The QEMU command of a runner's script: whether it can migrate, and its variants with further arguments.
 //!
-//! A runner has no way to take further arguments, and adding one would restart every VM. So the target runs the script's
+//! A runner has no way to take further arguments, and adding one would restart every VM. So the launcher runs the script's
 //! text with the arguments inserted. That requires the shape that microvm.nix generates, which ends with
 //! `exec [-a NAME] …/qemu-system-ARCH ARGUMENTS`.
 
@@ -11,6 +11,7 @@ use blixard_core::limits;
 use blixard_core::migration::{Blocker, Mobility};
 use blixard_sys::input;
 
+use crate::disk_watch::qemu::has_writable_disk;
 use crate::guest::store_share;
 use crate::launcher::hypervisor_of;
 use crate::volumes::cleanup::SCRATCH;
@@ -19,6 +20,8 @@ use crate::volumes::qemu::MIN_VERSION;
 const PROGRAM_PREFIX: &str = "qemu-system-";
 /// `-S` keeps the guest paused after it has arrived.
 const INCOMING_ARGUMENTS: &str = " -S -incoming defer";
+/// By default, QEMU pauses the guest only for `ENOSPC`, and fails a write that exceeds a quota or hits a passing fault.
+const PAUSING_ARGUMENTS: &str = " -global virtio-blk-device.werror=stop";
 /// Tells the script, and so `microvm.preStart`, that the guest is already running elsewhere.
 const INCOMING_VARIABLE: &str = "BLIXARD_INCOMING";
 /// The text becomes one argument, which the kernel limits to 128 KiB.
@@ -91,14 +94,35 @@ impl QemuScript {
     /// Returns the command that runs the script, which is at `path`, so that QEMU waits for a guest. The shell commands
     /// in `prelude` run immediately before QEMU.
     pub fn incoming(&self, path: &Path, prelude: &str) -> Command {
+        let pausing = if self.lacks_error_policy() { PAUSING_ARGUMENTS } else { "" };
+        let mut shell = self.with_arguments(path, prelude, &[INCOMING_ARGUMENTS, pausing].concat());
+        shell.env(INCOMING_VARIABLE, "1");
+        shell
+    }
+
+    /// Returns the command that runs the script, which is at `path`, so that a failed write pauses the guest. Returns
+    /// `None` if the script should run as it is.
+    pub fn pausing(&self, path: &Path) -> Option<Command> {
+        // That variable is not set for a script that is passed as text.
+        let is_changed = self.lacks_error_policy() && !self.text.contains("BASH_SOURCE");
+        is_changed.then(|| self.with_arguments(path, "", PAUSING_ARGUMENTS))
+    }
+
+    fn lacks_error_policy(&self) -> bool {
+        let arguments = &self.text[self.program_end..];
+        arguments.contains("virtio-blk")
+            && !self.text.contains("werror")
+            && has_writable_disk(&words(arguments).collect::<Vec<_>>())
+    }
+
+    fn with_arguments(&self, path: &Path, prelude: &str, arguments: &str) -> Command {
         let Self { text, command, program_end } = self;
         let line = text["#!".len()..].lines().next().unwrap_or_default().trim();
         // As for the kernel, the rest of the line is a single argument.
         let (interpreter, option) = line.split_once(' ').map_or((line, None), |(one, rest)| (one, Some(rest.trim())));
-        let parts =
-            [&text[..*command], prelude, &text[*command..*program_end], INCOMING_ARGUMENTS, &text[*program_end..]];
+        let parts = [&text[..*command], prelude, &text[*command..*program_end], arguments, &text[*program_end..]];
         let mut shell = Command::new(interpreter);
-        shell.args(option).arg("-c").arg(parts.concat()).arg(path).env(INCOMING_VARIABLE, "1");
+        shell.args(option).arg("-c").arg(parts.concat()).arg(path);
         shell
     }
 }
@@ -136,6 +160,18 @@ mod tests {
         ] {
             assert_eq!(mobility(arguments, shares_store), expected, "{arguments}");
         }
+    }
+
+    #[test]
+    fn a_failed_write_pauses_a_guest_unless_its_runner_has_chosen_otherwise() {
+        let pauses = |drive: &str| {
+            let text = format!("#!/bin/sh\nexec qemu-system-x86_64 -drive '{drive}' -device virtio-blk-pci,drive=a\n");
+            let script = QemuScript::parse(text).unwrap();
+            let is_set = |shell: Command| shell.get_args().any(|text| text.to_str().unwrap().contains("werror=stop"));
+            [script.pausing(Path::new("/run")).is_some_and(is_set), is_set(script.incoming(Path::new("/run"), ""))]
+        };
+        assert_eq!(pauses("id=a,file=a.img,read-only=off"), [true; 2]);
+        assert_eq!(["id=a,file=a.img,read-only=on", "id=a,file=a.img,werror=report"].map(pauses), [[false; 2]; 2]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use blixard_core::types::{BootTime, Hash};
 use blixard_sys::boot_time::now;
 use rustix::fs::{Mode, OFlags};
 
-use super::{SharedStorage, StorageError, check_mount, claims, unsynced};
+use super::{SharedStorage, StorageError, check_mount, claims, identity, unsynced};
 use crate::fence::{cgroup_root, is_empty, unit_groups, vms_slice};
 use crate::launcher::account::{AccountIds, KVM_GROUP};
 use crate::run_dir::{self, Account, RunDir};
@@ -28,6 +28,20 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns whether the mount was usable a moment ago. Never touches the mount.
 pub fn is_usable(run_dir: &RunDir, mount_point: &Path, now: BootTime) -> bool {
     matches!(run_dir::read::<BootTime>(&heartbeat(run_dir, mount_point)), Ok(Some(at)) if now < at.after(HEARTBEAT_TIMEOUT))
+}
+
+/// Returns the [`identity`] of the storage that is mounted. A monitor of an older release reports none.
+pub fn mounted_id(run_dir: &RunDir, mount_point: &Path) -> Option<Hash> {
+    run_dir::read::<Option<Hash>>(&heartbeat(run_dir, mount_point).with_extension("id")).ok()??
+}
+
+/// Publishes the storage's id and then the heartbeat, so that no host offers a mount whose id is not known yet.
+fn publish(run_dir: &RunDir, mount_point: &Path, id: Option<Hash>) -> Result<(), run_dir::FileError> {
+    let path = heartbeat(run_dir, mount_point);
+    if id != mounted_id(run_dir, mount_point) {
+        run_dir::write(&path.with_extension("id"), &id)?;
+    }
+    run_dir::write(&path, &now())
 }
 
 fn heartbeat(run_dir: &RunDir, mount_point: &Path) -> PathBuf {
@@ -62,8 +76,14 @@ pub(crate) fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once:
     loop {
         sync_log.note("sync writes to", mount_point, sync_ended().map(drop));
         if now() >= next_probe {
-            let (probed, path) = (as_user(&|| check_mount(mount_point)), heartbeat(run_dir, mount_point));
-            let written = if probed.is_ok() { run_dir::write(&path, &now()) } else { run_dir::remove(&path) };
+            let probed = as_user(&|| check_mount(mount_point));
+            let written = if probed.is_ok() {
+                // A full storage may have no id. The launcher then refuses it if the cluster expects one.
+                let id = ids.with_user(|| identity::read_or_create(mount_point)).map_err(io::Error::other)?;
+                publish(run_dir, mount_point, id.ok())
+            } else {
+                run_dir::remove(&heartbeat(run_dir, mount_point))
+            };
             probe_log.note("use", mount_point, probed.and(written.map_err(io::Error::other)));
             next_probe = now().after(PROBE_INTERVAL);
         }

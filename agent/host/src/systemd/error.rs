@@ -97,6 +97,8 @@ pub enum UnitsError {
          hint: free some space there; the guest then resumes automatically"
     )]
     DiskFull { instance: InstanceId, image: String },
+    #[error("cannot resume {instance}: its writes to {image} still fail\nhint: see `blixard status`")]
+    DiskError { instance: InstanceId, image: String },
     #[error(
         "cannot release {instance}: its last writes have not reached the shared storage\n\
          hint: see `journalctl -u 'blixard-mount-*'` on its host; restore the mount, or reset the host to discard them"

@@ -1,6 +1,6 @@
 //! The reconciler's interface to a host: observe units, change them, and watch for changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use blixard_core::command::{SavedFiles, VolumeDirectory};
 use blixard_core::reconcile::UnitChange;
-use blixard_core::types::{ExitCause, InstanceId, StorePath};
+use blixard_core::types::{ExitCause, Hash, InstanceId, StorePath};
 use blixard_core::unit::{GuestAccess, Observed, Usage, VmUnit};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -124,6 +124,14 @@ pub trait Units: Send + Sync + 'static {
     /// # Errors
     /// Fails if the files cannot be written.
     fn stage_files(&self, _: &InstanceId, _: Option<&SavedFiles>) -> Result<(), UnitsError> {
+        Ok(())
+    }
+
+    /// Lets VMs start only on the shared storage with this id at each mount point.
+    ///
+    /// # Errors
+    /// Fails if that cannot be recorded.
+    fn expect_storage(&self, _: &BTreeMap<String, Hash>) -> Result<(), UnitsError> {
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use zbus::OwnedObjectPath;
 
 use super::bus::{Bus, BusError};
 use super::{AUTO_PREFIX, TASK_PREFIX, UnitsError, VM_PREFIX, runners, switch};
+use crate::disk_watch::GuestFaults;
 use crate::fence::{self, cgroup_root};
 use crate::launcher::backoff::{self, RestartBackoff};
 use crate::launcher::ready::AWAITING_NOTIFICATION_STATUS;
@@ -102,9 +103,9 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
         if matches!(vm.phase, UnitPhase::Running | UnitPhase::Starting) {
             if run_dir.vm_paused(instance).exists() {
                 observed.paused.insert(instance.clone());
-            } else if run_dir.vm_disk_full(instance).exists() {
+            } else if let Some(fault) = GuestFaults::read(run_dir, instance).pause() {
                 observed.paused.insert(instance.clone());
-                observed.disk_full.insert(instance.clone());
+                observed.disk_faults.insert(instance.clone(), fault);
             }
         }
         if let Some(why) = vm.installed.as_ref().and_then(|unit| switch::failed_switch(run_dir, unit)) {

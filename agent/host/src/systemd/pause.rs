@@ -9,6 +9,7 @@ use blixard_core::unit::{GuestAccess, Observed, VmUnit};
 use tokio::task::JoinHandle;
 
 use super::{Systemd, UnitsError, file_error};
+use crate::disk_watch::GuestFaults;
 use crate::guest::exec::{self, Connection, ExecError};
 use crate::guest::network;
 use crate::nix::NixStore;
@@ -37,7 +38,7 @@ impl<N: NixStore> Systemd<N> {
         let noted = if paused { run_dir::write(&marker, &()) } else { run_dir::remove(&marker) };
         self.services.bus.touch();
         if !paused {
-            self.confirm_space(vm).await?;
+            self.confirm_writes(vm).await?;
             if was_paused {
                 let _ = tokio::time::timeout(CLOCK_SYNC_TIMEOUT, self.spawn_clock_sync(instance)).await;
             }
@@ -45,16 +46,26 @@ impl<N: NixStore> Systemd<N> {
         noted.map_err(file_error(&unit))
     }
 
-    /// Fails if a resumed guest is still paused for lack of space: QEMU accepts the resume, and pauses the guest again.
-    async fn confirm_space(&self, vm: &VmUnit) -> Result<(), UnitsError> {
+    /// Fails if a resumed guest still cannot write: QEMU accepts the resume, and pauses the guest again.
+    async fn confirm_writes(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         let (mut changes, deadline) = (self.services.bus.changes(), tokio::time::Instant::now() + SPACE_TIMEOUT);
-        if disk_watch::read(&self.run_dir, &vm.instance).is_some() {
+        let obstacle = || {
+            let instance = vm.instance.clone();
+            match GuestFaults::read(&self.run_dir, &instance) {
+                GuestFaults { full: Some(full), .. } => Some(UnitsError::DiskFull { instance, image: full.image }),
+                GuestFaults { error: Some(error), .. } if error.is_paused => {
+                    Some(UnitsError::DiskError { instance, image: error.image })
+                }
+                _ => None,
+            }
+        };
+        if obstacle().is_some() {
             // An operator may have stopped the service.
             let _ = disk_watch::request(&self.run_dir, vm);
         }
-        while let Some(full) = disk_watch::read(&self.run_dir, &vm.instance) {
+        while let Some(error) = obstacle() {
             if !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
-                return Err(UnitsError::DiskFull { instance: vm.instance.clone(), image: full.image });
+                return Err(error);
             }
         }
         Ok(())

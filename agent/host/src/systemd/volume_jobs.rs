@@ -1,18 +1,23 @@
 //! The units that copy volumes, which the agent has no permission to read.
 
+use std::time::Duration;
+
 use blixard_core::state::Volumes;
-use blixard_core::types::StorePath;
+use blixard_core::types::{InstanceId, StorePath};
 use blixard_core::unit::VmUnit;
 
 use super::{Systemd, UnitsError};
+use crate::disk_watch::file_systems::FileSystems;
 use crate::run_dir;
 use crate::volumes::backup_history::TargetKind;
+use crate::volumes::probe::Condition;
 use crate::volumes::{VolumeDir, VolumesError};
 
 /// Prefix of the unit that snapshots an instance's volumes before an update.
 const SNAPSHOT_PREFIX: &str = "blixard-snapshot@";
 /// A runner has this file if its VM sets `snapshotBeforeUpdate`.
 const SNAPSHOT_MARKER: &str = "bin/blixard-snapshot-before-update";
+const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<N> Systemd<N> {
     /// Starts a job's unit, and waits until the job runs. Each kind of target has a template with the access it needs.
@@ -76,6 +81,16 @@ impl<N> Systemd<N> {
             Ok(result) => Err(UnitsError::VolumeUnit { unit, result }),
             Err(source) => Err(UnitsError::Start { unit, source }),
         }
+    }
+
+    /// Returns the bytes allocated to an instance's files, unless their disk does not respond.
+    pub(super) async fn disk_usage(&self, instance: &InstanceId) -> Option<u64> {
+        if *FileSystems::read(&self.run_dir).of(instance) == Condition::Hanging {
+            return None;
+        }
+        let instance = instance.clone();
+        let measured = self.with_volumes(move |volumes| Ok(volumes.disk_usage(&instance)));
+        tokio::time::timeout(USAGE_TIMEOUT, measured).await.ok()?.ok()?
     }
 
     /// Runs `work` on a thread that may block, because it waits for locks and syncs files.

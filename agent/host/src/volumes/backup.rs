@@ -68,9 +68,10 @@ impl Operation<'_> {
         });
         let remembered = local.as_ref().map(|path| self.volumes.remember_mount(path)).transpose();
         warn("the backup was not recorded on its host", recorded.err().or(remembered.err().map(Into::into)));
-        if local.is_some_and(|path| self.volumes.shares_file_system(&path)) {
-            made.warnings
-                .push("the backup is on the same file system as the volumes, and would be lost with them".to_owned());
+        if local.is_some_and(|path| self.volumes.shares_file_system(self.instance, &path)) {
+            made.warnings.push(
+                "the backup is on the same file system or pool as the volumes, and would be lost with them".to_owned(),
+            );
         }
         Ok(made)
     }

@@ -9,15 +9,16 @@
 //! | other, for a backup | temporary local copies, if there is room | until they are cloned or copied |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use super::anonymous_file;
 use super::copy::{Disk, FileDisk, copy, reflink, supports_reflinks};
 use super::error::OperationError;
 use super::guest::{Guest, RunState};
+use super::pinned::Pinned;
 use super::progress::{Progress, Step};
 use super::qemu::nbd::Export;
 use super::qemu::snapshot::{Snapshot, SnapshotError};
@@ -44,21 +45,28 @@ pub struct Capture<'a> {
     has_paused: bool,
 }
 
-/// Opens the images in an instance's directory.
+/// Opens the images in an instance's directory. A symlink is opened as the VM user, because a hypervisor could otherwise
+/// obtain any file of the host through a backup.
 ///
 /// # Errors
-/// `Read`; `ForeignLink`, because a hypervisor could otherwise obtain any file of the host through a backup.
-pub fn open_images(directory: &Path, images: &BTreeSet<String>) -> Result<BTreeMap<String, File>, OperationError> {
-    let owner = fs::metadata(directory).map_err(OperationError::reading(directory))?;
+/// `Read`, `ForeignLink`, `Account`.
+pub fn open_images(
+    directory: &Path,
+    images: &BTreeSet<String>,
+    guest: &dyn Guest,
+) -> Result<BTreeMap<String, File>, OperationError> {
     let open = |image: &String| {
         let path = directory.join(image);
-        let file = File::open(&path).map_err(OperationError::reading(&path))?;
-        let (opened, named) = (file.metadata().map_err(OperationError::reading(&path))?, path.symlink_metadata());
-        let is_link = named.map_or(true, |named| (named.dev(), named.ino()) != (opened.dev(), opened.ino()));
-        let is_readable = opened.uid() == owner.uid()
-            || opened.mode() & 0o004 != 0
-            || opened.mode() & 0o040 != 0 && opened.gid() == owner.gid();
-        if is_link && !is_readable { Err(OperationError::ForeignLink(path)) } else { Ok((image.clone(), file)) }
+        let pinned = Pinned::open(&path).map_err(OperationError::reading(&path))?;
+        let opened = if pinned.metadata.is_file() {
+            File::open(pinned.path())
+        } else {
+            guest.account()?.run_as(|| File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path))?
+        };
+        match opened {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(OperationError::ForeignLink(path)),
+            opened => Ok((image.clone(), opened.map_err(OperationError::reading(path))?)),
+        }
     };
     images.iter().map(open).collect()
 }
@@ -79,7 +87,7 @@ impl<'a> Capture<'a> {
             Self { guest, files, frozen: BTreeMap::new(), state: None, snapshot: None, has_paused: false };
         let parent = directory.parent().unwrap_or(directory);
         if let RunState::Running { qmp_socket } = guest.state() {
-            let socket = qmp_socket.filter(|_| purpose == Purpose::Backup || !supports_reflinks(parent));
+            let socket = qmp_socket.filter(|_| purpose == Purpose::Backup || !supports_reflinks(directory, parent));
             capture.snapshot = match socket.map(|socket| Snapshot::take(directory, &socket)) {
                 None | Some(Err(SnapshotError::NotRaw)) => None,
                 Some(taken) => Some(taken?),

@@ -49,7 +49,7 @@ impl BackupMetadata {
     }
 
     pub fn volume_ids(&self) -> BTreeSet<VolumeId> {
-        self.images.keys().map(|image| self.id_of(image)).collect()
+        self.images.keys().map(|image| self.id_of(image)).filter(|id| !id.is_small_disk()).collect()
     }
 
     pub fn total_bytes(&self) -> u64 {
@@ -73,7 +73,10 @@ impl BackupMetadata {
     /// Returns whether restoring this backup instead of `other` would yield a different volume, not an older state.
     fn competes_with(&self, other: &Self) -> bool {
         let theirs = other.volume_ids();
-        let is_replaced = |image: &String| other.images.contains_key(image) && !theirs.contains(&self.id_of(image));
+        let is_replaced = |image: &String| {
+            let id = self.id_of(image);
+            other.images.contains_key(image) && !id.is_small_disk() && !theirs.contains(&id)
+        };
         self.volume_ids().is_disjoint(&theirs) || self.images.keys().any(is_replaced)
     }
 }

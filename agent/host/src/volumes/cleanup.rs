@@ -2,6 +2,7 @@
 //!
 //! A prebuilt runner has no list of its volumes, so everything that could be one is kept: see [`VolumeDir::leftovers`].
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ impl VolumeDir {
 
     /// Returns the files of an instance that a guest may use as disks although they are not volumes, such as a cloud-init
     /// seed or firmware variables.
-    pub fn small_disks(&self, instance: &InstanceId) -> Vec<String> {
+    pub(super) fn small_disks(&self, instance: &InstanceId) -> Vec<String> {
         let entries = fs::read_dir(self.path(&instance.to_string())).into_iter().flatten().flatten();
         let disk = |entry: fs::DirEntry| {
             let (name, file) = (entry.file_name().into_string().ok()?, entry.metadata().ok()?);
@@ -109,15 +110,10 @@ impl VolumeDir {
         Ok(found)
     }
 
-    fn directories_of(&self, instance: &InstanceId) -> Vec<String> {
+    fn directories_of(&self, instance: &InstanceId) -> BTreeSet<String> {
         let (own, mut names) = (instance.to_string(), self.names());
         names.retain(|name| name.split(GIVEN_UP).next() == Some(&own) && self.path(name).is_dir());
         names
-    }
-
-    pub(super) fn names(&self) -> Vec<String> {
-        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 }
 
@@ -130,7 +126,6 @@ fn could_be_disk(name: &str, bytes: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::os::unix::fs::{lchown, symlink};
     use std::os::unix::net::UnixListener;
 

@@ -171,9 +171,9 @@ pub fn reflink(source: &File, target: &File) -> bool {
     is_cloned
 }
 
-/// Returns whether the file system of `directory` has reflinks.
-pub fn supports_reflinks(directory: &Path) -> bool {
-    let (Ok(source), Ok(target)) = (anonymous_file(directory), anonymous_file(directory)) else { return false };
+/// Returns whether files in the directory `from` can be cloned into the directory `to`.
+pub fn supports_reflinks(from: &Path, to: &Path) -> bool {
+    let (Ok(source), Ok(target)) = (anonymous_file(from), anonymous_file(to)) else { return false };
     source.write_all_at(&[1; PAGE_BYTES], 0).is_ok() && reflink(&source, &target)
 }
 

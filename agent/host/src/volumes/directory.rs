@@ -217,7 +217,8 @@ impl Store for Directory {
     fn ensure_space(&self, images: &[&File]) -> Result<(), OperationError> {
         let is_snapshot = self.contents == Contents::Snapshots;
         let reserve = if is_snapshot { HOST_RESERVE_BYTES } else { 0 };
-        let is_shared = is_snapshot && supports_reflinks(&self.root);
+        let is_shared =
+            is_snapshot && supports_reflinks(&self.root.with_file_name(self.instance.to_string()), &self.root);
         let allocated = images.iter().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes()));
         Ok(ensure_free(&self.own_path(), reserve + if is_shared { 0 } else { allocated.sum() })?)
     }

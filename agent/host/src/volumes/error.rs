@@ -13,6 +13,7 @@ use super::progress::Cancelled;
 use super::qemu::snapshot::SnapshotError;
 use super::restic::process::ResticError;
 use super::space::SpaceError;
+use crate::launcher::account::AccountError;
 
 /// Why an operation failed. The volumes and all earlier backups are unchanged, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +56,8 @@ pub enum OperationError {
     Write { path: PathBuf, source: io::Error },
     #[error("cannot copy {image}")]
     Copy { image: String, source: CopyError },
+    #[error(transparent)]
+    Account(#[from] AccountError),
     #[error(transparent)]
     Cancelled(#[from] Cancelled),
     #[error(transparent)]

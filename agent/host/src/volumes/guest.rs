@@ -7,6 +7,7 @@ use blixard_core::types::InstanceId;
 use blixard_sys::input;
 
 use crate::fence::processes_of;
+use crate::launcher::account::{AccountError, AccountIds};
 use crate::run_dir::{self, InstalledVm, RunDir};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,6 +25,12 @@ pub trait Guest {
 
     /// Returns whether a quorum confirms that the instance's volumes are those on this host.
     fn is_home(&self) -> bool;
+
+    /// Returns the account that the guest's hypervisor runs as.
+    ///
+    /// # Errors
+    /// It does not exist.
+    fn account(&self) -> Result<AccountIds, AccountError>;
 
     /// Pauses or resumes the guest through the agent, which suspends its health checks meanwhile.
     ///

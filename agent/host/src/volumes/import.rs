@@ -100,6 +100,7 @@ pub struct PreparedImport {
     pub target: PathBuf,
     file: File,
     volumes: VolumeDir,
+    instance: InstanceId,
     owner: AccountIds,
     _claim: Claim,
 }
@@ -125,7 +126,8 @@ pub fn prepare_import(
     if target.symlink_metadata().is_ok() {
         return Err(ImportError::Exists(target));
     }
-    let workspace = Workspace { directory: volumes.root(), progress };
+    volumes.create_area(instance, owner).map_err(ImportError::Volumes)?;
+    let workspace = Workspace { directory: &volumes.work_area(instance), progress };
     let (file, contents) = workspace.unless_cancelled(build(&workspace, request)).map_err(|source| {
         let name = if is_stdin(&request.source) { "standard input".to_owned() } else { shell_word(&request.source) };
         ImportError::Source { name, source }
@@ -133,7 +135,15 @@ pub fn prepare_import(
     if !VolumeDir::is_volume(image, contents.bytes) {
         return Err(ImportError::Image(image.clone()));
     }
-    Ok(PreparedImport { contents, target, file, volumes: volumes.clone(), owner: owner.clone(), _claim: claim })
+    Ok(PreparedImport {
+        contents,
+        target,
+        file,
+        volumes: volumes.clone(),
+        instance: instance.clone(),
+        owner: owner.clone(),
+        _claim: claim,
+    })
 }
 
 impl PreparedImport {
@@ -142,12 +152,12 @@ impl PreparedImport {
     /// # Errors
     /// `Write`, after which the volume is absent.
     pub fn commit(self) -> Result<(), ImportError> {
-        let Self { target, file, volumes, owner, .. } = &self;
+        let Self { target, file, volumes, instance, owner, .. } = &self;
         let directory = target.parent().expect("the target is in the instance's directory");
         let link = || -> io::Result<()> {
             fchown(file, Some(owner.uid), Some(owner.gid))?;
             file.sync_all()?;
-            owner.make_dir(directory)?;
+            volumes.create_directory(instance, owner).map_err(io::Error::other)?;
             linkat(CWD, program::path_of(file), CWD, target, AtFlags::SYMLINK_FOLLOW)?;
             let synced = [directory, volumes.root()].into_iter().try_for_each(|path| File::open(path)?.sync_all());
             synced.inspect_err(|_| drop(fs::remove_file(target)))

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
 use super::cleanup::RUNTIME_DISKS;
+use super::dedicated::is_reserved;
 use super::is_image;
 use super::note::Note;
 
@@ -50,7 +51,7 @@ fn nested_images(directory: &Path) -> Vec<String> {
         for entry in fs::read_dir(directory.join(&prefix)).into_iter().flatten().flatten().take(budget) {
             budget -= 1;
             let path = format!("{prefix}{}", entry.file_name().to_string_lossy());
-            match entry.metadata().ok().filter(|_| !RUNTIME_DISKS.contains(&&*path)) {
+            match entry.metadata().ok().filter(|_| !RUNTIME_DISKS.contains(&&*path) && !is_reserved(&path)) {
                 Some(file) if file.is_dir() && depth > 0 => pending.push((format!("{path}/"), depth - 1)),
                 Some(file) if file.is_file() && is_image(&path, file.len()) => found.push(path),
                 _ => {}

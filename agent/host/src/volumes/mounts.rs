@@ -8,10 +8,13 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use blixard_core::types::InstanceId;
+
 use super::{VolumeDir, VolumesError};
 
 /// The mount points that backups have been written to, in a file among the notes.
 const REMEMBERED: &str = ".backup-mounts.json";
+const MOUNTS: &str = "/proc/self/mounts";
 
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
@@ -45,7 +48,7 @@ impl VolumeDir {
             return Ok(());
         }
         // A bind mount within one file system shows only in the mount table.
-        let mounted = mount_points("/proc/self/mounts");
+        let mounted = mount_points(MOUNTS);
         if let Some(point) =
             mount_points("/etc/fstab").into_iter().find(|point| is_bare(point) && !mounted.contains(point))
         {
@@ -67,9 +70,13 @@ impl VolumeDir {
         if points == before { Ok(()) } else { notes.write_json(&self.notes_path(REMEMBERED), &points) }
     }
 
-    /// Returns whether `target` is on the file system of the volumes.
-    pub fn shares_file_system(&self, target: &Path) -> bool {
-        device(target).is_some_and(|target| device(&self.0) == Some(target))
+    /// Returns whether `target` is on the file system or the pool of an instance's volumes.
+    pub fn shares_file_system(&self, instance: &InstanceId, target: &Path) -> bool {
+        let volumes = self.path(&instance.to_string());
+        let table = read_table(MOUNTS);
+        let pool = |path: &Path| pool_of(&table, &resolve(path));
+        device(target).is_some_and(|target| device(&volumes) == Some(target))
+            || pool(target).is_some_and(|target| pool(&volumes) == Some(target))
     }
 
     fn remembered_mounts(&self) -> BTreeSet<PathBuf> {
@@ -77,8 +84,25 @@ impl VolumeDir {
     }
 }
 
+/// Returns the instances whose directories in `root` are mount points. Touches no file system, so `root` must be resolved.
+pub fn mounted_instances(root: &Path) -> BTreeSet<InstanceId> {
+    let instance = |point: &PathBuf| point.strip_prefix(root).ok()?.to_str()?.parse().ok();
+    mount_points(MOUNTS).iter().filter_map(instance).collect()
+}
+
+/// Returns the ZFS pool or the Btrfs device of `path`. Each of their datasets and subvolumes has its own device number.
+fn pool_of<'a>(table: &'a str, path: &Path) -> Option<&'a str> {
+    let above = entries(table).filter(|entry| path.starts_with(&entry.point));
+    let innermost = above.max_by_key(|entry| entry.point.components().count())?;
+    match innermost.kind {
+        "zfs" => innermost.source.split('/').next(),
+        "btrfs" => Some(innermost.source),
+        _ => None,
+    }
+}
+
 /// Resolves the symlinks in the part of `path` that exists.
-fn resolve(path: &Path) -> PathBuf {
+pub fn resolve(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let resolved = |existing: &Path| Some(existing.canonicalize().ok()?.join(path.strip_prefix(existing).ok()?));
     path.ancestors().find_map(resolved).unwrap_or_else(|| path.clone()).components().collect()
@@ -96,13 +120,27 @@ fn is_mount_point(path: &Path) -> bool {
 
 /// Returns the mount points in a file with the format of `fstab(5)`.
 fn mount_points(table: &str) -> BTreeSet<PathBuf> {
-    parse_mount_points(&String::from_utf8_lossy(&fs::read(table).unwrap_or_default()))
+    entries(&read_table(table)).map(|entry| entry.point).collect()
 }
 
-fn parse_mount_points(table: &str) -> BTreeSet<PathBuf> {
-    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let points = entries.filter_map(|line| line.split_whitespace().nth(1)).filter(|point| point.starts_with('/'));
-    points.map(|point| point.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\").into()).collect()
+fn read_table(path: &str) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
+
+struct Entry<'a> {
+    source: &'a str,
+    point: PathBuf,
+    kind: &'a str,
+}
+
+fn entries(table: &str) -> impl Iterator<Item = Entry<'_>> {
+    table.lines().filter_map(|line| {
+        let mut fields = line.split_whitespace();
+        let source = fields.next().filter(|source| !source.starts_with('#'))?;
+        let point = fields.next().filter(|point| point.starts_with('/'))?;
+        let point = point.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\").into();
+        Some(Entry { source, point, kind: fields.next().unwrap_or_default() })
+    })
 }
 
 #[cfg(test)]
@@ -112,7 +150,14 @@ mod tests {
     #[test]
     fn comments_and_swap_are_not_mount_points() {
         let table = "# /dev/a /old ext4\n/dev/b none swap sw\n\nnas:/x  /mnt/my\\040backups/ nfs noauto 0 0\nbroken\n";
-        assert_eq!(parse_mount_points(table), [PathBuf::from("/mnt/my backups")].into());
+        assert_eq!(entries(table).map(|entry| entry.point).collect::<Vec<_>>(), [PathBuf::from("/mnt/my backups")]);
+    }
+
+    #[test]
+    fn datasets_and_subvolumes_belong_to_their_pool() {
+        let table = "tank/root / zfs rw\ntank/vms/db /vms/db-0 zfs rw\nusb /usb zfs rw\n/dev/b /b btrfs rw\nnas:/ /b/nas nfs rw\n";
+        let pools = ["/backups", "/vms/db-0", "/usb/x", "/b/x", "/b/nas/x"].map(|path| pool_of(table, Path::new(path)));
+        assert_eq!(pools, [Some("tank"), Some("tank"), Some("usb"), Some("/dev/b"), None]);
     }
 
     #[test]

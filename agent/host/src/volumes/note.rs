@@ -20,6 +20,7 @@ use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
 
 const NOTES: &str = ".volumes";
+const SMALL_DISK_PREFIX: &str = "with:";
 
 /// The identity of one volume. It survives a rename and a restore, and a volume that starts empty gets a new one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -30,6 +31,17 @@ impl VolumeId {
     /// Returns the id of a volume that `node` backed up with a release that had no ids.
     pub fn legacy(node: &NodeName, image: &str) -> Self {
         Self(format!("legacy:{node}:{image}"))
+    }
+
+    /// Returns the id under which a small disk is backed up with this volume. It has no identity of its own, because a
+    /// runner may create it anew at each start.
+    #[must_use]
+    pub fn of_small_disk(&self, name: &str) -> Self {
+        Self(format!("{SMALL_DISK_PREFIX}{}:{name}", self.0))
+    }
+
+    pub fn is_small_disk(&self) -> bool {
+        self.0.starts_with(SMALL_DISK_PREFIX)
     }
 }
 
@@ -64,6 +76,15 @@ pub struct Note {
     pub fork: Option<Fork>,
     #[serde(default)]
     pub set_aside: Option<SetAside>,
+    /// The files that the runner of the last start renames or removes. They count as images only while they exist.
+    #[serde(default)]
+    pub temporary: BTreeSet<String>,
+    /// When the volumes were last compared with their standby's copy.
+    #[serde(default)]
+    pub compared_at: Timestamp,
+    /// A random number of the last restore, by which its job recognises that it has taken effect.
+    #[serde(default)]
+    pub restore_id: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -115,6 +136,10 @@ impl Note {
             let legacy_image = (before.is_empty() && !is_new && self.backed_up.0 > 0).then(|| image.clone());
             let new = || Volume { id: VolumeId(random_hex(16)), file, legacy_image };
             self.volumes.insert(image.clone(), renamed.map_or_else(new, |(_, known)| known.clone()));
+        }
+        for gone in self.temporary.difference(images) {
+            self.images.remove(gone);
+            self.volumes.remove(gone);
         }
         let survives = |known: &Volume| self.volumes.values().any(|volume| volume.id == known.id);
         if !before.is_empty() && !before.values().any(survives) {

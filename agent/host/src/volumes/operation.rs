@@ -69,13 +69,17 @@ impl Operation<'_> {
         let directory = self.volumes.path(&own);
         let denied =
             || OperationError::Read { path: directory.clone(), source: std::io::ErrorKind::PermissionDenied.into() };
-        let mut images = self.volumes.images(&own)?.ok_or_else(denied)?;
-        images.retain(|image| note.volumes.contains_key(image));
-        if images.is_empty() {
+        let images = self.volumes.disks(self.instance)?.ok_or_else(denied)?;
+        let Some(first) = images.iter().find_map(|image| note.volumes.get(image)) else {
             return Err(OperationError::NoVolumes(directory));
-        }
+        };
+        let id_of = |image: &String| match note.volumes.get(image) {
+            Some(volume) => volume.id.clone(),
+            None => first.id.of_small_disk(image),
+        };
+        let ids = images.iter().map(|image| (image.clone(), id_of(image))).collect();
         let mut warnings = left_out::warnings(&directory, &note, &images);
-        let files = open_images(&directory, &images)?;
+        let files = open_images(&directory, &images, self.guest)?;
         store.ensure_space(&files.values().collect::<Vec<_>>())?;
         let allocated = files.values().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes())).sum();
         self.progress.check()?;
@@ -92,7 +96,7 @@ impl Operation<'_> {
             images: sizes.collect::<Result<_, OperationError>>()?,
             sequence: 0,
             created_at: self.now,
-            ids: images.iter().map(|image| (image.clone(), note.volumes[image].id.clone())).collect(),
+            ids,
             checksums: BTreeMap::new(),
             allocated_bytes: Some(allocated),
             runner: note.runner,

@@ -45,6 +45,11 @@ impl StagedRestore {
         self.staged.path()
     }
 
+    /// See [`Staged::id`].
+    pub fn id(&self) -> u64 {
+        self.staged.id()
+    }
+
     /// Adds a warning for each volume that neither the backup nor the host has, and that the instance had or that
     /// `runner` declares.
     pub fn name_empty_volumes(&mut self, note: Option<&Note>, runner: Option<&Path>) {

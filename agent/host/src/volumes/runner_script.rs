@@ -1,5 +1,6 @@
 //! What the script of a runner reveals about its volumes. A prebuilt runner has no other list of them.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::cleanup::SCRATCH;
@@ -29,6 +30,29 @@ impl RunnerScript {
         })
     }
 
+    /// Returns the files that the script renames or removes, and that its last `exec` does not name.
+    pub fn temporary_files(&self) -> BTreeSet<String> {
+        let exec = self.0.rmatch_indices("exec ").find(|(at, _)| !self.0[..*at].ends_with(char::is_alphanumeric));
+        let hypervisor = Self(exec.map(|(at, _)| self.0[at..].to_owned()).unwrap_or_default());
+        let mut files = BTreeSet::new();
+        for command in self.0.split(['\n', ';', '&', '|', '{', '}', '(', ')']) {
+            let words = command.split_whitespace().map(|word| word.trim_matches(['\'', '"']));
+            let mut words = words.skip_while(|word| ["then", "else", "do"].contains(word));
+            let program = words.next().and_then(|path| path.rsplit('/').next());
+            let operands: Vec<_> = words.filter(|word| !word.starts_with('-')).collect();
+            let consumed = match (program, &operands[..]) {
+                (Some("rm"), all) => all,
+                (Some("mv"), [sources @ .., _]) => sources,
+                _ => &[],
+            };
+            let names = consumed.iter().map(|path| path.trim_start_matches("./"));
+            files.extend(
+                names.filter(|name| !name.contains(['/', '$']) && !hypervisor.mentions(name)).map(str::to_owned),
+            );
+        }
+        files
+    }
+
     /// Returns the images that the script creates as microvm.nix does, with `truncate -s 64M 'data.img'`.
     pub fn created(&self) -> Vec<DeclaredVolume> {
         let parse = |rest: &str| {
@@ -50,6 +74,13 @@ mod tests {
         let script = RunnerScript("exec qemu -append root=fstab -drive file=pgdata.img,if=none ./a.img 'b c'".into());
         assert!(["pgdata.img", "a.img", "b c"].iter().all(|image| script.mentions(image)));
         assert!(!["data.img", "pgdata", "root"].iter().any(|image| script.mentions(image)));
+    }
+
+    #[test]
+    fn a_file_is_temporary_if_the_script_consumes_it_and_the_hypervisor_does_not_get_it() {
+        let script = "[ -e data.img ] || { truncate -s 2M .new; /bin/mv -f './.new' data.img; }\n\
+                      if true; then rm -f root.img unpacked.raw /tmp/a; fi\nexec qemu -drive file=root.img,if=none\n";
+        assert_eq!(Vec::from_iter(RunnerScript(script.into()).temporary_files()), [".new", "unpacked.raw"]);
     }
 
     #[test]

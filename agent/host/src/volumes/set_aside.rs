@@ -110,8 +110,8 @@ pub fn instance_of(name: &str) -> Option<InstanceId> {
 impl Note {
     /// Returns why a resync from the volumes of `primary` must not overwrite the copy that has this note.
     pub fn reason_to_keep(&self, primary: &Self) -> Option<Reason> {
-        // An older release drops the fork.
-        if let Some(fork) = primary.fork.as_ref().filter(|fork| self.fork.as_ref() != Some(*fork)) {
+        // A former primary has the later fork if the VM has failed over before that reached its standby.
+        if let Some(fork) = primary.fork.as_ref().or(self.fork.as_ref()).filter(|_| self.fork != primary.fork) {
             return Some(fork.reason);
         }
         let has_ids = !self.volumes.is_empty() && !primary.volumes.is_empty();
@@ -133,6 +133,7 @@ impl VolumeDir {
     /// # Errors
     /// `SetAside`, `Note`.
     pub fn set_aside(&self, instance: &InstanceId, since: Generation) -> Result<(), VolumesError> {
+        self.resume_switch(&instance.to_string())?;
         self.set_aside_locked(&self.lock_notes()?, instance, since, Reason::Abandoned)
     }
 
@@ -141,11 +142,12 @@ impl VolumeDir {
     /// # Errors
     /// `SetAside`, `Note`.
     pub fn set_aside_if_damaged(&self, instance: &InstanceId, note: &Note) -> Result<bool, VolumesError> {
-        let is_damaged = note.watch.damage.is_some();
-        if is_damaged {
-            self.set_aside_locked(&self.lock_notes()?, instance, note.since, Reason::DamagedPrimary)?;
-        }
-        Ok(is_damaged)
+        let reason = match note.watch {
+            Watch { damage: Some(_), .. } => Reason::DamagedPrimary,
+            Watch { is_disputed: true, .. } => Reason::CopiesDiffered,
+            _ => return Ok(false),
+        };
+        self.set_aside_locked(&self.lock_notes()?, instance, note.since, reason).map(|()| true)
     }
 
     pub(super) fn set_aside_locked(
@@ -159,6 +161,12 @@ impl VolumeDir {
         let path = self.path(&name);
         let note = self.read_note(&name).unwrap_or_default();
         if note.since != since || !path.exists() {
+            return Ok(());
+        }
+        if let Some(area) = self.area(&name) {
+            if let Some(aside) = self.switch_files(notes, &name, &area, None)? {
+                self.record_reason(notes, &aside, note, reason);
+            }
             return Ok(());
         }
         let aside = self.next_aside_name(&name);
@@ -262,6 +270,9 @@ impl VolumeDir {
                 return None;
             }
             let path = self.path(&name);
+            if self.is_beside(instance, &path) != self.is_beside(instance, &self.standby_path(instance)) {
+                return None;
+            }
             let images = note.watch.intact_images(&path)?;
             // An operator may have added files, and a link may be a volume that is in use.
             let is_own_image = |entry: io::Result<fs::DirEntry>| {

@@ -1,7 +1,7 @@
 //! A staging directory, in which new volumes are assembled and verified before they replace an instance's volumes.
 //!
-//! Until the replacement, which is one atomic exchange of two directories, the current volumes are not touched. The
-//! previous volumes are set aside and never deleted.
+//! Until the replacement, the current volumes are not touched. It is one atomic exchange of two directories, or a switch
+//! of the files in a [dedicated](super::dedicated) one. The previous volumes are set aside and never deleted.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -15,10 +15,12 @@ use blixard_core::types::InstanceId;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::cleanup::SCRATCH;
+use super::dedicated::link_or_copy;
 use super::note::Note;
+use super::pinned::Pinned;
 use super::set_aside::Reason;
 use super::watch::{Fork, Watch};
-use super::{VolumeDir, VolumesError};
+use super::{VolumeDir, VolumesError, random_hex};
 use crate::launcher::account::AccountIds;
 
 pub(super) const STAGED_PREFIX: &str = ".gathered-";
@@ -32,6 +34,9 @@ pub struct Staged {
     instance: InstanceId,
     owner: AccountIds,
     path: PathBuf,
+    /// Whether the instance's directory stays, with its subdirectories, and only receives the staged files.
+    is_dedicated: bool,
+    id: u64,
 }
 
 impl Staged {
@@ -42,8 +47,15 @@ impl Staged {
     /// `Stage`.
     pub fn create(volumes: &VolumeDir, instance: &InstanceId, owner: &AccountIds) -> Result<Self, VolumesError> {
         volumes.discard_staged(instance)?;
-        let path = volumes.path(&staged_name(instance));
-        let staged = Self { volumes: volumes.clone(), instance: instance.clone(), owner: owner.clone(), path };
+        let is_dedicated = volumes.create_area(instance, owner)?;
+        let staged = Self {
+            volumes: volumes.clone(),
+            instance: instance.clone(),
+            owner: owner.clone(),
+            path: volumes.path(&staged_name(instance)),
+            is_dedicated,
+            id: u64::from_str_radix(&random_hex(8), 16).expect("eight bytes fit"),
+        };
         // Only root has access until it is sealed, so that no hypervisor can plant a symlink in it.
         volumes.create().and_then(|()| DirBuilder::new().mode(0o700).create(&staged.path)).map_err(staged.error())?;
         Ok(staged)
@@ -51,6 +63,11 @@ impl Staged {
 
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns the [`Note::restore_id`] that the instance's volumes have after the replacement.
+    pub fn id(&self) -> u64 {
+        self.id
     }
 
     /// Creates an empty image that belongs to the VM user.
@@ -74,7 +91,8 @@ impl Staged {
 
     /// Hard-links everything in `directory` that has no replacement here.
     pub(super) fn link_from(&self, directory: &Path) -> Result<(), VolumesError> {
-        link_missing(directory, &self.path, MAX_DEPTH).map_err(self.error())
+        let depth = (!self.is_dedicated).then_some(MAX_DEPTH);
+        link_missing(directory, &self.path, depth).map_err(self.error())
     }
 
     /// Makes the staged volumes durable and ready to replace the current ones. `describe` completes their note, which
@@ -83,14 +101,17 @@ impl Staged {
     /// # Errors
     /// `Stage`, `Read`, `Note`.
     pub fn seal(&self, describe: impl FnOnce(&mut Note)) -> Result<(), VolumesError> {
-        let opened_up =
-            fs::set_permissions(&self.path, Permissions::from_mode(0o750)).and_then(|()| self.owner.chown(&self.path));
-        opened_up.and_then(|()| File::open(&self.path)?.sync_all()).map_err(self.error())?;
+        if !self.is_dedicated {
+            let opened_up = fs::set_permissions(&self.path, Permissions::from_mode(0o750));
+            opened_up.and_then(|()| self.owner.chown(&self.path)).map_err(self.error())?;
+        }
+        File::open(&self.path).and_then(|directory| directory.sync_all()).map_err(self.error())?;
         let name = staged_name(&self.instance);
         let images = self.volumes.images(&name)?.unwrap_or_default();
         let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
         let mut note = Note { images: BTreeSet::new(), watch: Watch::default(), ..current.clone() };
         describe(&mut note);
+        note.restore_id = self.id;
         if let Some(reason) = self.fork_reason(&current, &note) {
             note.fork = Some(Fork::new(reason));
         }
@@ -137,17 +158,24 @@ impl VolumeDir {
     /// must not be running.
     ///
     /// # Errors
-    /// `Stage` or `Note`, which leave the current volumes unchanged; `Unsynced`.
+    /// `Stage` or `Note`, which leave the current volumes unchanged; `Unsynced`; `Switch`.
     pub fn replace_with_staged(&self, instance: &InstanceId) -> Result<Option<Replaced>, VolumesError> {
         let notes = self.lock_notes()?;
         let (name, staged) = (instance.to_string(), staged_name(instance));
         if !self.has_sealed(instance) {
             return Ok(None);
         }
+        let previous_note = self.read_note(&name).unwrap_or_default();
+        if let Some(area) = self.area(&name) {
+            let aside = self.switch_files(&notes, &name, &area, Some(&self.path(&staged)))?;
+            if let Some(aside) = &aside {
+                self.record_reason(&notes, aside, previous_note, Reason::Replaced);
+            }
+            return Ok(Some(Replaced { previous: aside.map(|aside| self.path(&aside)) }));
+        }
         let path = self.path(&name);
         let aside_name = self.next_aside_name(&name);
         let aside = self.path(&aside_name);
-        let previous_note = self.read_note(&name).unwrap_or_default();
         let swap = || -> io::Result<Option<PathBuf>> {
             if !path.exists() {
                 return fs::rename(self.path(&staged), &path).map(|()| None);
@@ -177,6 +205,12 @@ impl VolumeDir {
         self.note_path(&staged).exists() && self.path(&staged).exists()
     }
 
+    /// Returns whether the staged volumes with this [`Staged::id`] have become the instance's.
+    pub fn has_taken_effect(&self, instance: &InstanceId, id: u64) -> bool {
+        let name = instance.to_string();
+        id != 0 && self.resume_switch(&name).is_ok() && self.read_note(&name).is_some_and(|note| note.restore_id == id)
+    }
+
     /// Returns the instances that have a staging directory.
     pub fn instances_with_staged(&self) -> Vec<InstanceId> {
         self.names().iter().filter_map(|name| name.strip_prefix(STAGED_PREFIX)?.parse().ok()).collect()
@@ -187,6 +221,7 @@ impl VolumeDir {
     /// # Errors
     /// `Stage`, `Note`.
     pub fn discard_staged(&self, instance: &InstanceId) -> Result<(), VolumesError> {
+        self.resume_switch(&instance.to_string())?;
         let (name, path) = (staged_name(instance), self.path(&staged_name(instance)));
         let failed = |source| VolumesError::Stage { path: path.clone(), source };
         if self.note_path(&name).exists() {
@@ -206,22 +241,26 @@ pub(super) fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Hard-links the files and symlinks of `from` that `to` lacks. Symlinks are not followed.
-fn link_missing(from: &Path, to: &Path, depth: usize) -> io::Result<()> {
+/// Hard-links the files and symlinks of `from` that `to` lacks, and those in subdirectories down to `depth`, if there is
+/// one. Symlinks are not followed.
+fn link_missing(from: &Path, to: &Path, depth: Option<usize>) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (file, target) = (entry.metadata()?, to.join(entry.file_name()));
-        if entry.file_name() == SCRATCH || target.symlink_metadata().is_ok() {
+        let name = entry.file_name();
+        let target = to.join(&name);
+        if name == SCRATCH || target.symlink_metadata().is_ok() {
             continue;
         }
-        if file.is_dir() {
+        let source = Pinned::open(&entry.path())?;
+        let file = &source.metadata;
+        if file.is_file() || file.is_symlink() {
+            link_or_copy(&entry.path(), &target)?;
+        } else if let Some(depth) = depth.filter(|_| file.is_dir()) {
             let depth = depth.checked_sub(1).ok_or_else(|| io::Error::other("subdirectories are nested too deeply"))?;
             fs::create_dir(&target)?;
-            link_missing(&entry.path(), &target, depth)?;
+            link_missing(&source.path(), &target, Some(depth))?;
             fs::set_permissions(&target, file.permissions())?;
             lchown(&target, Some(file.uid()), Some(file.gid()))?;
-        } else if file.is_file() || file.is_symlink() {
-            fs::hard_link(entry.path(), &target)?;
         }
     }
     Ok(())

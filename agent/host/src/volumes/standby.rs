@@ -11,7 +11,7 @@ use blixard_core::types::{Generation, InstanceId};
 use super::fd_link;
 use super::note::Note;
 use super::set_aside::Reason;
-use super::staging::ignore_missing;
+use super::staging::{Staged, ignore_missing};
 use super::watch::Watch;
 use super::{VolumeDir, VolumesError};
 use crate::launcher::account::AccountIds;
@@ -21,7 +21,7 @@ const STANDBY: &str = ".standby";
 impl VolumeDir {
     /// Returns the directory of this host's copy of an instance's volumes. Only root can enter it.
     pub fn standby_path(&self, instance: &InstanceId) -> PathBuf {
-        self.0.join(STANDBY).join(instance.to_string())
+        self.locate(&instance.to_string(), &format!("{STANDBY}/{instance}"))
     }
 
     /// Returns the directory with the images of that copy.
@@ -35,7 +35,7 @@ impl VolumeDir {
     /// `Read`, `SetAside`, `Note`.
     pub fn make_way(&self, instance: &InstanceId) -> Result<(), VolumesError> {
         let name = instance.to_string();
-        if self.images(&name)?.is_some_and(|images| images.is_empty()) && self.small_disks(instance).is_empty() {
+        if self.disks(instance)?.is_some_and(|disks| disks.is_empty()) {
             return Ok(());
         }
         self.set_aside(instance, self.read_note(&name).unwrap_or_default().since)
@@ -43,7 +43,9 @@ impl VolumeDir {
 
     /// Returns the instances of which this host has a standby copy.
     pub fn standby_copies(&self) -> Vec<InstanceId> {
-        let entries = fs::read_dir(self.0.join(STANDBY)).into_iter().flatten().flatten();
+        let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
+        let areas = list(&self.0).filter_map(|entry| self.area(entry.file_name().to_str()?));
+        let entries = areas.chain([self.0.clone()]).flat_map(|parent| list(&parent.join(STANDBY)));
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
@@ -56,7 +58,7 @@ impl VolumeDir {
     /// Like [`Self::note_since`], with all the files that a copy of the volumes has as its images.
     pub fn copied_files(&self, instance: &InstanceId, since: Generation) -> Option<Note> {
         let mut note = self.note_since(instance, since)?;
-        note.images.extend(self.small_disks(instance));
+        note.images.extend(self.disks(instance).ok().flatten().unwrap_or_default());
         Some(note)
     }
 
@@ -72,20 +74,32 @@ impl VolumeDir {
         note: &Note,
         owner: &AccountIds,
     ) -> Result<(), VolumesError> {
-        let (notes, name) = (self.lock_notes()?, instance.to_string());
+        let name = instance.to_string();
+        let is_dedicated = self.create_area(instance, owner)?;
+        self.resume_switch(&name)?;
+        if !self.is_beside(instance, images) {
+            // The copy is older than the instance's own file system.
+            let staged = Staged::create(self, instance, owner)?;
+            staged.link_from(images)?;
+            return self.install_copy(instance, staged.path(), note, owner);
+        }
+        let notes = self.lock_notes()?;
         // Fails unless the directory is empty.
         _ = fs::remove_dir(self.path(&name));
         let names = file_names(images).map_err(|source| VolumesError::Stage { path: images.to_owned(), source })?;
         let has_begun = self.note_since(instance, note.since).is_some();
-        if has_begun || names.iter().any(|image| fd_link::is_link(&self.path(&name).join(image))) {
-            // A guest has migrated here, and its hypervisor runs in the directory.
-            notes.write(&name, &self.note_of_copy(&name, images, note, owner)?)?;
-            let linked = link_all(images, &names, &self.path(&name));
-            self.notify_agent();
-            return linked.map_err(|source| VolumesError::Stage { path: self.path(&name), source });
+        // A guest that has migrated here has its hypervisor running in the directory.
+        let is_in_use = has_begun || names.iter().any(|image| fd_link::is_link(&self.path(&name).join(image)));
+        if !is_in_use {
+            self.set_aside_locked(&notes, instance, self.read_note(&name).unwrap_or_default().since, Reason::Replaced)?;
         }
-        self.set_aside_locked(&notes, instance, self.read_note(&name).unwrap_or_default().since, Reason::Replaced)?;
-        self.adopt_copy(&name, images, note, owner, |note| notes.write(&name, note))
+        // The note comes first, so that a scan never finds the volumes without it.
+        notes.write(&name, &self.note_of_copy(&name, images, note, owner)?)?;
+        let path = self.path(&name);
+        let installed =
+            if is_in_use || is_dedicated { link_all(images, &names, &path) } else { hand_over(images, &path, owner) };
+        self.notify_agent();
+        installed.map_err(|source| VolumesError::Stage { path, source })
     }
 
     /// Turns the directory `images` into set-aside volumes of an instance, which only an operator removes.
@@ -101,8 +115,12 @@ impl VolumeDir {
     ) -> Result<(), VolumesError> {
         let (notes, name) = (self.lock_notes()?, self.next_aside_name(&instance.to_string()));
         let names = file_names(images).map_err(|source| VolumesError::Stage { path: images.to_owned(), source })?;
-        let write = |own: &Note| notes.write(&name, &Note { watch: Watch::of(images, &names), ..own.clone() });
-        self.adopt_copy(&name, images, note, owner, write)
+        let own = self.note_of_copy(&name, images, note, owner)?;
+        notes.write(&name, &Note { watch: Watch::of(images, &names), ..own })?;
+        let path = if self.is_beside(instance, images) { self.path(&name) } else { self.0.join(&name) };
+        let moved = hand_over(images, &path, owner);
+        self.notify_agent();
+        moved.map_err(|source| VolumesError::Stage { path, source })
     }
 
     /// Gives the images of a copy to their owner, and returns their note on this host.
@@ -119,23 +137,6 @@ impl VolumeDir {
             }
         }
         Ok(own)
-    }
-
-    fn adopt_copy(
-        &self,
-        name: &str,
-        images: &Path,
-        note: &Note,
-        owner: &AccountIds,
-        write_note: impl FnOnce(&Note) -> Result<(), VolumesError>,
-    ) -> Result<(), VolumesError> {
-        // The note comes first, so that a scan never finds the volumes without it.
-        write_note(&self.note_of_copy(name, images, note, owner)?)?;
-        let moved = fs::set_permissions(images, Permissions::from_mode(0o750))
-            .and_then(|()| owner.chown(images))
-            .and_then(|()| fs::rename(images, self.path(name)))
-            .and_then(|()| File::open(&self.0)?.sync_all());
-        moved.map_err(|source| VolumesError::Stage { path: self.path(name), source })
     }
 
     /// Removes the images of an instance's superseded volumes, and then its directory unless anything else remains.
@@ -157,6 +158,14 @@ impl VolumeDir {
         self.notify_agent();
         Ok(())
     }
+}
+
+/// Durably renames a directory that only root could enter, and gives it to the VM user.
+fn hand_over(from: &Path, to: &Path, owner: &AccountIds) -> io::Result<()> {
+    fs::set_permissions(from, Permissions::from_mode(0o750))?;
+    owner.chown(from)?;
+    fs::rename(from, to)?;
+    File::open(to.parent().unwrap_or(to))?.sync_all()
 }
 
 /// Durably makes the files `names` of the directory `from` appear in `to`. They also stay in `from`, which is therefore

@@ -30,6 +30,7 @@ impl VolumeDir {
         runner: &Path,
     ) -> Result<(), VolumesError> {
         let name = instance.to_string();
+        self.resume_switch(&name)?;
         let lock = self.lock_notes()?;
         let mut note = self.read_note(&name);
         // Volumes without a note were added by an operator or predate notes. Volumes newer than the cluster's record
@@ -46,6 +47,7 @@ impl VolumeDir {
         }
         let is_recorded = note.as_ref().is_some_and(|note| note.since >= since);
         let mut noted = note.unwrap_or_default();
+        noted.temporary = temporary_files(runner, declared.as_deref());
         if let Some(images) = &images {
             self.check(&name, &noted, images, runner, declared.as_deref())?;
             // Without a standby, the relay does not learn of this start.
@@ -83,6 +85,10 @@ impl VolumeDir {
         runner: &Path,
         declared: Option<&[DeclaredVolume]>,
     ) -> Result<(), VolumesError> {
+        let mut note = note.clone();
+        let temporary = temporary_files(runner, declared);
+        note.images.retain(|image| !temporary.contains(image));
+        let note = &note;
         if let (true, Some(image)) = (images.is_empty(), note.images.first()) {
             return Err(self.missing(name, format!("{} not found", word(image))));
         }
@@ -151,6 +157,13 @@ impl VolumeDir {
     fn missing(&self, name: &str, what: String) -> VolumesError {
         VolumesError::Missing { instance: name.to_owned(), what, path: self.path(name) }
     }
+}
+
+/// Returns the files whose absence is no loss, because the runner itself consumes them.
+fn temporary_files(runner: &Path, declared: Option<&[DeclaredVolume]>) -> BTreeSet<String> {
+    let mut files = RunnerScript::read(runner).temporary_files();
+    files.retain(|name| find(declared.unwrap_or_default(), name).is_none());
+    files
 }
 
 /// Returns whether an image that once existed should still exist: the last start used it, and no new image has taken

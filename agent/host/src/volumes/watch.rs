@@ -9,7 +9,7 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use blixard_core::types::{Generation, InstanceId};
+use blixard_core::types::{Generation, InstanceId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::declared::word;
@@ -41,6 +41,8 @@ pub struct Watch {
     /// Whether a change has been copied since the guest last ran. Further edits belong to it, so that a long edit sets
     /// only one copy aside.
     has_forked: bool,
+    /// Whether a comparison has found a difference, and the standby may still be promoted with the other version.
+    pub(super) is_disputed: bool,
 }
 
 /// A change of an image that no guest has made.
@@ -179,7 +181,7 @@ impl Note {
     pub fn used_images(&self) -> impl Iterator<Item = &String> {
         let is_used =
             |image: &&String| self.declared.as_ref().is_none_or(|all| all.iter().any(|volume| volume.image == **image));
-        self.images.iter().filter(is_used)
+        self.images.difference(&self.temporary).filter(is_used)
     }
 
     pub(super) fn record_event(&mut self, directory: &Path, event: Event) {
@@ -191,9 +193,13 @@ impl Note {
             watch.has_forked = false;
         }
         watch.damage = watch.damage_in(&now);
+        watch.is_disputed &= !matches!(event, Event::LiveResync | Event::Resync);
         match (event, watch.damage.as_ref().map(|damage| damage.reason)) {
             (Event::Running | Event::Stopped, None) => watch.images.append(&mut now),
-            (Event::Difference, _) => self.fork = Some(Fork::new(Reason::CopiesDiffered)),
+            (Event::Difference, _) => {
+                watch.is_disputed = true;
+                self.fork = Some(Fork::new(Reason::CopiesDiffered));
+            }
             (Event::Start, reason) => {
                 self.fork = reason.map(Fork::new).or(self.fork.take());
                 *watch = Watch::default();
@@ -203,7 +209,7 @@ impl Note {
                 if event == Event::Resync || reason != Reason::ImageReplaced =>
             {
                 self.fork = Some(Fork::new(reason));
-                *watch = Watch { images: now, damage: None, has_forked: event == Event::Resync };
+                *watch = Watch { images: now, damage: None, has_forked: event == Event::Resync, is_disputed: false };
             }
             _ => {}
         }
@@ -211,6 +217,21 @@ impl Note {
 }
 
 impl VolumeDir {
+    /// Records that the volumes of generation `since` have been compared with their copy.
+    ///
+    /// # Errors
+    /// `Note`.
+    pub fn record_comparison(
+        &self,
+        instance: &InstanceId,
+        since: Generation,
+        at: Timestamp,
+    ) -> Result<(), VolumesError> {
+        let notes = self.lock_notes()?;
+        let Some(note) = self.note_since(instance, since) else { return Ok(()) };
+        notes.write(&instance.to_string(), &Note { compared_at: at, ..note })
+    }
+
     /// Records an event of the volumes of generation `since`. Returns any damage that has not been used or copied yet.
     ///
     /// # Errors

@@ -1,14 +1,12 @@
 //! Identity, retention and verification in a directory, and the pause of a guest.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
 
 use blixard_core::types::StorePath;
 use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::guest::RunState;
 use blixard_host::volumes::snapshots::snapshot_for;
 use blixard_host::volumes::store::Store as _;
-use blixard_sys::error_chain;
 
 use crate::host::{DAY_MS, Host, new_host, text_of};
 
@@ -188,21 +186,6 @@ fn a_cancelled_or_concurrent_operation_changes_nothing() {
     assert!(matches!(host.back_up_to(&mut other_host, 1), Err(OperationError::Cancelled(_))));
     assert!(matches!(host.restore(None), Err(OperationError::Cancelled(_))));
     assert_eq!((host.names(&host.store()), host.leftovers()), (vec![first], vec![]));
-}
-
-#[test]
-fn as_root_a_link_to_a_file_that_the_vm_cannot_read_is_refused() {
-    let (dir, host) = new_host();
-    host.write("data.img", "data");
-    let secret = dir.path().join("secret");
-    fs::write(&secret, "key").unwrap();
-    fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
-    symlink(&secret, host.path("stolen.img")).unwrap();
-    chown(host.path(""), Some(990), Some(990)).unwrap();
-    let error = error_chain(&host.back_up_to(&mut host.store(), 0).unwrap_err());
-    assert!(error.contains("stolen.img is a link"), "{error}");
-    chown(&secret, Some(990), None).unwrap();
-    host.back_up_to(&mut host.store(), 0).unwrap();
 }
 
 #[test]

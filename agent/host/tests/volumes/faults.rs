@@ -4,10 +4,13 @@
 //! Each test runs itself under strace, which injects the fault. `BLIXARD_SEED=N` selects other clocks.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, thread};
 
+use blixard_core::types::Timestamp;
+use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::import::{ImportError, ImportRequest, PreparedImport, prepare_import};
 use blixard_host::volumes::store::Store;
 
@@ -122,6 +125,10 @@ fn assert_nothing_lost(host: &Host) {
 
 /// Runs `operation` with each fault at each step. `is_done` tells whether it has had its effect.
 fn inject_faults(operation: fn(&Host) -> bool, is_done: fn(&Host) -> bool) {
+    inject_faults_after(|_| {}, operation, is_done);
+}
+
+fn inject_faults_after(set_up: fn(&Host), operation: fn(&Host) -> bool, is_done: fn(&Host) -> bool) {
     if let Some(root) = child_root() {
         let host = Host::new(&root);
         host.now.set(fs::read_to_string(root.join("now")).unwrap().parse().unwrap());
@@ -134,6 +141,7 @@ fn inject_faults(operation: fn(&Host) -> bool, is_done: fn(&Host) -> bool) {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let host = Host::new(dir.path());
         prepare(&host, &mut random);
+        set_up(&host);
         let Outcome { succeeded, trace } = run_child(dir.path(), calls, fault, None);
         println!(
             "seed {seed}, {calls} {fault:?}: succeeded: {succeeded}; {}",
@@ -141,6 +149,8 @@ fn inject_faults(operation: fn(&Host) -> bool, is_done: fn(&Host) -> bool) {
         );
         assert!(fault.is_none() || trace.contains("(INJECTED)") || trace.contains("killed by SIGKILL"), "{trace}");
         assert!(!succeeded || is_done(&host), "it reported success");
+        // The agent's next scan, which also precedes a start, completes an interrupted switch of files.
+        host.volumes.find(&BackupSchedule::default(), Timestamp(1)).unwrap();
         assert_nothing_lost(&host);
         host.now.set(random.u64(0..40_000) * DAY_MS);
         assert!(operation(&host) && is_done(&host), "the rerun failed");
@@ -170,6 +180,18 @@ fn a_restore_survives_a_fault_at_every_step() {
     inject_faults(
         |host| host.restore(Some(&fs::read_to_string(host.root.join("tuesday")).unwrap())).is_ok(),
         |host| host.contents() == both("tuesday"),
+    );
+}
+
+#[test]
+fn a_restore_within_a_dedicated_file_system_survives_a_fault_at_every_step() {
+    inject_faults_after(
+        |host| {
+            fs::create_dir(host.path(".blixard")).unwrap();
+            fs::set_permissions(host.path(""), fs::Permissions::from_mode(0o1770)).unwrap();
+        },
+        |host| host.restore(Some(&fs::read_to_string(host.root.join("tuesday")).unwrap())).is_ok(),
+        |host| host.contents() == both("tuesday") && host.path(".blixard/db-0.given-up-1").exists(),
     );
 }
 

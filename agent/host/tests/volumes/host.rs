@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::{InstanceId, NodeName, Timestamp};
-use blixard_host::launcher::account::AccountIds;
+use blixard_host::launcher::account::{AccountError, AccountIds};
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup::BackupOptions;
@@ -38,11 +38,16 @@ pub struct Host {
     /// Whether a request to pause takes effect, but reports an error.
     pub is_pause_failing: Cell<bool>,
     pub is_home: Cell<bool>,
+    pub account: RefCell<AccountIds>,
 }
 
 impl Guest for Host {
     fn state(&self) -> RunState {
         self.state.borrow().clone()
+    }
+
+    fn account(&self) -> Result<AccountIds, AccountError> {
+        Ok(self.account.borrow().clone())
     }
 
     fn is_home(&self) -> bool {
@@ -71,6 +76,7 @@ impl Host {
             pauses: RefCell::default(),
             is_pause_failing: Cell::new(false),
             is_home: Cell::new(false),
+            account: RefCell::new(Self::owner()),
         }
     }
 

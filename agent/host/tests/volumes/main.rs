@@ -1,6 +1,7 @@
 //! Backups, snapshots and restores on real files, without a cluster.
 
 mod backups;
+mod disks;
 mod faults;
 mod host;
 mod mounted;

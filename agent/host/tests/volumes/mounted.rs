@@ -5,10 +5,14 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use blixard_core::types::{Generation, Timestamp};
 use blixard_host::volumes::backup::BackupOptions;
+use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::copy::disable_copy_on_write;
 use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::guest::RunState;
+use blixard_host::volumes::probe::{Condition, probe};
+use blixard_host::volumes::restore::Role;
 use blixard_host::volumes::space::SpaceError;
 
 use crate::host::{Host, new_host, text_of};
@@ -115,4 +119,51 @@ fn as_root_snapshots_and_rollbacks_share_blocks_on_btrfs_and_xfs() {
         assert_eq!(text_of(&host.path("data.img")), "data");
         assert!(mount.free_mib() + 16 > free, "{kind}: {free} MiB were free, and {} are", mount.free_mib());
     }
+}
+
+#[test]
+fn as_root_volumes_in_a_mount_of_their_own_are_restored_set_aside_and_taken_back() {
+    let (_dir, host) = new_host();
+    host.back_up("before the mount", 0);
+    host.volumes.set_aside(&host.instance, Generation(0)).unwrap();
+    let _mount = Mount::tmpfs(&host.path(""), 40);
+    let name = host.back_up("monday", 0);
+    host.write("data.img", "tuesday");
+    fs::create_dir(host.path("share")).unwrap();
+    host.restore(Some(&name)).unwrap();
+    let found = || host.volumes.find(&BackupSchedule::default(), Timestamp(1)).unwrap();
+    let texts = || found().iter().map(|found| host.contents_of(&found.name)["data.img"].clone()).collect::<Vec<_>>();
+    assert_eq!(texts(), ["monday", "before the mount", "tuesday"]);
+    assert!(host.path("share").exists() && host.path(".blixard/db-0.given-up-2").exists());
+
+    host.volumes.set_aside(&host.instance, Generation(0)).unwrap();
+    assert_eq!(texts(), ["before the mount", "tuesday", "monday"]);
+    for (copy, text) in [("db-0.given-up-2", "tuesday"), ("db-0.given-up-1", "before the mount")] {
+        let _staged = host.operation().stage_set_aside(copy, Role::Own, &Host::owner()).unwrap();
+        host.volumes.replace_with_staged(&host.instance).unwrap().unwrap();
+        assert_eq!(text_of(&host.path("data.img")), text);
+    }
+}
+
+#[test]
+fn as_root_an_area_that_the_vm_user_has_planted_is_not_used() {
+    let (dir, host) = new_host();
+    let _mount = Mount::tmpfs(&host.path(""), 40);
+    host.back_up("monday", 0);
+    std::os::unix::fs::symlink(dir.path(), host.path(".blixard")).unwrap();
+    let error = blixard_sys::error_chain(&host.restore(None).unwrap_err());
+    assert!(error.contains("not a directory that belongs to root"), "{error}");
+}
+
+#[test]
+fn as_root_a_probe_tells_a_full_file_system_from_a_read_only_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Mount::tmpfs(dir.path(), 1);
+    assert_eq!([probe(&disk.0, 0), probe(&disk.0.join("absent"), 0)], [Condition::Working, Condition::Working]);
+    assert_eq!(probe(&disk.0, 2 << 20), Condition::Full);
+    let read_only = dir.path().join("read-only");
+    fs::create_dir(&read_only).unwrap();
+    run(Command::new("mount").args(["-t", "tmpfs", "-o", "ro", "test"]).arg(&read_only));
+    assert!(probe(&Mount(read_only).0, 0).is_failed());
+    assert!(blixard_host::inventory::persistence::is_in_memory(&disk.0));
 }

@@ -74,6 +74,7 @@ pub fn run_relay(listen: SocketAddr) {
         listen,
         bandwidth_mib: None,
         migration_bandwidth_mib: NonZeroU32::MAX,
+        compare_interval: None,
         stall_timeout: STALL_TIMEOUT,
         hypervisors,
     };

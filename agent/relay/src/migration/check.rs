@@ -1,24 +1,40 @@
 //! The source's examination of its running hypervisor, which is more exact than that of the runner's script.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use blixard_core::migration::{Failure, Order};
 use blixard_core::types::StorePath;
+use blixard_host::disk_watch::file_systems::PROBE_INTERVAL;
 use blixard_host::guest::saved_files;
 use blixard_host::run_dir;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::volumes::declared::word;
+use blixard_host::volumes::probe::{Condition, probe};
 use blixard_host::volumes::qemu::{MIN_VERSION, drives};
 use serde_json::json;
 
 use super::qemu::{Info, cpu_features};
 use super::wire::Guest;
-use super::{Migrator, failed, sanitise};
+use super::{Migrator, RETRY_DELAY, failed, sanitise};
+
+/// The time in which the agent learns of a failed disk.
+const FAILED_DISK_TIMEOUT: Duration = PROBE_INTERVAL.saturating_add(Duration::from_secs(5));
 
 impl Migrator {
     /// Returns the hypervisor's process and what its target must match, if the guest can migrate.
     pub(super) fn check(&self, order: &Order) -> Result<(i32, Guest), Failure> {
         let unsupported = |why: String| Err(Failure::Unsupported(sanitise(&why)));
+        if order.copy.is_some()
+            && let Condition::Failed(cause) = probe(&self.directory(), 0)
+        {
+            // The agent is about to replace this migration with a restart, if the VM has automatic failover.
+            let began = Instant::now();
+            while self.has_order(order) && began.elapsed() < FAILED_DISK_TIMEOUT {
+                self.mailbox.wait([], RETRY_DELAY);
+            }
+            return unsupported(format!("the file system of its volumes has failed: {cause}"));
+        }
         let pid = self.qemu().ok_or_else(|| Failure::Error("the guest is not running".to_owned()))?;
         let Some(booted) = run_dir::read::<StorePath>(&self.run_dir().vm_booted(&self.instance)).map_err(failed)?
         else {

@@ -11,6 +11,7 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use blixard_core::replication::Guard;
+use blixard_host::migration::Hold;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::watch::Event;
 use blixard_sys::error_chain;
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::Primary;
 use super::nbd::Server;
 use super::source::{Source, SourceError, Stamp, survey};
+use crate::handoff::Handoff;
 use crate::qemu::{Activity, MirrorError};
 use crate::wire::ImageSpec;
 
@@ -43,7 +45,7 @@ pub struct Mirrors {
     /// The files when the jobs became ready. Those without a job must not change.
     #[serde(default)]
     stamp: Option<Stamp>,
-    /// Whether the disk has been full. QEMU does not pass on a write that has failed halfway.
+    /// Whether the disk has been full or has failed. QEMU does not pass on a write that has failed halfway.
     #[serde(default)]
     has_failed_writes: bool,
 }
@@ -98,6 +100,7 @@ impl Primary<'_> {
             Activity::Qemu(_) => self.guest.is_unsupported.then_some(Tracking::Untracked),
             // A precopy would forget that the files were in sync, only because QEMU is slow to start.
             Activity::Other if self.state.stamp.is_some() && since.elapsed() < SLOW_START_TIME => None,
+            _ if self.worker.has_handoff() && since.elapsed() < SLOW_START_TIME => None,
             _ => (since.elapsed() >= PRECOPY_DELAY).then_some(Tracking::Untracked),
         }
     }
@@ -140,11 +143,27 @@ impl Primary<'_> {
         // A replacement between these two steps changes the stamp again.
         let (stamp, source) = (Stamp::of(&self.directory(), &note)?, Source::open(&self.directory(), &note)?);
         let is_known = self.source.replace(source).is_some() && self.state.stamp.as_ref() == Some(&stamp);
-        if !is_known || tracking == Tracking::Untracked {
+        let inherited =
+            self.worker.replace_handoff(None).and_then(|handoff| handoff.lineage_of(&self.directory(), &note.images));
+        self.lineage = inherited.unwrap_or(self.lineage);
+        if !(is_known || inherited.is_some()) || tracking == Tracking::Untracked {
             self.mark_all_dirty();
         }
         self.state.stamp = (tracking != Tracking::Untracked).then_some(stamp);
         Ok(())
+    }
+
+    /// Returns what this host must remember of its volumes as it stops being the primary, if they equal the copy.
+    pub(super) fn handoff(&self) -> Option<Handoff> {
+        let hold = Hold::read(&self.worker.settings().run_dir, &self.worker.instance);
+        let has_left = !self.is_mirrored() || matches!(hold, Ok(Some(Hold::Sent(_))));
+        let is_equal =
+            matches!(self.state.guard, Guard::Held(_)) && self.dirty.count() == 0 && self.unanswered.is_empty();
+        // A change after this step ends the handoff, and one before it is noticed below.
+        let handoff = Handoff::of(self.lineage, &self.directory(), &self.note().ok()?.images)?;
+        let is_unchanged =
+            if self.is_mirrored() { self.unmirrored_change().is_none() } else { self.is_accounted_for() };
+        (has_left && is_equal && is_unchanged).then_some(handoff)
     }
 
     pub(super) fn watch_guest(&mut self) {
@@ -217,6 +236,7 @@ impl Primary<'_> {
                 !has_writes && self.unanswered.is_empty() && server.has_closed(&active)
             });
         (self.unanswered, self.stalled_since) = (Vec::new(), None);
+        self.unreadable = None;
         // The next hypervisor cannot have written yet if a claim has kept it from starting.
         let is_unchanged = !self.state.guard.may_diverge() || self.worker.activity() == Activity::Idle;
         let stamp = self.source.as_ref().map_or_else(|| self.stamp().ok(), Source::stamp).filter(|_| is_unchanged);
@@ -243,9 +263,16 @@ impl Primary<'_> {
         }
     }
 
+    /// Returns whether a write of the guest may have failed halfway.
+    pub(super) fn has_disk_fault(&self) -> bool {
+        let run_dir = &self.worker.settings().run_dir;
+        run_dir.vm_disk_full(&self.worker.instance).exists() || run_dir.vm_disk_error(&self.worker.instance).exists()
+    }
+
     fn watch_qemu(&mut self, pid: i32) {
+        let has_disk_fault = self.has_disk_fault();
         if let Some(mirrors) = &mut self.state.mirrors {
-            mirrors.has_failed_writes |= self.worker.settings().run_dir.vm_disk_full(&self.worker.instance).exists();
+            mirrors.has_failed_writes |= has_disk_fault;
         }
         if let Some(image) = self.unmirrored_change() {
             self.deactivate();

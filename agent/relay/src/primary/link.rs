@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::replication::{CopyState, Denial, Guard};
 use blixard_core::untrusted;
+use blixard_host::volumes::note::Note;
 use blixard_sys::error_chain;
 
 use super::Primary;
@@ -52,7 +53,8 @@ pub struct Link {
     pub is_open: bool,
     pub tracking: Tracking,
     pub resync: Option<Resync>,
-    note: Vec<u8>,
+    /// The last note that was sent.
+    pub note: Note,
     pinged_at: Instant,
     opened_at: Instant,
 }
@@ -119,6 +121,10 @@ impl Backoff {
     }
 }
 
+fn encode(note: &Note) -> Vec<u8> {
+    serde_json::to_vec(note).expect("a note is serialisable")
+}
+
 impl Primary<'_> {
     /// Returns how changes are tracked, if there should be a connection.
     fn wanted_link(&self) -> Option<Tracking> {
@@ -183,9 +189,8 @@ impl Primary<'_> {
         );
     }
 
-    fn encoded_note(&self) -> Vec<u8> {
-        let note = self.worker.settings().volumes.read_note(&self.worker.instance.to_string()).unwrap_or_default();
-        serde_json::to_vec(&note).expect("a note is serialisable")
+    fn read_note(&self) -> Option<Note> {
+        self.worker.settings().volumes.read_note(&self.worker.instance.to_string())
     }
 
     fn greet(&mut self, mut channel: Channel, tracking: Tracking) {
@@ -206,8 +211,12 @@ impl Primary<'_> {
         {
             return self.fail(error_chain(&error));
         }
+        // A standby uses this note only for a resync, so a claim survives a disk from which it cannot be read.
+        let Some(note) = self.read_note().or_else(|| (!self.state.guard.may_diverge()).then(Note::default)) else {
+            return self.fail("cannot read the note of the volumes\nhint: check the primary's disk".to_owned());
+        };
         let (Some(order), Some(source)) = (&self.order, &self.source) else { return };
-        let (lineage, note, now) = (blixard_cluster::pki::random(), self.encoded_note(), Instant::now());
+        let (lineage, now) = (blixard_cluster::pki::random(), Instant::now());
         let hello = Hello {
             instance: self.worker.instance.clone(),
             attempt: order.attempt,
@@ -216,7 +225,7 @@ impl Primary<'_> {
             allocated_bytes: source.allocated_bytes(),
             lineages: [self.lineage, lineage],
         };
-        channel.send(&hello, &note);
+        channel.send(&hello, &encode(&note));
         let pending = [(now, Purpose::Hello(lineage))].into();
         let link = Link {
             channel,
@@ -267,14 +276,15 @@ impl Primary<'_> {
 
     /// Checks that the standby responds, and passes on changes of the note, such as a backup.
     fn ping(&mut self) {
-        let note = self.encoded_note();
+        let note = self.read_note();
         let Some(link) = self.connection.link_mut() else { return };
         link.pinged_at = Instant::now();
-        if note == link.note {
-            link.send(Request::Ping, &[], Purpose::Other);
-        } else {
-            link.send(Request::Note, &note, Purpose::Other);
-            link.note = note;
+        match note.filter(|note| *note != link.note) {
+            None => link.send(Request::Ping, &[], Purpose::Other),
+            Some(note) => {
+                link.send(Request::Note, &encode(&note), Purpose::Other);
+                link.note = note;
+            }
         }
     }
 

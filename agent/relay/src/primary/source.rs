@@ -10,6 +10,7 @@ use blixard_core::types::{Generation, InstanceId};
 use blixard_host::volumes::checksum::is_zero;
 use blixard_host::volumes::cleanup::SCRATCH;
 use blixard_host::volumes::declared::word;
+use blixard_host::volumes::dedicated::is_reserved;
 use blixard_host::volumes::note::{FileIdentity, Note};
 use blixard_host::volumes::{VolumeDir, VolumesError};
 use serde::{Deserialize, Serialize};
@@ -72,15 +73,13 @@ pub struct Piece {
 
 /// Returns the note of the volumes of generation `since`, with their current images. None may be missing.
 pub fn survey(volumes: &VolumeDir, instance: &InstanceId, since: Generation) -> Result<Note, SourceError> {
-    let name = instance.to_string();
-    let directory = volumes.path(&name);
+    let directory = volumes.path(&instance.to_string());
     let mut note = volumes.note_since(instance, since).ok_or_else(|| SourceError::Missing(directory.clone()))?;
-    let images = volumes.images(&name)?.unwrap_or_default();
+    let images = volumes.disks(instance)?.unwrap_or_default();
     if let Some(missing) = note.used_images().find(|image| !images.contains(*image)) {
         return Err(SourceError::Missing(directory.join(missing)));
     }
-    note.images = images.into_iter().filter(|image| !VolumeDir::is_runtime_disk(image)).collect();
-    note.images.extend(volumes.small_disks(instance));
+    note.images = images;
     if note.images.is_empty() { Err(SourceError::Missing(directory)) } else { Ok(note) }
 }
 
@@ -110,7 +109,11 @@ impl Source {
         let failed = |path: PathBuf| move |source| SourceError::Read { path, source };
         for entry in fs::read_dir(directory).map_err(failed(directory.to_owned()))?.flatten() {
             let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
-            let has_files = || name != SCRATCH && fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
+            let has_files = || {
+                name != SCRATCH
+                    && !is_reserved(&name)
+                    && fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some())
+            };
             let is_image = note.images.contains(&name);
             if entry.file_type().is_ok_and(|kind| {
                 (kind.is_symlink() && is_image) || (kind.is_dir() && has_files()) || (is_image && name.starts_with('.'))

@@ -48,9 +48,10 @@ impl Primary<'_> {
         }
         // The guest's writes leave before the next chunk is read.
         self.flush_link();
-        if let Err(error) = self.step_resync().and_then(|()| self.step_verification()) {
+        if let Err(error) = self.step_resync() {
             self.fail(error_chain(&error));
         }
+        self.step_verification();
         self.flush_link();
         let is_connected = self.guest.server.as_ref().is_some_and(super::nbd::Server::has_clients);
         state(self) != before || is_connected != was_connected

@@ -1,4 +1,4 @@
-//! Compares the volumes of a running guest with their copy, at a user's request.
+//! Compares the volumes of a running guest with their copy, at a user's request or on a schedule.
 //!
 //! A chunk also differs while a write is on its way to the standby. So the differing chunks are compared again a few
 //! times, and those that the guest is still writing count as busy.
@@ -6,10 +6,14 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::replication::Guard;
+use blixard_core::types::Timestamp;
 use blixard_host::relay::{Comparison, Progress, Response, write_line};
+use blixard_host::volumes::declared::word;
+use blixard_sys::{error_chain, wall_clock};
 
 use super::guest::Tracking;
 use super::link::Purpose;
@@ -18,15 +22,27 @@ use super::source::SourceError;
 use super::{PROGRESS_INTERVAL, Primary};
 use crate::chunks::{CHUNK_BYTES, Chunks};
 use crate::image::digest;
+use crate::service::lock;
 use crate::wire::Request;
 
 const ROUNDS: u32 = 5;
 /// The pause after a round, in which the writes that were in progress arrive.
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
+/// The time that a scheduled comparison takes for a chunk with data, which limits it to 16 MiB/s.
+const SCHEDULED_CHUNK_TIME: Duration = Duration::from_micros(62_500);
+
+enum Requester {
+    User(UnixStream),
+    /// A host runs one scheduled comparison at a time.
+    Schedule {
+        _turn: Arc<()>,
+    },
+    /// The comparison is abandoned. The pending requests still need their responses.
+    Nobody,
+}
 
 pub struct Verification {
-    /// `None` once the client has gone. The pending requests still need their responses.
-    client: Option<UnixStream>,
+    requester: Requester,
     round: u32,
     remaining: Chunks,
     pending: usize,
@@ -36,9 +52,32 @@ pub struct Verification {
     /// When the pause after this round ends.
     pause_until: Option<Instant>,
     reported_at: Instant,
+    not_before: Instant,
 }
 
 impl Verification {
+    fn new(requester: Requester, chunks: u64, pending: usize) -> Self {
+        Self {
+            requester,
+            round: 1,
+            remaining: Chunks::from(0..chunks),
+            pending,
+            differing: Chunks::default(),
+            written: Chunks::default(),
+            pause_until: None,
+            reported_at: Instant::now(),
+            not_before: Instant::now(),
+        }
+    }
+
+    pub const fn is_scheduled(&self) -> bool {
+        matches!(self.requester, Requester::Schedule { .. })
+    }
+
+    const fn is_abandoned(&self) -> bool {
+        matches!(self.requester, Requester::Nobody)
+    }
+
     pub fn record_write(&mut self, chunks: Range<u64>) {
         self.written.insert(chunks);
     }
@@ -49,34 +88,41 @@ impl Verification {
     }
 
     pub fn next_step(&self) -> Option<Instant> {
-        (self.remaining.count() > 0 && self.pending < window(Tracking::Mirrored)).then(Instant::now)
+        let window = if self.is_scheduled() { 1 } else { window(Tracking::Mirrored) };
+        (self.remaining.count() > 0 && self.pending < window).then_some(self.not_before)
     }
 
-    fn respond(self, response: &Response) {
-        _ = self.client.map(|client| write_line(&client, response));
+    fn abandon(&mut self) {
+        self.requester = Requester::Nobody;
+        self.remaining = Chunks::default();
+    }
+
+    /// Returns false if the user has gone.
+    fn respond(&self, response: &Response) -> bool {
+        !matches!(&self.requester, Requester::User(client) if write_line(client, response).is_err())
     }
 }
 
 impl Primary<'_> {
     pub(super) fn watch_verification(&mut self, client: Option<UnixStream>) {
-        if let Some(client) = client {
-            self.begin_verification(client);
+        match client {
+            Some(client) => self.begin_verification(client),
+            None => self.follow_schedule(),
         }
         let (Some(verification), Some(source), now) = (&mut self.verification, &self.source, Instant::now()) else {
             return;
         };
         if now - verification.reported_at >= PROGRESS_INTERVAL {
             let remaining_bytes = (verification.remaining.count() * CHUNK_BYTES).min(source.bytes());
-            let progress = Response::Progress(Progress { remaining_bytes, total_bytes: source.bytes() });
             verification.reported_at = now;
-            if verification.client.take_if(|client| write_line(client, &progress).is_err()).is_some() {
-                verification.remaining = Chunks::default();
+            if !verification.respond(&Response::Progress(Progress { remaining_bytes, total_bytes: source.bytes() })) {
+                verification.abandon();
             }
         }
         if verification.pending > 0 || verification.remaining.count() > 0 {
             return;
         }
-        if verification.differing.count() > 0 && verification.client.is_some() {
+        if verification.differing.count() > 0 && !verification.is_abandoned() {
             if now < *verification.pause_until.get_or_insert(now + ROUND_PAUSE) {
                 return;
             }
@@ -90,24 +136,21 @@ impl Primary<'_> {
         self.end_verification();
     }
 
-    fn begin_verification(&mut self, client: UnixStream) {
+    /// Returns the number of chunks, if they can be compared now.
+    fn comparable_chunks(&self) -> Option<u64> {
         let is_in_sync =
             matches!(self.state.guard, Guard::Held(_)) && self.connection.link().is_some_and(|link| link.is_open);
-        let why = match &self.source {
-            _ if self.verification.is_some() => "another comparison is in progress\nhint: wait for it to end",
-            Some(source) if is_in_sync && self.is_mirrored() => {
-                let (remaining, [differing, written]) = (Chunks::from(0..source.chunks()), <_>::default());
-                let (client, reported_at) = (Some(client), Instant::now());
-                self.verification = Some(Verification {
-                    client,
-                    round: 1,
-                    remaining,
-                    pending: 0,
-                    differing,
-                    written,
-                    pause_until: None,
-                    reported_at,
-                });
+        self.source.as_ref().filter(|_| is_in_sync && self.is_mirrored()).map(super::source::Source::chunks)
+    }
+
+    fn begin_verification(&mut self, client: UnixStream) {
+        let why = match (&self.verification, self.comparable_chunks()) {
+            (Some(Verification { requester: Requester::User(_), .. }), _) => {
+                "another comparison is in progress\nhint: wait for it to end"
+            }
+            (earlier, Some(chunks)) => {
+                let pending = earlier.as_ref().map_or(0, |earlier| earlier.pending);
+                self.verification = Some(Verification::new(Requester::User(client), chunks, pending));
                 return;
             }
             _ if self.is_mirrored() => "the copy is not in sync\nhint: wait for the resync, which compares it too",
@@ -116,9 +159,45 @@ impl Primary<'_> {
         _ = write_line(&client, &Response::Failed(format!("cannot compare the volumes with their copy: {why}")));
     }
 
+    fn follow_schedule(&mut self) {
+        let Some(interval) = self.worker.settings().compare_interval else { return };
+        // A sealed copy refuses requests, and a write that has failed halfway is a difference.
+        let is_disturbed = || self.worker.mailbox.lock().is_migrating || self.has_disk_fault();
+        if let Some(verification) = &self.verification {
+            if verification.is_scheduled() && is_disturbed() {
+                self.verification.iter_mut().for_each(Verification::abandon);
+            }
+            return;
+        }
+        let (Some(chunks), Some(link)) = (self.comparable_chunks(), self.connection.link()) else { return };
+        let last = if self.compared_at == Timestamp(0) { link.note.compared_at } else { self.compared_at };
+        if last == Timestamp(0) {
+            // The first interval begins with the first complete copy.
+            return self.record_comparison();
+        }
+        // A clock that was far ahead must not end the comparisons.
+        if Duration::from_millis(wall_clock::now().abs_diff(last.0)) < interval || is_disturbed() {
+            return;
+        }
+        let turn = lock(&self.worker.shared.comparison_turn);
+        if Arc::strong_count(&turn) == 1 {
+            self.verification = Some(Verification::new(Requester::Schedule { _turn: Arc::clone(&turn) }, chunks, 0));
+        }
+    }
+
+    fn record_comparison(&mut self) {
+        let now = Timestamp(wall_clock::now());
+        self.compared_at = now;
+        if let Err(error) =
+            self.worker.settings().volumes.record_comparison(&self.worker.instance, self.state.since, now)
+        {
+            tracing::warn!(instance = %self.worker.instance, error = error_chain(&error), "cannot record a comparison");
+        }
+    }
+
     fn end_verification(&mut self) {
         let Some((mut verification, source)) = self.verification.take().zip(self.source.as_ref()) else { return };
-        if verification.client.is_none() {
+        if verification.is_abandoned() {
             return;
         }
         let busy = verification.differing.count_shared(&verification.written);
@@ -138,8 +217,11 @@ impl Primary<'_> {
             self.dirty.append(&mut verification.differing);
             self.state.differs = true;
             self.state.guard.invalidate();
+        } else {
+            tracing::info!(instance = %self.worker.instance, busy_bytes, "a copy matches its volumes");
         }
         verification.respond(&Response::Verified(comparison));
+        self.record_comparison();
     }
 
     pub(super) fn abort_verification(&mut self) {
@@ -149,18 +231,31 @@ impl Primary<'_> {
         }
     }
 
-    pub(super) fn step_verification(&mut self) -> Result<(), SourceError> {
-        let verification = self.verification.as_mut().filter(|verification| verification.next_step().is_some());
+    pub(super) fn step_verification(&mut self) {
+        let is_due = |verification: &&mut Verification| verification.next_step().is_some_and(|at| at <= Instant::now());
         let (Some(verification), Some(link), Some(source)) =
-            (verification, self.connection.link_mut(), &mut self.source)
+            (self.verification.as_mut().filter(is_due), self.connection.link_mut(), &mut self.source)
         else {
-            return Ok(());
+            return;
         };
         let piece = source.piece(&verification.remaining.first().expect("a step is due"));
-        let request = Request::Compare(piece.extent, digest(source.read(&piece)?));
+        let digest = match source.read(&piece) {
+            Ok(data) => digest(data),
+            Err(error) => {
+                // The copy stays in sync, because it has the data that this disk has lost.
+                verification.respond(&Response::Failed(error_chain(&error)));
+                verification.abandon();
+                if let SourceError::Read { path, source } = error {
+                    self.unreadable = Some(format!("{} cannot be read: {source}", word(path)));
+                }
+                return self.record_comparison();
+            }
+        };
         verification.remaining.remove_before(piece.chunks.end);
         verification.pending += 1;
-        link.send(request, &[], Purpose::Verify(piece.chunks));
-        Ok(())
+        if verification.is_scheduled() && !piece.is_hole {
+            verification.not_before = Instant::now() + SCHEDULED_CHUNK_TIME;
+        }
+        link.send(Request::Compare(piece.extent, digest), &[], Purpose::Verify(piece.chunks));
     }
 }

@@ -25,6 +25,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::undo;
+use crate::handoff::Handoff;
 use crate::image::open_file;
 use crate::qemu::Activity;
 use crate::wire::{ImageSpec, Lineage};
@@ -36,8 +37,10 @@ const RECORD: &str = "copy.json";
 pub enum CopyError {
     #[error("cannot write the copy in {}\nhint: check the standby's disk and its free space", path.display())]
     Write { path: PathBuf, source: io::Error },
-    #[error("cannot read {}\nhint: upgrade this host, or remove the directory to start a new copy", path.display())]
-    Record { path: PathBuf, source: io::Error },
+    #[error("cannot read {}\nhint: check the standby's disk", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("cannot parse {}\nhint: upgrade this host, or remove that file to start a new copy", path.display())]
+    Record { path: PathBuf, source: serde_json::Error },
     #[error("the copy in {} differs from the data that was written to it\nhint: check the standby's disk", path.display())]
     Differs { path: PathBuf },
     #[error("the sealed copy is missing from {}\nhint: check that the disk is mounted", path.display())]
@@ -101,18 +104,12 @@ impl Copy {
         let path = directory.join(RECORD);
         let stored = match fs::read(&path) {
             // Images are created after their record, so any that exist have lost it.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Ok(Stored { has_remains: true, ..Stored::default() })
-            }
-            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Stored { has_remains: true, ..Stored::default() },
+            Err(source) => return Err(CopyError::Read { path, source }),
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|source| CopyError::Record { path, source })?,
         };
         let images = worker.settings().volumes.standby_images(&worker.instance);
-        let mut copy = Self {
-            directory,
-            images,
-            boot: worker.boot,
-            stored: stored.map_err(|source| CopyError::Record { path, source })?,
-        };
+        let mut copy = Self { directory, images, boot: worker.boot, stored };
         if copy.is_damaged() {
             copy.forget(worker);
         } else if copy.record().has_lost_writes(worker.boot) {
@@ -269,6 +266,14 @@ impl Copy {
         self.remove_undo()
     }
 
+    /// Returns what this host must remember of a replica that has just been sealed, in case it is promoted.
+    pub fn handoff(&self) -> Option<Handoff> {
+        let lineage =
+            self.lineage().filter(|_| self.record().content == Content::Sealed && !self.stored.is_temporary)?;
+        let names: Vec<_> = self.stored.images.iter().map(|image| image.name.clone()).collect();
+        Handoff::of_sealed(lineage, &self.images, &names)
+    }
+
     /// Removes the images, and the ends of images, that the complete copy does not have.
     pub fn trim(&self) -> io::Result<()> {
         for entry in fs::read_dir(self.images())? {
@@ -323,7 +328,9 @@ impl Copy {
         let Some(images) = images.filter(|images| !images.is_empty()) else { return Ok(true) };
         let (written_at, is_temporary) = (self.modified_at(), order.mode == CopyMode::Move);
         let files = identities(&self.images(), &images);
+        let lineage = worker.replace_handoff(None).and_then(|handoff| handoff.lineage_of(&self.images, &note.images));
         self.update(|stored| {
+            stored.lineage = lineage;
             stored.record.complete(None, written_at);
             stored.files = files;
             (stored.images, stored.note, stored.is_temporary) = (images, note, is_temporary);

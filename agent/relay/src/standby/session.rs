@@ -169,6 +169,7 @@ impl Target {
         }
         let is_known = copy.lineage() == Some(hello.lineages[0]) && copy.has_files(&hello.images);
         let boot = copy.boot();
+        let is_temporary = mode == CopyMode::Move && !copy.is_worth_keeping();
         copy.update(|stored| {
             if hello.resumes {
                 stored.record.complete((!syncs_writes).then_some(boot), Timestamp(wall_clock::now()));
@@ -177,14 +178,14 @@ impl Target {
                 stored.has_remains = false;
                 stored.is_accepted = false;
             }
-            (stored.lineage, stored.is_temporary) =
-                (Some(hello.lineages[usize::from(!is_known)]), mode == CopyMode::Move);
+            stored.lineage = Some(hello.lineages[usize::from(!is_known)]);
+            stored.is_temporary = is_temporary;
         })?;
         let open = |spec: &ImageSpec| Image::open(copy, spec);
         let images = hello.images.iter().map(open).collect::<io::Result<Vec<_>>>().map_err(&failed)?;
         let content = match is_known {
             true => wire::Content::Known,
-            false if images.iter().all(|image| next_data(&image.file, 0) == u64::MAX) => wire::Content::Blank,
+            false if images.iter().all(|image| image::is_blank(&image.file)) => wire::Content::Blank,
             false => wire::Content::Unknown,
         };
         let files = hello.images.iter().map(|spec| open_file(&copy.images().join(&spec.name), OFlags::RDONLY));
@@ -222,7 +223,11 @@ impl Target {
             Request::Compare(extent, digest)
                 if self.is_chunks(extent) && (digest.is_none() || extent.bytes <= CHUNK_BYTES) =>
             {
-                return Ok(self.compare(extent, digest).map_err(copy.error())?);
+                return match self.compare(extent, digest) {
+                    // An unreadable chunk is a difference, for which the copy is set aside and made again.
+                    Err(_) if !is_resyncing => Ok(Response::Differs),
+                    compared => Ok(compared.map_err(copy.error())?),
+                };
             }
             Request::Repair(extent, digest)
                 if is_resyncing
@@ -304,8 +309,12 @@ impl Target {
     fn compare(&mut self, extent: Extent, expected: Option<Digest>) -> io::Result<Response> {
         let (Image { file, direct, undo, .. }, end) = (&mut self.images[extent.image], extent.offset + extent.bytes);
         let (mut offset, mut found) = (extent.offset, None);
-        while found.is_none() && next_data(file, offset) < end {
-            offset = next_data(file, offset) / CHUNK_BYTES * CHUNK_BYTES;
+        while found.is_none() {
+            let data = next_data(file, offset);
+            if data >= end {
+                break;
+            }
+            offset = data / CHUNK_BYTES * CHUNK_BYTES;
             found = image::digest(self.buffer.read(direct, offset, CHUNK_BYTES.min(end - offset))?);
             offset += CHUNK_BYTES;
         }

@@ -35,7 +35,7 @@ impl Copy {
     }
 
     /// Returns whether the images are an earlier state of the volumes, or what damage has left of one.
-    fn is_worth_keeping(&self) -> bool {
+    pub fn is_worth_keeping(&self) -> bool {
         let stored = self.stored();
         (stored.record.held_at().is_some() || stored.has_remains) && !stored.is_temporary && !self.is_empty()
     }

@@ -37,6 +37,7 @@ pub struct Record {
     /// Why the move has failed.
     pub failure: Option<String>,
     is_installing: bool,
+    is_choosing_standby: bool,
     pub is_faulty: bool,
     /// The previous primary, and the generation of its volumes.
     superseded: Option<(usize, Generation)>,
@@ -73,6 +74,7 @@ impl Cluster {
             bandwidth_mib: None,
             failure: None,
             is_installing: false,
+            is_choosing_standby: false,
             is_faulty: false,
             superseded: None,
         };
@@ -135,6 +137,8 @@ impl Cluster {
                 let (primary, is_stopped) = (self.primary().identity.node, !is_placed);
                 Some(Order::Standby(StandbyOrder { attempt, copy, mode, primary, is_stopped, complete_at, base }))
             }
+            // Superseded volumes stay while they may become the base of the next copy.
+            None if self.record.is_choosing_standby => None,
             _ => base.map(|since| Order::Remove { since }),
         }
     }
@@ -257,6 +261,15 @@ impl Cluster {
         record.is_installing = true;
         self.wait_for(|cluster| !cluster.record.is_installing);
         self.invalidate();
+    }
+
+    /// Promotes the copy, and makes the former primary its standby.
+    pub fn swap_roles(&mut self) {
+        let former = self.record.primary;
+        self.record.is_choosing_standby = true;
+        self.promote();
+        self.record.is_choosing_standby = false;
+        self.record.standby = Some(former);
     }
 
     /// Stops the primary's relay, and has the standby restore and seal its last complete copy.

@@ -40,6 +40,7 @@ pub struct Host {
     pub boot: Hash,
     /// Applies from the relay's next start.
     pub stall_timeout: Duration,
+    pub compare_interval: Option<Duration>,
     control: UnixListener,
     relay: Option<(Relay, JoinHandle<()>)>,
     /// The agent's connection to the relay.
@@ -111,6 +112,7 @@ impl Host {
             boot: Hash::of(b"the first boot"),
             // A busy machine must not look like a slow standby.
             stall_timeout: Duration::from_secs(600),
+            compare_interval: None,
             relay: None,
             watcher: None,
             ordered: None,
@@ -126,6 +128,7 @@ impl Host {
             listen: self.address,
             bandwidth_mib: None,
             migration_bandwidth_mib: std::num::NonZeroU32::MAX,
+            compare_interval: self.compare_interval,
             stall_timeout: self.stall_timeout,
             hypervisors: self.guest.clone(),
         });

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod damage;
+mod dedicated;
 mod full_disks;
 mod fuzz;
 mod guest;

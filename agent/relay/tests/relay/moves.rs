@@ -123,3 +123,15 @@ fn a_cancelled_move_leaves_nothing_on_its_target() {
     assert_eq!(cluster.hosts[1].volumes.instances(), []);
     assert_eq!(cluster.volumes(), Images([(DATA.to_owned(), pattern(0, MIB))].into()));
 }
+
+#[test]
+fn the_copy_of_a_move_is_kept_once_its_primary_is_lost() {
+    let mut cluster = Cluster::new(CopyMode::Move, 1);
+    cluster.wait_for_copy(CopyState::Sealed);
+    cluster.record.mode = CopyMode::Replica;
+    let record = cluster.standby().volumes.standby_path(&crate::instance()).join("copy.json");
+    cluster.wait_for(|_| fs::read_to_string(&record).unwrap().contains(r#""is_temporary":false"#));
+    cluster.record.standby = None;
+    cluster.wait_for(|cluster| cluster.hosts[1].volumes.standby_copies().is_empty());
+    assert_eq!(Images::of(&cluster.hosts[1].volumes.path("db-0.given-up-1")), cluster.volumes());
+}

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use blixard_core::replication::{CopyMode, CopyState};
+use blixard_core::types::Timestamp;
 use blixard_host::relay::{Comparison, RelayError, verify};
 use blixard_host::volumes::set_aside::Reason;
 
@@ -60,4 +62,79 @@ fn a_comparison_needs_a_running_guest_and_a_copy_that_is_in_sync() {
     assert!(compare(&mut cluster).unwrap_err().to_string().contains("the VM is not running under QEMU"));
     let on_standby = verify(&cluster.standby().run_dir, &instance(), |_| true).unwrap_err();
     assert_eq!(on_standby.to_string(), "this host is not copying the volumes of db-0");
+}
+
+#[test]
+fn a_scheduled_comparison_finds_a_difference_and_keeps_both_versions() {
+    let mut cluster = Cluster::replicated(2);
+    edit(&cluster.standby().copy(DATA), MIB, b"a flipped bit");
+    let other_version = cluster.copy();
+    let compared_at = |cluster: &Cluster| cluster.primary().volumes.read_note("db-0").unwrap().compared_at;
+    cluster.hosts[0].stop_relay();
+    cluster.hosts[0].compare_interval = Some(Duration::from_secs(3600));
+    cluster.primary().volumes.record_comparison(&instance(), cluster.record.since, Timestamp(1)).unwrap();
+    cluster.hosts[0].start_relay();
+    cluster.wait_for_resync();
+    cluster.assert_equal();
+    assert_eq!(cluster.standby().set_aside(), [(Reason::CopiesDiffered, other_version)]);
+    assert!(compared_at(&cluster) > Timestamp(1));
+}
+
+#[test]
+fn a_move_to_a_damaged_copy_does_not_overwrite_the_good_version() {
+    let mut cluster = Cluster::replicated(4);
+    let good = cluster.volumes();
+    edit(&cluster.standby().copy(DATA), 2 * MIB, b"a flipped bit");
+    cluster.stop_guest();
+    cluster.swap_roles();
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    assert_eq!(cluster.copy(), good);
+    assert_eq!(compare(&mut cluster).unwrap().differing_bytes, MIB);
+    cluster.wait_for(|cluster| !cluster.standby().set_aside().is_empty());
+    assert_eq!(cluster.standby().set_aside(), [(Reason::CopiesDiffered, good)]);
+}
+
+#[test]
+fn a_write_before_the_first_mirror_after_a_move_is_still_copied() {
+    let mut cluster = Cluster::replicated(2);
+    cluster.stop_guest();
+    cluster.swap_roles();
+    edit(&cluster.primary().volume(DATA), MIB, b"an early write");
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.assert_equal();
+}
+
+/// Promotes a copy in which a comparison has just found a difference, and makes the host `next` its standby.
+fn fail_over_before_repair(next: usize) {
+    let mut cluster = Cluster::replicated(2);
+    let good = cluster.volumes();
+    edit(&cluster.standby().copy(DATA), MIB, b"a flipped bit");
+    cluster.has_quorum = false;
+    assert_eq!(compare(&mut cluster).unwrap().differing_bytes, MIB);
+    cluster.wait_for(|cluster| cluster.primary().volumes.read_note("db-0").unwrap().fork.is_some());
+    cluster.hosts[0].stop_relay();
+    cluster.hosts[0].guest.kill();
+    cluster.has_quorum = true;
+    cluster.record.is_placed = false;
+    cluster.wait_for_copy(CopyState::Sealed);
+    cluster.promote();
+    cluster.record.standby = Some(next);
+    cluster.send_orders();
+    cluster.hosts[0].start_relay();
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.wait_for(|cluster| !cluster.hosts[0].volume("").exists());
+    assert_eq!(cluster.hosts[0].set_aside(), [(Reason::CopiesDiffered, good)]);
+}
+
+#[test]
+fn a_difference_survives_a_failover_before_its_repair() {
+    fail_over_before_repair(0);
+}
+
+#[test]
+fn a_difference_survives_the_removal_of_the_former_primary_s_volumes() {
+    fail_over_before_repair(2);
 }

@@ -1,7 +1,7 @@
 """Hosts are upgraded one by one, and can all go back, until something needs the later feature level: no VM notices any of it."""
 
 # The newest one of the agent; blixard-next has one more.
-LEVEL = 7
+LEVEL = 8
 
 hosts = [alpha, beta, gamma]
 instances = ["web-0", "web-1", "web-2"]

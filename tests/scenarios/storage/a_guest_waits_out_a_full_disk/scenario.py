@@ -83,8 +83,7 @@ with subtest("a user's pause outlasts the full disk"):
     wait_for_writes()
     assert process(alpha, "db-0") == hypervisor
 
-with subtest("a forced stop ends the wait, and the service exits"):
+with subtest("a forced stop ends the wait"):
     fill_disk()
     alpha.succeed("blixard vm stop db --force")
     wait_for("the problem to clear", problems, lambda seen: not seen)
-    alpha.wait_until_fails("systemctl is-active blixard-disk-watch")

@@ -102,6 +102,13 @@ with subtest("a host that loses the mount reports it, and its VMs keep running")
     assert process(beta, "disks-0") == before
     beta.succeed("umount /srv")
 
+with subtest("a host that mounts another storage is reported, and no VM moves there"):
+    alpha.succeed("mount -t tmpfs -o mode=755 other /srv", "install -d -o blixard-vm /srv/blixard")
+    wait_for("the problem", lambda: json.dumps(status(gamma)), lambda seen: "shared-storage-mismatch" in seen)
+    assert "has no usable shared storage" in " ".join(gamma.fail("blixard vm move disks --to alpha --yes 2>&1").split())
+    alpha.succeed("umount /srv")
+    wait_for("the right storage", lambda: json.dumps(status(gamma)), lambda seen: "shared-storage-mismatch" not in seen)
+
 with subtest("a local volume is moved to the storage as the guide says"):
     for host in (alpha, beta):
         for name in ("old", "new"):

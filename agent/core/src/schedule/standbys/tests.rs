@@ -1,6 +1,6 @@
 //! Examples of the scheduler's decisions about standbys. The fixture also reloads the state after each entry.
 
-use crate::command::{Command, InstancePhase, NodeInfo, Reply};
+use crate::command::{Command, InstancePhase, NodeInfo, Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
 use crate::plan::{PlannedAction, plan};
 use crate::reconcile::should_reboot;
@@ -271,4 +271,17 @@ fn an_instance_that_restarts_during_its_move_does_not_wait_for_the_copy() {
     fixture.settle();
     assert_eq!(fixture.node_of("db-0"), Some(1));
     assert!(fixture.standby().handover.is_some(), "the move continues");
+}
+
+#[test]
+fn a_copy_that_a_former_standby_has_set_aside_does_not_keep_it_from_being_chosen_again() {
+    for (name, is_chosen) in [("db-0.given-up-1", true), ("other-0.given-up-1", false)] {
+        let mut fixture = Fixture::of_nodes(2);
+        let small = Resources { disk_mib: 150, ..worker().resources };
+        fixture.propose(register(2, NodeInfo { resources: small, ..worker() }));
+        let directory = VolumeDirectory { name: name.to_owned(), size_mib: 100, ..VolumeDirectory::default() };
+        fixture.propose(Command::ReportVolumes { node: NodeId(2), directories: vec![directory] });
+        fixture.start_db(&db(2));
+        assert_eq!(fixture.state.standby(&id("db-0")).is_some(), is_chosen, "{name}");
+    }
 }

@@ -141,10 +141,15 @@ impl State {
         self.invalidate_all_copies();
         self.forget_all_migrations();
         self.record_cluster_event(ClusterEvent::EpochStarted { how, epoch });
+        self.commit_without_entry(at);
+        Ok((first, raft))
+    }
+
+    /// Completes changes that no log entry has made. The caller stores all rows.
+    pub(in crate::state) fn commit_without_entry(&mut self, at: Timestamp) {
         self.commit_events(0, at);
         self.dirty = Dirty::default();
         self.rebuild_indexes();
-        Ok((first, raft))
     }
 
     /// Returns the members of an earlier epoch whose workloads are unknown. Nothing starts while there are any.
@@ -199,13 +204,14 @@ impl State {
     }
 
     /// Records that a rejoined node runs only what is placed on it.
-    pub(in crate::state) fn return_node(&mut self, node: NodeId) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn return_node(&mut self, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
         if !self.nodes.contains_key(&node) {
             return Err(not_a_member(node));
         }
         if self.absent().get(&node) == Some(&Absence::Away) {
             return Err(Refusal::NotRejoined { node: self.node_ref(node) });
         }
+        self.adopt_newer_volumes(at);
         self.set_absence(node, None);
         Ok(Reply::Done)
     }

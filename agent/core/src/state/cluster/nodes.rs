@@ -82,6 +82,7 @@ impl State {
         if member.info.as_ref() != Some(worker) {
             member.info = Some(worker.clone());
             self.dirty.node_infos.insert(node);
+            self.record_storage_of_node(node);
         }
         self.set_node_alive(node, true, at)
     }

@@ -16,6 +16,8 @@ pub enum CopyEvent {
     /// The primary's error message.
     MoveFailed(String),
     OlderCopyAccepted,
+    /// Since level 8. Its node has the volumes.
+    NewerVolumes,
 }
 
 impl CopyEvent {
@@ -28,6 +30,7 @@ impl CopyEvent {
             Self::Promoted(_) => "promoted",
             Self::MoveFailed(_) => "move-failed",
             Self::OlderCopyAccepted => "copy-accepted",
+            Self::NewerVolumes => "newer-volumes",
         }
     }
 
@@ -40,6 +43,7 @@ impl CopyEvent {
             Self::Promoted(previous) => format!("the copy replaces the volumes on {previous}"),
             Self::MoveFailed(why) => why.clone(),
             Self::OlderCopyAccepted => "an operator accepted the loss of the writes that the copy lacks".to_owned(),
+            Self::NewerVolumes => "the host has newer volumes than those in the recovered cluster state".to_owned(),
         }
     }
 }

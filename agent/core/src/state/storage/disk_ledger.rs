@@ -12,9 +12,12 @@ type Reservation = Option<(NodeId, Resources)>;
 pub(in crate::state) struct DiskLedger(BTreeMap<NodeId, NodeDisk>);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[expect(clippy::struct_field_names, reason = "the postfix is the unit")]
 struct NodeDisk {
     /// The sizes of the directories that an instance may still use.
     sizes_mib: BTreeMap<InstanceId, u64>,
+    /// The size of each instance's largest directory that was set aside.
+    set_aside_mib: BTreeMap<InstanceId, u64>,
     /// Wider than the reported sizes, so that their sum cannot overflow.
     unreserved_mib: u128,
 }
@@ -32,6 +35,10 @@ impl DiskLedger {
             disk.unreserved_mib += u128::from(directory.size_mib);
             if let (Ok(id), false) = (directory.name.parse(), directory.abandoned) {
                 disk.sizes_mib.insert(id, directory.size_mib);
+            }
+            if let Some(id) = directory.set_aside_from() {
+                let largest = disk.set_aside_mib.entry(id).or_default();
+                *largest = directory.size_mib.max(*largest);
             }
         }
         for (id, size_mib) in &disk.sizes_mib {
@@ -65,6 +72,11 @@ impl DiskLedger {
 
     pub fn unreserved_mib(&self, node: NodeId) -> u64 {
         self.0.get(&node).map_or(0, |disk| u64::try_from(disk.unreserved_mib).unwrap_or(u64::MAX))
+    }
+
+    /// Returns the nodes that have set a directory of `id` aside, each with the size of the largest.
+    pub fn set_aside_mib(&self, id: &InstanceId) -> Vec<(NodeId, u64)> {
+        self.0.iter().filter_map(|(node, disk)| Some((*node, *disk.set_aside_mib.get(id)?))).collect()
     }
 
     pub fn size_mib(&self, node: NodeId, id: &InstanceId) -> Option<u64> {

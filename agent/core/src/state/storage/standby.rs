@@ -25,6 +25,11 @@ impl State {
         self.standby(id).is_some_and(|standby| standby.copy.is_current() && !self.is_confirmed_dead(standby.node))
     }
 
+    /// Returns the standby of an instance, if its copy exists only for a move.
+    pub(in crate::state) fn move_target(&self, id: &InstanceId) -> Option<NodeId> {
+        self.standby(id).filter(|standby| standby.mode == CopyMode::Move).map(|standby| standby.node)
+    }
+
     /// Returns whether an operator has confirmed that `node` is dead, and it has not returned.
     pub fn is_confirmed_dead(&self, node: NodeId) -> bool {
         !self.is_alive(node)
@@ -79,7 +84,7 @@ impl State {
         })
     }
 
-    fn has_reachable_primary(&self, id: &InstanceId) -> bool {
+    pub(super) fn has_reachable_primary(&self, id: &InstanceId) -> bool {
         self.instances.get(id).and_then(Instance::volumes_on).is_some_and(|primary| self.is_alive(primary))
     }
 
@@ -118,7 +123,7 @@ impl State {
         }
     }
 
-    fn record_copy_event(&mut self, id: &InstanceId, node: NodeId, what: CopyEvent) {
+    pub(super) fn record_copy_event(&mut self, id: &InstanceId, node: NodeId, what: CopyEvent) {
         self.record_instance_event(id, node, InstanceEvent::Copy(what));
     }
 

@@ -133,7 +133,7 @@ impl State {
         }
     }
 
-    fn set_retained_volumes(&mut self, id: &InstanceId, location: VolumeLocation) {
+    pub(super) fn set_retained_volumes(&mut self, id: &InstanceId, location: VolumeLocation) {
         if self.retained_volumes.insert(id.clone(), location) != Some(location) {
             self.dirty.retained_volumes.insert(id.clone());
         }

@@ -120,6 +120,7 @@ impl State {
         });
         self.instances.insert(id.clone(), instance);
         self.dirty.instances.insert(id.clone());
+        self.record_storage_of(id);
         self.record_instance_event(id, node, InstanceEvent::Placed { generation, failover, because: reason });
         if before.is_none() {
             self.record_rollout_restart(id);

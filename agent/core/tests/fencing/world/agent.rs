@@ -196,7 +196,7 @@ impl World {
         let attempts = KnownAttempts { in_progress: under_way, ..KnownAttempts::default() };
         let (_, state) = agent.known();
         let actions = mutation.actions(reconcile::reconcile(node, state, &observed, &attempts), node, state);
-        let returns = reconcile::should_report_return(node, state, &actions);
+        let returns = reconcile::should_report_return(node, state, &actions, state.directories_on(node));
         let (vms, tasks) = reconcile::report(node, state, &observed, &attempts);
         let reports = (returns || !vms.is_empty()) && agent.proposes_at <= at;
         if reports {

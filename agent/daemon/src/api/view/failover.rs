@@ -9,6 +9,7 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{LeaseState, copy_date};
 
 use super::standbys::accept_command;
+use super::surviving_copies::safe_step_on;
 
 /// Returns the state of a node's lease.
 pub fn lease(member: &Node) -> LeaseState {
@@ -132,11 +133,16 @@ fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>,
         }
         Some(Failover::Manual) if spec.is_some_and(|spec| spec.disk_mib > 0 && !spec.volumes.is_replicated()) => {
             let name = state.volumes_on(id).map_or_else(|| "NODE".to_owned(), |node| state.name_of(node));
+            let otherwise = match state.volumes_on(id).and_then(|node| safe_step_on(state, node)) {
+                Some(step) => format!(". {step}"),
+                None => format!(
+                    ", or start all of its VMs with empty volumes with `blixard node confirm-dead {name} --abandon-volumes`"
+                ),
+            };
             format!(
                 "manual failover, {}: if that host is unreachable, the instance waits for it. If the host is lost for \
                  good, restore a backup elsewhere with `blixard node confirm-dead {name} && blixard volume restore \
-                 {id} --restart --on HOST`, or start all of its VMs with empty volumes with `blixard node confirm-dead \
-                 {name} --abandon-volumes`",
+                 {id} --restart --on HOST`{otherwise}",
                 manual_reason(ManualFailoverReason::LocalState)
             )
         }

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::command::VolumeDirectory;
-use blixard_core::replication::Standby;
 use blixard_core::state::{Divergence, EpochPhase, Node, State};
-use blixard_core::types::{Availability, InstanceId, NodeId};
+use blixard_core::types::{Availability, NodeId};
+use blixard_host::shared_storage::identity;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
 use super::redundancy::{self, Servers};
+use super::surviving_copies::safe_step_on;
 use super::{absent_names, failover, maintenance, renewal_label, secret, volumes};
 
 pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) -> Vec<Problem> {
@@ -28,6 +29,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(diverged(state));
     problems.extend(rotating(state));
     problems.extend(absent(state));
+    problems.extend(foreign_storage(state));
     problems.extend(secret::problems(state));
     problems.extend(maintenance::halted_reboots(state));
     problems.extend(volumes::late_backups(state, server::now()));
@@ -54,12 +56,8 @@ fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
         let home = state.volumes_on(&id).or_else(|| Some(state.retained_volumes(&id)?.node));
         home == Some(NodeId(node.id)) && !state.has_current_copy(&id)
     };
-    let has_older_copy = |id: &InstanceId| {
-        let is_older = |standby: &Standby| !standby.copy.is_current() && standby.complete_at.is_some();
-        state.volumes_on(id) == Some(NodeId(node.id)) && state.standby(id).is_some_and(is_older)
-    };
-    let remove = if state.copies_on(NodeId(node.id)).any(has_older_copy) {
-        format!("`blixard node remove {name} --dead` (accept the older copies of its volumes first)")
+    let remove = if let Some(step) = safe_step_on(state, NodeId(node.id)) {
+        format!("`blixard node remove {name} --dead` (first, {step})")
     } else if state.directories_on(NodeId(node.id)).iter().any(has_volumes) {
         format!("`blixard node remove {name} --dead --abandon-volumes` (restore its volumes elsewhere first)")
     } else {
@@ -188,11 +186,40 @@ fn diverged(state: &State) -> impl Iterator<Item = Problem> {
 fn absent(state: &State) -> Option<Problem> {
     let (how, _) = state.cluster()?.epoch_origin?;
     let (how, names) = (renewal_label(how), absent_names(state)?);
+    if let Some((id, location)) = state.newer_volumes().pop_first() {
+        let host = state.name_of(location.node);
+        return Some(Problem::new(
+            ProblemCode::RejoinPending,
+            Subject::Cluster,
+            format!(
+                "no VM is started, because the cluster was {how} and {host} has newer volumes of {id} than it has recorded"
+            ),
+            "switching to them requires feature level 8: upgrade every host, and let all of them rejoin or remove them",
+        ));
+    }
+    let volumes = if state.directories().next().is_some() { ", which may also have newer volumes" } else { "" };
     Some(Problem::new(
         ProblemCode::RejoinPending,
         Subject::Cluster,
-        format!("no VM is started, because the cluster was {how} and VMs may still run on {names}"),
+        format!("no VM is started, because the cluster was {how} and VMs may still run on {names}{volumes}"),
         "on each of these hosts, stop the agent and run `blixard cluster rejoin`; remove a host that is lost with \
          `blixard node remove NAME --dead`",
     ))
+}
+
+/// Returns a problem for each mount point at which a reachable host has another storage than the VMs have used.
+fn foreign_storage(state: &State) -> impl Iterator<Item = Problem> {
+    state.nodes().iter().filter(|(node, _)| state.is_alive(**node)).flat_map(|(node, Node { name, .. })| {
+        state.foreign_storage(*node).map(move |(path, expected)| {
+            Problem::new(
+                ProblemCode::SharedStorageMismatch,
+                Subject::Host(name.as_str()),
+                format!("the file system at {path} on {name} is not the storage that the cluster's VMs have used"),
+                format!(
+                    "mount the same one on all hosts; if the VMs' data has moved to this one, write {expected} to {}",
+                    identity::path(path.as_ref()).display()
+                ),
+            )
+        })
+    })
 }

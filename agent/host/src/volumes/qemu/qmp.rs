@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, IoSlice, Read as _};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,6 +14,8 @@ use std::time::Duration;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::process::Pid;
 use serde_json::{Value, json};
+
+use crate::volumes::pinned::Pinned;
 
 /// Timeout for a response. Another client may be served first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -130,8 +132,8 @@ impl Monitor {
 /// # Errors
 /// Fails if nothing is listening.
 pub fn connect(directory: &Path, socket: &str) -> io::Result<UnixStream> {
-    let directory = File::open(directory)?;
-    let stream = UnixStream::connect(format!("/proc/self/fd/{}/{socket}", directory.as_raw_fd()))?;
+    let socket = Pinned::socket(directory, Path::new(socket))?;
+    let stream = UnixStream::connect(socket.path())?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(stream)
 }

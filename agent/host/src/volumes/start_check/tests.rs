@@ -166,3 +166,19 @@ fn the_size_is_apparent_for_an_instance_and_allocated_once_set_aside() {
     host.volumes().set_aside(&"db-0".parse().unwrap(), Generation(1)).unwrap();
     assert_eq!(host.scan(), [1]);
 }
+
+#[test]
+fn a_file_that_the_runner_has_renamed_or_removed_is_not_a_missing_volume() {
+    for consume in ["mv .new data.img", "cp .new data.img; rm .new"] {
+        let host = Host::after(&[]);
+        let script = format!("[ -e data.img ] || {{ truncate -s 2M .new; {consume}; }}\nexec qemu data.img\n");
+        let runner = runner_with("bin/microvm-run", &script);
+        host.check(&runner).unwrap();
+        fs::write(host.path(".new"), vec![1; 2 << 20]).unwrap();
+        host.scan();
+        fs::rename(host.path(".new"), host.path("data.img")).unwrap();
+        assert_eq!(Vec::from_iter(host.check(&runner).unwrap()), ["data.img"]);
+        fs::remove_file(host.path("data.img")).unwrap();
+        assert!(host.check(&runner).unwrap_err().contains("data.img not found"));
+    }
+}

@@ -1,0 +1,55 @@
+//! The steps that continue an instance from a copy of its volumes. Hints offer them before anything that abandons data.
+
+use blixard_core::refusal::{Refusal, RefusalReason};
+use blixard_core::replication::Fate;
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId};
+
+use super::standbys::accept_command;
+
+/// Returns how an instance can continue without the volumes on its primary, if another reachable host has a copy.
+pub fn safe_step(state: &State, id: &InstanceId) -> Option<String> {
+    let primary = state.volumes_on(id).or_else(|| Some(state.retained_volumes(id)?.node))?;
+    if let Some(standby) = state.standby(id).filter(|standby| !state.is_confirmed_dead(standby.node)) {
+        if standby.copy.is_current() {
+            return Some(format!("run `blixard vm move {id} --to {}`", state.name_of(standby.node)));
+        }
+        if let Some(complete_at) = standby.complete_at {
+            return Some(format!("run {}", accept_command(id, complete_at)));
+        }
+    }
+    let elsewhere = state.directories().filter(|(node, _)| *node != primary && !state.is_confirmed_dead(*node));
+    let name = id.to_string();
+    let copies = elsewhere.filter(|(_, directory)| {
+        directory.set_aside_from().as_ref() == Some(id) || directory.name == name && directory.fate == Fate::Superseded
+    });
+    let (node, copy) = copies.max_by_key(|(_, directory)| directory.since)?;
+    let host = state.name_of(node);
+    Some(match copy.set_aside_from() {
+        Some(_) => format!("run `blixard volume restore-copy {} --on {host} --restart`", copy.name),
+        None => format!("wait until {host} offers the volumes that it had before the last move"),
+    })
+}
+
+/// Returns the [`safe_step`] of the first instance with volumes on `node` that has one.
+pub fn safe_step_on(state: &State, node: NodeId) -> Option<String> {
+    let reported = state.directories_on(node).iter().filter_map(|directory| directory.name.parse().ok());
+    let is_home = |id: &InstanceId| {
+        state.volumes_on(id).or_else(|| Some(state.retained_volumes(id)?.node)) == Some(node)
+            && !state.has_current_copy(id)
+    };
+    let mut lost = reported.chain(state.copies_on(node).cloned()).filter(is_home);
+    lost.find_map(|id| Some(format!("{id} has a copy on another host: {}", safe_step(state, &id)?)))
+}
+
+/// Returns a hint to replace that of a refused removal, which suggests abandoning the host's volumes.
+pub fn removal_hint(state: &State, reason: &RefusalReason<'_>) -> Option<String> {
+    let RefusalReason::Typed(Refusal::RemovalLosesVolumes { node: name, .. }) = reason else { return None };
+    let (node, _) = state.node_named(name)?;
+    if state.is_alive(node) {
+        return Some(format!("move them first with `blixard node drain {name} --with-volumes`"));
+    }
+    let confirm =
+        if state.is_confirmed_dead(node) { String::new() } else { format!("run `blixard node confirm-dead {name}`; ") };
+    Some(format!("{confirm}{}", safe_step_on(state, node)?))
+}

@@ -1,0 +1,94 @@
+//! Has this host's disks probed, and takes the VMs that have a copy elsewhere off those that fail.
+//!
+//! Nothing here touches those disks, because any access may block forever.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blixard_cluster::server::Handle;
+use blixard_core::command::{AuditAction, Command};
+use blixard_core::refusal::RefusalReason;
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId};
+use blixard_core::unit::VmUnit;
+use blixard_host::disk_watch::file_systems::{FileSystems, PROBE_INTERVAL};
+use blixard_host::disk_watch::{self, GuestFaults};
+use blixard_host::run_dir::RunDir;
+use blixard_host::systemd::Units;
+use blixard_host::volumes::{VolumeDir, mounts};
+use blixard_sys::error_chain;
+
+use super::forced_stops::ForcedStops;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until the agent stops.
+pub async fn run<U: Units>(handle: Handle, units: Arc<U>, run_dir: RunDir, volumes: VolumeDir, stops: ForcedStops) {
+    let resolved = tokio::task::spawn_blocking(move || mounts::resolve(volumes.root())).await;
+    let Ok(root) = resolved else { return };
+    let node = handle.node();
+    let mut probed_at = None::<Instant>;
+    let mut is_unreachable = false;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let read = handle.read(|state, _| {
+            let copied: Vec<_> = state.copies_on(node).cloned().collect();
+            (!copied.is_empty() || !state.directories_on(node).is_empty(), copied)
+        });
+        let Ok((has_volumes, copied)) = read else { return };
+        let file_systems = FileSystems::read(&run_dir);
+        if (has_volumes || file_systems.has_fault()) && probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
+            probed_at = Some(Instant::now());
+            let requested = disk_watch::request_probes(&run_dir, &root);
+            if let (Err(error), false) = (&requested, is_unreachable) {
+                tracing::warn!(%error, "cannot have the disks probed; see blixard-disk-watch.socket");
+            }
+            is_unreachable = requested.is_err();
+        }
+        for id in &copied {
+            let error = GuestFaults::read(&run_dir, id).error;
+            let has_failed = file_systems.of(id).is_failed();
+            if has_failed || error.is_some() {
+                leave(&handle, id).await;
+            }
+            // Such a guest cannot shut down, and its copy has every write that was acknowledged.
+            if (has_failed || error.is_some_and(|error| error.is_paused))
+                && let Ok(Some(unit)) = handle.read(|state, _| leaving_unit(state, node, id))
+            {
+                stops.insert(unit.clone());
+                if let Err(error) = units.power_off(&unit).await {
+                    tracing::warn!(instance = %id, error = error_chain(&error), "cannot power off a VM on a failed disk");
+                }
+            }
+        }
+    }
+}
+
+async fn leave(handle: &Handle, id: &InstanceId) {
+    let node = handle.node();
+    let decided = handle.read(|state, _| {
+        let command = state.leave_failed_disk(node, id)?;
+        let action = matches!(command, Command::MoveVolumes { .. }).then(|| AuditAction {
+            user: format!("blixard@{}", state.name_of(node)),
+            description: format!("move {id} to its standby, because its disk has failed"),
+            instance: Some(id.clone()),
+            ..AuditAction::default()
+        });
+        Some((command, action))
+    });
+    let Ok(Some((command, action))) = decided else { return };
+    let error = match handle.propose_for(command, action, None).await {
+        Ok(response) => response.reply.refusal().map(RefusalReason::one_line),
+        Err(error) => Some(error_chain(&error)),
+    };
+    match error {
+        None => tracing::error!(instance = %id, "the disk with a VM's volumes or their copy has failed"),
+        Some(error) => tracing::warn!(instance = %id, error, "cannot take a VM's volumes off a failed disk"),
+    }
+}
+
+/// Returns the unit of an instance that is being stopped on `node`, and whose standby has a current copy.
+fn leaving_unit(state: &State, node: NodeId, id: &InstanceId) -> Option<VmUnit> {
+    let placement = state.instances().get(id)?.placement.as_ref()?;
+    (placement.node == node && placement.stopping && state.has_current_copy(id)).then(|| placement.unit.clone())
+}

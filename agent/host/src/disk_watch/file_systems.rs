@@ -1,0 +1,129 @@
+//! Probes the file systems with this host's volumes whenever the agent asks.
+//!
+//! The agent does not do that itself, because a thread that waits for a disk would keep it from restarting.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use blixard_core::types::InstanceId;
+use blixard_sys::error_chain;
+use serde::{Deserialize, Serialize};
+
+use super::notify_agent;
+use crate::run_dir::{self, RunDir};
+use crate::volumes::mounts::mounted_instances;
+use crate::volumes::probe::{Condition, probe};
+
+/// The interval at which the agent requests probes.
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// A file system hangs once its probe has taken this long.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(30);
+/// The results are dropped after this long without a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The results of the last probes. The file exists only while one has found a fault.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FileSystems {
+    /// The file system of `vms/`.
+    pub root: Condition,
+    /// The instances' directories that are mounts.
+    pub mounts: BTreeMap<InstanceId, Condition>,
+}
+
+impl FileSystems {
+    pub fn read(run_dir: &RunDir) -> Self {
+        run_dir::read(&run_dir.file_systems()).ok().flatten().unwrap_or_default()
+    }
+
+    /// Returns the condition of the file system with an instance's volumes, or with their copy.
+    pub fn of(&self, instance: &InstanceId) -> &Condition {
+        self.mounts.get(instance).unwrap_or(&self.root)
+    }
+
+    pub fn has_fault(&self) -> bool {
+        self.mounts.values().chain([&self.root]).any(|condition| *condition != Condition::Working)
+    }
+
+    fn set(&mut self, mount: Option<&InstanceId>, condition: Condition) {
+        match mount {
+            Some(instance) => drop(self.mounts.insert(instance.clone(), condition)),
+            None => self.root = condition,
+        }
+    }
+}
+
+pub(super) struct Prober {
+    run_dir: RunDir,
+    found: FileSystems,
+    /// The unfinished probes and their starts, by mount. The root's has no instance.
+    probes: BTreeMap<Option<InstanceId>, (JoinHandle<Condition>, Instant)>,
+    requested_at: Option<Instant>,
+}
+
+impl Prober {
+    pub fn new(run_dir: &RunDir) -> Self {
+        Self {
+            run_dir: run_dir.clone(),
+            found: FileSystems::read(run_dir),
+            probes: BTreeMap::new(),
+            requested_at: None,
+        }
+    }
+
+    /// Probes `root` and the instances' mounts in it, except those whose last probe has not returned.
+    pub fn begin(&mut self, root: &Path, now: Instant) -> io::Result<()> {
+        self.requested_at = Some(now);
+        let mounted = mounted_instances(root);
+        self.found.mounts.retain(|instance, _| mounted.contains(instance));
+        self.probes.retain(|mount, _| mount.as_ref().is_none_or(|instance| mounted.contains(instance)));
+        for instance in mounted {
+            self.found.mounts.entry(instance.clone()).or_default();
+            self.spawn(root.join(instance.to_string()), Some(instance), now)?;
+        }
+        self.spawn(root.to_owned(), None, now)
+    }
+
+    fn spawn(&mut self, directory: PathBuf, mount: Option<InstanceId>, now: Instant) -> io::Result<()> {
+        if let std::collections::btree_map::Entry::Vacant(entry) = self.probes.entry(mount) {
+            entry.insert((thread::Builder::new().spawn(move || probe(&directory, 0))?, now));
+        }
+        Ok(())
+    }
+
+    pub fn is_idle(&self, now: Instant) -> bool {
+        self.probes.is_empty() && self.requested_at.is_none_or(|at| now >= at + IDLE_TIMEOUT)
+    }
+
+    /// Publishes the results of the probes that have returned or hang.
+    pub fn collect(&mut self, now: Instant) {
+        for (mount, (thread, began)) in std::mem::take(&mut self.probes) {
+            if thread.is_finished() {
+                self.found.set(mount.as_ref(), thread.join().expect("a probe does not panic"));
+                continue;
+            }
+            if now >= began + HANG_TIMEOUT {
+                self.found.set(mount.as_ref(), Condition::Hanging);
+            }
+            self.probes.insert(mount, (thread, began));
+        }
+        // The agent must not act on an old result when it returns.
+        if self.requested_at.is_some() && self.is_idle(now) {
+            self.found = FileSystems::default();
+        }
+        let published = FileSystems::read(&self.run_dir);
+        let written = match self.found.has_fault() {
+            true if published != self.found => run_dir::write(&self.run_dir.file_systems(), &self.found),
+            false if published.has_fault() => run_dir::remove(&self.run_dir.file_systems()),
+            _ => return,
+        };
+        match written {
+            Ok(()) => eprintln!("blixard gate: the file systems of the volumes are now {:?}", self.found),
+            Err(error) => eprintln!("blixard gate: {}", error_chain(&error)),
+        }
+        notify_agent();
+    }
+}

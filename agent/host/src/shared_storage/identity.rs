@@ -1,0 +1,87 @@
+//! The identity of a shared storage: a random id in `MOUNT/blixard/.id`, which the first host that mounts it creates.
+//!
+//! The cluster records the id with the first VM that uses a mount point. A host with another id there is not chosen, and
+//! its launcher refuses a start, because every VM would look new on that storage and get empty volumes.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use blixard_core::limits;
+use blixard_core::types::Hash;
+use blixard_sys::input;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use super::{ROOT, StorageError};
+use crate::run_dir::{self, FileError, RunDir};
+use crate::volumes::random_hex;
+
+pub fn path(mount_point: &Path) -> PathBuf {
+    mount_point.join(ROOT).join(".id")
+}
+
+/// Returns the id of the mounted storage. An invalid file counts as an id that no cluster expects.
+fn read(mount_point: &Path) -> io::Result<Hash> {
+    let text = input::read_text(path(mount_point), limits::MESSAGE)?;
+    Ok(text.trim().parse().unwrap_or_else(|_| Hash::of(text.as_bytes())))
+}
+
+/// Returns the id of the mounted storage, after creating it if there is none.
+pub(super) fn read_or_create(mount_point: &Path) -> io::Result<Hash> {
+    match read(mount_point) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        found => return found,
+    }
+    let id = random_hex(32);
+    let target = path(mount_point);
+    let temporary = target.with_extension(&id);
+    let create = || -> io::Result<()> {
+        let mut file = File::create_new(&temporary)?;
+        // Some file systems have fixed modes.
+        _ = file.set_permissions(Permissions::from_mode(0o644));
+        writeln!(file, "{id}")?;
+        file.sync_all()?;
+        // Neither call replaces the id of a host that was faster. NFS has only the first, and SMB only the second.
+        fs::hard_link(&temporary, &target)
+            .or_else(|_| Ok::<_, io::Error>(renameat_with(CWD, &temporary, CWD, &target, RenameFlags::NOREPLACE)?))?;
+        File::open(mount_point.join(ROOT))?.sync_all()
+    };
+    let created = create();
+    _ = fs::remove_file(&temporary);
+    read(mount_point).map_err(|error| created.err().unwrap_or(error))
+}
+
+/// Tells the launcher which storage the cluster expects at each mount point.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn expect(run_dir: &RunDir, ids: &BTreeMap<String, Hash>) -> Result<(), FileError> {
+    let path = expected_path(run_dir);
+    if ids.is_empty() { run_dir::remove(&path) } else { run_dir::write(&path, ids) }
+}
+
+fn expected_path(run_dir: &RunDir) -> PathBuf {
+    run_dir.mounts().join("identities.json")
+}
+
+/// Returns the id that the cluster expects at a mount point, once a VM has used it.
+pub(crate) fn expected(run_dir: &RunDir, mount_point: &Path) -> Result<Option<Hash>, FileError> {
+    let ids: BTreeMap<PathBuf, Hash> = run_dir::read(&expected_path(run_dir))?.unwrap_or_default();
+    Ok(ids.get(mount_point).copied())
+}
+
+/// Checks that the mounted storage is the `expected` one. Call it as the VM user.
+pub(crate) fn check(mount_point: &Path, expected: Hash) -> Result<(), StorageError> {
+    match read(mount_point) {
+        Ok(found) if found == expected => Ok(()),
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+            Err(StorageError::Access { path: path(mount_point), cause })
+        }
+        _ => Err(StorageError::Foreign { mount_point: mount_point.to_owned(), expected }),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,222 @@
+//! Instances whose directory is a file system of its own: a mount, a ZFS dataset or a Btrfs subvolume.
+//!
+//! Such a directory cannot be renamed, and no file can be renamed or linked into it. So whatever may become the instance's
+//! volumes, or has been, is kept in an area inside it, and its files are exchanged one by one.
+//!
+//! ```text
+//!   vms/db-0/                       owned by root and sticky, so that the VM user cannot replace the area
+//!            data.img
+//!            .blixard/              the area, with the same names as in vms/
+//!                     .standby/db-0/, .gathered-db-0/, db-0.given-up-1/
+//!                     .next/        staged files that wait until the current ones have left
+//!                     .leaving/     the current files, on their way to a set-aside directory
+//!                     .arriving/    staged files on their way in
+//! ```
+//!
+//! The last three exist only during a switch, which the next process completes after a crash. Subdirectories stay.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown, fchown,
+};
+use std::path::{Path, PathBuf};
+
+use blixard_core::types::InstanceId;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::process::geteuid;
+
+use super::copy::{FileDisk, copy, disable_copy_on_write, reflink, verify_copy};
+use super::note::Notes;
+use super::pinned::Pinned;
+use super::progress::Progress;
+use super::staging::{STAGED_PREFIX, ignore_missing};
+use super::{VolumeDir, VolumesError};
+use crate::launcher::account::AccountIds;
+
+const AREA: &str = ".blixard";
+const NEXT: &str = ".next";
+const LEAVING: &str = ".leaving";
+const ARRIVING: &str = ".arriving";
+const STICKY: u32 = 0o1000;
+
+/// Returns whether a subdirectory of this name belongs to the host, and so holds no data of the guest.
+pub fn is_reserved(name: &str) -> bool {
+    [AREA, ".zfs", "lost+found"].contains(&name)
+}
+
+impl VolumeDir {
+    /// Returns the area in an instance's directory, if there is one that only this process's user can have made.
+    pub(super) fn area(&self, instance: &str) -> Option<PathBuf> {
+        let directory = self.0.join(instance);
+        let own = |path: &Path| {
+            fs::symlink_metadata(path).ok().filter(|found| found.is_dir() && found.uid() == geteuid().as_raw())
+        };
+        let is_protected = own(&directory)?.mode() & STICKY != 0;
+        Some(directory.join(AREA)).filter(|area| is_protected && own(area).is_some())
+    }
+
+    /// Returns the path of something of an instance that is kept in its area, unless it is older than the area.
+    pub(super) fn locate(&self, instance: &str, relative: &str) -> PathBuf {
+        let outside = self.0.join(relative);
+        match self.area(instance) {
+            Some(area) if outside.symlink_metadata().is_err() => area.join(relative),
+            _ => outside,
+        }
+    }
+
+    /// Returns whether files at `path` can be linked or renamed into an instance's directory.
+    pub fn is_beside(&self, instance: &InstanceId, path: &Path) -> bool {
+        let name = instance.to_string();
+        match self.area(&name) {
+            Some(area) => path.starts_with(area),
+            None => !self.is_dedicated(&name),
+        }
+    }
+
+    /// Returns a directory that only root can change, on the file system of an instance's volumes.
+    pub fn work_area(&self, instance: &InstanceId) -> PathBuf {
+        self.area(&instance.to_string()).unwrap_or_else(|| self.0.clone())
+    }
+
+    fn is_dedicated(&self, instance: &str) -> bool {
+        let Ok(own) = statx(CWD, self.0.join(instance), AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty()) else {
+            return false;
+        };
+        let device = rustix::fs::makedev(own.stx_dev_major, own.stx_dev_minor);
+        // A bind mount has the same device, and a subvolume is no mount.
+        own.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)
+            || fs::metadata(&self.0).is_ok_and(|parent| parent.dev() != device)
+    }
+
+    /// Gives an instance's directory an area if it needs one. Returns whether it has one. Requires `CAP_CHOWN`.
+    ///
+    /// # Errors
+    /// `Stage`.
+    pub fn create_area(&self, instance: &InstanceId, owner: &AccountIds) -> Result<bool, VolumesError> {
+        let name = instance.to_string();
+        let directory = self.path(&name);
+        if self.area(&name).is_none() && !self.is_dedicated(&name) {
+            return Ok(false);
+        }
+        let create = || -> io::Result<()> {
+            let found = fs::metadata(&directory)?;
+            if self.area(&name).is_some() && found.gid() == owner.gid {
+                return Ok(());
+            }
+            chown(&directory, Some(geteuid().as_raw()), Some(owner.gid))?;
+            fs::set_permissions(&directory, Permissions::from_mode(STICKY | 0o770))?;
+            DirBuilder::new().recursive(true).mode(0o700).create(directory.join(AREA))?;
+            self.area(&name).ok_or_else(|| io::Error::other("it is not a directory that belongs to root"))?;
+            sync(&directory)
+        };
+        create().map(|()| true).map_err(|source| VolumesError::Stage { path: directory.join(AREA), source })
+    }
+
+    /// Creates an instance's directory if it is missing, and lets the VM user write to it.
+    ///
+    /// # Errors
+    /// `Stage`.
+    pub fn create_directory(&self, instance: &InstanceId, owner: &AccountIds) -> Result<(), VolumesError> {
+        let path = self.path(&instance.to_string());
+        if self.create_area(instance, owner)? {
+            return Ok(());
+        }
+        owner.make_dir(&path).map_err(|source| VolumesError::Stage { path, source })
+    }
+
+    /// Completes a switch of the files in the directory `name` that a crash has interrupted.
+    pub(super) fn resume_switch(&self, name: &str) -> Result<(), VolumesError> {
+        let is_unfinished = |area: &PathBuf| [NEXT, LEAVING, ARRIVING].iter().any(|step| area.join(step).exists());
+        match self.area(name).filter(is_unfinished) {
+            Some(area) => self.finish_switch(&self.lock_notes()?, name, &area).map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Moves an instance's files to a new set-aside directory, and the files in `staged` to their place. Returns the name
+    /// of that directory, unless there were no files.
+    pub(super) fn switch_files(
+        &self,
+        notes: &Notes<'_>,
+        name: &str,
+        area: &Path,
+        staged: Option<&Path>,
+    ) -> Result<Option<String>, VolumesError> {
+        let begun = match staged {
+            Some(staged) => fs::rename(staged, area.join(NEXT)),
+            None => DirBuilder::new().recursive(true).mode(0o700).create(area.join(LEAVING)),
+        };
+        begun.map_err(|source| VolumesError::Stage { path: area.to_owned(), source })?;
+        self.finish_switch(notes, name, area)
+    }
+
+    fn finish_switch(&self, notes: &Notes<'_>, name: &str, area: &Path) -> Result<Option<String>, VolumesError> {
+        let directory = self.path(name);
+        let [next, leaving, arriving] = [NEXT, LEAVING, ARRIVING].map(|step| area.join(step));
+        let finish = || -> io::Result<Option<String>> {
+            let mut aside = None;
+            sync(area)?;
+            if next.exists() || leaving.exists() {
+                DirBuilder::new().recursive(true).mode(0o700).create(&leaving)?;
+                move_files(&directory, &leaving)?;
+                let free_name = self.next_aside_name(name);
+                if fs::remove_dir(&leaving).is_err() {
+                    ignore_missing(fs::rename(self.note_path(name), self.note_path(&free_name)))?;
+                    fs::rename(&leaving, area.join(&free_name))?;
+                    aside = Some(free_name);
+                }
+                ignore_missing(fs::remove_file(self.note_path(name)))?;
+                ignore_missing(fs::rename(&next, &arriving))?;
+                notes.sync()?;
+                sync(area)?;
+            }
+            if arriving.exists() {
+                move_files(&arriving, &directory)?;
+                ignore_missing(fs::rename(self.note_path(&format!("{STAGED_PREFIX}{name}")), self.note_path(name)))?;
+                notes.sync()?;
+                fs::remove_dir(&arriving)?;
+                sync(area)?;
+            }
+            Ok(aside)
+        };
+        finish().map_err(|source| VolumesError::Switch { path: directory.clone(), source })
+    }
+}
+
+/// Durably moves everything except subdirectories.
+fn move_files(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
+        if !entry.file_type()?.is_dir() {
+            fs::rename(entry.path(), to.join(entry.file_name()))?;
+        }
+    }
+    sync(to)?;
+    sync(from)
+}
+
+/// Makes a hard link to a file or symlink, or a verified copy if `to` is on another file system.
+pub(super) fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    match fs::hard_link(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
+        linked => return linked,
+    }
+    let pinned = Pinned::open(from)?;
+    if !pinned.metadata.is_file() {
+        return std::os::unix::fs::symlink(fs::read_link(from)?, to);
+    }
+    let source = File::open(pinned.path())?;
+    let target = File::options().read(true).write(true).create_new(true).mode(0o600).open(to)?;
+    fchown(&target, Some(pinned.metadata.uid()), Some(pinned.metadata.gid()))?;
+    if reflink(&source, &target) {
+        return target.sync_all();
+    }
+    disable_copy_on_write(&target);
+    let progress = Progress::default();
+    let checksum = copy(&mut FileDisk::whole(&source)?, &target, &progress).map_err(io::Error::other)?;
+    verify_copy(&target, &checksum, &progress).map_err(io::Error::other)
+}
+
+fn sync(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}

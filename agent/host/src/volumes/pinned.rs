@@ -1,0 +1,51 @@
+//! Access to the entries of a VM's directory, whose hypervisor can replace any of them with a symlink at any time.
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags, open};
+
+/// A directory entry that stays the same between its check and its use.
+pub struct Pinned {
+    descriptor: File,
+    /// For a symlink, that of the link itself.
+    pub metadata: Metadata,
+}
+
+impl Pinned {
+    /// Pins the last component of `path`. This needs no permission for the entry, and opens no device.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let descriptor = File::from(open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+        Ok(Self { metadata: descriptor.metadata()?, descriptor })
+    }
+
+    /// Pins the socket `name`, and follows no symlink below `directory`.
+    ///
+    /// # Errors
+    /// Returns any file system error; a component is a symlink; the entry is no socket.
+    pub fn socket(directory: &Path, name: &Path) -> io::Result<Self> {
+        let start = if name.is_absolute() { name.parent().unwrap_or(name) } else { directory };
+        let mut pinned = Self::open(&start.join("."))?;
+        for component in name.strip_prefix(start).unwrap_or(name) {
+            if !pinned.metadata.is_dir() {
+                return Err(io::ErrorKind::NotADirectory.into());
+            }
+            pinned = Self::open(&pinned.path().join(component))?;
+        }
+        if pinned.metadata.file_type().is_socket() { Ok(pinned) } else { Err(io::Error::other("it is not a socket")) }
+    }
+
+    /// Returns a path to the entry, which is valid while this value exists. It always fits into a socket address.
+    pub fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.descriptor.as_raw_fd()).into()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,54 @@
+//! What a host remembers of its images when the primary and the standby swap their roles.
+//!
+//! After a planned move, both hosts have the same data unless one of them is damaged. They keep their lineage, so that no
+//! resync mistakes such a difference for a write of the guest and overwrites what may be the good version. The next
+//! comparison finds it, and keeps both.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use rustix::fs::OFlags;
+
+use crate::image::open_file;
+use crate::wire::Lineage;
+
+/// More than the resolution of any file system's timestamps.
+const BACKDATING: Duration = Duration::from_secs(2);
+
+/// The lineage that the images have for as long as nothing writes to them.
+pub struct Handoff {
+    lineage: Lineage,
+    files: Vec<(String, u64, SystemTime)>,
+}
+
+impl Handoff {
+    pub fn of<'a>(lineage: Lineage, directory: &Path, images: impl IntoIterator<Item = &'a String>) -> Option<Self> {
+        Some(Self { lineage, files: describe(directory, images)? })
+    }
+
+    /// Like [`Self::of`], for images that a guest may write within the tick of the clock in which they were last changed.
+    pub fn of_sealed(lineage: Lineage, directory: &Path, images: &[String]) -> Option<Self> {
+        for (name, _, modified) in describe(directory, images)? {
+            let earlier = modified.checked_sub(BACKDATING)?;
+            open_file(&directory.join(name), OFlags::RDONLY).ok()?.set_modified(earlier).ok()?;
+        }
+        Self::of(lineage, directory, images)
+    }
+
+    /// Returns the lineage, if `images` are the same files and have not changed.
+    pub fn lineage_of<'a>(self, directory: &Path, images: impl IntoIterator<Item = &'a String>) -> Option<Lineage> {
+        (describe(directory, images)? == self.files).then_some(self.lineage)
+    }
+}
+
+fn describe<'a>(
+    directory: &Path,
+    images: impl IntoIterator<Item = &'a String>,
+) -> Option<Vec<(String, u64, SystemTime)>> {
+    let describe = |name: &String| {
+        let file = fs::symlink_metadata(directory.join(name)).ok()?;
+        Some((name.clone(), file.len(), file.modified().ok()?))
+    };
+    images.into_iter().map(describe).collect()
+}
