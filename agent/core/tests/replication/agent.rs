@@ -11,8 +11,9 @@ use blixard_core::types::{ClusterEpoch, Failover, Hypervisor, Level, Nonce, Reso
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase};
 
 use super::guest::{Process, Stage};
-use super::host::Host;
+use super::host::{Host, Part};
 use super::migration::Hold;
+use super::mutations::Mutation;
 use super::world::{DB, World, new_node, role};
 
 impl World {
@@ -32,6 +33,10 @@ impl World {
         }
         if let Some(command) = self.registration(host) {
             return self.log.push_back(command);
+        }
+        if !self.hosts[host].has(Part::Disk) && self.mutation != Mutation::StaysOnFailedDisk {
+            let view = self.hosts[host].view.as_ref().expect("the agent has taken a read barrier");
+            self.log.extend(view.leave_failed_disk(node, &DB));
         }
         if std::mem::take(&mut self.hosts[host].is_dirty) {
             let view = self.hosts[host].view.clone().expect("the agent has taken a read barrier");
@@ -97,6 +102,15 @@ impl World {
         })
     }
 
+    pub fn found_on(&self, host: usize) -> Option<VolumeDirectory> {
+        self.hosts[host].directory.map(|directory| VolumeDirectory {
+            name: DB.to_string(),
+            since: directory.since,
+            size_mib: self.spec.disk_mib,
+            ..VolumeDirectory::default()
+        })
+    }
+
     fn reconcile(&mut self, host: usize, view: &State) {
         let (node, attempts) = (self.hosts[host].id, KnownAttempts::default());
         let is_examined = self.migrations.is_enabled && self.hosts[host].run.units.contains_key(&DB);
@@ -105,18 +119,15 @@ impl World {
             mobility: is_examined.then(|| (DB.clone(), Mobility::NamedCpu)).into_iter().collect(),
             ..observe(&self.hosts[host])
         };
-        let found = self.hosts[host].directory.map(|directory| VolumeDirectory {
-            name: DB.to_string(),
-            since: directory.since,
-            size_mib: self.spec.disk_mib,
-            ..VolumeDirectory::default()
-        });
+        let found = self.found_on(host);
         let mut actions = reconcile::reconcile(node, view, &observed, &attempts);
         actions.extend(reconcile::set_aside(node, view, &observed, found.as_slice()));
         self.migrations.mutation.change_actions(&self.hosts[host], view, &mut actions);
         self.log.extend(reconcile::report_reception(node, view, &observed, &attempts));
-        self.log.extend(reconcile::report_volumes(node, view, found.as_slice()));
-        if reconcile::should_report_return(node, view, &actions) {
+        let is_hasty = self.mutation == Mutation::IgnoresNewerVolumes && !view.absent().is_empty();
+        let reported = if is_hasty { view.directories_on(node) } else { found.as_slice() };
+        self.log.extend(reconcile::report_volumes(node, view, reported));
+        if reconcile::should_report_return(node, view, &actions, reported) {
             self.log.push_back(Command::ReturnNode { node });
         }
         let (vms, tasks) = reconcile::report(node, view, &observed, &attempts);
@@ -147,7 +158,9 @@ impl World {
                     && unit.failover == Failover::Automatic
                     && Some(unit.generation) <= host.run.stopped => {}
             UnitChange::ReceiveVm(unit, _, incoming) => {
-                host.directory.take_if(|_| incoming.has_copy);
+                if incoming.has_copy {
+                    host.set_directory_aside();
+                }
                 let volumes = Volumes { since: unit.generation, exist: true };
                 host.process.get_or_insert(Process::new(id, volumes, Stage::LaunchingTarget));
                 host.run.hold = Some(Hold::Incoming(incoming));
@@ -163,7 +176,7 @@ impl World {
             UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => {
                 host.run.units.insert(unit.instance.clone(), unit);
             }
-            UnitChange::SetAside(..) if host.process.is_none() => host.directory = None,
+            UnitChange::SetAside(..) if host.process.is_none() => host.set_directory_aside(),
             _ => {}
         }
     }

@@ -1,10 +1,13 @@
 //! Files behind a page cache, and what a guest may expect to find in them.
 
-use blixard_core::replication::CopyRecord;
+use blixard_core::replication::{Content, CopyRecord};
 use blixard_core::types::Generation;
 use blixard_testkit::random::Random;
 
 pub const BLOCKS: usize = 3;
+
+/// The content of a damaged block.
+const GARBAGE: u32 = u32::MAX;
 
 /// The number of the write that each block holds.
 pub type Blocks = [u32; BLOCKS];
@@ -16,6 +19,15 @@ pub struct Image {
 }
 
 impl Image {
+    pub fn filled(blocks: Blocks) -> Self {
+        Self { cache: blocks, disk: blocks }
+    }
+
+    pub fn garble(&mut self, block: usize) {
+        self.cache[block] = GARBAGE;
+        self.disk[block] = GARBAGE;
+    }
+
     pub fn sync(&mut self) {
         self.disk = self.cache;
     }
@@ -36,6 +48,20 @@ impl Image {
 pub struct Directory {
     pub since: Generation,
     pub image: Image,
+    /// Changes when the volumes no longer continue their earlier copies.
+    pub fork: u32,
+    /// Whether the image has been deleted. A running guest still has it.
+    pub is_missing: bool,
+    /// Whether the image has been shortened, and neither used nor copied since.
+    pub is_shortened: bool,
+    /// Whether a comparison has found a difference, and no resync or start has followed.
+    pub is_disputed: bool,
+}
+
+impl Directory {
+    pub fn new(since: Generation, image: Image, fork: u32) -> Self {
+        Self { since, image, fork, is_missing: false, is_shortened: false, is_disputed: false }
+    }
 }
 
 /// A standby's copy. Its record and its undo log are synced with every change.
@@ -44,6 +70,23 @@ pub struct StandbyCopy {
     pub record: CopyRecord,
     pub image: Image,
     pub undo: [Option<u32>; BLOCKS],
+    /// The [`Directory::fork`] of the last complete copy.
+    pub fork: u32,
+    /// Whether the copy exists only for a move, whose cancellation deletes it.
+    pub is_temporary: bool,
+    /// Whether the image has been deleted or shortened.
+    pub is_damaged: bool,
+}
+
+impl StandbyCopy {
+    pub fn is_worth_keeping(&self) -> bool {
+        self.record.held_at().is_some() && !self.is_temporary
+    }
+
+    pub fn last_complete(&self) -> Blocks {
+        let undo = if self.record.content == Content::Partial { self.undo } else { [None; BLOCKS] };
+        std::array::from_fn(|block| undo[block].unwrap_or(self.image.cache[block]))
+    }
 }
 
 /// The contents that a guest could find after a crash: in each block, the last acknowledged write or one in flight.

@@ -97,7 +97,11 @@ impl World {
     pub fn run_process(&mut self, host: usize) {
         let Some(process) = &self.hosts[host].process else { return };
         let volumes = process.volumes;
+        let is_missing =
+            self.hosts[host].directory.is_some_and(|found| found.is_missing && found.since == volumes.since);
         match process.stage {
+            _ if !self.hosts[host].can_use_disk() => {}
+            Stage::Launching { .. } if is_missing => {}
             Stage::LaunchingTarget => self.launch_target(host),
             Stage::Launching { may_diverge: false } if self.refuses_start(host) => self.exit(host),
             Stage::Launching { may_diverge: false } => {
@@ -149,14 +153,17 @@ impl World {
         if !self.has_volumes() {
             return self.boot_guest(host, Expected::exactly([0; BLOCKS]));
         }
-        let directory = &mut self.hosts[host].directory;
-        if directory.is_none_or(|directory| directory.since != volumes.since) {
+        if self.hosts[host].directory.is_none_or(|directory| directory.since != volumes.since) {
             if volumes.exist {
                 return;
             }
-            *directory = Some(Directory { since: volumes.since, image: Image::default() });
+            // New volumes have new ids.
+            let fork = u32::MAX - u32::try_from(self.round).unwrap();
+            self.hosts[host].set_directory_aside();
+            self.hosts[host].directory = Some(Directory::new(volumes.since, Image::default(), fork));
         }
-        let image = &mut directory.as_mut().expect("the directory was just checked").image;
+        self.fork_if_shortened(host);
+        let image = &mut self.hosts[host].directory.as_mut().expect("the directory was just checked").image;
         image.sync();
         let blocks = image.cache;
         self.note(|| format!("node{} starts the guest with {blocks:?}", host + 1));
@@ -182,9 +189,15 @@ impl World {
         let is_kept = own.view.as_ref().is_some_and(|view| {
             view.directories_on(node).iter().all(|directory| directory.fate == Fate::Kept && !directory.abandoned)
         });
-        if let Some(directory) = own.directory.as_mut().filter(|_| is_kept) {
-            directory.image = Image { cache: [number; BLOCKS], disk: [number; BLOCKS] };
+        if let Some(previous) = own.directory.filter(|_| is_kept) {
+            own.set_directory_aside();
+            let fork = if previous.is_shortened { number } else { previous.fork };
+            own.directory = Some(Directory::new(previous.since, Image::filled([number; BLOCKS]), fork));
             own.stamp += 1;
+            self.checker.survival.announce_loss();
+            if self.checker.has_damage {
+                self.begin_version([number; BLOCKS]);
+            }
             self.note(|| format!("node{node} restores a backup: {number}"));
             self.checker.counts.restores += 1;
             self.expect(host, Expected::exactly([number; BLOCKS]));

@@ -17,12 +17,13 @@ use super::world::{DB, World, index_of};
 
 /// The CPUs of each host. The first three are servers.
 pub const LAYOUTS: [&[u32]; 3] = [&[2, 2, 0], &[2, 2, 2], &[2, 0, 2, 2]];
-const DISTURBANCES: u64 = 20;
+pub const DISTURBANCES: u64 = 20;
 /// The number of rounds within which the cluster must come to rest, and for which it must stay so.
 pub const SETTLE_ROUNDS: u64 = 500;
 pub const QUIET_ROUNDS: u64 = 10;
 
-pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
+/// Returns a cluster in which the VM runs, with any copy in sync.
+pub fn healthy_world(seed: u64, mutation: Mutation, is_traced: bool) -> World {
     let mut random = Random::new(seed);
     let (layout, spec) = (random.one_of(&LAYOUTS).unwrap(), declaration(&mut random));
     let mut world = World::new(layout, spec, random);
@@ -30,6 +31,11 @@ pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
     (0..10).for_each(|_| world.run_round());
     world.declare();
     world.settle(None);
+    world
+}
+
+pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
+    let mut world = healthy_world(seed, mutation, is_traced);
     world.slowness = world.random.one_of(&[5, 25, 50]).unwrap();
     for _ in 0..DISTURBANCES {
         if world.checker.violation.is_some() {
@@ -100,7 +106,7 @@ impl World {
     }
 
     /// Runs until the guest writes on another host than `left`, and nothing else is left to do.
-    fn settle(&mut self, left: Option<NodeId>) {
+    pub fn settle(&mut self, left: Option<NodeId>) {
         let (deadline, mut writes) = (self.round + SETTLE_ROUNDS, self.checker.counts.writes);
         while self.round < deadline && self.checker.violation.is_none() {
             self.run_round();
@@ -116,7 +122,7 @@ impl World {
     pub fn is_settled(&self, left: Option<NodeId>) -> bool {
         let state = &self.state;
         let Some(primary) = state.volumes_on(&DB).filter(|primary| Some(*primary) != left) else { return false };
-        let up = || self.hosts.iter().filter(|host| host.has(Part::Power) && !state.is_removed(host.id));
+        let up = || self.hosts.iter().filter(|host| host.has(Part::Disk) && !state.is_removed(host.id));
         let has_candidate = up().any(|host| host.cpus > 0 && host.id != primary);
         let is_copied = match state.standby(&DB) {
             None => !self.spec.volumes.is_replicated(),

@@ -10,7 +10,7 @@ use blixard_core::types::{Attempt, Failover, Generation, Hash, InstanceId, NodeI
 use blixard_core::unit::VmUnit;
 use blixard_testkit::random::Random;
 
-use super::disk::{Directory, Image, StandbyCopy};
+use super::disk::{Blocks, Directory, Image, StandbyCopy};
 use super::guest::{Guest, Process, RunState, Stage};
 use super::migration::{Hold, Migrator};
 use super::primary::Primary;
@@ -29,6 +29,10 @@ pub enum Part {
     StorageNetwork,
     /// Free space for a standby's copy.
     Space,
+    /// The disk of the volumes, which returns errors.
+    Disk,
+    /// The same disk, which hangs.
+    DiskResponse,
 }
 
 /// The run directory, which is lost at boot.
@@ -65,6 +69,7 @@ pub struct Host {
     /// Changes, like a file's status, when a guest starts on the volumes or a restore replaces them.
     pub stamp: u32,
     pub copy: Option<StandbyCopy>,
+    pub set_aside: Vec<Blocks>,
     pub run: RunDir,
     pub relay: Relay,
     /// The launcher, hypervisor or restore job of the instance.
@@ -90,6 +95,7 @@ impl Host {
             directory: None,
             stamp: 0,
             copy: None,
+            set_aside: Vec::new(),
             run: RunDir::default(),
             relay: Relay::default(),
             process: None,
@@ -108,6 +114,24 @@ impl Host {
 
     pub fn reaches_cluster(&self) -> bool {
         self.has(Part::Agent) && self.has(Part::ClusterNetwork)
+    }
+
+    pub fn has_failed_disk(&self) -> bool {
+        self.has(Part::Power) && !self.has(Part::Disk)
+    }
+
+    pub fn can_use_disk(&self) -> bool {
+        self.has(Part::Disk) && self.has(Part::DiskResponse)
+    }
+
+    pub fn set_directory_aside(&mut self) {
+        let directory = self.directory.take().filter(|directory| !directory.is_missing);
+        self.set_aside.extend(directory.map(|directory| directory.image.cache));
+        self.is_dirty = true;
+    }
+
+    pub fn set_copy_aside(&mut self) {
+        self.set_aside.extend(self.copy.take().filter(StandbyCopy::is_worth_keeping).map(|copy| copy.last_complete()));
     }
 
     pub fn boot(&self) -> Hash {

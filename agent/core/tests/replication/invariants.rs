@@ -5,6 +5,7 @@ use blixard_core::replication::{Content, CopyMode, CopyState, Handover, Standby}
 use blixard_core::state::Instance;
 use blixard_core::types::{Attempt, Generation, NodeId};
 
+use super::damage::survival::Survival;
 use super::disk::{Blocks, Expected};
 use super::world::{DB, World, index_of};
 
@@ -16,6 +17,10 @@ pub enum Invariant {
     CopyIsCurrent,
     /// An accepted older copy is one earlier crash-consistent state, unless its host reports it as unclean.
     OlderCopyIsConsistent,
+    /// If the newest acknowledged data exists on some disk before a step of Blixard, it still exists afterwards.
+    DataSurvives,
+    /// A guest starts with other data only after an operator has chosen that, or has been told of a conflict.
+    NoSilentLoss,
     /// At most one hypervisor executes the guest, and none continues from memory that another has advanced or replaced.
     OneGuest,
     /// The host of the placement has the guest's memory, unless that host has failed or an operator has caused a stop.
@@ -52,12 +57,17 @@ pub struct Counts {
     pub abandoned: u64,
     pub restores: u64,
     pub recoveries: u64,
+    pub damaged: u64,
+    pub hints: u64,
 }
 
 #[derive(Default)]
 pub struct Checker {
     pub violation: Option<(Invariant, String)>,
     pub counts: Counts,
+    pub survival: Survival,
+    /// Whether faults may destroy data, so that the disks need not have what the cluster records.
+    pub has_damage: bool,
     /// `None` until a guest has started on the current volumes.
     expected: Option<Expected>,
     history: Vec<Expected>,
@@ -84,6 +94,9 @@ impl World {
     /// Records what the writer on `host` has been promised.
     pub fn expect(&mut self, host: usize, expected: Expected) {
         self.checker.history.push(expected);
+        if self.checker.has_damage {
+            self.advance_version(expected);
+        }
         let is_waived = self.place_of(host).is_none_or(|place| self.checker.waived.contains(&place));
         if !is_waived || self.hosts[host].uses_copy() {
             self.checker.expected = Some(expected);
@@ -91,6 +104,9 @@ impl World {
     }
 
     pub fn check_start(&mut self, host: usize, blocks: Blocks) {
+        if self.checker.has_damage {
+            return self.boot_version(blocks);
+        }
         let place = self.place_of(host);
         if self.checker.expected.is_none() && place == self.copy_locations().place {
             self.checker.waived.retain(|waived| Some(*waived) != place);
@@ -106,8 +122,8 @@ impl World {
         self.checker.counts.entries += 1;
         let is_in_sync = |of: CopyLocations| of.standby.is_some_and(|standby| standby.copy == CopyState::InSync);
         self.checker.counts.syncs += u64::from(is_in_sync(after) && !is_in_sync(before));
-        // A cluster state that lacks a promotion points to older volumes, as any restored backup may.
-        if (before.place, before.incoming) != (after.place, after.incoming) {
+        // A cluster state that lacks a promotion points to older volumes until all hosts have rejoined.
+        if !self.checker.has_damage && (before.place, before.incoming) != (after.place, after.incoming) {
             self.backup = None;
         }
         let abandons = matches!(
@@ -119,8 +135,9 @@ impl World {
         if abandons && after.place.is_none() {
             self.checker.counts.abandoned += u64::from(before.place.is_some());
             self.checker.waived.extend(before.place);
+            self.checker.survival.announce_loss();
             self.checker.expected = None;
-        } else if before.place != after.place && after.incoming.is_some() {
+        } else if before.place != after.place && after.incoming.is_some() && *command != Command::RecordAction {
             self.check_promotion(before);
         }
         self.check_reservations();
@@ -135,7 +152,12 @@ impl World {
             let is_unclean = copy.is_some_and(|copy| copy.record.unclean_at.is_some());
             let blocks = copy.map(|copy| copy.image.disk);
             let holds = blocks.is_some_and(|blocks| self.checker.history.iter().any(|earlier| earlier.admits(blocks)));
-            self.require(holds || is_unclean, Invariant::OlderCopyIsConsistent, Self::describe);
+            self.checker.survival.announce_loss();
+            self.require(
+                holds || is_unclean || self.checker.has_damage,
+                Invariant::OlderCopyIsConsistent,
+                Self::describe,
+            );
             self.checker.counts.older_copies += 1;
             self.checker.waived.extend(self.checker.superseded.take());
             self.checker.expected = blocks.map(Expected::exactly);
@@ -162,7 +184,8 @@ impl World {
     pub fn check_data(&mut self) {
         let writers = self.hosts.iter().filter(|host| host.runs_guest()).count();
         self.require(writers <= 1, Invariant::OneGuest, Self::describe);
-        let Some((recorded, expected)) = self.checker.recorded.zip(self.checker.expected) else { return };
+        let recorded = self.checker.recorded.filter(|_| !self.checker.has_damage);
+        let Some((recorded, expected)) = recorded.zip(self.checker.expected) else { return };
         let stored = recorded.place.and_then(|(node, since)| {
             let host = &self.hosts[index_of(node)];
             let sealed = host.copy.filter(|copy| recorded.incoming.is_some_and(|one| copy.record.is_sealed(one)));
@@ -198,7 +221,8 @@ impl World {
     pub fn describe(&self) -> String {
         let hosts = self.hosts.iter().map(|host| {
             let (id, relay, run) = (host.id, &host.relay, &host.run);
-            let (disk, memory) = ((host.directory, host.copy), (&host.process, &relay.primary, relay.session));
+            let (disk, memory) =
+                ((host.directory, host.copy, &host.set_aside), (&host.process, &relay.primary, relay.session));
             let (directories, migration) = (self.state.directories_on(id), (&run.hold, &relay.migrator));
             format!("node{id}: {disk:?}\n  {memory:?}\n  {:?} {directories:?}\n  {migration:?}", run.order)
         });

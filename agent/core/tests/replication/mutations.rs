@@ -6,7 +6,7 @@ use blixard_core::state::State;
 
 use super::history::simulate;
 use super::invariants::Invariant;
-use super::world::DB;
+use super::world::{DB, World};
 
 /// The number of histories within which each mutation must be detected.
 const SEEDS: u64 = 5_000;
@@ -41,6 +41,20 @@ pub enum Mutation {
     SkipsUndoLog,
     /// The previous primary removes its volumes at the promotion.
     RemovesBeforeInstall,
+    /// A standby deletes a copy that the cluster no longer knows.
+    DeletesFormerCopy,
+    /// A resync from a shortened image overwrites the copy.
+    CopiesShortenedImage,
+    /// A difference that a comparison has found is repaired from the primary.
+    RepairsDifference,
+    /// A standby does not look at the files of its copy.
+    TrustsCopyRecord,
+    /// A host returns to a restored cluster before it has reported its volumes.
+    IgnoresNewerVolumes,
+    /// A hint suggests abandoning the volumes although a copy is in sync.
+    HintAbandonsFirst,
+    /// An agent ignores the errors of its disk.
+    StaysOnFailedDisk,
 }
 
 impl Mutation {
@@ -80,6 +94,10 @@ impl Mutation {
 
 /// Asserts that the first history to fail under `mutation` violates `invariant`.
 fn assert_detected(mutation: Mutation, invariant: Invariant) {
+    assert_detected_by(simulate, mutation, invariant);
+}
+
+pub fn assert_detected_by(simulate: fn(u64, Mutation, bool) -> World, mutation: Mutation, invariant: Invariant) {
     let first = (0..SEEDS).find_map(|seed| Some((seed, simulate(seed, mutation, false).checker.violation?)));
     let (seed, (violated, what)) = first.unwrap_or_else(|| panic!("{mutation:?} is not detected"));
     assert_eq!(violated, invariant, "{mutation:?} with seed {seed}: {what}");

@@ -10,6 +10,7 @@ pub enum Request {
     Hello {
         attempt: Attempt,
         resumes: bool,
+        fork: u32,
     },
     /// A block of a resync.
     Block(usize, u32),

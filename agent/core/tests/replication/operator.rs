@@ -218,6 +218,7 @@ impl World {
         self.note(|| format!("the cluster is restored on node{survivor} from entry {applied}"));
         let (tag, now) = (self.next_serial(), self.now());
         state.begin_epoch(EpochOrigin::Restored, InitialNode::Survivor(survivor), tag, now).expect("it is a member");
+        state.adopt_initial_volumes(survivor, self.found_on(index_of(survivor)).as_slice(), now);
         let before = self.copy_locations();
         (self.state, self.applied) = (state, applied);
         self.check_entry(&Command::RecordAction, before);

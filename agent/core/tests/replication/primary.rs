@@ -98,7 +98,7 @@ impl World {
         self.mutation.may_diverge(guard)
     }
 
-    fn give_up(&mut self, host: usize) {
+    pub fn give_up(&mut self, host: usize) {
         self.change_guard(host, Guard::invalidate);
         let primary = self.primary(host);
         (primary.link, primary.silent_steps) = (None, 0);
@@ -128,7 +128,9 @@ impl World {
             CopyReport::Precopied => order.copy == CopyState::OutOfSync,
             _ => order.may_fail,
         });
-        primary.guard.report(order.copy).or(outcome.map(|outcome| (order.attempt, outcome)))
+        let is_faulty = self.hosts[index_of(order.standby)].has_failed_disk();
+        let fault = (order.copy.is_behind() && order.is_faulty != is_faulty).then_some(CopyReport::Faulty(is_faulty));
+        primary.guard.report(order.copy).or(outcome.or(fault).map(|outcome| (order.attempt, outcome)))
     }
 
     fn connect(&mut self, host: usize, order: &PrimaryOrder) {
@@ -147,13 +149,19 @@ impl World {
             None if resumes => return,
             Some(Some(_)) | None => {}
         }
-        let has_volumes = own.directory.is_some_and(|directory| directory.since == order.since);
+        let has_volumes =
+            own.directory.is_some_and(|directory| directory.since == order.since && (resumes || !directory.is_missing));
         if !(has_volumes && order.address.is_some() && (resumes || (guard.may_diverge() && is_behind))) {
             return;
         }
+        if !resumes {
+            self.fork_if_shortened(host);
+        }
+        let own = &self.hosts[host];
         let stamp = own.stamp;
+        let fork = own.directory.expect("the host has the volumes").fork;
         let connection =
-            self.network.connect(own.id, order.standby, Request::Hello { attempt: order.attempt, resumes });
+            self.network.connect(own.id, order.standby, Request::Hello { attempt: order.attempt, resumes, fork });
         self.primary(host).link = Some(Link { connection, process, stamp, phase: Phase::Connecting });
         self.send_waiting_writes(host);
     }
@@ -199,6 +207,9 @@ impl World {
         if block < BLOCKS {
             self.network.send(link.connection, Request::Block(block, directory.image.cache[block]));
             self.set_phase(host, Phase::Copying(block + 1));
+        } else if directory.is_shortened {
+            // The copy is a mixture, which must not replace the last complete one.
+            self.primary(host).link = None;
         } else if link.process.is_some() && !self.can_mirror() {
             let primary = self.primary(host);
             (primary.link, primary.outcome) = (None, Some(CopyReport::Precopied));

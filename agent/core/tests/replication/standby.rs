@@ -1,6 +1,6 @@
 //! The relay of a standby, around the real `CopyRecord`, and its installation and removal of volumes.
 
-use blixard_core::replication::{Content, CopyMode, CopyReport, Denial, Order, StandbyOrder, StandbyStep};
+use blixard_core::replication::{Content, CopyMode, CopyReport, CopyState, Denial, Order, StandbyOrder, StandbyStep};
 use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
 
 use super::disk::{BLOCKS, Directory, StandbyCopy};
@@ -14,13 +14,14 @@ use super::world::{World, index_of};
 pub struct Session {
     pub connection: u32,
     attempt: Attempt,
+    fork: u32,
     syncs_writes: bool,
     used_at: Timestamp,
 }
 
 impl World {
     pub fn run_relay(&mut self, host: usize) {
-        if !self.hosts[host].has(Part::Relay) {
+        if !self.hosts[host].has(Part::Relay) || !self.hosts[host].can_use_disk() {
             return;
         }
         let (boot, ignores_boot) = (self.hosts[host].boot(), self.mutation == Mutation::IgnoresBoot);
@@ -29,6 +30,10 @@ impl World {
             self.hosts[host].copy.as_mut().filter(|copy| !ignores_boot && copy.record.has_lost_writes(boot))
         {
             copy.record.lose_writes(now);
+        }
+        if self.mutation != Mutation::TrustsCopyRecord && self.hosts[host].copy.is_some_and(|copy| copy.is_damaged) {
+            self.hosts[host].relay.session = None;
+            self.hosts[host].set_copy_aside();
         }
         let primary = self.read_primary_order(host);
         let order = self.hosts[host].run.order.clone();
@@ -42,7 +47,8 @@ impl World {
         }
         // Before the agent has its first view, a missing order means nothing.
         if self.hosts[host].view.is_some() && !matches!(order, Some(Order::Standby(_) | Order::Install { .. })) {
-            self.hosts[host].copy = None;
+            self.hosts[host].copy.take_if(|_| self.mutation == Mutation::DeletesFormerCopy);
+            self.hosts[host].set_copy_aside();
         }
         let report = match (&order, primary) {
             (_, Some(order)) => self.run_primary(host, &order),
@@ -65,9 +71,12 @@ impl World {
 
     fn take_directory(&mut self, host: usize, since: Generation) -> Option<Directory> {
         let host = &mut self.hosts[host];
-        let directory = host.directory.take_if(|directory| directory.since == since);
-        host.is_dirty |= directory.is_some();
-        directory
+        let directory = host.directory.filter(|directory| directory.since == since)?;
+        if directory.is_shortened || directory.is_disputed {
+            host.set_directory_aside();
+        }
+        host.is_dirty = true;
+        host.directory.take()
     }
 
     fn install(&mut self, host: usize, attempt: Attempt, since: Generation) -> Option<(Attempt, CopyReport)> {
@@ -75,22 +84,29 @@ impl World {
         let is_free = own.process.is_none() || own.uses_copy();
         if let Some(copy) = own.copy.take_if(|copy| copy.record.is_sealed(attempt) && is_free) {
             own.process.iter_mut().for_each(|process| process.uses_copy = false);
-            (own.directory, own.is_dirty) = (Some(Directory { since, image: copy.image }), true);
+            own.set_directory_aside();
+            own.directory = Some(Directory::new(since, copy.image, copy.fork));
         }
         own.directory.filter(|directory| directory.since == since).map(|_| (attempt, CopyReport::Installed))
     }
 
     fn run_standby(&mut self, host: usize, order: &StandbyOrder) -> Option<CopyReport> {
         if let Some(base) = order.base.and_then(|since| self.take_directory(host, since)) {
-            let mut copy = StandbyCopy { image: base.image, ..StandbyCopy::default() };
+            let is_temporary = order.mode == CopyMode::Move;
+            let mut copy = StandbyCopy { image: base.image, fork: base.fork, is_temporary, ..StandbyCopy::default() };
             copy.image.sync();
             copy.record.complete(None, self.now());
             self.end_session(host);
             self.hosts[host].copy = Some(copy);
         }
+        self.copy(host).is_temporary &= order.mode == CopyMode::Move;
         let step = self.copy(host).record.step(order)?;
         let StandbyStep::Report(report) = step else {
             self.seal(host, order.attempt);
+            if order.copy == CopyState::Restoring {
+                // A former standby may have a newer copy.
+                self.copy(host).fork = self.next_serial();
+            }
             return None;
         };
         Some(report)
@@ -153,13 +169,14 @@ impl World {
         connection.is_accepted = true;
         let (now, boot) = (self.now(), self.hosts[host].boot());
         let session = self.hosts[host].relay.session.as_mut().filter(|session| session.connection == number);
+        let fork = session.as_ref().map_or(0, |session| session.fork);
         let syncs_writes = session.map(|session| {
             session.used_at = now;
             session.syncs_writes
         });
         let response = match (request, syncs_writes) {
-            (Request::Hello { attempt, resumes }, _) => {
-                let admitted = self.admit(host, (number, from), (attempt, resumes), order);
+            (Request::Hello { attempt, resumes, fork }, _) => {
+                let admitted = self.admit(host, (number, from), (attempt, resumes), fork, order);
                 admitted.map_or_else(Response::Denied, |()| Response::Admitted)
             }
             (_, None) => return,
@@ -185,6 +202,7 @@ impl World {
                 copy.image.sync();
                 copy.record.complete((!syncs_writes).then_some(boot), now);
                 copy.undo = [None; BLOCKS];
+                copy.fork = fork;
                 Response::Completed
             }
         };
@@ -196,13 +214,18 @@ impl World {
         host: usize,
         (connection, from): (u32, NodeId),
         (attempt, resumes): (Attempt, bool),
+        fork: u32,
         order: Option<&StandbyOrder>,
     ) -> Result<(), Denial> {
         let order = order.ok_or(Denial::Unexpected)?;
         self.copy(host).record.admit(order, from, attempt, resumes)?;
         self.end_session(host);
         let (now, boot, syncs_writes) = (self.now(), self.hosts[host].boot(), order.mode == CopyMode::SyncedReplica);
+        if !resumes && self.copy(host).fork != fork && self.copy(host).is_worth_keeping() {
+            self.hosts[host].set_copy_aside();
+        }
         let copy = self.copy(host);
+        copy.is_temporary = order.mode == CopyMode::Move && !copy.is_worth_keeping();
         // A relay that was killed has not synced.
         copy.image.sync();
         if resumes {
@@ -210,7 +233,7 @@ impl World {
         } else {
             copy.record.begin(attempt, boot);
         }
-        self.hosts[host].relay.session = Some(Session { connection, attempt, syncs_writes, used_at: now });
+        self.hosts[host].relay.session = Some(Session { connection, attempt, fork, syncs_writes, used_at: now });
         Ok(())
     }
 

@@ -136,6 +136,9 @@ impl World {
             _ => {}
         }
         host.faults.push((part, self.round.saturating_add(rounds)));
+        if part == Part::Power {
+            self.survey_disks();
+        }
     }
 
     /// Lets each actor take a step, in a rotating order.
@@ -160,6 +163,7 @@ impl World {
                 (None, 1) => self.deliver_report(),
                 (None, _) => (0..3).for_each(|_| self.commit()),
             }
+            self.check_survival();
             self.check_data();
             self.check_boot();
         }
