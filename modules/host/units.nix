@@ -97,12 +97,11 @@ let
         LimitNOFILE = 1048576;
         LimitMEMLOCK = "infinity";
         UMask = "0077";
-        StateDirectory = "blixard/vms";
-        StateDirectoryMode = "0711";
+        # The agent creates the latter. As a StateDirectory with another group, it would be given to root with all volumes.
         ReadWritePaths = [
           "-/run/blixard/vms"
-        ]
-        ++ optional (cfg.settings.node.data_dir != "/var/lib/blixard") "-${cfg.settings.node.data_dir}/vms";
+          "-${cfg.settings.node.data_dir}/vms"
+        ];
         # The launcher needs these to create taps and chown the working directory, before it drops privileges and
         # executes the runner.
         CapabilityBoundingSet = [

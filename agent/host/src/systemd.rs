@@ -126,9 +126,7 @@ impl<N: NixStore> Systemd<N> {
         if !runners::is_present(vm) {
             self.runners.prepare(vm).await?;
         }
-        if let Some(volumes) = volumes {
-            self.prepare_volumes(vm, volumes).await?;
-        }
+        self.prepare_volumes(vm, volumes).await?;
         let unit = vm_unit(&vm.instance, vm.failover);
         let installed = async {
             // Re-create the GC root, because stopping the previous run removed it.
@@ -338,7 +336,10 @@ impl<N: NixStore> Units for Systemd<N> {
                 self.with_volumes(move |volumes| volumes.set_aside(&instance, since)).await
             }
             UnitChange::UpdateVm(vm, epoch) => self.update_vm(vm, *epoch).await,
-            UnitChange::ReceiveVm(vm, epoch, incoming) => self.receive_vm(vm, *epoch, incoming).await,
+            UnitChange::ReceiveVm(vm, epoch, incoming) => {
+                self.create_volume_root().await?;
+                self.receive_vm(vm, *epoch, incoming).await
+            }
             UnitChange::DiscardVm(instance, attempt) => self.discard_vm(instance, *attempt).await,
             UnitChange::StartTask(task) => self.start_task(task).await,
             UnitChange::StopTask(task) => {

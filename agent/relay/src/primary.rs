@@ -19,6 +19,7 @@ use crate::chunks::{CHUNK_BYTES, Chunks};
 use crate::wire::Lineage;
 use crate::worker::Worker;
 
+mod checkpoint;
 mod damage;
 mod guest;
 mod link;
@@ -76,6 +77,7 @@ pub struct Primary<'a> {
     stalled_since: Option<Instant>,
     /// Whether a pass has ended although the hypervisor is not mirrored.
     is_precopied: bool,
+    checkpoints: checkpoint::Checkpoints,
     verification: Option<Verification>,
     /// When a scheduled comparison last ended, in case the note cannot record that.
     compared_at: Timestamp,
@@ -122,6 +124,7 @@ impl<'a> Primary<'a> {
             unanswered: Vec::new(),
             stalled_since: None,
             is_precopied: false,
+            checkpoints: checkpoint::Checkpoints::default(),
             verification: None,
             compared_at: Timestamp(0),
             unreadable: None,
@@ -181,6 +184,7 @@ impl<'a> Primary<'a> {
         let verifying = mailbox.lock().verifying.take();
         self.watch_guest();
         self.watch_connection();
+        self.watch_checkpoint();
         self.watch_verification(verifying);
         if self.state.guard.may_diverge() {
             self.stalled_since = None;

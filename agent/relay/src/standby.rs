@@ -2,32 +2,39 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyMode, CopyState, Denial, Order, StandbyOrder, StandbyStep};
+use blixard_core::replication::{Content, CopyMode, CopyState, Denial, Order, StandbyOrder, StandbyStep};
 use blixard_core::types::Attempt;
 use blixard_host::relay::Status;
 use blixard_sys::error_chain;
 
 use crate::mailbox::Incoming;
+use crate::qemu::Activity;
 use crate::service::lock;
 use crate::wire::Response;
 use crate::worker::Worker;
 
 mod copy;
+mod edits;
 mod flusher;
 mod session;
 mod set_aside;
 mod undo;
 
 pub use copy::{Copy, CopyError};
+use edits::Edits;
 use session::{Session, SessionError};
 
 const TICK: Duration = Duration::from_secs(1);
+/// A pause in the primary's writes from which a change of the images is someone else's.
+const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Runs until the order is no longer that of a standby, or the relay stops.
 pub fn run(worker: &mut Worker) -> Result<(), CopyError> {
     // A copy must be on the file system on which it would become the volumes.
     worker.settings().volumes.create_area(&worker.instance, &worker.settings().owner)?;
-    let mut standby = Standby { copy: Copy::load(worker)?, session: None, error: None };
+    let mut copy = Copy::load(worker)?;
+    copy.set_aside_if_unrecorded(worker)?;
+    let mut standby = Standby { edits: Edits::new(&copy), copy, session: None, error: None };
     let result = standby.serve(worker);
     standby.close();
     result
@@ -35,6 +42,7 @@ pub fn run(worker: &mut Worker) -> Result<(), CopyError> {
 
 struct Standby {
     copy: Copy,
+    edits: Edits,
     session: Option<Session>,
     /// Why the last session or step failed.
     error: Option<String>,
@@ -56,6 +64,19 @@ impl Standby {
             if self.copy.is_damaged() {
                 self.close();
                 self.copy.forget(worker);
+            }
+            // The target of a migration writes to the sealed copy.
+            if worker.activity() == Activity::Idle {
+                self.edits.look(&self.copy);
+            }
+            let is_needed = incoming.is_some()
+                || sealing.is_some()
+                || self.copy.record().content == Content::Sealed
+                || self.copy.record().step(&order) == Some(StandbyStep::Seal);
+            if self.edits.has_settled() || self.edits.is_found() && is_needed {
+                self.close();
+                self.copy.set_aside_edited(worker)?;
+                self.edits.accept(&self.copy);
             }
             let is_ready = self.copy.take_base(worker, &order)?;
             if order.mode != CopyMode::Move && self.copy.stored().is_temporary {
@@ -88,7 +109,15 @@ impl Standby {
             let error = lock(&worker.shared.listen_error).clone().or_else(|| self.error.clone());
             let is_unclean = self.copy.record().unclean_at.is_some();
             worker.publish(Status { report, error, is_unclean, ..Status::default() });
+            self.edits.accept(&self.copy);
+            if self.session.is_none() {
+                // A full disk leaves an edit during a downtime to the comparisons.
+                _ = self.copy.update(|stored| stored.modified_at = self.edits.own());
+            }
             self.exchange(worker);
+            if std::mem::take(&mut self.copy.is_written) {
+                self.edits.accept(&self.copy);
+            }
         }
     }
 
@@ -107,7 +136,15 @@ impl Standby {
         let before = self.copy.record();
         let began = Instant::now();
         while self.copy.record() == before && began.elapsed() < TICK {
-            let is_woken = worker.mailbox.wait([session.poll_fd()], TICK);
+            let is_writing = self.copy.is_written;
+            let waiting_since = Instant::now();
+            let is_woken = worker.mailbox.wait([session.poll_fd()], if is_writing { WRITE_PAUSE } else { TICK });
+            if is_writing && waiting_since.elapsed() >= WRITE_PAUSE {
+                self.copy.is_written = false;
+                self.edits.accept(&self.copy);
+            } else if !is_writing && before.content == Content::Complete {
+                self.edits.look(&self.copy);
+            }
             match session.serve(&mut self.copy) {
                 Ok(()) if is_woken => return,
                 Ok(()) => {}

@@ -54,6 +54,9 @@ impl Api {
             let with_volumes = !abandon_volumes && state.volumes_on(&instance).is_some();
             check_move(state, &instance, to, with_volumes).map(|()| with_volumes)
         })??;
+        if with_volumes && !force {
+            self.check_undamaged(&instance, to)?;
+        }
         let mode = match live::mode(request.live()) {
             // QEMU cannot hand over a disk that it cannot flush.
             LiveMode::Auto if volume_reports::has_failed_disk(&self.volume_reports.borrow(), &instance) => {
@@ -72,6 +75,21 @@ impl Api {
             return Ok(Command::MoveVolumes { instance, to, force, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
         }
         Ok(Command::Move { instance, to, abandon_volumes, force: force && self.is_budgeted()? })
+    }
+
+    /// Refuses to copy damaged volumes to a third host, which would replace the standby that has them intact.
+    fn check_undamaged(&self, id: &InstanceId, to: NodeId) -> Result<(), Status> {
+        let Some(damage) = volume_reports::damage_of(&self.volume_reports.borrow(), id) else { return Ok(()) };
+        self.read(|state, _| match state.standby(id).filter(|standby| standby.copy.is_current()) {
+            Some(standby) if standby.node != to && state.volumes_on(id) != Some(to) => {
+                Err(Status::failed_precondition(format!(
+                    "the volumes of {id} are damaged: {damage}; hint: first move it to its intact copy with `blixard vm \
+                     move {id} --to {}`, or add --force to copy the damage",
+                    state.name_of(standby.node)
+                )))
+            }
+            _ => Ok(()),
+        })?
     }
 
     /// Refuses if some agents are known to be too old to copy volumes. The leader checks this again.

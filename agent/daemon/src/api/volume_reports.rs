@@ -55,6 +55,14 @@ pub(super) fn has_failed_disk(reports: &VolumeReports, instance: &InstanceId) ->
     problems.any(|problem| problem.code == ProblemCode::DiskFailed.as_str() && problem.subject == subject)
 }
 
+/// Returns what the primary of an instance reports as wrong with its images.
+pub(super) fn damage_of(reports: &VolumeReports, instance: &InstanceId) -> Option<String> {
+    let name = instance.to_string();
+    let current = reports.values().filter(|(received, _)| received.elapsed() < EXPIRY);
+    let mut relays = current.flat_map(|(_, report)| &report.copies);
+    relays.find(|relay| relay.instance == name && !relay.damage.is_empty()).map(|relay| relay.damage.clone())
+}
+
 /// Returns the problems of full, failed and hanging disks that `host` reports.
 pub(super) fn disk_problems(reports: &VolumeReports, host: &str) -> Vec<proto::Problem> {
     let codes = [ProblemCode::DiskFull, ProblemCode::DiskFailed, ProblemCode::DiskHanging].map(ProblemCode::as_str);

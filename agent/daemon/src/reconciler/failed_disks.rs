@@ -33,7 +33,10 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, run_dir: RunDir, volum
         tokio::time::sleep(CHECK_INTERVAL).await;
         let read = handle.read(|state, _| {
             let copied: Vec<_> = state.copies_on(node).cloned().collect();
-            (!copied.is_empty() || !state.directories_on(node).is_empty(), copied)
+            // A new VM's disk may fail before its volumes are reported.
+            let mut placements = state.placed_on(node).filter_map(|id| state.instances().get(id)?.placement.as_ref());
+            let needs_disk = placements.any(|placement| placement.request.disk_mib > 0);
+            (needs_disk || !copied.is_empty() || !state.directories_on(node).is_empty(), copied)
         });
         let Ok((has_volumes, copied)) = read else { return };
         let file_systems = FileSystems::read(&run_dir);

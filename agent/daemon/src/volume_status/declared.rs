@@ -22,6 +22,10 @@ pub fn problems(context: &Context) -> impl Iterator<Item = Problem> {
 fn of_instance(volumes: &VolumeDir, host: &str, instance: &StartedInstance) -> Vec<Problem> {
     let name = instance.id.to_string();
     let (directory, Ok(Some(images))) = (volumes.path(&name), volumes.images(&name)) else { return Vec::new() };
+    // The restart that grows a shortened image would give up its standby's intact copy.
+    if volumes.read_note(&name).is_some_and(|note| note.watch.is_damaged()) {
+        return Vec::new();
+    }
     let files = images.into_iter().filter_map(|image| Some((image.clone(), fs::metadata(directory.join(image)).ok()?)));
     let images = Images { files: files.collect(), name, host, directory };
     match declared::read(&instance.runner) {

@@ -67,7 +67,11 @@ fn next_step(state: &State, id: &InstanceId, host: &str) -> String {
         let standby = state.name_of(standby.node);
         return format!("continue from the intact copy with `blixard vm move {id} --to {standby} --no-live`");
     }
-    let otherwise = safe_step(state, id).unwrap_or_else(|| "restore a backup".to_owned());
+    let restore = format!(
+        "restore a backup with `blixard volume restore {id} --restart`, on a new disk, or with `--on HOST` after you have \
+         powered {host} off and run `blixard node confirm-dead {host}`"
+    );
+    let otherwise = safe_step(state, id).unwrap_or(restore);
     format!(
         "see `journalctl -k` on {host}, and repair the disk; a paused guest then resumes, and any other needs `blixard vm \
          restart {id}`. If the data is lost, stop the VM and {otherwise}"

@@ -27,7 +27,8 @@ impl<N> Systemd<N> {
     }
 
     /// Gets an instance's volumes ready for its start: completes a restore, checks them, and takes a snapshot.
-    pub(super) async fn prepare_volumes(&self, vm: &VmUnit, volumes: Volumes) -> Result<(), UnitsError> {
+    pub(super) async fn prepare_volumes(&self, vm: &VmUnit, volumes: Option<Volumes>) -> Result<(), UnitsError> {
+        let Some(volumes) = volumes else { return self.create_volume_root().await };
         let (unit, marker) = (vm.clone(), self.run_dir.volume_replacement(&vm.instance));
         self.with_volumes(move |directory| {
             // A restore of a running instance waits for this moment. One that undoes an update also waits for its runner.
@@ -43,6 +44,14 @@ impl<N> Systemd<N> {
         })
         .await?;
         self.snapshot_before_update(vm).await
+    }
+
+    /// Creates the directory in which a VM's unit makes its working directory.
+    pub(super) async fn create_volume_root(&self) -> Result<(), UnitsError> {
+        let create = |all: &VolumeDir| {
+            all.create().map_err(|source| VolumesError::Stage { path: all.root().to_owned(), source })
+        };
+        self.with_volumes(create).await
     }
 
     /// Takes a snapshot if the VM asks for one and its volumes were last used by another runner. Records the new runner.

@@ -82,6 +82,9 @@ pub struct Note {
     /// When the volumes were last compared with their standby's copy.
     #[serde(default)]
     pub compared_at: Timestamp,
+    /// Grows as a guest's writes reach the standby. A copy with a higher number shows that this storage was rolled back.
+    #[serde(default)]
+    pub checkpoint: u64,
     /// A random number of the last restore, by which its job recognises that it has taken effect.
     #[serde(default)]
     pub restore_id: u64,

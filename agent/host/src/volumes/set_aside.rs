@@ -34,6 +34,7 @@ pub enum Reason {
     ImageMissing,
     CopiesDiffered,
     PrimaryOlder,
+    StandbyEdited,
     /// An older release has recorded no reason, or a newer one another reason.
     #[serde(other)]
     Unknown,
@@ -54,6 +55,7 @@ impl Reason {
             Self::ImageMissing => "image-missing",
             Self::CopiesDiffered => "copies-differed",
             Self::PrimaryOlder => "primary-older",
+            Self::StandbyEdited => "standby-edited",
             Self::Unknown => "unknown",
         }
     }
@@ -67,6 +69,7 @@ impl Reason {
             Self::ImageMissing => Some("an image was lost on the primary, and restored to an earlier state"),
             Self::CopiesDiffered => Some("a comparison found a difference between the copies"),
             Self::PrimaryOlder => Some("the primary's volumes are older than the standby's copy"),
+            Self::StandbyEdited => Some("an image was changed on the standby"),
             Self::Abandoned
             | Self::Replaced
             | Self::FormerStandby
@@ -115,7 +118,7 @@ impl Note {
             return Some(fork.reason);
         }
         let has_ids = !self.volumes.is_empty() && !primary.volumes.is_empty();
-        if primary.since < self.since {
+        if (primary.since, primary.checkpoint) < (self.since, self.checkpoint) {
             Some(Reason::PrimaryOlder)
         } else if !has_ids || !self.ids().is_disjoint(&primary.ids()) {
             None
@@ -253,6 +256,24 @@ impl VolumeDir {
         }
         self.notify_agent();
         File::open(self.root())?.sync_all()
+    }
+
+    /// Marks each former standby's copy as a conflict if the volumes of `primary` have been damaged since it was set aside.
+    ///
+    /// # Errors
+    /// `Note`.
+    pub fn mark_conflicts(&self, instance: &InstanceId, primary: &Note) -> Result<(), VolumesError> {
+        for (name, found) in self.set_aside_directories() {
+            let is_former = found.reason == Reason::FormerStandby && instance_of(&name).as_ref() == Some(instance);
+            let Some(note) = self.read_note(&name).filter(|note| is_former && note.since == primary.since) else {
+                continue;
+            };
+            if let Some(reason) = note.reason_to_keep(primary).filter(|reason| reason.conflict().is_some()) {
+                self.lock_notes()?.write(&name, &Note { set_aside: Some(SetAside { reason, ..found }), ..note })?;
+                self.notify_agent();
+            }
+        }
+        Ok(())
     }
 
     /// Returns the latest former standby's copy that is an unchanged earlier state of the volumes of `primary`.

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
@@ -14,8 +15,12 @@ use serde::{Deserialize, Serialize};
 
 use super::declared::word;
 use super::note::{FileIdentity, Note};
+use super::pinned::Pinned;
 use super::set_aside::Reason;
 use super::{VolumeDir, VolumesError, random_hex};
+
+/// A power loss may set the mtime of a running guest's image back by this much.
+const MAX_LOST_SECONDS: i64 = 120;
 
 /// The point from which the volumes no longer continue their earlier copies.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,6 +48,8 @@ pub struct Watch {
     has_forked: bool,
     /// Whether a comparison has found a difference, and the standby may still be promoted with the other version.
     pub(super) is_disputed: bool,
+    /// The images' latest mtime in seconds, as of the last checkpoint.
+    written_at: Option<i64>,
 }
 
 /// A change of an image that no guest has made.
@@ -112,9 +119,8 @@ impl Fingerprint {
             _ if is_same_file && now.bytes < self.bytes => Some(Reason::ImageShortened),
             None => (!is_same_file).then_some(Reason::ImageReplaced),
             Some((before, after)) => {
-                // A new link changes only the ctime, and a power loss may undo the last change of both.
-                let is_written = after.modified != before.modified && after.changed > before.changed;
-                (is_written || !is_same_file).then_some(Reason::ImageEdited)
+                // A new link changes only the ctime. A rollback turns both back.
+                (after.modified != before.modified || !is_same_file).then_some(Reason::ImageEdited)
             }
         }
     }
@@ -125,6 +131,16 @@ fn fingerprints<'a>(directory: &Path, images: impl IntoIterator<Item = &'a Strin
     let fingerprint =
         |image: &String| Some((image.clone(), Fingerprint::of(&fs::metadata(directory.join(image)).ok()?)));
     images.into_iter().filter_map(fingerprint).collect()
+}
+
+fn sync_image(path: &Path) -> io::Result<()> {
+    let pinned = Pinned::open(path)?;
+    if pinned.metadata.is_file() { File::open(pinned.path())?.sync_all() } else { Ok(()) }
+}
+
+/// Returns the latest mtime in seconds, and its image.
+fn last_modified(images: &BTreeMap<String, Fingerprint>) -> Option<(i64, &String)> {
+    images.iter().filter_map(|(image, found)| Some((found.times?.modified.0, image))).max()
 }
 
 fn forget_times(images: &mut BTreeMap<String, Fingerprint>) {
@@ -148,6 +164,11 @@ impl Watch {
         Self { images: fingerprints(directory, images), ..Self::default() }
     }
 
+    /// Returns whether damage is recorded that has been neither used nor copied.
+    pub fn is_damaged(&self) -> bool {
+        self.damage.is_some()
+    }
+
     /// Returns the size of each watched image, if all exist and none has changed.
     pub(super) fn intact_images(&self, directory: &Path) -> Option<BTreeMap<String, u64>> {
         let now = fingerprints(directory, self.images.keys());
@@ -158,6 +179,13 @@ impl Watch {
     /// Returns the damage that is recorded, or that the images show now. A missing image may still be put back.
     pub(super) fn current_damage(&self, directory: &Path) -> Option<Damage> {
         self.damage_in(&fingerprints(directory, self.images.keys()))
+    }
+
+    /// Finds a rollback of a file system that has the images but not their note, to a time at which the guest ran.
+    fn rollback_in(&self, now: &BTreeMap<String, Fingerprint>) -> Option<Damage> {
+        let (modified, image) = last_modified(now)?;
+        let is_older = modified.saturating_add(MAX_LOST_SECONDS) < self.written_at? && now.len() == self.images.len();
+        is_older.then(|| Damage { image: image.clone(), reason: Reason::ImageEdited })
     }
 
     fn damage_in(&self, now: &BTreeMap<String, Fingerprint>) -> Option<Damage> {
@@ -171,6 +199,7 @@ impl Watch {
             .clone()
             .filter(is_final)
             .or_else(|| find_damage(&self.images, now))
+            .or_else(|| self.rollback_in(now))
             .or_else(|| self.damage.clone());
         damage.filter(|damage| !self.has_forked || damage.reason != Reason::ImageEdited)
     }
@@ -209,7 +238,7 @@ impl Note {
                 if event == Event::Resync || reason != Reason::ImageReplaced =>
             {
                 self.fork = Some(Fork::new(reason));
-                *watch = Watch { images: now, damage: None, has_forked: event == Event::Resync, is_disputed: false };
+                *watch = Watch { images: now, damage: None, has_forked: event == Event::Resync, ..Watch::default() };
             }
             _ => {}
         }
@@ -232,6 +261,19 @@ impl VolumeDir {
         notes.write(&instance.to_string(), &Note { compared_at: at, ..note })
     }
 
+    /// Advances the [`Note::checkpoint`] of the volumes of generation `since`.
+    ///
+    /// # Errors
+    /// `Note`.
+    pub fn record_checkpoint(&self, instance: &InstanceId, since: Generation) -> Result<(), VolumesError> {
+        let notes = self.lock_notes()?;
+        let Some(mut note) = self.note_since(instance, since) else { return Ok(()) };
+        let name = instance.to_string();
+        note.checkpoint = note.checkpoint.saturating_add(1);
+        note.watch.written_at = last_modified(&fingerprints(&self.path(&name), note.used_images())).map(|(at, _)| at);
+        notes.write(&name, &note)
+    }
+
     /// Records an event of the volumes of generation `since`. Returns any damage that has not been used or copied yet.
     ///
     /// # Errors
@@ -251,6 +293,10 @@ impl VolumeDir {
         let mut after = after_event(before.clone());
         // Most events change nothing, and need no lock. With the lock, no restore is between its images and its note.
         if after != before {
+            if event == Event::Stopped {
+                // Otherwise a power loss could turn their times back.
+                after.used_images().for_each(|image| _ = sync_image(&self.path(&name).join(image)));
+            }
             let written = self.lock_notes().and_then(|notes| {
                 let Some(current) = self.note_since(instance, since) else { return Ok(()) };
                 after = after_event(current);

@@ -226,6 +226,7 @@ impl Primary<'_> {
 
     /// Accounts for the exit of a mirrored QEMU. A claim stays: the standby has every acknowledged write.
     fn end_run(&mut self) {
+        self.send_last_checkpoint();
         self.disconnect();
         let (server, mirrors) = (self.guest.server.take(), self.state.mirrors.take());
         let is_clean = server

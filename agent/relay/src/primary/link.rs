@@ -275,7 +275,7 @@ impl Primary<'_> {
     }
 
     /// Checks that the standby responds, and passes on changes of the note, such as a backup.
-    fn ping(&mut self) {
+    pub(super) fn ping(&mut self) {
         let note = self.read_note();
         let Some(link) = self.connection.link_mut() else { return };
         link.pinged_at = Instant::now();

@@ -57,7 +57,7 @@ impl Primary<'_> {
         state(self) != before || is_connected != was_connected
     }
 
-    fn flush_link(&mut self) {
+    pub(super) fn flush_link(&mut self) {
         if let Some(Err(error)) = self.connection.link_mut().map(|link| link.channel.flush()) {
             self.lose_link(&error);
         }
@@ -81,6 +81,7 @@ impl Primary<'_> {
                 Kind::Discard | Kind::Zeros => Request::Zero(write.extent),
             };
             link.guest_bytes += data.len() as u64;
+            self.checkpoints.is_due = true;
             link.send(request, data, Purpose::Guest(ticket, write));
             if let Some(verification) = &mut self.verification {
                 verification.record_write(source.chunks_of(write.extent));

@@ -88,6 +88,9 @@ pub struct Stored {
     /// Whether an operator has accepted the copy although it was out of sync.
     #[serde(default)]
     pub is_accepted: bool,
+    /// When the relay last changed the images of a complete copy. Absent during a session.
+    #[serde(default)]
+    pub modified_at: Option<Timestamp>,
 }
 
 pub struct Copy {
@@ -95,6 +98,10 @@ pub struct Copy {
     images: PathBuf,
     boot: Hash,
     stored: Stored,
+    /// Whether a session has written to the images since this was last cleared.
+    pub is_written: bool,
+    /// Whether the record was found to be garbage.
+    pub is_unrecorded: bool,
 }
 
 impl Copy {
@@ -102,14 +109,23 @@ impl Copy {
     pub fn load(worker: &Worker) -> Result<Self, CopyError> {
         let directory = worker.settings().volumes.standby_path(&worker.instance);
         let path = directory.join(RECORD);
+        let mut is_unrecorded = false;
         let stored = match fs::read(&path) {
             // Images are created after their record, so any that exist have lost it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Stored { has_remains: true, ..Stored::default() },
             Err(source) => return Err(CopyError::Read { path, source }),
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|source| CopyError::Record { path, source })?,
+            Ok(bytes) => match serde_json::from_slice(&bytes) {
+                Ok(stored) => stored,
+                // A later release may have written it.
+                Err(source) if source.is_data() => return Err(CopyError::Record { path, source }),
+                Err(_) => {
+                    is_unrecorded = true;
+                    Stored { has_remains: true, ..Stored::default() }
+                }
+            },
         };
         let images = worker.settings().volumes.standby_images(&worker.instance);
-        let mut copy = Self { directory, images, boot: worker.boot, stored };
+        let mut copy = Self { directory, images, boot: worker.boot, stored, is_written: false, is_unrecorded };
         if copy.is_damaged() {
             copy.forget(worker);
         } else if copy.record().has_lost_writes(worker.boot) {

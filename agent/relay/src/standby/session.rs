@@ -180,6 +180,7 @@ impl Target {
             }
             stored.lineage = Some(hello.lineages[usize::from(!is_known)]);
             stored.is_temporary = is_temporary;
+            stored.modified_at = None;
         })?;
         let open = |spec: &ImageSpec| Image::open(copy, spec);
         let images = hello.images.iter().map(open).collect::<io::Result<Vec<_>>>().map_err(&failed)?;
@@ -294,6 +295,7 @@ impl Target {
             other.image == extent.image && chunks.contains(&(other.offset / CHUNK_BYTES))
         };
         self.verify_while(copy, |unverified| unverified.iter().any(overlaps))?;
+        copy.is_written = true;
         let Image { file, undo, .. } = &mut self.images[extent.image];
         let saved = undo.as_mut().map_or(Ok(()), |undo| undo.save(file, chunks, &mut self.buffer));
         saved.and_then(|()| write(file)).map_err(|error| copy.error()(error))?;

@@ -25,6 +25,21 @@ impl Copy {
         copy.remove()
     }
 
+    /// Gives up a copy that someone has written to. A replica is kept as the other side of a conflict.
+    pub fn set_aside_edited(&mut self, worker: &Worker) -> Result<(), CopyError> {
+        if self.is_worth_keeping() {
+            return self.set_aside(worker, Reason::StandbyEdited);
+        }
+        self.forget(worker);
+        Ok(())
+    }
+
+    /// Sets aside images whose record is garbage. They may be intact, and an operator can restore them from there.
+    pub fn set_aside_if_unrecorded(&mut self, worker: &Worker) -> Result<(), CopyError> {
+        let is_due = self.is_unrecorded && self.is_worth_keeping();
+        if is_due { self.set_aside(worker, Reason::DamagedStandby) } else { Ok(()) }
+    }
+
     /// Chooses the images that a resync from the volumes of `primary` overwrites.
     pub fn choose_base(&mut self, worker: &Worker, primary: &Note, mode: CopyMode) -> Result<(), CopyError> {
         if let Some(reason) = self.stored().note.reason_to_keep(primary).filter(|_| self.is_worth_keeping()) {
@@ -62,6 +77,7 @@ impl Copy {
     /// Makes the copy that this host has set aside as a former standby its last complete copy again, if there is one.
     fn reuse(&mut self, worker: &Worker, primary: &Note) -> Result<(), CopyError> {
         let volumes = &worker.settings().volumes;
+        volumes.mark_conflicts(&worker.instance, primary)?;
         let Some(earlier) = volumes.reusable_copy(&worker.instance, primary) else { return Ok(()) };
         let images: Vec<_> =
             earlier.images.iter().map(|(name, bytes)| ImageSpec { name: name.clone(), bytes: *bytes }).collect();

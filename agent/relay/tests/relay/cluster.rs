@@ -37,7 +37,6 @@ pub struct Record {
     /// Why the move has failed.
     pub failure: Option<String>,
     is_installing: bool,
-    is_choosing_standby: bool,
     pub is_faulty: bool,
     /// The previous primary, and the generation of its volumes.
     superseded: Option<(usize, Generation)>,
@@ -50,6 +49,7 @@ pub struct Cluster {
     pub authority: Authority,
     pub record: Record,
     pub has_quorum: bool,
+    is_choosing_standby: bool,
 }
 
 impl Cluster {
@@ -74,12 +74,11 @@ impl Cluster {
             bandwidth_mib: None,
             failure: None,
             is_installing: false,
-            is_choosing_standby: false,
             is_faulty: false,
             superseded: None,
         };
         let networks = hosts.each_ref().map(|host| Network::to(host.address));
-        Self { hosts, networks, authority, record, has_quorum: true }
+        Self { hosts, networks, authority, record, has_quorum: true, is_choosing_standby: false }
     }
 
     /// Returns a cluster whose guest runs, with a replica that is in sync.
@@ -138,7 +137,7 @@ impl Cluster {
                 Some(Order::Standby(StandbyOrder { attempt, copy, mode, primary, is_stopped, complete_at, base }))
             }
             // Superseded volumes stay while they may become the base of the next copy.
-            None if self.record.is_choosing_standby => None,
+            None if self.is_choosing_standby => None,
             _ => base.map(|since| Order::Remove { since }),
         }
     }
@@ -266,9 +265,9 @@ impl Cluster {
     /// Promotes the copy, and makes the former primary its standby.
     pub fn swap_roles(&mut self) {
         let former = self.record.primary;
-        self.record.is_choosing_standby = true;
+        self.is_choosing_standby = true;
         self.promote();
-        self.record.is_choosing_standby = false;
+        self.is_choosing_standby = false;
         self.record.standby = Some(former);
     }
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use blixard_core::replication::{CopyMode, CopyState};
 use blixard_core::types::Generation;
@@ -239,4 +240,60 @@ fn an_edit_while_the_host_is_down_ends_the_attempt() {
     cluster.wait_for_copy(CopyState::Sealed);
     cluster.assert_equal();
     assert_eq!(cluster.standby().set_aside(), [(Reason::ImageEdited, intact)]);
+}
+
+#[test]
+fn a_rollback_of_the_primary_s_file_system_does_not_overwrite_the_newer_copy() {
+    let mut cluster = Cluster::replicated(2);
+    let snapshot = cluster.primary().volumes.read_note("db-0").unwrap();
+    let monday = fs::read(cluster.primary().volume(DATA)).unwrap();
+    cluster.write(MIB, Change::Data(b"friday".to_vec()));
+    cluster.stop_guest();
+    let friday = cluster.volumes();
+    cluster.hosts[0].stop_relay();
+    edit(&cluster.primary().volume(DATA), 0, &monday);
+    cluster.primary().volumes.lock_notes().unwrap().write("db-0", &snapshot).unwrap();
+    cluster.invalidate();
+    cluster.hosts[0].start_relay();
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    assert_eq!(cluster.standby().set_aside(), [(Reason::PrimaryOlder, friday)]);
+}
+
+#[test]
+fn an_edited_copy_is_not_promoted_and_both_versions_survive() {
+    for is_sealed in [false, true] {
+        let mut cluster = Cluster::replicated(2);
+        let good = cluster.volumes();
+        if is_sealed {
+            cluster.stop_guest();
+            cluster.hosts[1].stop_relay();
+        }
+        let copy = cluster.standby().copy(DATA);
+        edit(&copy, MIB, b"a mistake");
+        // The edit may fall into the same tick of the clock as the relay's last write.
+        let later = SystemTime::now() + Duration::from_secs(1);
+        fs::File::open(&copy).unwrap().set_modified(later).unwrap();
+        let edited = cluster.copy();
+        if is_sealed {
+            cluster.hosts[1].start_relay();
+        } else {
+            cluster.stop_guest();
+        }
+        cluster
+            .wait_for(|cluster| cluster.record.copy == CopyState::Sealed && !cluster.standby().set_aside().is_empty());
+        cluster.wait_for(|cluster| cluster.standby().copy(DATA).exists() && cluster.copy() == good);
+        assert_eq!(cluster.standby().set_aside(), [(Reason::StandbyEdited, edited)]);
+    }
+}
+
+#[test]
+fn a_copy_whose_record_is_garbage_is_set_aside() {
+    let mut cluster = Cluster::replicated(2);
+    let good = cluster.volumes();
+    cluster.hosts[1].stop_relay();
+    fs::write(cluster.standby().volumes.standby_path(&instance()).join("copy.json"), "").unwrap();
+    cluster.hosts[1].start_relay();
+    cluster.wait_for_resync();
+    assert_eq!(cluster.standby().set_aside(), [(Reason::DamagedStandby, good)]);
 }

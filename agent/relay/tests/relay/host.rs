@@ -72,6 +72,13 @@ pub fn edit(path: &Path, offset: u64, data: &[u8]) {
     File::options().write(true).create(true).truncate(false).open(path).unwrap().write_all_at(data, offset).unwrap();
 }
 
+/// Changes a file as a failing disk does, which leaves its time alone.
+pub fn rot(path: &Path, offset: u64) {
+    let modified = fs::metadata(path).unwrap().modified().unwrap();
+    edit(path, offset, b"a flipped bit");
+    File::open(path).unwrap().set_modified(modified).unwrap();
+}
+
 pub fn resize(path: &Path, bytes: u64) {
     File::options().write(true).open(path).unwrap().set_len(bytes).unwrap();
 }

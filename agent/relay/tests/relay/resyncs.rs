@@ -10,7 +10,7 @@ use blixard_core::replication::{CopyMode, CopyState};
 
 use crate::cluster::Cluster;
 use crate::guest::Change;
-use crate::host::{edit, resize};
+use crate::host::{edit, resize, rot};
 use crate::{DATA, MIB, pattern, seeded};
 
 #[test]
@@ -54,7 +54,7 @@ fn the_copies_are_equal_after_random_writes_during_interrupted_resyncs() {
 fn is_compared_after(stop: impl FnOnce(&mut Cluster)) -> bool {
     let mut cluster = Cluster::replicated(3);
     cluster.write(0, Change::Data(pattern(1, 4096)));
-    edit(&cluster.standby().copy(DATA), 2 * MIB, b"only a comparison finds this");
+    rot(&cluster.standby().copy(DATA), 2 * MIB);
     stop(&mut cluster);
     cluster.start_guest();
     cluster.wait_for_copy(CopyState::InSync);
@@ -87,7 +87,7 @@ fn an_image_that_is_edited_or_replaced_while_its_guest_is_stopped_ends_the_attem
     for change in changes {
         let mut cluster = Cluster::new(CopyMode::Replica, 3);
         cluster.wait_for_copy(CopyState::Sealed);
-        edit(&cluster.standby().copy(DATA), 2 * MIB, b"only a comparison finds this");
+        rot(&cluster.standby().copy(DATA), 2 * MIB);
         change(&cluster);
         cluster.wait_for_copy(CopyState::OutOfSync);
         cluster.wait_for_copy(CopyState::Sealed);

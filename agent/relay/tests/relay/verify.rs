@@ -12,7 +12,7 @@ use blixard_host::volumes::set_aside::Reason;
 
 use crate::cluster::Cluster;
 use crate::guest::Change;
-use crate::host::edit;
+use crate::host::{edit, rot};
 use crate::{DATA, MIB, instance, pattern};
 
 fn compare(cluster: &mut Cluster) -> Result<Comparison, RelayError> {
@@ -26,7 +26,7 @@ fn a_copy_that_differs_is_reported_and_set_aside_before_it_is_repaired() {
     let equal = Comparison { total_bytes: 4 * MIB, ..Comparison::default() };
     assert_eq!(compare(&mut cluster).unwrap(), equal);
     let attempt = cluster.record.attempt;
-    edit(&cluster.standby().copy(DATA), 2 * MIB, b"a flipped bit");
+    rot(&cluster.standby().copy(DATA), 2 * MIB);
     let other_version = cluster.copy();
     let differing = Comparison { differing_bytes: MIB, differing_images: [DATA.to_owned()].into(), ..equal };
     assert_eq!(compare(&mut cluster).unwrap(), differing);
@@ -67,7 +67,7 @@ fn a_comparison_needs_a_running_guest_and_a_copy_that_is_in_sync() {
 #[test]
 fn a_scheduled_comparison_finds_a_difference_and_keeps_both_versions() {
     let mut cluster = Cluster::replicated(2);
-    edit(&cluster.standby().copy(DATA), MIB, b"a flipped bit");
+    rot(&cluster.standby().copy(DATA), MIB);
     let other_version = cluster.copy();
     let compared_at = |cluster: &Cluster| cluster.primary().volumes.read_note("db-0").unwrap().compared_at;
     cluster.hosts[0].stop_relay();
@@ -84,7 +84,7 @@ fn a_scheduled_comparison_finds_a_difference_and_keeps_both_versions() {
 fn a_move_to_a_damaged_copy_does_not_overwrite_the_good_version() {
     let mut cluster = Cluster::replicated(4);
     let good = cluster.volumes();
-    edit(&cluster.standby().copy(DATA), 2 * MIB, b"a flipped bit");
+    rot(&cluster.standby().copy(DATA), 2 * MIB);
     cluster.stop_guest();
     cluster.swap_roles();
     cluster.start_guest();
@@ -110,7 +110,7 @@ fn a_write_before_the_first_mirror_after_a_move_is_still_copied() {
 fn fail_over_before_repair(next: usize) {
     let mut cluster = Cluster::replicated(2);
     let good = cluster.volumes();
-    edit(&cluster.standby().copy(DATA), MIB, b"a flipped bit");
+    rot(&cluster.standby().copy(DATA), MIB);
     cluster.has_quorum = false;
     assert_eq!(compare(&mut cluster).unwrap().differing_bytes, MIB);
     cluster.wait_for(|cluster| cluster.primary().volumes.read_note("db-0").unwrap().fork.is_some());

@@ -62,7 +62,8 @@ with subtest("the device fails under the writing guest, which restarts on its st
     # Every request beyond the end of a device fails.
     device = primary.succeed(f"losetup --associated {BACKING} --output NAME --noheadings").strip()
     primary.succeed(f"truncate -s 4K {BACKING} && losetup --set-capacity {device}")
-    wait_for("the restart", lambda: row(status(alpha)["vms"], "instance", "shop-0").get("node"), lambda on: on == standby.name)
+    wait_for("the restart", lambda: row(status(alpha)["vms"], "instance", "shop-0").get("node"),
+             lambda on: on == standby.name)
     assert wait_for_answer(alpha, "shop-0") != boot
     assert_all_rows()
     wait_for("the problem", codes, lambda seen: "disk-failed" in seen)

@@ -24,9 +24,13 @@ with subtest("the copy is on the VM's own file system, so the VM migrates live")
     (third,) = set(hosts) - {first, second}
     second.succeed(f"test -e {HOME}/.blixard/.standby/{INSTANCE}/images/disk0.img")
     third.succeed("blixard backup /root/backup")
+    # systemd would give all files below a StateDirectory with another group to root.
+    second.succeed("chgrp blixard /var/lib/blixard/vms")
     migrate(third, INSTANCE, second)
     ledger.wait_for_writes()
     assert wait_until_in_sync(hosts, INSTANCE) == (second, first)
+    owners = second.succeed(f"stat --format %U {HOME}/disk0.img; stat --format %G {HOME}/..")
+    assert owners.split() == ["blixard-vm", "blixard"], owners
 
 with subtest("a cluster that is restored from before the migration uses the newer volumes"):
     cluster = status(third)["cluster"]["id"][:8]
@@ -38,7 +42,8 @@ with subtest("a cluster that is restored from before the migration uses the newe
         "systemctl start blixard",
     )
     first.succeed("blixard cluster rejoin", "systemctl start blixard")
-    wait_for("the wait", lambda: third.execute("blixard status --json")[1], lambda said: "may also have newer volumes" in said)
+    wait_for("the wait", lambda: third.execute("blixard status --json")[1],
+             lambda said: "may also have newer volumes" in said)
     assert not is_active(first, INSTANCE)
     second.succeed("blixard cluster rejoin", "systemctl start blixard")
     wait_for_cluster(hosts)

@@ -6,6 +6,7 @@
 //!
 //! ```text
 //!  begin_epoch ─▶ away ── Rejoin: a fresh Raft id ─▶ rejoined ── ReturnNode: its strays are stopped ─▶ a member
+//!                   ├── ConfirmDead, if it is a primary ─▶ a dead member
 //!                   └── RemoveNode{dead} ─▶ removed
 //! ```
 //!
@@ -187,7 +188,8 @@ impl State {
         if previous_epoch == cluster.epoch {
             return Err(Refusal::RejoinSameEpoch { node: name.clone(), epoch: previous_epoch });
         }
-        let Some(absence) = cluster.absent.get(&node).copied() else {
+        let absence = cluster.absent.get(&node).copied();
+        let Some(absence) = absence.or(self.may_rejoin_after_death(node).then_some(Absence::Away)) else {
             return Err(Refusal::AlreadyRejoined { node: name.clone() });
         };
         let member = self.node_mut(node)?;

@@ -203,7 +203,9 @@ impl State {
         if self.is_alive(node) {
             return Err(Refusal::NodeNotDead { node: self.node_ref(node) });
         }
-        if self.absent().contains_key(&node) {
+        if self.may_confirm_absent_as_dead(node) {
+            self.set_absence(node, None);
+        } else if self.absent().contains_key(&node) {
             return Err(Refusal::ConfirmAbsentAsDead { node: member.name.clone() });
         }
         let lease = &mut self.nodes.get_mut(&node).expect("the node was looked up above").lease;

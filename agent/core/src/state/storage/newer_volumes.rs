@@ -23,10 +23,30 @@ impl State {
         self.newest_of(self.directories().filter(|(node, _)| self.absent().get(node) != Some(&Absence::Away)))
     }
 
-    /// Returns the feature level without which `command` would let an instance start with outdated volumes.
+    /// Returns the feature level without which `command` would let an instance start with outdated volumes, or strand it.
     pub fn level_for(&self, command: &Command) -> Level {
-        let is_return = matches!(command, Command::ReturnNode { .. });
-        if is_return && !self.newer_volumes().is_empty() { SINCE } else { Level::OLDEST }
+        let is_needed = match command {
+            Command::ReturnNode { .. } => !self.newer_volumes().is_empty(),
+            Command::ConfirmDead { node, .. } => self.is_absent_primary(*node),
+            _ => false,
+        };
+        if is_needed { SINCE } else { Level::OLDEST }
+    }
+
+    /// Returns whether `node` may be confirmed dead although it has not rejoined. Its removal would drop the standbys from
+    /// which its instances can continue.
+    pub(in crate::state) fn may_confirm_absent_as_dead(&self, node: NodeId) -> bool {
+        self.level() >= Some(SINCE) && self.is_absent_primary(node)
+    }
+
+    /// Returns whether `node` may rejoin although the cluster no longer waits for it.
+    pub(in crate::state) fn may_rejoin_after_death(&self, node: NodeId) -> bool {
+        self.level() >= Some(SINCE) && self.is_confirmed_dead(node) && self.nodes[&node].raft.is_none()
+    }
+
+    fn is_absent_primary(&self, node: NodeId) -> bool {
+        let is_primary = |id: &InstanceId| self.standby(id).is_some_and(|standby| standby.node != node);
+        self.absent().get(&node) == Some(&Absence::Away) && self.copies_on(node).any(is_primary)
     }
 
     /// Switches instances to any newer volumes among the directories `found` on the first node of a new epoch.

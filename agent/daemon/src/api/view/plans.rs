@@ -302,7 +302,9 @@ impl Planner<'_> {
         let host = self.state.volumes_on(id).map(|node| self.state.name_of(node)).unwrap_or_default();
         self.plan.warnings.push(format!("the volumes of {id} on {host} are abandoned: it loses their data"));
         if let Some(standby) = self.state.standby(id) {
-            self.plan.warnings.push(format!("the copy of {id} on {} is dropped too", self.state.name_of(standby.node)));
+            self.plan
+                .warnings
+                .push(format!("the copy of {id} on {} is not used either", self.state.name_of(standby.node)));
         }
     }
 

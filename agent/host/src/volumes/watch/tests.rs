@@ -1,4 +1,3 @@
-use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -101,14 +100,15 @@ fn runners_guests_links_and_a_missing_image_that_returns_cause_no_fork() {
 }
 
 #[test]
-fn times_that_a_power_loss_has_undone_are_no_edit() {
-    let host = Host::after(Event::Stopped);
-    let on_disk = Fingerprint::of(&fs::metadata(&host.image).unwrap());
-    host.write();
-    File::open(&host.image).unwrap().set_modified(SystemTime::now() + Duration::from_secs(1)).unwrap();
-    let in_memory = Fingerprint::of(&fs::metadata(&host.image).unwrap());
-    assert_eq!(in_memory.change(&on_disk), None);
-    assert_eq!(on_disk.change(&in_memory), Some(Reason::ImageEdited));
+fn a_rollback_of_the_images_alone_is_an_edit_and_a_power_loss_is_not() {
+    let cases = [(Event::Stopped, 1, true), (Event::Running, 3600, true), (Event::Running, 30, false)];
+    for (event, seconds, is_edit) in cases {
+        let host = Host::after(event);
+        host.volumes.record_checkpoint(&"db-0".parse().unwrap(), Generation(0)).unwrap();
+        File::open(&host.image).unwrap().set_modified(SystemTime::now() - Duration::from_secs(seconds)).unwrap();
+        host.record(Event::Start);
+        assert_eq!(host.fork().map(|fork| fork.reason), is_edit.then_some(Reason::ImageEdited), "{event:?} {seconds}");
+    }
 }
 
 #[test]

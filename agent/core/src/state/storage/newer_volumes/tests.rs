@@ -97,3 +97,17 @@ fn a_cluster_at_an_earlier_level_must_raise_it_only_if_a_host_has_newer_volumes(
         assert_eq!(fixture.state.level_for(&Command::ReturnNode { node: NodeId(2) }), required);
     }
 }
+
+#[test]
+fn a_lost_primary_can_be_confirmed_dead_so_that_its_standby_s_copy_can_be_accepted() {
+    let mut fixture = Fixture::with_replica(3);
+    fixture.begin_epoch(InitialNode::Survivor(NodeId(3))).unwrap();
+    rejoin(&mut fixture, 2, &[]);
+    let complete_at = Timestamp(5);
+    fixture.report_copy(2, crate::replication::CopyReport::Holds(Some(complete_at)));
+    let confirm = Command::ConfirmDead { node: NodeId(1), abandon_volumes: false };
+    assert_eq!(fixture.state.level_for(&confirm), SINCE);
+    assert_eq!(fixture.propose(confirm), Reply::Done);
+    assert_eq!(fixture.propose(Command::AcceptCopy { instance: id("db-0"), complete_at }), Reply::Done);
+    rejoin(&mut fixture, 1, &[directory(1)]);
+}

@@ -47,8 +47,9 @@ impl Copies<'_> {
         } else {
             let older = standby.complete_at.map(|at| format!(", stop the VM and run {}", accept_command(id, at)));
             format!(
-                "if the guest is running, leave it running until the copy on {host} is in sync; otherwise put the image \
-                 back{}, or restore a backup with `blixard volume restore {id} --restart`",
+                "if the guest is running, its hypervisor still has the image: leave it running until the copy on {host} is \
+                 in sync, or else pause it, copy the image back from /proc/PID/fd and restart it. Otherwise put the image back{}, or \
+                 restore a backup with `blixard volume restore {id} --restart`",
                 older.unwrap_or_default()
             )
         };

@@ -1,0 +1,59 @@
+//! Counts the periods in which the guest has written, in the notes of both hosts.
+//!
+//! A rollback of the primary's file system leaves no trace on that host. Its standby then has the higher count.
+
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use blixard_core::replication::Guard;
+
+use super::Primary;
+
+/// A rollback of a running guest by less than this may go unnoticed. Each checkpoint syncs a file on both hosts.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub struct Checkpoints {
+    /// Whether the guest has written since the last one.
+    pub is_due: bool,
+    last: Option<(Instant, JoinHandle<()>)>,
+}
+
+impl Primary<'_> {
+    /// Records a checkpoint in the background, so that it delays no write. A later ping passes it on.
+    pub(super) fn watch_checkpoint(&mut self) {
+        if self.guest.server.as_ref().is_some_and(|server| !server.has_clients()) {
+            return self.send_last_checkpoint();
+        }
+        let is_recent = |(at, thread): &(Instant, JoinHandle<()>)| at.elapsed() < INTERVAL || !thread.is_finished();
+        if !self.checkpoints.last.as_ref().is_some_and(is_recent)
+            && let Some(record) = self.take_checkpoint()
+        {
+            self.checkpoints.last = thread::Builder::new().spawn(record).ok().map(|thread| (Instant::now(), thread));
+        }
+    }
+
+    /// Records a checkpoint for a hypervisor that is exiting, and passes it on before the standby seals its copy.
+    pub(super) fn send_last_checkpoint(&mut self) {
+        // An earlier one may not have been passed on either.
+        self.checkpoints.is_due |= self.checkpoints.last.take().is_some();
+        let Some(record) = self.take_checkpoint() else { return };
+        record();
+        if self.connection.link().is_some_and(|link| link.is_open) {
+            self.ping();
+            self.flush_link();
+        }
+    }
+
+    /// Returns what records a checkpoint, if one is due. Writes that the standby lacks must not catch up with its count.
+    fn take_checkpoint(&mut self) -> Option<impl FnOnce() + Send + use<>> {
+        if !matches!(self.state.guard, Guard::Held(_)) || !std::mem::take(&mut self.checkpoints.is_due) {
+            return None;
+        }
+        let volumes = self.worker.settings().volumes.clone();
+        let instance = self.worker.instance.clone();
+        let since = self.state.since;
+        // A full or failed disk is reported otherwise.
+        Some(move || drop(volumes.record_checkpoint(&instance, since)))
+    }
+}
