@@ -63,7 +63,7 @@ install_programs() (
   need_rig
   need nix-instantiate=nix-bin ssh-keygen=openssh-client openssl=openssl git=git bwrap=bubblewrap
   # For the tests of volumes.
-  need qemu-img=qemu-utils mke2fs=e2fsprogs xz=xz-utils zstd=zstd bzip2=bzip2 lz4=lz4 restic=restic strace=strace \
+  need qemu-img=qemu-utils mke2fs=e2fsprogs xz=xz-utils zstd=zstd bzip2=bzip2 lz4=lz4 strace=strace \
     mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs
 )
 
@@ -132,6 +132,10 @@ build_tests() {
 
 # rust_tests [TEST_OPTION...]
 rust_tests() {
+  # The machine's restic may be older than the tests require, so they get that of the rig's hosts.
+  restic_tools=${CARGO_TARGET_DIR:-$PWD/target}/restic
+  run_rig "$here/rig/image.py" | { read -r image && as_root install -D "$image/root/usr/bin/restic" "$restic_tools/restic"; }
+  PATH=$restic_tools:$PATH
   skip_root=
   # Under sudo, run_cargo runs as the calling user.
   [ "$(id -u)" = 0 ] && [ "${SUDO_USER:-root}" = root ] || skip_root=--skip=as_root_

@@ -263,8 +263,8 @@ Examples:
     /// Back up the cluster state to a file
     ///
     /// The cluster keeps running during the backup. The file is verified before it is renamed to its final name.
-    /// Secrets in the backup cannot be decrypted without the cluster secret, so back that up as well. VM volumes are
-    /// not included.
+    /// The CA key in the backup cannot be decrypted without the cluster secret, so back that up as well. The saved
+    /// files of VMs are in it unencrypted. Volumes are not in it: `blixard volume backup` backs those up.
     #[command(after_long_help = "\
 Examples:
   blixard backup /var/backup/blixard-$(date +%F)")]

@@ -14,6 +14,8 @@ use blixard_host::fence::{self, FenceError};
 use blixard_host::run_dir::FileError;
 use blixard_host::volumes::adopt::AdoptError;
 use blixard_host::volumes::import::ImportError;
+use blixard_proto::compat::is_outdated_agent;
+use blixard_proto::state::VolumeOperation;
 
 use crate::client::{ConnectError, Route};
 use crate::commands::fit::FitError;
@@ -133,6 +135,16 @@ impl CliError {
             Self::Rpc(status) => is_transport_error(status) || status.code() == tonic::Code::Unavailable,
             _ => false,
         }
+    }
+
+    /// Returns whether a host has refused a volume job because its release does not have that operation.
+    pub fn is_unknown_job(&self) -> bool {
+        matches!(self, Self::Rpc(status) if status.message().contains(VolumeOperation::UNKNOWN) || is_outdated_agent(status))
+    }
+
+    /// Like [`Self::is_unknown_job`], or because it does not have the job's target.
+    pub fn is_unsupported_job(&self) -> bool {
+        self.is_unknown_job() || matches!(self, Self::Rpc(status) if status.code() == tonic::Code::FailedPrecondition)
     }
 }
 

@@ -2,21 +2,25 @@
 //!
 //! Either way the job has a record, so `blixard status` shows it, and the agent cleans up if this process is killed.
 
+mod backups;
 mod cluster;
 mod error;
 mod operations;
+mod recorder;
+mod repository;
 mod restart;
 mod restore;
 mod set_aside;
 mod standby;
+mod waiting;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{InstanceId, Timestamp};
+use blixard_core::types::{InstanceId, NodeName, Timestamp};
 use blixard_daemon::config::Config;
-use blixard_daemon::volume_jobs::{JobDir, JobId, JobLock, JobRecord};
+use blixard_daemon::volume_jobs::{JobDir, JobId, JobRecord};
 use blixard_host::launcher::account::{AccountError, AccountIds, KVM_GROUP};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::claim::Claim;
@@ -27,13 +31,15 @@ use blixard_host::volumes::progress::{Progress, ProgressReport, Step};
 use blixard_host::volumes::{VolumeDir, VolumesError};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation, VolumeState};
-use blixard_sys::{ErrorText, error_chain, wall_clock};
+use blixard_sys::{error_chain, wall_clock};
 
-use crate::commands::volume::{invalidate_copy, meter};
+use crate::commands::volume::invalidate_copy;
 use crate::error::CliError;
 use cluster::Cluster;
 use error::JobError;
 pub use operations::is_configured;
+use recorder::Recorder;
+use repository::RepositoryJob;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an operation waits for another to end before it is refused. This covers the cleanup of a killed job.
@@ -67,9 +73,7 @@ struct Job {
     /// The instance whose volumes the job uses or creates.
     instance: InstanceId,
     progress: Arc<Progress>,
-    id: JobId,
-    lock: JobLock,
-    record: Mutex<JobRecord>,
+    recorder: Arc<Recorder>,
 }
 
 /// Runs a new job, and returns it when it has finished.
@@ -80,9 +84,12 @@ pub async fn run_new(
     local: LocalOptions,
 ) -> Result<proto::VolumeJob, CliError> {
     let id = JobId::random();
-    let lock = JobDir::new(&RunDir::new(&config.node.run_dir)).lock(&id).map_err(CliError::JobRecord)?;
+    let jobs = JobDir::new(&RunDir::new(&config.node.run_dir));
+    let lock = jobs.lock(&id).map_err(CliError::JobRecord)?;
     let record = JobRecord::new(config.name().as_str(), &id, spec, JobState::Running);
-    Job::new(config, socket, (id, lock, record), local)?.supervise(Job::perform).await
+    let recorder = Recorder::new(jobs, id, lock, record)?;
+    let job = Job::new(config, socket, &recorder, local)?;
+    recorder.supervise(move || job.perform()).await
 }
 
 /// Runs a job that the agent has queued, or cleans up after one that was killed. Calls `on_start` once it runs.
@@ -96,33 +103,35 @@ pub async fn run_recorded(
     let lock = jobs.lock(&id).map_err(CliError::JobRecord)?;
     on_start();
     let Some(mut record) = jobs.read(&id).filter(|record| !record.job.is_finished()) else { return Ok(None) };
-    let work = if record.job.state() == Some(JobState::Queued) { Job::perform } else { Job::recover };
+    let was_killed = record.job.state() != Some(JobState::Queued);
     record.job.state = JobState::Running.to_string();
-    Job::new(config, socket, (id, lock, record), LocalOptions::default())?.supervise(work).await.map(Some)
+    let spec = record.job.spec.clone().unwrap_or_default();
+    let recorder = Recorder::new(jobs, id, lock, record)?;
+    if spec.operation().is_some_and(VolumeOperation::is_of_repository) {
+        let config = config.clone();
+        let cluster = Cluster::new(socket);
+        let progress = Arc::clone(&recorder.progress);
+        let work = move || {
+            let job = RepositoryJob { config: &config, cluster: &cluster, progress: &progress };
+            if was_killed { Err(JobError::Killed) } else { job.perform(&spec) }
+        };
+        return recorder.supervise(work).await.map(Some);
+    }
+    let job = Job::new(config, socket, &recorder, LocalOptions::default())?;
+    recorder.supervise(move || if was_killed { job.recover() } else { job.perform() }).await.map(Some)
 }
 
 /// Converts the progress of an operation for the API.
 pub fn progress_of(report: ProgressReport) -> proto::VolumeJobProgress {
-    let ProgressReport { step, done_bytes, total_bytes, bytes_per_second, seconds_left } = report;
+    let ProgressReport { step, done_bytes, total_bytes, bytes_per_second, seconds_left, detail } = report;
     let (step, seconds_left) = (step.as_str().to_owned(), seconds_left.unwrap_or_default());
-    proto::VolumeJobProgress { step, done_bytes, total_bytes, bytes_per_second, seconds_left }
+    proto::VolumeJobProgress { step, done_bytes, total_bytes, bytes_per_second, seconds_left, detail }
 }
 
 impl Job {
-    fn new(
-        config: &Config,
-        socket: &Path,
-        (id, lock, record): (JobId, JobLock, JobRecord),
-        local: LocalOptions,
-    ) -> Result<Self, CliError> {
-        lock.write(&record).map_err(CliError::JobRecord)?;
-        let spec = record.job.spec.clone().unwrap_or_default();
+    fn new(config: &Config, socket: &Path, recorder: &Arc<Recorder>, local: LocalOptions) -> Result<Self, CliError> {
+        let spec = recorder.record().job.spec.clone().unwrap_or_default();
         let name = if spec.restore_as.is_empty() { spec.instance.clone() } else { format!("{}-0", spec.restore_as) };
-        let (progress, step) =
-            (Arc::<Progress>::default(), record.job.progress.as_ref().map(|progress| &*progress.step));
-        if step == Some(Step::Restarting.as_str()) {
-            progress.begin(Step::Restarting, 0);
-        }
         Ok(Self {
             cluster: Cluster::new(socket),
             volumes: VolumeDir::new(&config.node.data_dir),
@@ -131,59 +140,24 @@ impl Job {
             instance: name.parse().map_err(|_| CliError::UnknownVm { name })?,
             spec,
             local,
-            progress,
-            id,
-            lock,
-            record: Mutex::new(record),
+            progress: Arc::clone(&recorder.progress),
+            recorder: Arc::clone(recorder),
         })
     }
 
-    /// Runs `work` on another thread, publishes its progress, and records its outcome.
-    async fn supervise(self, work: fn(&Self) -> Result<Outcome, JobError>) -> Result<proto::VolumeJob, CliError> {
-        let job = Arc::new(self);
-        let (worker, jobs) = (Arc::clone(&job), JobDir::new(&job.run_dir));
-        let publish = || {
-            if jobs.is_cancelled(&job.id) {
-                job.progress.cancel();
-            }
-            // Only the display depends on this.
-            _ = job.publish_progress();
-        };
-        let result = meter::supervise(&job.progress, move || work(&worker), publish).await;
-        let mut record = job.record();
-        match result {
-            Ok(Outcome { message, warnings, backups }) => {
-                let is_damaged = backups.iter().any(|backup| !backup.damage.is_empty()) && !record.job.is_listing();
-                record.job.state = if is_damaged { JobState::Failed } else { JobState::Succeeded }.to_string();
-                record.job = proto::VolumeJob { progress: None, message, warnings, backups, ..record.job.clone() };
-            }
-            Err(error) if error.is_cancellation() => record.fail(JobState::Cancelled, ErrorText::of(&error)),
-            Err(error) => record.fail(JobState::Failed, ErrorText::of(&error)),
-        }
-        // A record that still says "running" makes the agent start a cleanup, which resumes the guest.
-        if !record.has_paused_guest {
-            job.lock.write(&record).map_err(CliError::JobRecord)?;
-        }
-        Ok(record.job.clone())
-    }
-
-    fn record(&self) -> MutexGuard<'_, JobRecord> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn update(&self, change: impl FnOnce(&mut JobRecord)) -> Result<(), JobError> {
-        let mut record = self.record();
-        change(&mut record);
-        self.lock.write(&record).map_err(JobError::Record)
-    }
-
-    fn publish_progress(&self) -> Result<(), JobError> {
-        self.update(|record| record.job.progress = Some(progress_of(self.progress.report())))
-    }
-
+    /// Returns an operation that uses no backup target.
     fn operation(&self) -> Operation<'_> {
-        let (volumes, instance, now) = (&self.volumes, &self.instance, Timestamp(wall_clock::now()));
-        Operation { volumes, node: self.config.name(), instance, guest: self, progress: &self.progress, now }
+        Operation {
+            volumes: &self.volumes,
+            node: self.config.name(),
+            instance: &self.instance,
+            guest: self,
+            progress: &self.progress,
+            now: Timestamp(wall_clock::now()),
+            cluster: None,
+            target: None,
+            is_target_damaged: false,
+        }
     }
 
     /// Waits until no other operation uses the volumes, for at most `limit`.
@@ -220,11 +194,11 @@ impl Job {
         if !self.spec.operation().is_some_and(operations::needs_claim) {
             return Err(JobError::Killed);
         }
-        let has_paused = self.record().has_paused_guest;
+        let has_paused = self.recorder.record().has_paused_guest;
         if has_paused && self.state() != RunState::Stopped {
             self.set_paused(false).map_err(|reason| OperationError::Guest { action: "resume", reason })?;
         }
-        self.update(|record| record.has_paused_guest = false)?;
+        self.recorder.update(|record| record.has_paused_guest = false)?;
         let _claim = self.wait_for_claim(Duration::MAX)?;
         if self.progress.report().step == Step::Restarting {
             return self.resume_restart();
@@ -259,11 +233,15 @@ impl Guest for Job {
         self.cluster.volumes(&self.instance).is_ok_and(|all| all.iter().any(is_own))
     }
 
+    fn is_member(&self, host: &NodeName) -> bool {
+        self.cluster.overview().is_ok_and(|overview| overview.hosts.iter().any(|member| member.name == host.as_str()))
+    }
+
     fn set_paused(&self, paused: bool) -> Result<(), String> {
         let change = || {
-            self.update(|record| record.has_paused_guest = true)?;
+            self.recorder.update(|record| record.has_paused_guest = true)?;
             self.cluster.set_paused(&self.instance, paused)?;
-            self.update(|record| record.has_paused_guest = paused)
+            self.recorder.update(|record| record.has_paused_guest = paused)
         };
         change().map_err(|error| error_chain(&error))
     }

@@ -171,6 +171,13 @@ in
       blixard-backup-restic-verify = mkIf hasRestic (
         throughJobs "Verification of the restic backups of Blixard VMs" "verify" "restic" [ "--latest" ]
       );
+      blixard-backup-restic-prune = mkIf hasRestic (
+        scheduled "Prune of the restic repository of Blixard VMs" [
+          "prune"
+          "--on"
+          cfg.settings.node.name
+        ]
+      );
     };
 
     systemd.timers = {
@@ -183,6 +190,9 @@ in
       );
       blixard-backup-restic-verify = mkIf (hasRestic && backups.verifySchedule != null) (
         calendarTimer backups.verifySchedule
+      );
+      blixard-backup-restic-prune = mkIf (hasRestic && backups.restic.pruneSchedule != null) (
+        calendarTimer backups.restic.pruneSchedule
       );
     };
   };

@@ -83,7 +83,24 @@ in
     initialize = mkOption {
       type = types.bool;
       default = false;
-      description = "Whether to create the repository if it does not exist.";
+      description = "Whether to create the repository if it does not exist. One host of the cluster does that.";
+    };
+    forget = mkOption {
+      type = types.bool;
+      default = true;
+      description = ''
+        Whether to remove the backups that {option}`services.blixard.backups.keep` and {option}`pruneOpts` do not keep.
+        Disable it for an append-only repository.
+      '';
+    };
+    pruneSchedule = mkOption {
+      type = types.nullOr types.str;
+      default = if restic.forget then "Wed 12:00" else null;
+      defaultText = literalExpression ''if config.${option}.forget then "Wed 12:00" else null'';
+      description = ''
+        When the data of removed backups is deleted, as a {manpage}`systemd.time(7)` calendar event, or null for never.
+        Backups wait for a prune, so choose a time at which none runs.
+      '';
     };
     extraOptions = arguments [ "sftp.command='ssh backup@10.0.0.9 -i /root/.ssh/backup -s sftp'" ] ''
       Extended options, each passed to restic with `--option`.
@@ -128,6 +145,7 @@ in
 
     services.blixard.settings.backups.restic = lib.filterAttrs (_: value: value != null) {
       inherit (restic) initialize repository;
+      forget = if restic.forget then null else false;
       cache_dir = cacheDir;
       repository_file = restic.repositoryFile;
       password_file = restic.passwordFile;

@@ -50,6 +50,16 @@ groups:
           summary: "The backup of {{ $labels.vm }}-{{ $labels.replica }} is overdue"
           description: "Run `journalctl -u 'blixard-backup*'` on {{ $labels.host }}."
 
+      - alert: BlixardBackupProblem
+        expr: >-
+          max by (job, code)
+          (last_over_time(blixard_cluster_problems_by_code{code=~"backup-(failed|damaged|missing|retention-failed)"}[150s])) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Backups have a problem: {{ $labels.code }}"
+          description: "Run `blixard status`."
+
       - alert: BlixardWritesWaiting
         expr: max by (job, vm, replica, host) (blixard_vm_writes_waiting) == 1
         for: 1m

@@ -106,11 +106,13 @@ tests:
           - { labels: '{alertname="BlixardCopyOutOfSync", host="c"}', value: 1 }
           - { labels: '{alertname="BlixardCopyOutOfSync", host="d"}', value: 1 }
 
-  - name: a backup becomes overdue, a disk fills up and metrics go missing
+  - name: a backup becomes overdue, another is damaged, a disk fills up and metrics go missing
     interval: 1m
     input_series:
       - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
       - { series: 'blixard_vm_backup_due_timestamp_seconds{vm="db"}', values: 600x30 }
+      - { series: 'blixard_cluster_problems_by_code{code="backup-damaged"}', values: 0x10 1x20 }
+      - { series: 'blixard_cluster_problems_by_code{code="backup-failed"}', values: 0x30 }
       - { series: 'blixard_machine_disk_bytes{host="a"}', values: 100x30 }
       - { series: 'blixard_machine_disk_free_bytes{host="a"}', values: 11x10 9x20 }
       - { series: 'blixard_agent_scrape_whole{host="a"}', values: 1x5 0x25 }
@@ -121,6 +123,7 @@ tests:
       - expr: *firing
         eval_time: 20m
         exp_samples:
+          - { labels: '{alertname="BlixardBackupProblem", code="backup-damaged"}', value: 1 }
           - { labels: '{alertname="BlixardBackupTooOld", vm="db"}', value: 1 }
           - { labels: '{alertname="BlixardDiskNearlyFull", host="a"}', value: 1 }
           - { labels: '{alertname="BlixardMetricsMissing", host="a"}', value: 1 }

@@ -18,7 +18,7 @@ SUITE = "bookworm"
 PACKAGES = """
     systemd systemd-sysv dbus iproute2 iputils-ping curl netcat-openbsd procps util-linux ca-certificates
     nix-bin socat busybox-static openssh-client dropbear-bin sqlite3 e2fsprogs
-    fdisk qemu-utils avahi-daemon libnss-mdns nftables restic
+    fdisk qemu-utils avahi-daemon libnss-mdns nftables rclone
 """.split()
 KERNEL = "linux-image-amd64"
 
@@ -75,8 +75,9 @@ KillMode=process
 }
 
 # SUITE has QEMU 7.2, which cannot replicate volumes, and the old virtiofsd, which takes other options and requires root.
+# Its restic cannot wait for a lock.
 NEWER_SUITE = "trixie"
-NEWER_PACKAGES = ["qemu-system-x86", "virtiofsd"]
+NEWER_PACKAGES = ["qemu-system-x86", "virtiofsd", "restic"]
 LOADER = "/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2"
 
 # virtiofsd comes with its own libraries, and its loader is named after it, which gives the process its name.
@@ -145,6 +146,7 @@ def _make(into: Path) -> None:
                     "--include=" + ",".join(NEWER_PACKAGES), NEWER_SUITE, str(newer)], stdin=subprocess.DEVNULL, check=True)
     _add_virtiofsd(root, newer)
     _add_qemu(root, newer, parts / "qemu")
+    shutil.copy(newer / "usr/bin/restic", root / "usr/bin")
     shutil.rmtree(newer)
     wanted = root / "etc/systemd/system/sockets.target.wants/nix-daemon.socket"
     wanted.parent.mkdir(exist_ok=True)

@@ -23,7 +23,7 @@ use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 
 mod attach;
-mod audit;
+pub(crate) mod audit;
 mod auth;
 mod caller;
 mod concurrency;

@@ -75,6 +75,9 @@ pub struct JobRecord {
     /// The same for a directory that is a file system of its own, and so keeps its inode.
     #[prost(uint64, tag = "5")]
     pub staged_id: u64,
+    /// Whether the job's end has yet to be recorded in the cluster's events.
+    #[prost(bool, tag = "6")]
+    pub needs_event: bool,
 }
 
 impl JobRecord {
@@ -82,7 +85,7 @@ impl JobRecord {
         let (host, id, started_at) = (host.to_owned(), id.0.clone(), wall_clock::now());
         let job =
             proto::VolumeJob { host, id, spec: Some(spec), state: state.to_string(), started_at, ..<_>::default() };
-        Self { job, created_ns: boot_time::now().0, has_paused_guest: false, staged_inode: 0, staged_id: 0 }
+        Self { job, created_ns: boot_time::now().0, needs_event: true, ..Self::default() }
     }
 
     /// Ends the job without success, in the state `Failed` or `Cancelled`.

@@ -32,6 +32,7 @@ mod context;
 pub(crate) mod copies;
 mod declared;
 mod disks;
+mod job_events;
 mod set_aside;
 
 use context::Context;
@@ -66,6 +67,7 @@ pub async fn run<U: Units>(
     }
     let mut supervisor = Supervisor { units, jobs: jobs.clone(), starting: BTreeSet::new(), starts: BTreeMap::new() };
     let (mut starting, mut sent, mut sent_at) = (JoinSet::new(), proto::VolumeReport::default(), Instant::now());
+    let mut recording = JoinSet::new();
     loop {
         let faults = DiskFaults::read(&run_dir);
         let gathered = handle.read(|state, _| {
@@ -82,6 +84,12 @@ pub async fn run<U: Units>(
         report.problems.extend(other_problems.borrow_and_update().iter().cloned());
         report.problems.truncate(MAX_ENTRIES);
         supervisor.step(&observed, &mut starting);
+        let due = observed.iter().filter(|job| job_events::is_due(&job.record));
+        let due: Vec<_> = due.map(|job| job.id.clone()).collect();
+        recording.try_join_next();
+        if recording.is_empty() && !due.is_empty() {
+            recording.spawn(job_events::record(handle.clone(), jobs.clone(), due));
+        }
         let is_empty = volume_reports::is_empty(&report);
         let has_changed = report != sent && !(is_empty && volume_reports::is_empty(&sent));
         if has_changed || !is_empty && sent_at.elapsed() >= REFRESH_INTERVAL {
@@ -145,12 +153,11 @@ fn report(host: &str, run_dir: &RunDir, jobs: &[ObservedJob], findings: &Finding
     proto::VolumeReport { host: host.to_owned(), jobs, problems, copies, set_aside: findings.set_aside.clone() }
 }
 
-/// Returns the queue of a backup or verification. The jobs of one queue run in turn, so that they do not saturate the
-/// host's disk. All other jobs start at once, because someone is waiting for them.
+/// Returns the queue of a job. The jobs of one queue run in turn, so that they do not saturate the host's disk or compete
+/// for a lock. All other jobs start at once, because someone is waiting for them.
 fn lane(job: &ObservedJob) -> Option<(VolumeOperation, &str)> {
     let spec = job.record.job.spec.as_ref().filter(|spec| !spec.target.is_empty())?;
-    let operation =
-        spec.operation().filter(|kind| matches!(kind, VolumeOperation::Backup | VolumeOperation::Verify))?;
+    let operation = spec.operation().filter(|kind| *kind != VolumeOperation::Restore && !kind.is_listing())?;
     Some((operation, &spec.target))
 }
 

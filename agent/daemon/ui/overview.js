@@ -183,9 +183,10 @@ function volumeJob({ host, spec, state, progress }) {
     total_bytes ? `${step} ${size(done_bytes)} of ${size(total_bytes)}` : step,
     bytes_per_second && `${size(bytes_per_second)}/s`,
     seconds_left && `${duration(seconds_left * 1000)} left`,
+    progress?.detail,
   ];
   return [
-    instanceLink(spec.instance),
+    spec.instance ? instanceLink(spec.instance) : "restic",
     ` ${spec.operation} on `,
     hostLink(host),
     `: ${details.filter(Boolean).join(", ")}`,

@@ -150,5 +150,6 @@ interface VolumeJob {
     total_bytes: number;
     bytes_per_second: number;
     seconds_left: number;
+    detail: string;
   } | null;
 }

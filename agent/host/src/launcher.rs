@@ -61,7 +61,7 @@ use crate::net::bridge;
 use crate::net::tap::Taps;
 use crate::run_dir;
 use crate::run_dir::{FileError, InstalledVm, RunDir};
-use crate::volumes::{VolumeDir, declared, fd_link, resize};
+use crate::volumes::{VolumeDir, declared, fd_link, label, resize};
 
 /// Arguments of the launcher (`blixard gate`), which only systemd units run.
 #[derive(Debug, clap::Args)]
@@ -352,6 +352,9 @@ fn prepare_vm(
     let sizes = declared::read(runner).filter(|_| reception.is_none()).unwrap_or_default();
     // The guest can run with a smaller image, which the agent reports.
     for error in resize::resize(&installed.work_dir, &sizes, &noted_images) {
+        eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+    }
+    for error in reception.is_none().then(|| label::label_images(&installed.work_dir, runner)).into_iter().flatten() {
         eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
     }
     Ok(reception)

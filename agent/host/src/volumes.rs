@@ -39,7 +39,9 @@ pub mod error;
 pub mod fd_link;
 pub mod guest;
 pub mod import;
+pub mod label;
 mod left_out;
+mod lineage;
 pub mod mounts;
 pub mod note;
 pub mod operation;
@@ -50,6 +52,7 @@ pub mod qemu;
 pub mod resize;
 pub mod restic;
 pub mod restore;
+mod retention;
 pub mod runner_script;
 pub mod set_aside;
 pub mod snapshots;
@@ -165,9 +168,9 @@ impl VolumeDir {
     /// # Errors
     /// Returns any file system error.
     pub fn create(&self) -> io::Result<()> {
-        if !self.0.exists() {
+        // Each instance's user must be able to traverse to its own directory.
+        if !fs::metadata(&self.0).is_ok_and(|all| all.permissions().mode() & 0o011 == 0o011) {
             fs::create_dir_all(&self.0)?;
-            // Each instance's user must be able to traverse to its own directory.
             fs::set_permissions(&self.0, fs::Permissions::from_mode(0o711))?;
         }
         Ok(())

@@ -500,7 +500,7 @@ pub struct OperationPlan {
 pub struct PlanStep {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
-    /// An action of `Planned`, or down: the instance stops although it should run.
+    /// An action of `Planned`; down: the instance stops although it should run; or restore: its volumes are replaced.
     #[prost(string, tag = "2")]
     pub action: ::prost::alloc::string::String,
     /// The instance's current host. Empty if it is not placed.
@@ -905,11 +905,12 @@ pub struct StartVolumeJobRequest {
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeJobSpec {
-    /// Such as db-0.
+    /// Such as db-0. Empty for initialize and prune.
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
     /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback, undo-update,
-    /// verify-standby, delete-copy or restore-copy.
+    /// verify-standby, delete-copy, restore-copy, forget, initialize or prune. plan-restore, plan-rollback and
+    /// plan-undo-update only list what that operation would use.
     #[prost(string, tag = "2")]
     pub operation: ::prost::alloc::string::String,
     /// The host's configured target: directory or restic. Empty selects the first of these that the host has. In a job,
@@ -918,6 +919,7 @@ pub struct VolumeJobSpec {
     pub target: ::prost::alloc::string::String,
     /// The name of the backup or snapshot. Empty selects the latest, all for verify, and a timestamp for snapshot.
     /// For delete-copy and restore-copy, the name of the set-aside directory.
+    /// For prune, a hash of the repository's address, with which a host that has another repository refuses the job.
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
     /// For restore, rollback and restore-copy: restart the instance with the new volumes, or start it if it is stopped.
@@ -932,7 +934,7 @@ pub struct VolumeJobSpec {
     /// For backup: accept a target that is no longer on the file system that it was on.
     #[prost(bool, tag = "8")]
     pub allow_unmounted: bool,
-    /// For backup: the number of backups to keep. 0 selects the host's setting.
+    /// For backup and forget: the number of backups to keep. 0 selects the host's setting.
     #[prost(uint32, tag = "9")]
     pub keep: u32,
     /// For undo-update: the jobs of the other replicas. The VM is rolled back once all have their snapshots ready.
@@ -985,6 +987,9 @@ pub struct VolumeJobProgress {
     pub bytes_per_second: u64,
     #[prost(uint64, tag = "5")]
     pub seconds_left: u64,
+    /// What delays the step, such as the holder of a lock or an error that restic is retrying. Empty if nothing does.
+    #[prost(string, tag = "6")]
+    pub detail: ::prost::alloc::string::String,
 }
 /// A backup or snapshot of an instance's volumes.
 #[derive(serde::Serialize)]
@@ -1010,6 +1015,12 @@ pub struct VolumeBackup {
     /// Why the backup cannot be restored. Empty if no damage is known.
     #[prost(string, tag = "8")]
     pub damage: ::prost::alloc::string::String,
+    /// The id of the cluster that made the backup, if it is known to be another one.
+    #[prost(string, tag = "9")]
+    pub other_cluster: ::prost::alloc::string::String,
+    /// Whether the backup may share the damage of another, and has not been read since that was found.
+    #[prost(bool, tag = "10")]
+    pub unverified: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -19,6 +19,8 @@ impl PlanStep {
     pub const STOP: &str = "stop";
     /// The action of an instance that should run, but is stopped and cannot start elsewhere.
     pub const DOWN: &str = "down";
+    /// The action of an instance whose volumes are restored from a backup or snapshot.
+    pub const RESTORE: &str = "restore";
 }
 
 impl OperationPlan {

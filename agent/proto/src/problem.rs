@@ -101,6 +101,8 @@ problem_codes! {
     BackupOverdue = "backup-overdue", Error;
     BackupFailed = "backup-failed", Notice;
     BackupDamaged = "backup-damaged", Error;
+    BackupMissing = "backup-missing", Error;
+    BackupRetentionFailed = "backup-retention-failed", Notice;
     VolumeUnused = "volume-unused", Error;
     VolumeTooSmall = "volume-too-small", Error;
     VolumeUnreserved = "volume-unreserved", Error;
@@ -170,6 +172,17 @@ impl Problem {
     pub fn is_stuck_move_of(&self, instance: &str) -> bool {
         self.code == ProblemCode::MoveStuck.as_str()
             && self.subject.as_ref().is_some_and(|about| about.name == instance)
+    }
+
+    /// Returns the problem of an instance whose backups with these `names` are damaged.
+    pub fn damaged_backups(instance: &str, location: &str, names: &str, hint: String) -> Self {
+        let message = format!("{instance} has damaged backups in {location}: {names}");
+        Self::new(ProblemCode::BackupDamaged, Subject::Instance(instance), message, hint)
+    }
+
+    /// Returns whether this is one of [`Self::damaged_backups`] at `location`.
+    pub fn is_damage_in(&self, location: &str) -> bool {
+        self.code == ProblemCode::BackupDamaged.as_str() && self.message.contains(&format!(" in {location}: "))
     }
 
     /// Returns the message and the hint on one line.

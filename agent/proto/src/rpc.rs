@@ -140,7 +140,7 @@ impl Rpc {
             Self::ForeseeLoss => (Some(Viewer), Server, Safe, NotAudited),
             Self::Examine => (Some(Viewer), NamedHost, Safe, NotAudited),
             Self::PowerOffInstance => (Some(Operator), NamedHost, Safe, Text("power off")),
-            Self::StartVolumeJob => (Some(Admin), NamedHost, Safe, ByRequest),
+            Self::StartVolumeJob => (Some(Operator), NamedHost, Safe, ByRequest),
             Self::ListVolumeJobs => (Some(Viewer), NamedHost, Safe, NotAudited),
             Self::CancelVolumeJob => (Some(Admin), NamedHost, Safe, ByRequest),
             Self::ReportVolumeStatus => (None, Server, Safe, NotAudited),

@@ -62,7 +62,9 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     let bytes = unfinished.file.metadata().map_err(failed)?.len();
     unfinished.persist(file).map_err(failed)?;
     options.output.print_message(&format!(
-        "{}: backup up to log entry {}, {bytes} bytes, verified",
+        "{}: backup up to log entry {}, {bytes} bytes, verified\n\
+         This is the cluster's state. It contains no volume; `blixard volume backup` backs those up.\n\
+         It contains the saved files of VMs unencrypted.",
         file.display(),
         head.position.index
     ))

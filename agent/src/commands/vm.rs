@@ -184,6 +184,12 @@ Examples:
         /// Also return the volumes to their snapshot from before the update (see snapshotBeforeUpdate)
         #[arg(long)]
         volumes: bool,
+        /// Do not ask for confirmation on a terminal
+        #[arg(long, short, requires = "volumes")]
+        yes: bool,
+        /// Print the plan and change nothing
+        #[arg(long, requires = "volumes")]
+        dry_run: bool,
         #[command(flatten)]
         options: WriteOptions,
     },
@@ -347,8 +353,10 @@ pub async fn run(command: VmCommand) -> CliResult {
         VmCommand::Pause { name, options } => pause(&options, &name, true).await,
         VmCommand::Resume { name, options } => pause(&options, &name, false).await,
         VmCommand::Update { name, options } => update_or_roll_back(&options, &name, false).await,
-        VmCommand::Rollback { name, volumes: true, options } => volume::snapshot::undo_update(&name, &options).await,
-        VmCommand::Rollback { name, volumes: false, options } => update_or_roll_back(&options, &name, true).await,
+        VmCommand::Rollback { name, volumes: true, yes, dry_run, options } => {
+            volume::snapshot::undo_update(&name, ConfirmOptions { yes, dry_run }, &options).await
+        }
+        VmCommand::Rollback { name, options, .. } => update_or_roll_back(&options, &name, true).await,
         VmCommand::Move(args) => move_one(&args).await,
         VmCommand::Rm { name, confirm, options } => remove(&options, confirm, &name).await,
     }

@@ -5,6 +5,7 @@ mod backup;
 pub mod import;
 mod jobs;
 pub mod meter;
+mod plan;
 pub mod request;
 mod restore;
 mod set_aside;
@@ -62,7 +63,7 @@ Examples:
     Import(import::ImportArgs),
     /// Back up the volumes of running or stopped VMs
     ///
-    /// All volumes of an instance are copied from the same point in time, and the copy is verified. The backup runs as
+    /// All volumes of an instance are copied from the same point in time. The backup runs as
     /// a job on the host that has the volumes, and continues if this command is interrupted. With --to, it runs in this
     /// process instead. A VM under a hypervisor other than QEMU is paused while its volumes are copied locally.
     #[command(after_long_help = "\
@@ -87,6 +88,14 @@ Examples:
   blixard volume verify --target restic --latest
   blixard volume verify db --standby")]
     Verify(backup::VerifyArgs),
+    /// Delete the data that no backup in the restic repository uses
+    ///
+    /// The job waits until no backup is running, and backups then wait for it. If several hosts have the same repository on
+    /// a server, the first of them prunes it.
+    #[command(after_long_help = "\
+Examples:
+  blixard volume prune")]
+    Prune(backup::PruneArgs),
     /// Continue from a standby's older copy, after the host with the volumes is lost
     ///
     /// All writes after the date of the copy are lost. `blixard status` shows the date, if there is such a copy. It is
@@ -115,7 +124,7 @@ Examples:
     /// Restore the volumes of a VM from a backup
     ///
     /// The backup is copied and verified first. The current volumes are then set aside and remain on disk. The VM must
-    /// be stopped, unless --restart or --as is given.
+    /// be stopped, unless --restart or --as is given. The command prints which backup it uses, and asks on a terminal.
     #[command(after_long_help = "\
 Examples:
   blixard volume restore db --restart
@@ -140,7 +149,7 @@ Examples:
     /// Return the volumes of a VM to a snapshot
     ///
     /// The current volumes are set aside and remain on disk, and all snapshots are kept. The VM must be stopped, unless
-    /// --restart is given.
+    /// --restart is given. The command prints which snapshot it uses, and asks on a terminal.
     #[command(after_long_help = "\
 Examples:
   blixard volume rollback db before-migration --restart")]
@@ -182,6 +191,7 @@ impl VolumeCommand {
             Self::Verify(args) => args.directory.is_some(),
             Self::Restore(args) => args.directory.is_some(),
             Self::Ls { .. }
+            | Self::Prune(_)
             | Self::AcceptCopy(_)
             | Self::RestoreCopy(_)
             | Self::DeleteCopy(_)
@@ -202,6 +212,7 @@ pub async fn run(command: VolumeCommand) -> CliResult {
         VolumeCommand::Backup(args) => backup::back_up(&args).await,
         VolumeCommand::Backups(args) => backup::list_backups(&args).await,
         VolumeCommand::Verify(args) => backup::verify(&args).await,
+        VolumeCommand::Prune(args) => backup::prune(&args).await,
         VolumeCommand::AcceptCopy(args) => standby::accept_copy(&args).await,
         VolumeCommand::RestoreCopy(args) => set_aside::restore(&args).await,
         VolumeCommand::DeleteCopy(args) => set_aside::delete(&args).await,

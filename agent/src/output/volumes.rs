@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::table::{Cell, Colour, render};
 use super::text::Style;
 
-/// The number of characters of a volume id that a table shows.
+/// The number of characters of a volume or cluster id that a table shows.
 const SHORT_ID_CHARS: usize = 8;
 
 /// Replaces the control characters in text from a backup's metadata or another program.
@@ -27,7 +27,7 @@ pub fn size(bytes: u64) -> String {
 
 /// Describes progress, such as `copying 1.2 GiB of 4.0 GiB, 310.0 MiB/s, 9s left`.
 pub fn progress(progress: &proto::VolumeJobProgress) -> String {
-    let proto::VolumeJobProgress { step, done_bytes, total_bytes, bytes_per_second, seconds_left } = progress;
+    let proto::VolumeJobProgress { step, done_bytes, total_bytes, bytes_per_second, seconds_left, detail } = progress;
     let mut text = plain(step);
     let _ = match (*done_bytes, *total_bytes) {
         (0, 0) => Ok(()),
@@ -40,14 +40,16 @@ pub fn progress(progress: &proto::VolumeJobProgress) -> String {
     if *seconds_left > 0 {
         let _ = write!(text, ", {} left", age(seconds_left.saturating_mul(1000)));
     }
+    if !detail.is_empty() {
+        let _ = write!(text, " ({})", plain(detail));
+    }
     text
 }
 
 /// Describes a job that has not finished, such as `backup of db-0 on alpha: copying …`.
 pub fn active_job(job: &proto::VolumeJob) -> String {
-    let spec = job.spec.clone().unwrap_or_default();
     let state = job.progress.as_ref().map_or_else(|| job.state.clone(), progress);
-    plain(&format!("{} of {} on {}: {state}", spec.operation, spec.instance, job.host))
+    plain(&format!("{} on {}: {state}", job.title(), job.host))
 }
 
 /// Describes the copy of an instance's volumes, such as `replica on beta: in sync`.
@@ -105,8 +107,8 @@ pub fn jobs(jobs: &[proto::VolumeJob], style: Style) -> String {
             Some(JobState::Queued | JobState::Running) => Colour::Waiting,
             Some(JobState::Cancelled) | None => Colour::Faint,
         };
-        let mut row: Vec<Cell> =
-            [&job.id, &spec.operation, &spec.instance, &job.host].map(|text| plain(text).into()).into();
+        let instance = some(&spec.instance).unwrap_or("-");
+        let mut row: Vec<Cell> = [&job.id, &spec.operation, instance, &job.host].map(|text| plain(text).into()).into();
         let detail = job.progress.as_ref().map_or_else(|| plain(&job.message), progress);
         row.extend([Cell::new(plain(&job.state), colour), style.since(job.started_at).into(), detail.into()]);
         row
@@ -124,10 +126,13 @@ pub fn backups(backups: &[proto::VolumeBackup], style: Style) -> String {
     let row = |backup: &proto::VolumeBackup| -> Vec<Cell> {
         let volumes = plain(&backup.volumes.iter().map(volume).collect::<Vec<_>>().join(", "));
         let sequence = if backup.sequence == 0 { "-".to_owned() } else { backup.sequence.to_string() };
+        let cluster = some(&backup.other_cluster).map(|id| format!(" of cluster {id:.SHORT_ID_CHARS$}"));
+        let host = backup.host.clone() + &cluster.unwrap_or_default();
         let mut row: Vec<Cell> =
-            [&backup.instance, &backup.name, &sequence, &backup.host].map(|text| plain(text).into()).into();
+            [&backup.instance, &backup.name, &sequence, &host].map(|text| plain(text).into()).into();
         row.push(style.since(backup.created_at).into());
         row.push(match backup.damage.as_str() {
+            "" if backup.unverified => Cell::new(format!("unverified: {volumes}"), Colour::Waiting),
             "" => volumes.into(),
             damage => Cell::new(format!("damaged: {}", plain(damage)), Colour::Bad),
         });
@@ -154,6 +159,7 @@ pub fn job_json(job: &proto::VolumeJob) -> Value {
             "totalBytes": positive(progress.total_bytes),
             "bytesPerSecond": positive(progress.bytes_per_second),
             "secondsLeft": positive(progress.seconds_left),
+            "detail": some(&progress.detail),
         })
     });
     json!({
@@ -183,6 +189,8 @@ pub fn backup_json(backup: &proto::VolumeBackup) -> Value {
         "createdAt": positive(backup.created_at),
         "volumes": backup.volumes.iter().map(volume).collect::<Vec<_>>(),
         "damage": some(&backup.damage),
+        "unverified": backup.unverified,
+        "otherCluster": some(&backup.other_cluster),
     })
 }
 
@@ -199,6 +207,7 @@ mod tests {
                 total_bytes,
                 bytes_per_second,
                 seconds_left,
+                detail: String::new(),
             })
         };
         assert_eq!(shown(3 << 29, 4 << 30, 310 << 20, 69), "copying 1.5 GiB of 4.0 GiB, 310.0 MiB/s, 1m 9s left");

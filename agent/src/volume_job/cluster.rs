@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{InstanceId, NodeName};
+use blixard_core::types::{ClusterId, InstanceId, NodeName};
+use blixard_daemon::volume_jobs::JobId;
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::state::VolumeState;
 use tokio::runtime::Handle;
 use tonic::{Response, Status};
 
-use super::POLL_INTERVAL;
+use super::{JobError, POLL_INTERVAL};
 use crate::client::{Client, connect};
 use crate::commands::volume::import::ensure_unused;
 use crate::error::CliError;
@@ -23,6 +24,27 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Cluster {
     socket: PathBuf,
     runtime: Handle,
+}
+
+/// What the local agent knows without a quorum.
+pub struct Overview {
+    pub id: ClusterId,
+    pub hosts: Vec<proto::Node>,
+    problems: Vec<proto::Problem>,
+}
+
+impl Overview {
+    /// Returns the names of the reachable hosts, sorted.
+    pub fn reachable_hosts(&self) -> Vec<String> {
+        let mut names: Vec<_> = self.hosts.iter().filter(|host| host.alive).map(|host| host.name.clone()).collect();
+        names.sort();
+        names
+    }
+
+    /// Returns whether any host reports a damaged backup at `location`.
+    pub fn reports_damage_in(&self, location: &str) -> bool {
+        self.problems.iter().any(|problem| problem.is_damage_in(location))
+    }
 }
 
 impl Cluster {
@@ -57,6 +79,13 @@ impl Cluster {
         self.call_until_answered(&async |api| {
             api.status(proto::StatusRequest { freshness: Freshness::Linearizable.into() }).await
         })
+    }
+
+    pub fn overview(&self) -> Result<Overview, JobError> {
+        let request = proto::StatusRequest { freshness: Freshness::Stale.into() };
+        let status = self.call_until_answered(&async |api| api.status(request).await)?;
+        let id = status.cluster.and_then(|cluster| cluster.id.parse().ok()).ok_or(JobError::NoCluster)?;
+        Ok(Overview { id, hosts: status.nodes, problems: status.problem_details })
     }
 
     /// Returns the instance, unless it is not declared.
@@ -115,7 +144,17 @@ impl Cluster {
         }
     }
 
+    pub fn start_job(&self, host: &str, spec: proto::VolumeJobSpec) -> Result<proto::VolumeJob, CliError> {
+        let id = JobId::random().as_str().to_owned();
+        let request = proto::StartVolumeJobRequest { host: host.to_owned(), id, spec: Some(spec) };
+        self.call_until_answered(&async |api| api.start_volume_job(request.clone()).await)
+    }
+
     pub fn job(&self, job: &proto::VolumeJobRef) -> Result<proto::VolumeJob, CliError> {
-        Ok(self.call(async |api| api.list_volume_jobs(job.clone()).await)?.jobs.pop().unwrap_or_default())
+        Ok(self
+            .call_until_answered(&async |api| api.list_volume_jobs(job.clone()).await)?
+            .jobs
+            .pop()
+            .unwrap_or_default())
     }
 }

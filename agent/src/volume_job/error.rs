@@ -71,6 +71,10 @@ pub enum JobError {
         "the volumes of {instance} were replaced, but it did not start: {reason}\nhint: run `blixard explain {instance}`"
     )]
     NotStarted { instance: InstanceId, reason: String },
+    #[error("the repository cannot be created: {0}")]
+    NotInitialized(String),
+    #[error("this host is not a member of a cluster\nhint: see `blixard status`")]
+    NoCluster,
     #[error("it has no standby\nhint: set volumes.replicas = 2 for the VM")]
     NoStandby,
     #[error("its copy on {host} is not in sync\nhint: wait for the resync; `blixard status` shows its progress")]

@@ -1,39 +1,27 @@
 //! Carries out a job's operation, and describes its outcome.
 
-use std::num::NonZeroUsize;
 use std::path::Path;
 use std::time::Duration;
 
-use blixard_core::types::{InstanceId, StorePath};
+use blixard_core::types::StorePath;
 use blixard_daemon::config::Config;
 use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::shared_storage::SharedStorage;
-use blixard_host::volumes::backup::BackupOptions;
-use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::catalog::BackupMetadata;
 use blixard_host::volumes::declared::word;
-use blixard_host::volumes::directory::Directory;
 use blixard_host::volumes::guest::{Guest as _, RunState};
-use blixard_host::volumes::operation::{Made, Operation};
-use blixard_host::volumes::restic::Repository;
-use blixard_host::volumes::store::Store;
-use blixard_host::volumes::verify::{Selection, Verdict};
+use blixard_host::volumes::operation::Made;
+use blixard_host::volumes::verify::Verdict;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
-use blixard_sys::ErrorText;
 
+use super::backups::Target;
 use super::{BRIEF_WAIT, Job, JobError, Outcome};
-use crate::output::text::count;
 
 /// Returns whether an operation needs exclusive use of the volumes, and may leave something behind if it is killed.
 pub fn needs_claim(operation: VolumeOperation) -> bool {
-    !matches!(
-        operation,
-        VolumeOperation::Verify
-            | VolumeOperation::VerifyStandby
-            | VolumeOperation::ListBackups
-            | VolumeOperation::ListSnapshots
-    )
+    let only_uses_backups = matches!(operation, VolumeOperation::Verify | VolumeOperation::Forget);
+    !(only_uses_backups || operation.is_listing() || operation == VolumeOperation::VerifyStandby)
 }
 
 /// Returns whether `directory` is the one that this host's scheduled backups go to.
@@ -51,20 +39,22 @@ impl Job {
         {
             self.ensure_not_shared(installed.unit.runner.as_str())?;
         }
-        // Nobody would repeat an unattended job, so it waits its turn.
-        let is_unattended = self.local.before_update || kind == VolumeOperation::Backup && !self.spec.target.is_empty();
         // A stopped VM must not wait for a long backup, or for the restore that restarts it. Reading is safe meanwhile.
         let is_starting = self.local.before_update && self.state() == RunState::Stopped;
-        let limit = if is_unattended { Duration::MAX } else { BRIEF_WAIT };
-        let _claim = (needs_claim(kind) && !is_starting).then(|| self.claim(limit)).transpose()?;
+        // Nobody would repeat an unattended job, so it waits its turn.
+        let limit = if self.local.before_update { Duration::MAX } else { BRIEF_WAIT };
+        let claims_now = needs_claim(kind) && !is_starting && kind != VolumeOperation::Backup;
+        let _claim = claims_now.then(|| self.claim(limit)).transpose()?;
         match kind {
             VolumeOperation::Backup => self.back_up(),
-            VolumeOperation::Restore => self.restore(&*self.target()?, "backup"),
+            VolumeOperation::Restore => self.restore(&self.target()?, "backup"),
+            VolumeOperation::PlanRestore => self.plan_restore(&self.target()?),
+            VolumeOperation::Forget => self.forget(),
             VolumeOperation::Verify => self.verify(),
             VolumeOperation::VerifyStandby => self.verify_standby(),
-            VolumeOperation::ListBackups => self.list(&*self.target()?),
+            VolumeOperation::ListBackups => self.list(&self.target()?),
             VolumeOperation::Snapshot => self.snapshot(),
-            VolumeOperation::ListSnapshots => self.list(&operation.snapshots()),
+            VolumeOperation::ListSnapshots => self.list(&self.snapshots()),
             VolumeOperation::DeleteSnapshot => {
                 operation.delete_snapshot(&self.spec.name)?;
                 Ok(Outcome {
@@ -74,8 +64,11 @@ impl Job {
             }
             VolumeOperation::DeleteCopy => self.delete_copy(),
             VolumeOperation::RestoreCopy => self.restore_copy(),
-            VolumeOperation::Rollback => self.restore(&operation.snapshots(), "snapshot"),
+            VolumeOperation::Rollback => self.restore(&self.snapshots(), "snapshot"),
+            VolumeOperation::PlanRollback => self.plan_restore(&self.snapshots()),
             VolumeOperation::UndoUpdate => self.undo_update(),
+            VolumeOperation::PlanUndoUpdate => self.plan_undo_update(),
+            VolumeOperation::Initialize | VolumeOperation::Prune => Err(JobError::Unsupported),
         }
     }
 
@@ -90,50 +83,6 @@ impl Job {
         Some(self.spec.name.as_str()).filter(|name| !name.is_empty())
     }
 
-    /// Returns the store with the backups of the requested instance, which is not the job's instance with `--as`.
-    fn target(&self) -> Result<Box<dyn Store + '_>, JobError> {
-        let (source, backups) =
-            (self.spec.instance.parse::<InstanceId>().map_err(|_| JobError::Unsupported)?, &self.config.backups);
-        match (&self.local.directory, TargetKind::from_name(&self.spec.target), &backups.directory, &backups.restic) {
-            (Some(path), ..) | (None, Some(TargetKind::Directory), Some(path), _) => {
-                Ok(Box::new(Directory::backups(path, &source)))
-            }
-            (None, Some(TargetKind::Restic), _, Some(settings)) => {
-                Ok(Box::new(Repository::new(settings, &source, self.config.name())))
-            }
-            _ => Err(JobError::Unsupported),
-        }
-    }
-
-    /// Returns a warning if a store's file system is not mounted. A restore must remain possible even then.
-    pub(super) fn mount_warning(&self, store: &dyn Store) -> Option<String> {
-        let error =
-            self.volumes.check_mounts(store.local_path()?, self.config.backups.mount_point.as_deref(), false).err()?;
-        Some(ErrorText::of(&error).message)
-    }
-
-    fn back_up(&self) -> Result<Outcome, JobError> {
-        let (mut store, configured, backups) =
-            (self.target()?, TargetKind::from_name(&self.spec.target), &self.config.backups);
-        // A directory on the command line keeps all backups by default, even if it is the configured one.
-        let default_keep = self.local.directory.is_none().then_some(backups.keep);
-        // The configuration replaces a deadline from the command line.
-        let own_deadline =
-            self.local.next_within.filter(|within| configured.is_none() || *within != backups.schedule().interval);
-        let options = BackupOptions {
-            keep: NonZeroUsize::new(self.spec.keep as usize).or(default_keep),
-            configured,
-            next_within: own_deadline.or(configured.map(|_| Duration::ZERO)),
-            mount_point: backups.mount_point.as_deref(),
-            allow_unmounted: self.spec.allow_unmounted,
-        };
-        let Made { entry, warnings } = self.operation().back_up(&mut *store, options)?;
-        let location = store.location_of(&entry.name);
-        let name = if location.ends_with(&entry.name) { String::new() } else { format!(" as {}", entry.name) };
-        let message = format!("{} was backed up to {location}{name}", self.instance);
-        Ok(Outcome { message, warnings, backups: self.describe(&*store, vec![(entry, None)]) })
-    }
-
     fn snapshot(&self) -> Result<Outcome, JobError> {
         let operation = self.operation();
         let Made { entry, warnings } = if self.local.before_update {
@@ -143,7 +92,7 @@ impl Job {
             operation.snapshot(self.name())?
         };
         let message = format!("snapshot {} of {} was taken", entry.name, self.instance);
-        Ok(Outcome { message, warnings, backups: self.describe(&operation.snapshots(), vec![(entry, None)]) })
+        Ok(Outcome { message, warnings, backups: self.describe(&self.snapshots(), vec![(entry, None)]) })
     }
 
     /// Returns the runner that a rollback of the VM would give the instance.
@@ -151,34 +100,17 @@ impl Job {
         Ok(self.cluster.volumes(&self.instance)?.iter().find_map(|volumes| volumes.rollback_runner.parse().ok()))
     }
 
-    fn list(&self, store: &dyn Store) -> Result<Outcome, JobError> {
-        let backups = self.describe(store, Operation::list(&self.operation(), store)?);
-        Ok(Outcome { backups, warnings: self.mount_warning(store).into_iter().collect(), ..Outcome::default() })
+    fn list(&self, target: &Target<'_>) -> Result<Outcome, JobError> {
+        let backups = self.describe(target, target.operation.list(&*target.store)?);
+        Ok(Outcome {
+            backups,
+            warnings: self.mount_warning(&*target.store).into_iter().collect(),
+            ..Outcome::default()
+        })
     }
 
-    fn verify(&self) -> Result<Outcome, JobError> {
-        let store = self.target()?;
-        let selection = self
-            .name()
-            .map_or(if self.spec.latest_only { Selection::Latest } else { Selection::All }, Selection::Named);
-        let verdicts = self.operation().verify(&*store, selection)?;
-        let old = verdicts
-            .iter()
-            .filter(|(entry, _)| entry.readable().is_ok_and(|backup| backup.metadata.sequence == 0))
-            .count();
-        let unchecked =
-            format!("only the sizes of {} from a release without checksums were checked", count(old, "backup"));
-        let warnings = self.mount_warning(&*store).into_iter().chain((old > 0).then_some(unchecked)).collect();
-        let damage = |(entry, damage): &Verdict| Some(format!("{} ({})", entry.name, damage.as_ref()?));
-        let damaged: Vec<_> = verdicts.iter().filter_map(damage).collect();
-        let message = match count(verdicts.len(), "backup") {
-            all if damaged.is_empty() => format!("{}: verified {all}", self.instance),
-            all => format!("{}: {} of {all} damaged: {}", self.instance, damaged.len(), damaged.join(", ")),
-        };
-        Ok(Outcome { message, warnings, backups: self.describe(&*store, verdicts) })
-    }
-
-    fn describe(&self, store: &dyn Store, verdicts: Vec<Verdict>) -> Vec<proto::VolumeBackup> {
+    pub(super) fn describe(&self, target: &Target<'_>, verdicts: Vec<Verdict>) -> Vec<proto::VolumeBackup> {
+        let Target { store, operation } = target;
         let volumes = |metadata: &BackupMetadata| {
             let id = |image| metadata.ids.get(image).map(|id| id.0.clone()).unwrap_or_default();
             metadata
@@ -189,6 +121,7 @@ impl Job {
         };
         let describe = |(entry, damage): Verdict| {
             let metadata = entry.metadata.as_ref().ok();
+            let other_cluster = metadata.and_then(|metadata| metadata.other_cluster(operation.cluster));
             proto::VolumeBackup {
                 instance: self.spec.instance.clone(),
                 location: store.location_of(&entry.name),
@@ -196,6 +129,8 @@ impl Job {
                 host: metadata.map(|metadata| metadata.node.to_string()).unwrap_or_default(),
                 created_at: metadata.map_or(0, |metadata| metadata.created_at.0),
                 volumes: metadata.map(volumes).unwrap_or_default(),
+                other_cluster: other_cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
+                unverified: damage.is_none() && operation.is_unverified(&**store, &entry.name),
                 damage: damage.unwrap_or_default(),
                 name: entry.name,
             }

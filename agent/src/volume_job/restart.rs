@@ -30,13 +30,13 @@ impl Job {
         staged: &StagedRestore,
         runner: Option<&StorePath>,
     ) -> Result<(), JobError> {
-        self.update(|record| {
+        self.recorder.update(|record| {
             record.staged_inode = inode(staged.path()).unwrap_or_default();
             record.staged_id = staged.id();
         })?;
         // From here on, a cleanup completes the job instead of undoing it.
         self.progress.begin(Step::Restarting, 0);
-        self.publish_progress()?;
+        self.recorder.publish_progress()?;
         let marker = self.run_dir.volume_replacement(&self.instance);
         run_dir::write(&marker, &runner).map_err(JobError::Record)?;
         let requested = if runner.is_some() {
@@ -68,7 +68,7 @@ impl Job {
     }
 
     fn is_replaced(&self) -> bool {
-        let record = self.record();
+        let record = self.recorder.record();
         inode(&self.volumes.path(&self.instance.to_string())) == Some(record.staged_inode)
             || self.volumes.has_taken_effect(&self.instance, record.staged_id)
     }
@@ -119,7 +119,7 @@ impl Job {
             self.cluster.move_to(instance, self.config.name()).map_err(refused)?;
         }
         self.progress.begin(Step::Starting, 0);
-        self.publish_progress()?;
+        self.recorder.publish_progress()?;
         let began = Instant::now();
         loop {
             let shown = self.cluster.instance(instance).ok().flatten().unwrap_or_default();

@@ -12,10 +12,10 @@ use blixard_host::volumes::guest::{Guest as _, RunState};
 use blixard_host::volumes::progress::Step;
 use blixard_host::volumes::restore::{Role, StagedRestore};
 use blixard_host::volumes::snapshots::snapshot_for;
-use blixard_host::volumes::store::Store;
 use blixard_proto::api as proto;
 use blixard_proto::state::{InstanceState, JobState, Label as _, LeaseState, RolloutPhase, VolumeState, copy_date};
 
+use super::backups::Target;
 use super::{Job, JobError, Outcome};
 
 /// Timeout for an instance that is stopping.
@@ -24,15 +24,28 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Job {
-    /// Restores from `store`, whose entries are each a `noun`.
-    pub(super) fn restore(&self, store: &dyn Store, noun: &str) -> Result<Outcome, JobError> {
+    /// Returns the entry of `target` that [`Self::restore`] would use, after the same checks.
+    pub(super) fn plan_restore(&self, target: &Target<'_>) -> Result<Outcome, JobError> {
+        self.checked_role()?;
+        let catalog = target.store.catalog(&self.progress)?;
+        let chosen = catalog.get(target.operation.choose(&catalog, self.name())?.name);
+        let verdicts = chosen.map(|entry| target.operation.known_verdict(&catalog, entry));
+        Ok(Outcome { backups: self.describe(target, verdicts.into_iter().collect()), ..Outcome::default() })
+    }
+
+    fn checked_role(&self) -> Result<Role, JobError> {
         if let Some(shown) = self.cluster.instance(&self.instance)? {
             self.ensure_not_shared(&shown.runner)?;
         }
-        let role = self.role()?;
-        let (catalog, operation) = (store.catalog(&self.progress)?, self.operation());
-        let backup = operation.choose(&catalog, self.name())?;
-        let staged = self.stage(store, backup, role)?;
+        self.role()
+    }
+
+    /// Restores from `target`, whose entries are each a `noun`.
+    pub(super) fn restore(&self, target: &Target<'_>, noun: &str) -> Result<Outcome, JobError> {
+        let role = self.checked_role()?;
+        let catalog = target.store.catalog(&self.progress)?;
+        let backup = target.operation.choose(&catalog, self.name())?;
+        let staged = self.stage(target, backup, role)?;
         // The cluster may have changed during the copy.
         if self.role()? != role {
             return Err(OperationError::Changed.into());
@@ -42,7 +55,7 @@ impl Job {
             Role::Own | Role::Moved => format!("{noun} {}", backup.name),
         };
         let mut outcome = self.put_in_place(staged, role, &source)?;
-        outcome.warnings.extend(self.mount_warning(store));
+        outcome.warnings.extend(self.mount_warning(&*target.store));
         Ok(outcome)
     }
 
@@ -86,21 +99,37 @@ impl Job {
         Ok(Outcome { message, warnings, backups: Vec::new() })
     }
 
+    /// Returns the snapshot that [`Self::undo_update`] would use, if it needs one.
+    pub(super) fn plan_undo_update(&self) -> Result<Outcome, JobError> {
+        let runner = self.rollback_runner()?.ok_or(JobError::NoRollback)?;
+        let target = self.snapshots();
+        let catalog = target.store.catalog(&self.progress)?;
+        let chosen = self.snapshot_before(&catalog, &runner)?.and_then(|snapshot| catalog.get(snapshot.name));
+        let verdicts = chosen.map(|entry| (entry.clone(), None));
+        Ok(Outcome { backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
+    }
+
+    /// Returns the snapshot with the data of `runner`, or `None` if the volumes still have that data.
+    fn snapshot_before<'a>(&self, catalog: &'a Catalog, runner: &StorePath) -> Result<Option<Backup<'a>>, JobError> {
+        if self.volumes.read_note(&self.instance.to_string()).is_some_and(|note| note.runner.as_ref() == Some(runner)) {
+            return self.ensure_not_rolled_back(catalog, runner).map(|()| None);
+        }
+        snapshot_for(catalog, runner).map(Some).ok_or_else(|| JobError::NoSnapshot(self.instance.clone()))
+    }
+
     /// Returns the instance to the snapshot from before its update, while its VM is rolled back.
     pub(super) fn undo_update(&self) -> Result<Outcome, JobError> {
-        let (runner, store) = (self.rollback_runner()?.ok_or(JobError::NoRollback)?, self.operation().snapshots());
-        let catalog = store.catalog(&self.progress)?;
-        if self.volumes.read_note(&self.instance.to_string()).is_some_and(|note| note.runner.as_ref() == Some(&runner))
-        {
-            self.ensure_not_rolled_back(&catalog, &runner)?;
+        let runner = self.rollback_runner()?.ok_or(JobError::NoRollback)?;
+        let target = self.snapshots();
+        let catalog = target.store.catalog(&self.progress)?;
+        let Some(snapshot) = self.snapshot_before(&catalog, &runner)? else {
             self.wait_for_peers()?;
             self.cluster.roll_back(&self.instance)?;
             let message =
                 format!("{} last ran the previous configuration, so its volumes are unchanged", self.instance);
             return Ok(Outcome { message, ..Outcome::default() });
-        }
-        let snapshot = snapshot_for(&catalog, &runner).ok_or_else(|| JobError::NoSnapshot(self.instance.clone()))?;
-        let mut staged = self.stage(&store, snapshot, Role::Own)?;
+        };
+        let mut staged = self.stage(&target, snapshot, Role::Own)?;
         self.wait_for_peers()?;
         self.replace_at_restart(&staged, Some(&runner))?;
         staged.warnings.extend(self.start(false)?);
@@ -129,10 +158,10 @@ impl Job {
         Ok(())
     }
 
-    fn stage(&self, store: &dyn Store, backup: Backup<'_>, role: Role) -> Result<StagedRestore, JobError> {
+    fn stage(&self, target: &Target<'_>, backup: Backup<'_>, role: Role) -> Result<StagedRestore, JobError> {
         let owner = AccountIds::lookup(&self.config.vm_account(), None)?;
         let runner = self.cluster.instance(&self.instance)?.map(|shown| PathBuf::from(shown.runner));
-        let mut staged = self.operation().stage(store, backup, role, &owner)?;
+        let mut staged = target.operation.stage(&*target.store, backup, role, &owner)?;
         staged.name_empty_volumes(self.volumes.read_note(&self.instance.to_string()).as_ref(), runner.as_deref());
         Ok(staged)
     }

@@ -10,6 +10,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("consensus/slow.rs", "the sleep simulates a slow disk"),
     ("testkit/src/machine_load.rs", "a bench measures for a while, and looks again until a condition holds"),
     ("benches/volumes/process.rs", "waits until a server listens or a relay has reported"),
+    ("volumes/interleaved.rs", "the sleep chooses the moment of a kill"),
     ("measure/memory.py", "the hosts are idle for a fixed time before the measurement"),
     ("measure/worker_memory.py", "the same"),
     ("measure/migration.py", "its guest writes to its memory ten times a second"),

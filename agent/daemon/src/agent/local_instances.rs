@@ -1,6 +1,5 @@
 //! Gives the API access to this host's instances.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,12 +16,12 @@ use blixard_host::nix::Archives;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 
 use super::relay_facts;
 use crate::api::{GuestStream, HostFuture, Instances, TaskFiles};
+use crate::config::Backups;
 use crate::config::Config;
 use crate::reconciler::lease;
 use crate::volume_jobs::JobDir;
@@ -75,8 +74,8 @@ impl<U: Units> Instances for LocalInstances<U> {
         TaskFiles { run_dir: RunDir::new(&node.run_dir), tasks_dir: node.data_dir.join("tasks") }
     }
 
-    fn volume_jobs(&self) -> (JobDir, BTreeSet<TargetKind>) {
-        (JobDir::new(&RunDir::new(&self.config.node.run_dir)), self.config.backups.schedule().targets)
+    fn volume_jobs(&self) -> (JobDir, &Backups) {
+        (JobDir::new(&RunDir::new(&self.config.node.run_dir)), &self.config.backups)
     }
 
     fn fetch_runner(&self, runner: StorePath) -> HostFuture<()> {

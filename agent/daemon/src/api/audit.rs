@@ -1,15 +1,23 @@
 //! Audit records: user actions as they appear in the event log.
 
+use std::time::{Duration, Instant};
+
 use blixard_cluster::server::{Handle, ProposeError};
 use blixard_core::command::{AuditAction, Command, CommandResponse};
 use blixard_core::limits;
 use blixard_core::state::State;
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::caller::Caller;
 use super::{Api, permissions, refusal_status_in, to_status};
 use crate::telemetry::traces::Span;
+
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Limits the records that wait for a quorum. Any further one is tried once.
+static RETRIES: Semaphore = Semaphore::const_new(2000);
 
 impl Api {
     /// Proposes `command` on behalf of the current caller.
@@ -35,23 +43,41 @@ impl Api {
     }
 
     /// Records a caller's action that has no command. Runs in the background, because a console must open even without
-    /// a quorum. In that case only this host's journal records the action.
+    /// a quorum.
     pub(super) fn record_action(&self, action: AuditAction) {
         let (Some(Caller { person, .. }), Ok(handle)) = (Caller::current(), self.handle()) else { return };
         self.runtime.spawn(record(handle, AuditAction { user: person, ..action }));
     }
 }
 
-/// Records an action in the events, or else in this host's journal.
+/// Records an action in the events, or else in this host's journal. Outlasts an election or a short loss of the quorum.
 pub async fn record(handle: Handle, action: AuditAction) {
-    let may_record = handle.read(|state, _| state.level() >= Some(AuditAction::SINCE)).unwrap_or(false);
-    if !may_record || handle.propose_for(Command::RecordAction, Some(action.clone()), None).await.is_err() {
-        tracing::info!(
-            person = action.user,
-            order = action.description,
-            "a user's action may be missing from the audit events"
-        );
+    let began = Instant::now();
+    let may_retry = RETRIES.try_acquire();
+    let mut is_logged = false;
+    loop {
+        let result = try_record(&handle, action.clone()).await;
+        if !matches!(result, Ok(true)) && !std::mem::replace(&mut is_logged, true) {
+            let AuditAction { user, description, .. } = &action;
+            tracing::info!(person = user, order = description, "a user's action may be missing from the audit events");
+        }
+        if matches!(result, Ok(_) | Err(ProposeError::Stopped)) || may_retry.is_err() || began.elapsed() > RETRY_TIMEOUT
+        {
+            return;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+/// Returns whether the action was recorded, which the feature level may not allow.
+///
+/// # Errors
+/// The action may or may not have been recorded.
+pub async fn try_record(handle: &Handle, action: AuditAction) -> Result<bool, ProposeError> {
+    if !handle.read(|state, _| state.level() >= Some(AuditAction::SINCE)).unwrap_or(false) {
+        return Ok(false);
+    }
+    handle.propose_for(Command::RecordAction, Some(action), None).await.map(|_| true)
 }
 
 /// Returns an audit record about the whole cluster.

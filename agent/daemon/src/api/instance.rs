@@ -9,7 +9,6 @@
 //! Each hop has a timeout, which covers only the start of the response,
 //! because the response may be a stream. The transport's keepalive detects a dead host independently of it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
@@ -19,7 +18,6 @@ use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
 use blixard_core::unit::{HostUsage, Usage, VmUnit};
 pub use blixard_host::guest::exec::GuestStream;
-use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api as proto;
 use blixard_proto::compat::{RUNS_OLDER_AGENT, mark_outdated_agent};
 use blixard_proto::rpc::{Routing, Rpc};
@@ -31,6 +29,7 @@ use tonic::Status;
 
 use super::routing::{forward_to_server, method, routing_of};
 use super::{Api, Service, check_size, parse, prefetch, to_status};
+use crate::config::Backups;
 use crate::volume_jobs::JobDir;
 
 /// Timeout for a usage query. Displays poll all hosts, and omit a slow one instead of waiting for it.
@@ -77,7 +76,7 @@ pub trait Instances: Send + Sync {
     /// Fails if the runner is not on this host.
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<ChunkStream, String>;
     /// Returns this host's volume jobs, and the backup targets that they can use.
-    fn volume_jobs(&self) -> (JobDir, BTreeSet<TargetKind>);
+    fn volume_jobs(&self) -> (JobDir, &Backups);
     /// Returns the locations of this host's task files.
     fn task_files(&self) -> super::TaskFiles;
 }

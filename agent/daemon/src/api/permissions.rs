@@ -6,6 +6,9 @@ use blixard_proto::rpc::Rpc;
 /// The minimum role for abandoning volumes through any RPC.
 pub const ABANDON_VOLUMES: UserRole = Admin;
 
+/// The minimum role for a volume job that does more than list backups or snapshots.
+pub const WORK_ON_VOLUMES: UserRole = Admin;
+
 /// The minimum role for requesting more than this many recent log lines, which the agent may have to buffer.
 pub const MANY_LINES: (UserRole, u32) = (Admin, 10_000);
 

@@ -1,16 +1,18 @@
 //! The RPCs that start, list and cancel this host's volume jobs.
 
-use std::collections::BTreeSet;
-
+use blixard_core::command::AuditAction;
 use blixard_core::limits;
 use blixard_core::types::{InstanceId, NodeName, VmName};
 use blixard_host::volumes::backup_history::TargetKind;
+use blixard_host::volumes::restic::settings::ResticSettings;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::error_chain;
 use tonic::Status;
 
-use super::{Api, Service, audit, check_size, parse};
+use super::caller::Caller;
+use super::{Api, Service, audit, check_size, parse, permissions};
+use crate::config::Backups;
 use crate::volume_jobs::{JobDir, JobId, JobRecord};
 
 /// Maximum number of unfinished jobs on a host.
@@ -23,15 +25,24 @@ impl Api {
     /// Queues a job, which the agent then starts. A repeated request returns the existing job.
     pub(super) fn start_job(&self, request: proto::StartVolumeJobRequest) -> Result<proto::VolumeJob, Status> {
         let proto::StartVolumeJobRequest { host, id, spec } = request;
-        let (id, mut spec, (jobs, targets)) =
-            (parse_id(&id)?, spec.unwrap_or_default(), self.instances()?.volume_jobs());
+        let id = parse_id(&id)?;
+        let mut spec = spec.unwrap_or_default();
+        let (jobs, backups) = self.instances()?.volume_jobs();
         let (operation, instance) = validate(&spec)?;
-        let target = operation.uses_target().then(|| choose_target(&host, &spec.target, &targets)).transpose()?;
+        if let Some(caller) = Caller::current().filter(|_| !operation.is_listing()) {
+            caller.require_role(Some(permissions::WORK_ON_VOLUMES), format!("a {operation} job"))?;
+        }
+        let target = operation.uses_target().then(|| choose_target(&host, &spec, backups)).transpose()?;
         spec.target = target.map(|target| target.as_str().to_owned()).unwrap_or_default();
         if let Some(known) = jobs.read(&id) {
             return Ok(known.job);
         }
-        if jobs.all().iter().filter(|job| !job.record.job.is_finished()).count() >= MAX_ACTIVE_JOBS {
+        let active: Vec<_> =
+            jobs.all().into_iter().map(|job| job.record.job).filter(|job| !job.is_finished()).collect();
+        if let Some(same) = active.iter().find(|job| does_the_work_of(job, &spec)) {
+            return Ok(same.clone());
+        }
+        if active.len() >= MAX_ACTIVE_JOBS {
             return Err(Status::resource_exhausted(format!(
                 "{host} already has {MAX_ACTIVE_JOBS} volume jobs; hint: `blixard volume jobs` shows their progress"
             )));
@@ -44,7 +55,7 @@ impl Api {
         drop(lock);
         self.volume_job_added.notify_one();
         if let Some(words) = audit_text(operation) {
-            self.record_action(audit::instance_action(words, &instance));
+            self.record_action(job_action(words, instance.as_ref()));
         }
         Ok(record.job)
     }
@@ -65,8 +76,8 @@ impl Api {
             return Err(Status::failed_precondition(format!("job {} has already finished: {}", job.id, job.state)));
         }
         jobs.cancel(&id).map_err(|error| Status::internal(error_chain(&error)))?;
-        let instance = parse(&job.spec.unwrap_or_default().instance)?;
-        self.record_action(audit::instance_action("cancel a volume job of", &instance));
+        let instance = job.spec.and_then(|spec| spec.instance.parse().ok());
+        self.record_action(job_action("cancel a volume job of", instance.as_ref()));
         Ok(())
     }
 }
@@ -87,8 +98,8 @@ fn find(jobs: &JobDir, id: &JobId) -> Result<proto::VolumeJob, Status> {
     jobs.read(id).map(|record| record.job).ok_or_else(gone)
 }
 
-fn validate(spec: &proto::VolumeJobSpec) -> Result<(VolumeOperation, InstanceId), Status> {
-    let operation = spec.operation().ok_or_else(|| Status::invalid_argument("unknown volume operation"))?;
+fn validate(spec: &proto::VolumeJobSpec) -> Result<(VolumeOperation, Option<InstanceId>), Status> {
+    let operation = spec.operation().ok_or_else(|| Status::invalid_argument(VolumeOperation::UNKNOWN))?;
     if spec.name.len() > MAX_NAME_BYTES || spec.peers.len() > MAX_PEERS {
         let limits = format!("a name has at most {MAX_NAME_BYTES} bytes, and a job at most {MAX_PEERS} peers");
         return Err(Status::invalid_argument(limits));
@@ -100,12 +111,34 @@ fn validate(spec: &proto::VolumeJobSpec) -> Result<(VolumeOperation, InstanceId)
     for peer in &spec.peers {
         parse::<NodeName>(&peer.host).and(parse_id(&peer.id))?;
     }
-    Ok((operation, parse(&spec.instance)?))
+    let has_instance = !(operation.is_of_repository() && spec.instance.is_empty());
+    Ok((operation, has_instance.then(|| parse(&spec.instance)).transpose()?))
 }
 
-/// Returns the configured target with this name, or by default the first.
-fn choose_target(host: &str, name: &str, configured: &BTreeSet<TargetKind>) -> Result<TargetKind, Status> {
-    let chosen = configured.iter().copied().find(|target| name.is_empty() || target.as_str() == name);
+/// Returns whether an unfinished job makes a new one with this `spec` needless.
+fn does_the_work_of(job: &proto::VolumeJob, spec: &proto::VolumeJobSpec) -> bool {
+    match spec.operation() {
+        Some(VolumeOperation::Forget) => job.spec.as_ref() == Some(spec),
+        operation => operation.is_some_and(VolumeOperation::is_of_repository) && job.operation() == operation,
+    }
+}
+
+fn job_action(words: &str, instance: Option<&InstanceId>) -> AuditAction {
+    match instance {
+        Some(instance) => audit::instance_action(words, instance),
+        None => audit::cluster_action(format!("{words} the restic repository")),
+    }
+}
+
+/// Returns the configured target that `spec` names, or by default the first.
+fn choose_target(host: &str, spec: &proto::VolumeJobSpec, backups: &Backups) -> Result<TargetKind, Status> {
+    let is_of_repository = spec.operation().is_some_and(VolumeOperation::is_of_repository);
+    let shared_name = backups.restic.as_ref().and_then(ResticSettings::shared_name);
+    if is_of_repository && !spec.name.is_empty() && shared_name.as_ref() != Some(&spec.name) {
+        return Err(Status::failed_precondition(format!("{host} does not use that restic repository")));
+    }
+    let name = if is_of_repository { TargetKind::Restic.as_str() } else { &spec.target };
+    let chosen = backups.schedule().targets.into_iter().find(|target| name.is_empty() || target.as_str() == name);
     chosen.ok_or_else(|| {
         let (which, option) = match TargetKind::from_name(name) {
             Some(TargetKind::Restic) => ("restic repository", "restic"),
@@ -128,7 +161,13 @@ fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
         VolumeOperation::DeleteCopy => "delete a set-aside copy of",
         VolumeOperation::RestoreCopy => "restore a set-aside copy of",
         VolumeOperation::Rollback | VolumeOperation::UndoUpdate => "roll back the volumes of",
+        VolumeOperation::Forget => "remove the old backups of",
+        VolumeOperation::Initialize => "initialize",
+        VolumeOperation::Prune => "prune",
         VolumeOperation::Verify
+        | VolumeOperation::PlanRestore
+        | VolumeOperation::PlanRollback
+        | VolumeOperation::PlanUndoUpdate
         | VolumeOperation::VerifyStandby
         | VolumeOperation::ListBackups
         | VolumeOperation::ListSnapshots => return None,

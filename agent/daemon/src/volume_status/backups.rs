@@ -1,9 +1,10 @@
-//! The problems of backups that only their host knows: failed runs, and backups that failed verification.
+//! The problems of backups that only their host knows. They come from the volumes' notes and from the jobs since its boot.
 
 use std::collections::BTreeMap;
 
-use blixard_host::volumes::backup_history::TargetKind;
-use blixard_proto::api::Problem;
+use blixard_host::volumes::backup_history::{BackupHistory, Failure, TargetKind};
+use blixard_host::volumes::error::REPAIR_HINT;
+use blixard_proto::api::{Problem, VolumeJob};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{JobState, VolumeOperation};
 
@@ -11,43 +12,130 @@ use super::context::Context;
 use crate::volume_jobs::ObservedJob;
 
 pub fn problems(context: &Context, jobs: &[ObservedJob]) -> Vec<Problem> {
+    let mut by_instance = BTreeMap::<&str, Vec<&VolumeJob>>::new();
+    for job in jobs.iter().map(|job| &job.record.job) {
+        if let Some(spec) = &job.spec {
+            by_instance.entry(&spec.instance).or_default().push(job);
+        }
+    }
+    let jobs_of = |instance: &str| by_instance.get(instance).map_or(&[][..], Vec::as_slice);
     let mut problems = Vec::new();
     for instance in context.instances.iter().map(ToString::to_string) {
-        let damaged = context.volumes.read_note(&instance).map(|note| note.backups.damaged).unwrap_or_default();
-        problems.extend(damaged.into_iter().map(|(location, names)| {
-            let names = Vec::from_iter(names).join(", ");
-            Problem::new(
-                ProblemCode::BackupDamaged,
-                Subject::Instance(&instance),
-                format!("{instance} has damaged backups in {location}: {names}"),
-                format!("check that storage, make a new backup, delete the damaged ones, and run `blixard volume verify {instance}`"),
-            )
-        }));
+        let history = context.volumes.read_note(&instance).unwrap_or_default().backups;
+        problems.extend(damaged(&instance, &history));
+        for kind in history.expected_since.keys() {
+            let is_in_target = |job: &&VolumeJob| job.spec.as_ref().is_some_and(|spec| spec.target == kind.as_str());
+            let jobs = jobs_of(&instance).iter().copied().filter(is_in_target).collect();
+            let target = Target { host: &context.host, instance: &instance, kind: *kind, history: &history, jobs };
+            problems.extend(target.failed_backup());
+            problems.extend(target.vanished().or_else(|| target.failed_verification()));
+            problems.extend(target.failed_retention());
+        }
     }
-    problems.extend(failed_backups(context, jobs));
+    let prune = last_outcome(jobs_of(""), &[VolumeOperation::Prune]).filter(|job| has_failed(job));
+    problems.extend(prune.map(|job| {
+        let message = format!("the last prune of the restic repository failed: {}", job.message);
+        let hint = hint_of(job, format!("run `blixard volume prune --on {}` to try again", context.host));
+        Problem::new(ProblemCode::BackupRetentionFailed, Subject::Host(&context.host), message, hint)
+    }));
     problems
 }
 
-/// Returns a problem for each instance and configured target whose last backup failed.
-fn failed_backups(context: &Context, jobs: &[ObservedJob]) -> impl Iterator<Item = Problem> {
-    let mut last = BTreeMap::new();
-    for job in jobs.iter().map(|job| &job.record.job) {
-        let Some(spec) = job.spec.as_ref().filter(|spec| !spec.target.is_empty()) else { continue };
-        let has_outcome = matches!(job.state(), Some(JobState::Succeeded | JobState::Failed));
-        let is_here = context.instances.iter().any(|instance| instance.to_string() == spec.instance);
-        if spec.operation() == Some(VolumeOperation::Backup) && has_outcome && is_here {
-            last.insert((&spec.instance, &spec.target), job);
-        }
-    }
-    let is_expected = |instance: &str, target: &str| {
-        let note = context.volumes.read_note(instance).unwrap_or_default();
-        TargetKind::from_name(target).is_some_and(|kind| note.backups.expected_since.contains_key(&kind))
-    };
-    last.retain(|(instance, target), job| job.state() == Some(JobState::Failed) && is_expected(instance, target));
-    last.into_iter().map(|((instance, target), job)| {
-        let retry = || format!("run `blixard volume backup {instance} --target {target}` to try again");
-        let hint = if job.hint.is_empty() { retry() } else { job.hint.clone() };
-        let message = format!("the last backup of {instance} failed: {}", job.message);
-        Problem::new(ProblemCode::BackupFailed, Subject::Instance(instance), message, hint)
+fn damaged(instance: &str, history: &BackupHistory) -> impl Iterator<Item = Problem> {
+    history.damaged.iter().map(move |(location, names)| {
+        let names = names.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let hint = if history.read_since_damage.contains_key(location) {
+            REPAIR_HINT.to_owned()
+        } else {
+            format!("check that storage, make a new backup, delete the damaged ones, and run `blixard volume verify {instance}`")
+        };
+        Problem::damaged_backups(instance, location, &names, hint)
     })
+}
+
+/// What is known about the backups of one instance in one configured target.
+struct Target<'a> {
+    host: &'a str,
+    instance: &'a str,
+    kind: TargetKind,
+    history: &'a BackupHistory,
+    /// Oldest first.
+    jobs: Vec<&'a VolumeJob>,
+}
+
+impl Target<'_> {
+    fn problem(&self, code: ProblemCode, message: String, hint: String) -> Problem {
+        Problem::new(code, Subject::Instance(self.instance), message, hint)
+    }
+
+    fn backup_command(&self) -> String {
+        format!("`blixard volume backup {} --target {target}`", self.instance, target = self.kind.as_str())
+    }
+
+    fn verify_command(&self) -> String {
+        format!("`blixard volume verify {} --target {target}`", self.instance, target = self.kind.as_str())
+    }
+
+    fn failed_backup(&self) -> Option<Problem> {
+        let Self { host, instance, kind, .. } = self;
+        if self.jobs.iter().all(|job| job.operation() != Some(VolumeOperation::Backup)) {
+            // The backups that were queued behind this one have left no trace.
+            return self.history.unfinished.contains(kind).then(|| {
+                let message = format!("the last backup of {instance} failed, or was interrupted by a reboot or a move");
+                let hint = format!("run `blixard volume backup --target {target} --on {host}`", target = kind.as_str());
+                self.problem(ProblemCode::BackupFailed, message, hint)
+            });
+        }
+        let job = last_outcome(&self.jobs, &[VolumeOperation::Backup]).filter(|job| has_failed(job))?;
+        let message = format!("the last backup of {instance} failed: {}", job.message);
+        let hint = hint_of(job, format!("run {} to try again", self.backup_command()));
+        Some(self.problem(ProblemCode::BackupFailed, message, hint))
+    }
+
+    fn vanished(&self) -> Option<Problem> {
+        self.history.vanished.contains(&self.kind).then(|| {
+            let message =
+                format!("the backups of {} have vanished from its {} target", self.instance, self.kind.as_str());
+            let hint = format!(
+                "check that storage and its mount; if they are lost, run {} and then {}",
+                self.backup_command(),
+                self.verify_command()
+            );
+            self.problem(ProblemCode::BackupMissing, message, hint)
+        })
+    }
+
+    /// Reports a verification that could not read the backups. One that has found damage lists them.
+    fn failed_verification(&self) -> Option<Problem> {
+        let job = last_outcome(&self.jobs, &[VolumeOperation::Verify, VolumeOperation::Backup])?;
+        let is_of_all = job.spec.as_ref().is_some_and(|spec| spec.name.is_empty());
+        let is_relevant =
+            job.operation() == Some(VolumeOperation::Verify) && self.history.made_on.contains_key(&self.kind);
+        (is_relevant && is_of_all && has_failed(job) && job.backups.is_empty()).then(|| {
+            let message = format!("the last verification of the backups of {} failed: {}", self.instance, job.message);
+            let hint = hint_of(job, format!("run {} to try again", self.verify_command()));
+            self.problem(ProblemCode::BackupFailed, message, hint)
+        })
+    }
+
+    fn failed_retention(&self) -> Option<Problem> {
+        let Failure { message, hint } = self.history.retention_failures.get(&self.kind)?;
+        let message = format!("the old backups of {} were not removed: {message}", self.instance);
+        let hint = hint.clone().unwrap_or_else(|| format!("run {} to try again", self.backup_command()));
+        Some(self.problem(ProblemCode::BackupRetentionFailed, message, hint))
+    }
+}
+
+/// Returns the last job with one of these operations that has succeeded or failed.
+fn last_outcome<'a>(jobs: &[&'a VolumeJob], operations: &[VolumeOperation]) -> Option<&'a VolumeJob> {
+    let has_outcome = |job: &&VolumeJob| matches!(job.state(), Some(JobState::Succeeded | JobState::Failed));
+    jobs.iter().copied().filter(has_outcome).rfind(|job| job.operation().is_some_and(|own| operations.contains(&own)))
+}
+
+fn has_failed(job: &VolumeJob) -> bool {
+    job.state() == Some(JobState::Failed)
+}
+
+fn hint_of(job: &VolumeJob, otherwise: String) -> String {
+    if job.hint.is_empty() { otherwise } else { job.hint.clone() }
 }

@@ -252,7 +252,7 @@ fn the_files_of_a_host_of_level_6_are_read() {
 
     copy("backup.json", dir.path().join("backups/db-0/2026-12-25T20-59-36Z/backup.json"));
     let catalog = Directory::backups(&dir.path().join("backups"), &db).catalog(&Progress::default()).unwrap();
-    let about = catalog.choose(None, &BTreeSet::new()).unwrap().metadata.clone();
+    let about = catalog.choose(None, &BTreeSet::new(), None).unwrap().metadata.clone();
     assert_eq!((about.instance, about.images["data.img"]), (db, 4 << 20));
 }
 

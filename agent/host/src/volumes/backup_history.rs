@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_core::types::Timestamp;
+use blixard_core::types::{NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::note::{Note, VolumeId};
@@ -60,6 +60,21 @@ pub struct BackupHistory {
     pub damaged: BTreeMap<String, BTreeSet<String>>,
     /// The latest backup that passed verification, likewise.
     pub verified: BTreeMap<String, String>,
+    /// For each deduplicating target with damage, the backups that have been read back since that was found.
+    pub read_since_damage: BTreeMap<String, BTreeSet<String>>,
+    /// For each configured target, the host that made the last backup to it.
+    pub made_on: BTreeMap<TargetKind, NodeName>,
+    /// The configured targets to which the last attempt has not succeeded, or not yet.
+    pub unfinished: BTreeSet<TargetKind>,
+    /// The configured targets that had none of the earlier backups when they were last listed.
+    pub vanished: BTreeSet<TargetKind>,
+    pub retention_failures: BTreeMap<TargetKind, Failure>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Failure {
+    pub message: String,
+    pub hint: Option<String>,
 }
 
 impl BackupHistory {
@@ -68,12 +83,25 @@ impl BackupHistory {
         self.replaced.clear();
     }
 
-    /// Forgets the damaged backups at `location` for which `is_still_damaged` is false.
-    pub(super) fn retain_damage(&mut self, location: &str, is_still_damaged: impl Fn(&String) -> bool) {
-        if let Some(names) = self.damaged.get_mut(location) {
-            names.retain(is_still_damaged);
+    /// Forgets the backups at `location` for which `exists` is false.
+    pub(super) fn retain(&mut self, location: &str, exists: impl Fn(&String) -> bool) {
+        for names in [self.damaged.get_mut(location), self.read_since_damage.get_mut(location)].into_iter().flatten() {
+            names.retain(&exists);
         }
         self.damaged.retain(|_, names| !names.is_empty());
+    }
+
+    /// Trusts new backups at `location` again, if one has just been read back, and so have all `earlier` ones.
+    pub(super) fn end_suspicion<'a>(&mut self, location: &str, mut earlier: impl Iterator<Item = &'a String>) {
+        let is_read = |read: &BTreeSet<String>| earlier.all(|name| read.contains(name));
+        if !self.damaged.contains_key(location) && self.read_since_damage.get(location).is_some_and(is_read) {
+            self.read_since_damage.remove(location);
+        }
+    }
+
+    /// Returns what still holds for other volumes of the same instance.
+    pub(super) fn damage_only(&self) -> Self {
+        Self { damaged: self.damaged.clone(), read_since_damage: self.read_since_damage.clone(), ..Self::default() }
     }
 }
 
@@ -128,7 +156,10 @@ impl Note {
         self.backups.next_within_ms = interval_ms;
         self.backup_due = Timestamp(if interval_ms == 0 { 0 } else { at.0.saturating_add(interval_ms) });
         self.backed_up = at;
-        self.backups.expected_since.extend(configured.map(|kind| (kind, at)));
+        if let Some(kind) = configured {
+            self.backups.expected_since.insert(kind, at);
+            self.backups.unfinished.remove(&kind);
+        }
     }
 }
 

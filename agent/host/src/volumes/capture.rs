@@ -20,7 +20,6 @@ use super::error::OperationError;
 use super::guest::{Guest, RunState};
 use super::pinned::Pinned;
 use super::progress::{Progress, Step};
-use super::qemu::nbd::Export;
 use super::qemu::snapshot::{Snapshot, SnapshotError};
 use super::space::{HOST_RESERVE_BYTES, ensure_free};
 
@@ -180,14 +179,4 @@ impl Drop for Capture<'_> {
 
 fn last_change(file: &File) -> Option<(i64, i64, u64)> {
     file.metadata().ok().map(|file: Metadata| (file.mtime(), file.mtime_nsec(), file.len()))
-}
-
-impl Disk for Export {
-    fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    fn read(&mut self, at: u64, chunk: &mut [u8]) -> io::Result<()> {
-        Self::read(self, at, chunk)
-    }
 }

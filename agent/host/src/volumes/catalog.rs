@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::types::{InstanceId, NodeName, StorePath, Timestamp};
+use blixard_core::types::{ClusterId, InstanceId, NodeName, StorePath, Timestamp};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
@@ -40,6 +40,9 @@ pub struct BackupMetadata {
     /// Whether this is a snapshot that was taken automatically before an update.
     #[serde(default)]
     pub before_update: bool,
+    /// The cluster that made a backup; see [`super::lineage`]. Absent for a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterId>,
 }
 
 impl BackupMetadata {
@@ -77,7 +80,8 @@ impl BackupMetadata {
             let id = self.id_of(image);
             other.images.contains_key(image) && !id.is_small_disk() && !theirs.contains(&id)
         };
-        self.volume_ids().is_disjoint(&theirs) || self.images.keys().any(is_replaced)
+        let is_other_cluster = self.cluster.zip(other.cluster).is_some_and(|(own, other)| own != other);
+        is_other_cluster || self.volume_ids().is_disjoint(&theirs) || self.images.keys().any(is_replaced)
     }
 }
 
@@ -117,8 +121,8 @@ pub enum ChoiceError {
     #[error("{name} is damaged: {reason}\nhint: select an older one with --at{}", available(.others))]
     Damaged { name: String, reason: String, others: Vec<String> },
     #[error(
-        "{location} has copies of different volumes, for example because the VM once started empty; the latest of \
-         each: {}\nhint: select one with --at",
+        "{location} has copies of different volumes, for example because the VM once started empty or runs in \
+         several clusters; the latest of each: {}\nhint: select one with --at",
         .latest.join(", ")
     )]
     Ambiguous { location: String, latest: Vec<String> },
@@ -157,6 +161,13 @@ impl Catalog {
     /// Returns the backups with readable metadata, oldest first.
     pub fn backups(&self) -> impl DoubleEndedIterator<Item = Backup<'_>> {
         self.entries.iter().filter_map(|entry| entry.readable().ok())
+    }
+
+    /// Returns the catalog of the backups for whose metadata `is_kept` is true.
+    #[must_use]
+    pub fn filtered(&self, is_kept: impl Fn(&BackupMetadata) -> bool) -> Self {
+        let entries = self.entries.iter().filter(|entry| entry.metadata.as_ref().is_ok_and(&is_kept));
+        Self::new(self.location.clone(), self.what.clone(), entries.cloned().collect())
     }
 
     pub fn last_sequence(&self) -> u64 {
@@ -201,18 +212,23 @@ impl Catalog {
     }
 
     /// Returns the backup with this name, or without a name the latest, unless there is any doubt which is meant. Backups
-    /// of volumes that an operator has `replaced` by a restore are not meant.
+    /// of volumes that an operator has `replaced` by a restore are not meant, nor are those of a copy outside `cluster`.
     ///
     /// # Errors
     /// `NotFound`, `Damaged`, `Ambiguous`.
-    pub fn choose(&self, name: Option<&str>, replaced: &BTreeSet<VolumeId>) -> Result<Backup<'_>, ChoiceError> {
+    pub fn choose(
+        &self,
+        name: Option<&str>,
+        replaced: &BTreeSet<VolumeId>,
+        cluster: Option<ClusterId>,
+    ) -> Result<Backup<'_>, ChoiceError> {
         if let Some(name) = name {
             return self.readable(self.find(name)?);
         }
-        let mut candidates: Vec<_> =
-            self.backups().filter(|backup| backup.metadata.volume_ids().is_disjoint(replaced)).collect();
-        if candidates.is_empty() {
-            candidates = self.backups().collect();
+        let mut candidates = self.without_other_lineages(cluster);
+        let is_in_use = |backup: &Backup<'_>| backup.metadata.volume_ids().is_disjoint(replaced);
+        if candidates.iter().any(is_in_use) {
+            candidates.retain(is_in_use);
         }
         let Some(latest) = candidates.last().copied() else {
             return self.readable(self.entries.last().ok_or_else(|| self.empty())?);
@@ -235,7 +251,11 @@ impl Catalog {
         if rivals.len() == 1 {
             return Ok(latest);
         }
-        let latest = rivals.iter().take(MAX_LISTED).map(|rival| format!("{} ({})", rival.name, rival.metadata.node));
+        let describe = |Backup { name, metadata }: &Backup<'_>| match metadata.other_cluster(cluster) {
+            Some(other) => format!("{name} ({} of cluster {other:.8})", metadata.node),
+            None => format!("{name} ({})", metadata.node),
+        };
+        let latest = rivals.iter().take(MAX_LISTED).map(describe);
         Err(ChoiceError::Ambiguous { location: self.location.clone(), latest: latest.collect() })
     }
 

@@ -168,15 +168,22 @@ impl Store for Directory {
         Some(&self.root)
     }
 
+    fn location(&self) -> String {
+        match self.contents {
+            Contents::Backups => self.root.display().to_string(),
+            Contents::Snapshots => "its host".to_owned(),
+        }
+    }
+
     fn location_of(&self, name: &str) -> String {
         self.path(name).display().to_string()
     }
 
     fn catalog(&self, _: &Progress) -> Result<Catalog, OperationError> {
-        let (location, what, is_name): (_, _, fn(&str) -> bool) = match self.contents {
+        let (what, is_name): (_, fn(&str) -> bool) = match self.contents {
             Contents::Backups if !self.root.is_dir() => return Err(OperationError::NoDirectory(self.root.clone())),
-            Contents::Backups => (self.root.display().to_string(), "backup", is_timestamp),
-            Contents::Snapshots => ("its host".to_owned(), "snapshot", is_snapshot_name),
+            Contents::Backups => ("backup", is_timestamp),
+            Contents::Snapshots => ("snapshot", is_snapshot_name),
         };
         let names = match fs::read_dir(self.own_path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -184,7 +191,7 @@ impl Store for Directory {
         };
         let names = names.map_err(OperationError::reading(self.own_path()))?.into_iter();
         let entries = names.filter_map(|name| self.entry(name.into_string().ok().filter(|name| is_name(name))?));
-        Ok(Catalog::new(location, format!("{what} of {}", self.instance), entries.collect()))
+        Ok(Catalog::new(self.location(), format!("{what} of {}", self.instance), entries.collect()))
     }
 
     fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError> {
@@ -240,8 +247,8 @@ impl Store for Directory {
             .inspect_err(|_| drop(fs::remove_dir_all(self.path(UNFINISHED))))
     }
 
-    fn verifies_writes(&self) -> bool {
-        true
+    fn deduplicates(&self) -> bool {
+        false
     }
 
     fn space_needed(&self, backup: Backup<'_>, volumes: &Path) -> u64 {
@@ -302,9 +309,9 @@ impl Store for Directory {
         }
     }
 
-    fn remove(&mut self, names: &[String], _: &Progress) -> Result<(), OperationError> {
+    fn remove(&mut self, entries: &[&Entry], _: &Progress) -> Result<(), OperationError> {
         let removing = self.path(REMOVING);
-        names.iter().try_for_each(|name| {
+        entries.iter().try_for_each(|Entry { name, .. }| {
             // After a power failure, the backup must not reappear without some of its files.
             let renamed = fs::rename(self.path(name), &removing).and_then(|()| sync(&self.own_path()));
             renamed.and_then(|()| fs::remove_dir_all(&removing)).map_err(OperationError::writing(self.path(name)))

@@ -11,9 +11,14 @@ use super::copy::CopyError;
 use super::mounts::MountError;
 use super::progress::Cancelled;
 use super::qemu::snapshot::SnapshotError;
-use super::restic::process::ResticError;
+use super::restic::error::ResticError;
 use super::space::SpaceError;
 use crate::launcher::account::AccountError;
+
+/// The way to a restic repository that works again.
+pub const REPAIR_HINT: &str = "run `restic-blixard check --read-data` and the `restic-blixard repair` commands that it \
+                               names, and then `blixard volume backup --target restic` and `blixard volume verify \
+                               --target restic`";
 
 /// Why an operation failed. The volumes and all earlier backups are unchanged, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +27,7 @@ pub enum OperationError {
     NoDirectory(PathBuf),
     #[error("{} has no volumes to copy\nhint: `blixard status` reports volumes that are missing", .0.display())]
     NoVolumes(PathBuf),
-    #[error("another host is writing a backup to {}\nhint: try again later", .0.display())]
+    #[error("another backup is being written to {}\nhint: try again later", .0.display())]
     TargetBusy(PathBuf),
     #[error(
         "{0} has made later backups of these volumes, and the cluster does not confirm that they are still in use here\n\
@@ -39,6 +44,8 @@ pub enum OperationError {
     ForeignLink(PathBuf),
     #[error("{name} is damaged: {reason}\nhint: select an older one; `blixard volume verify` checks all backups")]
     Damaged { name: String, reason: String },
+    #[error("{name} reuses damaged data of the repository: {reason}\nhint: {REPAIR_HINT}")]
+    SharesDamage { name: String, reason: String },
     #[error(
         "invalid snapshot name {0:?}\nhint: use at most 64 letters, digits, dots, dashes and underscores, starting with \
          a letter or digit"
@@ -75,6 +82,21 @@ pub enum OperationError {
 }
 
 impl OperationError {
+    /// Returns what the operation has to wait for, if it has failed only because of another one.
+    pub fn obstacle(&self) -> Option<String> {
+        match self {
+            Self::Restic(ResticError::Locked { holder, .. }) => Some(format!("the restic lock of {holder}")),
+            Self::TargetBusy(path) => Some(format!("another backup to {}", path.display())),
+            Self::Volumes(VolumesError::Busy { instance }) => Some(format!("another operation on {instance}")),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the backup directory or the repository does not exist.
+    pub fn is_missing_target(&self) -> bool {
+        matches!(self, Self::NoDirectory(_) | Self::Restic(ResticError::Missing { .. }))
+    }
+
     pub(super) fn reading(path: impl Into<PathBuf>) -> impl Fn(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Read { path: path.clone(), source }

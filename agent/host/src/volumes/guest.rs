@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use blixard_core::limits;
-use blixard_core::types::InstanceId;
+use blixard_core::types::{InstanceId, NodeName};
 use blixard_sys::input;
 
 use crate::fence::processes_of;
@@ -25,6 +25,9 @@ pub trait Guest {
 
     /// Returns whether a quorum confirms that the instance's volumes are those on this host.
     fn is_home(&self) -> bool;
+
+    /// Returns whether the cluster is known to have a host of this name.
+    fn is_member(&self, host: &NodeName) -> bool;
 
     /// Returns the account that the guest's hypervisor runs as.
     ///

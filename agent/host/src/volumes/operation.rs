@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::types::{InstanceId, NodeName, Timestamp};
+use blixard_core::types::{ClusterId, InstanceId, NodeName, Timestamp};
 
+use super::backup_history::{BackupHistory, TargetKind};
 use super::capture::{Capture, Purpose, open_images};
 use super::catalog::{BackupMetadata, Entry};
 use super::copy::FileDisk;
@@ -25,6 +26,12 @@ pub struct Operation<'a> {
     pub progress: &'a Progress,
     /// The wall clock, which only names things.
     pub now: Timestamp,
+    /// This host's cluster. Snapshots need none.
+    pub cluster: Option<ClusterId>,
+    /// The kind of the store, if it is a target that this host's configuration names.
+    pub target: Option<TargetKind>,
+    /// Whether any host reports a damaged backup in that store.
+    pub is_target_damaged: bool,
 }
 
 /// A new backup or snapshot, and the limits of that success.
@@ -55,6 +62,18 @@ impl Operation<'_> {
             change(note);
         };
         Ok(self.volumes.update_note(&self.instance.to_string(), update)?)
+    }
+
+    pub(super) fn history(&self) -> BackupHistory {
+        self.volumes.read_note(&self.instance.to_string()).unwrap_or_default().backups
+    }
+
+    /// Applies `change` to the history of the instance's backups. Creates no note if that changes nothing.
+    pub(super) fn update_history(&self, change: impl Fn(&mut BackupHistory)) -> Result<(), OperationError> {
+        let before = self.history();
+        let mut after = before.clone();
+        change(&mut after);
+        if after == before { Ok(()) } else { self.update_note(|note| change(&mut note.backups)).map(drop) }
     }
 
     /// Copies the volumes into an opened store, as they are at one point in time. `describe` completes the metadata.
@@ -101,6 +120,7 @@ impl Operation<'_> {
             allocated_bytes: Some(allocated),
             runner: note.runner,
             before_update: false,
+            cluster: None,
         };
         describe(&mut metadata);
         let metadata = store.write(name, metadata, &mut capture, self.progress)?;

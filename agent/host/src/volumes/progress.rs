@@ -15,7 +15,7 @@ pub enum Step {
     Copying,
     Verifying,
     Pruning,
-    /// Waiting for other replicas, which must be ready at the same time.
+    /// Waiting for the target, or for other replicas, which must be ready at the same time.
     Waiting,
     /// Waiting for the agent to exchange the volumes at a restart. This cannot be cancelled.
     Restarting,
@@ -41,7 +41,7 @@ impl Step {
 pub struct Cancelled;
 
 /// The progress of the current step.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ProgressReport {
     pub step: Step,
     pub done_bytes: u64,
@@ -50,6 +50,8 @@ pub struct ProgressReport {
     /// 0 while unknown.
     pub bytes_per_second: u64,
     pub seconds_left: Option<u64>,
+    /// What delays the step; empty if nothing does.
+    pub detail: String,
 }
 
 #[derive(Debug, Default)]
@@ -64,12 +66,13 @@ struct Current {
     began: Option<Instant>,
     done_bytes: u64,
     total_bytes: u64,
+    detail: String,
 }
 
 impl Progress {
     /// Starts a step of `total_bytes`, or of unknown size if that is 0.
     pub fn begin(&self, step: Step, total_bytes: u64) {
-        *self.current() = Current { step, began: Some(Instant::now()), done_bytes: 0, total_bytes };
+        *self.current() = Current { step, began: Some(Instant::now()), total_bytes, ..Current::default() };
     }
 
     /// Adds `bytes` to the current step.
@@ -79,6 +82,16 @@ impl Progress {
     pub fn advance(&self, bytes: u64) -> Result<(), Cancelled> {
         self.current().done_bytes += bytes;
         self.check()
+    }
+
+    /// Returns to an earlier point of the current step, from which work is repeated.
+    pub fn rewind(&self, done_bytes: u64) {
+        self.current().done_bytes = done_bytes;
+    }
+
+    /// Says what delays the current step.
+    pub fn set_detail(&self, detail: String) {
+        self.current().detail = detail;
     }
 
     /// Makes the operation fail at its next check.
@@ -109,7 +122,7 @@ impl Current {
         let bytes_per_second = u64::try_from(rate).unwrap_or(u64::MAX);
         let is_known = bytes_per_second > 0 && total_bytes > 0;
         let seconds_left = is_known.then(|| total_bytes.saturating_sub(done_bytes).div_ceil(bytes_per_second));
-        ProgressReport { step, done_bytes, total_bytes, bytes_per_second, seconds_left }
+        ProgressReport { step, done_bytes, total_bytes, bytes_per_second, seconds_left, detail: self.detail.clone() }
     }
 }
 

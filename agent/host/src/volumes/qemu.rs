@@ -1,6 +1,7 @@
 //! QEMU's interfaces for reading the disks of a running VM.
 
 pub mod drives;
+pub mod exported_disk;
 pub mod nbd;
 pub mod qmp;
 pub mod snapshot;

@@ -1,58 +1,46 @@
 //! Backups in a restic repository, which deduplicates and encrypts them.
 //!
-//! Each image is one restic snapshot with a single file, so plain `restic restore` and `restic dump` work too. Its tags
-//! are `blixard`, `instance=NAME`, `backup=NAME` and `metadata=BASE64`. A backup is listed once all of its images have a
-//! snapshot. restic verifies everything that it reads, so the metadata has no checksums.
+//! Each image is one restic snapshot with a single file, so plain `restic restore` and `restic dump` work too. restic
+//! verifies everything that it reads, so the metadata has no checksums.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use blixard_core::limits;
-use blixard_core::types::{InstanceId, NodeName};
-use blixard_sys::input;
-use data_encoding::BASE64URL_NOPAD;
+use blixard_core::types::InstanceId;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 
-pub mod process;
+pub mod client;
+pub mod error;
+mod listing;
+mod process;
 pub mod settings;
 
-use process::{Process, ResticError, Stream};
-use settings::ResticSettings;
+use client::{Client, NO_LOCK};
+use error::ResticError;
+use listing::{Group, Snapshot, instance_tags};
+use process::{Process, Stream};
 
 use super::capture::Capture;
-use super::catalog::{Backup, BackupMetadata, Catalog, Entry, is_timestamp};
+use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
 use super::checksum::{CHUNK_BYTES, Checksum};
 use super::copy::{CopyError, Disk, copy_stream};
 use super::error::OperationError;
 use super::progress::{Progress, Step};
 use super::store::Store;
 
-/// How long a command waits for another host's exclusive lock, from restic 0.16 on.
-const LOCK_TIMEOUT: &str = "30m";
-/// Reading must work in a repository that is full or read-only, or that a dead host has locked.
-const NO_LOCK: &str = "--no-lock";
+/// How often an image is read while a prune keeps moving its data.
+const MAX_READS: usize = 5;
 
+/// The backups of one instance in a repository.
 pub struct Repository<'a> {
-    settings: &'a ResticSettings,
+    client: Client<'a>,
     instance: InstanceId,
-    node: NodeName,
     local_path: Option<PathBuf>,
-    can_wait_for_locks: bool,
-    /// The backups as of the last listing.
+    /// The backups as of the last listing, including incomplete ones.
     groups: RefCell<Vec<Group>>,
-}
-
-#[derive(Deserialize)]
-struct Snapshot {
-    id: String,
-    paths: Vec<String>,
-    #[serde(default)]
-    tags: Vec<String>,
 }
 
 /// A part of the output of `restic forget`.
@@ -61,102 +49,61 @@ struct Policy {
     keep: Option<Vec<Snapshot>>,
 }
 
-/// The snapshots of one backup.
-struct Group {
-    name: String,
-    metadata: BackupMetadata,
-    /// The id of each image's snapshot.
-    snapshots: BTreeMap<String, String>,
-}
-
-impl Group {
-    fn is_complete(&self) -> bool {
-        self.metadata.images.keys().all(|image| self.snapshots.contains_key(image))
-    }
-}
-
 impl<'a> Repository<'a> {
-    pub fn new(settings: &'a ResticSettings, instance: &InstanceId, node: &NodeName) -> Self {
-        let in_file = || input::read_text(settings.repository_file.as_ref()?, limits::KEY_FILE).ok();
-        let address = settings.repository.clone().or_else(in_file).or_else(|| std::env::var("RESTIC_REPOSITORY").ok());
-        let local_path = address.map(|address| PathBuf::from(address.trim().trim_start_matches("local:")));
-        let version = Command::new("restic").arg("version").output().map(|output| output.stdout).unwrap_or_default();
+    pub fn new(client: Client<'a>, instance: &InstanceId) -> Self {
         Self {
-            settings,
+            local_path: client.settings.local_path(),
+            client,
             instance: instance.clone(),
-            node: node.clone(),
-            local_path: local_path.filter(|path| path.is_absolute()),
-            can_wait_for_locks: parse_version(&String::from_utf8_lossy(&version)) >= Some((0, 16)),
             groups: RefCell::default(),
         }
     }
 
-    fn spawn<'p>(
-        &self,
-        command: &'static str,
-        arguments: &[String],
-        stream: Stream,
-        progress: &'p Progress,
-    ) -> Result<Process<'p>, ResticError> {
-        let mut restic = Command::new("restic");
-        // The environment keeps a password in the address out of the process list.
-        restic.envs(self.settings.repository.iter().map(|address| ("RESTIC_REPOSITORY", address)));
-        restic.envs(self.settings.repository_file.iter().map(|path| ("RESTIC_REPOSITORY_FILE", path)));
-        restic.envs(self.settings.password_file.iter().map(|path| ("RESTIC_PASSWORD_FILE", path)));
-        restic.envs(self.settings.cache_dir.iter().map(|path| ("RESTIC_CACHE_DIR", path)));
-        restic.args(self.settings.extra_options.iter().map(|option| format!("--option={option}")));
-        restic.args(self.can_wait_for_locks.then(|| format!("--retry-lock={LOCK_TIMEOUT}")));
-        restic.arg(command).args(arguments);
-        Process::spawn(command, restic, stream, progress)
-    }
-
-    fn run(&self, command: &'static str, arguments: &[String], progress: &Progress) -> Result<Vec<u8>, OperationError> {
-        self.spawn(command, arguments, Stream::Output, progress)?.output()
-    }
-
-    /// Runs a command that prints a JSON list. Also returns whether it printed a warning.
-    fn query<T: DeserializeOwned>(
-        &self,
-        command: &'static str,
-        arguments: &[String],
-        progress: &Progress,
-    ) -> Result<(Vec<T>, bool), OperationError> {
-        let mut restic =
-            self.spawn(command, &[&["--json".to_owned()], arguments].concat(), Stream::Output, progress)?;
-        let parsed = serde_json::from_slice::<Option<_>>(&restic.output()?);
-        Ok((
-            parsed.map_err(|source| ResticError::Output { command, source })?.unwrap_or_default(),
-            restic.has_complained(),
-        ))
-    }
-
-    /// Returns the argument that selects this instance's snapshots.
-    fn own_tags(&self) -> String {
-        format!("--tag=blixard,instance={}", self.instance)
-    }
-
-    /// Returns an entry for each snapshot that restic skips because it cannot load it. Any of them may be the latest
-    /// backup of any instance.
-    fn unreadable(&self, progress: &Progress) -> Result<Vec<Entry>, OperationError> {
-        let ids = self.run("list", &["snapshots", NO_LOCK].map(str::to_owned), progress)?;
-        let (loaded, _) = self.query::<Snapshot>("snapshots", &[NO_LOCK.to_owned()], progress)?;
-        let loaded: BTreeSet<_> = loaded.into_iter().map(|snapshot| snapshot.id).collect();
-        let entry = |id| Entry {
+    /// Builds the catalog from a listing with these `options`.
+    fn list(&self, options: &[&str], progress: &Progress) -> Result<Catalog, OperationError> {
+        let listing = listing::list(&self.client, &self.instance, options, progress)?;
+        let mut groups = listing::group(listing.snapshots);
+        // The missing part of an incomplete backup may be unreadable, so it must not be taken for a leftover.
+        groups.retain(|group| group.is_complete() || listing.unreadable.is_empty());
+        let unreadable = listing.unreadable.iter().map(|id| Entry {
             name: format!("snapshot-{id:.8}"),
             sequence: 0,
             metadata: Err("restic cannot load it".to_owned()),
-        };
-        Ok(String::from_utf8_lossy(&ids).lines().filter(|id| !loaded.contains(*id)).map(entry).collect())
+        });
+        let entries = unreadable.chain(listing::entries(&groups, self.client.cluster)).collect();
+        self.groups.replace(groups);
+        Ok(Catalog::new(self.location(), format!("backup of {}", self.instance), entries))
     }
 
-    /// Returns the ids of the snapshots that the user's own policy keeps.
-    fn kept_by_policy(&self, progress: &Progress) -> Result<BTreeSet<String>, OperationError> {
-        if self.settings.prune_opts.is_empty() {
-            return Ok(BTreeSet::new());
-        }
-        let arguments = [&self.settings.prune_opts[..], &["--dry-run".to_owned(), self.own_tags()]].concat();
-        let (policies, _) = self.query::<Policy>("forget", &arguments, progress)?;
-        Ok(policies.into_iter().flat_map(|policy| policy.keep.unwrap_or_default()).map(|kept| kept.id).collect())
+    /// Reads one file of a snapshot, and returns its checksum and its size.
+    fn dump(
+        &self,
+        id: &str,
+        image: &str,
+        target: Option<&File>,
+        progress: &Progress,
+    ) -> Result<(Checksum, u64), OperationError> {
+        // A verification must find what would stop a restore on another host, which has no cache.
+        let arguments = [NO_LOCK, &format!("--no-cache={}", target.is_none()), id, &format!("/{image}")];
+        let mut restic = self.client.spawn("dump", &arguments, Stream::Output, progress)?;
+        let copied = copy_stream(&mut restic, target, progress);
+        progress.check()?;
+        let copied = copied.map_err(OperationError::copying(image))?;
+        restic.wait().map(|()| copied)
+    }
+
+    /// Returns whether a killed backup of this cluster has left `group`. One that is running has a later sequence number.
+    fn is_leftover(&self, group: &Group, all: &[Group]) -> bool {
+        let part = &group.metadata;
+        let is_successor = |other: &Group| {
+            let later = &other.metadata;
+            other.is_complete()
+                && later.cluster == Some(self.client.cluster)
+                && later.sequence >= part.sequence
+                && (part.cluster == later.cluster
+                    || part.cluster.is_none() && part.node == later.node && part.ids == later.ids)
+        };
+        !group.is_complete() && all.iter().any(is_successor)
     }
 }
 
@@ -165,37 +112,22 @@ impl Store for Repository<'_> {
         self.local_path.as_deref()
     }
 
-    fn location_of(&self, _: &str) -> String {
+    fn location(&self) -> String {
         // Any other address may contain a password.
         self.local_path.as_ref().map_or("the restic repository".to_owned(), |path| path.display().to_string())
     }
 
-    fn catalog(&self, progress: &Progress) -> Result<Catalog, OperationError> {
-        let (snapshots, has_complained) = self.query("snapshots", &[NO_LOCK.to_owned(), self.own_tags()], progress)?;
-        let (mut groups, mut entries) =
-            (group(snapshots), if has_complained { self.unreadable(progress)? } else { Vec::new() });
-        // The missing part of an incomplete backup may be unreadable, so it must not be taken for a leftover.
-        groups.retain(|group| group.is_complete() || entries.is_empty());
-        let complete = groups.iter().filter(|group| group.is_complete());
-        entries.extend(complete.map(|group| Entry::new(group.name.clone(), group.metadata.clone())));
-        self.groups.replace(groups);
-        Ok(Catalog::new(self.location_of(""), format!("backup of {}", self.instance), entries))
+    fn location_of(&self, _: &str) -> String {
+        self.location()
     }
 
+    fn catalog(&self, progress: &Progress) -> Result<Catalog, OperationError> {
+        self.list(&[NO_LOCK], progress)
+    }
+
+    /// This listing takes a lock, so a prune or a repository that cannot be written is noticed before the guest is affected.
     fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError> {
-        // This removes only the locks of processes that have died. Both commands mostly derive the key, so they overlap.
-        let mut unlock = self.spawn("unlock", &[], Stream::Output, progress)?;
-        match self.catalog(progress) {
-            Ok(catalog) => unlock.output().map(|_| catalog),
-            // Older versions of restic have no exit status for a missing repository, but none initialises one twice.
-            Err(OperationError::Restic(listing)) if self.settings.initialize => match self.run("init", &[], progress) {
-                Err(OperationError::Restic(init)) => {
-                    Err(ResticError::Unusable { listing: listing.to_string(), init: init.to_string() }.into())
-                }
-                initialized => initialized.and_then(|_| self.catalog(progress)),
-            },
-            Err(error) => Err(error),
-        }
+        self.client.without_stale_locks(progress, || self.list(&[], progress))
     }
 
     /// The size of a deduplicated copy is not known in advance.
@@ -210,21 +142,16 @@ impl Store for Repository<'_> {
         capture: &mut Capture<'_>,
         progress: &Progress,
     ) -> Result<BackupMetadata, OperationError> {
-        let encoded = BASE64URL_NOPAD.encode(&serde_json::to_vec(&metadata).expect("metadata has only string keys"));
-        let tags = format!("{},backup={name},metadata={encoded}", self.own_tags());
+        let tags = listing::all_tags(name, &metadata);
+        let host = format!("--host={}", self.client.node);
         progress.begin(Step::Copying, metadata.total_bytes());
         for (image, left) in metadata.images.keys().zip((0..metadata.images.len()).rev()) {
+            let file_name = format!("--stdin-filename={image}");
+            let mut arguments: Vec<_> = self.client.settings.extra_backup_args.iter().map(String::as_str).collect();
             // `--force` skips the search for a parent snapshot, which is of no use for a stream.
-            let own = [
-                "--stdin",
-                "--quiet",
-                "--force",
-                &format!("--stdin-filename={image}"),
-                &format!("--host={}", self.node),
-                &tags,
-            ];
-            let arguments = [&self.settings.extra_backup_args[..], &own.map(str::to_owned)].concat();
-            let mut restic = self.spawn("backup", &arguments, Stream::Input, progress)?;
+            arguments.extend(["--stdin", "--quiet", "--force", &file_name, &host, &tags]);
+            arguments.extend(self.client.lock_wait_option());
+            let mut restic = self.client.spawn("backup", &arguments, Stream::Input, progress)?;
             let sent = send(&mut *capture.disk(image)?, &mut restic, progress);
             progress.check()?;
             match sent {
@@ -240,14 +167,16 @@ impl Store for Repository<'_> {
         Ok(metadata)
     }
 
-    fn verifies_writes(&self) -> bool {
-        false
+    fn deduplicates(&self) -> bool {
+        true
     }
 
     fn space_needed(&self, backup: Backup<'_>, _: &Path) -> u64 {
         backup.metadata.allocated_bytes.unwrap_or_else(|| backup.metadata.total_bytes())
     }
 
+    /// A read takes no lock, so a prune may move its data. A prune removes an index before the data that it lists, so a
+    /// read that fails while no index disappears has found damage.
     fn read(
         &self,
         backup: Backup<'_>,
@@ -259,90 +188,83 @@ impl Store for Repository<'_> {
             name: backup.name.to_owned(),
             reason: format!("{} {reason}", image.escape_debug()),
         };
-        let find = |group: &Group| group.snapshots.get(image).filter(|_| group.metadata == *backup.metadata).cloned();
+        let find = |group: &Group| group.images.get(image).filter(|_| group.metadata == *backup.metadata).cloned();
         let id = self.groups.borrow().iter().find_map(find).ok_or_else(|| damaged("has no snapshot".to_owned()))?;
-        // A verification must find what would stop a restore on another host, which has no cache.
-        let arguments = [NO_LOCK.to_owned(), format!("--no-cache={}", target.is_none()), id, format!("/{image}")];
-        let mut restic = self.spawn("dump", &arguments, Stream::Output, progress)?;
-        let copied = copy_stream(&mut restic, target, progress);
-        progress.check()?;
-        let ((checksum, bytes), noted) =
-            (copied.map_err(OperationError::copying(image))?, backup.metadata.images[image]);
-        match restic.wait() {
-            // An unreachable repository is not damaged.
-            Err(OperationError::Restic(error)) => {
-                self.catalog(progress).and(Err(damaged(format!("cannot be read: {error}"))))
+        let noted = backup.metadata.images[image];
+        let done_bytes = progress.report().done_bytes;
+        let mut earlier_indexes = None::<BTreeSet<String>>;
+        for _ in 0..MAX_READS {
+            let error = match self.dump(&id, image, target, progress) {
+                Ok((checksum, bytes)) if bytes == noted => return Ok(Some(checksum)),
+                Ok((_, bytes)) => return Err(damaged(format!("has {bytes} bytes, expected {noted}"))),
+                Err(OperationError::Restic(error)) if error.suggests_damage() => error,
+                Err(error) => return Err(error),
+            };
+            let indexes = self.client.ids("index", progress)?;
+            if earlier_indexes.is_some_and(|earlier| earlier.is_subset(&indexes)) {
+                return Err(damaged(format!("cannot be read: {error}")));
             }
-            Ok(()) if bytes != noted => Err(damaged(format!("has {bytes} bytes, expected {noted}"))),
-            waited => waited.map(|()| Some(checksum)),
+            earlier_indexes = Some(indexes);
+            progress.rewind(done_bytes);
+            let emptied = target.map_or(Ok(()), |target| target.set_len(0));
+            emptied.map_err(CopyError::Write).map_err(OperationError::copying(image))?;
         }
+        Err(ResticError::Changing.into())
     }
 
-    fn remove(&mut self, names: &[String], progress: &Progress) -> Result<(), OperationError> {
-        let kept = if names.is_empty() { BTreeSet::new() } else { self.kept_by_policy(progress)? };
-        let is_surplus = |group: &&Group| {
-            // An incomplete backup of this host was killed, because only one runs at a time.
-            let is_leftover = !group.is_complete() && group.metadata.node == self.node;
-            let is_named = group.is_complete() && names.contains(&group.name);
-            is_leftover || is_named && !group.snapshots.values().any(|id| kept.contains(id))
-        };
-        let groups = self.groups.borrow();
-        let ids: Vec<_> =
-            groups.iter().filter(is_surplus).flat_map(|group| group.snapshots.values().cloned()).collect();
-        if ids.is_empty() {
-            return Ok(());
+    fn kept_by_policy(&self, backups: &[Backup<'_>], progress: &Progress) -> Result<BTreeSet<String>, OperationError> {
+        if self.client.settings.prune_opts.is_empty() || backups.is_empty() {
+            return Ok(BTreeSet::new());
         }
-        self.run("forget", &[&["--prune".to_owned(), "--quiet".to_owned()], &ids[..]].concat(), progress).map(drop)
+        let groups = self.groups.borrow();
+        let group_of = |backup: &Backup<'_>| groups.iter().find(|group| group.metadata == *backup.metadata);
+        let filter = |group: &Group| {
+            let cluster = group.metadata.cluster.map(|cluster| format!(",cluster={cluster}")).unwrap_or_default();
+            format!("{},backup={}{cluster}", instance_tags(&self.instance), group.name)
+        };
+        let filters: Vec<_> = backups.iter().filter_map(group_of).map(filter).collect();
+        let mut arguments: Vec<_> =
+            self.client.settings.prune_opts.iter().chain(&filters).map(String::as_str).collect();
+        // By default, each host would keep its own share.
+        arguments.extend(["--dry-run", NO_LOCK, "--group-by=paths"]);
+        let policies = self.client.query::<Policy>("forget", &arguments, progress)?.items;
+        let kept: BTreeSet<_> =
+            policies.into_iter().flat_map(|policy| policy.keep.unwrap_or_default()).map(|kept| kept.id).collect();
+        let is_kept =
+            |backup: &&Backup<'_>| group_of(backup).is_some_and(|group| group.ids.iter().any(|id| kept.contains(id)));
+        Ok(backups.iter().filter(is_kept).map(|backup| backup.name.to_owned()).collect())
+    }
+
+    fn remove(&mut self, entries: &[&Entry], progress: &Progress) -> Result<(), OperationError> {
+        let groups = self.groups.borrow();
+        let is_surplus = |group: &&Group| {
+            self.is_leftover(group, &groups)
+                || entries.iter().any(|entry| entry.metadata.as_ref() == Ok(&group.metadata))
+        };
+        let ids: BTreeSet<_> = groups.iter().filter(is_surplus).flat_map(|group| group.ids.iter().cloned()).collect();
+        self.client.forget(&ids, progress)
     }
 }
 
-/// Writes all of a disk to restic.
+/// Writes all of a disk to restic. Holes are not read, but restic needs their zeros.
 fn send(disk: &mut dyn Disk, restic: &mut Process<'_>, progress: &Progress) -> Result<(), CopyError> {
-    let (bytes, mut buffer) = (disk.bytes(), vec![0; CHUNK_BYTES]);
+    let bytes = disk.bytes();
+    let zeros = vec![0; CHUNK_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut next_data = 0;
     for at in (0..bytes).step_by(CHUNK_BYTES) {
-        let chunk = &mut buffer[..usize::try_from(bytes - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES)];
-        disk.read(at, chunk).map_err(CopyError::Read)?;
+        let length = usize::try_from(bytes - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+        if next_data <= at {
+            next_data = disk.next_data(at);
+        }
+        let chunk = if next_data >= at + length as u64 {
+            &zeros[..length]
+        } else {
+            disk.read(at, &mut buffer[..length]).map_err(CopyError::Read)?;
+            &buffer[..length]
+        };
         restic.write_all(chunk).map_err(CopyError::Write)?;
-        progress.advance(chunk.len() as u64)?;
+        progress.advance(length as u64)?;
     }
     Ok(())
-}
-
-/// Groups snapshots into backups. A snapshot without valid tags is not ours, and is ignored.
-fn group(snapshots: Vec<Snapshot>) -> Vec<Group> {
-    let mut groups = BTreeMap::new();
-    for Snapshot { id, paths, tags } in snapshots {
-        let tag = |prefix: &str| tags.iter().find_map(|tag| tag.strip_prefix(prefix));
-        let (Some(name), Some(encoded), [path]) =
-            (tag("backup=").filter(|name| is_timestamp(name)), tag("metadata="), &paths[..])
-        else {
-            continue;
-        };
-        let decoded = BASE64URL_NOPAD.decode(encoded.as_bytes()).unwrap_or_default();
-        let Ok(metadata) = BackupMetadata::parse(&decoded) else { continue };
-        let new = || Group { name: name.to_owned(), metadata, snapshots: BTreeMap::new() };
-        groups
-            .entry(encoded.to_owned())
-            .or_insert_with(new)
-            .snapshots
-            .insert(path.trim_start_matches('/').to_owned(), id);
-    }
-    groups.into_values().collect()
-}
-
-/// Parses the major and minor version from the output of `restic version`.
-fn parse_version(output: &str) -> Option<(u32, u32)> {
-    let mut numbers = output.split(' ').nth(1)?.split('.').map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_version_is_found_in_restics_output() {
-        assert_eq!(parse_version("restic 0.18.1 compiled with go1.25 on linux/amd64"), Some((0, 18)));
-        assert_eq!(parse_version(""), None);
-    }
 }

@@ -13,7 +13,7 @@ use super::copy::{disable_copy_on_write, verify_copy};
 use super::declared;
 use super::error::OperationError;
 use super::guest::RunState;
-use super::note::Note;
+use super::note::{Note, VolumeId};
 use super::operation::Operation;
 use super::progress::Step;
 use super::space::{HOST_RESERVE_BYTES, ensure_free};
@@ -74,8 +74,7 @@ impl Operation<'_> {
     /// # Errors
     /// There is none, or it is unclear which is meant.
     pub fn choose<'a>(&self, catalog: &'a Catalog, name: Option<&str>) -> Result<Backup<'a>, OperationError> {
-        let history = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default().backups;
-        Ok(catalog.choose(name, &history.replaced)?)
+        Ok(catalog.choose(name, &self.history().replaced, self.cluster)?)
     }
 
     /// Copies a backup into the instance's staging directory. Volumes that the backup lacks keep their current data.
@@ -98,13 +97,21 @@ impl Operation<'_> {
         } else {
             self.update_note(|_| {})?
         };
-        let names = current_names(backup, &current);
+        let ids = self.restored_ids(store, backup, &current)?;
+        let names = current_names(&ids, &current);
         self.progress.begin(Step::Copying, metadata.total_bytes());
         let mut copies = Vec::new();
         for (image, name) in &names {
             let file = staged.create_image(name)?;
             disable_copy_on_write(&file);
-            copies.push((image, store.read(backup, image, Some(&file), self.progress)?, file));
+            match store.read(backup, image, Some(&file), self.progress) {
+                Ok(checksum) => copies.push((image, checksum, file)),
+                Err(error) if self.cluster.is_some() => {
+                    return self.record_damage(store, backup, &error).and(Err(error));
+                }
+                // Only backups have a history.
+                Err(error) => return Err(error),
+            }
         }
         self.progress.begin(Step::Verifying, metadata.total_bytes());
         for (image, checksum, file) in copies {
@@ -118,10 +125,11 @@ impl Operation<'_> {
         staged.seal(|note| {
             if role != Role::Own {
                 // Without a generation, these count as volumes that an operator added, which the next start uses.
-                *note = Note::default();
+                *note = Note { backups: note.backups.damage_only(), ..Note::default() };
             }
             if role != Role::Copy {
-                take_identity(note, backup, &names, &staged);
+                take_identity(note, names.iter().map(|(image, name)| (name, &ids[image])), &staged);
+                note.runner = metadata.runner.clone().or(note.runner.take());
             }
         })?;
         let mut warnings = Vec::new();
@@ -146,6 +154,22 @@ impl Operation<'_> {
             warnings.push("the backup is from a release without checksums, so only its sizes were checked".to_owned());
         }
         Ok(StagedRestore { staged, warnings })
+    }
+
+    /// Returns the id that each image of a backup gets.
+    fn restored_ids(
+        &self,
+        store: &dyn Store,
+        backup: Backup<'_>,
+        current: &Note,
+    ) -> Result<BTreeMap<String, VolumeId>, OperationError> {
+        let metadata = backup.metadata;
+        let mut known = current.ids();
+        if metadata.cluster.is_none() && self.cluster.is_some() && !metadata.volume_ids().is_subset(&known) {
+            let own = store.catalog(self.progress)?.filtered(|other| other.cluster == self.cluster);
+            known.extend(own.backups().flat_map(|other| other.metadata.volume_ids()));
+        }
+        Ok(metadata.images.keys().map(|image| (image.clone(), self.restored_id(metadata, image, &known))).collect())
     }
 
     /// Links the images of the set-aside directory `name` into the instance's staging directory, which copies no data.
@@ -182,11 +206,7 @@ impl Operation<'_> {
             if role != Role::Own {
                 *note = Note::default();
             }
-            let before = note.ids();
-            for (image, id) in ids {
-                note.set_id(&image, &staged.path().join(&image), id);
-            }
-            note.backups.replaced = &(&note.backups.replaced | &before) - &note.ids();
+            take_identity(note, ids.iter(), &staged);
         })?;
         if kept.set_aside.is_some_and(|found| found.is_unclean) {
             warnings.push(format!("{name} may lack some of its last writes; check the guest's file systems and data"));
@@ -214,25 +234,23 @@ impl Operation<'_> {
 }
 
 /// Returns the name that each image of a backup gets. A volume that was renamed since is restored under its new name.
-fn current_names(backup: Backup<'_>, current: &Note) -> BTreeMap<String, String> {
-    let name = |image: &String| {
-        let id = backup.metadata.id_of(image);
-        current.volumes.iter().find(|(_, volume)| volume.id == id).map_or(image, |(name, _)| name).clone()
+fn current_names(ids: &BTreeMap<String, VolumeId>, current: &Note) -> BTreeMap<String, String> {
+    let name = |(image, id): (&String, &VolumeId)| {
+        let renamed = current.volumes.iter().find(|(_, volume)| volume.id == *id).map(|(name, _)| name);
+        (image.clone(), renamed.unwrap_or(image).clone())
     };
-    let names: BTreeMap<_, _> = backup.metadata.images.keys().map(|image| (image.clone(), name(image))).collect();
+    let names: BTreeMap<_, _> = ids.iter().map(name).collect();
     if names.values().collect::<BTreeSet<_>>().len() == names.len() {
         return names;
     }
     names.into_keys().map(|image| (image.clone(), image)).collect()
 }
 
-/// Makes the staged images the volumes that were backed up.
-fn take_identity(note: &mut Note, backup: Backup<'_>, names: &BTreeMap<String, String>, staged: &Staged) {
+/// Gives the staged images their `ids`, and notes the volumes that they replace.
+fn take_identity<'a>(note: &mut Note, ids: impl Iterator<Item = (&'a String, &'a VolumeId)>, staged: &Staged) {
     let before = note.ids();
-    for (image, name) in names {
-        note.set_id(name, &staged.path().join(name), backup.metadata.id_of(image));
+    for (image, id) in ids {
+        note.set_id(image, &staged.path().join(image), id.clone());
     }
-    let after = note.ids();
-    note.backups.replaced = &(&note.backups.replaced | &before) - &after;
-    note.runner = backup.metadata.runner.clone().or(note.runner.take());
+    note.backups.replaced = &(&note.backups.replaced | &before) - &note.ids();
 }

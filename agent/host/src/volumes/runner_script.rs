@@ -53,6 +53,19 @@ impl RunnerScript {
         files
     }
 
+    /// Returns each local image that the script formats with a label as microvm.nix does, with
+    /// `mkfs.ext4 -L 'data' 'data.img'`, and that label.
+    pub fn ext_labels(&self) -> Vec<(String, String)> {
+        let parse = |line: &str| {
+            let words = shlex::split(line.trim_start().strip_prefix("mkfs.ext")?)?;
+            let [_, option, label, .., image] = &words[..] else { return None };
+            let image = image.trim_start_matches("./");
+            let is_local = !image.starts_with('/') && !Path::new(image).starts_with(SCRATCH);
+            (option == "-L" && is_local).then(|| (image.to_owned(), label.clone()))
+        };
+        self.0.lines().filter_map(parse).collect()
+    }
+
     /// Returns the images that the script creates as microvm.nix does, with `truncate -s 64M 'data.img'`.
     pub fn created(&self) -> Vec<DeclaredVolume> {
         let parse = |rest: &str| {

@@ -50,7 +50,8 @@ impl Operation<'_> {
             let needed = [made, snapshot_for(&catalog, runner).map(|snapshot| snapshot.name)];
             let surplus =
                 catalog.backups().filter(|old| old.metadata.before_update && !needed.contains(&Some(old.name)));
-            store.remove(&surplus.map(|old| old.name.to_owned()).collect::<Vec<_>>(), self.progress).map(|()| catalog)
+            store.remove(&surplus.filter_map(|old| catalog.get(old.name)).collect::<Vec<_>>(), self.progress)?;
+            Ok::<_, OperationError>(catalog)
         };
         // Free the space first, because the VM cannot start without the new snapshot.
         let catalog = prune(&mut store, None)?;
@@ -66,8 +67,8 @@ impl Operation<'_> {
     /// The snapshot does not exist, or cannot be removed.
     pub fn delete_snapshot(&self, name: &str) -> Result<(), OperationError> {
         let mut store = self.snapshots();
-        let name = store.open_for_writing(self.progress)?.find(name)?.name.clone();
-        store.remove(&[name], self.progress)
+        let catalog = store.open_for_writing(self.progress)?;
+        store.remove(&[catalog.find(name)?], self.progress)
     }
 }
 

@@ -1,10 +1,11 @@
 //! The interface of a place that holds the backups or snapshots of one instance.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
 use super::capture::Capture;
-use super::catalog::{Backup, BackupMetadata, Catalog};
+use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
 use super::checksum::Checksum;
 use super::error::OperationError;
 use super::progress::Progress;
@@ -14,6 +15,9 @@ use super::progress::Progress;
 pub trait Store {
     /// Returns the store's path on this host, if it has one.
     fn local_path(&self) -> Option<&Path>;
+
+    /// Returns where the store is, as shown to users.
+    fn location(&self) -> String;
 
     /// Returns where the backup `name` is, as shown to users.
     fn location_of(&self, name: &str) -> String;
@@ -36,8 +40,8 @@ pub trait Store {
         progress: &Progress,
     ) -> Result<BackupMetadata, OperationError>;
 
-    /// Returns whether [`Self::write`] reads the backup back.
-    fn verifies_writes(&self) -> bool;
+    /// Returns whether backups share their data. Any other store reads a backup back in [`Self::write`].
+    fn deduplicates(&self) -> bool;
 
     /// Returns the space that a restore needs on the file system of `volumes`.
     fn space_needed(&self, backup: Backup<'_>, volumes: &Path) -> u64;
@@ -52,6 +56,11 @@ pub trait Store {
         progress: &Progress,
     ) -> Result<Option<Checksum>, OperationError>;
 
-    /// Removes backups. The store's own policy may keep some of them.
-    fn remove(&mut self, names: &[String], progress: &Progress) -> Result<(), OperationError>;
+    /// Returns the names of those of `backups` that the store's own policy keeps.
+    fn kept_by_policy(&self, _backups: &[Backup<'_>], _: &Progress) -> Result<BTreeSet<String>, OperationError> {
+        Ok(BTreeSet::new())
+    }
+
+    /// Removes entries of the last catalog.
+    fn remove(&mut self, entries: &[&Entry], progress: &Progress) -> Result<(), OperationError>;
 }

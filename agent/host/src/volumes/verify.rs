@@ -1,8 +1,11 @@
-//! Lists and verifies backups. The host remembers damaged ones, reports them, and does not count them for retention.
+//! Lists and verifies backups. The host remembers what is wrong with them, whichever operation has found it.
+//!
+//! Deduplicated backups share their data. So after one is found damaged, none counts as good until it has been read back.
 
 use std::collections::BTreeSet;
 
-use super::catalog::{Catalog, Entry};
+use super::backup_history::BackupHistory;
+use super::catalog::{Backup, Catalog, Entry};
 use super::error::OperationError;
 use super::operation::Operation;
 use super::progress::Step;
@@ -26,18 +29,29 @@ impl Operation<'_> {
     /// The store cannot be read.
     pub fn list(&self, store: &dyn Store) -> Result<Vec<Verdict>, OperationError> {
         let catalog = store.catalog(self.progress)?;
-        let note = self.volumes.read_note(&self.instance.to_string());
         // The name is probably mistyped.
-        if note.is_none() && catalog.entries().is_empty() {
+        if self.volumes.read_note(&self.instance.to_string()).is_none() && catalog.entries().is_empty() {
             return Err(catalog.empty().into());
         }
-        let mut history = note.unwrap_or_default().backups;
-        let damaged = history.damaged.remove(&catalog.location).unwrap_or_default();
-        let verdict = |entry: &Entry| {
-            let failed = damaged.contains(&entry.name).then_some("it failed verification");
-            (entry.clone(), entry.readable().err().or(failed).map(str::to_owned))
-        };
-        Ok(catalog.entries().iter().map(verdict).collect())
+        Ok(catalog.entries().iter().map(|entry| self.known_verdict(&catalog, entry)).collect())
+    }
+
+    /// Returns an entry with the damage that is known without reading its images.
+    pub fn known_verdict(&self, catalog: &Catalog, entry: &Entry) -> Verdict {
+        let has_failed = self.history().damaged.get(&catalog.location).is_some_and(|all| all.contains(&entry.name));
+        let damage = entry.readable().err().or(has_failed.then_some("it failed verification"));
+        (entry.clone(), damage.map(str::to_owned))
+    }
+
+    /// Returns whether a backup may share the damage of another, and has not been read since that was found.
+    pub fn is_unverified(&self, store: &dyn Store, name: &str) -> bool {
+        self.is_unverified_in(&self.history(), store, name)
+    }
+
+    pub(super) fn is_unverified_in(&self, history: &BackupHistory, store: &dyn Store, name: &str) -> bool {
+        let location = store.location();
+        let is_suspect = self.is_target_damaged || history.damaged.contains_key(&location);
+        store.deduplicates() && history.read_since_damage.get(&location).map_or(is_suspect, |read| !read.contains(name))
     }
 
     /// Reads backups in full, and returns them with their damage. Needs no claim, so a backup can run meanwhile.
@@ -45,31 +59,84 @@ impl Operation<'_> {
     /// # Errors
     /// The store cannot be read, or has no such backup.
     pub fn verify(&self, store: &dyn Store, selection: Selection<'_>) -> Result<Vec<Verdict>, OperationError> {
+        let catalog = store.catalog(self.progress);
+        self.record_presence(&catalog)?;
+        let catalog = catalog?;
+        self.verify_entries(store, &catalog, &self.select(&catalog, selection)?)
+    }
+
+    /// Reads a backup that was just made, or that retention relies on.
+    pub(super) fn read_back(&self, store: &dyn Store, name: &str) -> Result<(), OperationError> {
         let catalog = store.catalog(self.progress)?;
-        let entries: Vec<_> = match selection {
-            Selection::All => catalog.entries().iter().collect(),
+        match self.verify_entries(store, &catalog, &[catalog.find(name)?])?.pop() {
+            Some((entry, Some(reason))) => Err(OperationError::SharesDamage { name: entry.name, reason }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Remembers the damage that a read of `backup` has failed with, if any.
+    pub(super) fn record_damage(
+        &self,
+        store: &dyn Store,
+        backup: Backup<'_>,
+        error: &OperationError,
+    ) -> Result<(), OperationError> {
+        let OperationError::Damaged { reason, .. } = error else { return Ok(()) };
+        // Retention may have removed the backup while it was read.
+        let catalog = store.catalog(self.progress)?;
+        let verdict = (catalog.find(backup.name)?.clone(), Some(reason.clone()));
+        // A restore may be for another instance.
+        Operation { instance: &backup.metadata.instance, ..*self }.record(store, &catalog, &[verdict])
+    }
+
+    /// Remembers whether the backups that this host has made in the configured target have vanished.
+    pub(super) fn record_presence(&self, listed: &Result<Catalog, OperationError>) -> Result<(), OperationError> {
+        let Some(kind) = self.target else { return Ok(()) };
+        let has_any = match listed {
+            Ok(catalog) => catalog.entries().iter().any(|entry| !self.is_foreign(entry)),
+            Err(error) if error.is_missing_target() => false,
+            Err(_) => return Ok(()),
+        };
+        self.update_history(|history| {
+            if has_any {
+                history.vanished.remove(&kind);
+            } else if history.made_on.get(&kind) == Some(self.node) {
+                // The volumes may have come from a host with another disk at the same path.
+                history.vanished.insert(kind);
+            }
+        })
+    }
+
+    fn select<'a>(&self, catalog: &'a Catalog, selection: Selection<'_>) -> Result<Vec<&'a Entry>, OperationError> {
+        let all = catalog.entries().iter();
+        Ok(match selection {
+            Selection::All => all.collect(),
             Selection::Latest => {
+                let own = all.clone().rfind(|entry| entry.metadata.is_ok() && !self.is_foreign(entry));
+                let latest = own.or_else(|| all.clone().rfind(|entry| entry.metadata.is_ok()));
                 // An entry without metadata may be the latest.
-                let latest = catalog.backups().next_back().map(|backup| backup.name);
-                catalog
-                    .entries()
-                    .iter()
-                    .filter(|entry| entry.metadata.is_err() || Some(&*entry.name) == latest)
-                    .collect()
+                all.filter(|entry| entry.metadata.is_err() || Some(*entry) == latest).collect()
             }
             Selection::Named(name) => vec![catalog.find(name)?],
-        };
+        })
+    }
+
+    fn verify_entries(
+        &self,
+        store: &dyn Store,
+        catalog: &Catalog,
+        entries: &[&Entry],
+    ) -> Result<Vec<Verdict>, OperationError> {
         let sizes = entries.iter().filter_map(|entry| Some(entry.readable().ok()?.metadata.total_bytes()));
         self.progress.begin(Step::Verifying, sizes.fold(0, u64::saturating_add));
         let mut verdicts = Vec::new();
         for entry in entries {
-            verdicts.push((entry.clone(), self.find_damage(store, entry)?));
+            verdicts.push(((*entry).clone(), self.find_damage(store, entry)?));
         }
-        // Retention may have removed a backup while it was read.
-        let is_damaged = verdicts.iter().any(|(_, damage)| damage.is_some());
-        let catalog = if is_damaged { store.catalog(self.progress)? } else { catalog };
+        // Backups may have been added and removed in the meantime.
+        let catalog = if verdicts.is_empty() { catalog.clone() } else { store.catalog(self.progress)? };
         verdicts.retain(|(entry, _)| catalog.get(&entry.name).is_some());
-        self.record(&catalog, &verdicts)?;
+        self.record(store, &catalog, &verdicts)?;
         if verdicts.is_empty() { Err(catalog.empty().into()) } else { Ok(verdicts) }
     }
 
@@ -86,22 +153,32 @@ impl Operation<'_> {
         }
     }
 
-    /// Remembers the verdicts, if this host has the instance's volumes.
-    fn record(&self, catalog: &Catalog, verdicts: &[Verdict]) -> Result<(), OperationError> {
-        if self.volumes.read_note(&self.instance.to_string()).is_none() {
-            return Ok(());
-        }
+    fn record(&self, store: &dyn Store, catalog: &Catalog, verdicts: &[Verdict]) -> Result<(), OperationError> {
         let names = |is_damaged: bool| -> BTreeSet<_> {
             let matching = verdicts.iter().filter(|(_, damage)| damage.is_some() == is_damaged);
             matching.map(|(entry, _)| entry.name.clone()).collect()
         };
-        let (damaged, intact) = (names(true), names(false));
-        let latest_intact = verdicts.iter().rfind(|(_, damage)| damage.is_none()).map(|(entry, _)| entry.name.clone());
-        let updated = self.update_note(|note| {
-            note.backups.verified.extend(latest_intact.map(|name| (catalog.location.clone(), name)));
-            note.backups.damaged.entry(catalog.location.clone()).or_default().extend(damaged);
-            note.backups.retain_damage(&catalog.location, |name| catalog.get(name).is_some() && !intact.contains(name));
-        });
-        updated.map(drop)
+        let damaged = names(true);
+        let intact = names(false);
+        // A host without the volumes remembers only damage, because it may be about to restore them.
+        if damaged.is_empty() && self.volumes.read_note(&self.instance.to_string()).is_none() {
+            return Ok(());
+        }
+        let latest_intact = verdicts.iter().rfind(|(entry, damage)| damage.is_none() && !self.is_foreign(entry));
+        let location = &catalog.location;
+        self.update_history(|history| {
+            let known = history.damaged.entry(location.clone()).or_default();
+            let is_new = !damaged.is_subset(known);
+            known.extend(damaged.iter().cloned());
+            if store.deduplicates() && (self.is_target_damaged || !known.is_empty()) {
+                history.read_since_damage.entry(location.clone()).or_default().retain(|_| !is_new);
+            }
+            known.retain(|name| !intact.contains(name));
+            if let Some(read) = history.read_since_damage.get_mut(location) {
+                read.extend(intact.iter().cloned());
+            }
+            history.verified.extend(latest_intact.map(|(entry, _)| (location.clone(), entry.name.clone())));
+            history.retain(location, |name| catalog.get(name).is_some());
+        })
     }
 }

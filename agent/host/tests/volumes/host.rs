@@ -4,14 +4,16 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::{InstanceId, NodeName, Timestamp};
+use blixard_core::types::{ClusterId, InstanceId, NodeName, Timestamp};
 use blixard_host::launcher::account::{AccountError, AccountIds};
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup::BackupOptions;
+use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::directory::Directory;
 use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::guest::{Guest, RunState};
@@ -22,6 +24,8 @@ use blixard_host::volumes::store::Store;
 use blixard_host::volumes::verify::Selection;
 
 pub const DAY_MS: u64 = 86_400_000;
+const PRODUCTION: &str = "11111111111111111111111111111111";
+pub const STAGING: &str = "22222222222222222222222222222222";
 /// An image has its text at the start and at this offset, with a hole between them.
 const SECOND_COPY: u64 = 8192;
 
@@ -30,6 +34,10 @@ pub struct Host {
     pub volumes: VolumeDir,
     pub node: NodeName,
     pub instance: InstanceId,
+    pub cluster: ClusterId,
+    /// The kind of the target, if the host's configuration names it.
+    pub configured: Cell<Option<TargetKind>>,
+    pub is_target_damaged: Cell<bool>,
     pub progress: Progress,
     pub now: Cell<u64>,
     pub state: RefCell<RunState>,
@@ -54,6 +62,10 @@ impl Guest for Host {
         self.is_home.get()
     }
 
+    fn is_member(&self, host: &NodeName) -> bool {
+        *host == self.node
+    }
+
     fn set_paused(&self, paused: bool) -> Result<(), String> {
         self.state.replace(if paused { RunState::Paused } else { RunState::Running { qmp_socket: None } });
         let started = fs::read_dir(self.target().join("db-0/unfinished")).map_or(0, Iterator::count);
@@ -70,6 +82,9 @@ impl Host {
             volumes: VolumeDir::new(root),
             node: "alpha".parse().unwrap(),
             instance: "db-0".parse().unwrap(),
+            cluster: PRODUCTION.parse().unwrap(),
+            configured: Cell::new(None),
+            is_target_damaged: Cell::new(false),
             progress: Progress::default(),
             now: Cell::new(20_000 * DAY_MS),
             state: RefCell::new(RunState::Stopped),
@@ -89,8 +104,17 @@ impl Host {
     }
 
     pub fn operation(&self) -> Operation<'_> {
-        let Self { volumes, node, instance, progress, .. } = self;
-        Operation { volumes, node, instance, guest: self, progress, now: Timestamp(self.now.get()) }
+        Operation {
+            volumes: &self.volumes,
+            node: &self.node,
+            instance: &self.instance,
+            guest: self,
+            progress: &self.progress,
+            now: Timestamp(self.now.get()),
+            cluster: Some(self.cluster),
+            target: self.configured.get(),
+            is_target_damaged: self.is_target_damaged.get(),
+        }
     }
 
     pub fn target(&self) -> PathBuf {
@@ -114,6 +138,16 @@ impl Host {
         }
     }
 
+    /// Writes random data to these mebibytes of a volume, counted from the end of its text.
+    pub fn fill(&self, image: &str, range: Range<u64>, seed: u64) {
+        let file = File::options().write(true).open(self.path(image)).unwrap();
+        for mib in range {
+            let mut data = vec![0; 1 << 20];
+            fastrand::Rng::with_seed(seed << 32 | mib).fill(&mut data);
+            file.write_all_at(&data, 2 * SECOND_COPY + (mib << 20)).unwrap();
+        }
+    }
+
     /// Returns the text of each volume.
     pub fn contents(&self) -> BTreeMap<String, String> {
         self.contents_of(&self.instance.to_string())
@@ -128,8 +162,14 @@ impl Host {
             .collect()
     }
 
+    /// Makes a backup, and then applies retention, whose failure is a warning.
     pub fn back_up_to(&self, store: &mut dyn Store, keep: usize) -> Result<Made, OperationError> {
-        self.operation().back_up(store, BackupOptions { keep: NonZeroUsize::new(keep), ..BackupOptions::default() })
+        let operation = self.operation();
+        let catalog = operation.open_target(store, BackupOptions::default())?;
+        let mut made = operation.back_up(store, &catalog)?;
+        let failure = NonZeroUsize::new(keep).and_then(|keep| operation.apply_retention(store, keep).err());
+        made.warnings.extend(failure.map(|error| format!("old backups were not removed: {error}")));
+        Ok(made)
     }
 
     /// Writes `text` to `data.img`, makes a backup, and returns its name. A `keep` of 0 keeps all.

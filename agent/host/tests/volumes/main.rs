@@ -1,10 +1,13 @@
 //! Backups, snapshots and restores on real files, without a cluster.
 
 mod backups;
+mod clusters;
 mod disks;
 mod faults;
 mod host;
+mod interleaved;
 mod mounted;
 mod released;
+mod repository;
 mod restic;
 mod restores;

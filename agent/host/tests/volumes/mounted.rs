@@ -85,7 +85,10 @@ fn as_root_a_target_with_room_for_one_more_backup_is_enough_after_a_kill_and_mus
     drop(usb);
     assert!(matches!(host.back_up_to(&mut host.store(), 2), Err(OperationError::Mount(_))));
     assert_eq!(fs::read_dir(host.target()).unwrap().count(), 0);
-    host.operation().back_up(&mut host.store(), BackupOptions { allow_unmounted: true, ..<_>::default() }).unwrap();
+    let mut store = host.store();
+    let catalog = host.operation().open_target(&mut store, BackupOptions { allow_unmounted: true, ..<_>::default() });
+    host.operation().back_up(&mut store, &catalog.unwrap()).unwrap();
+    drop(store);
     host.back_up("data", 2);
 }
 

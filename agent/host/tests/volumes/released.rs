@@ -73,7 +73,7 @@ fn a_released_snapshot_and_backup_pass_their_checksums_and_have_the_volumes_data
         [Directory::snapshots(&volumes, &mail()), Directory::backups(&directory.path().join("backup"), &mail())]
     {
         let catalog = store.catalog(&Progress::default()).unwrap();
-        let backup = catalog.choose(None, &BTreeSet::new()).unwrap();
+        let backup = catalog.choose(None, &BTreeSet::new(), None).unwrap();
         assert_round_trip::<BackupMetadata>(&Path::new(&store.location_of(backup.name)).join("backup.json"));
         assert_eq!(backup.metadata.volume_ids(), volumes.read_note("mail-0").unwrap().ids());
         assert_eq!(backup.metadata.checksums.len(), 2);

@@ -1,111 +1,203 @@
-//! Backups with the real restic. Each of its commands spends half a second on the key, so these tests are few.
+//! Backups with the real restic, in version 0.18 or later.
 
 use std::fs;
-use std::io::Write as _;
-use std::path::Path;
-use std::process::Command;
+use std::num::NonZeroUsize;
+use std::process::{Child, Stdio};
+use std::thread;
 
-use blixard_host::volumes::restic::Repository;
-use blixard_host::volumes::restic::settings::ResticSettings;
+use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::store::Store as _;
 use blixard_sys::error_chain;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::faults::{Fault, child_root, run_child};
-use crate::host::{Host, new_host, volumes};
+use crate::host::{Host, STAGING, new_host, volumes};
+use crate::repository::{TestRepository, corrupt};
 
-fn settings(root: &Path) -> ResticSettings {
-    fs::write(root.join("password"), "secret").unwrap();
-    let (repository, password_file) =
-        (Some(root.join("repository").display().to_string()), Some(root.join("password")));
-    ResticSettings {
-        repository,
-        password_file,
-        initialize: true,
-        cache_dir: Some(root.join("cache")),
-        ..<_>::default()
+/// Starts a backup of plain restic, which holds a lock until it is killed.
+fn hold_lock(repository: &TestRepository) -> Child {
+    let holder = repository.command(&["backup", "--stdin", "--quiet"]).stdin(Stdio::piped()).spawn().unwrap();
+    while !repository.files("locks").iter().any(|lock| lock.file_name().unwrap().len() == 64) {
+        thread::yield_now();
     }
+    holder
 }
 
-/// Returns the number of snapshots in the repository.
-fn snapshots(root: &Path) -> usize {
-    fs::read_dir(root.join("repository/snapshots")).unwrap().count()
+fn retain_one(host: &Host, repository: &TestRepository) -> Result<usize, OperationError> {
+    host.operation().apply_retention(&mut repository.store(host), NonZeroUsize::MIN)
 }
 
 #[test]
-fn a_killed_backup_saves_no_truncated_image_and_the_next_one_removes_its_part() {
-    let back_up = |host: &Host| {
-        let settings = settings(&host.root);
-        host.back_up_to(&mut Repository::new(&settings, &host.instance, &host.node), 1).unwrap().entry.name
-    };
+fn a_killed_backup_does_not_count_and_the_next_one_removes_its_parts() {
+    let back_up =
+        |host: &Host| host.back_up_to(&mut TestRepository::new(&host.root).store(host), 1).unwrap().entry.name;
     if let Some(root) = child_root() {
         back_up(&Host::new(&root));
         return;
     }
     let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
     host.write("a.img", "first");
     host.write("b.img", "monday");
     // The second image takes two reads.
-    fs::File::options().append(true).open(host.path("b.img")).unwrap().write_all(&vec![7; 1 << 20]).unwrap();
-    let (first, settings) = (back_up(&host), settings(dir.path()));
+    host.fill("b.img", 0..1, 1);
+    let first = back_up(&host);
     host.write("b.img", "tuesday");
     // strace waits for restic, so the repository is final when it returns.
     let outcome = run_child(dir.path(), "pread64", Some((Fault::Kill, 2)), Some(&host.path("b.img")));
-    let store = Repository::new(&settings, &host.instance, &host.node);
-    assert_eq!(
-        (outcome.succeeded, snapshots(dir.path()), host.names(&store)),
-        (false, 3, vec![first]),
-        "{}",
-        outcome.trace
-    );
+    let store = repository.store(&host);
+    assert!(!outcome.succeeded && repository.files("snapshots").len() > 2, "{}", outcome.trace);
+    assert_eq!(host.names(&store), [first]);
     host.now.set(0);
-    let second = back_up(&host);
+    back_up(&host);
     host.write("b.img", "mistake");
     host.restore_from(&store, None).unwrap();
-    assert_eq!(
-        (snapshots(dir.path()), host.contents()),
-        (2, volumes(&[("a.img", "first"), ("b.img", "tuesday")])),
-        "{second}"
-    );
+    assert_eq!(host.contents(), volumes(&[("a.img", "first"), ("b.img", "tuesday")]));
+    assert_eq!(repository.files("snapshots").len(), 2);
 }
 
 #[test]
-fn a_policy_only_keeps_more_plain_restic_reads_a_backup_and_damage_is_found() {
-    let (dir, host) = new_host();
-    let settings = ResticSettings { prune_opts: vec!["--keep-last=2".to_owned()], ..settings(dir.path()) };
-    let mut store = Repository::new(&settings, &host.instance, &host.node);
-    for day in ["monday", "tuesday", "wednesday"] {
+fn a_policy_keeps_more_backups_across_hosts_and_plain_restic_reads_them() {
+    let (dir, mut host) = new_host();
+    let mut repository = TestRepository::new(dir.path());
+    repository.settings.prune_opts = vec!["--keep-last=2".to_owned()];
+    host.is_home.set(true);
+    for (node, day) in [("alpha", "monday"), ("beta", "tuesday"), ("beta", "wednesday")] {
+        host.node = node.parse().unwrap();
         host.write("data.img", day);
-        host.back_up_to(&mut store, 1).unwrap();
+        host.back_up_to(&mut repository.store(&host), 1).unwrap();
     }
-    assert_eq!(snapshots(dir.path()), 2);
-    let mut dump = Command::new("restic");
-    dump.current_dir(dir.path()).args([
-        "--no-cache",
-        "-r",
-        "repository",
-        "-p",
-        "password",
-        "dump",
-        "latest",
-        "/data.img",
-    ]);
-    assert!(dump.output().unwrap().stdout == fs::read(host.path("data.img")).unwrap());
-    let packs = fs::read_dir(dir.path().join("repository/data"))
-        .unwrap()
-        .flat_map(|group| fs::read_dir(group.unwrap().path()).unwrap());
-    for pack in packs.map(|pack| pack.unwrap().path()) {
-        let length = fs::read(&pack).unwrap().len();
-        fs::remove_file(&pack).and_then(|()| fs::write(&pack, vec![0; length])).unwrap();
-    }
+    assert_eq!(repository.files("snapshots").len(), 2);
+    assert!(repository.run(&["dump", "latest", "/data.img"]).stdout == fs::read(host.path("data.img")).unwrap());
+}
+
+#[test]
+fn after_a_restore_has_found_damage_no_backup_counts_until_it_is_read_back() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    let mut store = repository.store(&host);
+    host.write("data.img", "monday");
+    host.fill("data.img", 0..3, 1);
+    let names = [(); 2].map(|()| host.back_up_to(&mut store, 0).unwrap().entry.name);
+    let pack = repository.files("data").pop().unwrap();
+    corrupt(&pack);
     let error = error_chain(&host.restore_from(&store, None).unwrap_err());
     assert!(error.contains("is damaged: data.img cannot be read") && host.leftovers().is_empty(), "{error}");
-    // The same data deduplicates against the damaged packs.
-    let made =
-        host.back_up_to(&mut Repository::new(&self::settings(dir.path()), &host.instance, &host.node), 1).unwrap();
-    assert!(made.warnings[0].starts_with("old backups were not removed") && snapshots(dir.path()) == 3, "{made:?}");
-    let file = fs::read_dir(dir.path().join("repository/snapshots")).unwrap().next().unwrap().unwrap().path();
-    fs::remove_file(&file).and_then(|()| fs::write(&file, [0; 300])).unwrap();
+    assert!(host.operation().is_unverified(&store, &names[0]));
+
+    // The index still lists the damaged data, so a new backup reuses it.
+    for snapshot in repository.files("snapshots") {
+        fs::remove_file(snapshot).unwrap();
+    }
+    let error = host.back_up_to(&mut store, 1).unwrap_err();
+    assert!(matches!(error, OperationError::SharesDamage { .. }), "{error}");
+
+    // This is what the hint says.
+    let check = repository.run(&["check", "--read-data"]);
+    let said = String::from_utf8_lossy(&[check.stdout, check.stderr].concat()).into_owned();
+    let repairs: Vec<_> = said.lines().filter_map(|line| line.strip_prefix("restic repair ")).collect();
+    assert!(!repairs.is_empty(), "{said}");
+    for repair in repairs {
+        let arguments: Vec<_> = ["repair"].into_iter().chain(repair.split(' ')).collect();
+        assert!(repository.run(&arguments).status.success(), "{repair}");
+    }
+    let repaired = host.back_up_to(&mut store, 1).unwrap().entry.name;
+    assert!(host.damage(&store).is_empty() && !host.operation().is_unverified(&store, &repaired));
+    host.back_up_to(&mut store, 1).unwrap();
+    assert!(!host.operation().is_unverified(&store, "any later backup"));
+    host.restore_from(&store, None).unwrap();
+}
+
+#[test]
+fn damage_that_another_host_reports_makes_a_backup_be_read_back() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    host.write("data.img", "monday");
+    host.fill("data.img", 0..3, 1);
+    host.back_up_to(&mut repository.store(&host), 0).unwrap();
+    corrupt(&repository.files("data").pop().unwrap());
+    host.back_up_to(&mut repository.store(&host), 0).unwrap();
+    host.is_target_damaged.set(true);
+    let error = host.back_up_to(&mut repository.store(&host), 0).unwrap_err();
+    assert!(matches!(error, OperationError::SharesDamage { .. }), "{error}");
+}
+
+#[test]
+fn a_prune_during_a_read_is_not_damage() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    host.write("data.img", "monday");
+    host.fill("data.img", 0..48, 1);
+    host.back_up_to(&mut repository.store(&host), 0).unwrap();
+    (0..48).step_by(8).for_each(|mib| host.fill("data.img", mib..mib + 2, 2));
+    host.back_up_to(&mut repository.store(&host), 1).unwrap();
+    let packs = repository.files("data");
+    let progress = &host.progress;
+    let marker = format!("RESTIC_REPOSITORY={}\0", repository.path.display());
+    let is_reader = |process: &fs::DirEntry| {
+        let has = |file, text: &str| fs::read_to_string(process.path().join(file)).is_ok_and(|all| all.contains(text));
+        has("cmdline", "\0dump\0") && has("environ", &marker)
+    };
+    progress.rewind(0);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while progress.report().done_bytes == 0 {
+                thread::yield_now();
+            }
+            let reader = fs::read_dir("/proc").unwrap().flatten().find(is_reader).expect("restic is still reading");
+            let reader = Pid::from_raw(reader.file_name().to_str().unwrap().parse().unwrap()).unwrap();
+            kill_process(reader, Signal::STOP).unwrap();
+            let pruned = repository.run(&["prune", "--max-unused=0"]);
+            kill_process(reader, Signal::CONT).unwrap();
+            assert!(pruned.status.success(), "{pruned:?}");
+        });
+        assert_eq!(host.damage(&repository.store(&host)), [""; 0]);
+    });
+    assert!(packs.iter().any(|pack| !pack.exists()));
+}
+
+#[test]
+fn a_lock_delays_only_retention_and_is_removed_once_its_process_has_died() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    host.write("data.img", "monday");
+    let mut holder = hold_lock(&repository);
+    for _ in 0..2 {
+        host.back_up_to(&mut repository.store(&host), 0).unwrap();
+    }
+    let obstacle = retain_one(&host, &repository).unwrap_err().obstacle().unwrap();
+    assert!(obstacle.starts_with(&format!("the restic lock of PID {} on ", holder.id())), "{obstacle}");
+    holder.kill().and_then(|()| holder.wait()).unwrap();
+    assert_eq!(retain_one(&host, &repository).unwrap(), 1);
+}
+
+#[test]
+fn a_recent_lock_stays_if_another_cluster_has_a_host_of_the_same_name() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    let namesake = Host { cluster: STAGING.parse().unwrap(), ..Host::new(&dir.path().join("staging")) };
+    for host in [&host, &namesake] {
+        host.write("data.img", "monday");
+        host.back_up_to(&mut repository.store(host), 0).unwrap();
+    }
+    // To this host, a process on the other one looks like this.
+    let mut holder = hold_lock(&repository);
+    holder.kill().and_then(|()| holder.wait()).unwrap();
+    assert!(repository.client(&host).prune(&host.progress).unwrap_err().obstacle().is_some());
+}
+
+#[test]
+fn an_unreadable_snapshot_and_a_wrong_password_are_named() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    let mut store = repository.store(&host);
+    host.write("data.img", "monday");
+    for _ in 0..2 {
+        host.back_up_to(&mut store, 0).unwrap();
+    }
+    corrupt(&repository.files("snapshots")[0]);
     fs::remove_dir_all(dir.path().join("cache")).unwrap();
+    assert_eq!(host.names(&store).len(), 2);
     let error = error_chain(&host.restore_from(&store, None).unwrap_err());
     assert!(error.contains("restic cannot load it") && error.contains("--at"), "{error}");
     fs::write(dir.path().join("password"), "wrong").unwrap();

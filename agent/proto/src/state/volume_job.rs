@@ -22,6 +22,15 @@ states! {
         DeleteCopy => "delete-copy",
         /// Makes a set-aside directory the instance's volumes.
         RestoreCopy => "restore-copy",
+        /// Removes the surplus backups that a backup had to leave.
+        Forget => "forget",
+        /// Creates the restic repository.
+        Initialize => "initialize",
+        /// Deletes the data that no backup in the restic repository uses.
+        Prune => "prune",
+        PlanRestore => "plan-restore",
+        PlanRollback => "plan-rollback",
+        PlanUndoUpdate => "plan-undo-update",
     }
 }
 
@@ -38,11 +47,23 @@ states! {
 }
 
 impl VolumeOperation {
+    /// The text with which every release refuses an operation of a later one.
+    pub const UNKNOWN: &str = "unknown volume operation";
+
     /// Returns whether the operation works on a backup target, as opposed to the host's snapshots.
     pub fn uses_target(self) -> bool {
         match self {
-            Self::Backup | Self::Restore | Self::Verify | Self::ListBackups => true,
+            Self::Backup
+            | Self::Restore
+            | Self::Verify
+            | Self::ListBackups
+            | Self::Forget
+            | Self::Initialize
+            | Self::Prune
+            | Self::PlanRestore => true,
             Self::Snapshot
+            | Self::PlanRollback
+            | Self::PlanUndoUpdate
             | Self::ListSnapshots
             | Self::DeleteSnapshot
             | Self::Rollback
@@ -51,6 +72,19 @@ impl VolumeOperation {
             | Self::DeleteCopy
             | Self::RestoreCopy => false,
         }
+    }
+
+    /// Returns whether the operation concerns a whole repository, and so has no instance.
+    pub fn is_of_repository(self) -> bool {
+        matches!(self, Self::Initialize | Self::Prune)
+    }
+
+    /// Returns whether the operation only lists backups or snapshots. Its job concerns only its caller.
+    pub fn is_listing(self) -> bool {
+        matches!(
+            self,
+            Self::ListBackups | Self::ListSnapshots | Self::PlanRestore | Self::PlanRollback | Self::PlanUndoUpdate
+        )
     }
 }
 
@@ -62,6 +96,11 @@ impl VolumeJobSpec {
 
     pub fn operation(&self) -> Option<VolumeOperation> {
         VolumeOperation::from_label(&self.operation)
+    }
+
+    /// Returns what the job works on.
+    pub fn subject(&self) -> &str {
+        if self.instance.is_empty() { "the restic repository" } else { &self.instance }
     }
 }
 
@@ -75,9 +114,17 @@ impl VolumeJob {
         !matches!(self.state(), Some(JobState::Queued | JobState::Running))
     }
 
-    /// Returns whether the job only lists backups or snapshots. Such a job concerns only its caller.
+    pub fn operation(&self) -> Option<VolumeOperation> {
+        self.spec.as_ref()?.operation()
+    }
+
     pub fn is_listing(&self) -> bool {
-        let operation = self.spec.as_ref().and_then(VolumeJobSpec::operation);
-        matches!(operation, Some(VolumeOperation::ListBackups | VolumeOperation::ListSnapshots))
+        self.operation().is_some_and(VolumeOperation::is_listing)
+    }
+
+    /// Returns what the job does, such as `backup of db-0`.
+    pub fn title(&self) -> String {
+        let spec = self.spec.clone().unwrap_or_default();
+        format!("{} of {}", spec.operation, spec.subject())
     }
 }

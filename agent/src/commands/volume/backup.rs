@@ -1,4 +1,4 @@
-//! `blixard volume backup`, `backups` and `verify`.
+//! `blixard volume backup`, `backups`, `verify` and `prune`.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -6,12 +6,14 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use blixard_core::types::NodeName;
+use blixard_daemon::volume_jobs::JobId;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use clap::Args;
 use serde_json::json;
 
-use super::request::{Place, Request, TargetArgs, failure, print_outcome};
+use super::request::{Place, Request, TargetArgs, failure, print_outcome, stale_status};
 use crate::error::CliResult;
 use crate::options::WriteOptions;
 use crate::output::text::current_style;
@@ -79,6 +81,27 @@ pub struct VerifyArgs {
     target: TargetArgs,
     #[command(flatten)]
     options: WriteOptions,
+}
+
+#[derive(Args, Debug)]
+pub struct PruneArgs {
+    /// Host whose repository to prune [default: the host that receives the command]
+    #[arg(long, value_name = "HOST")]
+    on: Option<NodeName>,
+    /// Return once the job is started
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    options: WriteOptions,
+}
+
+pub async fn prune(args: &PruneArgs) -> CliResult {
+    let host = match &args.on {
+        Some(host) => host.to_string(),
+        None => stale_status(&args.options).await?.cluster.unwrap_or_default().answered_by,
+    };
+    let request = Request { host, id: JobId::random(), spec: proto::VolumeJobSpec::new(VolumeOperation::Prune, &"") };
+    Place::Units(None, String::new()).run_all(vec![request], args.no_wait, &args.options).await
 }
 
 pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {

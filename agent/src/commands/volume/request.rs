@@ -17,11 +17,12 @@ use clap::builder::PossibleValuesParser;
 
 use super::list_volumes;
 use super::meter::{Meter, REFRESH_INTERVAL};
-use crate::client::connect;
+use crate::client::{Client, connect};
 use crate::error::code::ErrorCode;
 use crate::error::{CliError, CliResult, NotLocal};
 use crate::options::{OutputFormat, WriteOptions};
 use crate::output::error::ErrorReport;
+use crate::output::plan::write_err;
 use crate::output::volumes::{active_job, job_json, plain};
 use crate::volume_job::{LocalOptions, is_configured, run_new};
 
@@ -116,9 +117,7 @@ impl Place {
         is_copy: bool,
         options: &WriteOptions,
     ) -> Result<Vec<Request>, CliError> {
-        let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-        let status = client.status(proto::StatusRequest { freshness: Freshness::Stale.into() }).await;
-        let status = status.map_err(CliError::Rpc)?.into_inner();
+        let status = stale_status(options).await?;
         let own = match self {
             Self::Here(config, _) => config.name().to_string(),
             Self::Units(Some(host), _) => host.to_string(),
@@ -131,6 +130,9 @@ impl Place {
             select(&known, None, &[name.to_owned()]).unwrap_or_else(|_| self.without_volumes(name, &status, &own));
         let is_dead =
             |host: &str| status.nodes.iter().any(|node| node.name == host && node.lease() == Some(LeaseState::Dead));
+        // Any host can read the backups of one that is down.
+        let only_reads = is_copy || matches!(operation, VolumeOperation::ListBackups | VolumeOperation::Verify);
+        let is_down = |host: &str| status.nodes.iter().any(|node| node.name == host && !node.alive);
         // Of a VM's replicas, a command that names a host means those that are there.
         if self.host().is_some() && found.values().any(|host| *host == own) {
             found.retain(|_, host| *host == own);
@@ -143,7 +145,8 @@ impl Place {
             if is_stray && self.host().is_some() {
                 return Err(CliError::NotLocal(NotLocal::Elsewhere { name: name.to_owned(), node: host }));
             }
-            let host = if self.host().is_some() || is_dead(&host) { own.clone() } else { host };
+            let is_away = is_dead(&host) || only_reads && is_down(&host);
+            let host = if self.host().is_some() || is_away { own.clone() } else { host };
             Ok(self.request(operation, &id, host))
         };
         found.into_iter().map(request).collect()
@@ -193,8 +196,8 @@ impl Place {
         let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
         for Request { host, id, spec } in requests {
             let request = proto::StartVolumeJobRequest { host, id: id.as_str().to_owned(), spec: Some(spec) };
-            jobs.push(match client.start_volume_job(request.clone()).await.map_err(CliError::Rpc) {
-                Ok(job) => job.into_inner(),
+            jobs.push(match self.start(&mut client, &request, options).await {
+                Ok(job) => job,
                 Err(error) if is_single => return Err(error),
                 Err(error) => {
                     failed(proto::VolumeJob { host: request.host, spec: request.spec, ..<_>::default() }, &error)
@@ -202,11 +205,7 @@ impl Place {
             });
         }
         for job in jobs.iter().filter(|job| !job.is_finished() && !job.is_listing()) {
-            let spec = job.spec.clone().unwrap_or_default();
-            options.output.print_progress(&format!(
-                "started job {} on {}: {} of {}\n",
-                job.id, job.host, spec.operation, spec.instance
-            ))?;
+            options.output.print_progress(&format!("started job {} on {}: {}\n", job.id, job.host, job.title()))?;
         }
         for job in &mut jobs {
             if !no_wait {
@@ -217,6 +216,33 @@ impl Place {
             }
         }
         Ok(jobs)
+    }
+
+    /// Starts a job. A listing that its host cannot make, such as one without a target, is left to another host.
+    async fn start(
+        &self,
+        client: &mut Client,
+        request: &proto::StartVolumeJobRequest,
+        options: &WriteOptions,
+    ) -> Result<proto::VolumeJob, CliError> {
+        let is_listing =
+            request.spec.as_ref().and_then(proto::VolumeJobSpec::operation) == Some(VolumeOperation::ListBackups);
+        let error = match client.start_volume_job(request.clone()).await.map_err(CliError::Rpc) {
+            Err(error)
+                if is_listing && self.host().is_none() && (error.is_unsupported_job() || error.is_unreachable()) =>
+            {
+                error
+            }
+            started => return started.map(tonic::Response::into_inner),
+        };
+        let hosts = stale_status(options).await?.nodes;
+        for other in hosts.into_iter().filter(|other| other.alive && other.name != request.host) {
+            let elsewhere = proto::StartVolumeJobRequest { host: other.name, ..request.clone() };
+            if let Ok(job) = client.start_volume_job(elsewhere).await {
+                return Ok(job.into_inner());
+            }
+        }
+        Err(error)
     }
 
     /// Runs jobs that succeed or fail as a whole, and prints their outcomes.
@@ -233,6 +259,13 @@ impl Place {
         }
         Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
+}
+
+/// Returns the status without a quorum, which backups must not need.
+pub async fn stale_status(options: &WriteOptions) -> Result<proto::StatusReply, CliError> {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let status = client.status(proto::StatusRequest { freshness: Freshness::Stale.into() }).await;
+    Ok(status.map_err(CliError::Rpc)?.into_inner())
 }
 
 /// Returns the only request, for a command that changes one instance.
@@ -252,6 +285,7 @@ async fn follow(job: &mut proto::VolumeJob, options: &WriteOptions) {
         let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
         Ok::<_, CliError>(client.list_volume_jobs(request.clone()).await.map_err(CliError::Rpc)?.into_inner().jobs)
     };
+    let mut printed = String::new();
     while !job.is_finished() {
         match poll().await {
             Ok(mut polled) => (*job, last_seen) = (polled.pop().unwrap_or_default(), Instant::now()),
@@ -260,6 +294,12 @@ async fn follow(job: &mut proto::VolumeJob, options: &WriteOptions) {
                 job.message = format!("the outcome is unknown: {}", job.message);
             }
             Err(_) => {}
+        }
+        // The meter is too narrow for this, and a log has none.
+        if let Some(progress) = job.progress.as_ref().filter(|now| !now.detail.is_empty() && now.detail != printed) {
+            meter.erase();
+            write_err(&format!("{}\n", active_job(job)));
+            printed.clone_from(&progress.detail);
         }
         if !job.is_finished() {
             meter.show(&active_job(job));
@@ -300,13 +340,23 @@ pub fn print_outcome(job: &proto::VolumeJob, output: OutputFormat) -> Result<boo
         Some(VolumeOperation::ListSnapshots) => ("list the snapshots of", ErrorCode::BackupFailed),
         Some(VolumeOperation::DeleteSnapshot) => ("delete a snapshot of", ErrorCode::BackupFailed),
         Some(VolumeOperation::DeleteCopy) => ("delete a copy of", ErrorCode::BackupFailed),
-        Some(VolumeOperation::Restore | VolumeOperation::RestoreCopy) => ("restore", ErrorCode::RestoreFailed),
-        Some(VolumeOperation::Rollback | VolumeOperation::UndoUpdate) => ("roll back", ErrorCode::RestoreFailed),
+        Some(VolumeOperation::Forget) => ("remove the old backups of", ErrorCode::BackupFailed),
+        Some(VolumeOperation::Initialize) => ("initialize", ErrorCode::BackupFailed),
+        Some(VolumeOperation::Prune) => ("prune", ErrorCode::BackupFailed),
+        Some(VolumeOperation::Restore | VolumeOperation::RestoreCopy | VolumeOperation::PlanRestore) => {
+            ("restore", ErrorCode::RestoreFailed)
+        }
+        Some(
+            VolumeOperation::Rollback
+            | VolumeOperation::UndoUpdate
+            | VolumeOperation::PlanRollback
+            | VolumeOperation::PlanUndoUpdate,
+        ) => ("roll back", ErrorCode::RestoreFailed),
     };
     let mut text = failure(job);
     // A job that lists damaged backups has done its work.
     if job.backups.is_empty() {
-        text.message = format!("cannot {action} {}: {}", plain(&spec.instance), text.message);
+        text.message = format!("cannot {action} {}: {}", plain(spec.subject()), text.message);
     }
     ErrorReport::new(code, text).print(output);
     Ok(false)

@@ -6,7 +6,9 @@ use blixard_core::types::VmName;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
+use super::plan::Replacement;
 use super::request::{TargetArgs, only};
+use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;
 use crate::options::WriteOptions;
 
@@ -32,15 +34,20 @@ pub struct VolumeRestoreArgs {
     #[command(flatten)]
     target: TargetArgs,
     #[command(flatten)]
+    confirm: ConfirmOptions,
+    #[command(flatten)]
     options: WriteOptions,
 }
 
 pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
-    let VolumeRestoreArgs { name, directory, at, restart, copy, no_wait, target, options } = args;
+    let VolumeRestoreArgs { name, directory, at, restart, copy, no_wait, target, confirm, options } = args;
     let place = target.place(directory.as_deref(), None)?;
     let mut request =
         only(place.requests_for_backups(VolumeOperation::Restore, name, copy.is_some(), options).await?, name)?;
     (request.spec.name, request.spec.restart) = (at.clone().unwrap_or_default(), *restart);
     request.spec.restore_as = copy.as_ref().map(ToString::to_string).unwrap_or_default();
-    place.run_all(vec![request], *no_wait, options).await
+    let what = format!("restore {name}");
+    Replacement { place: &place, requests: vec![request], what, confirm: *confirm, no_wait: *no_wait }
+        .run(options)
+        .await
 }

@@ -6,7 +6,9 @@ use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
 use super::backup::print_listing;
+use super::plan::Replacement;
 use super::request::{Place, Request, only};
+use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 
@@ -51,6 +53,8 @@ pub struct RollbackArgs {
     /// Return once the job is started
     #[arg(long)]
     no_wait: bool,
+    #[command(flatten)]
+    confirm: ConfirmOptions,
     #[command(flatten)]
     options: WriteOptions,
 }
@@ -100,11 +104,15 @@ pub async fn roll_back(args: &RollbackArgs) -> CliResult {
     let requests = OWN_HOSTS.requests_for_backups(VolumeOperation::Rollback, &args.name, false, &args.options).await?;
     let mut request = only(named(requests, args.snapshot.as_ref().or(args.at.as_ref())), &args.name)?;
     request.spec.restart = args.restart;
-    OWN_HOSTS.run_all(vec![request], args.no_wait, &args.options).await
+    let what = format!("roll back the volumes of {}", args.name);
+    let requests = vec![request];
+    Replacement { place: &OWN_HOSTS, requests, what, confirm: args.confirm, no_wait: args.no_wait }
+        .run(&args.options)
+        .await
 }
 
 /// Rolls a VM back to its previous configuration, with each replica's snapshot from before the update.
-pub async fn undo_update(vm: &VmName, options: &WriteOptions) -> CliResult {
+pub async fn undo_update(vm: &VmName, confirm: ConfirmOptions, options: &WriteOptions) -> CliResult {
     let mut requests = OWN_HOSTS.requests(VolumeOperation::UndoUpdate, &[vm.to_string()], options).await?;
     let reference =
         |request: &Request| proto::VolumeJobRef { host: request.host.clone(), id: request.id.as_str().to_owned() };
@@ -112,5 +120,6 @@ pub async fn undo_update(vm: &VmName, options: &WriteOptions) -> CliResult {
     for request in &mut requests {
         request.spec.peers = all.iter().filter(|peer| peer.id != request.id.as_str()).cloned().collect();
     }
-    OWN_HOSTS.run_all(requests, false, options).await
+    let what = format!("roll back {vm} with its volumes");
+    Replacement { place: &OWN_HOSTS, requests, what, confirm, no_wait: false }.run(options).await
 }

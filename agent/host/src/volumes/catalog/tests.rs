@@ -22,7 +22,7 @@ fn catalog(entries: &[Entry]) -> Catalog {
 
 fn latest(entries: &[Entry], replaced: &[&str]) -> Result<String, ChoiceError> {
     let replaced = replaced.iter().map(|id| VolumeId((*id).to_owned())).collect();
-    catalog(entries).choose(None, &replaced).map(|backup| backup.name.to_owned())
+    catalog(entries).choose(None, &replaced, None).map(|backup| backup.name.to_owned())
 }
 
 /// Returns what retention removes after the last entry. The backups in `rotten` fail verification.
@@ -67,7 +67,7 @@ fn unreadable_metadata_matters_only_if_it_may_be_the_latest() {
     for newer in [unreadable("a", 6), unreadable("z", 0)] {
         let error = latest(&[good.clone(), newer.clone()], &[]).unwrap_err().to_string();
         assert!(error.contains("damaged") && error.contains("--at; available: m"), "{error}");
-        assert_eq!(catalog(&[good.clone(), newer]).choose(Some("m"), &BTreeSet::new()).unwrap().name, "m");
+        assert_eq!(catalog(&[good.clone(), newer]).choose(Some("m"), &BTreeSet::new(), None).unwrap().name, "m");
     }
 }
 

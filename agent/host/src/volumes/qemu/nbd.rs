@@ -1,6 +1,6 @@
 //! A read-only NBD client for disks that QEMU exports.
 //!
-//! It implements only the `fixed newstyle` handshake and simple replies.
+//! It implements only the `fixed newstyle` handshake. Reads use simple replies, so holes are found on a second connection.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -9,8 +9,22 @@ const GREETING: &[u8; 16] = b"NBDMAGICIHAVEOPT";
 /// `NBD_FLAG_C_FIXED_NEWSTYLE | NBD_FLAG_C_NO_ZEROES`.
 const CLIENT_FLAGS: u32 = 0b11;
 const EXPORT_NAME: u32 = 1;
+const STRUCTURED_REPLY: u32 = 8;
+const SET_META_CONTEXT: u32 = 10;
+const ALLOCATION_CONTEXT: &str = "base:allocation";
+/// The types of option replies.
+const ACK: u32 = 1;
+const META_CONTEXT: u32 = 4;
+/// `NBD_CMD_READ`, and `NBD_CMD_BLOCK_STATUS` with `NBD_CMD_FLAG_REQ_ONE`.
+const READ: u32 = 0;
+const BLOCK_STATUS: u32 = 8 << 16 | 7;
+const STATE_ZERO: u32 = 2;
+/// The range of one request for the block status.
+const MAX_STATUS_BYTES: u32 = 0xffff_0000;
 const REQUEST: u32 = 0x2560_9513;
 const REPLY: u32 = 0x6744_6698;
+/// The start of a structured reply that has one chunk, of the type `NBD_REPLY_TYPE_BLOCK_STATUS`.
+const STATUS_REPLY: [u8; 8] = [0x66, 0x8e, 0x33, 0xef, 0, 1, 0, 5];
 
 /// An open NBD export.
 #[derive(Debug)]
@@ -25,20 +39,8 @@ impl Export {
     /// # Errors
     /// Fails if the export does not exist or the peer is not an NBD server.
     pub fn open(mut stream: UnixStream, name: &str) -> io::Result<Self> {
-        let mut greeting = [0; GREETING.len() + 2];
-        stream.read_exact(&mut greeting)?;
-        if !greeting.starts_with(GREETING) {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        let mut option = CLIENT_FLAGS.to_be_bytes().to_vec();
-        option.extend(&GREETING[8..]);
-        option.extend(EXPORT_NAME.to_be_bytes());
-        option.extend(u32::try_from(name.len()).map_err(io::Error::other)?.to_be_bytes());
-        option.extend(name.as_bytes());
-        stream.write_all(&option)?;
-        let mut export = [0; 10];
-        stream.read_exact(&mut export)?;
-        let bytes = u64::from_be_bytes(*export.first_chunk().expect("the reply has at least 8 bytes"));
+        greet(&mut stream)?;
+        let bytes = choose_export(&mut stream, name)?;
         Ok(Self { stream, bytes })
     }
 
@@ -47,22 +49,120 @@ impl Export {
     /// # Errors
     /// Fails if the server returns an error or disconnects.
     pub fn read(&mut self, at: u64, chunk: &mut [u8]) -> io::Result<()> {
-        // The flags, the type (`NBD_CMD_READ`) and the cookie are all 0.
-        let mut request = REQUEST.to_be_bytes().to_vec();
-        request.extend([0; 12]);
-        request.extend(at.to_be_bytes());
-        request.extend(u32::try_from(chunk.len()).map_err(io::Error::other)?.to_be_bytes());
-        self.stream.write_all(&request)?;
+        send_request(&mut self.stream, READ, at, length_of(chunk)?)?;
         let mut reply = [0; 16];
         self.stream.read_exact(&mut reply)?;
-        let [magic, error] =
-            [0, 4].map(|at| u32::from_be_bytes(reply[at..at + 4].try_into().expect("the slice has four bytes")));
-        match error.cast_signed() {
-            _ if magic != REPLY => Err(io::ErrorKind::InvalidData.into()),
+        match number(&reply, 4).cast_signed() {
+            _ if number(&reply, 0) != REPLY => Err(io::ErrorKind::InvalidData.into()),
             0 => self.stream.read_exact(chunk),
             error => Err(io::Error::from_raw_os_error(error)),
         }
     }
+}
+
+/// A connection to an export that tells data from zeros.
+#[derive(Debug)]
+pub struct Allocation {
+    stream: UnixStream,
+    bytes: u64,
+}
+
+/// A range at the start of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Extent {
+    pub bytes: u64,
+    pub is_zero: bool,
+}
+
+impl Allocation {
+    /// # Errors
+    /// Fails like [`Export::open`], or if the server has no block status.
+    pub fn open(mut stream: UnixStream, name: &str) -> io::Result<Self> {
+        greet(&mut stream)?;
+        negotiate(&mut stream, STRUCTURED_REPLY, &[])?;
+        let query = [&counted(name)?[..], &1_u32.to_be_bytes(), &counted(ALLOCATION_CONTEXT)?].concat();
+        negotiate(&mut stream, SET_META_CONTEXT, &query)?;
+        let bytes = choose_export(&mut stream, name)?;
+        Ok(Self { stream, bytes })
+    }
+
+    /// Returns the extent that starts at the offset `at`, which is inside the export.
+    ///
+    /// # Errors
+    /// Fails if the server returns an error or disconnects. The connection is then unusable.
+    pub fn extent(&mut self, at: u64) -> io::Result<Extent> {
+        let length = u32::try_from(self.bytes.saturating_sub(at)).unwrap_or(u32::MAX).min(MAX_STATUS_BYTES);
+        send_request(&mut self.stream, BLOCK_STATUS, at, length)?;
+        // The header ends with the cookie and the length of the rest, which is the context and one descriptor.
+        let mut header = [0; 20];
+        let mut payload = [0; 12];
+        self.stream.read_exact(&mut header)?;
+        if !header.starts_with(&STATUS_REPLY) || number(&header, 16) != length_of(&payload)? {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        self.stream.read_exact(&mut payload)?;
+        match number(&payload, 4).min(length) {
+            0 => Err(io::ErrorKind::InvalidData.into()),
+            bytes => Ok(Extent { bytes: bytes.into(), is_zero: number(&payload, 8) & STATE_ZERO != 0 }),
+        }
+    }
+}
+
+fn greet(stream: &mut UnixStream) -> io::Result<()> {
+    let mut greeting = [0; GREETING.len() + 2];
+    stream.read_exact(&mut greeting)?;
+    if !greeting.starts_with(GREETING) {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    stream.write_all(&CLIENT_FLAGS.to_be_bytes())
+}
+
+fn send_option(stream: &mut UnixStream, option: u32, data: &[u8]) -> io::Result<()> {
+    stream.write_all(&[&GREETING[8..], &option.to_be_bytes(), &length_of(data)?.to_be_bytes(), data].concat())
+}
+
+/// Sends an option, and waits until the server has accepted it. That may follow the description of one context.
+fn negotiate(stream: &mut UnixStream, option: u32, data: &[u8]) -> io::Result<()> {
+    send_option(stream, option, data)?;
+    for _ in 0..2 {
+        let mut reply = [0; 20];
+        stream.read_exact(&mut reply)?;
+        io::copy(&mut (&*stream).take(number(&reply, 16).into()), &mut io::sink())?;
+        match number(&reply, 12) {
+            ACK => return Ok(()),
+            META_CONTEXT => {}
+            _ => break,
+        }
+    }
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Ends the handshake, and returns the size of the export.
+fn choose_export(stream: &mut UnixStream, name: &str) -> io::Result<u64> {
+    send_option(stream, EXPORT_NAME, name.as_bytes())?;
+    let mut export = [0; 10];
+    stream.read_exact(&mut export)?;
+    Ok(u64::from_be_bytes(*export.first_chunk().expect("the reply has at least 8 bytes")))
+}
+
+/// Sends a command, whose upper half is its flags. The cookie is always 0.
+fn send_request(stream: &mut UnixStream, command: u32, at: u64, length: u32) -> io::Result<()> {
+    let fields =
+        [&REQUEST.to_be_bytes()[..], &command.to_be_bytes(), &[0; 8], &at.to_be_bytes(), &length.to_be_bytes()];
+    stream.write_all(&fields.concat())
+}
+
+/// Returns `text` after its length.
+fn counted(text: &str) -> io::Result<Vec<u8>> {
+    Ok([&length_of(text.as_bytes())?.to_be_bytes(), text.as_bytes()].concat())
+}
+
+fn length_of(data: &[u8]) -> io::Result<u32> {
+    u32::try_from(data.len()).map_err(io::Error::other)
+}
+
+fn number(bytes: &[u8], at: usize) -> u32 {
+    u32::from_be_bytes(*bytes[at..].first_chunk().expect("the field is in the message"))
 }
 
 #[cfg(test)]

@@ -12,7 +12,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::drives::{self, Drive};
-use super::nbd::Export;
+use super::exported_disk::ExportedDisk;
+use super::nbd::{Allocation, Export};
 use super::qmp::{Monitor, MonitorError, connect};
 use crate::volumes::anonymous_file;
 
@@ -96,10 +97,11 @@ impl Snapshot {
     ///
     /// # Errors
     /// `Read`.
-    pub fn open(&self, image: &str) -> Result<Option<Export>, SnapshotError> {
+    pub fn open(&self, image: &str) -> Result<Option<ExportedDisk>, SnapshotError> {
         let Some(name) = self.exports.get(image) else { return Ok(None) };
-        let opened = connect(&self.directory, NBD_SOCKET).and_then(|stream| Export::open(stream, name));
-        opened.map(Some).map_err(SnapshotError::Read)
+        let connect = || connect(&self.directory, NBD_SOCKET);
+        let export = connect().and_then(|stream| Export::open(stream, name)).map_err(SnapshotError::Read)?;
+        Ok(Some(ExportedDisk::new(export, connect().and_then(|stream| Allocation::open(stream, name)).ok())))
     }
 
     fn monitor(&self) -> Result<Monitor, MonitorError> {

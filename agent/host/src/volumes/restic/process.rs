@@ -1,9 +1,10 @@
 //! A running `restic` command, which can be cancelled while it waits for a slow repository.
 
 use std::fs::File;
-use std::io::{self, Read, Seek as _, Write};
+use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt as _;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -13,6 +14,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::error::{ResticError, says_missing};
 use crate::volumes::error::OperationError;
 use crate::volumes::progress::Progress;
 
@@ -22,22 +24,12 @@ const SEND_BUFFER_BYTES: usize = 4 << 20;
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long an interrupted restic may take to remove its lock.
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a short command may keep failing. restic itself would retry each request for 15 minutes.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Maximum length of the error output that a message includes.
-const MAX_MESSAGE_BYTES: u64 = 600;
+const MAX_MESSAGE_BYTES: usize = 600;
 /// Maximum size of a listing, which has about 1 KiB per snapshot.
 const MAX_OUTPUT_BYTES: u64 = 256 << 20;
-
-#[derive(Debug, thiserror::Error)]
-pub enum ResticError {
-    #[error("cannot run restic\nhint: check that it is in the PATH of the job's unit")]
-    Spawn(#[source] io::Error),
-    #[error("restic {command} failed: {message}")]
-    Failed { command: &'static str, message: String },
-    #[error("{listing}; {init}")]
-    Unusable { listing: String, init: String },
-    #[error("cannot parse the output of restic {command}")]
-    Output { command: &'static str, source: serde_json::Error },
-}
 
 /// Which of restic's standard streams carries data.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,6 +45,8 @@ pub(super) struct Process<'a> {
     data: UnixStream,
     errors: File,
     progress: &'a Progress,
+    /// The time from which a retry counts as a failure.
+    retry_deadline: Option<Instant>,
 }
 
 impl<'a> Process<'a> {
@@ -60,7 +54,8 @@ impl<'a> Process<'a> {
     ///
     /// restic takes the end of its input for the end of the file, and would save a truncated image if this process
     /// were killed. So the input is a socket with one unread byte on this side. Linux resets such a connection when
-    /// it is closed, and restic then fails with a read error. Only [`Self::wait`] ends the input normally.
+    /// it is closed, and restic then fails with a read error, and saves at most an empty snapshot. Only [`Self::wait`] ends
+    /// the input normally.
     pub(super) fn spawn(
         command: &'static str,
         mut restic: Command,
@@ -83,9 +78,15 @@ impl<'a> Process<'a> {
             let child = restic.stderr(errors.try_clone()?).env_remove("NOTIFY_SOCKET").spawn()?;
             // The command holds restic's end of the socket, which would keep it open after restic has exited.
             drop(restic);
-            Ok(Self { command, child, data, errors, progress })
+            Ok(Self { command, child, data, errors, progress, retry_deadline: None })
         };
         spawn().map_err(ResticError::Spawn)
+    }
+
+    /// Makes the command fail if restic is still retrying a request after [`RETRY_TIMEOUT`].
+    pub(super) fn limit_retries(mut self) -> Self {
+        self.retry_deadline = Some(Instant::now() + RETRY_TIMEOUT);
+        self
     }
 
     /// Reads all output, and waits for restic to succeed.
@@ -98,7 +99,7 @@ impl<'a> Process<'a> {
             Ok(_) => {
                 Err(ResticError::Failed { command: self.command, message: "its output is too large".to_owned() }.into())
             }
-            Err(error) => Err(ResticError::Failed { command: self.command, message: error.to_string() }.into()),
+            Err(error) => Err(ResticError::of(self.command, error.to_string()).into()),
         }
     }
 
@@ -112,13 +113,14 @@ impl<'a> Process<'a> {
                 Some(status) => return Err(self.failure(&status.to_string()).into()),
                 None => self.progress.check()?,
             }
+            self.watch_retries().map_err(|error| ResticError::of(self.command, error.to_string()))?;
             thread::sleep(EXIT_POLL_INTERVAL);
         }
     }
 
-    /// Returns whether restic has printed an error or a warning.
-    pub(super) fn has_complained(&self) -> bool {
-        self.errors.metadata().is_ok_and(|errors| errors.len() > 0)
+    /// Returns the end of restic's errors and warnings as one line of plain text, if it has printed any.
+    pub(super) fn complaint(&self) -> Option<String> {
+        Some(one_line(&self.last_errors())).filter(|message| !message.is_empty())
     }
 
     /// Stops restic after a write to it has failed, and returns its explanation.
@@ -127,16 +129,29 @@ impl<'a> Process<'a> {
         self.failure(&error.to_string())
     }
 
-    /// Returns an error with the end of restic's error output, as one line of plain text.
-    fn failure(&mut self, otherwise: &str) -> ResticError {
-        let mut bytes = Vec::new();
-        let start = self.errors.metadata().map_or(0, |file| file.len()).saturating_sub(MAX_MESSAGE_BYTES);
-        _ = self.errors.seek(io::SeekFrom::Start(start)).and_then(|_| self.errors.read_to_end(&mut bytes));
-        let text = String::from_utf8_lossy(&bytes).replace(char::is_control, " ");
-        let message = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        ResticError::Failed {
-            command: self.command,
-            message: if message.is_empty() { otherwise.to_owned() } else { message },
+    fn failure(&self, otherwise: &str) -> ResticError {
+        ResticError::of(self.command, self.complaint().unwrap_or_else(|| otherwise.to_owned()))
+    }
+
+    fn last_errors(&self) -> String {
+        let mut bytes = [0; MAX_MESSAGE_BYTES];
+        let start = self.errors.metadata().map_or(0, |file| file.len()).saturating_sub(MAX_MESSAGE_BYTES as u64);
+        let length = self.errors.read_at(&mut bytes, start).unwrap_or_default();
+        String::from_utf8_lossy(&bytes[..length]).into_owned()
+    }
+
+    /// Shows the error of a request that restic is retrying. Fails with it once it is of no use to wait.
+    fn watch_retries(&self) -> io::Result<()> {
+        let errors = self.last_errors();
+        let retry = errors.lines().next_back().filter(|line| line.contains("retrying after")).map(one_line);
+        match retry {
+            Some(retry) if self.retry_deadline.is_some_and(|at| at <= Instant::now() || says_missing(&retry)) => {
+                Err(io::Error::other(retry))
+            }
+            retry => {
+                self.progress.set_detail(retry.map(|retry| format!("restic: {retry}")).unwrap_or_default());
+                Ok(())
+            }
         }
     }
 
@@ -158,6 +173,7 @@ impl<'a> Process<'a> {
             match attempt(&mut self.data) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.progress.check().map_err(io::Error::other)?;
+                    self.watch_retries()?;
                 }
                 done => return done,
             }
@@ -184,5 +200,10 @@ impl Write for Process<'_> {
 impl Drop for Process<'_> {
     fn drop(&mut self) {
         self.interrupt();
+        self.progress.set_detail(String::new());
     }
+}
+
+fn one_line(text: &str) -> String {
+    text.replace(char::is_control, " ").split_whitespace().collect::<Vec<_>>().join(" ")
 }

@@ -2,11 +2,15 @@
 
 use std::path::PathBuf;
 
+use blixard_core::limits;
+use blixard_sys::input;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
+use crate::volumes::checksum::Checksum;
+
 /// A repository that these settings do not name comes from restic's environment, as does its password.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ResticSettings {
     pub repository: Option<String>,
@@ -15,6 +19,8 @@ pub struct ResticSettings {
     pub cache_dir: Option<PathBuf>,
     /// Whether to create the repository if it does not exist.
     pub initialize: bool,
+    /// Whether to remove surplus backups, which an append-only repository refuses.
+    pub forget: bool,
     /// Values for `--option`.
     #[serde(deserialize_with = "shell_words")]
     pub extra_options: Vec<String>,
@@ -23,6 +29,43 @@ pub struct ResticSettings {
     /// A policy for `restic forget`, which can only keep more backups than `keep` does.
     #[serde(deserialize_with = "shell_words")]
     pub prune_opts: Vec<String>,
+}
+
+impl Default for ResticSettings {
+    fn default() -> Self {
+        Self {
+            repository: None,
+            repository_file: None,
+            password_file: None,
+            cache_dir: None,
+            initialize: false,
+            forget: true,
+            extra_options: Vec::new(),
+            extra_backup_args: Vec::new(),
+            prune_opts: Vec::new(),
+        }
+    }
+}
+
+impl ResticSettings {
+    /// Returns the repository's directory, if it is on this host or on one of its mounts.
+    pub fn local_path(&self) -> Option<PathBuf> {
+        let in_file = || input::read_text(self.repository_file.as_ref()?, limits::KEY_FILE).ok();
+        let address = self.repository.clone().or_else(in_file).or_else(|| std::env::var("RESTIC_REPOSITORY").ok())?;
+        Some(PathBuf::from(address.trim().trim_start_matches("local:"))).filter(|path| path.is_absolute())
+    }
+
+    /// Returns a name that two hosts have in common only if they have the same repository. There is none for a path, or for
+    /// an address that is not in these settings.
+    pub fn shared_name(&self) -> Option<String> {
+        let address = self.repository.as_ref().filter(|_| self.local_path().is_none())?;
+        // The name is not secret.
+        let without_password = match address.split_once("://") {
+            Some((scheme, rest)) => format!("{scheme}://{}", rest.rsplit('@').next().unwrap_or(rest)),
+            None => address.clone(),
+        };
+        Some(Checksum::of(without_password.trim_end_matches('/').as_bytes()).to_string())
+    }
 }
 
 /// Splits each string as a shell would, because NixOS users write `"--keep-daily 7"`. Nothing is expanded.
@@ -37,6 +80,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_hosts_with_the_same_server_share_a_name() {
+        let name = |address: &str| ResticSettings { repository: Some(address.into()), ..<_>::default() }.shared_name();
+        assert_eq!(name("rest:https://alpha:a@nas/vms").unwrap(), name("rest:https://beta:b@nas/vms/").unwrap());
+        assert_ne!(name("rest:https://nas/vms"), name("rest:https://nas/staging"));
+        assert_eq!(name("local:/srv/restic"), None);
+    }
 
     #[test]
     fn arguments_are_split_as_on_nixos() {

@@ -1,0 +1,158 @@
+//! Several clusters with one target, and backups that vanish from it.
+
+use std::fs;
+use std::path::Path;
+
+use blixard_host::volumes::backup_history::TargetKind;
+use blixard_host::volumes::directory::Directory;
+use blixard_host::volumes::operation::Operation;
+use blixard_host::volumes::store::Store;
+use blixard_host::volumes::verify::Selection;
+use blixard_sys::error_chain;
+
+use crate::host::{DAY_MS, Host, STAGING, new_host, volumes};
+use crate::repository::TestRepository;
+
+const SUCCESSOR: &str = "33333333333333333333333333333333";
+
+/// Returns a host of another cluster, whose VM has started empty.
+fn host_of(cluster: &str, root: &Path) -> Host {
+    let host = Host { cluster: cluster.parse().unwrap(), ..Host::new(&root.join(cluster)) };
+    host.write("data.img", "empty");
+    host
+}
+
+/// A target that all hosts have.
+struct Shared {
+    repository: Option<TestRepository>,
+    directory: std::path::PathBuf,
+}
+
+impl Shared {
+    fn store<'a>(&'a self, host: &'a Host) -> Box<dyn Store + 'a> {
+        match &self.repository {
+            Some(repository) => Box::new(repository.store(host)),
+            None => Box::new(Directory::backups(&self.directory, &host.instance)),
+        }
+    }
+
+    fn back_up(&self, host: &Host, text: &str) -> String {
+        host.write("data.img", text);
+        host.back_up_to(&mut *self.store(host), 2).unwrap().entry.name
+    }
+
+    #[track_caller]
+    fn assert_restores(&self, host: &Host, name: Option<&str>, text: &str) {
+        host.restore_from(&*self.store(host), name).unwrap();
+        assert_eq!(host.contents(), volumes(&[("data.img", text)]));
+    }
+}
+
+fn drill(uses_restic: bool) {
+    let (dir, production) = new_host();
+    let shared =
+        Shared { repository: uses_restic.then(|| TestRepository::new(dir.path())), directory: production.target() };
+    let staging = host_of(STAGING, dir.path());
+    let first = shared.back_up(&production, "monday");
+    shared.assert_restores(&staging, None, "monday");
+    production.now.set(production.now.get() + DAY_MS);
+    let second = shared.back_up(&production, "tuesday");
+    for _ in 0..3 {
+        shared.back_up(&staging, "drill");
+    }
+    shared.assert_restores(&production, None, "tuesday");
+    shared.assert_restores(&staging, None, "drill");
+    // The next drill continues the same lineage.
+    shared.assert_restores(&staging, Some(&first), "monday");
+    shared.back_up(&staging, "second drill");
+    let names = production.names(&*shared.store(&production));
+    assert!(names.len() == 4 && names.starts_with(&[first, second.clone()]), "{names:?}");
+
+    let successor = host_of(SUCCESSOR, dir.path());
+    let error = error_chain(&successor.restore_from(&*shared.store(&successor), None).unwrap_err());
+    assert!(error.contains(&format!("{second} (alpha of cluster 11111111)")), "{error}");
+    shared.assert_restores(&successor, Some(&second), "tuesday");
+}
+
+#[test]
+fn a_drill_neither_removes_nor_supersedes_the_backups_in_a_directory() {
+    drill(false);
+}
+
+#[test]
+fn a_drill_neither_removes_nor_supersedes_the_backups_in_restic() {
+    drill(true);
+}
+
+#[test]
+fn a_backup_that_names_no_cluster_rotates_only_where_its_volume_was_not_restored() {
+    let (dir, production) = new_host();
+    let shared = Shared { repository: None, directory: production.target() };
+    production.write("data.img", "released");
+    let released = Operation { cluster: None, ..production.operation() };
+    let mut store = production.store();
+    let catalog = released.open_target(&mut store, <_>::default()).unwrap();
+    let name = released.back_up(&mut store, &catalog).unwrap().entry.name;
+    drop(store);
+    let staging = host_of(STAGING, dir.path());
+    staging.reinstall();
+    shared.assert_restores(&staging, None, "released");
+    for host in [&staging, &production] {
+        assert!(production.names(&production.store()).contains(&name));
+        for _ in 0..3 {
+            shared.back_up(host, "later");
+        }
+    }
+    assert_eq!(production.names(&production.store()).len(), 4);
+}
+
+#[test]
+fn clusters_that_choose_the_same_name_keep_their_backups_apart() {
+    let (dir, production) = new_host();
+    let repository = TestRepository::new(dir.path());
+    let staging = host_of(STAGING, dir.path());
+    production.write("data.img", "production");
+    let mut opened = [&staging, &production].map(|host| {
+        let mut store = repository.store(host);
+        let catalog = host.operation().open_target(&mut store, <_>::default()).unwrap();
+        (host, store, catalog)
+    });
+    let names =
+        opened.each_mut().map(|(host, store, catalog)| host.operation().back_up(store, catalog).unwrap().entry.name);
+    assert_eq!(names[0], names[1]);
+    let shared = Shared { repository: Some(TestRepository::new(dir.path())), directory: production.target() };
+    shared.assert_restores(&staging, Some(&format!("{}-11111111", names[0])), "production");
+    for _ in 0..2 {
+        shared.back_up(&production, "later");
+    }
+    shared.assert_restores(&staging, Some(&names[0]), "empty");
+}
+
+#[test]
+fn backups_that_have_vanished_are_noted_until_the_target_has_one_again() {
+    let (_dir, host) = new_host();
+    host.configured.set(Some(TargetKind::Directory));
+    let has_vanished = || !host.volumes.read_note("db-0").unwrap().backups.vanished.is_empty();
+    host.back_up("monday", 2);
+    assert!(!has_vanished());
+    fs::remove_dir_all(host.target().join("db-0")).unwrap();
+    host.operation().verify(&host.store(), Selection::All).unwrap_err();
+    assert!(has_vanished());
+    let made = host.back_up_to(&mut host.store(), 2).unwrap();
+    assert!(has_vanished() && made.warnings[0].contains("vanished"), "{made:?}");
+    assert!(host.damage(&host.store()).is_empty() && !has_vanished());
+}
+
+#[test]
+fn a_backup_that_names_no_cluster_stays_if_its_host_is_not_a_member() {
+    let (_dir, mut host) = new_host();
+    host.write("data.img", "released");
+    let released = Operation { cluster: None, ..host.operation() };
+    let mut store = host.store();
+    let catalog = released.open_target(&mut store, <_>::default()).unwrap();
+    released.back_up(&mut store, &catalog).unwrap();
+    // Release 0.1.0 leaves no other trace of a restore into an empty directory of another cluster.
+    host.node = "staging".parse().unwrap();
+    host.back_up_to(&mut store, 1).unwrap();
+    assert_eq!(host.names(&store).len(), 2);
+}

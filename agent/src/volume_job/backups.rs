@@ -1,0 +1,176 @@
+//! The jobs that make backups, verify them, and remove the surplus.
+
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use blixard_core::types::{InstanceId, Timestamp};
+use blixard_host::volumes::backup::BackupOptions;
+use blixard_host::volumes::backup_history::TargetKind;
+use blixard_host::volumes::catalog::Catalog;
+use blixard_host::volumes::directory::Directory;
+use blixard_host::volumes::error::{OperationError, REPAIR_HINT};
+use blixard_host::volumes::operation::{Made, Operation};
+use blixard_host::volumes::progress::Step;
+use blixard_host::volumes::restic::Repository;
+use blixard_host::volumes::restic::client::Client;
+use blixard_host::volumes::store::Store;
+use blixard_host::volumes::verify::{Selection, Verdict};
+use blixard_proto::api as proto;
+use blixard_proto::state::VolumeOperation;
+use blixard_sys::{ErrorText, wall_clock};
+
+use super::repository::RepositoryJob;
+use super::waiting::{LOCK_TIMEOUT, when_unobstructed};
+use super::{BRIEF_WAIT, Job, JobError, Outcome};
+use crate::output::text::count;
+
+/// A store, and the operation that works on it.
+pub struct Target<'a> {
+    pub store: Box<dyn Store + 'a>,
+    pub operation: Operation<'a>,
+}
+
+impl Job {
+    /// Returns the backups of the requested instance, which is not the job's instance with `--as`.
+    pub(super) fn target(&self) -> Result<Target<'_>, JobError> {
+        let source: InstanceId = self.spec.instance.parse().map_err(|_| JobError::Unsupported)?;
+        let backups = &self.config.backups;
+        let kind = TargetKind::from_name(&self.spec.target);
+        let overview = self.cluster.overview()?;
+        let store: Box<dyn Store> = match (&self.local.directory, kind, &backups.directory, &backups.restic) {
+            (Some(path), ..) | (None, Some(TargetKind::Directory), Some(path), _) => {
+                Box::new(Directory::backups(path, &source))
+            }
+            (None, Some(TargetKind::Restic), _, Some(settings)) => {
+                Box::new(Repository::new(Client { settings, node: self.config.name(), cluster: overview.id }, &source))
+            }
+            _ => return Err(JobError::Unsupported),
+        };
+        let is_target_damaged = overview.reports_damage_in(&store.location());
+        let operation = Operation { cluster: Some(overview.id), target: kind, is_target_damaged, ..self.operation() };
+        Ok(Target { store, operation })
+    }
+
+    pub(super) fn snapshots(&self) -> Target<'_> {
+        let operation = self.operation();
+        Target { store: Box::new(operation.snapshots()), operation }
+    }
+
+    /// Returns a warning if a store's file system is not mounted. A restore must remain possible even then.
+    pub(super) fn mount_warning(&self, store: &dyn Store) -> Option<String> {
+        let error =
+            self.volumes.check_mounts(store.local_path()?, self.config.backups.mount_point.as_deref(), false).err()?;
+        Some(ErrorText::of(&error).message)
+    }
+
+    /// Claims the volumes only while it reads them.
+    pub(super) fn back_up(&self) -> Result<Outcome, JobError> {
+        let mut target = self.target()?;
+        let catalog = self.open(&mut target)?;
+        // Nobody would repeat an unattended job, so it waits its turn.
+        let claim = self.claim(if target.operation.target.is_some() { Duration::MAX } else { BRIEF_WAIT })?;
+        self.progress.begin(Step::Preparing, 0);
+        target.operation.now = Timestamp(wall_clock::now());
+        let Made { entry, mut warnings } = target.operation.back_up(&mut *target.store, &catalog)?;
+        drop(claim);
+        warnings.extend(self.try_retention(&mut target));
+        let location = target.store.location_of(&entry.name);
+        let name = if location.ends_with(&entry.name) { String::new() } else { format!(" as {}", entry.name) };
+        let message = format!("{} was backed up to {location}{name}", self.instance);
+        Ok(Outcome { message, warnings, backups: self.describe(&target, vec![(entry, None)]) })
+    }
+
+    fn open(&self, target: &mut Target<'_>) -> Result<Catalog, JobError> {
+        let backups = &self.config.backups;
+        let configured = target.operation.target;
+        // The configuration replaces a deadline from the command line.
+        let own_deadline =
+            self.local.next_within.filter(|within| configured.is_none() || *within != backups.schedule().interval);
+        let options = BackupOptions {
+            next_within: own_deadline.or(configured.map(|_| Duration::ZERO)),
+            mount_point: backups.mount_point.as_deref(),
+            allow_unmounted: self.spec.allow_unmounted,
+        };
+        let limit = if configured.is_some() { LOCK_TIMEOUT } else { BRIEF_WAIT };
+        let mut open =
+            || when_unobstructed(limit, &self.progress, || target.operation.open_target(&mut *target.store, options));
+        let is_missing =
+            |opened: &Result<_, OperationError>| opened.as_ref().is_err_and(OperationError::is_missing_target);
+        let mut opened = open();
+        let may_create =
+            configured == Some(TargetKind::Restic) && backups.restic.as_ref().is_some_and(|own| own.initialize);
+        if may_create && is_missing(&opened) {
+            let repository = RepositoryJob { config: &self.config, cluster: &self.cluster, progress: &self.progress };
+            repository.ensure_initialized(|| {
+                opened = open();
+                !is_missing(&opened)
+            })?;
+        }
+        Ok(opened?)
+    }
+
+    /// Returns the number of backups to keep, or `None` to keep all.
+    fn keep(&self) -> Option<NonZeroUsize> {
+        let backups = &self.config.backups;
+        let is_restic = TargetKind::from_name(&self.spec.target) == Some(TargetKind::Restic);
+        if is_restic && backups.restic.as_ref().is_some_and(|restic| !restic.forget) {
+            return None;
+        }
+        // A directory on the command line keeps all backups by default, even if it is the configured one.
+        NonZeroUsize::new(self.spec.keep as usize).or(self.local.directory.is_none().then_some(backups.keep))
+    }
+
+    /// Applies retention without waiting. If the target is busy, leaves that to a job of its own. Returns any warning.
+    fn try_retention(&self, target: &mut Target<'_>) -> Option<String> {
+        let error = self.keep().and_then(|keep| target.operation.apply_retention(&mut *target.store, keep).err());
+        // A directory would stay locked during the wait, and is busy only while a restore reads it.
+        let may_wait = target.operation.target == Some(TargetKind::Restic);
+        let obstacle = error.as_ref().and_then(OperationError::obstacle).filter(|_| may_wait);
+        let later = proto::VolumeJobSpec { operation: VolumeOperation::Forget.to_string(), ..self.spec.clone() };
+        if let Some(obstacle) = obstacle
+            && let Ok(job) = self.cluster.start_job(self.config.name().as_str(), later)
+        {
+            return Some(format!("job {} removes the old backups later, because of {obstacle}", job.id));
+        }
+        let recorded = target.operation.record_retention(error.as_ref());
+        Some(format!("old backups were not removed: {}", ErrorText::of(&error.or(recorded.err())?)))
+    }
+
+    /// Applies the retention that a backup had to leave.
+    pub(super) fn forget(&self) -> Result<Outcome, JobError> {
+        let keep = self.keep().ok_or(JobError::Unsupported)?;
+        let mut target = self.target()?;
+        let attempt = || target.operation.apply_retention(&mut *target.store, keep);
+        let removed = when_unobstructed(LOCK_TIMEOUT, &self.progress, attempt);
+        if !matches!(removed, Err(OperationError::Cancelled(_))) {
+            target.operation.record_retention(removed.as_ref().err())?;
+        }
+        Ok(Outcome {
+            message: format!("{}: removed {}", self.instance, count(removed?, "backup")),
+            ..Outcome::default()
+        })
+    }
+
+    pub(super) fn verify(&self) -> Result<Outcome, JobError> {
+        let target = self.target()?;
+        let unnamed = if self.spec.latest_only { Selection::Latest } else { Selection::All };
+        let verdicts = target.operation.verify(&*target.store, self.name().map_or(unnamed, Selection::Named))?;
+        let old = verdicts
+            .iter()
+            .filter(|(entry, _)| entry.readable().is_ok_and(|backup| backup.metadata.sequence == 0))
+            .count();
+        let unchecked =
+            format!("only the sizes of {} from a release without checksums were checked", count(old, "backup"));
+        let warnings = self.mount_warning(&*target.store).into_iter().chain((old > 0).then_some(unchecked)).collect();
+        let damage = |(entry, damage): &Verdict| Some(format!("{} ({})", entry.name, damage.as_ref()?));
+        let damaged: Vec<_> = verdicts.iter().filter_map(damage).collect();
+        let message = match count(verdicts.len(), "backup") {
+            all if damaged.is_empty() => format!("{}: verified {all}", self.instance),
+            all => format!("{}: {} of {all} damaged: {}", self.instance, damaged.len(), damaged.join(", ")),
+        };
+        if !damaged.is_empty() && target.store.deduplicates() {
+            self.recorder.update(|record| REPAIR_HINT.clone_into(&mut record.job.hint))?;
+        }
+        Ok(Outcome { message, warnings, backups: self.describe(&target, verdicts) })
+    }
+}

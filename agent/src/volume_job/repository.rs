@@ -1,0 +1,101 @@
+//! The jobs that concern a whole restic repository: its creation and its prune.
+//!
+//! Each runs on the first reachable host, by name, that has the repository on a server. That host runs one at a time.
+
+use std::thread;
+
+use blixard_daemon::config::Config;
+use blixard_host::volumes::backup_history::TargetKind;
+use blixard_host::volumes::error::OperationError;
+use blixard_host::volumes::progress::{Progress, Step};
+use blixard_host::volumes::restic::client::Client;
+use blixard_proto::api as proto;
+use blixard_proto::state::{JobState, VolumeOperation};
+
+use super::cluster::Cluster;
+use super::waiting::{LOCK_TIMEOUT, when_unobstructed};
+use super::{JobError, Outcome, POLL_INTERVAL};
+
+pub struct RepositoryJob<'a> {
+    pub config: &'a Config,
+    pub cluster: &'a Cluster,
+    pub progress: &'a Progress,
+}
+
+impl RepositoryJob<'_> {
+    pub fn perform(&self, spec: &proto::VolumeJobSpec) -> Result<Outcome, JobError> {
+        let settings = self.config.backups.restic.as_ref().ok_or(JobError::Unsupported)?;
+        let client = Client { settings, node: self.config.name(), cluster: self.cluster.overview()?.id };
+        let message = if spec.operation() == Some(VolumeOperation::Initialize) {
+            client.initialize(self.progress)?;
+            "the repository exists".to_owned()
+        } else if let Some(job) = self.delegate_prune(spec)? {
+            format!("{} prunes the repository, in job {}", job.host, job.id)
+        } else {
+            when_unobstructed(LOCK_TIMEOUT, self.progress, || {
+                self.progress.begin(Step::Pruning, 0);
+                client.prune(self.progress)
+            })?;
+            "the repository was pruned".to_owned()
+        };
+        Ok(Outcome { message, ..Outcome::default() })
+    }
+
+    /// Has the repository created, until `exists` confirms that. An earlier host may have another repository.
+    pub fn ensure_initialized(&self, mut exists: impl FnMut() -> bool) -> Result<(), JobError> {
+        let own = self.config.name().to_string();
+        // Only this host knows whether its directory is mounted.
+        let is_local = self.config.backups.restic.as_ref().is_some_and(|restic| restic.local_path().is_some());
+        let hosts = if is_local { Vec::new() } else { self.cluster.overview()?.reachable_hosts() };
+        for host in hosts.into_iter().take_while(|host| *host < own).chain([own.clone()]) {
+            let Some(job) = self.start_on(&host, VolumeOperation::Initialize)? else { continue };
+            let job = self.wait_for(job)?;
+            if exists() {
+                return Ok(());
+            }
+            if host == own && job.state() != Some(JobState::Succeeded) {
+                return Err(JobError::NotInitialized(job.message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the job of an earlier host that prunes the same repository, unless this job is such a one.
+    fn delegate_prune(&self, spec: &proto::VolumeJobSpec) -> Result<Option<proto::VolumeJob>, JobError> {
+        if !spec.name.is_empty() || self.shared_name().is_none() {
+            return Ok(None);
+        }
+        let hosts = self.cluster.overview()?.reachable_hosts();
+        let mut earlier = hosts.iter().take_while(|host| host.as_str() < self.config.name().as_str());
+        earlier.find_map(|host| self.start_on(host, VolumeOperation::Prune).transpose()).transpose()
+    }
+
+    fn shared_name(&self) -> Option<String> {
+        self.config.backups.restic.as_ref()?.shared_name()
+    }
+
+    /// Returns `None` if `host` has no or another repository, or runs a release without this operation.
+    fn start_on(&self, host: &str, operation: VolumeOperation) -> Result<Option<proto::VolumeJob>, JobError> {
+        let spec = proto::VolumeJobSpec {
+            target: TargetKind::Restic.as_str().to_owned(),
+            // Two addresses may name one repository, which must still be created only once.
+            name: self.shared_name().filter(|_| operation == VolumeOperation::Prune).unwrap_or_default(),
+            ..proto::VolumeJobSpec::new(operation, &"")
+        };
+        match self.cluster.start_job(host, spec) {
+            Err(error) if error.is_unsupported_job() => Ok(None),
+            started => Ok(Some(started?)),
+        }
+    }
+
+    fn wait_for(&self, mut job: proto::VolumeJob) -> Result<proto::VolumeJob, JobError> {
+        self.progress.begin(Step::Waiting, 0);
+        self.progress.set_detail(format!("the creation of the repository by {}", job.host));
+        while !job.is_finished() {
+            self.progress.check().map_err(OperationError::from)?;
+            thread::sleep(POLL_INTERVAL);
+            job = self.cluster.job(&proto::VolumeJobRef { host: job.host, id: job.id })?;
+        }
+        Ok(job)
+    }
+}

@@ -1,0 +1,37 @@
+//! Waits for other users of a backup target.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use blixard_host::volumes::error::OperationError;
+use blixard_host::volumes::progress::{Progress, Step};
+
+use super::POLL_INTERVAL;
+
+/// How long an unattended job waits. It is longer than a large first backup or prune, and ends before the next night's.
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(30);
+
+/// Repeats `attempt` for up to `limit` while another operation is in its way, and shows which one that is.
+pub fn when_unobstructed<T>(
+    limit: Duration,
+    progress: &Progress,
+    mut attempt: impl FnMut() -> Result<T, OperationError>,
+) -> Result<T, OperationError> {
+    let began = Instant::now();
+    let mut delay = FIRST_DELAY;
+    loop {
+        let result = attempt();
+        let obstacle = result.as_ref().err().and_then(OperationError::obstacle);
+        let Some(obstacle) = obstacle.filter(|_| began.elapsed() < limit) else { return result };
+        progress.begin(Step::Waiting, 0);
+        progress.set_detail(obstacle);
+        let due = Instant::now() + delay;
+        while Instant::now() < due {
+            progress.check()?;
+            thread::sleep(POLL_INTERVAL);
+        }
+        delay = MAX_DELAY.min(delay * 2);
+    }
+}
