@@ -66,9 +66,11 @@ impl Standby {
                 self.copy.forget(worker);
             }
             // The target of a migration writes to the sealed copy.
-            if worker.activity() == Activity::Idle {
+            let is_idle = worker.activity() == Activity::Idle;
+            if is_idle {
                 self.edits.look(&self.copy);
             }
+            let may_change_images = !is_idle || incoming.is_some();
             let is_needed = incoming.is_some()
                 || sealing.is_some()
                 || self.copy.record().content == Content::Sealed
@@ -102,6 +104,10 @@ impl Standby {
                 self.error = marked.and_then(|()| self.copy.seal(order.attempt)).err().map(|error| error_chain(&error));
                 worker.replace_handoff(self.copy.handoff());
             }
+            // Accepting after any other pass would hide an edit that is made during the pass.
+            if may_change_images || self.edits.is_of_another_record(&self.copy) {
+                self.edits.accept(&self.copy);
+            }
             let report = match self.copy.record().step(&order) {
                 Some(StandbyStep::Report(report)) => Some((order.attempt, report)),
                 _ => None,
@@ -109,7 +115,6 @@ impl Standby {
             let error = lock(&worker.shared.listen_error).clone().or_else(|| self.error.clone());
             let is_unclean = self.copy.record().unclean_at.is_some();
             worker.publish(Status { report, error, is_unclean, ..Status::default() });
-            self.edits.accept(&self.copy);
             if self.session.is_none() {
                 // A full disk leaves an edit during a downtime to the comparisons.
                 _ = self.copy.update(|stored| stored.modified_at = self.edits.own());

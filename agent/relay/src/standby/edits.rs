@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::Content;
+use blixard_core::replication::{Content, CopyRecord};
 use blixard_core::types::Timestamp;
 
 use super::Copy;
@@ -17,11 +17,13 @@ pub struct Edits {
     own: Option<Timestamp>,
     /// When the images were found to have a later time.
     found: Option<Instant>,
+    /// The copy's record at the last call of [`Self::accept`].
+    record: Option<CopyRecord>,
 }
 
 impl Edits {
     pub fn new(copy: &Copy) -> Self {
-        Self { own: copy.stored().modified_at, found: None }
+        Self { own: copy.stored().modified_at, found: None, record: None }
     }
 
     /// Looks for a change since the last call of [`Self::accept`].
@@ -32,10 +34,16 @@ impl Edits {
 
     /// Takes the changes so far for the relay's own, unless an edit has been found before.
     pub fn accept(&mut self, copy: &Copy) {
+        self.record = Some(copy.record());
         if self.found.is_none() || !is_watched(copy) {
             self.own = is_watched(copy).then(|| copy.modified_at());
             self.found = None;
         }
+    }
+
+    /// Returns whether the copy's record has changed since the last call of [`Self::accept`].
+    pub fn is_of_another_record(&self, copy: &Copy) -> bool {
+        self.record != Some(copy.record())
     }
 
     /// Returns what the record of a copy without a session must remember.
