@@ -166,6 +166,10 @@ impl VolumeDir {
             return Ok(None);
         }
         let previous_note = self.read_note(&name).unwrap_or_default();
+        // The guest may have run since the seal. With a lower checkpoint, the standby would report a storage rollback.
+        if let Some(note) = self.read_note(&staged).filter(|note| note.checkpoint < previous_note.checkpoint) {
+            notes.write(&staged, &Note { checkpoint: previous_note.checkpoint, ..note })?;
+        }
         if let Some(area) = self.area(&name) {
             let aside = self.switch_files(&notes, &name, &area, Some(&self.path(&staged)))?;
             if let Some(aside) = &aside {

@@ -67,6 +67,20 @@ fn each_way_of_setting_volumes_aside_records_its_reason() {
 }
 
 #[test]
+fn a_restore_is_not_taken_for_a_storage_rollback_if_the_guest_ran_after_the_seal() {
+    let host = Host::new();
+    let staged = Staged::create(&host.volumes, &db(), &owner()).unwrap();
+    let image = staged.path().join("data.img");
+    fs::write(&image, "restored").unwrap();
+    staged.seal(|note| note.set_id("data.img", &image, host.note.volumes["data.img"].id.clone())).unwrap();
+    host.volumes.record_checkpoint(&db(), Generation(2)).unwrap();
+    let on_standby = host.volumes.read_note("db-0").unwrap();
+    host.volumes.replace_with_staged(&db()).unwrap().unwrap();
+    assert_eq!(on_standby.reason_to_keep(&host.volumes.read_note("db-0").unwrap()), None);
+    assert_eq!(on_standby.reason_to_keep(&host.note), Some(Reason::PrimaryOlder));
+}
+
+#[test]
 fn only_a_set_aside_directory_of_the_instance_can_be_deleted() {
     let host = Host::with_copy(Reason::FormerStandby);
     std::os::unix::fs::symlink("db-0", host.volumes.path("db-0.given-up-2")).unwrap();
