@@ -97,7 +97,9 @@ let
         LimitNOFILE = 1048576;
         LimitMEMLOCK = "infinity";
         UMask = "0077";
-        # The agent creates the latter. As a StateDirectory with another group, it would be given to root with all volumes.
+        # This creates the parent too. If that were the StateDirectory and had another group, all volumes would be given to root.
+        StateDirectory = "blixard/vms/.volumes";
+        StateDirectoryMode = "0700";
         ReadWritePaths = [
           "-/run/blixard/vms"
           "-${cfg.settings.node.data_dir}/vms"
