@@ -123,7 +123,7 @@ tests:
       - expr: *firing
         eval_time: 20m
         exp_samples:
-          - { labels: '{alertname="BlixardBackupProblem", code="backup-damaged"}', value: 1 }
+          - { labels: '{alertname="BlixardBackupProblem"}', value: 1 }
           - { labels: '{alertname="BlixardBackupTooOld", vm="db"}', value: 1 }
           - { labels: '{alertname="BlixardDiskNearlyFull", host="a"}', value: 1 }
           - { labels: '{alertname="BlixardMetricsMissing", host="a"}', value: 1 }

@@ -29,7 +29,7 @@ fn corrupt(random: &mut Rng, bytes: &mut [u8]) {
     bytes[random.usize(..bytes.len())] = random.u8(..);
 }
 
-/// Returns the size of each file of a host, apart from its copy's directory and the relay's own status.
+/// Returns the size of each file of a host, apart from its copy's directory, its notes and the relay's own status.
 fn other_files(host: &Host) -> BTreeMap<PathBuf, u64> {
     fn walk(path: &Path, skipped: &[PathBuf], found: &mut BTreeMap<PathBuf, u64>) {
         for path in
@@ -42,7 +42,8 @@ fn other_files(host: &Host) -> BTreeMap<PathBuf, u64> {
             }
         }
     }
-    let (mut found, skipped) = (BTreeMap::new(), [host.volumes.standby_path(&instance()), host.run_dir.path().into()]);
+    let skipped = [host.volumes.standby_path(&instance()), host.volumes.path(".volumes"), host.run_dir.path().into()];
+    let mut found = BTreeMap::new();
     walk(host.directory.path(), &skipped, &mut found);
     found
 }

@@ -33,6 +33,7 @@ COVERED_ELSEWHERE = {
     " --volumes": ("a failed update", "tests/scenarios/storage/volume_jobs_run_on_any_host/scenario.py"),
     "volume accept-copy": ("a lost host and a standby", "agent/tests/cli/copies.rs"),
     "volume cancel": ("a running job", "tests/scenarios/storage/volume_jobs_run_on_any_host/scenario.py"),
+    "volume prune": ("a restic repository", "tests/scenarios/storage/hosts_share_a_restic_repository/scenario.py"),
     "volume restore-copy": ("two versions", "tests/scenarios/storage/a_replicated_vm_survives_its_host/scenario.py"),
     "vm adopt": ("a VM of microvm.nix", "tests/scenarios/storage/a_vm_of_microvm_nix_moves_in/scenario.py"),
     "vm exec": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),

@@ -57,6 +57,8 @@ with subtest("one is stopped in order while its host still waits for it to say t
             lambda: [host.get_unit_property(unit, "ActiveState") for host in hosts for unit in units("web-0")],
             lambda states: "activating" in states,
         )
+        # Until then, there may be no hypervisor to ask.
+        wait_for_answer(alpha, "web-0")
         apply(alpha, wanted)
         wait_until_gone(hosts, "web-0", ["db-0"])
     for host in hosts:

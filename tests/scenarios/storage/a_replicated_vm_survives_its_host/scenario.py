@@ -68,7 +68,9 @@ with subtest("a verification finds a difference, and the standby keeps its versi
     wait_for_equal_copies()
     latest = ledger.mark()
     (kept,) = wait_for("the listing", set_aside_copies, bool)
-    assert (kept["node"], kept["setAside"]["reason"]) == (standby.name, "copies-differed") and kept["sizeMiB"], kept
+    assert kept["node"] == standby.name and kept["sizeMiB"], kept
+    # The standby notices the edit itself, unless it has received a write at that moment.
+    assert kept["setAside"]["reason"] in ("standby-edited", "copies-differed"), kept
     assert not status(gamma)["healthy"]
 
 with subtest("an operator follows the hint to use the standby's version, and deletes the other"):

@@ -73,6 +73,7 @@ with subtest("the first host prunes for all"):
     beta.succeed("systemctl start blixard-backup-restic-prune", timeout=MAX_WAIT)
     wait_for("the prune", lambda: row(jobs("prune"), "node", "alpha")["state"], lambda state: state == "succeeded")
     assert "alpha prunes the repository" in row(jobs("prune"), "node", "beta")["message"]
+    assert "the repository was pruned" in alpha.succeed("blixard volume prune", timeout=MAX_WAIT)
 
 with subtest("retention in an append-only repository is reported until it is switched off"):
     serve("--append-only")
