@@ -4,6 +4,7 @@
 
 mod backups;
 mod cluster;
+mod damage;
 mod error;
 mod operations;
 mod recorder;
@@ -89,7 +90,7 @@ pub async fn run_new(
     let record = JobRecord::new(config.name().as_str(), &id, spec, JobState::Running);
     let recorder = Recorder::new(jobs, id, lock, record)?;
     let job = Job::new(config, socket, &recorder, local)?;
-    recorder.supervise(move || job.perform()).await
+    recorder.supervise(move || job.announcing_damage(|| job.perform())).await
 }
 
 /// Runs a job that the agent has queued, or cleans up after one that was killed. Calls `on_start` once it runs.
@@ -118,7 +119,8 @@ pub async fn run_recorded(
         return recorder.supervise(work).await.map(Some);
     }
     let job = Job::new(config, socket, &recorder, LocalOptions::default())?;
-    recorder.supervise(move || if was_killed { job.recover() } else { job.perform() }).await.map(Some)
+    let work = move || if was_killed { job.recover() } else { job.announcing_damage(|| job.perform()) };
+    recorder.supervise(work).await.map(Some)
 }
 
 /// Converts the progress of an operation for the API.

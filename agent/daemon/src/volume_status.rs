@@ -76,7 +76,8 @@ pub async fn run<U: Units>(
         // The read fails if the agent is shutting down.
         let Ok((context, disk_problems)) = gathered else { return };
         let all_jobs = jobs.clone();
-        let inspect = move || Findings::of(&context, &all_jobs.all());
+        let has_restic = config.backups.restic.is_some();
+        let inspect = move || Findings::of(&context, &all_jobs.all(), has_restic);
         findings = disk.run(|| tokio::task::spawn_blocking(inspect)).await.unwrap_or(findings);
         let observed = jobs.all();
         let mut report = report(config.name().as_str(), &run_dir, &observed, &findings);
@@ -135,10 +136,11 @@ struct Findings {
 }
 
 impl Findings {
-    fn of(context: &Context, jobs: &[ObservedJob]) -> Self {
+    fn of(context: &Context, jobs: &[ObservedJob], has_restic: bool) -> Self {
         let directories = context.volumes.set_aside_directories();
         let mut problems = set_aside::problems(&context.host, &directories);
         problems.extend(backups::problems(context, jobs));
+        problems.extend(has_restic.then(|| backups::failed_prune(context, jobs)).flatten());
         problems.extend(declared::problems(context));
         Self { problems, set_aside: set_aside::copies(&directories) }
     }

@@ -909,8 +909,8 @@ pub struct VolumeJobSpec {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
     /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback, undo-update,
-    /// verify-standby, delete-copy, restore-copy, forget, initialize, prune, plan-restore, plan-rollback or
-    /// plan-undo-update (a plan only lists what its operation would use).
+    /// verify-standby, delete-copy, restore-copy, forget, initialize, prune, record-damage, plan-restore,
+    /// plan-rollback or plan-undo-update (a plan only lists what its operation would use).
     #[prost(string, tag = "2")]
     pub operation: ::prost::alloc::string::String,
     /// The host's configured target: directory or restic. Empty selects the first of these that the host has. In a job,

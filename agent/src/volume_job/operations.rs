@@ -68,7 +68,9 @@ impl Job {
             VolumeOperation::PlanRollback => self.plan_restore(&self.snapshots()),
             VolumeOperation::UndoUpdate => self.undo_update(),
             VolumeOperation::PlanUndoUpdate => self.plan_undo_update(),
-            VolumeOperation::Initialize | VolumeOperation::Prune => Err(JobError::Unsupported),
+            VolumeOperation::Initialize | VolumeOperation::Prune | VolumeOperation::RecordDamage => {
+                Err(JobError::Unsupported)
+            }
         }
     }
 

@@ -1,10 +1,11 @@
-//! The jobs that concern a whole restic repository: its creation and its prune.
+//! The jobs that concern a whole restic repository: its creation, its prune, and the record of its damage.
 //!
-//! Each runs on the first reachable host, by name, that has the repository on a server. That host runs one at a time.
+//! The first two run on the first reachable host, by name, that has the repository on a server. That host runs one at a time.
 
 use std::thread;
 
 use blixard_daemon::config::Config;
+use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::progress::{Progress, Step};
@@ -29,6 +30,10 @@ impl RepositoryJob<'_> {
         let message = if spec.operation() == Some(VolumeOperation::Initialize) {
             client.initialize(self.progress)?;
             "the repository exists".to_owned()
+        } else if spec.operation() == Some(VolumeOperation::RecordDamage) {
+            let volumes = VolumeDir::new(&self.config.node.data_dir);
+            volumes.distrust_backups(&settings.location(), spec.instance.parse().ok().as_ref())?;
+            "this host's other backups in the repository are unverified until they are read back".to_owned()
         } else if let Some(job) = self.delegate_prune(spec)? {
             format!("{} prunes the repository, in job {}", job.host, job.id)
         } else {

@@ -165,6 +165,7 @@ fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
         VolumeOperation::Initialize => "initialize",
         VolumeOperation::Prune => "prune",
         VolumeOperation::Verify
+        | VolumeOperation::RecordDamage
         | VolumeOperation::PlanRestore
         | VolumeOperation::PlanRollback
         | VolumeOperation::PlanUndoUpdate

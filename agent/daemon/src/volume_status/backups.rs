@@ -32,13 +32,25 @@ pub fn problems(context: &Context, jobs: &[ObservedJob]) -> Vec<Problem> {
             problems.extend(target.failed_retention());
         }
     }
-    let prune = last_outcome(jobs_of(""), &[VolumeOperation::Prune]).filter(|job| has_failed(job));
-    problems.extend(prune.map(|job| {
-        let message = format!("the last prune of the restic repository failed: {}", job.message);
-        let hint = hint_of(job, format!("run `blixard volume prune --on {}` to try again", context.host));
-        Problem::new(ProblemCode::BackupRetentionFailed, Subject::Host(&context.host), message, hint)
-    }));
     problems
+}
+
+/// Reports the last prune if it has failed. That is stored, because the next one may be a week after a reboot.
+pub fn failed_prune(context: &Context, jobs: &[ObservedJob]) -> Option<Problem> {
+    let jobs: Vec<_> = jobs.iter().map(|job| &job.record.job).collect();
+    let Failure { message, hint } = match last_outcome(&jobs, &[VolumeOperation::Prune]) {
+        Some(job) => {
+            let hint = Some(job.hint.clone()).filter(|hint| !hint.is_empty());
+            let failure = has_failed(job).then(|| Failure { message: job.message.clone(), hint });
+            // The next report tries again.
+            _ = context.volumes.record_prune_failure(failure.as_ref());
+            failure?
+        }
+        None => context.volumes.prune_failure()?,
+    };
+    let message = format!("the last prune of the restic repository failed: {message}");
+    let hint = hint.unwrap_or_else(|| format!("run `blixard volume prune --on {}` to try again", context.host));
+    Some(Problem::new(ProblemCode::BackupRetentionFailed, Subject::Host(&context.host), message, hint))
 }
 
 fn damaged(instance: &str, history: &BackupHistory) -> impl Iterator<Item = Problem> {

@@ -5,11 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_core::types::{NodeName, Timestamp};
+use blixard_core::types::{InstanceId, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::note::{Note, VolumeId};
+use super::{VolumeDir, VolumesError};
 
+/// Why this host's last prune failed, or `null`, in a file among the notes.
+const PRUNE_FAILURE: &str = ".prune-failure.json";
 /// A recorded time further ahead than this was taken from a wrong clock, and proves no recent backup.
 const MAX_CLOCK_LEAD: Duration = Duration::from_secs(3600);
 /// A deadline that has passed on every clock.
@@ -160,6 +163,39 @@ impl Note {
             self.backups.expected_since.insert(kind, at);
             self.backups.unfinished.remove(&kind);
         }
+    }
+}
+
+impl VolumeDir {
+    /// Counts no backup in the repository at `location` as good until it has been read back, except those of `finder`.
+    ///
+    /// # Errors
+    /// `Read`, `Note`.
+    pub fn distrust_backups(&self, location: &str, finder: Option<&InstanceId>) -> Result<(), VolumesError> {
+        let instances = self.names().into_iter().filter_map(|name| name.parse::<InstanceId>().ok());
+        let names = instances.filter(|instance| Some(instance) != finder).map(|instance| instance.to_string());
+        for name in names.filter(|name| self.read_note(name).is_some()) {
+            let distrust =
+                |note: &mut Note| note.backups.read_since_damage.entry(location.to_owned()).or_default().clear();
+            self.update_note(&name, distrust)?;
+        }
+        Ok(())
+    }
+
+    /// Returns why this host's last prune of its restic repository failed, if it did.
+    pub fn prune_failure(&self) -> Option<Failure> {
+        serde_json::from_slice(&std::fs::read(self.notes_path(PRUNE_FAILURE)).ok()?).ok()?
+    }
+
+    /// Sets [`Self::prune_failure`].
+    ///
+    /// # Errors
+    /// `Note`.
+    pub fn record_prune_failure(&self, failure: Option<&Failure>) -> Result<(), VolumesError> {
+        if self.prune_failure().as_ref() == failure {
+            return Ok(());
+        }
+        self.lock_notes()?.write_json(&self.notes_path(PRUNE_FAILURE), &failure)
     }
 }
 

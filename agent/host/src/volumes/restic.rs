@@ -113,8 +113,7 @@ impl Store for Repository<'_> {
     }
 
     fn location(&self) -> String {
-        // Any other address may contain a password.
-        self.local_path.as_ref().map_or("the restic repository".to_owned(), |path| path.display().to_string())
+        self.client.settings.location()
     }
 
     fn location_of(&self, _: &str) -> String {
@@ -150,7 +149,7 @@ impl Store for Repository<'_> {
             let mut arguments: Vec<_> = self.client.settings.extra_backup_args.iter().map(String::as_str).collect();
             // `--force` skips the search for a parent snapshot, which is of no use for a stream.
             arguments.extend(["--stdin", "--quiet", "--force", &file_name, &host, &tags]);
-            arguments.extend(self.client.lock_wait_option());
+            arguments.extend(Client::lock_wait_option());
             let mut restic = self.client.spawn("backup", &arguments, Stream::Input, progress)?;
             let sent = send(&mut *capture.disk(image)?, &mut restic, progress);
             progress.check()?;

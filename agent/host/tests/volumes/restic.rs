@@ -1,9 +1,11 @@
 //! Backups with the real restic, in version 0.18 or later.
 
 use std::fs;
+use std::net::TcpListener;
 use std::num::NonZeroUsize;
 use std::process::{Child, Stdio};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::store::Store as _;
@@ -120,6 +122,35 @@ fn damage_that_another_host_reports_makes_a_backup_be_read_back() {
     host.is_target_damaged.set(true);
     let error = host.back_up_to(&mut repository.store(&host), 0).unwrap_err();
     assert!(matches!(error, OperationError::SharesDamage { .. }), "{error}");
+}
+
+#[test]
+fn damage_that_another_host_no_longer_reports_still_makes_a_backup_be_read_back() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    let mut store = repository.store(&host);
+    host.write("data.img", "monday");
+    host.fill("data.img", 0..3, 1);
+    let first = host.back_up_to(&mut store, 0).unwrap().entry.name;
+    corrupt(&repository.files("data").pop().unwrap());
+    host.volumes.distrust_backups(&store.location(), Some(&host.instance)).unwrap();
+    assert!(!host.operation().is_unverified(&store, &first));
+    host.volumes.distrust_backups(&store.location(), None).unwrap();
+    assert!(host.operation().is_unverified(&store, &first));
+    let error = host.back_up_to(&mut store, 0).unwrap_err();
+    assert!(matches!(error, OperationError::SharesDamage { .. }), "{error}");
+}
+
+#[test]
+fn a_server_that_never_responds_is_an_error_within_a_minute() {
+    let (dir, host) = new_host();
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut repository = TestRepository::new(dir.path());
+    repository.settings.repository = Some(format!("rest:http://{}/", server.local_addr().unwrap()));
+    let began = Instant::now();
+    let error = repository.store(&host).catalog(&host.progress).unwrap_err();
+    assert!(error.to_string().contains("timeout"), "{error}");
+    assert!(began.elapsed() < Duration::from_secs(60));
 }
 
 #[test]

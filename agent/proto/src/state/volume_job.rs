@@ -28,6 +28,8 @@ states! {
         Initialize => "initialize",
         /// Deletes the data that no backup in the restic repository uses.
         Prune => "prune",
+        /// Marks a host's backups in the restic repository as unverified, because one of the job's instance is damaged.
+        RecordDamage => "record-damage",
         PlanRestore => "plan-restore",
         PlanRollback => "plan-rollback",
         PlanUndoUpdate => "plan-undo-update",
@@ -60,6 +62,7 @@ impl VolumeOperation {
             | Self::Forget
             | Self::Initialize
             | Self::Prune
+            | Self::RecordDamage
             | Self::PlanRestore => true,
             Self::Snapshot
             | Self::PlanRollback
@@ -74,9 +77,9 @@ impl VolumeOperation {
         }
     }
 
-    /// Returns whether the operation concerns a whole repository, and so has no instance.
+    /// Returns whether the operation concerns a whole repository, and so needs no instance.
     pub fn is_of_repository(self) -> bool {
-        matches!(self, Self::Initialize | Self::Prune)
+        matches!(self, Self::Initialize | Self::Prune | Self::RecordDamage)
     }
 
     /// Returns whether the operation only lists backups or snapshots. Its job concerns only its caller.

@@ -342,6 +342,7 @@ pub fn print_outcome(job: &proto::VolumeJob, output: OutputFormat) -> Result<boo
         Some(VolumeOperation::DeleteCopy) => ("delete a copy of", ErrorCode::BackupFailed),
         Some(VolumeOperation::Forget) => ("remove the old backups of", ErrorCode::BackupFailed),
         Some(VolumeOperation::Initialize) => ("initialize", ErrorCode::BackupFailed),
+        Some(VolumeOperation::RecordDamage) => ("record the damage of", ErrorCode::BackupFailed),
         Some(VolumeOperation::Prune) => ("prune", ErrorCode::BackupFailed),
         Some(VolumeOperation::Restore | VolumeOperation::RestoreCopy | VolumeOperation::PlanRestore) => {
             ("restore", ErrorCode::RestoreFailed)

@@ -105,9 +105,34 @@ with subtest("a backup that a crash interrupts is reported, and an operator list
     (problem,) = wait_for_problems("backup-failed")
     assert "mail-0 failed, or was interrupted" in problem["message"], problem
 
-with subtest("a repository that has vanished is reported, although it is created again"):
+with subtest("damage that a host without the volumes finds is reported, and no host forgets it"):
     alpha.wait_until_succeeds("blixard volume backups mail --on beta")
+    back_up("mail")
+    alpha.succeed(f"cp -a {REPOSITORY}/data /srv/intact",
+                  f"find {REPOSITORY}/data -type f -size +1M -exec shred --exact --iterations 1 --force {{}} +")
+    serve()
+    alpha.fail("blixard volume verify db --latest --on beta", timeout=MAX_WAIT)
+    (problem,) = wait_for_problems("backup-damaged")
+    assert problem["message"].startswith("db-0 "), problem
+    wait_for("the records", lambda: {job["state"] for job in jobs("record-damage")}, lambda seen: seen == {"succeeded"})
+    alpha.succeed(f"cp -a /srv/intact/. {REPOSITORY}/data")
+    serve()
+    alpha.succeed("blixard volume verify db", timeout=MAX_WAIT)
+    wait_for_problems()
+    assert {backup["unverified"] for backup in backups("mail")} == {True}
+
+with subtest("a repository that has vanished is reported, although it is created again"):
     alpha.succeed(f"rm -r {REPOSITORY}")
     serve()
     assert "have vanished" in back_up("mail")
     wait_for_problems("backup-missing")
+
+with subtest("a failed prune is still reported after a reboot"):
+    alpha.succeed(f"rm -r {REPOSITORY}")
+    serve()
+    alpha.fail("blixard volume prune", timeout=MAX_WAIT)
+    alpha.wait_for_file(f"{VMS}/.volumes/.prune-failure.json")
+    alpha.crash()
+    alpha.start()
+    wait_for_cluster(machines, servers=1)
+    wait_for_problems("backup-missing", "backup-retention-failed")

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
 
 use blixard_core::types::{ClusterId, NodeName};
 use serde::de::DeserializeOwned;
@@ -19,6 +20,12 @@ use crate::volumes::progress::Progress;
 
 /// Reading must work in a repository that is full or read-only, or that a dead host has locked.
 pub(super) const NO_LOCK: &str = "--no-lock";
+
+/// The major and minor version of restic.
+static VERSION: LazyLock<Option<(u32, u32)>> = LazyLock::new(|| {
+    let output = Command::new("restic").arg("version").output().ok()?;
+    parse_version(&String::from_utf8_lossy(&output.stdout))
+});
 
 #[derive(Clone, Copy)]
 pub struct Client<'a> {
@@ -121,9 +128,8 @@ impl Client<'_> {
     }
 
     /// Returns the option with which a backup waits for a lock that was taken after the repository was opened.
-    pub(super) fn lock_wait_option(&self) -> Option<&'static str> {
-        let version = self.command().arg("version").output().map(|output| output.stdout).unwrap_or_default();
-        (parse_version(&String::from_utf8_lossy(&version)) >= Some((0, 16))).then_some("--retry-lock=30m")
+    pub(super) fn lock_wait_option() -> Option<&'static str> {
+        (*VERSION >= Some((0, 16))).then_some("--retry-lock=30m")
     }
 
     /// Returns the names of the repository's files of one kind.
@@ -155,7 +161,10 @@ impl Client<'_> {
         arguments: &[&str],
         progress: &'p Progress,
     ) -> Result<Process<'p>, ResticError> {
-        self.spawn(command, arguments, Stream::Output, progress).map(Process::limit_retries)
+        // By default, restic waits silently for five minutes if a server accepts a request and never responds.
+        let timeout = (*VERSION >= Some((0, 18))).then_some("--stuck-request-timeout=30s");
+        let arguments: Vec<_> = timeout.into_iter().chain(arguments.iter().copied()).collect();
+        self.spawn(command, &arguments, Stream::Output, progress).map(Process::limit_retries)
     }
 
     pub(super) fn spawn<'p>(

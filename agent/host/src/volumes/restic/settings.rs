@@ -55,6 +55,11 @@ impl ResticSettings {
         Some(PathBuf::from(address.trim().trim_start_matches("local:"))).filter(|path| path.is_absolute())
     }
 
+    /// Returns what messages and notes call the repository. An address other than a path may contain a password.
+    pub fn location(&self) -> String {
+        self.local_path().map_or("the restic repository".to_owned(), |path| path.display().to_string())
+    }
+
     /// Returns a name that two hosts have in common only if they have the same repository. There is none for a path, or for
     /// an address that is not in these settings.
     pub fn shared_name(&self) -> Option<String> {

@@ -1,0 +1,69 @@
+//! Tells the other hosts of damaged backups that a job has found.
+//!
+//! Each host stores what it is told, so that it still holds while the finder is down, and after those backups are gone.
+
+use std::collections::BTreeSet;
+
+use blixard_core::types::InstanceId;
+use blixard_host::volumes::backup_history::TargetKind;
+use blixard_proto::api as proto;
+use blixard_proto::state::VolumeOperation;
+use blixard_sys::ErrorText;
+
+use super::{Job, JobError, Outcome};
+
+impl Job {
+    /// Runs `work`, and announces the damage that it finds in a configured target, also if it then fails.
+    pub(super) fn announcing_damage(
+        &self,
+        work: impl FnOnce() -> Result<Outcome, JobError>,
+    ) -> Result<Outcome, JobError> {
+        let known = self.damaged_backups();
+        let outcome = work();
+        let found: Vec<_> = self.damaged_backups().difference(&known).cloned().collect();
+        let kind = TargetKind::from_name(&self.spec.target).filter(|_| !found.is_empty());
+        let warnings = match kind.map(|kind| self.announce(kind, &found)) {
+            Some(Ok(warnings)) => warnings,
+            Some(Err(error)) => {
+                vec![format!("no other host was told of the damage: {}", ErrorText::of(&error).message)]
+            }
+            None => Vec::new(),
+        };
+        outcome.map(|outcome| Outcome { warnings: [outcome.warnings, warnings].concat(), ..outcome })
+    }
+
+    /// Returns the names of the requested instance's backups that this host knows to be damaged.
+    fn damaged_backups(&self) -> BTreeSet<String> {
+        let note = self.volumes.read_note(&self.spec.instance).unwrap_or_default();
+        note.backups.damaged.into_values().flatten().collect()
+    }
+
+    /// Returns a warning for each host that could not be told.
+    fn announce(&self, kind: TargetKind, found: &[String]) -> Result<Vec<String>, JobError> {
+        let source: InstanceId = self.spec.instance.parse().map_err(|_| JobError::Unsupported)?;
+        let spec = |operation| proto::VolumeJobSpec {
+            target: kind.as_str().to_owned(),
+            ..proto::VolumeJobSpec::new(operation, &source)
+        };
+        let mut warnings = Vec::new();
+        let mut start = |host: &str, spec| match self.cluster.start_job(host, spec) {
+            Err(error) if !error.is_unsupported_job() => {
+                warnings.push(format!("{host} was not told of the damage: {}", ErrorText::of(&error).message));
+            }
+            _ => {}
+        };
+        if kind == TargetKind::Restic {
+            for host in self.cluster.overview()?.reachable_hosts() {
+                start(&host, spec(VolumeOperation::RecordDamage));
+            }
+        }
+        // Only the host of the volumes reports their damaged backups, and applies their retention.
+        let homes = self.cluster.volumes(&source)?;
+        if let Some(home) = homes.first().filter(|_| homes.iter().all(|home| home.node != self.config.name().as_str()))
+        {
+            let name = if let [only] = found { only.clone() } else { String::new() };
+            start(&home.node, proto::VolumeJobSpec { name, ..spec(VolumeOperation::Verify) });
+        }
+        Ok(warnings)
+    }
+}
