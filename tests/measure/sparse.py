@@ -18,6 +18,14 @@ def declaration(name, size):
             "diskMiB": 64, "host": "alpha"}
 
 
+def run_only(*names):
+    """The host has room for two VMs."""
+    apply(alpha, manifest(alpha) | {"vms": {name: declaration(name, SIZES[name]) for name in names}})
+    for name in names:
+        socket = f"/var/lib/blixard/vms/{name}-0/qmp.sock"
+        alpha.wait_until_succeeds(f"test -S {socket} && blixard volume ls | grep {name}-0", timeout=60)
+
+
 def milliseconds(command):
     began = time.monotonic()
     alpha.succeed(command, timeout=MAX_WAIT)
@@ -26,9 +34,13 @@ def milliseconds(command):
 
 start_cluster()
 alpha.succeed("mkdir /srv/directory")
-apply(alpha, manifest(alpha) | {"vms": {name: declaration(name, size) for name, size in SIZES.items()}})
-for name in SIZES:
-    alpha.wait_until_succeeds(f"test -S /var/lib/blixard/vms/{name}-0/qmp.sock && blixard volume ls | grep {name}-0")
+run_only("small", "holes")
+alpha.succeed("blixard volume backup small holes", timeout=MAX_WAIT)
+extra = [milliseconds("blixard volume backup holes") - milliseconds("blixard volume backup small") for _ in range(3)]
+print(f"restic, seconds for each GiB of holes: {[round(each / 3000, 2) for each in extra]}")
+# Otherwise the volume would keep its reservation.
+alpha.succeed("truncate -s 1M /var/lib/blixard/vms/holes-0/data.img")
+run_only("small", "large")
 for what, command in {"a directory backup": "backup {} --to /srv/directory --keep 1", "a snapshot": "snapshot {}"}.items():
     times = {"large": [], "small": []}
     for _ in range(ROUNDS):
@@ -36,6 +48,3 @@ for what, command in {"a directory backup": "backup {} --to /srv/directory --kee
             rounds.append([milliseconds(f"blixard volume {command.format(name)}")])
     report.ratio(what, times, gate=2, goal=1.5)
 assert "pause" not in alpha.succeed("blixard events"), "the volumes were not read through QEMU"
-alpha.succeed("blixard volume backup small holes", timeout=MAX_WAIT)
-extra = [milliseconds("blixard volume backup holes") - milliseconds("blixard volume backup small") for _ in range(2)]
-print(f"restic, seconds for each GiB of holes: {[round(each / 3000, 2) for each in extra]}")
