@@ -3,7 +3,7 @@
 //! ```text
 //!   vms/.standby/db-0/copy.json   the record
 //!                     images/     the images, which become vms/db-0 at a promotion
-//!                     undo/       the last complete copy's version of the chunks that a resync has overwritten
+//!                     undo/       the last complete copy's version of the blocks that a resync has overwritten
 //! ```
 
 use std::collections::BTreeMap;
@@ -93,6 +93,32 @@ pub struct Stored {
     pub modified_at: Option<Timestamp>,
 }
 
+/// [`Stored`] as it is on disk.
+///
+/// Release 0.1.0 cannot read the undo log, and after a downgrade it would restore a mixture of old and new data. So during
+/// a resync, the date of the last complete copy is in a field that it ignores.
+#[derive(Serialize, Deserialize)]
+struct Encoded {
+    #[serde(default)]
+    undo_at: Option<Timestamp>,
+    #[serde(flatten)]
+    stored: Stored,
+}
+
+impl From<Stored> for Encoded {
+    fn from(mut stored: Stored) -> Self {
+        let is_partial = stored.record.content == Content::Partial;
+        Self { undo_at: stored.record.complete_at.take_if(|_| is_partial), stored }
+    }
+}
+
+impl From<Encoded> for Stored {
+    fn from(Encoded { undo_at, mut stored }: Encoded) -> Self {
+        stored.record.complete_at = stored.record.complete_at.or(undo_at);
+        stored
+    }
+}
+
 pub struct Copy {
     directory: PathBuf,
     images: PathBuf,
@@ -114,8 +140,8 @@ impl Copy {
             // Images are created after their record, so any that exist have lost it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Stored { has_remains: true, ..Stored::default() },
             Err(source) => return Err(CopyError::Read { path, source }),
-            Ok(bytes) => match serde_json::from_slice(&bytes) {
-                Ok(stored) => stored,
+            Ok(bytes) => match serde_json::from_slice::<Encoded>(&bytes) {
+                Ok(encoded) => encoded.into(),
                 // A later release may have written it.
                 Err(source) if source.is_data() => return Err(CopyError::Record { path, source }),
                 Err(_) => {
@@ -225,7 +251,7 @@ impl Copy {
         let write = || {
             let temporary = self.directory.join("copy.tmp");
             let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec(&stored)?)?;
+            file.write_all(&serde_json::to_vec(&Encoded::from(stored.clone()))?)?;
             file.sync_all()?;
             fs::rename(temporary, self.directory.join(RECORD))?;
             sync_directory(&self.directory)

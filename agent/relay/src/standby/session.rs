@@ -18,7 +18,7 @@ use rustix::fs::{Advice, OFlags, fadvise};
 
 use super::copy::{Copy, CopyError};
 use super::flusher::Flusher;
-use super::undo::Undo;
+use super::undo::{Overwrite, Undo};
 use crate::channel::Channel;
 use crate::chunks::{CHUNK_BYTES, covering};
 use crate::image::{self, ChunkBuffer, next_data, open_direct, open_file};
@@ -214,11 +214,11 @@ impl Target {
             Request::Ping => {}
             _ if copy.record().content == Content::Sealed => return Err(SessionError::Sealed),
             Request::Write(extent) if self.is_inside(extent) && extent.bytes == payload.len() as u64 => {
-                self.change(copy, extent, |file| file.write_all_at(payload, extent.offset))?;
+                self.change(copy, extent, Overwrite::Data, |file| file.write_all_at(payload, extent.offset))?;
             }
             Request::Zero(extent) if self.is_inside(extent) => {
                 if next_data(&self.images[extent.image].file, extent.offset) < extent.offset + extent.bytes {
-                    self.change(copy, extent, |file| image::zero(file, extent.offset, extent.bytes))?;
+                    self.change(copy, extent, Overwrite::Zeros, |file| image::zero(file, extent.offset, extent.bytes))?;
                 }
             }
             Request::Compare(extent, digest)
@@ -236,7 +236,7 @@ impl Target {
                     && extent.bytes == payload.len() as u64
                     && extent.bytes <= CHUNK_BYTES =>
             {
-                self.change(copy, extent, |file| {
+                self.change(copy, extent, Overwrite::Data, |file| {
                     image::write_sparse(file, extent.offset, payload)?;
                     // This starts the writeback, so that it has finished when the chunk is read back.
                     Ok(fadvise(file, extent.offset, NonZeroU64::new(extent.bytes), Advice::DontNeed)?)
@@ -288,6 +288,7 @@ impl Target {
         &mut self,
         copy: &mut Copy,
         extent: Extent,
+        overwrite: Overwrite,
         write: impl FnOnce(&File) -> io::Result<()>,
     ) -> Result<(), CopyError> {
         let chunks = covering(extent.offset, extent.bytes);
@@ -297,7 +298,8 @@ impl Target {
         self.verify_while(copy, |unverified| unverified.iter().any(overlaps))?;
         copy.is_written = true;
         let Image { file, undo, .. } = &mut self.images[extent.image];
-        let saved = undo.as_mut().map_or(Ok(()), |undo| undo.save(file, chunks, &mut self.buffer));
+        let bytes = extent.offset..extent.offset + extent.bytes;
+        let saved = undo.as_mut().map_or(Ok(()), |undo| undo.save(file, bytes, overwrite, &mut self.buffer));
         saved.and_then(|()| write(file)).map_err(|error| copy.error()(error))?;
         // The end of a resync syncs everything, and nothing relies on the copy before that.
         if self.syncs_writes && copy.record().content == Content::Complete {
@@ -324,7 +326,7 @@ impl Target {
             return Ok(Response::Done);
         }
         if let Some(undo) = undo.as_mut().filter(|_| expected.is_some()) {
-            undo.stage(file, covering(extent.offset, extent.bytes), &mut self.buffer)?;
+            undo.stage(file, extent.offset..end, Overwrite::Data, &mut self.buffer)?;
         }
         Ok(Response::Differs)
     }

@@ -72,6 +72,14 @@ fn the_complete_copy_survives_a_reboot_and_a_second_interrupted_resync() {
 }
 
 #[test]
+fn a_release_that_cannot_read_the_undo_log_finds_no_complete_copy() {
+    let (cluster, _) = interrupt_resync(|_| {});
+    let stored: serde_json::Value =
+        serde_json::from_slice(&fs::read(cluster.standby().copy("../copy.json")).unwrap()).unwrap();
+    assert!(stored["record"]["complete_at"].is_null() && stored["undo_at"].is_u64(), "{stored}");
+}
+
+#[test]
 fn a_resync_that_ends_drops_what_the_primary_no_longer_has() {
     let (mut cluster, _) = interrupt_resync(|host| {
         resize(&host.volume(DATA), 4 * MIB + 512);
