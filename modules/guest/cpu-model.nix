@@ -17,13 +17,15 @@ let
     x86-64-v3 = v3;
     x86-64-v4 = "${v3},+avx512f,+avx512bw,+avx512cd,+avx512dq,+avx512vl";
   };
-  isForOtherSystem = levels ? ${model} && !pkgs.stdenv.hostPlatform.isx86_64;
+  # Anything after the first comma changes the model, as it does for QEMU.
+  name = lib.head (lib.splitString "," model);
+  isForOtherSystem = levels ? ${name} && !pkgs.stdenv.hostPlatform.isx86_64;
 in
 {
   microvm.qemu.extraArgs =
     lib.mkIf (model != null && config.microvm.cpu == null && !isForOtherSystem)
       [
         "-cpu"
-        (levels.${model} or model)
+        (levels.${name} or name + lib.removePrefix name model)
       ];
 }

@@ -104,6 +104,11 @@ impl RunDir {
         self.migration_statuses().join(format!("{instance}.json"))
     }
 
+    /// Holds the digests of the read-only disks of the guests that have migrated from or to this host.
+    pub fn disk_digests(&self) -> PathBuf {
+        self.relay().join("digests.json")
+    }
+
     /// Holds the [`BootTime`](blixard_core::types::BootTime) at which the agent last reached a quorum. It is current only
     /// during a migration.
     pub fn relay_quorum(&self) -> PathBuf {

@@ -32,6 +32,8 @@ use crate::service::Shared;
 
 mod attachments;
 mod check;
+mod digests;
+mod hardware;
 pub mod qemu;
 mod source;
 mod stream;
@@ -49,6 +51,8 @@ pub(crate) struct Incoming {
     pub channel: Channel,
     pub from: NodeId,
     pub hello: wire::Hello,
+    /// The payload of that message.
+    pub hardware: Vec<u8>,
 }
 
 #[derive(Default)]

@@ -318,7 +318,7 @@ impl Shared {
     }
 
     fn serve_source(&self, mut channel: Channel, from: NodeId) -> io::Result<()> {
-        let (hello, _) = channel.first_message::<migration::wire::Hello>()?;
+        let (hello, hardware) = channel.first_message::<migration::wire::Hello>()?;
         let mailbox = lock(&self.migrators).get(&hello.instance).map(|(mailbox, _)| Arc::clone(mailbox));
         let is_expected = |mailbox: &Arc<Mailbox<migration::Inbox>>| {
             mailbox.lock().order.as_ref().is_some_and(|order| {
@@ -327,7 +327,7 @@ impl Shared {
             })
         };
         if let Some(mailbox) = mailbox.filter(is_expected) {
-            mailbox.deliver(|inbox| inbox.incoming = Some(migration::Incoming { channel, from, hello }));
+            mailbox.deliver(|inbox| inbox.incoming = Some(migration::Incoming { channel, from, hello, hardware }));
             return Ok(());
         }
         let failure = Failure::Error("the target does not expect this migration".to_owned());

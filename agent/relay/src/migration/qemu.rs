@@ -1,5 +1,6 @@
 //! QEMU's commands for a migration.
 
+use std::collections::BTreeSet;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Duration;
 
@@ -68,10 +69,42 @@ pub fn run_state(monitor: &mut Monitor) -> Result<String, MonitorError> {
     Ok(monitor.execute("query-status", &json!({}))?["status"].as_str().unwrap_or_default().to_owned())
 }
 
+/// Returns the path of the first vCPU among QEMU's objects.
+fn cpu_path(monitor: &mut Monitor) -> Result<Value, MonitorError> {
+    Ok(monitor.execute("query-cpus-fast", &json!({}))?[0]["qom-path"].clone())
+}
+
+/// Returns the width of an x86 guest's physical addresses.
+///
+/// # Errors
+/// The monitor does not respond or refuses.
+pub fn address_bits(monitor: &mut Monitor) -> Result<Option<u64>, MonitorError> {
+    let path = cpu_path(monitor)?;
+    Ok(monitor.execute("qom-get", &json!({ "path": path, "property": "phys-bits" }))?.as_u64())
+}
+
+/// Returns the names of the flags that the guest's CPU has, as `-cpu` takes them.
+///
+/// # Errors
+/// The monitor does not respond or refuses.
+pub fn cpu_flags(monitor: &mut Monitor) -> Result<BTreeSet<String>, MonitorError> {
+    let path = cpu_path(monitor)?;
+    let properties = monitor.execute("qom-list", &json!({ "path": path }))?;
+    let switches = properties.as_array().into_iter().flatten().filter(|property| property["type"] == "bool");
+    let mut flags = BTreeSet::new();
+    // A name with an underscore is an alias.
+    for name in switches.filter_map(|property| property["name"].as_str()).filter(|name| !name.contains('_')) {
+        if monitor.execute("qom-get", &json!({ "path": path, "property": name }))? == true {
+            flags.insert(name.to_owned());
+        }
+    }
+    Ok(flags)
+}
+
 /// # Errors
 /// The monitor does not respond.
 pub fn cpu_features(monitor: &mut Monitor) -> Result<CpuFeatures, MonitorError> {
-    let path = monitor.execute("query-cpus-fast", &json!({}))?[0]["qom-path"].clone();
+    let path = cpu_path(monitor)?;
     let words = match monitor.execute("qom-get", &json!({ "path": path, "property": "feature-words" })) {
         // Only x86 has this property.
         Err(MonitorError::Refused { .. }) => return Ok(CpuFeatures::new()),

@@ -17,6 +17,7 @@ use blixard_sys::{boot_time, error_chain};
 use serde_json::json;
 
 use super::attachments::Attachments;
+use super::hardware::Hardware;
 use super::qemu::{self, Info, run_state};
 use super::stream::{Sender, lost, next_response, unexpected};
 use super::wire::{Guest, Hello, Message, PROTOCOL};
@@ -82,7 +83,8 @@ impl Migrator {
     fn transfer(&self, order: &Order) -> Result<Option<Channel>, Failure> {
         let Step::Send { to, address, policy, bandwidth_mib } = &order.step else { return Ok(None) };
         let (pid, guest) = self.check(order)?;
-        let mut link = self.connect(order, (*to, address), guest)?;
+        let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
+        let mut link = self.connect(order, (*to, address), guest, &hardware)?;
         let bandwidth_mib = bandwidth_mib.unwrap_or(self.settings().migration_bandwidth_mib);
         if !self.stream(order, &mut link.channel, pid, (*policy, bandwidth_mib))? {
             return Ok(None);
@@ -91,7 +93,13 @@ impl Migrator {
         Ok(Some(link.channel))
     }
 
-    fn connect(&self, order: &Order, (to, address): (NodeId, &Address), guest: Guest) -> Result<Link, Failure> {
+    fn connect(
+        &self,
+        order: &Order,
+        (to, address): (NodeId, &Address),
+        guest: Guest,
+        hardware: &Hardware,
+    ) -> Result<Link, Failure> {
         let ordered_at = boot_time::now();
         let mut channel = Channel::connect(self.run_dir(), to, address, PROTOCOL).map_err(|error| {
             Failure::Error(sanitise(&format!(
@@ -99,7 +107,8 @@ impl Migrator {
                 error_chain(&error)
             )))
         })?;
-        channel.send(&Hello { instance: self.instance.clone(), attempt: order.attempt, guest }, &[]);
+        let hello = Hello { instance: self.instance.clone(), attempt: order.attempt, guest };
+        channel.send(&hello, &serde_json::to_vec(hardware).map_err(failed)?);
         let deadline = Instant::now() + self.settings().stall_timeout;
         loop {
             if let Some(now) = next_response(&mut channel)? {

@@ -12,6 +12,7 @@ use blixard_host::volumes::qemu::qmp::Monitor;
 use blixard_sys::boot_time;
 
 use super::attachments::Attachments;
+use super::hardware::Hardware;
 use super::qemu::{self, Info, cpu_features, run_state};
 use super::stream::{self, lost, not_loaded};
 use super::wire::{Guest, Response};
@@ -42,9 +43,12 @@ impl Migrator {
     /// Receives the guest. Returns once the order has changed, or the migration has failed.
     pub(super) fn receive(&mut self, order: &Order, from: NodeId) -> Result<Option<Report>, Failure> {
         let Some((pid, guest)) = self.await_hypervisor(order)? else { return Ok(None) };
+        let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
         self.publish(order, Some(Report::Ready), None);
-        let Some(Incoming { mut channel, hello, .. }) = self.await_source(order, from) else { return Ok(None) };
-        let loaded = check_guest(&hello.guest, &guest).and_then(|()| self.load(order, &mut channel, pid));
+        let Some(source) = self.await_source(order, from) else { return Ok(None) };
+        let checked = check_source(&source, &guest, &hardware);
+        let mut channel = source.channel;
+        let loaded = checked.and_then(|()| self.load(order, &mut channel, pid));
         let (paused_at, monitor) = match loaded {
             Ok(Some(loaded)) => loaded,
             Ok(None) => return Ok(None),
@@ -175,19 +179,21 @@ fn await_loaded(monitor: &mut Monitor, timeout: Duration) -> Result<(), Failure>
     Ok(())
 }
 
-/// Checks that the `target`'s hypervisor is the `source`'s, with at least the same CPU features.
-fn check_guest(source: &Guest, target: &Guest) -> Result<(), Failure> {
-    if source.booted != target.booted {
+/// Checks that this host's hypervisor is the `source`'s, with the same hardware and at least the same CPU features.
+fn check_source(source: &Incoming, guest: &Guest, hardware: &Hardware) -> Result<(), Failure> {
+    if source.hello.guest.booted != guest.booted {
         return Err(Failure::Error("the guest has restarted".to_owned()));
     }
+    let expected = match &source.hardware[..] {
+        [] => Hardware::default(),
+        payload => serde_json::from_slice(payload).map_err(failed)?,
+    };
     let missing = |(name, bits): (&String, &u64)| {
-        let missing = bits & !target.cpu.get(name).copied().unwrap_or(0);
+        let missing = bits & !guest.cpu.get(name).copied().unwrap_or(0);
         (missing != 0).then(|| format!("CPUID {name}, bits {missing:#x}"))
     };
-    source.cpu.iter().find_map(missing).map_or(Ok(()), |missing| {
-        Err(Failure::Error(super::sanitise(&format!(
-            "the target lacks a CPU feature that the guest has ({missing})\n\
-             hint: set services.blixard.cpuModel to a model that all hosts support"
-        ))))
-    })
+    match source.hello.guest.cpu.iter().find_map(missing) {
+        Some(bits) => Err(expected.missing_feature(hardware, &bits)),
+        None => expected.check_target(hardware),
+    }
 }

@@ -20,7 +20,7 @@ pub struct Guest {
     pub cpu: CpuFeatures,
 }
 
-/// The first message of a connection.
+/// The first message of a connection. Its payload describes the hardware that the guest sees.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
     pub instance: InstanceId,

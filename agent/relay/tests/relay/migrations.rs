@@ -249,9 +249,56 @@ fn no_memory_is_sent_to_a_target_that_does_not_match() {
         failure
     };
     assert!(refusal(NodeId(3), |_| {}).contains("does not expect this migration"));
-    assert!(refusal(SOURCE, |source| source.guest.qemu.machine().cpu_features = 4).contains("0x1.0:ECX, bits 0x4"));
+    let feature = refusal(SOURCE, |source| source.guest.qemu.machine().cpu_features = 4);
+    assert!(feature.contains("pcid (CPUID 0x1.0:ECX, bits 0x4)") && feature.contains("\",-pcid\""), "{feature}");
+    let width = refusal(SOURCE, |source| source.guest.qemu.machine().address_bits = 46);
+    assert!(width.contains("46 bits, but would have 0") && width.contains("host-phys-bits-limit=0"), "{width}");
     let reboot = |source: &Host| run_dir::write(&source.run_dir.vm_booted(&instance()), &runner("other")).unwrap();
     assert!(refusal(SOURCE, reboot).contains("the guest has restarted"));
+}
+
+/// Returns hosts whose guest has a store disk of which the target's has another byte at `offset`.
+fn with_store_disks(offset: usize) -> Pair {
+    let pair = Pair::new();
+    let mut content = pattern(3, MIB + 512);
+    content[1024..1028].copy_from_slice(&[0xe2, 0xe1, 0xf5, 0xe0]);
+    for host in [&pair.source, &pair.target] {
+        host.guest.qemu.machine().read_only_disk = Some("store.erofs");
+        fs::write(host.volume("store.erofs"), &content).unwrap();
+        content[offset] ^= 1;
+    }
+    pair
+}
+
+#[test]
+fn a_read_only_disk_must_have_the_same_contents_apart_from_its_uuid() {
+    for in_checksum_or_uuid in [1028, 1087] {
+        with_store_disks(in_checksum_or_uuid).transfer();
+    }
+    for offset in [1088, (1 << 20) + 511] {
+        let mut pair = with_store_disks(offset);
+        pair.prepare(SOURCE);
+        pair.send();
+        assert!(pair.source.wait_for_failure().contains("store.erofs has other contents on the target"));
+        assert_eq!(pair.source.guest.qemu.machine().migration, None);
+    }
+}
+
+#[test]
+fn a_disk_is_read_again_only_after_it_has_changed() {
+    let mut pair = with_store_disks(1087);
+    let remembered = |pair: &mut Pair| {
+        pair.target.order(None);
+        pair.target.wait_until(|| pair.target.report().is_none());
+        pair.prepare(SOURCE);
+        fs::read_to_string(pair.target.run_dir.disk_digests()).unwrap()
+    };
+    let marked = remembered(&mut pair).replace(r#""digest":""#, r#""digest":"not computed "#);
+    fs::write(pair.target.run_dir.disk_digests(), &marked).unwrap();
+    assert_eq!(remembered(&mut pair), marked);
+    fs::write(pair.target.volume("new"), "other contents").unwrap();
+    fs::rename(pair.target.volume("new"), pair.target.volume("store.erofs")).unwrap();
+    assert!(!remembered(&mut pair).contains("not computed"));
 }
 
 #[test]

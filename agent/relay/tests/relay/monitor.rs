@@ -28,6 +28,8 @@ pub struct Machine {
     pub memory: Vec<u8>,
     pub ending: Ending,
     pub cpu_features: u64,
+    pub address_bits: u64,
+    pub read_only_disk: Option<&'static str>,
     pub blockers: Vec<&'static str>,
     pub disk: Option<&'static str>,
     /// All commands so far, with their arguments.
@@ -71,7 +73,13 @@ impl Qemu {
             "query-version" => return json!({ "qemu": { "major": 10 } }),
             "query-status" => return json!({ "status": machine.state }),
             "query-migrate" => return json!({ "status": machine.migration, "blocked-reasons": machine.blockers }),
-            "query-block" => return json!([{ "inserted": { "ro": false, "file": machine.disk } }]),
+            "query-block" => {
+                let disks = [(false, machine.disk), (true, machine.read_only_disk)];
+                return json!(disks.map(|(ro, file)| json!({ "inserted": { "ro": ro, "file": file } })));
+            }
+            "qom-list" => return json!([{ "name": "pcid", "type": "bool" }, { "name": "phys-bits", "type": "uint32" }]),
+            "qom-get" if arguments["property"] == "pcid" => return json!(machine.cpu_features != 0),
+            "qom-get" if arguments["property"] == "phys-bits" => return json!(machine.address_bits),
             "qom-get" => {
                 return json!([{ "cpuid-input-eax": 1, "cpuid-register": "ECX", "features": machine.cpu_features }]);
             }

@@ -51,9 +51,21 @@ pub fn list(monitor: &mut Monitor, directory: &Path) -> Result<Vec<Drive>, Monit
 /// # Errors
 /// QEMU does not respond or refuses.
 pub fn writable_images(monitor: &mut Monitor) -> Result<Vec<PathBuf>, MonitorError> {
+    images(monitor, |disk| disk["ro"] == false)
+}
+
+/// Returns the images of all disks that the guest can only read, wherever they are.
+///
+/// # Errors
+/// QEMU does not respond or refuses.
+pub fn read_only_images(monitor: &mut Monitor) -> Result<Vec<PathBuf>, MonitorError> {
+    images(monitor, |disk| disk["ro"] == true)
+}
+
+fn images(monitor: &mut Monitor, is_wanted: fn(&&Value) -> bool) -> Result<Vec<PathBuf>, MonitorError> {
     let disks = monitor.execute("query-block", &json!({}))?;
     let inserted = disks.as_array().into_iter().flatten().map(|disk| &disk["inserted"]);
-    Ok(inserted.filter(|disk| disk["ro"] == false).filter_map(|disk| disk["file"].as_str()).map(image_path).collect())
+    Ok(inserted.filter(is_wanted).filter_map(|disk| disk["file"].as_str()).map(image_path).collect())
 }
 
 /// While a filter such as a backup's is attached, QEMU names an image by the JSON options of its whole chain.

@@ -1,0 +1,102 @@
+//! What a guest sees of its host although its runner is the same. A migration must not change any of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use blixard_core::migration::{Failure, Order};
+use blixard_host::shared_storage::SharedStorage;
+use blixard_host::volumes::VolumeDir;
+use blixard_host::volumes::declared::word;
+use blixard_host::volumes::qemu::drives;
+use serde::{Deserialize, Serialize};
+
+use super::wire::Guest;
+use super::{Migrator, digests, failed, qemu, sanitise};
+
+/// Maximum number of CPU flags that a message names.
+const MAX_NAMED_FLAGS: usize = 4;
+
+/// The payload of [`super::wire::Hello`], as JSON. Release 0.1.0 neither sends nor reads it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Hardware {
+    /// The width of the CPU's physical addresses, by which QEMU also places the PCI window. Known only on x86.
+    address_bits: Option<u64>,
+    /// The names of the CPU's flags. They only explain a difference in [`Guest::cpu`].
+    flags: BTreeSet<String>,
+    /// The digests of the read-only disks, by their paths.
+    disks: BTreeMap<String, String>,
+}
+
+impl Migrator {
+    /// Describes the hardware of the process `pid`. Returns `None` if the order has changed before that.
+    pub(super) fn hardware(&self, order: &Order, pid: i32, guest: &Guest) -> Result<Option<Hardware>, Failure> {
+        let mut hardware = Hardware::default();
+        let mut monitor = self.monitor(pid)?;
+        if !guest.cpu.is_empty() {
+            hardware.address_bits = qemu::address_bits(&mut monitor).map_err(failed)?;
+            hardware.flags = qemu::cpu_flags(&mut monitor).map_err(failed)?;
+        }
+        let images = drives::read_only_images(&mut monitor).map_err(failed)?;
+        // QEMU serves one client at a time, and a disk may be large.
+        drop(monitor);
+        let storage = SharedStorage::of_runner(guest.booted.as_str().as_ref()).map_err(failed)?;
+        let directory = self.directory();
+        for image in images {
+            let name = image.to_string_lossy();
+            let path = directory.join(&image);
+            let is_copied = order.copy.is_some() && path.parent() == Some(&directory);
+            let is_shared = storage.as_ref().is_some_and(|storage| path.starts_with(&storage.mount_point));
+            if is_copied || is_shared || VolumeDir::is_runtime_disk(&name) {
+                continue;
+            }
+            match digests::digest_of(self.run_dir(), &path, || self.has_order(order)) {
+                Ok(Some(digest)) => _ = hardware.disks.insert(name.into_owned(), digest),
+                Ok(None) => return Ok(None),
+                // It is the address of a server, such as `nbd://HOST`.
+                Err(error) if error.kind() == io::ErrorKind::NotFound && name.contains(':') => {}
+                Err(error) => return Err(refusal(&format!("cannot read the disk {}: {error}", word(&image)))),
+            }
+        }
+        Ok(Some(hardware))
+    }
+}
+
+fn refusal(message: &str) -> Failure {
+    Failure::Error(sanitise(message))
+}
+
+impl Hardware {
+    /// Checks that the `target` has the same disks and address width as this source.
+    pub(super) fn check_target(&self, target: &Self) -> Result<(), Failure> {
+        if let Some((own, other)) = self.address_bits.zip(target.address_bits).filter(|(own, other)| own != other) {
+            return Err(refusal(&format!(
+                "the guest's physical addresses have {own} bits, but would have {other} on the target\n\
+                 hint: append \",host-phys-bits-limit={}\" to services.blixard.cpuModel, or to \"host\" if it is not set",
+                own.min(other)
+            )));
+        }
+        match self.disks.iter().find(|(path, digest)| target.disks.get(*path) != Some(digest)) {
+            None => Ok(()),
+            Some((path, _)) => Err(refusal(&format!(
+                "the read-only disk {} has other contents on the target\n\
+                 hint: build the VM on one machine and copy it to all hosts; until then, move it with --no-live",
+                word(path)
+            ))),
+        }
+    }
+
+    /// Returns why a `target` that lacks these CPUID `bits` cannot receive the guest of this source.
+    pub(super) fn missing_feature(&self, target: &Self, bits: &str) -> Failure {
+        let flags: Vec<_> = self.flags.difference(&target.flags).take(MAX_NAMED_FLAGS).map(String::as_str).collect();
+        let hint = "set services.blixard.cpuModel to a model that all hosts support";
+        if flags.is_empty() {
+            return refusal(&format!("the target lacks a CPU feature that the guest has ({bits})\nhint: {hint}"));
+        }
+        refusal(&format!(
+            "the target lacks CPU features that the guest has: {} ({bits})\nhint: {hint}, or append \",-{}\" to it",
+            flags.join(", "),
+            flags.join(",-")
+        ))
+    }
+}
