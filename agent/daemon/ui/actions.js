@@ -19,7 +19,7 @@ const ACTIONS = {
     title: "Drain",
     call: "SetAvailability",
     of: "host",
-    effect: "No new VMs will be placed on this host. Its VMs will stop one at a time.",
+    effect: "No new VMs will be placed on this host. Its VMs will migrate live if they can; the others will stop one at a time.",
     hasPlan: true,
   },
   uncordon: {
@@ -38,7 +38,7 @@ const ACTIONS = {
     title: "Move",
     call: "Move",
     of: "instance",
-    effect: "The instance will stop once the target host has its runner and any volumes, then start there.",
+    effect: "Once the target host has its runner and any volumes, the instance will migrate live if it can, or else restart there.",
     hasPlan: true,
   },
   start: {

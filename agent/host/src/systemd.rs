@@ -49,6 +49,7 @@ use crate::console::service;
 use crate::fence;
 use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
+use crate::migration::script::memory_max_mib;
 use crate::nix::{Archives, NixError, NixStore, StorePeers};
 use crate::run_dir::{self, Account, FileError, InstalledTask, InstalledVm, RunDir, RunRecord};
 use crate::shared_storage::identity;
@@ -144,7 +145,7 @@ impl<N: NixStore> Systemd<N> {
             }
             self.install_vm(vm, epoch).await
         };
-        let (job, limited) = self.services.begin_start(&unit, vm.cpus, vm.memory_max_mib, installed).await?;
+        let (job, limited) = self.services.begin_start(&unit, vm.cpus, memory_max_mib(vm), installed).await?;
         let started = tokio::time::timeout(START_JOB_TIMEOUT, wait_for_start(unit, job)).await.unwrap_or(Ok(()));
         let kept = match limited {
             Ok(()) => self.runners.confirm_kept(vm).await,

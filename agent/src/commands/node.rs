@@ -73,8 +73,9 @@ Examples:
     },
     /// Drain a host: evacuate its VMs and wait until it is empty
     ///
-    /// VMs are stopped one at a time. Each then starts on another host, or waits for capacity. At least `minAvailable`
-    /// replicas of a VM keep running (by default all but one). A VM with replicated volumes starts on its standby.
+    /// Guests migrate live if they can. The others are stopped one at a time, and each then starts on another host, or
+    /// waits for capacity. At least `minAvailable` replicas of a VM keep running (by default all but one). A VM with
+    /// replicated volumes moves to its standby.
     /// Other VMs with volumes remain stopped, unless they have `volumes.moveOnDrain` or --with-volumes is given. Tasks
     /// run to completion. The host remains drained until `blixard node uncordon`.
     ///

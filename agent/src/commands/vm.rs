@@ -193,11 +193,11 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Move an instance to another host by restarting it there
+    /// Move an instance to another host, live if possible
     ///
-    /// This is not a live migration. The target host fetches the runner, and then the instance is shut down and boots
-    /// on the target host. The command waits until the instance is running. The instance is not pinned, so it can move
-    /// again, for example when that host is drained.
+    /// A guest that can migrate live keeps running; `blixard explain` says whether it can. Any other is shut down once
+    /// the target host has its runner, and boots there. The command waits until the instance is running. The instance
+    /// is not pinned, so it can move again, for example when that host is drained.
     ///
     /// Volumes are copied first, while the instance keeps running. This also works for a stopped VM. The move continues
     /// if the command is interrupted.

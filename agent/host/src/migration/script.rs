@@ -9,6 +9,7 @@ use std::process::Command;
 
 use blixard_core::limits;
 use blixard_core::migration::{Blocker, Mobility};
+use blixard_core::unit::VmUnit;
 use blixard_sys::input;
 
 use crate::disk_watch::qemu::has_writable_disk;
@@ -32,6 +33,15 @@ pub fn mobility(runner: &Path) -> Option<Mobility> {
     hypervisor_of(runner).filter(|name| name == "qemu")?;
     let script = QemuScript::read(&runner.join("bin/microvm-run"));
     Some(script.map_or(Mobility::Blocked(Blocker::Script), |script| script.mobility(store_share::is_requested(runner))))
+}
+
+/// Returns the `MemoryMax` of a VM's unit in MiB: its declared limit, and what QEMU needs to mirror and migrate the guest.
+///
+/// A mirror copies each write that is in flight, and those can be all of the guest's memory. Shared memory and the bitmaps
+/// of a migration take less than 1/256 of it.
+pub fn memory_max_mib(vm: &VmUnit) -> u64 {
+    let script = QemuScript::read(&Path::new(vm.runner.as_str()).join("bin/microvm-run"));
+    vm.memory_max_mib.saturating_add(script.map_or(0, |script| script.headroom_mib(vm.memory_max_mib)))
 }
 
 pub struct QemuScript {
@@ -109,10 +119,18 @@ impl QemuScript {
     }
 
     fn lacks_error_policy(&self) -> bool {
-        let arguments = &self.text[self.program_end..];
-        arguments.contains("virtio-blk")
+        self.text[self.program_end..].contains("virtio-blk")
             && !self.text.contains("werror")
-            && has_writable_disk(&words(arguments).collect::<Vec<_>>())
+            && self.has_writable_disk()
+    }
+
+    fn has_writable_disk(&self) -> bool {
+        has_writable_disk(&words(&self.text[self.program_end..]).collect::<Vec<_>>())
+    }
+
+    fn headroom_mib(&self, limit_mib: u64) -> u64 {
+        let for_mirrors = if self.has_writable_disk() { limit_mib } else { 0 };
+        for_mirrors.saturating_add(limit_mib / 256)
     }
 
     fn with_arguments(&self, path: &Path, prelude: &str, arguments: &str) -> Command {
@@ -160,6 +178,15 @@ mod tests {
         ] {
             assert_eq!(mobility(arguments, shares_store), expected, "{arguments}");
         }
+    }
+
+    #[test]
+    fn the_memory_limit_has_room_for_a_migration_and_for_the_mirror_of_a_writable_disk() {
+        let headroom = |drive: &str| {
+            let script = QemuScript::parse(format!("#!/bin/sh\nexec qemu-system-x86_64 -drive '{drive}'\n"));
+            script.unwrap().headroom_mib(65_536)
+        };
+        assert_eq!(["file=a.img,read-only=on", "file=a.img"].map(headroom), [256, 65_792]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use blixard_core::migration::Mobility;
-use blixard_core::types::{Attempt, Generation, InstanceId, NodeEpoch, StorePath};
+use blixard_core::types::{Attempt, InstanceId, NodeEpoch, StorePath};
 use blixard_core::unit::{Incoming, Observed, VmUnit};
 
 use super::{Systemd, UnitsError, file_error, runners};
@@ -60,7 +60,7 @@ impl<N: NixStore> Systemd<N> {
         if held_for(&self.run_dir, instance) != Some(attempt) {
             return Ok(());
         }
-        self.power_off_vm(instance, Generation(u64::MAX)).await?;
+        self.terminate_vm(instance).await?;
         self.stop_vm(instance).await
     }
 }

@@ -18,6 +18,7 @@ use super::{Systemd, UnitsError, file_error, vm_unit};
 use crate::guest::exec::{self, Connection, ExecError, quoted};
 use crate::guest::live_update::{self, NeedsRestart, Switch};
 use crate::guest::network;
+use crate::migration::script::memory_max_mib;
 use crate::nix::NixStore;
 use crate::run_dir::{self, InstalledVm, RunDir};
 
@@ -74,7 +75,7 @@ impl<N: NixStore> Systemd<N> {
                 .map_err(|source| UnitsError::Start { unit: unit.clone(), source })?;
         }
         self.install_vm(vm, epoch).await?;
-        self.services.set_limits(&unit, vm.cpus, vm.memory_max_mib).await?;
+        self.services.set_limits(&unit, vm.cpus, memory_max_mib(vm)).await?;
         if before.is_some() { self.runners.confirm_kept(vm).await } else { Ok(()) }
     }
 

@@ -66,6 +66,7 @@ with subtest("a move keeps the guest's memory, its login and its console, and re
     assert wait_for_no_migration(hosts, "cache-0") is target
     check_boots()
     assert [run.host for run in pulses.runs["cache-0"]] == [source.name, target.name]
+    assert "Failed with result" not in source.succeed("journalctl --unit 'blixard-*@cache-0.service'")
     before, after = pulses.runs["cache-0"]
     print(f"  the guest was silent for {(after.first - before.last) * 1000:.0f} ms; reported pause: {pause_ms} ms")
     assert pause_ms > 0

@@ -29,9 +29,12 @@ pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut 
     let Some(to) = current.map(|one| one.to).or_else(|| Some(state.migration_request(id)?.to)) else { return };
     let host = state.name_of(to);
     let awaits_copy = state.standby(id).is_some_and(|standby| standby.copy != CopyState::InSync);
+    let hosts = state.running_placement(id).map(|placement| placement.node).into_iter().chain([to]);
+    let awaits_turn = hosts.flat_map(|node| state.migrations_on(node)).any(|other| state.migration(other).is_some());
     let (phase, what) = match current.map(|migration| migration.phase) {
         None if awaits_copy => (MigrationPhase::Waiting, "waiting for the copy of its volumes"),
-        None => (MigrationPhase::Waiting, "waiting for another migration to end"),
+        None if awaits_turn => (MigrationPhase::Waiting, "waiting for another migration to end"),
+        None => (MigrationPhase::Waiting, "about to begin"),
         Some(Phase::Checking | Phase::Preparing) => (MigrationPhase::Preparing, "starting its runner there"),
         Some(Phase::Copying) => (MigrationPhase::Copying, "copying its memory"),
         Some(Phase::Activating) => (MigrationPhase::Resuming, "resuming it there"),
