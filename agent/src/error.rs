@@ -177,8 +177,13 @@ pub enum BackupError {
 /// Why an instance has no volumes on this host.
 #[derive(Debug, thiserror::Error)]
 pub enum NotLocal {
-    #[error("the volumes of {name} are on {node}\nhint: run this command on {node}")]
+    #[error("the volumes of {name} are on {node}\nhint: run this command on {node}, without --on")]
     Elsewhere { name: String, node: String },
+    #[error(
+        "the volumes of {name} are on {node}\nhint: restore them there, or run `blixard node confirm-dead {node}` first \
+         if that host is lost"
+    )]
+    NotLost { name: String, node: String },
     #[error(
         "{name} has no volumes\nhint: `blixard vm volumes` lists all volumes, except those on shared storage, which \
          the storage itself must back up"

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 
 use crate::api::Service;
 use crate::api::volume_reports::{self, MAX_ENTRIES, REFRESH_INTERVAL};
-use crate::config::Config;
+use crate::config::{Backups, Config};
 use crate::disk_task::DiskTask;
 use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob};
 
@@ -76,8 +76,8 @@ pub async fn run<U: Units>(
         // The read fails if the agent is shutting down.
         let Ok((context, disk_problems)) = gathered else { return };
         let all_jobs = jobs.clone();
-        let has_restic = config.backups.restic.is_some();
-        let inspect = move || Findings::of(&context, &all_jobs.all(), has_restic);
+        let targets = config.backups.clone();
+        let inspect = move || Findings::of(&context, &all_jobs.all(), &targets);
         findings = disk.run(|| tokio::task::spawn_blocking(inspect)).await.unwrap_or(findings);
         let observed = jobs.all();
         let mut report = report(config.name().as_str(), &run_dir, &observed, &findings);
@@ -136,11 +136,10 @@ struct Findings {
 }
 
 impl Findings {
-    fn of(context: &Context, jobs: &[ObservedJob], has_restic: bool) -> Self {
+    fn of(context: &Context, jobs: &[ObservedJob], targets: &Backups) -> Self {
         let directories = context.volumes.set_aside_directories();
         let mut problems = set_aside::problems(&context.host, &directories);
-        problems.extend(backups::problems(context, jobs));
-        problems.extend(has_restic.then(|| backups::failed_prune(context, jobs)).flatten());
+        problems.extend(backups::problems(context, jobs, targets));
         problems.extend(declared::problems(context));
         Self { problems, set_aside: set_aside::copies(&directories) }
     }

@@ -905,7 +905,7 @@ pub struct StartVolumeJobRequest {
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeJobSpec {
-    /// Such as db-0. Empty for initialize and prune.
+    /// Such as db-0. May be empty for initialize, prune and record-damage.
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
     /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback, undo-update,

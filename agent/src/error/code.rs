@@ -83,7 +83,9 @@ impl CliError {
             Self::AmbiguousInstance { .. }
             | Self::DuplicateLabel { .. }
             | Self::Fit(FitError::Invalid { .. } | FitError::Forecast(_)) => ErrorCode::InvalidArgument,
-            Self::LocalOnly | Self::NotLocal(NotLocal::Elsewhere { .. }) => ErrorCode::WrongHost,
+            Self::LocalOnly | Self::NotLocal(NotLocal::Elsewhere { .. } | NotLocal::NotLost { .. }) => {
+                ErrorCode::WrongHost
+            }
             Self::Backup(BackupError::Exists { .. }) => ErrorCode::AlreadyExists,
             Self::Backup(_) => ErrorCode::BackupFailed,
             Self::Adopt(_) | Self::Import(_) => ErrorCode::ImportFailed,

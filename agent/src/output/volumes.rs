@@ -120,7 +120,9 @@ pub fn jobs(jobs: &[proto::VolumeJob], style: Style) -> String {
 pub fn backups(backups: &[proto::VolumeBackup], style: Style) -> String {
     let volume = |volume: &proto::BackupVolume| {
         let is_legacy = volume.id.is_empty() || volume.id.starts_with("legacy:");
-        let id = if is_legacy { "no id".to_owned() } else { volume.id.chars().take(SHORT_ID_CHARS).collect() };
+        // A volume that was restored from another cluster has the id `ORIGIN@CLUSTER`.
+        let parts: Vec<_> = volume.id.split('@').map(|part| format!("{part:.SHORT_ID_CHARS$}")).collect();
+        let id = if is_legacy { "no id".to_owned() } else { parts.join("@") };
         format!("{} ({}, {id})", volume.image, size(volume.bytes))
     };
     let row = |backup: &proto::VolumeBackup| -> Vec<Cell> {

@@ -1,6 +1,7 @@
 //! The jobs that make backups, verify them, and remove the surplus.
 
 use std::num::NonZeroUsize;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use blixard_core::types::{InstanceId, Timestamp};
@@ -38,8 +39,11 @@ impl Job {
         let kind = TargetKind::from_name(&self.spec.target);
         let overview = self.cluster.overview()?;
         let store: Box<dyn Store> = match (&self.local.directory, kind, &backups.directory, &backups.restic) {
-            (Some(path), ..) | (None, Some(TargetKind::Directory), Some(path), _) => {
-                Box::new(Directory::backups(path, &source))
+            // The host remembers damage by the target's path, so each target must have only one.
+            (_, Some(TargetKind::Directory), Some(path), _) => Box::new(Directory::backups(path, &source)),
+            (Some(path), ..) => {
+                let path: PathBuf = std::path::absolute(path).as_ref().unwrap_or(path).components().collect();
+                Box::new(Directory::backups(&path, &source))
             }
             (None, Some(TargetKind::Restic), _, Some(settings)) => {
                 Box::new(Repository::new(Client { settings, node: self.config.name(), cluster: overview.id }, &source))

@@ -42,6 +42,8 @@ pub enum JobError {
     LevelTooLow { node: String },
     #[error("{0} already has volumes on this host\nhint: choose another name with --as")]
     Exists(InstanceId),
+    #[error("{0} has already run in this cluster\nhint: choose another name with --as")]
+    Taken(InstanceId),
     #[error(
         "{0} has no snapshot from before the update\nhint: set snapshotBeforeUpdate for future updates, or roll back \
          without --volumes"

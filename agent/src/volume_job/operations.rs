@@ -48,7 +48,7 @@ impl Job {
         match kind {
             VolumeOperation::Backup => self.back_up(),
             VolumeOperation::Restore => self.restore(&self.target()?, "backup"),
-            VolumeOperation::PlanRestore => self.plan_restore(&self.target()?),
+            VolumeOperation::PlanRestore => self.plan_restore(self.target()?),
             VolumeOperation::Forget => self.forget(),
             VolumeOperation::Verify => self.verify(),
             VolumeOperation::VerifyStandby => self.verify_standby(),
@@ -65,7 +65,7 @@ impl Job {
             VolumeOperation::DeleteCopy => self.delete_copy(),
             VolumeOperation::RestoreCopy => self.restore_copy(),
             VolumeOperation::Rollback => self.restore(&self.snapshots(), "snapshot"),
-            VolumeOperation::PlanRollback => self.plan_restore(&self.snapshots()),
+            VolumeOperation::PlanRollback => self.plan_restore(self.snapshots()),
             VolumeOperation::UndoUpdate => self.undo_update(),
             VolumeOperation::PlanUndoUpdate => self.plan_undo_update(),
             VolumeOperation::Initialize | VolumeOperation::Prune | VolumeOperation::RecordDamage => {
@@ -104,11 +104,15 @@ impl Job {
 
     fn list(&self, target: &Target<'_>) -> Result<Outcome, JobError> {
         let backups = self.describe(target, target.operation.list(&*target.store)?);
-        Ok(Outcome {
-            backups,
-            warnings: self.mount_warning(&*target.store).into_iter().collect(),
-            ..Outcome::default()
-        })
+        let mut warnings = Vec::from_iter(self.mount_warning(&*target.store));
+        if target.operation.target.is_some() && !self.volumes.path(&self.instance.to_string()).exists() {
+            warnings.push(format!(
+                "{} does not have these volumes, so it may not know that a backup is damaged; `blixard volume verify` \
+                 reads them",
+                self.config.name()
+            ));
+        }
+        Ok(Outcome { backups, warnings, ..Outcome::default() })
     }
 
     pub(super) fn describe(&self, target: &Target<'_>, verdicts: Vec<Verdict>) -> Vec<proto::VolumeBackup> {

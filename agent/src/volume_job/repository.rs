@@ -10,6 +10,7 @@ use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::progress::{Progress, Step};
 use blixard_host::volumes::restic::client::Client;
+use blixard_host::volumes::restic::error::ResticError;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 
@@ -27,20 +28,26 @@ impl RepositoryJob<'_> {
     pub fn perform(&self, spec: &proto::VolumeJobSpec) -> Result<Outcome, JobError> {
         let settings = self.config.backups.restic.as_ref().ok_or(JobError::Unsupported)?;
         let client = Client { settings, node: self.config.name(), cluster: self.cluster.overview()?.id };
+        let volumes = VolumeDir::new(&self.config.node.data_dir);
         let message = if spec.operation() == Some(VolumeOperation::Initialize) {
             client.initialize(self.progress)?;
             "the repository exists".to_owned()
         } else if spec.operation() == Some(VolumeOperation::RecordDamage) {
-            let volumes = VolumeDir::new(&self.config.node.data_dir);
             volumes.distrust_backups(&settings.location(), spec.instance.parse().ok().as_ref())?;
-            "this host's other backups in the repository are unverified until they are read back".to_owned()
+            "this host's backups in the repository count as good only once they have been read back".to_owned()
         } else if let Some(job) = self.delegate_prune(spec)? {
             format!("{} prunes the repository, in job {}", job.host, job.id)
         } else {
-            when_unobstructed(LOCK_TIMEOUT, self.progress, || {
+            let pruned = when_unobstructed(LOCK_TIMEOUT, self.progress, || {
                 self.progress.begin(Step::Pruning, 0);
                 client.prune(self.progress)
-            })?;
+            });
+            if matches!(pruned, Err(OperationError::Restic(ResticError::Damaged { .. }))) {
+                // Until the next prune, the report of this error has the same effect on any host that misses this.
+                _ = volumes.distrust_backups(&settings.location(), None);
+                self.announce_damage();
+            }
+            pruned?;
             "the repository was pruned".to_owned()
         };
         Ok(Outcome { message, ..Outcome::default() })
@@ -73,6 +80,13 @@ impl RepositoryJob<'_> {
         let hosts = self.cluster.overview()?.reachable_hosts();
         let mut earlier = hosts.iter().take_while(|host| host.as_str() < self.config.name().as_str());
         earlier.find_map(|host| self.start_on(host, VolumeOperation::Prune).transpose()).transpose()
+    }
+
+    fn announce_damage(&self) {
+        let hosts = self.cluster.overview().map(|overview| overview.reachable_hosts()).unwrap_or_default();
+        for host in hosts.iter().filter(|host| *host != self.config.name().as_str()) {
+            _ = self.start_on(host, VolumeOperation::RecordDamage);
+        }
     }
 
     fn shared_name(&self) -> Option<String> {

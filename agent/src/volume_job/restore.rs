@@ -9,6 +9,8 @@ use blixard_host::launcher::account::AccountIds;
 use blixard_host::volumes::catalog::{Backup, Catalog};
 use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::guest::{Guest as _, RunState};
+use blixard_host::volumes::import::ImportError;
+use blixard_host::volumes::operation::Operation;
 use blixard_host::volumes::progress::Step;
 use blixard_host::volumes::restore::{Role, StagedRestore};
 use blixard_host::volumes::snapshots::snapshot_for;
@@ -17,6 +19,7 @@ use blixard_proto::state::{InstanceState, JobState, Label as _, LeaseState, Roll
 
 use super::backups::Target;
 use super::{Job, JobError, Outcome};
+use crate::error::CliError;
 
 /// Timeout for an instance that is stopping.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -25,12 +28,15 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Job {
     /// Returns the entry of `target` that [`Self::restore`] would use, after the same checks.
-    pub(super) fn plan_restore(&self, target: &Target<'_>) -> Result<Outcome, JobError> {
+    pub(super) fn plan_restore(&self, Target { store, operation }: Target<'_>) -> Result<Outcome, JobError> {
         self.checked_role()?;
-        let catalog = target.store.catalog(&self.progress)?;
-        let chosen = catalog.get(target.operation.choose(&catalog, self.name())?.name);
+        let catalog = store.catalog(&self.progress)?;
+        let chosen = catalog.get(operation.choose(&catalog, self.name())?.name);
+        // With `--as`, the job's instance is not the one whose damage is remembered.
+        let source = self.spec.instance.parse().map_err(|_| JobError::Unsupported)?;
+        let target = Target { store, operation: Operation { instance: &source, ..operation } };
         let verdicts = chosen.map(|entry| target.operation.known_verdict(&catalog, entry));
-        Ok(Outcome { backups: self.describe(target, verdicts.into_iter().collect()), ..Outcome::default() })
+        Ok(Outcome { backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
     }
 
     fn checked_role(&self) -> Result<Role, JobError> {
@@ -170,7 +176,10 @@ impl Job {
     pub(super) fn role(&self) -> Result<Role, JobError> {
         let (instance, own) = (self.instance.clone(), self.config.name());
         if !self.spec.restore_as.is_empty() {
-            self.cluster.ensure_unused(&instance, own)?;
+            match self.cluster.ensure_unused(&instance, own) {
+                Err(CliError::Import(ImportError::Taken { .. })) => return Err(JobError::Taken(instance)),
+                checked => checked?,
+            }
             let is_new = self.volumes.images(&instance.to_string())?.is_some_and(|images| images.is_empty());
             return if is_new { Ok(Role::Copy) } else { Err(JobError::Exists(instance)) };
         }

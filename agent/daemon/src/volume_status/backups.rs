@@ -1,17 +1,21 @@
 //! The problems of backups that only their host knows. They come from the volumes' notes and from the jobs since its boot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use blixard_host::volumes::backup_history::{BackupHistory, Failure, TargetKind};
+use blixard_host::volumes::declared::word;
 use blixard_host::volumes::error::REPAIR_HINT;
+use blixard_host::volumes::restic::removal_hint;
 use blixard_proto::api::{Problem, VolumeJob};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{JobState, VolumeOperation};
 
 use super::context::Context;
+use crate::config::Backups;
 use crate::volume_jobs::ObservedJob;
 
-pub fn problems(context: &Context, jobs: &[ObservedJob]) -> Vec<Problem> {
+pub fn problems(context: &Context, jobs: &[ObservedJob], targets: &Backups) -> Vec<Problem> {
     let mut by_instance = BTreeMap::<&str, Vec<&VolumeJob>>::new();
     for job in jobs.iter().map(|job| &job.record.job) {
         if let Some(spec) = &job.spec {
@@ -22,7 +26,7 @@ pub fn problems(context: &Context, jobs: &[ObservedJob]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for instance in context.instances.iter().map(ToString::to_string) {
         let history = context.volumes.read_note(&instance).unwrap_or_default().backups;
-        problems.extend(damaged(&instance, &history));
+        problems.extend(damaged(&context.host, &instance, &history, targets));
         for kind in history.expected_since.keys() {
             let is_in_target = |job: &&VolumeJob| job.spec.as_ref().is_some_and(|spec| spec.target == kind.as_str());
             let jobs = jobs_of(&instance).iter().copied().filter(is_in_target).collect();
@@ -32,13 +36,15 @@ pub fn problems(context: &Context, jobs: &[ObservedJob]) -> Vec<Problem> {
             problems.extend(target.failed_retention());
         }
     }
+    if targets.restic.is_some() {
+        problems.extend(failed_prune(context, jobs_of("")));
+    }
     problems
 }
 
 /// Reports the last prune if it has failed. That is stored, because the next one may be a week after a reboot.
-pub fn failed_prune(context: &Context, jobs: &[ObservedJob]) -> Option<Problem> {
-    let jobs: Vec<_> = jobs.iter().map(|job| &job.record.job).collect();
-    let Failure { message, hint } = match last_outcome(&jobs, &[VolumeOperation::Prune]) {
+fn failed_prune(context: &Context, jobs: &[&VolumeJob]) -> Option<Problem> {
+    let Failure { message, hint } = match last_outcome(jobs, &[VolumeOperation::Prune]) {
         Some(job) => {
             let hint = Some(job.hint.clone()).filter(|hint| !hint.is_empty());
             let failure = has_failed(job).then(|| Failure { message: job.message.clone(), hint });
@@ -49,20 +55,35 @@ pub fn failed_prune(context: &Context, jobs: &[ObservedJob]) -> Option<Problem> 
         None => context.volumes.prune_failure()?,
     };
     let message = format!("the last prune of the restic repository failed: {message}");
-    let hint = hint.unwrap_or_else(|| format!("run `blixard volume prune --on {}` to try again", context.host));
-    Some(Problem::new(ProblemCode::BackupRetentionFailed, Subject::Host(&context.host), message, hint))
+    let command = format!("`blixard volume prune --on {}`", context.host);
+    let (code, hint) = match hint {
+        Some(hint) if hint == REPAIR_HINT => (ProblemCode::BackupDamaged, format!("{hint}; finally, run {command}")),
+        hint => (ProblemCode::BackupRetentionFailed, hint.unwrap_or_else(|| format!("run {command} to try again"))),
+    };
+    Some(Problem::new(code, Subject::Host(&context.host), message, hint))
 }
 
-fn damaged(instance: &str, history: &BackupHistory) -> impl Iterator<Item = Problem> {
-    history.damaged.iter().map(move |(location, names)| {
-        let names = names.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+fn damaged(host: &str, instance: &str, history: &BackupHistory, targets: &Backups) -> Vec<Problem> {
+    let problem = |(location, names): (&String, &BTreeSet<String>)| {
         let hint = if history.read_since_damage.contains_key(location) {
-            REPAIR_HINT.to_owned()
+            // No command can reach a repository that is no longer configured.
+            targets.restic.as_ref()?;
+            format!(
+                "{REPAIR_HINT}; if a backup stays damaged, {}, and verify again",
+                removal_hint(instance, names.first()?)
+            )
         } else {
-            format!("check that storage, make a new backup, delete the damaged ones, and run `blixard volume verify {instance}`")
+            let verify = if targets.directory.as_deref() == Some(Path::new(location)) {
+                format!("`blixard volume verify {instance}`")
+            } else {
+                format!("`blixard volume verify {instance} --from {}` on {host}", word(location))
+            };
+            format!("check that storage, make a new backup, delete the damaged ones, and run {verify}")
         };
-        Problem::damaged_backups(instance, location, &names, hint)
-    })
+        let names = names.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        Some(Problem::damaged_backups(instance, location, &names, hint))
+    };
+    history.damaged.iter().filter_map(problem).collect()
 }
 
 /// What is known about the backups of one instance in one configured target.
@@ -90,7 +111,15 @@ impl Target<'_> {
 
     fn failed_backup(&self) -> Option<Problem> {
         let Self { host, instance, kind, .. } = self;
-        if self.jobs.iter().all(|job| job.operation() != Some(VolumeOperation::Backup)) {
+        // The volumes may have been on another host since a job here, so their note decides whether that is the last.
+        let last_success = self.history.expected_since.get(kind).copied().unwrap_or_default();
+        let is_current = |job: &&VolumeJob| {
+            job.operation() == Some(VolumeOperation::Backup)
+                && job.state() != Some(JobState::Succeeded)
+                && (job.started_at >= last_success.0 || !job.is_finished())
+        };
+        let jobs: Vec<_> = self.jobs.iter().copied().filter(is_current).collect();
+        if jobs.is_empty() {
             // The backups that were queued behind this one have left no trace.
             return self.history.unfinished.contains(kind).then(|| {
                 let message = format!("the last backup of {instance} failed, or was interrupted by a reboot or a move");
@@ -98,7 +127,7 @@ impl Target<'_> {
                 self.problem(ProblemCode::BackupFailed, message, hint)
             });
         }
-        let job = last_outcome(&self.jobs, &[VolumeOperation::Backup]).filter(|job| has_failed(job))?;
+        let job = last_outcome(&jobs, &[VolumeOperation::Backup])?;
         let message = format!("the last backup of {instance} failed: {}", job.message);
         let hint = hint_of(job, format!("run {} to try again", self.backup_command()));
         Some(self.problem(ProblemCode::BackupFailed, message, hint))
@@ -122,7 +151,7 @@ impl Target<'_> {
         let job = last_outcome(&self.jobs, &[VolumeOperation::Verify, VolumeOperation::Backup])?;
         let is_of_all = job.spec.as_ref().is_some_and(|spec| spec.name.is_empty());
         let is_relevant =
-            job.operation() == Some(VolumeOperation::Verify) && self.history.made_on.contains_key(&self.kind);
+            job.operation() == Some(VolumeOperation::Verify) && self.history.made_in.contains_key(&self.kind);
         (is_relevant && is_of_all && has_failed(job) && job.backups.is_empty()).then(|| {
             let message = format!("the last verification of the backups of {} failed: {}", self.instance, job.message);
             let hint = hint_of(job, format!("run {} to try again", self.verify_command()));

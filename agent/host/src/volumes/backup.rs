@@ -38,7 +38,7 @@ impl Operation<'_> {
             self.volumes.check_mounts(path, options.mount_point, options.allow_unmounted)?;
         }
         let catalog = store.open_for_writing(self.progress);
-        self.record_presence(&catalog)?;
+        self.record_presence(store, &catalog)?;
         catalog
     }
 
@@ -63,8 +63,11 @@ impl Operation<'_> {
         let recorded = self.update_note(|note| {
             note.backups.sequence = sequence;
             note.record_backup(self.target, self.now);
-            note.backups.made_on.extend(self.target.map(|kind| (kind, self.node.clone())));
+            note.backups.made_in.extend(self.target.map(|kind| (kind, self.scope_of(store))));
             note.backups.retain(&catalog.location, |known| *known == name || catalog.get(known).is_some());
+            if store.deduplicates() {
+                note.backups.forget_other_repositories(&catalog.location);
+            }
             if !self.is_target_damaged {
                 let own = catalog.entries().iter().filter(|entry| !self.is_foreign(entry));
                 note.backups.end_suspicion(&catalog.location, own.map(|entry| &entry.name));

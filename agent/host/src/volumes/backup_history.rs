@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_core::types::{InstanceId, NodeName, Timestamp};
+use blixard_core::types::{InstanceId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::note::{Note, VolumeId};
@@ -65,8 +65,8 @@ pub struct BackupHistory {
     pub verified: BTreeMap<String, String>,
     /// For each deduplicating target with damage, the backups that have been read back since that was found.
     pub read_since_damage: BTreeMap<String, BTreeSet<String>>,
-    /// For each configured target, the host that made the last backup to it.
-    pub made_on: BTreeMap<TargetKind, NodeName>,
+    /// For each configured target, the server or share that got the last backup, or else the host that made it.
+    pub made_in: BTreeMap<TargetKind, String>,
     /// The configured targets to which the last attempt has not succeeded, or not yet.
     pub unfinished: BTreeSet<TargetKind>,
     /// The configured targets that had none of the earlier backups when they were last listed.
@@ -92,6 +92,12 @@ impl BackupHistory {
             names.retain(&exists);
         }
         self.damaged.retain(|_, names| !names.is_empty());
+    }
+
+    /// Forgets the damage of any repository that the one at `location` has replaced.
+    pub(super) fn forget_other_repositories(&mut self, location: &str) {
+        self.damaged.retain(|known, _| known == location || !self.read_since_damage.contains_key(known));
+        self.read_since_damage.retain(|known, _| known == location);
     }
 
     /// Trusts new backups at `location` again, if one has just been read back, and so have all `earlier` ones.

@@ -16,9 +16,9 @@ use super::space::SpaceError;
 use crate::launcher::account::AccountError;
 
 /// The way to a restic repository that works again.
-pub const REPAIR_HINT: &str = "run `restic-blixard check --read-data` and the `restic-blixard repair` commands that it \
-                               names, and then `blixard volume backup --target restic` and `blixard volume verify \
-                               --target restic`";
+pub const REPAIR_HINT: &str = "run `restic-blixard check --read-data`, any `restic-blixard repair` commands that it names, \
+                               and `restic-blixard repair index`; then run `blixard volume backup --target restic` and \
+                               `blixard volume verify --target restic`";
 
 /// Why an operation failed. The volumes and all earlier backups are unchanged, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]

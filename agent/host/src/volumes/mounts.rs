@@ -90,10 +90,22 @@ pub fn mounted_instances(root: &Path) -> BTreeSet<InstanceId> {
     mount_points(MOUNTS).iter().filter_map(instance).collect()
 }
 
+/// Returns `path` with the share that it is on, if that is a network file system.
+pub(super) fn network_name(path: &Path) -> Option<String> {
+    let table = read_table(MOUNTS);
+    let mount = innermost(&table, &resolve(path))?;
+    let is_network = matches!(mount.kind, "nfs" | "nfs4" | "cifs" | "smb3" | "ceph");
+    is_network.then(|| format!("{} {}", mount.source, path.display()))
+}
+
+fn innermost<'a>(table: &'a str, path: &Path) -> Option<Entry<'a>> {
+    let above = entries(table).filter(|entry| path.starts_with(&entry.point));
+    above.max_by_key(|entry| entry.point.components().count())
+}
+
 /// Returns the ZFS pool or the Btrfs device of `path`. Each of their datasets and subvolumes has its own device number.
 fn pool_of<'a>(table: &'a str, path: &Path) -> Option<&'a str> {
-    let above = entries(table).filter(|entry| path.starts_with(&entry.point));
-    let innermost = above.max_by_key(|entry| entry.point.components().count())?;
+    let innermost = innermost(table, path)?;
     match innermost.kind {
         "zfs" => innermost.source.split('/').next(),
         "btrfs" => Some(innermost.source),

@@ -28,11 +28,25 @@ use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
 use super::checksum::{CHUNK_BYTES, Checksum};
 use super::copy::{CopyError, Disk, copy_stream};
 use super::error::OperationError;
+use super::mounts;
 use super::progress::{Progress, Step};
 use super::store::Store;
 
 /// How often an image is read while a prune keeps moving its data.
 const MAX_READS: usize = 5;
+
+/// Begins the name of a snapshot that restic cannot load, and so of an unknown backup.
+const UNREADABLE_PREFIX: &str = "snapshot-";
+
+/// Returns how an operator removes the backup with this `name`.
+pub fn removal_hint(instance: &str, name: &str) -> String {
+    match name.strip_prefix(UNREADABLE_PREFIX) {
+        Some(id) => format!("delete the file snapshots/{id}* from the repository"),
+        None => {
+            format!("run `restic-blixard forget --unsafe-allow-remove-all --tag instance={instance},backup={name}`")
+        }
+    }
+}
 
 /// The backups of one instance in a repository.
 pub struct Repository<'a> {
@@ -66,7 +80,7 @@ impl<'a> Repository<'a> {
         // The missing part of an incomplete backup may be unreadable, so it must not be taken for a leftover.
         groups.retain(|group| group.is_complete() || listing.unreadable.is_empty());
         let unreadable = listing.unreadable.iter().map(|id| Entry {
-            name: format!("snapshot-{id:.8}"),
+            name: format!("{UNREADABLE_PREFIX}{id:.8}"),
             sequence: 0,
             metadata: Err("restic cannot load it".to_owned()),
         });
@@ -114,6 +128,10 @@ impl Store for Repository<'_> {
 
     fn location(&self) -> String {
         self.client.settings.location()
+    }
+
+    fn shared_name(&self) -> Option<String> {
+        self.client.settings.shared_name().or_else(|| mounts::network_name(self.local_path()?))
     }
 
     fn location_of(&self, _: &str) -> String {

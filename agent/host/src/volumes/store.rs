@@ -19,6 +19,11 @@ pub trait Store {
     /// Returns where the store is, as shown to users.
     fn location(&self) -> String;
 
+    /// Returns a name that the store has on every host, if it is known not to be this host's own.
+    fn shared_name(&self) -> Option<String> {
+        super::mounts::network_name(self.local_path()?)
+    }
+
     /// Returns where the backup `name` is, as shown to users.
     fn location_of(&self, name: &str) -> String;
 

@@ -60,7 +60,11 @@ impl Operation<'_> {
     /// The store cannot be read, or has no such backup.
     pub fn verify(&self, store: &dyn Store, selection: Selection<'_>) -> Result<Vec<Verdict>, OperationError> {
         let catalog = store.catalog(self.progress);
-        self.record_presence(&catalog)?;
+        self.record_presence(store, &catalog)?;
+        if self.target.is_none() && catalog.as_ref().is_err_and(OperationError::is_missing_target) {
+            // Nothing else would end the report of a disk that was thrown away.
+            self.update_history(|history| history.retain(&store.location(), |_| false))?;
+        }
         let catalog = catalog?;
         self.verify_entries(store, &catalog, &self.select(&catalog, selection)?)
     }
@@ -89,18 +93,31 @@ impl Operation<'_> {
         Operation { instance: &backup.metadata.instance, ..*self }.record(store, &catalog, &[verdict])
     }
 
-    /// Remembers whether the backups that this host has made in the configured target have vanished.
-    pub(super) fn record_presence(&self, listed: &Result<Catalog, OperationError>) -> Result<(), OperationError> {
+    /// Returns the value of [`BackupHistory::made_in`] for a backup in `store`.
+    pub(super) fn scope_of(&self, store: &dyn Store) -> String {
+        store.shared_name().unwrap_or_else(|| self.node.to_string())
+    }
+
+    /// Remembers whether the backups that were made in the configured target have vanished.
+    pub(super) fn record_presence(
+        &self,
+        store: &dyn Store,
+        listed: &Result<Catalog, OperationError>,
+    ) -> Result<(), OperationError> {
         let Some(kind) = self.target else { return Ok(()) };
+        let ids = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default().ids();
+        // A new cluster may have taken over the hosts with their volumes.
+        let is_of_volumes =
+            |entry: &Entry| entry.metadata.as_ref().is_ok_and(|made| !made.volume_ids().is_disjoint(&ids));
         let has_any = match listed {
-            Ok(catalog) => catalog.entries().iter().any(|entry| !self.is_foreign(entry)),
+            Ok(catalog) => catalog.entries().iter().any(|entry| !self.is_foreign(entry) || is_of_volumes(entry)),
             Err(error) if error.is_missing_target() => false,
             Err(_) => return Ok(()),
         };
         self.update_history(|history| {
             if has_any {
                 history.vanished.remove(&kind);
-            } else if history.made_on.get(&kind) == Some(self.node) {
+            } else if history.made_in.get(&kind) == Some(&self.scope_of(store)) {
                 // The volumes may have come from a host with another disk at the same path.
                 history.vanished.insert(kind);
             }
@@ -110,7 +127,11 @@ impl Operation<'_> {
     fn select<'a>(&self, catalog: &'a Catalog, selection: Selection<'_>) -> Result<Vec<&'a Entry>, OperationError> {
         let all = catalog.entries().iter();
         Ok(match selection {
-            Selection::All => all.collect(),
+            Selection::All => {
+                // Another cluster verifies its own, and only it can replace them.
+                let has_own = all.clone().any(|entry| entry.metadata.is_ok() && !self.is_foreign(entry));
+                all.filter(|entry| !has_own || !self.is_foreign(entry)).collect()
+            }
             Selection::Latest => {
                 let own = all.clone().rfind(|entry| entry.metadata.is_ok() && !self.is_foreign(entry));
                 let latest = own.or_else(|| all.clone().rfind(|entry| entry.metadata.is_ok()));

@@ -3,10 +3,13 @@
 use std::fs;
 
 use blixard_core::types::StorePath;
+use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::guest::RunState;
+use blixard_host::volumes::operation::Operation;
 use blixard_host::volumes::snapshots::snapshot_for;
 use blixard_host::volumes::store::Store as _;
+use blixard_host::volumes::verify::Selection;
 
 use crate::host::{DAY_MS, Host, new_host, text_of};
 
@@ -142,6 +145,20 @@ fn verification_finds_damage_which_is_remembered_until_the_backup_is_gone() {
     );
     host.back_up("saturday", 2);
     assert_eq!((remembered(), host.names(&host.store()).len()), (0, 2));
+}
+
+#[test]
+fn the_damage_of_a_directory_that_is_gone_is_forgotten_unless_it_is_the_configured_one() {
+    let (_dir, host) = new_host();
+    let name = host.back_up("monday", 0);
+    fs::write(host.target().join("db-0").join(name).join("data.img"), "short").unwrap();
+    host.damage(&host.store());
+    fs::remove_dir_all(host.target()).unwrap();
+    let remains = [Some(TargetKind::Directory), None].map(|target| {
+        Operation { target, ..host.operation() }.verify(&host.store(), Selection::All).unwrap_err();
+        host.volumes.read_note("db-0").unwrap().backups.damaged.len()
+    });
+    assert_eq!(remains, [1, 0]);
 }
 
 #[test]

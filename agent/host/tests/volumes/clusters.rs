@@ -144,6 +144,16 @@ fn backups_that_have_vanished_are_noted_until_the_target_has_one_again() {
 }
 
 #[test]
+fn the_backups_of_volumes_that_a_new_cluster_has_taken_over_have_not_vanished() {
+    let (_dir, mut host) = new_host();
+    host.configured.set(Some(TargetKind::Directory));
+    host.back_up("monday", 2);
+    host.cluster = SUCCESSOR.parse().unwrap();
+    assert!(host.damage(&host.store()).is_empty());
+    assert!(host.volumes.read_note("db-0").unwrap().backups.vanished.is_empty());
+}
+
+#[test]
 fn a_backup_that_names_no_cluster_stays_if_its_host_is_not_a_member() {
     let (_dir, mut host) = new_host();
     host.write("data.img", "released");
@@ -155,4 +165,16 @@ fn a_backup_that_names_no_cluster_stays_if_its_host_is_not_a_member() {
     host.node = "staging".parse().unwrap();
     host.back_up_to(&mut store, 1).unwrap();
     assert_eq!(host.names(&store).len(), 2);
+}
+
+#[test]
+fn a_cluster_verifies_the_backups_of_another_only_until_it_has_its_own() {
+    let (dir, production) = new_host();
+    let shared = Shared { repository: None, directory: production.target() };
+    let staging = host_of(STAGING, dir.path());
+    let name = shared.back_up(&production, "monday");
+    fs::write(shared.directory.join("db-0").join(name).join("data.img"), "short").unwrap();
+    assert_eq!(staging.damage(&*shared.store(&staging)).len(), 1);
+    shared.back_up(&staging, "a drill");
+    assert_eq!(staging.damage(&*shared.store(&staging)).len(), 0);
 }

@@ -142,6 +142,36 @@ fn damage_that_another_host_no_longer_reports_still_makes_a_backup_be_read_back(
 }
 
 #[test]
+fn a_backup_to_a_new_repository_ends_the_report_of_the_previous_one() {
+    let (dir, host) = new_host();
+    let previous = TestRepository::new(dir.path());
+    host.write("data.img", "monday");
+    host.fill("data.img", 0..3, 1);
+    host.back_up_to(&mut previous.store(&host), 0).unwrap();
+    corrupt(&previous.files("data").pop().unwrap());
+    assert_eq!(host.damage(&previous.store(&host)).len(), 1);
+    host.back_up_to(&mut TestRepository::new(&dir.path().join("new")).store(&host), 0).unwrap();
+    assert!(host.volumes.read_note("db-0").unwrap().backups.damaged.is_empty());
+}
+
+#[test]
+fn a_prune_finds_a_missing_pack_and_the_hint_repairs_that() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    let mut store = repository.store(&host);
+    host.write("data.img", "monday");
+    host.fill("data.img", 0..3, 1);
+    host.back_up_to(&mut store, 0).unwrap();
+    fs::remove_file(repository.files("data").pop().unwrap()).unwrap();
+    let error = repository.client(&host).prune(&host.progress).unwrap_err().to_string();
+    assert!(error.starts_with("restic has found damage in ") && error.contains("repair index"), "{error}");
+    assert!(repository.run(&["repair", "index"]).status.success());
+    host.back_up_to(&mut store, 0).unwrap();
+    assert!(host.damage(&store).is_empty());
+    repository.client(&host).prune(&host.progress).unwrap();
+}
+
+#[test]
 fn a_server_that_never_responds_is_an_error_within_a_minute() {
     let (dir, host) = new_host();
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -233,5 +263,5 @@ fn an_unreadable_snapshot_and_a_wrong_password_are_named() {
     assert!(error.contains("restic cannot load it") && error.contains("--at"), "{error}");
     fs::write(dir.path().join("password"), "wrong").unwrap();
     let error = error_chain(&store.catalog(&host.progress).unwrap_err());
-    assert!(error.contains("wrong password"), "{error}");
+    assert!(error.contains("wrong password") && !error.contains("message_type"), "{error}");
 }

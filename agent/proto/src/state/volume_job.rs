@@ -28,7 +28,7 @@ states! {
         Initialize => "initialize",
         /// Deletes the data that no backup in the restic repository uses.
         Prune => "prune",
-        /// Marks a host's backups in the restic repository as unverified, because one of the job's instance is damaged.
+        /// Marks a host's backups in the restic repository as unverified, except those of the instance that has found damage.
         RecordDamage => "record-damage",
         PlanRestore => "plan-restore",
         PlanRollback => "plan-rollback",

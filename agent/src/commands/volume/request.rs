@@ -143,7 +143,7 @@ impl Place {
         let request = |(id, host): (InstanceId, String)| {
             let is_stray = operation == VolumeOperation::Restore && !is_copy && host != own && !is_dead(&host);
             if is_stray && self.host().is_some() {
-                return Err(CliError::NotLocal(NotLocal::Elsewhere { name: name.to_owned(), node: host }));
+                return Err(CliError::NotLocal(NotLocal::NotLost { name: name.to_owned(), node: host }));
             }
             let is_away = is_dead(&host) || only_reads && is_down(&host);
             let host = if self.host().is_some() || is_away { own.clone() } else { host };

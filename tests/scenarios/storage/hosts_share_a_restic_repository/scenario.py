@@ -99,7 +99,8 @@ with subtest("a backup that a crash interrupts is reported, and an operator list
     wait_for("the loss", lambda: row(status(alpha)["nodes"], "name", "beta")["alive"], lambda is_alive: not is_alive)
     operator = "blixard --host 192.168.1.1 --identity /run/oncall.pem volume"
     alpha.succeed("cd /run; blixard user add oncall --role operator", "blixard volume verify db --latest", timeout=MAX_WAIT)
-    assert "beta" in alpha.succeed(f"{operator} backups mail", timeout=MAX_WAIT)
+    said = alpha.succeed(f"{operator} backups mail 2>&1", timeout=MAX_WAIT)
+    assert "beta" in said and "may not know that a backup is damaged" in said, said
     assert "requires the role admin" in alpha.fail(f"{operator} backup db 2>&1")
     beta.start()
     (problem,) = wait_for_problems("backup-failed")
@@ -127,12 +128,14 @@ with subtest("a repository that has vanished is reported, although it is created
     assert "have vanished" in back_up("mail")
     wait_for_problems("backup-missing")
 
-with subtest("a failed prune is still reported after a reboot"):
-    alpha.succeed(f"rm -r {REPOSITORY}")
+with subtest("damage that a prune finds is still reported after a reboot, and no new backup hides it"):
+    alpha.succeed(f"find {REPOSITORY}/data -type f -size +1M -delete")
     serve()
     alpha.fail("blixard volume prune", timeout=MAX_WAIT)
     alpha.wait_for_file(f"{VMS}/.volumes/.prune-failure.json")
     alpha.crash()
     alpha.start()
     wait_for_cluster(machines, servers=1)
-    wait_for_problems("backup-missing", "backup-retention-failed")
+    wait_for_problems("backup-missing", "backup-damaged")
+    serve()
+    assert "reuses damaged data" in alpha.fail("blixard volume backup mail 2>&1", timeout=MAX_WAIT)

@@ -60,12 +60,18 @@ impl Client<'_> {
     /// Deletes the data that no snapshot uses.
     ///
     /// # Errors
-    /// restic has failed, or the repository is locked.
+    /// restic has failed, or the repository is locked or damaged.
     pub fn prune(&self, progress: &Progress) -> Result<(), OperationError> {
         // The prune itself would retry an unreachable server for a long time.
         self.run("cat", &["config", NO_LOCK], progress)?;
-        self.without_stale_locks(progress, || self.spawn("prune", &["--quiet"], Stream::Output, progress)?.output())
-            .map(drop)
+        let prune = || self.spawn("prune", &["--quiet"], Stream::Output, progress)?.output();
+        match self.without_stale_locks(progress, prune) {
+            // A prune has the repository to itself, so nothing can have moved the data.
+            Err(OperationError::Restic(error)) if error.suggests_damage() => {
+                Err(ResticError::Damaged { location: self.settings.location(), message: error.to_string() }.into())
+            }
+            pruned => pruned.map(drop),
+        }
     }
 
     /// Removes snapshots, and leaves their data to a prune.

@@ -4,6 +4,8 @@
 
 use std::io;
 
+use crate::volumes::error::REPAIR_HINT;
+
 /// restic removes a lock that has not been refreshed for this long.
 const LOCK_EXPIRY_MINUTES: u32 = 30;
 
@@ -19,6 +21,9 @@ const CORRUPT: [&str; 7] = [
     "input/output error",
     "not satisfiable",
 ];
+
+/// The ways in which a prune says that the index and the data disagree.
+const INCONSISTENT: [&str; 3] = ["packs from index missing", "index is not complete", "pack size does not match"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum ResticError {
@@ -36,6 +41,12 @@ pub enum ResticError {
          {LOCK_EXPIRY_MINUTES} minutes"
     )]
     Locked { holder: String, is_expired: bool },
+    #[error(
+        "restic {command} failed: {message}\nhint: free space for the repository, for example with `blixard volume prune`"
+    )]
+    Full { command: &'static str, message: String },
+    #[error("restic has found damage in {location}: {message}\nhint: {REPAIR_HINT}")]
+    Damaged { location: String, message: String },
     #[error("the repository changed during each attempt to read it\nhint: try again after the prune")]
     Changing,
     #[error(
@@ -55,19 +66,30 @@ impl ResticError {
             let holder = holder.split(" (UID").next().unwrap_or(holder).to_owned();
             return Self::Locked { holder, is_expired: is_expired(lock) };
         }
-        if says_missing(&message) { Self::Missing { message } } else { Self::Failed { command, message } }
+        if says_missing(&message) {
+            Self::Missing { message }
+        } else if mentions_any(&message, &["no space left on device", "disk quota exceeded"]) {
+            Self::Full { command, message }
+        } else {
+            Self::Failed { command, message }
+        }
     }
 
     /// Returns whether a file of the repository was absent or corrupt. An unreachable server shows neither.
     pub(super) fn suggests_damage(&self) -> bool {
         let Self::Failed { message, .. } = self else { return false };
-        mentions_any(message, &ABSENT) || mentions_any(message, &CORRUPT)
+        says_absent(message) || mentions_any(message, &CORRUPT) || mentions_any(message, &INCONSISTENT)
     }
 }
 
 /// Returns whether a message says that the repository's configuration, or its bucket, does not exist.
 pub(super) fn says_missing(message: &str) -> bool {
-    mentions_any(message, &["unable to open config file", "<config/"]) && mentions_any(message, &ABSENT)
+    mentions_any(message, &["unable to open config file", "<config/"]) && says_absent(message)
+}
+
+/// S3 uses the same words for an unknown access key.
+fn says_absent(message: &str) -> bool {
+    mentions_any(message, &ABSENT) && !mentions_any(message, &["access key"])
 }
 
 fn mentions_any(message: &str, phrases: &[&str]) -> bool {

@@ -120,7 +120,8 @@ impl<'a> Process<'a> {
 
     /// Returns the end of restic's errors and warnings as one line of plain text, if it has printed any.
     pub(super) fn complaint(&self) -> Option<String> {
-        Some(one_line(&self.last_errors())).filter(|message| !message.is_empty())
+        let lines: Vec<_> = self.last_errors().lines().map(message_of).collect();
+        Some(one_line(&lines.join(" "))).filter(|message| !message.is_empty())
     }
 
     /// Stops restic after a write to it has failed, and returns its explanation.
@@ -202,6 +203,12 @@ impl Drop for Process<'_> {
         self.interrupt();
         self.progress.set_detail(String::new());
     }
+}
+
+/// With `--json`, restic prints its last error as an object.
+fn message_of(line: &str) -> String {
+    let object = serde_json::from_str::<serde_json::Value>(line).unwrap_or_default();
+    object["message"].as_str().unwrap_or(line).to_owned()
 }
 
 fn one_line(text: &str) -> String {

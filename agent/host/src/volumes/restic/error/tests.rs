@@ -25,6 +25,7 @@ fn an_unreachable_server_is_neither_damage_nor_a_missing_repository() {
         "Fatal: unable to open config file: Head \"http://a/config\": dial tcp: connect: connection refused Is there a \
          repository at the following location?",
         "Stat(<config/>) returned error, retrying after 1.1s: dial tcp: lookup s3.example.org: no such host",
+        "Stat(<config/>) returned error: The Access Key Id you provided does not exist in our records.",
         "Fatal: cannot dump file: ReadFull(<data/c67af79a13>): unexpected EOF",
         "Fatal: cannot dump file: ReadFull(<data/c67af79a13>): unexpected HTTP response (503): 503 Service Unavailable",
     ] {
