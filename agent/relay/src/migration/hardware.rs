@@ -72,7 +72,7 @@ impl Hardware {
         if let Some((own, other)) = self.address_bits.zip(target.address_bits).filter(|(own, other)| own != other) {
             return Err(refusal(&format!(
                 "the guest's physical addresses have {own} bits, but would have {other} on the target\n\
-                 hint: append \",host-phys-bits-limit={}\" to services.blixard.cpuModel, or to \"host\" if it is not set",
+                 hint: append \",host-phys-bits-limit={}\" to services.blixard.cpuModel (set it to \"host\" first if it is null)",
                 own.min(other)
             )));
         }
