@@ -50,7 +50,8 @@ impl Job {
             }
             _ => return Err(JobError::Unsupported),
         };
-        let is_target_damaged = overview.reports_damage_in(&store.location());
+        let is_target_damaged = overview.reports_damage_in(&store.location())
+            || self.volumes.may_inherit_damage(&source, &store.location());
         let operation = Operation { cluster: Some(overview.id), target: kind, is_target_damaged, ..self.operation() };
         Ok(Target { store, operation })
     }

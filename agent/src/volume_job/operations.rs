@@ -112,7 +112,7 @@ impl Job {
                 self.config.name()
             ));
         }
-        Ok(Outcome { backups, warnings, ..Outcome::default() })
+        Ok(Outcome { warnings, backups, ..Outcome::default() })
     }
 
     pub(super) fn describe(&self, target: &Target<'_>, verdicts: Vec<Verdict>) -> Vec<proto::VolumeBackup> {

@@ -35,7 +35,7 @@ impl Job {
         // With `--as`, the job's instance is not the one whose damage is remembered.
         let source = self.spec.instance.parse().map_err(|_| JobError::Unsupported)?;
         let target = Target { store, operation: Operation { instance: &source, ..operation } };
-        let verdicts = chosen.map(|entry| target.operation.known_verdict(&catalog, entry));
+        let verdicts = chosen.map(|entry| target.operation.known_verdict(&*target.store, entry));
         Ok(Outcome { backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
     }
 

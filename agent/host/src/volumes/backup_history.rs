@@ -13,6 +13,8 @@ use super::{VolumeDir, VolumesError};
 
 /// Why this host's last prune failed, or `null`, in a file among the notes.
 const PRUNE_FAILURE: &str = ".prune-failure.json";
+/// The location of the last repository in which damage was found, likewise.
+const DAMAGED_REPOSITORY: &str = ".damaged-repository.json";
 /// A recorded time further ahead than this was taken from a wrong clock, and proves no recent backup.
 const MAX_CLOCK_LEAD: Duration = Duration::from_secs(3600);
 /// A deadline that has passed on every clock.
@@ -185,7 +187,16 @@ impl VolumeDir {
                 |note: &mut Note| note.backups.read_since_damage.entry(location.to_owned()).or_default().clear();
             self.update_note(&name, distrust)?;
         }
-        Ok(())
+        self.lock_notes()?.write_json(&self.notes_path(DAMAGED_REPOSITORY), &location)
+    }
+
+    /// Returns whether damage was once found at `location`, and an instance's note cannot tell whether that is over. That
+    /// is so until its first backup there, for example after its restore on this host.
+    pub fn may_inherit_damage(&self, instance: &InstanceId, location: &str) -> bool {
+        let history = self.read_note(&instance.to_string()).unwrap_or_default().backups;
+        let stored = std::fs::read(self.notes_path(DAMAGED_REPOSITORY)).unwrap_or_default();
+        !history.made_in.contains_key(&TargetKind::Restic)
+            && serde_json::from_slice::<String>(&stored).is_ok_and(|damaged| damaged == location)
     }
 
     /// Returns why this host's last prune of its restic repository failed, if it did.

@@ -267,6 +267,17 @@ impl Store for Directory {
             .min(backup.metadata.allocated_bytes.unwrap_or(u64::MAX))
     }
 
+    fn evident_damage(&self, backup: Backup<'_>) -> Option<String> {
+        backup.metadata.images.iter().find_map(|(image, noted)| {
+            let reason = match fs::metadata(self.path(backup.name).join(image)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
+                Ok(file) if file.len() != *noted => format!("has {} bytes, expected {noted}", file.len()),
+                _ => return None,
+            };
+            Some(format!("{} {reason}", image.escape_debug()))
+        })
+    }
+
     fn read(
         &self,
         backup: Backup<'_>,

@@ -30,7 +30,7 @@ pub struct Operation<'a> {
     pub cluster: Option<ClusterId>,
     /// The kind of the store, if it is a target that this host's configuration names.
     pub target: Option<TargetKind>,
-    /// Whether any host reports a damaged backup in that store.
+    /// Whether that store has damage that the instance's note may not know of.
     pub is_target_damaged: bool,
 }
 

@@ -144,7 +144,14 @@ impl Store for Repository<'_> {
 
     /// This listing takes a lock, so a prune or a repository that cannot be written is noticed before the guest is affected.
     fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError> {
-        self.client.without_stale_locks(progress, || self.list(&[], progress))
+        let catalog = self.client.without_stale_locks(progress, || self.list(&[], progress))?;
+        let is_own = |backup: Backup<'_>| {
+            backup.metadata.node == *self.client.node && backup.metadata.cluster == Some(self.client.cluster)
+        };
+        if !catalog.backups().any(is_own) {
+            self.client.introduce_to_namesakes(progress)?;
+        }
+        Ok(catalog)
     }
 
     /// The size of a deduplicated copy is not known in advance.

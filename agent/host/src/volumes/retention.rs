@@ -52,7 +52,9 @@ impl Operation<'_> {
     fn surplus(&self, store: &dyn Store, all: &Catalog, keep: NonZeroUsize) -> Result<Vec<String>, OperationError> {
         let note = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
         let own = all.filtered(|metadata| self.owns(metadata, &note));
-        let damaged = note.backups.damaged.get(&own.location).cloned().unwrap_or_default();
+        let mut damaged = note.backups.damaged.get(&own.location).cloned().unwrap_or_default();
+        let is_broken = |backup: &Backup<'_>| store.evident_damage(*backup).is_some();
+        damaged.extend(own.backups().filter(is_broken).map(|backup| backup.name.to_owned()));
         let is_unverified = |backup: &Backup<'_>| self.is_unverified_in(&note.backups, store, backup.name);
         let mut doubtful = damaged.clone();
         doubtful.extend(own.backups().filter(is_unverified).map(|backup| backup.name.to_owned()));

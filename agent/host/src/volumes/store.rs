@@ -45,6 +45,11 @@ pub trait Store {
         progress: &Progress,
     ) -> Result<BackupMetadata, OperationError>;
 
+    /// Returns why a backup cannot be restored, if that shows without reading it.
+    fn evident_damage(&self, _: Backup<'_>) -> Option<String> {
+        None
+    }
+
     /// Returns whether backups share their data. Any other store reads a backup back in [`Self::write`].
     fn deduplicates(&self) -> bool;
 

@@ -9,6 +9,7 @@ use super::catalog::{Backup, Catalog, Entry};
 use super::error::OperationError;
 use super::operation::Operation;
 use super::progress::Step;
+use super::restic::error::ResticError;
 use super::store::Store;
 
 /// The backups to verify.
@@ -33,14 +34,14 @@ impl Operation<'_> {
         if self.volumes.read_note(&self.instance.to_string()).is_none() && catalog.entries().is_empty() {
             return Err(catalog.empty().into());
         }
-        Ok(catalog.entries().iter().map(|entry| self.known_verdict(&catalog, entry)).collect())
+        Ok(catalog.entries().iter().map(|entry| self.known_verdict(store, entry)).collect())
     }
 
     /// Returns an entry with the damage that is known without reading its images.
-    pub fn known_verdict(&self, catalog: &Catalog, entry: &Entry) -> Verdict {
-        let has_failed = self.history().damaged.get(&catalog.location).is_some_and(|all| all.contains(&entry.name));
+    pub fn known_verdict(&self, store: &dyn Store, entry: &Entry) -> Verdict {
+        let has_failed = self.history().damaged.get(&store.location()).is_some_and(|all| all.contains(&entry.name));
         let damage = entry.readable().err().or(has_failed.then_some("it failed verification"));
-        (entry.clone(), damage.map(str::to_owned))
+        (entry.clone(), damage.map(str::to_owned).or_else(|| store.evident_damage(entry.readable().ok()?)))
     }
 
     /// Returns whether a backup may share the damage of another, and has not been read since that was found.
@@ -85,7 +86,9 @@ impl Operation<'_> {
         backup: Backup<'_>,
         error: &OperationError,
     ) -> Result<(), OperationError> {
-        let OperationError::Damaged { reason, .. } = error else { return Ok(()) };
+        let OperationError::Damaged { reason, .. } = error else {
+            return self.record_failed_read(store, backup, error);
+        };
         // Retention may have removed the backup while it was read.
         let catalog = store.catalog(self.progress)?;
         let verdict = (catalog.find(backup.name)?.clone(), Some(reason.clone()));
@@ -170,8 +173,24 @@ impl Operation<'_> {
         match images.try_for_each(|image| store.read(backup, image, None, self.progress).map(drop)) {
             Ok(()) => Ok(None),
             Err(OperationError::Damaged { reason, .. }) => Ok(Some(reason)),
-            Err(error) => Err(error),
+            Err(error) => self.record_failed_read(store, backup, &error).and(Err(error)),
         }
+    }
+
+    /// Stops trusting deduplicated backups if restic cannot read one, for a reason that may or may not be damage.
+    fn record_failed_read(
+        &self,
+        store: &dyn Store,
+        backup: Backup<'_>,
+        error: &OperationError,
+    ) -> Result<(), OperationError> {
+        let has_note = self.volumes.read_note(&self.instance.to_string()).is_some();
+        if !has_note || !matches!(error, OperationError::Restic(ResticError::Failed { .. })) {
+            return Ok(());
+        }
+        self.update_history(|history| {
+            _ = history.read_since_damage.entry(store.location()).or_default().remove(backup.name);
+        })
     }
 
     fn record(&self, store: &dyn Store, catalog: &Catalog, verdicts: &[Verdict]) -> Result<(), OperationError> {

@@ -162,6 +162,16 @@ fn the_damage_of_a_directory_that_is_gone_is_forgotten_unless_it_is_the_configur
 }
 
 #[test]
+fn a_backup_without_its_image_does_not_count_even_before_a_verification() {
+    let (_dir, host) = new_host();
+    let names = ["monday", "tuesday"].map(|day| host.back_up(day, 0));
+    fs::remove_file(host.target().join("db-0").join(&names[1]).join("data.img")).unwrap();
+    assert_eq!(host.operation().list(&host.store()).unwrap()[1].1.as_deref(), Some("data.img is missing"));
+    host.back_up("wednesday", 2);
+    assert!(host.names(&host.store()).contains(&names[0]));
+}
+
+#[test]
 fn a_missing_volume_is_named_and_its_last_backup_stays() {
     let (_dir, host) = new_host();
     host.write("logs.img", "logs");

@@ -7,6 +7,7 @@ use std::process::{Child, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::store::Store as _;
 use blixard_sys::error_chain;
@@ -172,6 +173,22 @@ fn a_prune_finds_a_missing_pack_and_the_hint_repairs_that() {
 }
 
 #[test]
+fn a_host_without_volumes_remembers_damage_for_those_that_arrive() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    let mut store = repository.store(&host);
+    let location = store.location();
+    let is_suspect = |location: &str| host.volumes.may_inherit_damage(&host.instance, location);
+    assert!(!is_suspect(&location));
+    host.volumes.distrust_backups(&location, None).unwrap();
+    assert!(is_suspect(&location) && !is_suspect("/another"));
+    host.configured.set(Some(TargetKind::Restic));
+    host.write("data.img", "monday");
+    host.back_up_to(&mut store, 0).unwrap();
+    assert!(!is_suspect(&location));
+}
+
+#[test]
 fn a_server_that_never_responds_is_an_error_within_a_minute() {
     let (dir, host) = new_host();
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -237,11 +254,10 @@ fn a_recent_lock_stays_if_another_cluster_has_a_host_of_the_same_name() {
     let (dir, host) = new_host();
     let repository = TestRepository::new(dir.path());
     let namesake = Host { cluster: STAGING.parse().unwrap(), ..Host::new(&dir.path().join("staging")) };
-    for host in [&host, &namesake] {
-        host.write("data.img", "monday");
-        host.back_up_to(&mut repository.store(host), 0).unwrap();
-    }
-    // To this host, a process on the other one looks like this.
+    host.write("data.img", "monday");
+    host.back_up_to(&mut repository.store(&host), 0).unwrap();
+    repository.store(&namesake).open_for_writing(&namesake.progress).unwrap();
+    // To this host, the first backup of the other one looks like this.
     let mut holder = hold_lock(&repository);
     holder.kill().and_then(|()| holder.wait()).unwrap();
     assert!(repository.client(&host).prune(&host.progress).unwrap_err().obstacle().is_some());

@@ -82,6 +82,8 @@ fn add_step(plan: &mut OperationPlan, request: &Request, planned: Option<&proto:
         why = format!("{why}, as {}-0", spec.restore_as);
     } else if spec.restart {
         why.push_str(", with a restart");
+    } else if spec.operation() == Some(VolumeOperation::UndoUpdate) {
+        why.push_str("; returns to its previous configuration, with a restart");
     }
     if let Some(backup) = point.flatten() {
         let name = &backup.name;

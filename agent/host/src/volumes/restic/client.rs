@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -115,10 +115,31 @@ impl Client<'_> {
     /// Returns whether a host of another cluster uses the repository under this host's name. `restic unlock` would take
     /// that host's locks for those of local processes that have died.
     fn has_namesake(&self, progress: &Progress) -> Result<bool, OperationError> {
+        Ok(self.clusters_with_this_host(progress)?.iter().any(|cluster| *cluster != self.cluster.to_string()))
+    }
+
+    /// Lets [`Self::has_namesake`] find this host on any namesake, before this host's first backup holds a lock for long.
+    pub(super) fn introduce_to_namesakes(&self, progress: &Progress) -> Result<(), OperationError> {
+        let clusters = self.clusters_with_this_host(progress)?;
+        if clusters.is_empty() || clusters.contains(&self.cluster.to_string()) {
+            return Ok(());
+        }
+        let host = format!("--host={}", self.node);
+        let tags = format!("--tag=blixard,cluster={}", self.cluster);
+        let mut arguments = vec!["--stdin", "--stdin-filename=namesake", "--quiet", "--force", &host, &tags];
+        arguments.extend(Self::lock_wait_option());
+        let mut restic = self.spawn("backup", &arguments, Stream::Input, progress)?;
+        match writeln!(restic, "{} of cluster {} uses this repository.", self.node, self.cluster) {
+            Ok(()) => restic.wait(),
+            Err(error) => Err(restic.abort(&error).into()),
+        }
+    }
+
+    /// Returns the clusters in which a host of this name has made a snapshot.
+    fn clusters_with_this_host(&self, progress: &Progress) -> Result<BTreeSet<String>, OperationError> {
         let arguments = [NO_LOCK, "--tag=blixard", &format!("--host={}", self.node)];
         let snapshots = self.query::<Snapshot>("snapshots", &arguments, progress)?.items;
-        let own = self.cluster.to_string();
-        Ok(snapshots.iter().filter_map(|snapshot| snapshot.tag("cluster")).any(|cluster| cluster != own))
+        Ok(snapshots.iter().filter_map(|snapshot| snapshot.tag("cluster")).map(str::to_owned).collect())
     }
 
     /// Returns whether a lock other than that of `holder` has this host's name.

@@ -12,14 +12,18 @@ const LOCK_EXPIRY_MINUTES: u32 = 30;
 /// The ways in which restic and its backends say that a file is absent.
 const ABSENT: [&str; 3] = ["does not exist", "no such file", "not found"];
 /// Likewise, that a file is not what was written.
-const CORRUPT: [&str; 7] = [
+const CORRUPT: [&str; 10] = [
     "verification failed",
     "invalid data",
     "wrong data",
     "too short",
     "decompress",
     "input/output error",
+    // A server says so for a file that is too short.
     "not satisfiable",
+    "(416)",
+    "invalidrange",
+    "invalid range",
 ];
 
 /// The ways in which a prune says that the index and the data disagree.

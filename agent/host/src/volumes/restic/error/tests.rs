@@ -39,6 +39,8 @@ fn absent_and_corrupt_files_are_recognised() {
         "Fatal: cannot dump file: decrypting blob <data/0f26763d> from c67af79a failed: ciphertext verification failed",
         "Fatal: cannot dump file: ReadFull(<data/c67af79a13>): file is too short",
         "Fatal: cannot dump file: ReadFull(<data/c67af79a13>): open r/data/c6/c67a: no such file or directory",
+        "ReadFull(<data/c67af79a13>): unexpected HTTP response (416): partial out of bounds read",
+        "ReadFull(<data/c67af79a13>): InvalidRange",
         "Fatal: loading tree for snapshot \"b467\" failed: id d546 not found in repository",
     ] {
         assert!(error(message).suggests_damage(), "{message}");
