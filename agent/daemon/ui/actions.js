@@ -19,7 +19,8 @@ const ACTIONS = {
     title: "Drain",
     call: "SetAvailability",
     of: "host",
-    effect: "No new VMs will be placed on this host. Its VMs will migrate live if they can; the others will stop one at a time.",
+    effect:
+      "No new VMs will be placed on this host. Its VMs will migrate live if they can; the others will stop one at a time.",
     hasPlan: true,
   },
   uncordon: {
@@ -38,7 +39,8 @@ const ACTIONS = {
     title: "Move",
     call: "Move",
     of: "instance",
-    effect: "Once the target host has its runner and any volumes, the instance will migrate live if it can, or else restart there.",
+    effect:
+      "Once the target host has its runner and any volumes, the instance will migrate live if it can, or else restart there.",
     hasPlan: true,
   },
   start: {

@@ -54,7 +54,8 @@ in
   };
   "a level can be followed by flags" = withModel "x86-64-v2,host-phys-bits-limit=39" { } // {
     holds =
-      { guest, ... }: lib.hasSuffix "+ssse3,host-phys-bits-limit=39" (toString guest.microvm.qemu.extraArgs);
+      { guest, ... }:
+      lib.hasSuffix "+ssse3,host-phys-bits-limit=39" (toString guest.microvm.qemu.extraArgs);
   };
   "a guest's own CPU model takes precedence" = withModel "EPYC" { cpu = "max"; } // {
     holds = { guest, ... }: guest.microvm.qemu.extraArgs == [ ];
