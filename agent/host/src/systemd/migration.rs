@@ -3,15 +3,19 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use blixard_core::migration::Mobility;
-use blixard_core::types::{Attempt, InstanceId, NodeEpoch, StorePath};
+use blixard_core::types::{Attempt, Generation, InstanceId, NodeEpoch, StorePath};
 use blixard_core::unit::{Incoming, Observed, VmUnit};
 
-use super::{Systemd, UnitsError, file_error, runners};
+use super::{Systemd, UnitsError, file_error, runners, vm_unit};
 use crate::migration::{Hold, held_for, script};
 use crate::nix::NixStore;
-use crate::run_dir;
+use crate::run_dir::{self, InstalledVm};
+
+/// How long a paused hypervisor may take to exit by itself.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The mobility of the installed runners, whose scripts never change.
 #[derive(Debug, Default)]
@@ -60,7 +64,11 @@ impl<N: NixStore> Systemd<N> {
         if held_for(&self.run_dir, instance) != Some(attempt) {
             return Ok(());
         }
-        self.terminate_vm(instance).await?;
+        // A kill would be logged as a failure of the unit. It follows in any case.
+        if let Ok(Some(InstalledVm { unit: vm, .. })) = run_dir::read(&self.run_dir.vm(instance)) {
+            _ = tokio::time::timeout(EXIT_TIMEOUT, self.services.terminate(&vm_unit(instance, vm.failover))).await;
+        }
+        self.power_off_vm(instance, Generation(u64::MAX)).await?;
         self.stop_vm(instance).await
     }
 }

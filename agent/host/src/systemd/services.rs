@@ -161,6 +161,15 @@ impl Services {
         })
     }
 
+    /// Sends `SIGTERM` to a unit's main process, and waits until the unit is no longer running. A stop job would send the
+    /// unit's own signal, which may be `SIGKILL`.
+    pub async fn terminate(&self, unit: &str) -> Result<(), BusError> {
+        let mut changes = self.bus.changes();
+        self.bus.manager::<_, ()>("KillUnit", &(unit, "main", rustix::process::Signal::TERM.as_raw())).await?;
+        while self.phase(unit).await? == UnitPhase::Running && changes.changed().await.is_ok() {}
+        Ok(())
+    }
+
     async fn phase(&self, unit: &str) -> Result<UnitPhase, BusError> {
         let Some(path) = self.find(unit).await? else { return Ok(UnitPhase::Inactive) };
         let state = self.bus.property(&path, UNIT_INTERFACE, "ActiveState").await?;
