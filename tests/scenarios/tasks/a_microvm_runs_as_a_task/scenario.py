@@ -16,6 +16,7 @@ with subtest("the task prints the guest's console, and exits with the guest"):
     assert "done" in task(alpha, "task-1").split()
 
 with subtest("the runner stays in the store until the task has finished"):
+    # The host removes the task's root only after the cluster has recorded its end.
+    alpha.wait_until_succeeds("test ! -L /nix/var/nix/gcroots/blixard/task_1")
     kept = alpha.succeed("ls /nix/var/nix/gcroots/blixard/earlier").split()
     assert runner.rpartition("/")[2] in kept, kept
-    alpha.fail("ls /nix/var/nix/gcroots/blixard/task_1")
