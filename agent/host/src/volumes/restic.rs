@@ -42,9 +42,11 @@ const UNREADABLE_PREFIX: &str = "snapshot-";
 pub fn removal_hint(instance: &str, name: &str) -> String {
     match name.strip_prefix(UNREADABLE_PREFIX) {
         Some(id) => format!("delete the file snapshots/{id}* from the repository"),
-        None => {
-            format!("run `restic-blixard forget --unsafe-allow-remove-all --tag instance={instance},backup={name}`")
-        }
+        // Another cluster's backup may have the same name, so the tags must not select what is removed.
+        None => format!(
+            "list it with `restic-blixard snapshots --tag instance={instance},backup={name}`, pass the IDs of this \
+             cluster's snapshots to `restic-blixard forget`"
+        ),
     }
 }
 
