@@ -4,11 +4,12 @@
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
-use std::{env, fs, thread};
+use std::{env, fs, io, thread};
 
 use blixard_host::volumes::error::OperationError;
+use blixard_host::volumes::fd_link;
 use blixard_host::volumes::store::Store as _;
 use blixard_host::volumes::verify::Selection;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -55,12 +56,14 @@ fn perform(root: &Path, name: &str, operation: &str, round: u64) -> Result<(), O
 
 fn start(root: &Path, name: &str, operation: &str, round: u64) -> Child {
     let mut child = Command::new(env::current_exe().unwrap());
-    child.args(["--exact", "--nocapture", thread::current().name().unwrap()]).stdout(Stdio::null());
+    child.args(["--exact", "--nocapture", thread::current().name().unwrap()]).stdout(Stdio::piped());
     child.env(ORDER, format!("{}\n{name}\n{operation}\n{round}", root.display())).process_group(0).spawn().unwrap()
 }
 
 /// Runs one operation on each host, and returns the hosts whose backup has succeeded.
-fn run_round(root: &Path, round: u64, random: &mut fastrand::Rng) -> Vec<&'static str> {
+///
+/// restic may outlive an operation that is killed. Each of the `outputs` ends once its operation's restic has exited.
+fn run_round(root: &Path, round: u64, random: &mut fastrand::Rng, outputs: &mut Vec<ChildStdout>) -> Vec<&'static str> {
     let mut running = HOSTS.map(|name| {
         let operation = random.choice(OPERATIONS).unwrap();
         (name, operation, start(root, name, operation, round))
@@ -77,6 +80,7 @@ fn run_round(root: &Path, round: u64, random: &mut fastrand::Rng) -> Vec<&'stati
     let mut backed_up = Vec::new();
     for (name, operation, child) in &mut running {
         let status = child.wait().unwrap();
+        outputs.extend(child.stdout.take());
         assert!(status.success() || status.code().is_none(), "{operation} on {name} has failed in round {round}");
         backed_up.extend((status.success() && *operation == "backup").then_some(*name));
     }
@@ -87,6 +91,7 @@ fn run_round(root: &Path, round: u64, random: &mut fastrand::Rng) -> Vec<&'stati
 fn every_backup_that_is_listed_as_good_restores() {
     if let Ok(order) = env::var(ORDER) {
         let [root, name, operation, round] = order.lines().collect::<Vec<_>>()[..] else { panic!("{order}") };
+        fd_link::inherit(io::stdout()).unwrap();
         loop {
             match perform(root.as_ref(), name, operation, round.parse().unwrap()) {
                 Err(error) if error.obstacle().is_some() && operation == "backup" => {}
@@ -104,8 +109,12 @@ fn every_backup_that_is_listed_as_good_restores() {
         perform(root, name, operation, 0).unwrap();
     }
     let mut backed_up = HOSTS.to_vec();
+    let mut outputs = Vec::new();
     for round in 1..=ROUNDS {
-        backed_up.extend(run_round(root, round, &mut random));
+        backed_up.extend(run_round(root, round, &mut random, &mut outputs));
+    }
+    for mut output in outputs {
+        io::copy(&mut output, &mut io::sink()).unwrap();
     }
     for name in HOSTS {
         let host = host_named(root, name);
