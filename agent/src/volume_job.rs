@@ -12,6 +12,7 @@ mod repository;
 mod restart;
 mod restore;
 mod set_aside;
+mod snapshots;
 mod standby;
 mod waiting;
 

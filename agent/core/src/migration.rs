@@ -117,6 +117,8 @@ pub enum Report {
     Released,
     /// From either host.
     Failed(Failure),
+    /// Like [`Self::Received`], and the guest's writes will wait for the source, which so becomes a standby in sync.
+    ReceivedMirrored,
 }
 
 /// The leader's decision about an instance's migration.

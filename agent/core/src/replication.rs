@@ -16,11 +16,20 @@
 //! Every report names an [`Attempt`], and `apply` ignores those of any other. An attempt becomes in sync at most once, so
 //! a delayed report cannot revive a copy. The rules of the two hosts are in [`Guard`] and [`CopyRecord`]; those of the
 //! cluster are in `state::storage::standby`.
+//!
+//! From [`CONTINUITY_SINCE`] on, maintenance leaves no gap in the protection:
+//!
+//! 4. An attempt may begin in sync, if it [continues](Standby::continues) one that was. That reopens a sealed copy for a
+//!    restart, or swaps the roles at a planned handover. The primary's claim carries over, and a standby that cannot
+//!    vouch for its files ends the attempt.
+//! 5. During a claim, a guest executes only if its writes are mirrored and its volumes equal the copy.
+//! 6. A standby that is replaced while it is in sync stays so, as the *previous standby*, until its successor is in sync.
 
 use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
+use crate::format;
 use crate::types::{Attempt, Level, NodeId, Resources, Timestamp};
 
 mod guard;
@@ -33,6 +42,8 @@ pub use record::{Content, CopyRecord, Denial, StandbyStep};
 
 /// The feature level from which volumes can be copied.
 pub const SINCE: Level = Level(7);
+/// The feature level from which a copy stays in sync through restarts, planned handovers and its replacement.
+pub const CONTINUITY_SINCE: Level = Level(8);
 
 /// The host that has, or is receiving, a second copy of an instance's volumes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -49,12 +60,21 @@ pub struct Standby {
     pub handover: Option<Handover>,
     /// Since when the primary has been unable to bring the copy in sync, because of the standby or the network.
     pub faulty_since: Option<Timestamp>,
+    /// The attempt from which this one has begun in sync, without a resync.
+    #[serde(default, with = "format::since_8")]
+    pub continues: Option<Attempt>,
 }
 
 impl Standby {
     /// Returns whether the instance must not start on its primary. While most of a copy may remain, it still does.
     pub fn is_switching(&self) -> bool {
         self.handover.is_some() && self.copy != CopyState::OutOfSync
+    }
+
+    /// Returns this current copy in the attempt `next`, in which it takes writes again.
+    #[must_use]
+    pub fn reopened(self, next: Attempt) -> Self {
+        Self { attempt: next, copy: CopyState::InSync, continues: Some(self.attempt), ..self }
     }
 
     /// Returns whether a failure ends the move. A drain would only start it again, so it waits while the instance runs.
@@ -130,6 +150,8 @@ pub enum CopyReport {
     Installed,
     /// From the primary: see [`Standby::faulty_since`].
     Faulty(bool),
+    /// From the primary: the instance has started again, so its sealed copy must continue in a new attempt.
+    Reopen,
 }
 
 /// The leader's decision about an instance's standby.
@@ -139,7 +161,7 @@ pub enum StandbyDecision {
     Assign(NodeId),
     /// Adapts the standby's mode and reservation to the declaration.
     Update,
-    /// Ends a move, and drops the standby unless the VM is replicated.
+    /// Ends a move or a replacement, and drops the standby unless the VM is replicated and has no previous one.
     Release,
     /// Makes the standby of an unplaced instance its primary, if this attempt is sealed.
     Promote(Attempt),

@@ -46,6 +46,7 @@ mod consensus_thread;
 mod data;
 mod degraded;
 mod file_access;
+mod guest_runners;
 mod inbound;
 mod local_instances;
 mod machine;

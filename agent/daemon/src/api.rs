@@ -45,6 +45,7 @@ mod power_off;
 mod prefetch;
 mod routing;
 mod service;
+mod snapshots;
 mod status;
 mod task_output;
 mod tasks;

@@ -18,6 +18,7 @@ use blixard_host::volumes::progress::Cancelled;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::{ErrorText, boot_time, error_chain};
+use futures_util::future::select_all;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -52,7 +53,7 @@ pub async fn run<U: Units>(
     units: Arc<U>,
     config: Config,
     api: Service,
-    mut other_problems: watch::Receiver<Vec<proto::Problem>>,
+    mut other_problems: [watch::Receiver<Vec<proto::Problem>>; 2],
 ) {
     let (run_dir, volumes) = (RunDir::new(&config.node.run_dir), VolumeDir::new(&config.node.data_dir));
     let jobs = JobDir::new(&run_dir);
@@ -82,7 +83,7 @@ pub async fn run<U: Units>(
         let observed = jobs.all();
         let mut report = report(config.name().as_str(), &run_dir, &observed, &findings);
         report.problems.splice(..0, disk_problems);
-        report.problems.extend(other_problems.borrow_and_update().iter().cloned());
+        report.problems.extend(other_problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
         report.problems.truncate(MAX_ENTRIES);
         supervisor.step(&observed, &mut starting);
         let due = observed.iter().filter(|job| job_events::is_due(&job.record));
@@ -101,7 +102,7 @@ pub async fn run<U: Units>(
         tokio::select! {
             Some(Ok((id, started))) = starting.join_next() => supervisor.record_start(&id, started),
             () = api.volume_job_added() => {}
-            Ok(()) = other_problems.changed() => {}
+            (Ok(()), ..) = select_all(other_problems.iter_mut().map(|problems| Box::pin(problems.changed()))) => {}
             () = copies::changed(&run_dir, &sent.copies, if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
     }

@@ -105,6 +105,7 @@ function about(shown, details) {
         shown.volumes_host && [" on ", hostLink(shown.volumes_host)],
       ],
       Standby: shown.standby && standbyCopy(shown.standby),
+      "Previous standby": shown.previous_standby && standbyCopy(shown.previous_standby),
       Failover: details?.explained && linked(details.explained.failover),
       "Placement rules": details?.explained?.rules || undefined,
       Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration || undefined,

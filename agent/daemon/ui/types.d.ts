@@ -42,6 +42,7 @@ interface Instance {
   /** Both are absent if the agent is from an older release. */
   volumes_host?: string;
   standby?: Standby | null;
+  previous_standby?: Standby | null;
   migration?: Migration | null;
   last_migration?: LastMigration | null;
 }

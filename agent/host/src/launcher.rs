@@ -59,6 +59,7 @@ use crate::guest::{credentials, login, saved_files, shares, vsock};
 use crate::migration::script::QemuScript;
 use crate::net::bridge;
 use crate::net::tap::Taps;
+use crate::relay::{self, RelayError, StartMode};
 use crate::run_dir;
 use crate::run_dir::{FileError, InstalledVm, RunDir};
 use crate::volumes::{VolumeDir, declared, fd_link, label, resize};
@@ -240,7 +241,13 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
         let seconds = state.remaining(backoff::now()).as_secs();
         return Err(RefusedStart::BackingOff { name: id.to_string(), ends: state.in_a_row, seconds }.into());
     }
-    for pause_file in [RunDir::vm_paused, RunDir::vm_disk_full, RunDir::vm_disk_error, RunDir::vm_clock_behind] {
+    for pause_file in [
+        RunDir::vm_paused,
+        RunDir::vm_awaits_mirror,
+        RunDir::vm_disk_full,
+        RunDir::vm_disk_error,
+        RunDir::vm_clock_behind,
+    ] {
         run_dir::remove(&pause_file(run_dir, id)).map_err(file_error(&id))?;
     }
     if last.is_some_and(|last| last.exit == Exit::NotStarted) {
@@ -257,8 +264,26 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
         .and_then(|()| run::begin(&run_dir.vm_run(id), unit.generation, runner, has_run).map_err(file_error(&id)))
         .map(|()| Terminal::open(run_dir, &unit_name(id, failover), runner))
         .and_then(|terminal| Ok((terminal, prepare_vm(run_dir, &installed, incoming)?)));
-    let (terminal, reception) = prepared.inspect_err(|_| record_not_started(&run_dir.vm_exit(id), unit.generation))?;
-    Err(execute_vm(&installed, terminal, reception))
+    let (terminal, start) = prepared.inspect_err(|_| record_not_started(&run_dir.vm_exit(id), unit.generation))?;
+    Err(execute_vm(&installed, terminal, start))
+}
+
+/// Where the hypervisor's guest comes from.
+enum Start {
+    Boot(StartMode),
+    Reception(Reception),
+}
+
+/// Returns once the relay allows the start. Unless QEMU can start paused, that puts the copy of the volumes out of sync.
+fn request_relay_permission(run_dir: &RunDir, installed: &InstalledVm) -> Result<StartMode, RelayError> {
+    let instance = &installed.unit.instance;
+    let is_qemu = hypervisor_of(Path::new(installed.unit.runner.as_str())).is_some_and(|name| name == "qemu");
+    let script = QemuScript::read(&runner_file(installed, "microvm-run"));
+    if is_qemu && script.is_some_and(|script| script.can_start_paused()) {
+        relay::start(run_dir, instance)
+    } else {
+        relay::diverge(run_dir, instance).map(|()| StartMode::Running)
+    }
 }
 
 /// Requests permission to start. The fence approves every start, because it must stop the VM when the lease expires.
@@ -281,11 +306,7 @@ fn record_not_started(path: &Path, generation: Generation) {
 
 /// Performs the privileged setup, drops root, and then provides the guest's credentials, saved files, login key and
 /// volumes. A guest that is `incoming` brings its volumes along.
-fn prepare_vm(
-    run_dir: &RunDir,
-    installed: &InstalledVm,
-    incoming: Option<Incoming>,
-) -> Result<Option<Reception>, LauncherError> {
+fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incoming>) -> Result<Start, LauncherError> {
     let name = || installed.unit.instance.to_string();
     let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
         .map_err(|source| LauncherError::Account { name: name(), source })?;
@@ -304,8 +325,8 @@ fn prepare_vm(
     if !noted_images.is_empty() {
         workdir::check_disk(installed, &ids)?;
     }
-    // The guest writes before the relay can mirror its disks. Missing or failed volumes must leave the copy in sync.
-    crate::relay::diverge(run_dir, &installed.unit.instance)
+    // Missing or failed volumes must leave the copy in sync.
+    let mode = request_relay_permission(run_dir, installed)
         .map_err(|source| RefusedStart::CopyInSync { name: name(), source })?;
     let booted = incoming.as_ref().map_or(&installed.unit.runner, |incoming| &incoming.booted);
     run_dir::write(&run_dir.vm_booted(&installed.unit.instance), booted).map_err(file_error(&name()))?;
@@ -357,22 +378,24 @@ fn prepare_vm(
     for error in reception.is_none().then(|| label::label_images(&installed.work_dir, runner)).into_iter().flatten() {
         eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
     }
-    Ok(reception)
+    Ok(reception.map_or(Start::Boot(mode), Start::Reception))
 }
 
 /// Execs the runner. Returns only on failure.
-fn execute_vm(installed: &InstalledVm, terminal: Terminal, reception: Option<Reception>) -> LauncherError {
+fn execute_vm(installed: &InstalledVm, terminal: Terminal, start: Start) -> LauncherError {
     // A guest that arrives has sent its boot notification on its source.
-    let awaits_boot = installed.unit.notifies && reception.is_none();
-    let mut command = match reception.map(|reception| reception.command(&installed.work_dir)) {
-        None => {
-            let program = runner_file(installed, "microvm-run");
-            QemuScript::read(&program)
-                .and_then(|script| script.pausing(&program))
-                .unwrap_or_else(|| Command::new(program))
-        }
-        Some(Ok(command)) => command,
-        Some(Err(source)) => return LauncherError::Reception { name: installed.unit.instance.to_string(), source },
+    let awaits_boot = installed.unit.notifies && matches!(start, Start::Boot(_));
+    let program = runner_file(installed, "microvm-run");
+    let mut command = match start {
+        Start::Boot(mode) => match QemuScript::read(&program).and_then(|script| script.booting(&program, mode)) {
+            Some(command) => command,
+            None if mode == StartMode::Running => Command::new(program),
+            None => return LauncherError::Execute { program, source: io::Error::other("it cannot be read") },
+        },
+        Start::Reception(reception) => match reception.command(&installed.work_dir) {
+            Ok(command) => command,
+            Err(source) => return LauncherError::Reception { name: installed.unit.instance.to_string(), source },
+        },
     };
     command.current_dir(&installed.work_dir);
     terminal.attach(&mut command, &installed.unit.instance);

@@ -65,6 +65,8 @@ pub struct Status {
     pub report: Option<(Attempt, Report)>,
     /// Known on the source, while it is sending.
     pub progress: Option<Progress>,
+    /// Whether [`Report::Received`] may be proposed as [`Report::ReceivedMirrored`], which older agents cannot parse.
+    pub is_mirrored: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

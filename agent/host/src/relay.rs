@@ -34,6 +34,7 @@ pub struct OrdersFile {
 /// What the relay is doing for one instance.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a field of its own for older agents, which ignore it")]
 pub struct Status {
     /// The report that the agent should propose.
     pub report: Option<(Attempt, CopyReport)>,
@@ -49,6 +50,10 @@ pub struct Status {
     pub damage: Option<String>,
     /// Whether the standby's older copy may lack some of its last writes.
     pub is_unclean: bool,
+    /// Whether [`CopyReport::Reopen`] would do instead of the `report`, which then is one that every agent can parse.
+    pub may_reopen: bool,
+    /// Whether the relay knows [`successor`](blixard_core::replication::PrimaryOrder::successor).
+    pub serves_successors: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -69,6 +74,9 @@ pub enum Request {
     Diverge(InstanceId),
     /// Compares the instance's volumes with their copy. Closing the connection cancels the comparison.
     Verify(InstanceId),
+    /// From a launcher that can start QEMU paused. [`Response::StartPaused`] promises that the relay resumes the guest,
+    /// and [`Response::Done`] is as for `Diverge`. A relay of release 0.1.0 closes the connection.
+    Start(InstanceId),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -77,6 +85,15 @@ pub enum Response {
     Progress(Progress),
     Verified(Comparison),
     Failed(String),
+    StartPaused,
+}
+
+/// How a launcher must start a hypervisor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StartMode {
+    Running,
+    /// The relay resumes the guest once its mirrors are attached.
+    Paused,
 }
 
 /// The result of comparing volumes with their copy. If they differ, the standby sets the copy aside and gets a new one.
@@ -124,6 +141,14 @@ impl RunDir {
     pub fn relay_primary(&self, instance: &InstanceId) -> PathBuf {
         self.relay().join(format!("primary/{instance}.json"))
     }
+    /// Holds the mirrors of a hypervisor that waits for a guest, until its copy is installed.
+    pub fn relay_arrival(&self, instance: &InstanceId) -> PathBuf {
+        self.relay().join(format!("arrivals/{instance}.json"))
+    }
+    /// Exists while only the relay may resume a guest that starts paused.
+    pub fn vm_awaits_mirror(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.awaits-mirror"))
+    }
     /// Returns the instances that have a [`Self::relay_primary`] file.
     pub fn relay_primaries(&self) -> Vec<InstanceId> {
         self.relay_instances("primary")
@@ -146,13 +171,32 @@ pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, Status> {
 /// # Errors
 /// See [`RelayError`].
 pub fn diverge(run_dir: &RunDir, instance: &InstanceId) -> Result<(), RelayError> {
-    let file = run_dir::read::<OrdersFile>(&run_dir.relay_orders()).map_err(RelayError::Orders)?;
-    if !matches!(file.as_ref().and_then(|file| file.orders.get(instance)), Some(Order::Primary(_))) {
-        return Ok(());
+    if is_primary(run_dir, instance)? { call(run_dir, &Request::Diverge(instance.clone())).map(drop) } else { Ok(()) }
+}
+
+/// Like [`diverge`], for a hypervisor that can start paused. Its copy then stays in sync.
+///
+/// # Errors
+/// See [`RelayError`].
+pub fn start(run_dir: &RunDir, instance: &InstanceId) -> Result<StartMode, RelayError> {
+    if !is_primary(run_dir, instance)? {
+        return Ok(StartMode::Running);
     }
-    let mut responses = send(run_dir, &Request::Diverge(instance.clone()), DIVERGE_TIMEOUT)?;
-    match receive(&mut responses) {
-        Ok(Response::Done) => Ok(()),
+    match call(run_dir, &Request::Start(instance.clone())) {
+        Err(RelayError::Unreachable(_)) => diverge(run_dir, instance).map(|()| StartMode::Running),
+        result => result,
+    }
+}
+
+fn is_primary(run_dir: &RunDir, instance: &InstanceId) -> Result<bool, RelayError> {
+    let file = run_dir::read::<OrdersFile>(&run_dir.relay_orders()).map_err(RelayError::Orders)?;
+    Ok(matches!(file.as_ref().and_then(|file| file.orders.get(instance)), Some(Order::Primary(_))))
+}
+
+fn call(run_dir: &RunDir, request: &Request) -> Result<StartMode, RelayError> {
+    match receive(&mut send(run_dir, request, DIVERGE_TIMEOUT)?) {
+        Ok(Response::Done) => Ok(StartMode::Running),
+        Ok(Response::StartPaused) => Ok(StartMode::Paused),
         Ok(Response::Failed(why)) => Err(RelayError::Failed(why)),
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(RelayError::Unreachable(error)),
         _ => Err(RelayError::NotRecorded),
@@ -174,7 +218,7 @@ pub fn verify(
             Response::Verified(comparison) => return Ok(Some(comparison)),
             Response::Failed(why) => return Err(RelayError::Failed(why)),
             Response::Progress(progress) if !on_progress(progress) => return Ok(None),
-            Response::Progress(_) | Response::Done => {}
+            Response::Progress(_) | Response::Done | Response::StartPaused => {}
         }
     }
 }

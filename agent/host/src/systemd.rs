@@ -39,6 +39,7 @@ pub use error::UnitsError;
 pub use interface::Units;
 use migration::MobilityCache;
 use recent_exits::RecentExits;
+pub use runners::GuestRunners;
 use runners::Runners;
 use services::{Services, wait_for_start};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -213,6 +214,7 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_failing,
             RunDir::vm_addresses,
             RunDir::vm_hold,
+            RunDir::vm_awaits_mirror,
         ] {
             run_dir::remove(&of(run_dir, instance)).map_err(file_error(&instance.to_string()))?;
         }
@@ -473,6 +475,10 @@ impl<N: NixStore> Units for Systemd<N> {
 
     async fn prefetch(&self, runner: &StorePath) -> Result<(), NixError> {
         self.runners.prefetch(runner).await
+    }
+
+    async fn keep_for_guests(&self, guests: &[GuestRunners]) -> Result<Vec<StorePath>, NixError> {
+        self.runners.keep_for_guests(guests).await
     }
 
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, NixError> {

@@ -55,6 +55,7 @@ pub mod restore;
 mod retention;
 pub mod runner_script;
 pub mod set_aside;
+pub mod snapshot_index;
 pub mod snapshots;
 pub mod space;
 pub mod staging;

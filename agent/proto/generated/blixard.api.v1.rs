@@ -322,6 +322,9 @@ pub struct Instance {
     /// Absent unless a live migration has ended since the instance was placed.
     #[prost(message, optional, tag = "25")]
     pub last_migration: ::core::option::Option<LastMigration>,
+    /// The standby that `standby` is replacing. It stays in sync until `standby` is. Absent otherwise.
+    #[prost(message, optional, tag = "26")]
+    pub previous_standby: ::core::option::Option<Standby>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -940,6 +943,9 @@ pub struct VolumeJobSpec {
     /// For undo-update: the jobs of the other replicas. The VM is rolled back once all have their snapshots ready.
     #[prost(message, repeated, tag = "10")]
     pub peers: ::prost::alloc::vec::Vec<VolumeJobRef>,
+    /// For list-snapshots and delete-snapshot: ignore the snapshots on other hosts.
+    #[prost(bool, tag = "11")]
+    pub local_only: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1021,6 +1027,9 @@ pub struct VolumeBackup {
     /// Whether the backup may share the damage of another, and has not been read since that was found.
     #[prost(bool, tag = "10")]
     pub unverified: bool,
+    /// Whether this is a snapshot on a host that cannot be reached. Only its name, host and time are known.
+    #[prost(bool, tag = "11")]
+    pub unreachable: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1586,6 +1595,65 @@ pub struct ReadStoreRequest {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadStoreReply {
     #[prost(bytes = "vec", tag = "1")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListGuestRunnersRequest {
+    /// The name of the host that asks.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListGuestRunnersReply {
+    #[prost(message, repeated, tag = "1")]
+    pub guests: ::prost::alloc::vec::Vec<GuestRunners>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuestRunners {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    /// The runner that the guest's hypervisor was started from, and the one whose system the guest has now.
+    #[prost(string, tag = "2")]
+    pub booted: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub current: ::prost::alloc::string::String,
+    /// Whether the guest could migrate to the host that asks.
+    #[prost(bool, tag = "4")]
+    pub is_target: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListHostSnapshotsRequest {
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub instance: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListHostSnapshotsReply {
+    /// JSON, with the `backup.json` of each snapshot, and with what the host knows of other hosts' snapshots.
+    #[prost(bytes = "vec", tag = "1")]
+    pub listing: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadSnapshotRequest {
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub image: ::prost::alloc::string::String,
+    /// A multiple of 1 MiB.
+    #[prost(uint64, tag = "5")]
+    pub offset: u64,
+}
+/// The first chunk of 1 MiB from the requested offset that is not a hole. At the end, the offset is the image's size.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadSnapshotReply {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(bytes = "vec", tag = "2")]
     pub data: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3579,6 +3647,81 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "PlanRebalance"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the runners of the guests that can be updated live, which a host keeps in its store. Only for hosts.
+        pub async fn list_guest_runners(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListGuestRunnersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListGuestRunnersReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ListGuestRunners",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ListGuestRunners"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the snapshots of an instance that one host has. Only for hosts.
+        pub async fn list_host_snapshots(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListHostSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHostSnapshotsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ListHostSnapshots",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ListHostSnapshots"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads one chunk of a snapshot's image. Only for hosts.
+        pub async fn read_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadSnapshotReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ReadSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadSnapshot"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3998,6 +4141,30 @@ pub mod api_server {
             request: tonic::Request<super::PlanRebalanceRequest>,
         ) -> std::result::Result<
             tonic::Response<super::PlanRebalanceReply>,
+            tonic::Status,
+        >;
+        /// Lists the runners of the guests that can be updated live, which a host keeps in its store. Only for hosts.
+        async fn list_guest_runners(
+            &self,
+            request: tonic::Request<super::ListGuestRunnersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListGuestRunnersReply>,
+            tonic::Status,
+        >;
+        /// Lists the snapshots of an instance that one host has. Only for hosts.
+        async fn list_host_snapshots(
+            &self,
+            request: tonic::Request<super::ListHostSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHostSnapshotsReply>,
+            tonic::Status,
+        >;
+        /// Reads one chunk of a snapshot's image. Only for hosts.
+        async fn read_snapshot(
+            &self,
+            request: tonic::Request<super::ReadSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadSnapshotReply>,
             tonic::Status,
         >;
     }
@@ -6602,6 +6769,139 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PlanRebalanceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ListGuestRunners" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListGuestRunnersSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::ListGuestRunnersRequest>
+                    for ListGuestRunnersSvc<T> {
+                        type Response = super::ListGuestRunnersReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListGuestRunnersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::list_guest_runners(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListGuestRunnersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ListHostSnapshots" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListHostSnapshotsSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::ListHostSnapshotsRequest>
+                    for ListHostSnapshotsSvc<T> {
+                        type Response = super::ListHostSnapshotsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListHostSnapshotsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::list_host_snapshots(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListHostSnapshotsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ReadSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadSnapshotSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::ReadSnapshotRequest>
+                    for ReadSnapshotSvc<T> {
+                        type Response = super::ReadSnapshotReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadSnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::read_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadSnapshotSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

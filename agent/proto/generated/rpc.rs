@@ -61,6 +61,9 @@ pub enum Rpc {
     AcceptCopy,
     WhatIf,
     PlanRebalance,
+    ListGuestRunners,
+    ListHostSnapshots,
+    ReadSnapshot,
 }
 
 impl Rpc {
@@ -124,6 +127,9 @@ impl Rpc {
         Self::AcceptCopy,
         Self::WhatIf,
         Self::PlanRebalance,
+        Self::ListGuestRunners,
+        Self::ListHostSnapshots,
+        Self::ReadSnapshot,
     ];
 
     /// Returns the RPC's name in `api.proto`.
@@ -187,6 +193,9 @@ impl Rpc {
             Self::AcceptCopy => "AcceptCopy",
             Self::WhatIf => "WhatIf",
             Self::PlanRebalance => "PlanRebalance",
+            Self::ListGuestRunners => "ListGuestRunners",
+            Self::ListHostSnapshots => "ListHostSnapshots",
+            Self::ReadSnapshot => "ReadSnapshot",
         }
     }
 

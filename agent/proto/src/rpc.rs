@@ -148,6 +148,9 @@ impl Rpc {
             Self::AcceptCopy => (Some(Admin), Server, Unsafe, ByCommand),
             Self::WhatIf => (Some(Operator), Server, Safe, NotAudited),
             Self::PlanRebalance => (Some(Operator), Server, Safe, NotAudited),
+            Self::ListGuestRunners => (None, Server, Safe, NotAudited),
+            Self::ListHostSnapshots => (None, NamedHost, Safe, NotAudited),
+            Self::ReadSnapshot => (None, NamedHost, Safe, NotAudited),
         };
         Policy { role, routing, retry, audit }
     }

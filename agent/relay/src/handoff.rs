@@ -1,13 +1,14 @@
 //! What a host remembers of its images when the primary and the standby swap their roles.
 //!
-//! After a planned move, both hosts have the same data unless one of them is damaged. They keep their lineage, so that no
-//! resync mistakes such a difference for a write of the guest and overwrites what may be the good version. The next
-//! comparison finds it, and keeps both.
+//! After a planned move, both hosts have the same data unless one of them is damaged, so they stay in sync. No resync
+//! mistakes such a difference for a write of the guest and overwrites what may be the good version. The next comparison
+//! finds it, and keeps both.
 
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use blixard_core::types::Attempt;
 use rustix::fs::OFlags;
 
 use crate::image::open_file;
@@ -16,29 +17,36 @@ use crate::wire::Lineage;
 /// More than the resolution of any file system's timestamps.
 const BACKDATING: Duration = Duration::from_secs(2);
 
-/// The lineage that the images have for as long as nothing writes to them.
+/// What is known about images for as long as nothing writes to them.
 pub struct Handoff {
-    lineage: Lineage,
+    /// The attempt in which both hosts had these images.
+    pub attempt: Attempt,
+    pub lineage: Lineage,
     files: Vec<(String, u64, SystemTime)>,
 }
 
 impl Handoff {
-    pub fn of<'a>(lineage: Lineage, directory: &Path, images: impl IntoIterator<Item = &'a String>) -> Option<Self> {
-        Some(Self { lineage, files: describe(directory, images)? })
+    pub fn of<'a>(
+        attempt: Attempt,
+        lineage: Lineage,
+        directory: &Path,
+        images: impl IntoIterator<Item = &'a String>,
+    ) -> Option<Self> {
+        Some(Self { attempt, lineage, files: describe(directory, images)? })
     }
 
     /// Like [`Self::of`], for images that a guest may write within the tick of the clock in which they were last changed.
-    pub fn of_sealed(lineage: Lineage, directory: &Path, images: &[String]) -> Option<Self> {
+    pub fn of_sealed(attempt: Attempt, lineage: Lineage, directory: &Path, images: &[String]) -> Option<Self> {
         for (name, _, modified) in describe(directory, images)? {
             let earlier = modified.checked_sub(BACKDATING)?;
             open_file(&directory.join(name), OFlags::RDONLY).ok()?.set_modified(earlier).ok()?;
         }
-        Self::of(lineage, directory, images)
+        Self::of(attempt, lineage, directory, images)
     }
 
-    /// Returns the lineage, if `images` are the same files and have not changed.
-    pub fn lineage_of<'a>(self, directory: &Path, images: impl IntoIterator<Item = &'a String>) -> Option<Lineage> {
-        (describe(directory, images)? == self.files).then_some(self.lineage)
+    /// Returns whether `images` are the same files and have not changed.
+    pub fn describes<'a>(&self, directory: &Path, images: impl IntoIterator<Item = &'a String>) -> bool {
+        describe(directory, images).is_some_and(|files| files == self.files)
     }
 }
 

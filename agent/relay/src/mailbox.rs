@@ -34,6 +34,8 @@ pub struct Inbox {
     pub incoming: Option<Incoming>,
     /// The clients that wait for the volumes to be free to change.
     pub diverging: Vec<UnixStream>,
+    /// The launchers that can start QEMU paused.
+    pub starting: Vec<UnixStream>,
     pub verifying: Option<UnixStream>,
     /// A live migration's request to seal the copy of this attempt. Dropping the sender refuses it.
     pub sealing: Option<(Attempt, mpsc::SyncSender<Result<(), CopyError>>)>,

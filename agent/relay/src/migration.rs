@@ -27,6 +27,7 @@ use blixard_sys::error_chain;
 use crate::Settings;
 use crate::channel::Channel;
 use crate::mailbox::Mailbox;
+use crate::primary::arrival;
 use crate::qemu::Activity;
 use crate::service::Shared;
 
@@ -98,7 +99,9 @@ impl Migrator {
                 self.mailbox.wait([], Duration::from_secs(1));
             }
         }
-        if let Err(error) = run_dir::remove(&self.run_dir().migration_status(&self.instance)) {
+        let is_over = !self.mailbox.lock().is_stopping;
+        let forgotten = if is_over { arrival::forget(&self.shared, &self.instance) } else { Ok(()) };
+        if let Err(error) = forgotten.and(run_dir::remove(&self.run_dir().migration_status(&self.instance))) {
             tracing::warn!(instance = %self.instance, error = error_chain(&error), "cannot remove a status");
         }
     }
@@ -133,7 +136,8 @@ impl Migrator {
 
     /// Writes the migration's status, and notifies the agent of a report.
     fn publish(&self, order: &Order, report: Option<Report>, progress: Option<Progress>) {
-        let status = Status { report: report.map(|report| (order.attempt, report)), progress };
+        let is_mirrored = self.arrival.as_ref().is_some_and(|arrival| arrival.is_mirrored(order.attempt));
+        let status = Status { report: report.map(|report| (order.attempt, report)), progress, is_mirrored };
         if let Err(error) = run_dir::write(&self.run_dir().migration_status(&self.instance), &status) {
             tracing::warn!(instance = %self.instance, error = error_chain(&error), "cannot write a status");
         }

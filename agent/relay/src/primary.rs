@@ -1,42 +1,45 @@
 //! The primary's role: passes the guest's writes to the standby, resyncs the copy, and claims when it is in sync.
 //!
-//! A write is acknowledged either after the standby has acknowledged it, or while [`Guard::may_diverge`], in which case
-//! its chunks are marked for the next resync. In every other case it waits.
+//! A write is acknowledged once each [`Replica`] has either stored it, or may diverge, in which case the write's chunks are
+//! marked for its next resync. In every other case the write waits.
 
 use std::io::Read as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyReport, CopyState, Guard, Order, PrimaryOrder};
+use blixard_core::replication::{CopyReport, Guard, Order, PrimaryOrder};
 use blixard_core::types::{Generation, Timestamp};
-use blixard_host::relay::{Progress, Status};
+use blixard_host::migration::Hold;
+use blixard_host::relay::Status;
 use blixard_host::run_dir;
 use blixard_host::volumes::watch::Event;
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
-use crate::chunks::{CHUNK_BYTES, Chunks};
-use crate::wire::Lineage;
 use crate::worker::Worker;
 
+pub mod arrival;
 mod checkpoint;
 mod damage;
 mod guest;
 mod link;
-mod nbd;
+pub mod nbd;
+mod replica;
 mod resync;
 mod source;
+mod start;
 mod transfer;
+mod unsynced;
 mod verify;
 
 use guest::{Guest, Mirrors};
-use link::{Backoff, Connection};
-use nbd::{Ticket, Write};
+use replica::Replica;
 use source::{Source, Stamp};
-use verify::Verification;
 
 /// The interval at which hypervisors and timeouts are checked.
 const TICK: Duration = Duration::from_millis(100);
+/// The same while a guest that starts paused waits for the relay.
+const FAST_TICK: Duration = Duration::from_millis(20);
 /// The same while nothing is starting or copying.
 const SLOW_TICK: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +50,10 @@ const WAIT_SHOWN_AFTER: Duration = Duration::from_secs(1);
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 struct Stored {
     since: Generation,
+    /// The guards of the replicas.
     guard: Guard,
+    #[serde(default)]
+    successor_guard: Option<Guard>,
     /// The hypervisor that may have mirror jobs.
     mirrors: Option<Mirrors>,
     /// The files as they were when every change was last accounted for, while no hypervisor is mirrored.
@@ -57,39 +63,34 @@ struct Stored {
     differs: bool,
 }
 
+impl Stored {
+    const fn new(since: Generation, guard: Guard) -> Self {
+        Self { since, guard, successor_guard: None, mirrors: None, stamp: None, differs: false }
+    }
+
+    fn guard_for(&self, order: &PrimaryOrder) -> Guard {
+        let stored = [self.guard].into_iter().chain(self.successor_guard);
+        let mut recovered = stored.map(|guard| Guard::recover(Some(guard), order));
+        recovered.find(|guard| !guard.may_diverge()).unwrap_or(Guard::Free)
+    }
+}
+
 pub struct Primary<'a> {
     worker: &'a mut Worker,
-    /// `None` once the role is ending.
-    order: Option<PrimaryOrder>,
+    /// The standby's copy, and that of any successor. Empty once the role is ending.
+    replicas: Vec<Replica>,
     state: Stored,
     /// The version of `state` that is in the run directory.
     stored: Option<Stored>,
     source: Option<Source>,
     guest: Guest,
-    connection: Connection,
-    backoff: Backoff,
-    /// The chunks in which the copy of `lineage` may differ, apart from those that the connection is working on.
-    dirty: Chunks,
-    lineage: Lineage,
-    /// Writes whose connection was lost while a claim was held.
-    unanswered: Vec<(Ticket, Write)>,
-    /// Since when a claim has kept the guest's writes from completing.
-    stalled_since: Option<Instant>,
-    /// Whether a pass has ended although the hypervisor is not mirrored.
-    is_precopied: bool,
     checkpoints: checkpoint::Checkpoints,
-    verification: Option<Verification>,
     /// When a scheduled comparison last ended, in case the note cannot record that.
     compared_at: Timestamp,
     /// The error of an image that a comparison could not read.
     unreadable: Option<String>,
-    sent_bytes: u64,
     /// See [`Status::damage`].
     damage: Option<String>,
-    error: Option<String>,
-    /// Whether `error` should end a move.
-    has_failed: bool,
-    progress: Option<(Instant, Progress, u64)>,
 }
 
 impl<'a> Primary<'a> {
@@ -103,37 +104,24 @@ impl<'a> Primary<'a> {
             }
             _ => None,
         };
-        let guard =
-            Guard::recover(stored.as_ref().map(|stored| stored.guard), order.as_ref().map(|order| order.attempt));
-        let since = order.as_ref().map(|order| order.since).unwrap_or_default();
-        let state = Stored {
-            guard,
-            ..stored.clone().unwrap_or(Stored { since, guard, mirrors: None, stamp: None, differs: false })
+        let recover = |order: &PrimaryOrder| {
+            let guard = stored.as_ref().map_or_else(|| Guard::recover(None, order), |stored| stored.guard_for(order));
+            Replica::new(order.clone(), guard)
         };
+        let since = order.as_ref().map(|order| order.since).unwrap_or_default();
         let mut primary = Self {
             worker,
-            order,
-            state,
+            replicas: order.iter().flat_map(PrimaryOrder::with_successor).map(recover).collect(),
+            state: stored.clone().unwrap_or(Stored::new(since, Guard::Free)),
             stored,
             source: None,
             guest: Guest::default(),
-            connection: Connection::Down,
-            backoff: Backoff::default(),
-            dirty: Chunks::default(),
-            lineage: blixard_cluster::pki::random(),
-            unanswered: Vec::new(),
-            stalled_since: None,
-            is_precopied: false,
             checkpoints: checkpoint::Checkpoints::default(),
-            verification: None,
             compared_at: Timestamp(0),
             unreadable: None,
-            sent_bytes: 0,
             damage: None,
-            error: None,
-            has_failed: false,
-            progress: None,
         };
+        primary.take_over();
         if !primary.serve() {
             return;
         }
@@ -146,28 +134,38 @@ impl<'a> Primary<'a> {
 
     /// Returns whether the role has ended.
     fn serve(&mut self) -> bool {
-        let (mailbox, mut next_tick) = (Arc::clone(&self.worker.mailbox), Instant::now());
+        let mailbox = Arc::clone(&self.worker.mailbox);
+        let mut next_tick = Instant::now();
         loop {
             if Instant::now() >= next_tick {
                 if mailbox.lock().is_stopping {
                     return false;
                 }
                 self.tick();
-                if self.order.is_none() && self.state.mirrors.is_none() {
+                if self.replicas.is_empty() && self.state.mirrors.is_none() && !self.guest.is_held {
                     return true;
                 }
-                let is_quiet = self.verification.as_ref().is_none_or(Verification::is_scheduled)
-                    && self.order.as_ref().is_some_and(|order| order.copy.is_current());
-                next_tick = Instant::now() + if is_quiet && !self.guest.is_starting() { SLOW_TICK } else { TICK };
+                next_tick = Instant::now() + self.tick_interval();
             }
             let is_changed = self.transfer();
-            let next_step = self.next_step().map_or(next_tick, |at| at.min(next_tick));
+            let steps = self.replicas.iter().filter_map(Replica::next_step);
+            let next_step = steps.fold(next_tick, Instant::min);
             let reads_writes = self.accepts_writes();
             let guests = self.guest.server.iter().flat_map(|server| server.poll_fds(reads_writes));
-            let fds = guests.chain(self.connection.link().map(|link| link.channel.poll_fd()));
+            let links = self.replicas.iter().filter_map(|replica| replica.connection.link());
+            let fds = guests.chain(links.map(|link| link.channel.poll_fd()));
             if is_changed || mailbox.wait(fds, next_step.saturating_duration_since(Instant::now())) {
                 next_tick = Instant::now();
             }
+        }
+    }
+
+    fn tick_interval(&self) -> Duration {
+        let is_quiet = !self.replicas.is_empty() && self.replicas.iter().all(Replica::is_quiet);
+        match self.guest.is_starting() {
+            true if self.guest.is_held => FAST_TICK,
+            false if is_quiet && !self.guest.is_held => SLOW_TICK,
+            _ => TICK,
         }
     }
 
@@ -175,123 +173,141 @@ impl<'a> Primary<'a> {
     fn tick(&mut self) {
         self.follow_order();
         let mailbox = Arc::clone(&self.worker.mailbox);
+        // Requests are taken first, so that they are judged by a state of the hypervisor that is no older than they are.
+        let verifying = mailbox.lock().verifying.take();
+        let starting = std::mem::take(&mut mailbox.lock().starting);
+        self.guest.is_launcher_waiting = !starting.is_empty();
+        self.watch_guest();
+        for launcher in starting {
+            self.admit_paused_start(launcher);
+        }
         if !mailbox.lock().diverging.is_empty() {
-            self.state.guard.invalidate();
+            self.invalidate();
             // Without a quorum, the launcher gives up and asks again for as long as that lasts.
             mailbox.lock().diverging.retain(|mut client| !matches!(client.read(&mut [0]), Ok(0)));
         }
-        // The request is taken first, so that it is judged by a state of the hypervisor that is no older than itself.
-        let verifying = mailbox.lock().verifying.take();
-        self.watch_guest();
-        self.watch_connection();
+        for index in 0..self.replicas.len() {
+            self.watch_connection(index);
+        }
         self.watch_checkpoint();
         self.watch_verification(verifying);
-        if self.state.guard.may_diverge() {
-            self.stalled_since = None;
-            for (ticket, write) in std::mem::take(&mut self.unanswered) {
-                self.acknowledge_alone(ticket, write);
-            }
+        for replica in self.replicas.iter_mut().filter(|replica| replica.guard.may_diverge()) {
+            replica.continue_alone(self.source.as_ref(), self.guest.server.as_mut());
+        }
+        if self.may_diverge() {
             self.allow_starts();
         }
         self.store();
         self.publish();
     }
 
+    /// Returns an order, for what all replicas have in common.
+    fn order(&self) -> Option<&PrimaryOrder> {
+        self.replicas.first().map(|replica| &replica.order)
+    }
+
     fn follow_order(&mut self) {
-        let Some(before) = &self.order else { return };
+        if self.replicas.is_empty() {
+            return;
+        }
         let order = match &self.worker.mailbox.lock().order {
-            Some(Order::Primary(order)) if order.since == before.since => Some(order.clone()),
+            Some(Order::Primary(order)) if order.since == self.state.since => Some(order.clone()),
             _ => None,
         };
         if order.is_none() {
-            self.worker.replace_handoff(self.handoff());
+            // The hold outlasts its hypervisor, so one of these two steps sees that a guest has left.
+            let hold = Hold::read(&self.worker.settings().run_dir, &self.worker.instance).unwrap_or_default();
+            self.watch_guest();
+            self.worker.replace_handoff(self.handoff(hold.as_ref()));
         }
-        let attempt = order.as_ref().map(|order| order.attempt);
-        let is_new =
-            order.as_ref().is_none_or(|order| (order.attempt, order.standby) != (before.attempt, before.standby));
-        if order.as_ref().is_some_and(|order| order.standby != before.standby) {
-            (self.backoff, self.error) = (Backoff::default(), None);
+        let mut before = std::mem::take(&mut self.replicas);
+        for order in order.iter().flat_map(PrimaryOrder::with_successor) {
+            let known = before.iter().position(|replica| replica.order.standby == order.standby);
+            let mut replica = known.map_or_else(|| Replica::new(order.clone(), Guard::Free), |at| before.remove(at));
+            replica.follow(order.clone());
+            self.replicas.push(replica);
         }
-        self.has_failed &= order.as_ref().is_some_and(|order| order.may_fail);
-        self.order = order;
-        if is_new {
-            self.disconnect();
-            self.is_precopied = false;
+        for mut dropped in before {
+            dropped.disconnect();
+            dropped.guard = Guard::Free;
+            dropped.continue_alone(None, self.guest.server.as_mut());
         }
-        self.state.guard.observe(attempt);
+    }
+
+    /// Returns whether the volumes may change without any copy.
+    fn may_diverge(&self) -> bool {
+        self.replicas.iter().all(|replica| replica.guard.may_diverge())
+    }
+
+    /// Requests the end of all claims.
+    fn invalidate(&mut self) {
+        self.replicas.iter_mut().for_each(|replica| replica.guard.invalidate());
+    }
+
+    fn disconnect(&mut self) {
+        self.replicas.iter_mut().for_each(Replica::disconnect);
+    }
+
+    fn mark_all_dirty(&mut self) {
+        for replica in &mut self.replicas {
+            replica.mark_all_dirty(self.source.as_ref());
+        }
     }
 
     /// Stores the state, and returns whether that has succeeded.
     fn store(&mut self) -> bool {
+        self.state.guard = self.replicas.first().map_or(Guard::Free, |replica| replica.guard);
+        self.state.successor_guard = self.replicas.get(1).map(|replica| replica.guard);
         if self.stored.as_ref() != Some(&self.state) {
             match run_dir::write(&self.worker.settings().run_dir.relay_primary(&self.worker.instance), &self.state) {
                 Ok(()) => self.stored = Some(self.state.clone()),
-                Err(error) => self.error = Some(error_chain(&error)),
+                Err(error) => self.replicas.iter_mut().for_each(|replica| replica.error = Some(error_chain(&error))),
             }
         }
         self.stored.as_ref() == Some(&self.state)
     }
 
-    /// Claims that the copy is in sync, which the standby has just confirmed, unless the guest may have bypassed it.
-    fn claim(&mut self) {
-        let Some(attempt) = self.order.as_ref().map(|order| order.attempt) else { return };
-        self.state.guard.prepare(attempt);
-        if self.store() && self.is_accounted_for() {
-            self.state.guard.hold();
-            self.backoff.record_sync();
-            (self.error, self.has_failed) = (None, false);
-            tracing::info!(instance = %self.worker.instance, sent_bytes = self.sent_bytes, "the copy is in sync");
+    /// Claims that a copy is in sync, which its standby has just confirmed, unless the guest may have bypassed it.
+    fn claim(&mut self, index: usize) {
+        let replica = &mut self.replicas[index];
+        replica.guard.prepare(replica.order.attempt);
+        let is_valid = self.store() && self.is_accounted_for();
+        let replica = &mut self.replicas[index];
+        if is_valid {
+            replica.guard.hold();
+            replica.backoff.record_sync();
+            replica.error = None;
+            replica.has_failed = false;
+            tracing::info!(instance = %self.worker.instance, sent_bytes = replica.sent_bytes, "the copy is in sync");
         } else {
-            self.state.guard.invalidate();
-            self.disconnect();
+            replica.guard.invalidate();
+            replica.disconnect();
         }
     }
 
-    /// Records an error that a retry is unlikely to fix soon.
-    fn fail(&mut self, error: String) {
-        self.disconnect();
-        self.backoff.record_fault();
-        (self.error, self.has_failed) = (Some(error), self.order.as_ref().is_some_and(|order| order.may_fail));
-    }
-
-    fn mark_all_dirty(&mut self) {
-        self.dirty = Chunks::from(0..self.source.as_ref().map_or(0, Source::chunks));
-    }
-
     fn publish(&mut self) {
-        let now = Instant::now();
-        let resync = self.connection.link().and_then(|link| link.resync.as_ref()).zip(self.source.as_ref());
-        let progress = resync.map(|(resync, source)| {
-            let remaining_bytes = ((self.dirty.count() + resync.remaining()) * CHUNK_BYTES).min(source.bytes());
-            (now, Progress { remaining_bytes, total_bytes: source.bytes() }, self.sent_bytes)
+        let is_mirrored = self.is_mirrored();
+        let to_reopen = self.replicas.iter().find(|replica| is_mirrored && replica.needs_reopening());
+        let reopening = to_reopen.map(|replica| (replica.order.attempt, CopyReport::Invalidate));
+        // A claim that is not stored would not bind the next process.
+        let is_stored = self.stored.as_ref() == Some(&self.state);
+        let report = self.replicas.iter().find_map(|replica| {
+            let claim = replica.guard.report(replica.order.copy).filter(|_| is_stored);
+            claim.or_else(|| Some((replica.order.attempt, replica.outcome()?)))
         });
-        self.progress = progress.and(self.progress.filter(|(at, ..)| now - *at < PROGRESS_INTERVAL)).or(progress);
-        let report = self.order.as_ref().and_then(|order| {
-            let own = match &self.error {
-                Some(error) if self.has_failed => Some(CopyReport::Failed(error.chars().take(400).collect())),
-                _ if order.copy.is_behind() && order.is_faulty != self.backoff.is_faulty() => {
-                    Some(CopyReport::Faulty(!order.is_faulty))
-                }
-                _ => (self.is_precopied && order.copy == CopyState::OutOfSync).then_some(CopyReport::Precopied),
-            };
-            // A claim that is not stored would not bind the next process.
-            let claim = self
-                .stored
-                .as_ref()
-                .filter(|stored| stored.guard == self.state.guard)
-                .and_then(|stored| stored.guard.report(order.copy));
-            claim.or(own.map(|report| (order.attempt, report)))
-        });
+        let shown_after = self.worker.settings().stall_timeout + WAIT_SHOWN_AFTER;
+        let mut stalls = self.replicas.iter().filter_map(|replica| replica.stalled_since);
+        let writes_wait = stalls.any(|since| since.elapsed() >= shown_after);
+        // The cluster shows the successor as the standby.
+        let source = self.source.as_ref();
+        let status = self.replicas.last_mut().map(|replica| replica.status(source)).unwrap_or_default();
         self.worker.publish(Status {
-            report,
-            progress: self.progress.map(|(_, progress, _)| progress),
-            sent_bytes: self.progress.map_or(self.sent_bytes, |(.., sent_bytes)| sent_bytes),
-            writes_wait: self
-                .stalled_since
-                .is_some_and(|since| now - since >= self.worker.settings().stall_timeout + WAIT_SHOWN_AFTER),
-            error: self.guest.error.clone().or_else(|| self.error.clone()),
+            may_reopen: reopening.is_some(),
+            report: reopening.or(report),
+            writes_wait,
+            error: self.guest.error.clone().or(status.error),
             damage: self.damage.clone().or_else(|| self.unreadable.clone()),
-            is_unclean: false,
+            ..status
         });
     }
 }

@@ -1,7 +1,7 @@
 //! Finds an instance's hypervisor, and makes QEMU mirror its disks to the relay.
 //!
 //! The jobs copy nothing that is already on the disks: they only pass each new write on, and complete it once the relay
-//! has acknowledged it. They are added to a running guest, so runners need no change.
+//! has acknowledged it. They are added through the monitor, so runners need no change.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,6 +17,8 @@ use blixard_host::volumes::qemu::drives::{self, Drive};
 use blixard_host::volumes::qemu::qmp::{Monitor, MonitorError};
 use rustix::process::Pid;
 use serde_json::{Value, json};
+
+use crate::migration::qemu::{Info, activate_disks, run_state};
 
 /// The relay's NBD socket, relative to the VM's working directory, which is also QEMU's.
 pub const NBD_SOCKET: &str = ".relay.sock";
@@ -92,6 +94,15 @@ pub trait Hypervisors: Send + Sync {
     /// # Errors
     /// The monitor does not respond.
     fn detach(&self, instance: &InstanceId, pid: i32) -> Result<(), MirrorError>;
+
+    /// Resumes a guest that has started paused.
+    ///
+    /// # Errors
+    /// The monitor does not respond or refuses.
+    fn resume(&self, instance: &InstanceId, pid: i32) -> Result<(), MirrorError> {
+        self.monitor(instance, pid)?.execute("cont", &json!({}))?;
+        Ok(())
+    }
 }
 
 /// The hypervisors in this host's units, whose working directories are in the given directory.
@@ -153,8 +164,13 @@ pub fn attach(monitor: &mut Monitor, directory: &Path, images: &[(String, u64)])
     if monitor.execute("query-version", &json!({}))?["qemu"]["major"].as_u64() < Some(MIN_VERSION) {
         return Err(MirrorError::Version);
     }
-    // The disks are inactive while QEMU loads a saved state.
-    wait_until(|| Ok(monitor.execute("query-status", &json!({}))?["status"] != "inmigrate"))?;
+    // QEMU may be loading a saved state.
+    wait_until(|| Ok(!Info::query(monitor)?.is_in_progress()))?;
+    // Block nodes are inactive until a guest that QEMU loads is resumed.
+    let is_inactive = matches!(run_state(monitor)?.as_str(), "inmigrate" | "paused");
+    if is_inactive {
+        activate_disks(monitor)?;
+    }
     detach(monitor)?;
     let mut drives = drives::list(monitor, directory)?;
     drives.retain(|drive| !drive.is_read_only && !VolumeDir::is_runtime_disk(&drive.image));
@@ -172,6 +188,9 @@ pub fn attach(monitor: &mut Monitor, directory: &Path, images: &[(String, u64)])
             "reconnect-delay": RECONNECT_DELAY_SECONDS, "discard": "unmap",
         });
         monitor.execute("blockdev-add", &target)?;
+        if is_inactive {
+            monitor.execute("blockdev-set-active", &json!({ "node-name": name, "active": true }))?;
+        }
         let job = json!({
             "job-id": name, "device": drive.device, "target": name, "sync": "none", "copy-mode": "write-blocking",
             "auto-dismiss": false,

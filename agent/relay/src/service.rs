@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::limits;
 use blixard_core::migration::{Failure, Orders, Step};
-use blixard_core::replication::{Denial, Order};
+use blixard_core::replication::{CopyMode, Denial, Order};
 use blixard_core::types::{Attempt, Hash, InstanceId, NodeId};
 use blixard_host::relay::{OrdersFile, Request, Response, write_line};
 use blixard_host::run_dir;
@@ -24,12 +24,15 @@ use crate::channel::Channel;
 use crate::handoff::Handoff;
 use crate::mailbox::{Inbox, Incoming, Mailbox};
 use crate::migration::{self, Migrator};
+use crate::primary::nbd::Server;
 use crate::standby::CopyError;
 use crate::worker::Worker;
 use crate::{Settings, wire};
 
 /// The relay exits after it has had nothing to do for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replaces it while a former primary may yet become a standby, which takes longer if the new primary is lost.
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(120);
 const TICK: Duration = Duration::from_secs(1);
 /// Maximum number of TCP connections that are not authenticated yet.
 const MAX_HANDSHAKES: usize = 64;
@@ -50,6 +53,8 @@ pub(crate) struct Shared {
     pub comparison_turn: Mutex<Arc<()>>,
     /// They outlive an instance's thread, because a former primary has no order until the new one has installed its copy.
     pub handoffs: Mutex<BTreeMap<InstanceId, Handoff>>,
+    /// The NBD servers of the hypervisors that wait for a guest, until the primary's role takes them over.
+    pub arrivals: Mutex<BTreeMap<InstanceId, Server>>,
     workers: Mutex<BTreeMap<InstanceId, Thread>>,
     migrators: Mutex<BTreeMap<InstanceId, Thread<migration::Inbox>>>,
     /// Wakes the main thread.
@@ -77,6 +82,7 @@ impl Relay {
             resync_turns: Mutex::default(),
             comparison_turn: Mutex::default(),
             handoffs: Mutex::default(),
+            arrivals: Mutex::default(),
             workers: Mutex::default(),
             migrators: Mutex::default(),
             mailbox: Mailbox::new()?,
@@ -99,7 +105,7 @@ impl Relay {
         control.set_nonblocking(true)?;
         let (mut listener, mut busy_at, mut loaded_at) = (None, Instant::now(), None::<Instant>);
         let mut is_receiver = false;
-        while !shared.mailbox.lock().is_stopping && busy_at.elapsed() < IDLE_TIMEOUT {
+        while !shared.mailbox.lock().is_stopping && busy_at.elapsed() < shared.idle_timeout() {
             if loaded_at.is_none_or(|at| at.elapsed() >= TICK) {
                 (is_receiver, loaded_at) = (shared.load_orders(), Some(Instant::now()));
             }
@@ -256,6 +262,16 @@ impl Shared {
         !has_order
     }
 
+    /// Returns whether this host's copy of an instance's volumes is a replica, so that they get a standby after a move.
+    pub(crate) fn has_replica(&self, instance: &InstanceId) -> bool {
+        let order = self.mailbox_of(instance).and_then(|mailbox| mailbox.lock().order.clone());
+        matches!(order, Some(Order::Standby(order)) if order.mode != CopyMode::Move)
+    }
+
+    fn idle_timeout(&self) -> Duration {
+        if lock(&self.handoffs).is_empty() { IDLE_TIMEOUT } else { HANDOFF_TIMEOUT }
+    }
+
     fn mailbox_of(&self, instance: &InstanceId) -> Option<Arc<Mailbox>> {
         lock(&self.workers).get(instance).map(|(mailbox, _)| Arc::clone(mailbox))
     }
@@ -272,7 +288,7 @@ impl Shared {
         // The client has seen the current orders.
         self.load_orders();
         self.mailbox.deliver(|_| {});
-        let (Request::Diverge(instance) | Request::Verify(instance)) = &request else {
+        let (Request::Diverge(instance) | Request::Start(instance) | Request::Verify(instance)) = &request else {
             self.watch(&Arc::new(client));
             return Ok(());
         };
@@ -282,8 +298,11 @@ impl Shared {
             self.mailbox_of(instance).filter(|mailbox| matches!(mailbox.lock().order, Some(Order::Primary(_))));
         match (mailbox, &request) {
             (Some(mailbox), Request::Diverge(_)) => mailbox.deliver(|inbox| inbox.diverging.push(client)),
+            (Some(mailbox), Request::Start(_)) => mailbox.deliver(|inbox| inbox.starting.push(client)),
             (Some(mailbox), _) => mailbox.deliver(|inbox| inbox.verifying = Some(client)),
-            (None, Request::Diverge(_)) if !self.is_primary(instance) => write_line(&client, &Response::Done)?,
+            (None, Request::Diverge(_) | Request::Start(_)) if !self.is_primary(instance) => {
+                write_line(&client, &Response::Done)?;
+            }
             (None, _) => {
                 write_line(&client, &Response::Failed(format!("this host is not copying the volumes of {instance}")))?;
             }

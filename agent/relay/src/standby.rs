@@ -25,6 +25,8 @@ use edits::Edits;
 use session::{Session, SessionError};
 
 const TICK: Duration = Duration::from_secs(1);
+/// The same while the new primary waits for this host's hypervisor to exit.
+const HANDOVER_TICK: Duration = Duration::from_millis(10);
 /// A pause in the primary's writes from which a change of the images is someone else's.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -40,6 +42,20 @@ pub fn run(worker: &mut Worker) -> Result<(), CopyError> {
     result
 }
 
+fn current_order(worker: &Worker) -> Option<StandbyOrder> {
+    let inbox = worker.mailbox.lock();
+    match &inbox.order {
+        Some(Order::Standby(order)) if !inbox.is_stopping => Some(order.clone()),
+        _ => None,
+    }
+}
+
+/// Returns whether this host's volumes are to continue as a copy in sync, but their hypervisor has not exited yet.
+fn awaits_handover(worker: &Worker, order: &StandbyOrder) -> bool {
+    let has_volumes = |since| worker.settings().volumes.note_since(&worker.instance, since).is_some();
+    order.continues.is_some() && order.base.is_some_and(has_volumes) && worker.activity() != Activity::Idle
+}
+
 struct Standby {
     copy: Copy,
     edits: Edits,
@@ -51,12 +67,18 @@ struct Standby {
 impl Standby {
     fn serve(&mut self, worker: &mut Worker) -> Result<(), CopyError> {
         loop {
-            let (order, incoming, sealing) = {
+            let Some(order) = current_order(worker) else { return Ok(()) };
+            if awaits_handover(worker, &order) {
+                worker.publish(Status::default());
+                worker.mailbox.wait([], HANDOVER_TICK);
+                continue;
+            }
+            let (incoming, sealing) = {
                 let mut inbox = worker.mailbox.lock();
-                let (Some(Order::Standby(order)), false) = (inbox.order.clone(), inbox.is_stopping) else {
-                    return Ok(());
-                };
-                (order, inbox.incoming.take(), inbox.sealing.take())
+                if !matches!(&inbox.order, Some(Order::Standby(current)) if *current == order) {
+                    continue;
+                }
+                (inbox.incoming.take(), inbox.sealing.take())
             };
             if self.session.as_ref().is_some_and(|session| session.attempt != order.attempt) {
                 self.close();
@@ -67,6 +89,11 @@ impl Standby {
             }
             // The target of a migration writes to the sealed copy.
             let is_idle = worker.activity() == Activity::Idle;
+            let is_superseded = incoming.as_ref().is_some_and(|new| new.hello.attempt != self.copy.record().attempt);
+            if self.copy.stored().is_lent && (is_idle || is_superseded) {
+                self.copy.reclaim(worker)?;
+                self.edits.accept(&self.copy);
+            }
             if is_idle {
                 self.edits.look(&self.copy);
             }
@@ -84,6 +111,9 @@ impl Standby {
             if order.mode != CopyMode::Move && self.copy.stored().is_temporary {
                 // A move's copy becomes a replica when replication is switched on, or when its primary is lost.
                 self.copy.update(|stored| stored.is_temporary = false)?;
+            }
+            if self.copy.record().step(&order) == Some(StandbyStep::Reopen) {
+                self.copy.update(|stored| stored.record.reopen(order.attempt))?;
             }
             if let Some(incoming) = incoming {
                 self.admit(worker, &order, incoming, is_ready);
@@ -109,7 +139,8 @@ impl Standby {
                 self.edits.accept(&self.copy);
             }
             let report = match self.copy.record().step(&order) {
-                Some(StandbyStep::Report(report)) => Some((order.attempt, report)),
+                // A migration's source can vouch for its volumes once its hypervisor has exited.
+                Some(StandbyStep::Report(report)) if is_ready => Some((order.attempt, report)),
                 _ => None,
             };
             let error = lock(&worker.shared.listen_error).clone().or_else(|| self.error.clone());
@@ -129,7 +160,7 @@ impl Standby {
     /// Seals the copy, and keeps the session: a primary that has lost it would end the attempt before the handover.
     fn seal_for_migration(&mut self, attempt: Attempt) -> Result<(), CopyError> {
         self.session.iter().try_for_each(|session| session.sync(&mut self.copy))?;
-        self.copy.seal(attempt)
+        self.copy.lend(attempt)
     }
 
     /// Serves the session until something other than the copy's data may have changed, or its files are due for a check.

@@ -86,3 +86,12 @@ pub enum Content {
     Blank,
     Unknown,
 }
+
+/// The payload of a response. A relay of release 0.1.0 sends none, and ignores it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Durability {
+    /// With [`Content::Unknown`]: the copy had the lineage that the primary knows, until it lost its unsynced writes.
+    Crashed,
+    /// For a ping or a note: this many of the connection's requests are on disk.
+    Synced(u64),
+}

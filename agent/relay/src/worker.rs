@@ -1,10 +1,10 @@
 //! The thread of one instance. It takes one role at a time, so the roles never use the same files at once.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_core::replication::{CopyReport, Order};
-use blixard_core::types::{Generation, Hash, InstanceId};
+use blixard_core::types::{Attempt, Generation, Hash, InstanceId};
 use blixard_host::relay::{Response, Status, write_line};
 use blixard_host::run_dir;
 use blixard_sys::error_chain;
@@ -12,7 +12,7 @@ use blixard_sys::error_chain;
 use crate::Settings;
 use crate::handoff::Handoff;
 use crate::mailbox::Mailbox;
-use crate::primary::Primary;
+use crate::primary::{Primary, arrival};
 use crate::qemu::Activity;
 use crate::service::{Shared, lock};
 use crate::standby::{self, Copy, CopyError};
@@ -56,21 +56,27 @@ impl Worker {
 
     /// Runs until the instance has no order and has left nothing behind, or the relay stops.
     pub fn run(mut self) {
+        let mut installing_since = None;
         while !self.mailbox.lock().is_stopping {
             let order = self.mailbox.lock().order.clone();
             // The mirrors of an earlier order may still be attached.
             let was_primary = self.settings().run_dir.relay_primary(&self.instance).exists();
             let result = match &order {
                 Some(Order::Primary(_)) => self.run_primary(),
+                Some(Order::Install { attempt, since }) => {
+                    self.install(*attempt, *since).map(|()| Some(Some((*attempt, CopyReport::Installed))))
+                }
                 _ if was_primary => self.run_primary(),
                 Some(Order::Standby(_)) => standby::run(&mut self).map(|()| None),
-                Some(Order::Install { attempt, since }) => {
-                    Copy::install(&self, *attempt, *since).map(|()| Some(Some((*attempt, CopyReport::Installed))))
-                }
                 Some(Order::Remove { since }) => self.remove(*since).map(|()| Some(None)),
                 None => Copy::discard(&self).map(|()| Some(None)),
             };
             self.refuse_clients();
+            let is_installing = matches!(order, Some(Order::Install { .. }));
+            installing_since = is_installing.then(|| installing_since.unwrap_or_else(Instant::now));
+            // Nothing serves the mirrors of a guest that has arrived until the primary's role begins.
+            let writes_wait = installing_since.is_some_and(|since| since.elapsed() >= self.settings().stall_timeout)
+                && lock(&self.shared.arrivals).contains_key(&self.instance);
             match result {
                 Ok(None) => continue,
                 Ok(Some(_)) if order.is_none() => {
@@ -79,14 +85,19 @@ impl Worker {
                         return;
                     }
                 }
-                Ok(Some(report)) => self.publish(Status { report, ..Status::default() }),
-                Err(error) => self.publish(Status { error: Some(error_chain(&error)), ..Status::default() }),
+                Ok(Some(report)) => self.publish(Status { report, writes_wait, ..Status::default() }),
+                Err(error) => self.publish(Status { writes_wait, ..failure(order.as_ref(), &error) }),
             }
             if self.mailbox.lock().order == order {
                 self.mailbox.wait([], RETRY_DELAY);
             }
         }
         self.remove_status();
+    }
+
+    fn install(&self, attempt: Attempt, since: Generation) -> Result<(), CopyError> {
+        Copy::install(self, attempt, since)?;
+        Ok(arrival::record_installation(self, attempt, since)?)
     }
 
     fn remove_status(&mut self) {
@@ -109,7 +120,13 @@ impl Worker {
         if !matches!(inbox.order, Some(Order::Primary(_))) {
             let response = Response::Failed(format!("the standby of {} has changed", self.instance));
             let verifying = inbox.verifying.take();
-            inbox.diverging.drain(..).chain(verifying).for_each(|client| drop(write_line(&client, &response)));
+            let starting = std::mem::take(&mut inbox.starting);
+            inbox
+                .diverging
+                .drain(..)
+                .chain(starting)
+                .chain(verifying)
+                .for_each(|client| drop(write_line(&client, &response)));
         }
     }
 
@@ -128,6 +145,7 @@ impl Worker {
 
     /// Writes the instance's status, if it has changed, and notifies the agent.
     pub fn publish(&mut self, status: Status) {
+        let status = Status { serves_successors: true, ..status };
         if self.published.as_ref() == Some(&status) {
             return;
         }
@@ -143,4 +161,16 @@ impl Worker {
         }
         self.shared.notify_watchers();
     }
+}
+
+/// Returns the status after an `order` has failed.
+fn failure(order: Option<&Order>, error: &CopyError) -> Status {
+    let report = match order {
+        // The cluster has taken these volumes for a copy that is in sync.
+        Some(Order::Standby(order)) if order.continues.is_some() && order.base.is_some() => {
+            Some((order.attempt, CopyReport::Invalidate))
+        }
+        _ => None,
+    };
+    Status { report, error: Some(error_chain(error)), ..Status::default() }
 }

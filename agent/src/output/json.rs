@@ -226,6 +226,8 @@ struct Vm {
     volumes_node: Option<String>,
     /// The second copy of the volumes; null if there is none.
     standby: Option<serde_json::Value>,
+    /// The copy that stays in sync while `standby` replaces it; otherwise null.
+    previous_standby: Option<serde_json::Value>,
     /// The live migration in progress, and the last one of this placement; null if there is none.
     migration: Option<serde_json::Value>,
     last_migration: Option<serde_json::Value>,
@@ -361,6 +363,7 @@ impl From<proto::Instance> for Vm {
             last_exit: some(instance.last_exit),
             volumes_node: some(instance.volumes_host),
             standby: instance.standby.as_ref().map(super::volumes::standby_json),
+            previous_standby: instance.previous_standby.as_ref().map(super::volumes::standby_json),
             migration: instance.migration.as_ref().map(super::migrations::json),
             last_migration: instance.last_migration.as_ref().map(super::migrations::last_json),
         }

@@ -29,7 +29,9 @@ pub fn status(reply: &proto::StatusReply, style: Style, layout: Layout) -> Strin
         let _ = write!(text, "\n{}", instances(&reply.instances, style, width));
     }
     let copies = reply.instances.iter().filter_map(|instance| {
-        Some(format!("{} on {}, {}", instance.name, instance.volumes_host, standby(instance.standby.as_ref()?)))
+        let copies: Vec<_> =
+            instance.previous_standby.iter().chain([instance.standby.as_ref()?]).map(standby).collect();
+        Some(format!("{} on {}, {}", instance.name, instance.volumes_host, copies.join(", ")))
     });
     let copies: String = copies.map(|line| wrap(&line, 2, width)).collect();
     if !copies.is_empty() {

@@ -134,6 +134,7 @@ pub fn backups(backups: &[proto::VolumeBackup], style: Style) -> String {
             [&backup.instance, &backup.name, &sequence, &host].map(|text| plain(text).into()).into();
         row.push(style.since(backup.created_at).into());
         row.push(match backup.damage.as_str() {
+            "" if backup.unreachable => Cell::new("unknown: its host is unreachable".to_owned(), Colour::Waiting),
             "" if backup.unverified => Cell::new(format!("unverified: {volumes}"), Colour::Waiting),
             "" => volumes.into(),
             damage => Cell::new(format!("damaged: {}", plain(damage)), Colour::Bad),
@@ -192,6 +193,7 @@ pub fn backup_json(backup: &proto::VolumeBackup) -> Value {
         "volumes": backup.volumes.iter().map(volume).collect::<Vec<_>>(),
         "damage": some(&backup.damage),
         "unverified": backup.unverified,
+        "unreachable": backup.unreachable,
         "otherCluster": some(&backup.other_cluster),
     })
 }

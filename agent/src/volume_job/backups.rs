@@ -56,11 +56,6 @@ impl Job {
         Ok(Target { store, operation })
     }
 
-    pub(super) fn snapshots(&self) -> Target<'_> {
-        let operation = self.operation();
-        Target { store: Box::new(operation.snapshots()), operation }
-    }
-
     /// Returns a warning if a store's file system is not mounted. A restore must remain possible even then.
     pub(super) fn mount_warning(&self, store: &dyn Store) -> Option<String> {
         let error =

@@ -20,6 +20,9 @@ use crate::options::{OutputFormat, Socket, WriteOptions};
 /// How long a request waits for an agent that is unreachable.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How long a listing of snapshots waits for a host.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A blocking client, for a thread outside the runtime.
 pub struct Cluster {
     socket: PathBuf,
@@ -142,6 +145,27 @@ impl Cluster {
             Err(error) if error.refusal_code() != Some("already-rolled-back") => Err(error),
             _ => Ok(()),
         }
+    }
+
+    /// Asks these hosts at once for their snapshots of an instance.
+    pub fn host_snapshots(
+        &self,
+        hosts: &[NodeName],
+        id: &InstanceId,
+    ) -> Result<Vec<Result<Vec<u8>, Status>>, CliError> {
+        self.call(async |api| {
+            let list = async |host: &NodeName| {
+                let request = proto::ListHostSnapshotsRequest { host: host.to_string(), instance: id.to_string() };
+                let reply = tokio::time::timeout(LISTING_TIMEOUT, api.clone().list_host_snapshots(request)).await;
+                let reply = reply.map_err(|_| Status::deadline_exceeded(format!("{host} does not respond")))??;
+                Ok(reply.into_inner().listing)
+            };
+            Ok(Response::new(futures_util::future::join_all(hosts.iter().map(list)).await))
+        })
+    }
+
+    pub fn read_snapshot(&self, request: &proto::ReadSnapshotRequest) -> Result<proto::ReadSnapshotReply, CliError> {
+        self.call_until_answered(&async |api| api.read_snapshot(request.clone()).await)
     }
 
     pub fn start_job(&self, host: &str, spec: proto::VolumeJobSpec) -> Result<proto::VolumeJob, CliError> {

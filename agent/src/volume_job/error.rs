@@ -49,6 +49,13 @@ pub enum JobError {
          without --volumes"
     )]
     NoSnapshot(InstanceId),
+    #[error(
+        "snapshot {name} is on {host}, which is unreachable\nhint: start or upgrade {host}, or choose another snapshot \
+         from `blixard volume snapshots`"
+    )]
+    SnapshotUnreachable { name: String, host: String },
+    #[error("the snapshot is on {host}, which has not deleted it: {message}")]
+    NotDeleted { host: String, message: String },
     #[error("the VM has no earlier configuration to roll back to")]
     NoRollback,
     #[error("the job of another replica on {host} did not succeed: {message}")]

@@ -10,7 +10,6 @@ use blixard_host::shared_storage::SharedStorage;
 use blixard_host::volumes::catalog::BackupMetadata;
 use blixard_host::volumes::declared::word;
 use blixard_host::volumes::guest::{Guest as _, RunState};
-use blixard_host::volumes::operation::Made;
 use blixard_host::volumes::verify::Verdict;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
@@ -33,7 +32,7 @@ pub fn is_configured(config: &Config, directory: &Path) -> bool {
 
 impl Job {
     pub(super) fn perform(&self) -> Result<Outcome, JobError> {
-        let (kind, operation) = (self.spec.operation().ok_or(JobError::Unsupported)?, self.operation());
+        let kind = self.spec.operation().ok_or(JobError::Unsupported)?;
         if matches!(kind, VolumeOperation::Backup | VolumeOperation::Snapshot)
             && let Ok(Some(installed)) = run_dir::read::<InstalledVm>(&self.run_dir.vm(&self.instance))
         {
@@ -54,18 +53,12 @@ impl Job {
             VolumeOperation::VerifyStandby => self.verify_standby(),
             VolumeOperation::ListBackups => self.list(&self.target()?),
             VolumeOperation::Snapshot => self.snapshot(),
-            VolumeOperation::ListSnapshots => self.list(&self.snapshots()),
-            VolumeOperation::DeleteSnapshot => {
-                operation.delete_snapshot(&self.spec.name)?;
-                Ok(Outcome {
-                    message: format!("snapshot {} of {} was deleted", self.spec.name, self.instance),
-                    ..Outcome::default()
-                })
-            }
+            VolumeOperation::ListSnapshots => self.list_snapshots(),
+            VolumeOperation::DeleteSnapshot => self.delete_snapshot(),
             VolumeOperation::DeleteCopy => self.delete_copy(),
             VolumeOperation::RestoreCopy => self.restore_copy(),
-            VolumeOperation::Rollback => self.restore(&self.snapshots(), "snapshot"),
-            VolumeOperation::PlanRollback => self.plan_restore(self.snapshots()),
+            VolumeOperation::Rollback => self.restore(&self.rollback_source()?.0, "snapshot"),
+            VolumeOperation::PlanRollback => self.plan_rollback(),
             VolumeOperation::UndoUpdate => self.undo_update(),
             VolumeOperation::PlanUndoUpdate => self.plan_undo_update(),
             VolumeOperation::Initialize | VolumeOperation::Prune | VolumeOperation::RecordDamage => {
@@ -83,18 +76,6 @@ impl Job {
     /// Returns the name of the requested backup or snapshot.
     pub(super) fn name(&self) -> Option<&str> {
         Some(self.spec.name.as_str()).filter(|name| !name.is_empty())
-    }
-
-    fn snapshot(&self) -> Result<Outcome, JobError> {
-        let operation = self.operation();
-        let Made { entry, warnings } = if self.local.before_update {
-            // The snapshot must not depend on a quorum.
-            operation.snapshot_before_update(self.rollback_runner().ok().flatten().as_ref())?
-        } else {
-            operation.snapshot(self.name())?
-        };
-        let message = format!("snapshot {} of {} was taken", entry.name, self.instance);
-        Ok(Outcome { message, warnings, backups: self.describe(&self.snapshots(), vec![(entry, None)]) })
     }
 
     /// Returns the runner that a rollback of the VM would give the instance.
@@ -138,6 +119,7 @@ impl Job {
                 other_cluster: other_cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
                 unverified: damage.is_none() && operation.is_unverified(&**store, &entry.name),
                 damage: damage.unwrap_or_default(),
+                unreachable: false,
                 name: entry.name,
             }
         };

@@ -108,16 +108,21 @@ impl Job {
     /// Returns the snapshot that [`Self::undo_update`] would use, if it needs one.
     pub(super) fn plan_undo_update(&self) -> Result<Outcome, JobError> {
         let runner = self.rollback_runner()?.ok_or(JobError::NoRollback)?;
-        let target = self.snapshots();
+        let (target, warnings) = self.undo_source(&runner)?;
         let catalog = target.store.catalog(&self.progress)?;
         let chosen = self.snapshot_before(&catalog, &runner)?.and_then(|snapshot| catalog.get(snapshot.name));
         let verdicts = chosen.map(|entry| (entry.clone(), None));
-        Ok(Outcome { backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
+        Ok(Outcome { warnings, backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
+    }
+
+    /// Returns whether `runner` was the last to use the volumes.
+    pub(super) fn has_data_of(&self, runner: &StorePath) -> bool {
+        self.volumes.read_note(&self.instance.to_string()).is_some_and(|note| note.runner.as_ref() == Some(runner))
     }
 
     /// Returns the snapshot with the data of `runner`, or `None` if the volumes still have that data.
     fn snapshot_before<'a>(&self, catalog: &'a Catalog, runner: &StorePath) -> Result<Option<Backup<'a>>, JobError> {
-        if self.volumes.read_note(&self.instance.to_string()).is_some_and(|note| note.runner.as_ref() == Some(runner)) {
+        if self.has_data_of(runner) {
             return self.ensure_not_rolled_back(catalog, runner).map(|()| None);
         }
         snapshot_for(catalog, runner).map(Some).ok_or_else(|| JobError::NoSnapshot(self.instance.clone()))
@@ -126,7 +131,7 @@ impl Job {
     /// Returns the instance to the snapshot from before its update, while its VM is rolled back.
     pub(super) fn undo_update(&self) -> Result<Outcome, JobError> {
         let runner = self.rollback_runner()?.ok_or(JobError::NoRollback)?;
-        let target = self.snapshots();
+        let (target, _) = self.undo_source(&runner)?;
         let catalog = target.store.catalog(&self.progress)?;
         let Some(snapshot) = self.snapshot_before(&catalog, &runner)? else {
             self.wait_for_peers()?;

@@ -10,10 +10,12 @@ use blixard_core::types::{
     NodeRole, Nonce, PublicKey, Resources, RotationStep, SecretId, SecretIds, TaskId, Term, Timestamp, TokenId,
 };
 
+mod continuity;
 mod migration;
 mod replication;
 mod scheduling;
 
+pub use continuity::continuity_samples;
 pub use migration::migration_samples;
 pub use replication::replication_samples;
 pub use scheduling::scheduling_samples;

@@ -60,6 +60,10 @@ impl Command {
             Self::AcceptDowntime { .. } => Level(7),
             Self::OfferManifestHash { .. } | Self::PutManifestPart { .. } => MANIFEST_PARTS_SINCE,
             Self::ListManifestParts { level, .. } => MANIFEST_PARTS_SINCE.max(*level),
+            Self::ReportCopy { report: replication::CopyReport::Reopen, .. }
+            | Self::ReportMigration { report: migration::Report::ReceivedMirrored, .. } => {
+                replication::CONTINUITY_SINCE
+            }
             Self::DecideStandby { .. }
             | Self::ReportCopy { .. }
             | Self::MoveVolumes { .. }

@@ -59,10 +59,11 @@ fn copy_report(state: &State, node: NodeId, id: &InstanceId) -> Option<Command> 
     let instance = state.instances().get(id)?;
     let report = |attempt, report| Some(Command::ReportCopy { node, instance: id.clone(), attempt, report });
     let is_primary = instance.volumes_on() == Some(node);
-    if let Some(attempt) = instance.incoming_copy() {
-        return report(attempt, CopyReport::Installed).filter(|_| is_primary);
+    if let Some(attempt) = instance.incoming_copy().filter(|_| is_primary) {
+        return report(attempt, CopyReport::Installed);
     }
-    let (standby, is_placed) = (instance.standby()?, instance.placement.is_some());
+    let standby = if is_primary { instance.standby() } else { instance.standby_on(node) }?;
+    let is_placed = instance.placement.is_some();
     match standby.copy {
         copy if copy.is_behind() && is_primary && state.is_alive(standby.node) => {
             report(standby.attempt, CopyReport::InSync)

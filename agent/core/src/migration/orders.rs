@@ -49,7 +49,7 @@ impl Order {
             (&self.step, report),
             (Step::Check, Report::Checked(_))
                 | (Step::Receive { is_ready: false, .. }, Report::Ready)
-                | (Step::Receive { .. }, Report::Received)
+                | (Step::Receive { .. }, Report::Received | Report::ReceivedMirrored)
                 | (Step::Activate { .. }, Report::Activated { .. })
                 | (Step::Release, Report::Released)
                 | (Step::Check | Step::Send { .. } | Step::Receive { .. }, Report::Failed(_))

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{CopyReport, CopyState};
+use super::{CopyReport, CopyState, PrimaryOrder};
 use crate::types::Attempt;
 
 /// The primary's claim that an attempt is in sync.
@@ -11,7 +11,7 @@ use crate::types::Attempt;
 /// it has seen the attempt end. The primary stores the guard until its host reboots, before it acts on any change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Guard {
-    /// No claim: the primary may acknowledge writes alone, and start a hypervisor.
+    /// No claim: the primary may acknowledge writes alone, and run a guest without a mirror.
     Free,
     /// The host has no record, so it may have claimed this attempt before it booted.
     Inherited(Attempt),
@@ -23,14 +23,14 @@ pub enum Guard {
 }
 
 impl Guard {
-    /// Returns the guard of a process that starts with the `stored` guard, while the cluster is at `attempt`.
-    pub fn recover(stored: Option<Self>, attempt: Option<Attempt>) -> Self {
+    /// Returns the guard of a process that starts with the `stored` guard, and has this order.
+    pub fn recover(stored: Option<Self>, order: &PrimaryOrder) -> Self {
         let mut guard = match stored {
-            None => attempt.map_or(Self::Free, Self::Inherited),
+            None => Self::Inherited(order.attempt),
             Some(Self::Prepared(claimed)) => Self::Broken(claimed),
             Some(guard) => guard,
         };
-        guard.observe(attempt);
+        guard.observe(order);
         guard
     }
 
@@ -43,17 +43,27 @@ impl Guard {
         }
     }
 
-    /// Records the committed attempt, which is `None` without a standby. The caller's view must never go back, also
-    /// across reboots.
-    pub fn observe(&mut self, attempt: Option<Attempt>) {
-        if self.claimed() != attempt {
-            *self = Self::Free;
-        }
+    /// Records the committed attempt. The caller's view must never go back, also across reboots.
+    pub fn observe(&mut self, order: &PrimaryOrder) {
+        *self = match *self {
+            _ if self.claimed() == Some(order.attempt) => return,
+            _ if self.claimed() != order.continues => Self::Free,
+            Self::Free => Self::Free,
+            Self::Inherited(_) => Self::Inherited(order.attempt),
+            Self::Held(_) => Self::Held(order.attempt),
+            Self::Prepared(_) | Self::Broken(_) => Self::Broken(order.attempt),
+        };
     }
 
     /// Returns whether the volumes may change without the copy.
     pub fn may_diverge(self) -> bool {
         self == Self::Free
+    }
+
+    /// Returns whether a guest that has started paused may execute. It `is_mirrored` if its volumes are known to equal
+    /// the copy, and all its writes will pass the relay.
+    pub fn may_resume(self, is_mirrored: bool) -> bool {
+        self == Self::Free || (is_mirrored && matches!(self, Self::Held(_)))
     }
 
     /// Begins a claim, once the standby has confirmed a complete copy on a connection that carries every write.

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CopyMode, CopyState, Fate, Handover};
+use super::{CopyMode, CopyState, Fate, Handover, Standby};
 use crate::state::{Instance, State};
 use crate::types::{Address, Attempt, Generation, InstanceId, NodeId, Timestamp};
 
@@ -28,6 +28,7 @@ pub enum Order {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "released relays read these fields")]
 pub struct PrimaryOrder {
     pub attempt: Attempt,
     pub copy: CopyState,
@@ -42,6 +43,22 @@ pub struct PrimaryOrder {
     /// Whether the cluster records the standby as faulty.
     pub is_faulty: bool,
     pub bandwidth_mib: Option<NonZeroU32>,
+    /// See [`Standby::continues`].
+    #[serde(default)]
+    pub continues: Option<Attempt>,
+    /// Whether the standby is being drained, so that it probably does not return soon after a lost connection.
+    #[serde(default)]
+    pub is_standby_draining: bool,
+    /// The standby that replaces this one once it is in sync. A relay of release 0.1.0 ignores it.
+    #[serde(default)]
+    pub successor: Option<Box<Self>>,
+}
+
+impl PrimaryOrder {
+    /// Returns this order and its successor's.
+    pub fn with_successor(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.successor.as_deref())
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -50,11 +67,14 @@ pub struct StandbyOrder {
     pub copy: CopyState,
     pub mode: CopyMode,
     pub primary: NodeId,
-    /// Whether the instance is certain not to run. Its next start ends an attempt that is in sync.
+    /// Whether the instance is certain not to run. Its next start ends or reopens an attempt that is sealed.
     pub is_stopped: bool,
     pub complete_at: Option<Timestamp>,
     /// The generation of this node's superseded volumes, from which the copy starts.
     pub base: Option<Generation>,
+    /// See [`Standby::continues`].
+    #[serde(default)]
+    pub continues: Option<Attempt>,
 }
 
 /// Returns the orders of `node`'s relay.
@@ -76,27 +96,51 @@ pub fn orders(node: NodeId, state: &State) -> Orders {
 }
 
 fn order(node: NodeId, state: &State, instance: &Instance, base: Option<Generation>) -> Option<Order> {
-    let (primary, since) = (instance.volumes_on()?, instance.volumes().since);
-    if let Some(attempt) = instance.incoming_copy() {
-        // The previous primary leaves its volumes alone until the copy is installed.
-        return (node == primary).then_some(Order::Install { attempt, since });
-    }
-    let standby = instance.standby()?;
-    let (attempt, copy, is_placed) = (standby.attempt, standby.copy, instance.placement.is_some());
+    let primary = instance.volumes_on()?;
     if node != primary {
-        // A move's copy is deleted with its order, unless it may be the only one left.
-        let is_primary_lost = state.node_liveness(primary).is_some_and(|liveness| !liveness.alive);
-        let mode = if is_primary_lost && standby.mode == CopyMode::Move { CopyMode::Replica } else { standby.mode };
-        let complete_at = standby.complete_at;
-        let is_stopped = !is_placed;
-        return Some(Order::Standby(StandbyOrder { attempt, copy, mode, primary, is_stopped, complete_at, base }));
+        return standby_order(node, state, instance, base).map(Order::Standby);
     }
-    Some(Order::Primary(PrimaryOrder {
-        attempt,
-        copy,
+    if let Some(attempt) = instance.incoming_copy() {
+        return Some(Order::Install { attempt, since: instance.volumes().since });
+    }
+    let order = primary_order(state, instance, instance.standby()?);
+    Some(Order::Primary(match instance.previous_standby() {
+        Some(previous) => PrimaryOrder { successor: Some(Box::new(order)), ..primary_order(state, instance, previous) },
+        None => order,
+    }))
+}
+
+fn standby_order(node: NodeId, state: &State, instance: &Instance, base: Option<Generation>) -> Option<StandbyOrder> {
+    let primary = instance.volumes_on()?;
+    let standby = instance.standby_on(node)?;
+    let is_primary_lost = state.node_liveness(primary).is_some_and(|liveness| !liveness.alive);
+    // The previous primary leaves its volumes alone until the copy is installed, unless they may have to take over again.
+    let may_take_over =
+        standby.copy == CopyState::Sealed || (is_primary_lost && state.level() >= Some(super::CONTINUITY_SINCE));
+    if instance.incoming_copy().is_some() && !may_take_over {
+        return None;
+    }
+    Some(StandbyOrder {
+        attempt: standby.attempt,
+        copy: standby.copy,
+        // A move's copy is deleted with its order, unless it may be the only one left.
+        mode: if is_primary_lost && standby.mode == CopyMode::Move { CopyMode::Replica } else { standby.mode },
+        primary,
+        is_stopped: instance.placement.is_none(),
+        complete_at: standby.complete_at,
+        base,
+        continues: standby.continues,
+    })
+}
+
+fn primary_order(state: &State, instance: &Instance, standby: &Standby) -> PrimaryOrder {
+    let is_placed = instance.placement.is_some();
+    PrimaryOrder {
+        attempt: standby.attempt,
+        copy: standby.copy,
         standby: standby.node,
         address: state.nodes().get(&standby.node).and_then(|member| member.info.as_ref()?.relay.clone()),
-        since,
+        since: instance.volumes().since,
         is_placed,
         may_fail: !standby.copy.is_current() && standby.may_fail(is_placed),
         is_faulty: standby.faulty_since.is_some(),
@@ -104,5 +148,8 @@ fn order(node: NodeId, state: &State, instance: &Instance, base: Option<Generati
             Some(Handover::Move { bandwidth_mib, .. }) => bandwidth_mib,
             _ => None,
         },
-    }))
+        continues: standby.continues,
+        is_standby_draining: state.is_evacuating(standby.node),
+        successor: None,
+    }
 }

@@ -47,6 +47,8 @@ pub enum StandbyStep {
     /// End the connection, restore the last complete copy if the content is partial, sync, and call
     /// [`CopyRecord::seal`].
     Seal,
+    /// End the connection, and call [`CopyRecord::reopen`].
+    Reopen,
     Report(CopyReport),
 }
 
@@ -115,6 +117,12 @@ impl CopyRecord {
         (self.attempt, self.content, self.unsynced_in) = (attempt, Content::Sealed, None);
     }
 
+    /// Makes a complete or sealed copy that of the `attempt` that continues it.
+    pub fn reopen(&mut self, attempt: Attempt) {
+        self.attempt = attempt;
+        self.content = Content::Complete;
+    }
+
     /// Returns whether the copy of `attempt` may be sealed for a live migration, whose source is on hold.
     pub fn may_seal(&self, order: &StandbyOrder, attempt: Attempt) -> bool {
         (self.attempt, order.attempt, self.content) == (attempt, attempt, Content::Complete)
@@ -135,6 +143,9 @@ impl CopyRecord {
             CopyState::Sealed if self.is_sealed(order.attempt) => None,
             _ if self.is_sealed(order.attempt) => report(CopyReport::Sealed),
             CopyState::InSync if is_complete => order.is_stopped.then_some(StandbyStep::Seal),
+            CopyState::InSync if order.continues == Some(self.attempt) && self.content != Content::Partial => {
+                Some(StandbyStep::Reopen)
+            }
             CopyState::Restoring if self.held_at() == order.complete_at => Some(StandbyStep::Seal),
             _ => report(CopyReport::Invalidate),
         }

@@ -57,8 +57,9 @@ pub fn drain_plan(state: &State, node: NodeId, volumes: DrainedVolumes) -> Vec<(
             search.for_leaving(id).map_or(DrainOutcome::DownNoHost, DrainOutcome::Moves)
         } else if volumes == DrainedVolumes::Abandon && !state.has_current_copy(id) {
             search.for_new_volumes(id, &spec).map_or(DrainOutcome::DownNoHost, DrainOutcome::MovesWithoutVolumes)
-        } else if let Some(standby) = state.standby(id) {
-            match (search.fits_on_standby(id), standby.copy.is_current()) {
+        } else if let Some(standby) = if state.is_alive(node) { state.standby(id) } else { state.failover_standby(id) }
+        {
+            match (search.fits_on(id, standby), standby.copy.is_current()) {
                 (true, true) => DrainOutcome::Moves(standby.node),
                 (true, false) => DrainOutcome::MovesWithVolumes(standby.node),
                 (false, _) => DrainOutcome::DownWithVolumes,

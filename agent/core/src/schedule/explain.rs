@@ -104,7 +104,7 @@ impl Capacity {
         state.nodes().get(&node)?;
         let constraints = spec.constraints();
         let needs = Demand::OfInstance(&constraints, state.failover(spec));
-        let is_standby = state.standby(id).is_some_and(|standby| standby.node == node);
+        let is_standby = state.standby_on(id, node).is_some();
         let role = if is_standby { Role::Bound } else { Role::Free };
         let rules = Neighbours::of(state, &Tentative::default(), id).check(node, role, &mut Err);
         rules.and_then(|()| self.check_fit(state, node, needs, state.request(spec))).err()

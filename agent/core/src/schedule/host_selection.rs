@@ -13,6 +13,7 @@ use super::{migrations, standbys};
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
 use crate::migration::BlockedReason;
+use crate::replication::Standby;
 use crate::state::{Instance, Node, Placement, State};
 use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, VmName};
 
@@ -175,8 +176,13 @@ impl<'a> Search<'a> {
 
     /// Returns whether an instance could start on its standby, once its copy is in sync, and the standby is not faulty.
     pub fn fits_on_standby(&self, id: &InstanceId) -> bool {
+        self.state.standby(id).is_some_and(|standby| self.fits_on(id, standby))
+    }
+
+    /// Like [`Self::fits_on_standby`], for any standby of the instance.
+    pub fn fits_on(&self, id: &InstanceId, standby: &Standby) -> bool {
         let state = self.state;
-        let Some((standby, spec)) = state.standby(id).zip(state.next_spec(id)) else { return false };
+        let Some(spec) = state.next_spec(id) else { return false };
         standby.faulty_since.is_none() && self.fits(id, standby.node, &Request::of(state, &spec), Role::Bound)
     }
 
@@ -275,7 +281,9 @@ impl<'a> Search<'a> {
         let home = (spec.disk_mib > 0 || spec.host.is_some()).then(|| state.required_node(id, spec)).flatten();
         if let Some(home) = home {
             let fits = |node: &NodeId| self.fits(id, *node, request, Role::Bound);
-            let Some(standby) = instance.standby() else { return Some(home).filter(fits) };
+            let standby =
+                if self.tentative.failed == Some(home) { state.failover_standby(id) } else { instance.standby() };
+            let Some(standby) = standby else { return Some(home).filter(fits) };
             // For a placed instance, the question is where it would start after a stop.
             let is_placed = instance.placement.is_some();
             let is_usable = if is_placed { standbys::is_ready(standby) } else { state.is_promotable(id, standby.node) };

@@ -181,7 +181,7 @@ fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Q
         let is_needed = !search.is_selected(id) && placement.is_none_or(|placement| !placement.is_finished());
         let Some(spec) = is_needed.then(|| state.desired_spec(id)).flatten() else { continue };
         let has_copy =
-            instance.standby().is_some_and(|standby| standby.copy.is_current() && state.is_alive(standby.node));
+            state.failover_standby(id).is_some_and(|standby| standby.copy.is_current() && state.is_alive(standby.node));
         let outage = match placement.map_or_else(|| state.failover(&spec), |placement| placement.unit.failover) {
             Failover::Manual => Outage::Manual(state.manual_failover_reason(&spec)),
             Failover::Automatic if spec.disk_mib > 0 && !has_copy => Outage::NoCurrentCopy,
@@ -202,7 +202,7 @@ fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Q
 fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detailed: bool) -> Outage {
     let state = search.state;
     let Some(spec) = state.desired_spec(id) else { return Outage::NoEligibleHost(None) };
-    let (request, standby) = (Request::of(state, &spec), state.standby(id).map(|standby| standby.node));
+    let (request, standby) = (Request::of(state, &spec), state.failover_standby(id).map(|standby| standby.node));
     let ranking = search.ranking(id, if standby.is_some() { Role::Bound } else { Role::Free }, None);
     let (mut roomiest, mut excluded): (Option<Room>, _) = (None, None);
     search.visit_suitable(&request, Resources::default(), |room, _| {

@@ -35,7 +35,8 @@ pub(super) fn decide(
         Some(_) => is_lost || !is_handover_possible(search, (id, instance), standby),
         None => mode == CopyMode::Move && state.is_alive(primary),
     };
-    if is_over {
+    let falls_back = state.previous_standby(id).is_some() && instance.placement.is_none() && !state.is_alive(primary);
+    if is_over || falls_back {
         return decision(StandbyDecision::Release);
     }
     if is_lost

@@ -48,7 +48,9 @@ impl State {
         let placed: BTreeSet<&VmName> = self.placed_on(node).map(|id| &id.vm).collect();
         let prioritised = placed.into_iter().filter(|name| self.priority_of(name) != Priority::default());
         // A primary needs the address of its standby's relay, and a migration's source that of its target's.
-        let standbys = self.copies_on(node).filter_map(|id| Some(self.standby(id)?.node));
+        let copied = self.copies_on(node).filter_map(|id| self.instances.get(id));
+        let standbys =
+            copied.flat_map(|one| one.standby().into_iter().chain(one.previous_standby())).map(|standby| standby.node);
         let targets = self.migrations_on(node).filter_map(|id| Some(self.migration(id)?.to));
         let peers: BTreeSet<NodeId> = standbys.chain(targets).filter(|peer| *peer != node).collect();
         // A standby keeps its copy, and keeps it current, while the primary is unreachable.

@@ -176,7 +176,13 @@ impl State {
 
     fn used_with(&self, node: NodeId, by_instances: Resources) -> Resources {
         let Indexes { tasks, standbys, migrations, .. } = &self.index;
-        let mut others = [tasks.used(node), standbys.reserved.used(node), migrations.targets.used(node)].into_iter();
+        let mut others = [
+            tasks.used(node),
+            standbys.reserved.used(node),
+            standbys.previous.used(node),
+            migrations.targets.used(node),
+        ]
+        .into_iter();
         others.try_fold(by_instances, Resources::checked_add).expect("the resources placed on a node do not overflow")
     }
 

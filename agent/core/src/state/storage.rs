@@ -3,7 +3,8 @@
 pub(super) mod disk_ledger;
 mod failed_disks;
 mod newer_volumes;
+mod previous_standby;
 mod saved_files;
 pub(super) mod shared;
-mod standby;
+pub(super) mod standby;
 pub(super) mod volumes;

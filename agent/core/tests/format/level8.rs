@@ -1,13 +1,16 @@
-//! Golden encoding of level 8: the identities of shared storage.
+//! Golden encoding of level 8: the identities of shared storage, and copies that stay in sync through maintenance.
 
 use blixard_core::command::{Command, Entry};
 use blixard_core::format::level_of_entry;
-use blixard_core::types::{Hash, Level};
-use blixard_testkit::samples::{entry, samples};
+use blixard_core::replication::CopyState;
+use blixard_core::state::State;
+use blixard_core::types::{Hash, Level, NodeId};
+use blixard_testkit::samples::{TERM, continuity_samples, entry, samples};
 
 use super::assert_golden_encoding;
 
 const GOLDEN: &str = include_str!("golden/8.txt");
+const CONTINUITY: &str = include_str!("golden/8-continuity.txt");
 
 fn registration(mount_points: &[&str]) -> Entry {
     let mut commands = samples().into_iter().map(|entry| entry.command);
@@ -28,4 +31,28 @@ fn storage_id_encoding_is_stable() {
 #[test]
 fn only_a_storage_id_requires_the_level() {
     assert_eq!([&[][..], &["/mnt"]].map(|paths| level_of_entry(&registration(paths).encode())), [1, 8].map(Level));
+}
+
+#[test]
+fn continuity_encoding_is_stable() {
+    assert_golden_encoding(CONTINUITY, Level(8), 0, &continuity_samples());
+}
+
+/// `apply` ignores a stale report instead of refusing it, so the golden rows could lack these unnoticed.
+#[test]
+fn the_samples_leave_a_previous_standby_that_has_begun_in_sync() {
+    let mut state = State::default();
+    for (index, entry) in (1..).zip(continuity_samples()) {
+        state.apply(index, TERM, &entry);
+    }
+    let previous = state.previous_standby(&"db-0".parse().unwrap()).unwrap();
+    assert_eq!((previous.node, previous.copy, previous.continues.is_some()), (NodeId(1), CopyState::InSync, true));
+}
+
+#[test]
+fn only_the_reports_that_continue_a_copy_require_the_level() {
+    let is_report =
+        |entry: &Entry| matches!(entry.command, Command::ReportCopy { .. } | Command::ReportMigration { .. });
+    let levels = continuity_samples().into_iter().filter(is_report).map(|entry| level_of_entry(&entry.encode()).0);
+    assert_eq!(levels.collect::<Vec<_>>(), [7, 8, 7, 7, 8, 7, 7]);
 }

@@ -145,6 +145,7 @@ impl World {
         host.is_dirty = true;
         match change {
             UnitChange::DiscardVm(_, attempt) if host.run.hold.as_ref().map(Hold::attempt) != Some(attempt) => {}
+            UnitChange::StopVm(_) if self.stops_gracefully && host.runs_guest() && host.run.writer.is_some() => {}
             UnitChange::StopVm(instance) | UnitChange::DiscardVm(instance, _) => {
                 if instance == *DB {
                     let fenced = host.run.units.get(&DB).filter(|unit| unit.failover == Failover::Automatic);
@@ -186,7 +187,7 @@ fn observe(host: &Host) -> Observed {
     let vms = host.run.units.iter().map(|(id, unit)| {
         let phase = match host.process.as_ref().map(|process| &process.stage) {
             _ if *id != *DB => UnitPhase::Running,
-            Some(Stage::Running(_) | Stage::Waiting { .. }) => UnitPhase::Running,
+            Some(Stage::Running(_) | Stage::Held { .. } | Stage::Waiting { .. }) => UnitPhase::Running,
             Some(_) => UnitPhase::Starting,
             None => UnitPhase::Inactive,
         };

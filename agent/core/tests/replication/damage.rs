@@ -87,7 +87,7 @@ impl World {
     /// Changes a block on `host` behind the relays' backs, and lets a comparison find that.
     fn make_copies_differ(&mut self, primary: usize, host: usize) {
         let is_in_sync = self.state.standby(&DB).is_some_and(|standby| standby.copy == CopyState::InSync);
-        let relay = self.hosts[primary].relay.primary.as_ref();
+        let relay = self.hosts[primary].relay.primaries.first();
         let is_connected = relay.is_some_and(|relay| matches!(relay.guard, Guard::Held(_)) && relay.link.is_some());
         if !(is_in_sync && is_connected && self.hosts[primary].runs_guest()) {
             return;
@@ -102,7 +102,7 @@ impl World {
             self.fork(primary);
             self.hosts[primary].directory.iter_mut().for_each(|directory| directory.is_disputed = true);
         }
-        self.give_up(primary);
+        self.end_claims(primary, |_| true);
     }
 
     /// Marks the volumes on `host` as a version that must not overwrite an earlier copy, and reports the conflict.

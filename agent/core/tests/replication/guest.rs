@@ -1,13 +1,14 @@
 //! The processes that change an instance's volumes: the launcher, the hypervisor with its guest, and a restore job.
 
-use blixard_core::replication::{Fate, Order};
+use blixard_core::replication::{Fate, Guard, Order};
 use blixard_core::state::Volumes;
-use blixard_core::types::{Hypervisor, StorePath};
+use blixard_core::types::{Hypervisor, NodeId, StorePath};
 
 use super::disk::{BLOCKS, Directory, Expected, Image};
 use super::host::Part;
 use super::mutations::Mutation;
 use super::network::Request;
+use super::primary::Primary;
 use super::world::{DB, World};
 
 const MAX_WRITES_IN_FLIGHT: usize = 2;
@@ -26,6 +27,10 @@ pub struct Process {
 pub enum Stage {
     Launching {
         may_diverge: bool,
+    },
+    /// A hypervisor that has started paused, and that only the relay resumes.
+    Held {
+        is_mirrored: bool,
     },
     /// The first launcher of a migration's target.
     LaunchingTarget,
@@ -67,12 +72,12 @@ pub enum RunState {
     Arrived,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Write {
     pub block: usize,
     pub number: u32,
-    /// Whether a standby has the write.
-    pub is_confirmed: bool,
+    /// The standbys that have the write.
+    pub confirmed_by: Vec<NodeId>,
 }
 
 impl Process {
@@ -99,11 +104,17 @@ impl World {
         let volumes = process.volumes;
         let is_missing =
             self.hosts[host].directory.is_some_and(|found| found.is_missing && found.since == volumes.since);
-        match process.stage {
+        let is_asking = matches!(process.stage, Stage::Launching { may_diverge: false }) && !is_missing;
+        let starts_paused = is_asking && self.hosts[host].can_use_disk() && self.may_start_paused(host);
+        match self.hosts[host].process.as_ref().expect("the process is running").stage {
             _ if !self.hosts[host].can_use_disk() => {}
             Stage::Launching { .. } if is_missing => {}
             Stage::LaunchingTarget => self.launch_target(host),
             Stage::Launching { may_diverge: false } if self.refuses_start(host) => self.exit(host),
+            Stage::Launching { may_diverge: false } if starts_paused => {
+                // The hypervisor may reject its arguments.
+                if self.fails(10) { self.exit(host) } else { self.set_stage(host, Stage::Held { is_mirrored: false }) }
+            }
             Stage::Launching { may_diverge: false } => {
                 let may_diverge = self.mutation == Mutation::SkipsStartGate || self.diverge(host);
                 self.set_stage(host, Stage::Launching { may_diverge });
@@ -116,14 +127,19 @@ impl World {
             Stage::Restoring { .. } => self.restore(host),
             Stage::Running(Guest { state: RunState::Running, .. }) => {
                 self.execute(host);
-                if self.random.percent(50) { self.issue_write(host) } else { self.acknowledge_write(host) }
+                let is_stopping = self.stops_gracefully && self.state.running_placement(&DB).is_none();
+                if self.random.percent(50) && !is_stopping {
+                    self.issue_write(host);
+                } else {
+                    self.acknowledge_write(host);
+                }
             }
             Stage::Running(Guest { state: RunState::Draining, .. }) if self.is_sending(host) => {
                 self.acknowledge_write(host);
             }
             // The hypervisor resumes the guest by itself when the stream fails.
             Stage::Running(Guest { state: RunState::Draining, .. }) => self.resume_guest(host),
-            Stage::Waiting { .. } | Stage::Running(_) => {}
+            Stage::Held { .. } | Stage::Waiting { .. } | Stage::Running(_) => {}
         }
     }
 
@@ -138,6 +154,36 @@ impl World {
 
     pub fn set_stage(&mut self, host: usize, stage: Stage) {
         self.hosts[host].process.as_mut().expect("the process is running").stage = stage;
+    }
+
+    /// Asks the relay for a paused start. Some runners and relays do not support that.
+    fn may_start_paused(&mut self, host: usize) -> bool {
+        let own = &self.hosts[host];
+        let is_intact = own.directory.is_some_and(|directory| !directory.is_shortened);
+        let is_supported = self.can_mirror() && own.has(Part::Relay) && is_intact;
+        is_supported && !self.fails(50) && self.read_primary_order(host).is_some()
+    }
+
+    /// Lets the relay mirror a hypervisor that has started paused, and then resume it.
+    pub fn serve_held_guest(&mut self, host: usize) {
+        let Some(&Process { volumes, stage: Stage::Held { is_mirrored }, .. }) = self.hosts[host].process.as_ref()
+        else {
+            return;
+        };
+        let is_hasty = self.mutation == Mutation::ResumesBeforeMirror;
+        let primaries = &self.hosts[host].relay.primaries;
+        if !is_mirrored && !is_hasty && !primaries.is_empty() {
+            let is_shortened = self.hosts[host].directory.is_some_and(|directory| directory.is_shortened);
+            let trusts_claim = self.mutation == Mutation::ResumesAfterCrash;
+            self.end_claims(host, |primary| {
+                is_shortened || !(matches!(primary.guard, Guard::Held(_)) && (primary.is_equal || trusts_claim))
+            });
+            self.set_stage(host, Stage::Held { is_mirrored: true });
+        } else if primaries.iter().all(|primary| primary.guard.may_resume(is_mirrored || is_hasty)) {
+            let is_mirrored = is_mirrored && !primaries.is_empty();
+            self.start_guest(host, volumes);
+            self.hosts[host].guest_mut().into_iter().for_each(|guest| guest.is_mirrored = is_mirrored);
+        }
     }
 
     /// Asks the relay to end its claim. Returns whether the volumes may change without their copy.
@@ -207,33 +253,51 @@ impl World {
     fn issue_write(&mut self, host: usize) {
         let (block, number) = (self.random.index(BLOCKS), self.next_serial());
         let own = &mut self.hosts[host];
-        let connection = own.relay.primary.as_ref().and_then(|primary| primary.open_connection(self.mutation));
+        let open = own.relay.primaries.iter().filter_map(|primary| primary.open_connection(self.mutation));
+        let connections: Vec<_> = open.collect();
         let Some((guest, image)) = own.guest_and_image() else { return };
         if guest.writes.len() == MAX_WRITES_IN_FLIGHT || guest.writes.iter().any(|write| write.block == block) {
             return;
         }
         image.cache[block] = number;
         guest.expected.issued[block] = number;
-        guest.writes.push(Write { block, number, is_confirmed: false });
-        if let Some(connection) = connection.filter(|_| guest.is_mirrored) {
+        guest.writes.push(Write { block, number, confirmed_by: Vec::new() });
+        for connection in connections.into_iter().filter(|_| guest.is_mirrored) {
             self.network.send(connection, Request::Write(block, number));
         }
         let expected = guest.expected;
+        own.run.writer = own.process.as_ref().map(|process| process.id);
         self.expect(host, expected);
     }
 
     fn acknowledge_write(&mut self, host: usize) {
         let (index, ignores_guard) = (self.random.index(MAX_WRITES_IN_FLIGHT), self.mutation == Mutation::IgnoresGuard);
         let own = &mut self.hosts[host];
-        let alone = own.relay.primary.as_ref().filter(|primary| primary.open_connection(self.mutation).is_none());
-        let may_diverge = alone.is_some_and(|primary| ignores_guard || self.mutation.may_diverge(primary.guard));
+        let Some(guest) = own.guest() else { return };
+        let Some(write) = guest.writes.get(index) else { return };
+        let is_settled = |primary: &Primary| {
+            let is_alone = primary.open_connection(self.mutation).is_none();
+            write.confirmed_by.contains(&primary.standby)
+                || (is_alone && (ignores_guard || self.mutation.may_diverge(primary.guard)))
+        };
+        let primaries = &own.relay.primaries;
+        let is_done = match primaries.last() {
+            Some(successor) if self.mutation == Mutation::NeglectsPreviousStandby => is_settled(successor),
+            Some(_) => primaries.iter().all(is_settled),
+            None => false,
+        };
+        if guest.is_mirrored && !is_done {
+            return;
+        }
+        let (block, number) = (write.block, write.number);
         let Some((guest, image)) = own.guest_and_image() else { return };
-        let is_done = |write: &&Write| write.is_confirmed || !guest.is_mirrored || may_diverge;
-        let Some(&Write { block, number, .. }) = guest.writes.get(index).filter(is_done) else { return };
         image.disk[block] = number;
         guest.writes.remove(index);
         guest.expected.acknowledged[block] = number;
         let expected = guest.expected;
+        if guest.writes.is_empty() {
+            own.run.writer = None;
+        }
         self.checker.counts.writes += 1;
         self.expect(host, expected);
     }

@@ -39,7 +39,10 @@ pub enum Part {
 #[derive(Clone, Default)]
 pub struct RunDir {
     pub order: Option<Order>,
-    pub guard: Option<Guard>,
+    /// The stored guards of the standby and of any successor. Empty until the relay has been a primary.
+    pub guards: Vec<Guard>,
+    /// The hypervisor that has writes in flight, or had when it exited.
+    pub writer: Option<u32>,
     pub report: Option<(Attempt, CopyReport)>,
     pub units: BTreeMap<InstanceId, VmUnit>,
     pub migration: Option<migration::Order>,
@@ -54,7 +57,10 @@ pub struct RunDir {
 /// The memory of the relay.
 #[derive(Clone, Default)]
 pub struct Relay {
-    pub primary: Option<Primary>,
+    /// One for the standby, and one for any successor.
+    pub primaries: Vec<Primary>,
+    /// The attempt in which this host's files equalled the other host's, and their [`Host::stamp`].
+    pub handoff: Option<(Attempt, u32)>,
     pub session: Option<Session>,
     pub migrator: Option<Migrator>,
 }

@@ -1,7 +1,7 @@
 //! The guarantees, checked against the real contents of the disks.
 
 use blixard_core::command::Command;
-use blixard_core::replication::{Content, CopyMode, CopyState, Handover, Standby};
+use blixard_core::replication::{Content, CopyMode, CopyReport, CopyState, Handover, Standby};
 use blixard_core::state::Instance;
 use blixard_core::types::{Attempt, Generation, NodeId};
 
@@ -29,6 +29,8 @@ pub enum Invariant {
     NothingLeft,
     /// The previous primary keeps its volumes until the copy is installed.
     InstallBeforeRemove,
+    /// Without faults, maintenance never leaves a replicated VM without a current copy.
+    AlwaysProtected,
     /// No node is promised more than it has.
     Reservations,
     /// Once faults stop, the VM runs, moves end, the copy gets in sync and the log stays quiet.
@@ -44,6 +46,7 @@ pub struct CopyLocations {
     place: Option<Place>,
     incoming: Option<Attempt>,
     standby: Option<Standby>,
+    previous: Option<Standby>,
 }
 
 /// What has happened in histories, which shows that they test something.
@@ -53,6 +56,9 @@ pub struct Counts {
     pub writes: u64,
     pub syncs: u64,
     pub promotions: u64,
+    pub swaps: u64,
+    pub reopenings: u64,
+    pub replacements: u64,
     pub older_copies: u64,
     pub abandoned: u64,
     pub restores: u64,
@@ -84,7 +90,8 @@ impl World {
         let own = instance.and_then(|instance| Some((instance.volumes_on()?, instance.volumes().since)));
         let retained = self.state.retained_volumes(&DB).map(|location| (location.node, location.volumes.since));
         let (incoming, standby) = (instance.and_then(Instance::incoming_copy), self.state.standby(&DB).copied());
-        CopyLocations { place: own.or(retained), incoming, standby }
+        let previous = instance.and_then(Instance::previous_standby).copied();
+        CopyLocations { place: own.or(retained), incoming, standby, previous }
     }
 
     fn place_of(&self, host: usize) -> Option<Place> {
@@ -122,6 +129,9 @@ impl World {
         self.checker.counts.entries += 1;
         let is_in_sync = |of: CopyLocations| of.standby.is_some_and(|standby| standby.copy == CopyState::InSync);
         self.checker.counts.syncs += u64::from(is_in_sync(after) && !is_in_sync(before));
+        let is_reopening = matches!(command, Command::ReportCopy { report: CopyReport::Reopen, .. });
+        self.checker.counts.reopenings += u64::from(is_reopening && is_in_sync(after) && before != after);
+        self.checker.counts.replacements += u64::from(before.previous.is_none() && after.previous.is_some());
         // A cluster state that lacks a promotion points to older volumes until all hosts have rejoined.
         if !self.checker.has_damage && (before.place, before.incoming) != (after.place, after.incoming) {
             self.backup = None;
@@ -138,15 +148,18 @@ impl World {
             self.checker.survival.announce_loss();
             self.checker.expected = None;
         } else if before.place != after.place && after.incoming.is_some() && *command != Command::RecordAction {
-            self.check_promotion(before);
+            self.check_promotion(before, after);
         }
         self.check_reservations();
     }
 
-    fn check_promotion(&mut self, before: CopyLocations) {
+    fn check_promotion(&mut self, before: CopyLocations, after: CopyLocations) {
         let standby = before.standby.expect("only a standby is promoted");
         self.checker.counts.promotions += 1;
-        self.checker.superseded = before.place;
+        // Volumes that stay in sync may have to become a copy before the installation, in order to take over again.
+        let is_swap = after.standby.is_some_and(|standby| standby.continues.is_some());
+        self.checker.counts.swaps += u64::from(is_swap);
+        self.checker.superseded = before.place.filter(|_| !is_swap && before.incoming.is_none());
         if standby.handover == Some(Handover::OlderCopy) {
             let copy = self.hosts[index_of(standby.node)].copy;
             let is_unclean = copy.is_some_and(|copy| copy.record.unclean_at.is_some());
@@ -193,7 +206,8 @@ impl World {
             installed.map(|directory| directory.image).or(sealed.map(|copy| copy.image))
         });
         self.require(stored.is_some_and(|image| expected.admits(image.disk)), Invariant::NothingLost, Self::describe);
-        let is_current = recorded.standby.is_none_or(|standby| self.is_copy_as_recorded(standby, expected));
+        let mut standbys = recorded.standby.into_iter().chain(recorded.previous);
+        let is_current = standbys.all(|standby| self.is_copy_as_recorded(standby, expected));
         self.require(is_current, Invariant::CopyIsCurrent, Self::describe);
         let superseded = self.checker.superseded.filter(|_| recorded.incoming.is_some());
         let is_kept = superseded.is_none_or(|place| self.place_of(index_of(place.0)) == Some(place));
@@ -204,6 +218,8 @@ impl World {
         let host = &self.hosts[index_of(standby.node)];
         match (standby.copy, host.copy.filter(|copy| copy.record.attempt == standby.attempt)) {
             _ if standby.handover == Some(Handover::OlderCopy) => true,
+            // The host has yet to say whether it can continue the earlier attempt.
+            (CopyState::InSync, None) if standby.continues.is_some() => true,
             (CopyState::InSync | CopyState::Sealed, None) => false,
             (CopyState::Sealed, Some(copy)) => {
                 copy.record.content == Content::Sealed && expected.admits(copy.image.disk)
@@ -222,7 +238,7 @@ impl World {
         let hosts = self.hosts.iter().map(|host| {
             let (id, relay, run) = (host.id, &host.relay, &host.run);
             let (disk, memory) =
-                ((host.directory, host.copy, &host.set_aside), (&host.process, &relay.primary, relay.session));
+                ((host.directory, host.copy, &host.set_aside), (&host.process, &relay.primaries, relay.session));
             let (directories, migration) = (self.state.directories_on(id), (&run.hold, &relay.migrator));
             format!("node{id}: {disk:?}\n  {memory:?}\n  {:?} {directories:?}\n  {migration:?}", run.order)
         });

@@ -1,5 +1,7 @@
 //! Mutations: bugs injected into single components, each of which the simulation must detect.
 
+use std::fmt::Debug;
+
 use blixard_core::command::Command;
 use blixard_core::replication::{CopyReport, CopyState, Fate, Guard, Order};
 use blixard_core::state::State;
@@ -55,6 +57,16 @@ pub enum Mutation {
     HintAbandonsFirst,
     /// An agent ignores the errors of its disk.
     StaysOnFailedDisk,
+    /// The relay resumes a guest that has started paused before it has attached the mirror.
+    ResumesBeforeMirror,
+    /// The relay keeps its claim for a start after a hypervisor has exited with writes in flight.
+    ResumesAfterCrash,
+    /// A former primary continues as a copy in sync, although its hypervisor has exited with writes in flight.
+    VouchesAfterCrash,
+    /// The primary takes an attempt that continues its claim for the end of that claim.
+    DropsClaimWhenContinued,
+    /// During a replacement, writes wait only for the new standby.
+    NeglectsPreviousStandby,
 }
 
 impl Mutation {
@@ -92,15 +104,25 @@ impl Mutation {
     }
 }
 
-/// Asserts that the first history to fail under `mutation` violates `invariant`.
+/// Asserts that under `mutation` some history violates `invariant`.
 fn assert_detected(mutation: Mutation, invariant: Invariant) {
     assert_detected_by(simulate, mutation, invariant);
 }
 
 pub fn assert_detected_by(simulate: fn(u64, Mutation, bool) -> World, mutation: Mutation, invariant: Invariant) {
-    let first = (0..SEEDS).find_map(|seed| Some((seed, simulate(seed, mutation, false).checker.violation?)));
-    let (seed, (violated, what)) = first.unwrap_or_else(|| panic!("{mutation:?} is not detected"));
-    assert_eq!(violated, invariant, "{mutation:?} with seed {seed}: {what}");
+    assert_violated(mutation, invariant, |seed| simulate(seed, mutation, false));
+}
+
+/// One bug can violate several invariants, and a history ends at its first violation.
+pub fn assert_violated(mutation: impl Debug, invariant: Invariant, simulate: impl Fn(u64) -> World) {
+    let mut others = Vec::new();
+    for (violated, _) in (0..SEEDS).filter_map(|seed| simulate(seed).checker.violation) {
+        if violated == invariant {
+            return;
+        }
+        others.push(violated);
+    }
+    panic!("{mutation:?} does not violate {invariant:?}, only {others:?}");
 }
 
 #[test]
@@ -142,4 +164,17 @@ fn an_older_copy_that_is_partial_is_detected() {
 #[test]
 fn a_removal_before_the_installation_is_detected() {
     assert_detected(Mutation::RemovesBeforeInstall, Invariant::InstallBeforeRemove);
+}
+
+#[test]
+fn a_copy_that_stays_in_sync_without_reason_is_detected() {
+    use Mutation::{DropsClaimWhenContinued, ResumesAfterCrash, ResumesBeforeMirror, VouchesAfterCrash};
+    for mutation in [ResumesBeforeMirror, ResumesAfterCrash, VouchesAfterCrash, DropsClaimWhenContinued] {
+        assert_detected(mutation, Invariant::CopyIsCurrent);
+    }
+}
+
+#[test]
+fn a_previous_standby_that_misses_writes_is_detected() {
+    assert_detected(Mutation::NeglectsPreviousStandby, Invariant::CopyIsCurrent);
 }

@@ -29,8 +29,9 @@ impl World {
     pub fn disturb(&mut self) {
         let primary = self.state.instances().get(&DB).and_then(Instance::volumes_on);
         let standby = self.state.standby(&DB).map(|standby| standby.node);
+        let previous = self.state.previous_standby(&DB).map(|previous| previous.node);
         let any = self.hosts[self.random.index(self.hosts.len())].id;
-        let node = self.random.one_of(&[primary, primary, standby, standby, None]).flatten().unwrap_or(any);
+        let node = self.random.one_of(&[primary, primary, standby, standby, previous]).flatten().unwrap_or(any);
         let (host, rounds) = (index_of(node), self.random.one_of(&[1, 4, 15, 40, 90]).unwrap());
         match self.random.below(100) {
             0..12 => self.fail(host, Part::Power, rounds),
@@ -130,7 +131,7 @@ impl World {
     pub fn break_connections(&mut self) {
         self.note(|| "connections break".to_owned());
         for _ in 0..6 {
-            let primaries = self.hosts.iter_mut().filter_map(|host| host.relay.primary.as_mut());
+            let primaries = self.hosts.iter_mut().flat_map(|host| &mut host.relay.primaries);
             // A relay prepares and completes a claim without looking at its connection in between.
             for primary in primaries.filter(|primary| !matches!(primary.guard, Guard::Prepared(_))) {
                 primary.link = None;

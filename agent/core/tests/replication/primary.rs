@@ -1,10 +1,10 @@
 //! The relay of a primary, around the real `Guard`.
 
 use blixard_core::replication::{CopyReport, CopyState, Denial, Guard, Order, PrimaryOrder};
-use blixard_core::types::Attempt;
+use blixard_core::types::{Attempt, NodeId};
 
 use super::disk::BLOCKS;
-use super::guest::Process;
+use super::guest::{Process, RunState};
 use super::host::Part;
 use super::mutations::Mutation;
 use super::network::{Request, Response};
@@ -17,7 +17,12 @@ const TIMEOUT_STEPS: u32 = 15;
 pub struct Primary {
     pub guard: Guard,
     pub link: Option<Link>,
+    pub standby: NodeId,
     attempt: Attempt,
+    /// Whether the relay knows that the copy equals the volumes, apart from writes in flight.
+    pub is_equal: bool,
+    /// Whether the standby has refused a connection because it has sealed its copy.
+    is_sealed: bool,
     /// The outcome of the attempt's last pass, if the guard does not report it.
     outcome: Option<CopyReport>,
     silent_steps: u32,
@@ -51,91 +56,171 @@ enum Phase {
     Mirroring,
 }
 
+/// One of a host's [`Primary`] values.
+#[derive(Clone, Copy)]
+struct Feed {
+    host: usize,
+    index: usize,
+}
+
 impl World {
-    fn primary(&mut self, host: usize) -> &mut Primary {
-        self.hosts[host].relay.primary.as_mut().expect("the relay has a primary's order")
+    fn primary(&mut self, feed: Feed) -> &mut Primary {
+        &mut self.hosts[feed.host].relay.primaries[feed.index]
     }
 
-    /// Changes the guard, and stores it.
-    fn change_guard(&mut self, host: usize, change: impl FnOnce(&mut Guard)) {
-        let guard = &mut self.primary(host).guard;
-        change(guard);
-        let guard = *guard;
-        if self.hosts[host].run.guard.replace(guard) != Some(guard) {
-            self.note(|| format!("node{}: {guard:?}", host + 1));
+    fn feeds(&self, host: usize) -> impl Iterator<Item = Feed> + use<> {
+        (0..self.hosts[host].relay.primaries.len()).map(move |index| Feed { host, index })
+    }
+
+    fn change_guard(&mut self, feed: Feed, change: impl FnOnce(&mut Guard)) {
+        change(&mut self.primary(feed).guard);
+        self.store_guards(feed.host);
+    }
+
+    fn store_guards(&mut self, host: usize) {
+        let guards: Vec<_> = self.hosts[host].relay.primaries.iter().map(|primary| primary.guard).collect();
+        if self.hosts[host].run.guards != guards {
+            self.note(|| format!("node{}: {guards:?}", host + 1));
+            self.hosts[host].run.guards = guards;
         }
     }
 
     /// Reads the orders, and returns the one for a primary.
     pub fn read_primary_order(&mut self, host: usize) -> Option<PrimaryOrder> {
         let own = &mut self.hosts[host];
+        let process = own.process.as_ref().map(|process| process.id);
+        if own.run.writer.take_if(|writer| Some(*writer) != process).is_some() {
+            own.relay.primaries.iter_mut().for_each(|primary| primary.is_equal = false);
+            own.relay.handoff = None;
+        }
         let Some(Order::Primary(order)) = own.run.order.clone() else {
-            // Without a standby, the mirror is detached.
-            own.process.iter_mut().filter_map(Process::guest).for_each(|guest| guest.is_mirrored = false);
-            own.run.guard.iter_mut().for_each(|guard| guard.observe(None));
-            own.relay.primary = None;
+            self.end_primary_role(host);
             return None;
         };
-        let attempt = order.attempt;
-        if own.relay.primary.as_ref().is_none_or(|primary| primary.attempt != attempt) {
-            let guard = own.relay.primary.take().map_or_else(
-                || Guard::recover(self.mutation.change_stored_guard(own.run.guard), Some(attempt)),
-                |primary| primary.guard,
-            );
-            own.relay.primary = Some(Primary { guard, link: None, attempt, outcome: None, silent_steps: 0 });
-            self.change_guard(host, |guard| guard.observe(Some(attempt)));
+        let mut before = std::mem::take(&mut own.relay.primaries);
+        let is_new_role = before.is_empty();
+        for order in order.with_successor() {
+            let known = before.iter().position(|primary| primary.standby == order.standby).map(|at| before.remove(at));
+            let primary = match known {
+                Some(primary) if primary.attempt == order.attempt => primary,
+                Some(Primary { guard, is_equal, .. }) => self.new_primary(order, guard, is_equal),
+                None if is_new_role => self.recover_primary(host, order),
+                None => self.new_primary(order, Guard::Free, false),
+            };
+            self.hosts[host].relay.primaries.push(primary);
         }
+        self.store_guards(host);
         Some(order)
+    }
+
+    fn new_primary(&self, order: &PrimaryOrder, mut guard: Guard, is_equal: bool) -> Primary {
+        guard.observe(order);
+        if self.mutation == Mutation::DropsClaimWhenContinued && order.continues.is_some() {
+            guard = Guard::Free;
+        }
+        let PrimaryOrder { standby, attempt, .. } = *order;
+        Primary { guard, link: None, standby, attempt, is_equal, is_sealed: false, outcome: None, silent_steps: 0 }
+    }
+
+    fn recover_primary(&mut self, host: usize, order: &PrimaryOrder) -> Primary {
+        let own = &mut self.hosts[host];
+        let is_equal =
+            own.relay.handoff.take().is_some_and(|handoff| Some(handoff) == order.continues.zip(Some(own.stamp)));
+        let stored = own.run.guards.iter().copied().map(Some).chain(own.run.guards.is_empty().then_some(None));
+        let mut recovered = stored.map(|stored| Guard::recover(self.mutation.change_stored_guard(stored), order));
+        let guard = recovered.find(|guard| !guard.may_diverge()).unwrap_or(Guard::Free);
+        self.new_primary(order, guard, is_equal)
+    }
+
+    fn end_primary_role(&mut self, host: usize) {
+        let own = &mut self.hosts[host];
+        if let Some(primary) = std::mem::take(&mut own.relay.primaries).first() {
+            let is_equal = primary.is_equal || self.mutation == Mutation::VouchesAfterCrash;
+            let has_left = own.guest().is_none_or(|guest| guest.state == RunState::Sent);
+            let vouches = is_equal && has_left && matches!(primary.guard, Guard::Held(_));
+            own.relay.handoff = vouches.then_some((primary.attempt, own.stamp));
+        }
+        if !own.uses_copy() && !matches!(own.run.order, Some(Order::Install { .. })) {
+            // Without a standby, the mirror is detached.
+            own.process.iter_mut().filter_map(Process::guest).for_each(|guest| guest.is_mirrored = false);
+            own.run.guards.fill(Guard::Free);
+        }
     }
 
     /// Serves a launcher or a restore job. Returns whether it may continue.
     pub fn request_divergence(&mut self, host: usize) -> bool {
         self.read_primary_order(host);
-        if !self.primary(host).guard.may_diverge() {
-            self.give_up(host);
-        }
-        let guard = self.primary(host).guard;
-        self.mutation.may_diverge(guard)
+        self.end_claims(host, |_| true);
+        self.hosts[host].relay.primaries.iter().all(|primary| self.mutation.may_diverge(primary.guard))
     }
 
-    pub fn give_up(&mut self, host: usize) {
-        self.change_guard(host, Guard::invalidate);
-        let primary = self.primary(host);
+    /// Requests the end of the claims for which `is_due`.
+    pub fn end_claims(&mut self, host: usize, is_due: impl Fn(&Primary) -> bool) {
+        for feed in self.feeds(host) {
+            if !self.primary(feed).guard.may_diverge() && is_due(self.primary(feed)) {
+                self.give_up(feed);
+            }
+        }
+    }
+
+    fn give_up(&mut self, feed: Feed) {
+        self.change_guard(feed, Guard::invalidate);
+        let primary = self.primary(feed);
         (primary.link, primary.silent_steps) = (None, 0);
     }
 
-    /// Takes one step, and returns the report to publish.
+    /// Takes one step for each standby, and returns the report to publish.
     pub fn run_primary(&mut self, host: usize, order: &PrimaryOrder) -> Option<(Attempt, CopyReport)> {
-        let (process, guard) = (self.hosts[host].process.as_ref().map(|process| process.id), self.primary(host).guard);
-        let link = self.primary(host).link;
+        let mut report = None;
+        for (feed, order) in self.feeds(host).zip(order.with_successor()) {
+            if self.is_alive(feed) {
+                report = report.or(self.run_feed(feed, order));
+            }
+        }
+        report
+    }
+
+    /// Returns false once a fault has killed the relay.
+    fn is_alive(&self, feed: Feed) -> bool {
+        feed.index < self.hosts[feed.host].relay.primaries.len()
+    }
+
+    fn run_feed(&mut self, feed: Feed, order: &PrimaryOrder) -> Option<(Attempt, CopyReport)> {
+        let host = feed.host;
+        let (process, guard) = (self.hosts[host].process.as_ref().map(|process| process.id), self.primary(feed).guard);
+        let link = self.primary(feed).link;
         match link {
             Some(link) if matches!(guard, Guard::Prepared(_)) => {
                 if (link.process, link.stamp) == (process, self.hosts[host].stamp)
                     || self.mutation == Mutation::SkipsProcessCheck
                 {
-                    self.change_guard(host, Guard::hold);
+                    self.change_guard(feed, Guard::hold);
+                    self.primary(feed).is_equal = true;
                 } else {
-                    self.give_up(host);
+                    self.give_up(feed);
                 }
             }
             // The relay does not notice a start or an exit at once.
-            Some(link) if link.process != process && !self.fails(70) => self.primary(host).link = None,
-            Some(link) => self.use_link(host, order, link),
-            None => self.connect(host, order),
+            Some(link) if link.process != process && !self.fails(70) => self.primary(feed).link = None,
+            Some(link) => self.use_link(feed, order, link),
+            None => self.connect(feed, order),
         }
-        let primary = self.hosts[host].relay.primary.as_ref()?;
+        let primary = self.hosts[host].relay.primaries.get(feed.index)?;
         let outcome = primary.outcome.clone().filter(|outcome| match outcome {
             CopyReport::Precopied => order.copy == CopyState::OutOfSync,
             _ => order.may_fail,
         });
+        let reopens = primary.is_sealed && order.is_placed && matches!(primary.guard, Guard::Held(_));
         let is_faulty = self.hosts[index_of(order.standby)].has_failed_disk();
         let fault = (order.copy.is_behind() && order.is_faulty != is_faulty).then_some(CopyReport::Faulty(is_faulty));
-        primary.guard.report(order.copy).or(outcome.or(fault).map(|outcome| (order.attempt, outcome)))
+        let own = reopens.then_some(CopyReport::Reopen).or(outcome).or(fault);
+        primary.guard.report(order.copy).or(own.map(|report| (order.attempt, report)))
     }
 
-    fn connect(&mut self, host: usize, order: &PrimaryOrder) {
-        let (can_mirror, guard) = (self.can_mirror(), self.primary(host).guard);
-        let is_precopied = self.primary(host).outcome == Some(CopyReport::Precopied);
+    fn connect(&mut self, feed: Feed, order: &PrimaryOrder) {
+        let host = feed.host;
+        let (can_mirror, guard) = (self.can_mirror(), self.primary(feed).guard);
+        let is_precopied = self.primary(feed).outcome == Some(CopyReport::Precopied);
         let is_behind = order.copy.is_behind();
         let own = &mut self.hosts[host];
         let (process, resumes) = (own.process.as_ref().map(|process| process.id), matches!(guard, Guard::Held(_)));
@@ -155,6 +240,9 @@ impl World {
             return;
         }
         if !resumes {
+            if own.directory.is_some_and(|directory| directory.is_shortened) {
+                self.end_claims(host, |_| true);
+            }
             self.fork_if_shortened(host);
         }
         let own = &self.hosts[host];
@@ -162,90 +250,94 @@ impl World {
         let fork = own.directory.expect("the host has the volumes").fork;
         let connection =
             self.network.connect(own.id, order.standby, Request::Hello { attempt: order.attempt, resumes, fork });
-        self.primary(host).link = Some(Link { connection, process, stamp, phase: Phase::Connecting });
-        self.send_waiting_writes(host);
+        self.primary(feed).link = Some(Link { connection, process, stamp, phase: Phase::Connecting });
+        self.send_waiting_writes(feed);
     }
 
-    fn send_waiting_writes(&mut self, host: usize) {
+    fn send_waiting_writes(&mut self, feed: Feed) {
         let mutation = self.mutation;
-        let Some(connection) = self.primary(host).open_connection(mutation) else { return };
-        let guest = self.hosts[host].process.iter_mut().filter_map(Process::guest).filter(|guest| guest.is_mirrored);
-        for write in guest.flat_map(|guest| &guest.writes) {
+        let Some(connection) = self.primary(feed).open_connection(mutation) else { return };
+        let guest = self.hosts[feed.host].guest().filter(|guest| guest.is_mirrored);
+        for write in guest.into_iter().flat_map(|guest| &guest.writes) {
             self.network.send(connection, Request::Write(write.block, write.number));
         }
     }
 
-    fn use_link(&mut self, host: usize, order: &PrimaryOrder, link: Link) {
+    fn use_link(&mut self, feed: Feed, order: &PrimaryOrder, link: Link) {
         let standby = &self.hosts[index_of(order.standby)];
-        let is_reachable = self.hosts[host].has(Part::StorageNetwork) && standby.has(Part::StorageNetwork);
+        let is_reachable = self.hosts[feed.host].has(Part::StorageNetwork) && standby.has(Part::StorageNetwork);
         let is_held = standby.relay.session.is_some_and(|session| session.connection == link.connection);
         let connection = self.network.connections.get_mut(&link.connection).expect("the primary holds the connection");
         let responses = if is_reachable { std::mem::take(&mut connection.responses) } else { [].into() };
         let is_closed = is_reachable && connection.is_accepted && !is_held && responses.is_empty();
         let is_waiting = !connection.requests.is_empty() || !connection.responses.is_empty();
-        self.primary(host).silent_steps += u32::from(is_waiting || is_closed);
+        self.primary(feed).silent_steps += u32::from(is_waiting || is_closed);
         if is_closed || self.fails(2) {
-            self.primary(host).link = None;
-        } else if self.primary(host).silent_steps > TIMEOUT_STEPS {
-            self.give_up(host);
+            self.primary(feed).link = None;
+        } else if self.primary(feed).silent_steps > TIMEOUT_STEPS {
+            self.give_up(feed);
         } else if let Phase::Copying(block) = link.phase {
-            self.copy_block(host, link, block);
+            self.copy_block(feed, link, block);
         }
         for response in responses {
-            if self.hosts[host].relay.primary.as_ref().is_some_and(|primary| primary.link.is_some()) {
-                self.receive(host, order, response);
+            if self.is_alive(feed) && self.primary(feed).link.is_some() {
+                self.receive(feed, order, response);
             }
         }
     }
 
-    fn set_phase(&mut self, host: usize, phase: Phase) {
-        self.primary(host).link.as_mut().expect("the connection is open").phase = phase;
+    fn set_phase(&mut self, feed: Feed, phase: Phase) {
+        self.primary(feed).link.as_mut().expect("the connection is open").phase = phase;
     }
 
-    fn copy_block(&mut self, host: usize, link: Link, block: usize) {
-        let Some(directory) = self.hosts[host].directory else { return self.give_up(host) };
+    fn copy_block(&mut self, feed: Feed, link: Link, block: usize) {
+        let Some(directory) = self.hosts[feed.host].directory else { return self.give_up(feed) };
         if block < BLOCKS {
             self.network.send(link.connection, Request::Block(block, directory.image.cache[block]));
-            self.set_phase(host, Phase::Copying(block + 1));
+            self.set_phase(feed, Phase::Copying(block + 1));
         } else if directory.is_shortened {
             // The copy is a mixture, which must not replace the last complete one.
-            self.primary(host).link = None;
+            self.primary(feed).link = None;
         } else if link.process.is_some() && !self.can_mirror() {
-            let primary = self.primary(host);
+            let primary = self.primary(feed);
             (primary.link, primary.outcome) = (None, Some(CopyReport::Precopied));
         } else {
             self.network.send(link.connection, Request::Complete);
-            self.set_phase(host, Phase::Completing);
+            self.set_phase(feed, Phase::Completing);
         }
     }
 
-    fn receive(&mut self, host: usize, order: &PrimaryOrder, response: Response) {
-        let is_free = self.primary(host).guard.may_diverge();
+    fn receive(&mut self, feed: Feed, order: &PrimaryOrder, response: Response) {
+        let is_free = self.primary(feed).guard.may_diverge();
+        let is_connecting = self.primary(feed).link.is_some_and(|link| link.phase == Phase::Connecting);
         if !matches!(response, Response::Denied(_)) {
-            self.primary(host).silent_steps = 0;
+            self.primary(feed).silent_steps = 0;
         }
         match response {
             Response::Admitted => {
-                self.set_phase(host, if is_free { Phase::Copying(0) } else { Phase::Mirroring });
-                self.send_waiting_writes(host);
+                self.set_phase(feed, if is_free { Phase::Copying(0) } else { Phase::Mirroring });
+                self.send_waiting_writes(feed);
             }
-            Response::Denied(Denial::Unexpected) => self.primary(host).link = None,
-            Response::Denied(_) => self.give_up(host),
+            Response::Denied(Denial::Unexpected) => self.primary(feed).link = None,
+            Response::Denied(Denial::Sealed) if order.is_placed && is_connecting => {
+                let primary = self.primary(feed);
+                primary.is_sealed = true;
+                primary.link = None;
+            }
+            Response::Denied(_) => self.give_up(feed),
             Response::DiskError => {
-                self.primary(host).outcome = order.may_fail.then(|| CopyReport::Failed("the disk is full".to_owned()));
-                self.give_up(host);
+                self.primary(feed).outcome = order.may_fail.then(|| CopyReport::Failed("the disk is full".to_owned()));
+                self.give_up(feed);
             }
             Response::Written(number) => {
-                let guest = self.hosts[host].process.iter_mut().filter_map(Process::guest);
-                guest
-                    .flat_map(|guest| &mut guest.writes)
-                    .for_each(|write| write.is_confirmed |= write.number == number);
+                let writes = self.hosts[feed.host].guest_mut().into_iter().flat_map(|guest| &mut guest.writes);
+                writes.filter(|write| write.number == number).for_each(|write| write.confirmed_by.push(order.standby));
             }
             Response::Completed => {
-                self.set_phase(host, Phase::Mirroring);
-                self.change_guard(host, |guard| guard.prepare(order.attempt));
+                self.set_phase(feed, Phase::Mirroring);
+                self.change_guard(feed, |guard| guard.prepare(order.attempt));
                 if self.fails(10) {
-                    self.fail(host, Part::Relay, 1);
+                    self.fail(feed.host, Part::Relay, 1);
                 }
             }
         }

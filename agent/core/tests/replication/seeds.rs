@@ -26,6 +26,9 @@ fn run_shard(part: u64) {
         all.writes += one.writes;
         all.syncs += one.syncs;
         all.promotions += one.promotions;
+        all.swaps += one.swaps;
+        all.reopenings += one.reopenings;
+        all.replacements += one.replacements;
         all.older_copies += one.older_copies;
         all.abandoned += one.abandoned;
         all.restores += one.restores;
@@ -33,7 +36,8 @@ fn run_shard(part: u64) {
     };
     let Some(seeds) = run_seeds(part, SEEDS, check, add) else { return };
     eprintln!("{seeds} histories: {all:?}");
-    let rare = [all.older_copies, all.abandoned, all.restores, all.recoveries];
+    let rare =
+        [all.older_copies, all.abandoned, all.restores, all.recoveries, all.swaps, all.reopenings, all.replacements];
     assert!(all.promotions > seeds && rare.iter().all(|count| *count >= seeds / 100), "too little happened: {all:?}");
 }
 

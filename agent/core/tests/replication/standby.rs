@@ -1,6 +1,8 @@
 //! The relay of a standby, around the real `CopyRecord`, and its installation and removal of volumes.
 
-use blixard_core::replication::{Content, CopyMode, CopyReport, CopyState, Denial, Order, StandbyOrder, StandbyStep};
+use blixard_core::replication::{
+    Content, CopyMode, CopyReport, CopyState, Denial, Guard, Order, StandbyOrder, StandbyStep,
+};
 use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
 
 use super::disk::{BLOCKS, Directory, StandbyCopy};
@@ -61,6 +63,9 @@ impl World {
             _ => None,
         };
         self.hosts[host].run.report = report;
+        if self.hosts[host].has(Part::Relay) {
+            self.serve_held_guest(host);
+        }
         self.serve(host, standby);
         self.run_migrator(host);
     }
@@ -87,20 +92,35 @@ impl World {
             own.set_directory_aside();
             own.directory = Some(Directory::new(since, copy.image, copy.fork));
         }
-        own.directory.filter(|directory| directory.since == since).map(|_| (attempt, CopyReport::Installed))
+        own.directory.filter(|directory| directory.since == since)?;
+        own.run.guards = vec![Guard::Held(attempt)];
+        Some((attempt, CopyReport::Installed))
     }
 
     fn run_standby(&mut self, host: usize, order: &StandbyOrder) -> Option<CopyReport> {
+        let own = &self.hosts[host];
+        let has_base = own.directory.is_some_and(|directory| Some(directory.since) == order.base);
+        if has_base && order.continues.is_some() && own.process.is_some() {
+            return None;
+        }
         if let Some(base) = order.base.and_then(|since| self.take_directory(host, since)) {
             let is_temporary = order.mode == CopyMode::Move;
             let mut copy = StandbyCopy { image: base.image, fork: base.fork, is_temporary, ..StandbyCopy::default() };
             copy.image.sync();
             copy.record.complete(None, self.now());
+            let own = &mut self.hosts[host];
+            if let Some((attempt, _)) = own.relay.handoff.take().filter(|(_, stamp)| *stamp == own.stamp) {
+                copy.record.attempt = attempt;
+            }
             self.end_session(host);
             self.hosts[host].copy = Some(copy);
         }
         self.copy(host).is_temporary &= order.mode == CopyMode::Move;
         let step = self.copy(host).record.step(order)?;
+        if step == StandbyStep::Reopen {
+            self.copy(host).record.reopen(order.attempt);
+            return None;
+        }
         let StandbyStep::Report(report) = step else {
             self.seal(host, order.attempt);
             if order.copy == CopyState::Restoring {
@@ -118,6 +138,7 @@ impl World {
             return self.copy(host).record.seal(attempt);
         }
         self.end_session(host);
+        self.hosts[host].relay.handoff = Some((attempt, self.hosts[host].stamp));
         let copy = self.copy(host);
         for (block, old) in copy.image.cache.iter_mut().zip(std::mem::take(&mut copy.undo)) {
             *block = old.filter(|_| copy.record.content == Content::Partial).unwrap_or(*block);
@@ -141,8 +162,8 @@ impl World {
         let own = self.network.connections.iter().filter(|(_, connection)| connection.standby == node);
         for (number, from) in own.map(|(number, connection)| (*number, connection.primary)).collect::<Vec<_>>() {
             let peer = &self.hosts[index_of(from)];
-            let link = peer.relay.primary.as_ref().and_then(|primary| primary.link);
-            let is_open = link.is_some_and(|link| link.connection == number);
+            let is_open =
+                peer.relay.primaries.iter().filter_map(|primary| primary.link).any(|link| link.connection == number);
             // Requests that have left the primary arrive although it is gone, and may take long.
             let is_delayed = if is_open { !peer.has(Part::StorageNetwork) } else { self.fails(85) };
             if is_delayed || !self.hosts[host].has(Part::StorageNetwork) {

@@ -41,6 +41,8 @@ pub struct World {
     pub round: u64,
     /// The chance in percent that an actor sits out a round. At 0, nothing fails by itself either.
     pub slowness: u64,
+    /// Whether a stop waits for the guest's writes, as a clean shutdown does.
+    pub stops_gracefully: bool,
     pub trace: Option<String>,
     /// Reports on copies and migrations that are on their way to the leader.
     pub reports: Vec<Command>,
@@ -89,6 +91,7 @@ impl World {
             random,
             round: 0,
             slowness: 0,
+            stops_gracefully: false,
             trace: None,
             reports: Vec::new(),
             log: VecDeque::new(),

@@ -74,6 +74,10 @@ impl<U: Units> Instances for LocalInstances<U> {
         TaskFiles { run_dir: RunDir::new(&node.run_dir), tasks_dir: node.data_dir.join("tasks") }
     }
 
+    fn volumes(&self) -> VolumeDir {
+        VolumeDir::new(&self.config.node.data_dir)
+    }
+
     fn volume_jobs(&self) -> (JobDir, &Backups) {
         (JobDir::new(&RunDir::new(&self.config.node.run_dir)), &self.config.backups)
     }

@@ -68,12 +68,14 @@ pub fn start_reconciler<U: Units, F>(
     let (results, mut readable) = watch::channel(Readable::new());
     tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
     let liveness = reconciler::liveness::LivenessRestarts::new(config.name().clone());
+    let (runner_problems, missing_runners) = watch::channel(Vec::new());
+    tasks.spawn(super::guest_runners::run(config.name().clone(), Arc::clone(&units), api.clone(), runner_problems));
     tasks.spawn(volume_status::run(
         handle.clone(),
         Arc::clone(&units),
         config.clone(),
         api.clone(),
-        liveness.problems(),
+        [liveness.problems(), missing_runners],
     ));
     let (checked, has_departed) = (readable.clone(), has_departed(config.name(), api));
     // Builds the registration from the host's state at the time of the call.

@@ -17,10 +17,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn examine(run_dir: RunDir) -> proto::HostRelay {
     let file = run_dir::read::<OrdersFile>(&run_dir.relay_orders()).ok().flatten();
     let orders = file.map(|file| file.orders).unwrap_or_default();
-    let peers = orders.values().filter_map(|order| match order {
-        Order::Primary(order) => order.address.as_ref().map(ToString::to_string),
+    let primaries = orders.values().filter_map(|order| match order {
+        Order::Primary(order) => Some(order.with_successor()),
         Order::Standby(_) | Order::Install { .. } | Order::Remove { .. } => None,
     });
+    let peers = primaries.flatten().filter_map(|order| order.address.as_ref().map(ToString::to_string));
     let probes: Vec<_> = peers.collect::<BTreeSet<_>>().into_iter().map(probe).collect();
     let mut failing = copies::statuses(&run_dir);
     failing.retain(|status| !status.error.is_empty() && status.progress.is_none());

@@ -51,7 +51,7 @@ impl Api {
         let volumes = self.read(|state, _| rebooted_volumes(state, &request))?;
         let downtime = self.planned_downtime(request.accepted_downtime.as_ref(), &affected, volumes)?;
         let mode = self.read(|state, _| rebooted_live_mode(state, &request))?;
-        self.read(|state, _| live::check_drain(state, &affected, volumes, live::mode(request.live())))??;
+        self.check_live_drain(&affected, volumes, live::mode(request.live()))?;
         let index = self.change_with_downtime(Command::BeginReboots { nodes }, None, downtime, volumes).await?;
         self.set_live_mode(None, mode).await.map(|()| index)
     }

@@ -31,7 +31,7 @@ impl Api {
         // The drain of a shutdown continues with the mode of any drain that is in progress.
         if availability.is_draining() && (downtime != Downtime::All || request.live() != proto::Live::Auto) {
             let mode = live::mode(request.live());
-            self.read(|state, _| live::check_drain(state, &[node].into(), volumes, mode))??;
+            self.check_live_drain(&[node].into(), volumes, mode)?;
             self.set_live_mode(Some(node), mode).await?;
         }
         let command = Command::SetAvailability { node, availability, abandon_volumes };

@@ -18,6 +18,7 @@ use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
 use blixard_core::unit::{HostUsage, Usage, VmUnit};
 pub use blixard_host::guest::exec::GuestStream;
+use blixard_host::volumes::VolumeDir;
 use blixard_proto::api as proto;
 use blixard_proto::compat::{RUNS_OLDER_AGENT, mark_outdated_agent};
 use blixard_proto::rpc::{Routing, Rpc};
@@ -77,6 +78,8 @@ pub trait Instances: Send + Sync {
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<ChunkStream, String>;
     /// Returns this host's volume jobs, and the backup targets that they can use.
     fn volume_jobs(&self) -> (JobDir, &Backups);
+    /// Returns the directory of this host's volumes.
+    fn volumes(&self) -> VolumeDir;
     /// Returns the locations of this host's task files.
     fn task_files(&self) -> super::TaskFiles;
 }

@@ -67,7 +67,8 @@ impl Api {
         if abandon_volumes && mode == LiveMode::Always {
             return Err(Status::invalid_argument("a live migration cannot abandon volumes"));
         }
-        if !abandon_volumes && self.read(|state, _| live::is_live_move(state, &instance, to, mode))?? {
+        let missing = volume_reports::missing_runners(&self.volume_reports.borrow());
+        if !abandon_volumes && self.read(|state, _| live::is_live_move(state, &missing, &instance, to, mode))?? {
             return Ok(Command::Migrate { instance, to, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
         }
         if with_volumes {
@@ -80,7 +81,7 @@ impl Api {
     /// Refuses to copy damaged volumes to a third host, which would replace the standby that has them intact.
     fn check_undamaged(&self, id: &InstanceId, to: NodeId) -> Result<(), Status> {
         let Some(damage) = volume_reports::damage_of(&self.volume_reports.borrow(), id) else { return Ok(()) };
-        self.read(|state, _| match state.standby(id).filter(|standby| standby.copy.is_current()) {
+        self.read(|state, _| match state.failover_standby(id).filter(|standby| standby.copy.is_current()) {
             Some(standby) if standby.node != to && state.volumes_on(id) != Some(to) => {
                 Err(Status::failed_precondition(format!(
                     "the volumes of {id} are damaged: {damage}; hint: first move it to its intact copy with `blixard vm \

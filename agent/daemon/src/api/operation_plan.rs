@@ -54,24 +54,17 @@ impl Api {
                 let (node, availability) = (self.find_node(&request.name).await?, drain::availability(&request));
                 let command = Command::SetAvailability { node, availability, abandon_volumes: request.abandon_volumes };
                 let (volumes, live) = (drain::volumes(&request)?, live::mode(request.live()));
-                self.read(|state, _| live::check_drain(state, &[node].into(), volumes, live))??;
+                self.check_live_drain(&[node].into(), volumes, live)?;
                 self.plan_with(command, Drains { moves_volumes: volumes == DrainedVolumes::Move, live }).await
             }
             Operation::BeginReboots(request) => {
                 let nodes = self.find_nodes(&request.nodes).await?;
-                let drains = self.read(|state, _| {
-                    let (volumes, all) = (rebooted_volumes(state, &request), state.nodes().keys().copied().collect());
-                    live::check_drain(
-                        state,
-                        if nodes.is_empty() { &all } else { &nodes },
-                        volumes,
-                        live::mode(request.live()),
-                    )?;
-                    Ok::<_, Status>(Drains {
-                        moves_volumes: volumes == DrainedVolumes::Move,
-                        live: rebooted_live_mode(state, &request),
-                    })
-                })??;
+                let volumes = self.read(|state, _| rebooted_volumes(state, &request))?;
+                let all = self.read(|state, _| state.nodes().keys().copied().collect())?;
+                let affected = if nodes.is_empty() { &all } else { &nodes };
+                self.check_live_drain(affected, volumes, live::mode(request.live()))?;
+                let live = self.read(|state, _| rebooted_live_mode(state, &request))?;
+                let drains = Drains { moves_volumes: volumes == DrainedVolumes::Move, live };
                 self.plan_with(Command::BeginReboots { nodes }, drains).await
             }
             Operation::RemoveNode(proto::RemoveNodeRequest { name, dead, abandon_volumes, .. }) => {
@@ -117,8 +110,9 @@ impl Api {
         if let Some(caller) = Caller::current() {
             audit::authorise_command(&caller, &command)?;
         }
+        let missing = super::volume_reports::missing_runners(&self.volume_reports.borrow());
         self.with_copy(move |state, raft_status| {
-            let plan = plans::of_command(state, raft_status, &command, drains);
+            let plan = plans::of_command(state, raft_status, &missing, &command, drains);
             rehearse(state, raft_status, command).map(|()| plan)
         })
         .await

@@ -87,8 +87,9 @@ impl proto::api_server::Api for Api {
         let name = request.vm;
         check_size(limits::NAME, "vm", name.len())?;
         let (mut instances, relays) = (Vec::new(), volume_reports::relays(&self.volume_reports.borrow()));
+        let missing = volume_reports::missing_runners(&self.volume_reports.borrow());
         // Explaining an instance scans every node, so yield between batches to let entries be applied.
-        while self.read(|state, _| view::explain(state, &relays, &name, &mut instances))? {
+        while self.read(|state, _| view::explain(state, &relays, &missing, &name, &mut instances))? {
             tokio::task::yield_now().await;
         }
         if instances.is_empty() {
@@ -359,6 +360,30 @@ impl proto::api_server::Api for Api {
         request: Request<proto::ReadStoreRequest>,
     ) -> Result<Response<Self::ReadStoreStream>, Status> {
         Ok(Response::new(Box::pin(self.archives(request.into_inner())?)))
+    }
+
+    async fn list_guest_runners(
+        &self,
+        request: Request<proto::ListGuestRunnersRequest>,
+    ) -> Result<Response<proto::ListGuestRunnersReply>, Status> {
+        let host = parse(&request.into_inner().host)?;
+        let guests = self.read(|state, _| view::migrations::guest_runners(state, &host))?;
+        let guests = guests.ok_or_else(|| Status::not_found(format!("host {host} is not in this cluster")))?;
+        Ok(Response::new(proto::ListGuestRunnersReply { guests }))
+    }
+
+    async fn list_host_snapshots(
+        &self,
+        request: Request<proto::ListHostSnapshotsRequest>,
+    ) -> Result<Response<proto::ListHostSnapshotsReply>, Status> {
+        self.host_snapshots(&request.into_inner().instance).await.map(Response::new)
+    }
+
+    async fn read_snapshot(
+        &self,
+        request: Request<proto::ReadSnapshotRequest>,
+    ) -> Result<Response<proto::ReadSnapshotReply>, Status> {
+        self.snapshot_chunk(request.into_inner()).await.map(Response::new)
     }
 
     type AttachStream = Pin<Box<dyn Stream<Item = Result<proto::AttachReply, Status>> + Send>>;

@@ -16,7 +16,7 @@ mod health;
 mod instances;
 mod maintenance;
 pub mod manifests;
-mod migrations;
+pub mod migrations;
 mod nodes;
 pub mod plans;
 mod problems;

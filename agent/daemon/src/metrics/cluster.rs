@@ -103,7 +103,9 @@ impl ClusterMetrics {
     }
 
     fn record_standbys(&self, scrape: &mut Scrape) {
-        let standbys = self.status.instances.iter().filter_map(|vm| Some((&vm.name, vm.standby.as_ref()?)));
+        let instances = self.status.instances.iter();
+        let standbys =
+            instances.flat_map(|vm| vm.standby.iter().chain(&vm.previous_standby).map(|one| (&vm.name, one)));
         scrape
             .rows(standbys, |(name, standby)| {
                 [instance_labels(name), host_labels(&standby.host), vec![("purpose", standby.purpose.clone())]].concat()

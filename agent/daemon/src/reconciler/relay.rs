@@ -8,10 +8,10 @@ use std::time::Duration;
 use blixard_cluster::server::Handle;
 use blixard_core::command::Command;
 use blixard_core::migration::{self, Step};
-use blixard_core::replication::{self, CopyReport, Order};
+use blixard_core::replication::{self, CONTINUITY_SINCE, CopyReport, Order};
 use blixard_core::state::State;
 use blixard_core::types::{Attempt, Hash, InstanceId};
-use blixard_host::relay::{self, OrdersFile, Request};
+use blixard_host::relay::{self, OrdersFile, Request, Status};
 use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_host::volumes::VolumeDir;
 use blixard_sys::{boot_time, error_chain};
@@ -147,15 +147,18 @@ impl RelayLink {
     /// Proposes the relay's reports on the ordered attempts. Returns whether there were any.
     async fn report(&self, file: Option<&OrdersFile>) -> bool {
         let Some(OrdersFile { orders, migrations, .. }) = file else { return false };
+        let has_continuity = self.handle.read(|state, _| state.level() >= Some(CONTINUITY_SINCE)).unwrap_or_default();
         let statuses = (!migrations.is_empty()).then(|| blixard_host::migration::statuses(&self.run_dir));
         let of_migrations = statuses.into_iter().flatten().filter_map(|(instance, status)| {
             let (node, (attempt, report)) = (self.handle.node(), status.report?);
+            let is_swap = report == migration::Report::Received && status.is_mirrored && has_continuity;
+            let report = if is_swap { migration::Report::ReceivedMirrored } else { report };
             let is_awaited = migrations.get(&instance)?.awaits(attempt, &report);
             is_awaited.then_some(Command::ReportMigration { node, instance, attempt, report })
         });
         let statuses = (!orders.is_empty()).then(|| relay::statuses(&self.run_dir));
         let reports = statuses.into_iter().flatten().filter_map(|(instance, status)| {
-            let (attempt, report) = status.report?;
+            let (attempt, report) = copy_report(orders.get(&instance)?, status, has_continuity)?;
             // The handover includes this, and would have to wait for it.
             let is_implied = report == CopyReport::Sealed && migrations.contains_key(&instance);
             (is_news(orders.get(&instance)?, attempt, &report) && !is_implied).then(|| Command::ReportCopy {
@@ -173,18 +176,33 @@ impl RelayLink {
     }
 }
 
+/// Returns what the relay's status means for the cluster, which may be newer than the relay, or below its feature level.
+fn copy_report(order: &Order, status: Status, has_continuity: bool) -> Option<(Attempt, CopyReport)> {
+    match (order, status.report) {
+        // The successor gets its copy only once the previous standby is dropped.
+        (Order::Primary(order), _) if order.successor.is_some() && !status.serves_successors => {
+            Some((order.attempt, CopyReport::Invalidate))
+        }
+        (_, Some((attempt, CopyReport::Invalidate))) if status.may_reopen && has_continuity => {
+            Some((attempt, CopyReport::Reopen))
+        }
+        (_, report) => report,
+    }
+}
+
 /// Returns whether a report concerns the ordered attempt and is not recorded yet. The relay may lag behind its orders.
 fn is_news(order: &Order, attempt: Attempt, report: &CopyReport) -> bool {
     use replication::CopyState::{OutOfSync, Sealed};
     match (order, report) {
         (Order::Install { attempt: ordered, .. }, CopyReport::Installed) => *ordered == attempt,
-        (Order::Primary(order), _) if order.attempt == attempt => match report {
+        (Order::Primary(order), _) => order.with_successor().any(|order| match report {
+            _ if order.attempt != attempt => false,
             CopyReport::InSync => !order.copy.is_current(),
             CopyReport::Precopied => order.copy == OutOfSync,
             CopyReport::Failed(_) => order.may_fail,
             CopyReport::Faulty(is_faulty) => order.copy.is_behind() && order.is_faulty != *is_faulty,
-            _ => *report == CopyReport::Invalidate,
-        },
+            _ => matches!(report, CopyReport::Invalidate | CopyReport::Reopen),
+        }),
         (Order::Standby(order), _) if order.attempt == attempt => match report {
             CopyReport::Sealed => order.copy != Sealed,
             CopyReport::Holds(complete_at) => !order.copy.is_current() && order.complete_at != *complete_at,

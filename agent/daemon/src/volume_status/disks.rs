@@ -63,7 +63,7 @@ impl DiskFaults {
 }
 
 fn next_step(state: &State, id: &InstanceId, host: &str) -> String {
-    if let Some(standby) = state.standby(id).filter(|_| state.has_current_copy(id)) {
+    if let Some(standby) = state.failover_standby(id).filter(|_| state.has_current_copy(id)) {
         let standby = state.name_of(standby.node);
         return format!("continue from the intact copy with `blixard vm move {id} --to {standby} --no-live`");
     }

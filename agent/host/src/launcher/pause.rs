@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use blixard_core::types::InstanceId;
 use rustix::io::Errno;
@@ -17,6 +18,10 @@ use crate::hypervisor::ControlSocket;
 use crate::migration::held_for;
 use crate::run_dir::{self, InstalledVm, RunDir};
 
+/// How long a request waits for the relay to resume a guest that has started paused.
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
+const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Pauses or resumes the guest of a running VM, as the VM's user.
 pub fn set_paused(run_dir: &RunDir, id: &InstanceId, paused: bool) -> Result<(), LauncherError> {
     let failed = |source| LauncherError::Pause { name: id.to_string(), paused, source };
@@ -27,6 +32,13 @@ pub fn set_paused(run_dir: &RunDir, id: &InstanceId, paused: bool) -> Result<(),
     };
     if held_for(run_dir, id).is_some() {
         return Err(failed(io::Error::other("the VM is migrating")));
+    }
+    let deadline = Instant::now() + MIRROR_TIMEOUT;
+    while run_dir.vm_awaits_mirror(id).exists() {
+        if Instant::now() >= deadline {
+            return Err(failed(io::Error::other("the guest has not started yet; see `blixard status`")));
+        }
+        std::thread::sleep(MIRROR_POLL_INTERVAL);
     }
     let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP));
     ids.and_then(|ids| ids.drop_privileges())

@@ -27,7 +27,7 @@ use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between SIGTERM and SIGKILL, in which the hypervisor can close its disks.
 const TERM_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stop waits for the relay to resume a guest that a migration has paused.
+/// How long a stop waits for the relay to resume a guest that a migration has paused, or that has started paused.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How much longer than the stop timeout systemd waits for the launcher.
@@ -86,10 +86,10 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
     outcome.map(drop)
 }
 
-/// Waits for the end of a migration's hold. Returns false if the guest must stay paused, or has exited.
+/// Waits until the guest may be resumed. Returns false if the guest must stay paused, or has exited.
 fn await_release(run_dir: &RunDir, id: &InstanceId, main: &OwnedFd) -> io::Result<bool> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
-    while held_for(run_dir, id).is_some() {
+    while held_for(run_dir, id).is_some() || run_dir.vm_awaits_mirror(id).exists() {
         if Instant::now() >= deadline || wait(&[main], Instant::now() + RELEASE_POLL_INTERVAL)? == [true] {
             return Ok(false);
         }

@@ -15,12 +15,14 @@ use blixard_sys::input;
 use crate::disk_watch::qemu::has_writable_disk;
 use crate::guest::store_share;
 use crate::launcher::hypervisor_of;
+use crate::relay::StartMode;
 use crate::volumes::cleanup::SCRATCH;
 use crate::volumes::qemu::MIN_VERSION;
 
 const PROGRAM_PREFIX: &str = "qemu-system-";
 /// `-S` keeps the guest paused after it has arrived.
 const INCOMING_ARGUMENTS: &str = " -S -incoming defer";
+const PAUSED_ARGUMENTS: &str = " -S";
 /// By default, QEMU pauses the guest only for `ENOSPC`, and fails a write that exceeds a quota or hits a passing fault.
 const PAUSING_ARGUMENTS: &str = " -global virtio-blk-device.werror=stop";
 /// Tells the script, and so `microvm.preStart`, that the guest is already running elsewhere.
@@ -110,12 +112,27 @@ impl QemuScript {
         shell
     }
 
-    /// Returns the command that runs the script, which is at `path`, so that a failed write pauses the guest. Returns
-    /// `None` if the script should run as it is.
-    pub fn pausing(&self, path: &Path) -> Option<Command> {
+    /// Returns the command that runs the script, which is at `path`, in this `mode`, and so that a failed write pauses the
+    /// guest. Returns `None` if the script should run as it is.
+    pub fn booting(&self, path: &Path, mode: StartMode) -> Option<Command> {
+        let paused = if mode == StartMode::Paused { PAUSED_ARGUMENTS } else { "" };
+        let pausing = if self.lacks_error_policy() { PAUSING_ARGUMENTS } else { "" };
+        let arguments = [paused, pausing].concat();
+        (self.runs_as_text() && !arguments.is_empty()).then(|| self.with_arguments(path, "", &arguments))
+    }
+
+    /// Returns whether the guest can start paused, with a monitor through which the relay can resume it.
+    pub fn can_start_paused(&self) -> bool {
+        let arguments: Vec<_> = words(&self.text[self.program_end..]).collect();
+        let monitor = arguments.windows(2).find(|pair| pair[0] == "-qmp").map(|pair| pair[1]);
+        let is_server = |option| matches!(option, "server" | "server=on");
+        let listens = monitor.is_some_and(|monitor| monitor.starts_with("unix:") && monitor.split(',').any(is_server));
+        self.runs_as_text() && listens && !arguments.contains(&"-S")
+    }
+
+    fn runs_as_text(&self) -> bool {
         // That variable is not set for a script that is passed as text.
-        let is_changed = self.lacks_error_policy() && !self.text.contains("BASH_SOURCE");
-        is_changed.then(|| self.with_arguments(path, "", PAUSING_ARGUMENTS))
+        !self.text.contains("BASH_SOURCE")
     }
 
     fn lacks_error_policy(&self) -> bool {
@@ -195,10 +212,30 @@ mod tests {
             let text = format!("#!/bin/sh\nexec qemu-system-x86_64 -drive '{drive}' -device virtio-blk-pci,drive=a\n");
             let script = QemuScript::parse(text).unwrap();
             let is_set = |shell: Command| shell.get_args().any(|text| text.to_str().unwrap().contains("werror=stop"));
-            [script.pausing(Path::new("/run")).is_some_and(is_set), is_set(script.incoming(Path::new("/run"), ""))]
+            [
+                script.booting(Path::new("/run"), StartMode::Running).is_some_and(is_set),
+                is_set(script.incoming(Path::new("/run"), "")),
+            ]
         };
         assert_eq!(pauses("id=a,file=a.img,read-only=off"), [true; 2]);
         assert_eq!(["id=a,file=a.img,read-only=on", "id=a,file=a.img,werror=report"].map(pauses), [[false; 2]; 2]);
+    }
+
+    #[test]
+    fn a_guest_starts_paused_only_if_the_relay_can_resume_it() {
+        let can_start_paused = |arguments: &str| {
+            QemuScript::parse(format!("#!/bin/sh\nexec qemu-system-x86_64 {arguments}\n")).unwrap().can_start_paused()
+        };
+        assert!(can_start_paused("-qmp 'unix:db.sock,server,nowait'"));
+        for arguments in [
+            "-m 1G",
+            "-qmp tcp::4444,server",
+            "-qmp unix:a",
+            "-qmp unix:a,server -S",
+            "-qmp unix:a,server -kernel $BASH_SOURCE",
+        ] {
+            assert!(!can_start_paused(arguments), "{arguments}");
+        }
     }
 
     #[test]

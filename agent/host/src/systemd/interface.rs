@@ -211,6 +211,17 @@ pub trait Units: Send + Sync + 'static {
         async { Ok(()) }
     }
 
+    /// Protects the runners of `guests` on any host from garbage collection. Returns the booted runners that are absent.
+    ///
+    /// # Errors
+    /// Fails if the GC roots cannot be changed.
+    fn keep_for_guests(
+        &self,
+        _guests: &[super::GuestRunners],
+    ) -> impl Future<Output = Result<Vec<StorePath>, NixError>> + Send {
+        async { Ok(Vec::new()) }
+    }
+
     /// Streams the archives of paths in a runner's closure, for another host.
     ///
     /// # Errors

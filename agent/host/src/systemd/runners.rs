@@ -4,6 +4,7 @@
 //! earlier may still delete the runner, which only `nix-store` can rule out. It is queried after the VM has started,
 //! and the VM is stopped again if its runner cannot be realised.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,9 +20,18 @@ const MAX_CONCURRENT_CONFIRMS: usize = 16;
 const TASK_ROOT: &str = "task_";
 const PREFETCH_ROOT: &str = "ahead_";
 const BOOTED_ROOT: &str = "booted_";
+const GUEST_ROOT: &str = "guest_";
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for the store to confirm a runner that is present.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The runners of a running guest.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GuestRunners {
+    pub instance: InstanceId,
+    pub booted: StorePath,
+    pub current: StorePath,
+}
 
 #[derive(Debug)]
 pub struct Runners<N> {
@@ -105,6 +115,33 @@ impl<N: NixStore> Runners<N> {
         added.map_err(|source| UnitsError::Roots { source })
     }
 
+    /// Keeps the runners that `guests` on any host have booted or switched to, as far as this host has them, and
+    /// releases those of all other guests. Returns the booted runners that it lacks.
+    ///
+    /// A guest may still have files of every system since its boot open, so each current runner gets a root of its own.
+    pub async fn keep_for_guests(&self, guests: &[GuestRunners]) -> Result<Vec<StorePath>, NixError> {
+        let prefix = |guest: &GuestRunners| format!("{GUEST_ROOT}{}_", guest.instance);
+        let updated: BTreeSet<_> = guests.iter().filter(|guest| guest.booted != guest.current).map(prefix).collect();
+        let current: BTreeSet<_> = guests.iter().map(|guest| prefix(guest) + hash_of(&guest.current)).collect();
+        let roots: BTreeSet<_> =
+            self.nix.roots().await?.into_iter().filter(|root| root.starts_with(GUEST_ROOT)).collect();
+        for root in roots.difference(&current) {
+            if !updated.contains(root.trim_end_matches(|character| character != '_')) {
+                self.nix.remove_root(root).await?;
+            }
+        }
+        let is_present = |runner: &StorePath| nix::is_complete(Path::new(runner.as_str()));
+        for guest in guests {
+            for runner in [&guest.booted, &guest.current] {
+                let root = prefix(guest) + hash_of(runner);
+                if !roots.contains(&root) && is_present(runner) {
+                    self.nix.add_root(&root, runner).await?;
+                }
+            }
+        }
+        Ok(guests.iter().map(|guest| &guest.booted).filter(|booted| !is_present(booted)).cloned().collect())
+    }
+
     /// Removes the GC roots of an instance's current runner and of the runner that it booted with.
     pub async fn release(&self, instance: &InstanceId) -> Result<(), UnitsError> {
         self.nix.remove_root(&booted_root(instance)).await.map_err(|source| UnitsError::Roots { source })?;
@@ -134,6 +171,12 @@ impl<N: NixStore> Runners<N> {
         let realised = self.nix.realise(&vm.runner).await;
         realised.map_err(|source| UnitsError::Realise { instance: vm.instance.clone(), source })
     }
+}
+
+/// Returns the part of a store path that identifies it.
+fn hash_of(path: &StorePath) -> &str {
+    let name = path.as_str().rsplit('/').next().unwrap_or_default();
+    name.split('-').next().unwrap_or_default()
 }
 
 /// Returns the root name for an instance's booted runner. It is never a valid instance name.

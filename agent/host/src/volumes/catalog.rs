@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::types::{ClusterId, InstanceId, NodeName, StorePath, Timestamp};
+use blixard_core::types::{ClusterId, Generation, InstanceId, NodeName, StorePath, Timestamp};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
@@ -43,6 +43,9 @@ pub struct BackupMetadata {
     /// The cluster that made a backup; see [`super::lineage`]. Absent for a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
+    /// For a snapshot, the generation of the volumes. It grows with each move, and so orders the snapshots of all hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<Generation>,
 }
 
 impl BackupMetadata {

@@ -20,8 +20,8 @@ use rustix::fs::{SeekFrom, seek};
 
 use super::capture::Capture;
 use super::catalog::{Backup, BackupMetadata, Catalog, Entry, is_timestamp};
-use super::checksum::Checksum;
-use super::copy::{CopyError, FileDisk, copy, reflink, stored_checksum, supports_reflinks, verify_copy};
+use super::checksum::{CHUNK_BYTES, Checksum};
+use super::copy::{CopyError, Disk as _, FileDisk, copy, reflink, stored_checksum, supports_reflinks, verify_copy};
 use super::error::OperationError;
 use super::progress::{Progress, Step};
 use super::space::{HOST_RESERVE_BYTES, ensure_free};
@@ -77,6 +77,26 @@ impl Directory {
 
     fn path(&self, name: &str) -> PathBuf {
         self.own_path().join(name)
+    }
+
+    /// Returns the first chunk of an image from `offset` on that is not a hole, and its offset. After the last chunk,
+    /// returns the image's size and no data.
+    ///
+    /// # Errors
+    /// There is no such image, or it cannot be read.
+    pub fn read_chunk(&self, name: &str, image: &str, offset: u64) -> io::Result<(u64, Vec<u8>)> {
+        if !is_snapshot_name(name) || image.starts_with('.') || image.contains('/') {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        let file = File::open(self.path(name).join(image))?;
+        let mut disk = FileDisk::whole(&file)?;
+        let data = if offset < disk.bytes { disk.next_data(offset) } else { disk.bytes };
+        if data >= disk.bytes {
+            return Ok((disk.bytes, Vec::new()));
+        }
+        let start = data - data % CHUNK_BYTES as u64;
+        let mut chunk = vec![0; usize::try_from(disk.bytes - start).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES)];
+        disk.read(start, &mut chunk).map(|()| (start, chunk))
     }
 
     /// Removes what a killed writer has left.

@@ -107,7 +107,7 @@ impl OperationError {
         move |source| Self::Write { path: path.clone(), source }
     }
 
-    pub(super) fn copying(image: &str) -> impl Fn(CopyError) -> Self {
+    pub fn copying(image: &str) -> impl Fn(CopyError) -> Self {
         move |source| match source {
             CopyError::Cancelled(cancelled) => Self::Cancelled(cancelled),
             source => Self::Copy { image: image.to_owned(), source },

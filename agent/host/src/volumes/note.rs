@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::backup_history::BackupHistory;
 use super::declared::DeclaredVolume;
 use super::set_aside::SetAside;
+use super::snapshot_index::IndexEntry;
 use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
 
@@ -88,6 +89,9 @@ pub struct Note {
     /// A random number of the last restore, by which its job recognises that it has taken effect.
     #[serde(default)]
     pub restore_id: u64,
+    /// The snapshots of these volumes on any host, so that one on an unreachable host can be named.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshots: Vec<IndexEntry>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -121,6 +121,8 @@ impl Operation<'_> {
             runner: note.runner,
             before_update: false,
             cluster: None,
+            // Restored volumes have no generation until their next move.
+            generation: Some(note.since).filter(|since| purpose == Purpose::Snapshot && since.0 > 0),
         };
         describe(&mut metadata);
         let metadata = store.write(name, metadata, &mut capture, self.progress)?;

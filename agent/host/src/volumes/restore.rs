@@ -125,7 +125,8 @@ impl Operation<'_> {
         staged.seal(|note| {
             if role != Role::Own {
                 // Without a generation, these count as volumes that an operator added, which the next start uses.
-                *note = Note { backups: note.backups.damage_only(), ..Note::default() };
+                let snapshots = std::mem::take(&mut note.snapshots);
+                *note = Note { backups: note.backups.damage_only(), snapshots, ..Note::default() };
             }
             if role != Role::Copy {
                 take_identity(note, names.iter().map(|(image, name)| (name, &ids[image])), &staged);
@@ -204,7 +205,7 @@ impl Operation<'_> {
         }
         staged.seal(|note| {
             if role != Role::Own {
-                *note = Note::default();
+                *note = Note { snapshots: std::mem::take(&mut note.snapshots), ..Note::default() };
             }
             take_identity(note, ids.iter(), &staged);
         })?;

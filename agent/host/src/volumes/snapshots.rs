@@ -7,10 +7,11 @@ use super::catalog::{Backup, BackupMetadata, Catalog};
 use super::directory::{Directory, is_snapshot_name};
 use super::error::OperationError;
 use super::operation::{Made, Operation};
+use super::snapshot_index::Listings;
 use super::store::Store as _;
 
 /// Maximum number of snapshots of an instance. One before an update is taken even beyond it.
-const MAX_SNAPSHOTS: usize = 100;
+pub const MAX_SNAPSHOTS: usize = 100;
 const BEFORE_UPDATE_PREFIX: &str = "before-update-";
 
 impl Operation<'_> {
@@ -34,7 +35,8 @@ impl Operation<'_> {
             Some(name) => name.to_owned(),
             None => catalog.free_name(self.now, ""),
         };
-        self.copy_to(&mut store, &name, Purpose::Snapshot, |metadata| metadata.sequence = catalog.last_sequence() + 1)
+        let describe = |metadata: &mut BackupMetadata| metadata.sequence = catalog.last_sequence() + 1;
+        self.copy_to(&mut store, &name, Purpose::Snapshot, describe).inspect(|_| self.index_own_snapshots())
     }
 
     /// Takes the snapshot that precedes an update. Of the earlier ones, keeps only the one that a rollback to
@@ -60,7 +62,9 @@ impl Operation<'_> {
             (metadata.sequence, metadata.before_update) = (catalog.last_sequence() + 1, true);
         };
         let made = self.copy_to(&mut store, &name, Purpose::Snapshot, describe)?;
-        prune(&mut store, Some(&name)).map(|_| made)
+        let pruned = prune(&mut store, Some(&name));
+        self.index_own_snapshots();
+        pruned.map(|_| made)
     }
 
     /// # Errors
@@ -68,7 +72,11 @@ impl Operation<'_> {
     pub fn delete_snapshot(&self, name: &str) -> Result<(), OperationError> {
         let mut store = self.snapshots();
         let catalog = store.open_for_writing(self.progress)?;
-        store.remove(&[catalog.find(name)?], self.progress)
+        store.remove(&[catalog.find(name)?], self.progress).inspect(|()| self.index_own_snapshots())
+    }
+
+    fn index_own_snapshots(&self) {
+        self.volumes.index_snapshots(self.instance, self.node, &Listings::new());
     }
 }
 

@@ -163,6 +163,7 @@ impl Pair {
             is_stopped: !is_placed,
             complete_at: None,
             base: None,
+            continues: None,
         }));
         self.primary.order(Order::Primary(PrimaryOrder {
             attempt,
@@ -173,6 +174,9 @@ impl Pair {
             is_placed,
             may_fail: false,
             is_faulty: false,
+            continues: None,
+            is_standby_draining: false,
+            successor: None,
             bandwidth_mib: None,
         }));
     }

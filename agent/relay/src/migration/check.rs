@@ -36,6 +36,9 @@ impl Migrator {
             return unsupported(format!("the file system of its volumes has failed: {cause}"));
         }
         let pid = self.qemu().ok_or_else(|| Failure::Error("the guest is not running".to_owned()))?;
+        if self.run_dir().vm_awaits_mirror(&self.instance).exists() {
+            return Err(Failure::Error("the guest has not started yet".to_owned()));
+        }
         let Some(booted) = run_dir::read::<StorePath>(&self.run_dir().vm_booted(&self.instance)).map_err(failed)?
         else {
             return unsupported("an older release has started the guest\nhint: restart the VM once".to_owned());

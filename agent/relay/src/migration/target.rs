@@ -9,7 +9,7 @@ use blixard_core::types::{Attempt, BootTime, NodeId};
 use blixard_host::migration::{Hold, held_for};
 use blixard_host::run_dir;
 use blixard_host::volumes::qemu::qmp::Monitor;
-use blixard_sys::boot_time;
+use blixard_sys::{boot_time, error_chain};
 
 use super::attachments::Attachments;
 use super::hardware::Hardware;
@@ -18,6 +18,7 @@ use super::stream::{self, lost, not_loaded};
 use super::wire::{Guest, Response};
 use super::{Incoming, Migrator, failed, socket_pair};
 use crate::channel::Channel;
+use crate::primary::arrival;
 
 /// The interval at which a hypervisor that is starting is checked. The agent reports one that fails.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -37,6 +38,14 @@ pub(super) struct Arrival {
     monitor: Option<Monitor>,
     /// It outlasts the handover, because the source takes its end for a failure.
     _source: Channel,
+    is_mirrored: bool,
+}
+
+impl Arrival {
+    /// Returns whether this is the guest of `attempt`, and none of its writes can bypass the relay.
+    pub fn is_mirrored(&self, attempt: Attempt) -> bool {
+        self.attempt == attempt && self.is_mirrored
+    }
 }
 
 impl Migrator {
@@ -44,6 +53,7 @@ impl Migrator {
     pub(super) fn receive(&mut self, order: &Order, from: NodeId) -> Result<Option<Report>, Failure> {
         let Some((pid, guest)) = self.await_hypervisor(order)? else { return Ok(None) };
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
+        let is_mirrored = self.mirror(order, pid)?;
         self.publish(order, Some(Report::Ready), None);
         let Some(source) = self.await_source(order, from) else { return Ok(None) };
         let checked = check_source(&source, &guest, &hardware);
@@ -66,7 +76,8 @@ impl Migrator {
                 return Err(failure);
             }
         };
-        self.arrival = Some(Arrival { attempt: order.attempt, paused_at, monitor: Some(monitor), _source: channel });
+        self.arrival =
+            Some(Arrival { attempt: order.attempt, paused_at, monitor: Some(monitor), _source: channel, is_mirrored });
         Ok(Some(Report::Received))
     }
 
@@ -92,6 +103,15 @@ impl Migrator {
             return Ok(Some((pid, Guest { booted, cpu: cpu_features(&mut monitor).map_err(failed)? })));
         }
         Ok(None)
+    }
+
+    /// Mirrors the hypervisor of a replicated VM. Returns false if its guest will need a resync instead.
+    fn mirror(&self, order: &Order, pid: i32) -> Result<bool, Failure> {
+        let Some(copy) = order.copy.filter(|_| self.shared.has_replica(&self.instance)) else { return Ok(false) };
+        let Err(error) = arrival::mirror(&self.shared, &self.instance, pid, copy) else { return Ok(true) };
+        tracing::warn!(instance = %self.instance, error = error_chain(&error), "cannot mirror a guest before it arrives");
+        arrival::forget(&self.shared, &self.instance).map_err(failed)?;
+        self.settings().hypervisors.detach(&self.instance, pid).map(|()| false).map_err(failed)
     }
 
     fn await_source(&self, order: &Order, from: NodeId) -> Option<Incoming> {

@@ -39,15 +39,16 @@ impl Primary<'_> {
         self.checkpoints.is_due |= self.checkpoints.last.take().is_some();
         let Some(record) = self.take_checkpoint() else { return };
         record();
-        if self.connection.link().is_some_and(|link| link.is_open) {
-            self.ping();
-            self.flush_link();
+        for index in 0..self.replicas.len() {
+            self.ping(index);
         }
+        self.flush_links();
     }
 
     /// Returns what records a checkpoint, if one is due. Writes that the standby lacks must not catch up with its count.
     fn take_checkpoint(&mut self) -> Option<impl FnOnce() + Send + use<>> {
-        if !matches!(self.state.guard, Guard::Held(_)) || !std::mem::take(&mut self.checkpoints.is_due) {
+        let is_claimed = self.replicas.iter().any(|replica| matches!(replica.guard, Guard::Held(_)));
+        if !is_claimed || !std::mem::take(&mut self.checkpoints.is_due) {
             return None;
         }
         let volumes = self.worker.settings().volumes.clone();

@@ -1,11 +1,9 @@
 //! Reports changes of the images that the guest has not made, and records them before they can reach the standby.
 
-use blixard_host::relay::{Response, write_line};
 use blixard_host::volumes::VolumesError;
 use blixard_host::volumes::declared::word;
 use blixard_host::volumes::set_aside::Reason;
 use blixard_host::volumes::watch::{Damage, Event};
-use blixard_sys::error_chain;
 
 use super::Primary;
 use super::guest::Tracking;
@@ -19,7 +17,7 @@ impl Primary<'_> {
 
     /// Looks for images that are missing, shortened or replaced. An edit is not reported, because a resync follows it.
     pub(super) fn watch_images(&mut self, activity: Activity) {
-        let Some(order) = &self.order else { return };
+        let Some(order) = self.order() else { return };
         let event = match activity {
             Activity::Qemu(_) if self.is_mirrored() => Event::Running,
             Activity::Qemu(_) => Event::Unwatched,
@@ -30,7 +28,7 @@ impl Primary<'_> {
         let mut damage = self.record_event(event).ok().flatten();
         if damage.take_if(|damage| damage.reason == Reason::ImageEdited).is_some() {
             // The stamp misses an edit that was made while this host was down.
-            self.state.guard.invalidate();
+            self.invalidate();
         }
         self.damage = match self.note() {
             Err(SourceError::Missing(path)) => Some(format!("{} is missing", word(path))),
@@ -64,20 +62,5 @@ impl Primary<'_> {
     /// Returns whether an image was shortened after the resync began. The resync has taken its end for a hole.
     pub(super) fn is_shortened(&self) -> bool {
         matches!(self.record_event(Event::Inspection), Ok(Some(Damage { reason: Reason::ImageShortened, .. })))
-    }
-
-    /// Lets the waiting launchers continue. They grow a shortened image, so they must not if that cannot be recorded.
-    pub(super) fn allow_starts(&mut self) {
-        let clients = std::mem::take(&mut self.worker.mailbox.lock().diverging);
-        if clients.is_empty() {
-            return;
-        }
-        let response = match self.record_difference().and_then(|()| self.record_event(Event::Start)) {
-            Ok(_) => Response::Done,
-            Err(error) => Response::Failed(format!("its volumes differ from their copy: {}", error_chain(&error))),
-        };
-        for client in clients {
-            _ = write_line(&client, &response);
-        }
     }
 }

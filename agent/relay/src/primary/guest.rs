@@ -17,9 +17,10 @@ use blixard_host::volumes::watch::Event;
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
-use super::Primary;
 use super::nbd::Server;
+use super::replica::Replica;
 use super::source::{Source, SourceError, Stamp, survey};
+use super::{FAST_TICK, Primary};
 use crate::handoff::Handoff;
 use crate::qemu::{Activity, MirrorError};
 use crate::wire::ImageSpec;
@@ -37,17 +38,33 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A QEMU that may have mirror jobs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Mirrors {
-    pid: i32,
+    pub pid: i32,
     /// The images as the NBD server offers them. QEMU does not reconnect to an image of another size.
-    images: Vec<ImageSpec>,
+    pub images: Vec<ImageSpec>,
     /// The images whose writes are all mirrored; `None` until every job is ready.
-    active: Option<Vec<String>>,
+    pub active: Option<Vec<String>>,
     /// The files when the jobs became ready. Those without a job must not change.
     #[serde(default)]
-    stamp: Option<Stamp>,
+    pub stamp: Option<Stamp>,
     /// Whether the disk has been full or has failed. QEMU does not pass on a write that has failed halfway.
     #[serde(default)]
-    has_failed_writes: bool,
+    pub has_failed_writes: bool,
+}
+
+impl Mirrors {
+    pub const fn new(pid: i32, images: Vec<ImageSpec>) -> Self {
+        Self { pid, images, active: None, stamp: None, has_failed_writes: false }
+    }
+}
+
+/// Whether a hypervisor can be mirrored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Support {
+    #[default]
+    Expected,
+    /// An attempt has failed, so a held guest does not wait for the next.
+    Doubtful,
+    Impossible,
 }
 
 /// The result of a request to QEMU.
@@ -55,6 +72,7 @@ enum Outcome {
     Attached(Result<Vec<String>, MirrorError>),
     Counted(Result<usize, MirrorError>),
     Detached(Result<(), MirrorError>),
+    Resumed(Result<(), MirrorError>),
 }
 
 /// How changes of the volumes are seen.
@@ -74,13 +92,19 @@ pub struct Guest {
     activity: Option<(Activity, Instant)>,
     request: Option<Receiver<Outcome>>,
     next_request: Option<Instant>,
-    /// Whether this hypervisor can never be mirrored.
-    is_unsupported: bool,
+    pub support: Support,
+    /// Whether the guest starts paused, and the relay has yet to resume it.
+    pub is_held: bool,
+    /// Whether a launcher is waiting for the relay, so that nothing of the next run has begun.
+    pub is_launcher_waiting: bool,
 }
 
 impl Guest {
     pub fn is_starting(&self) -> bool {
-        matches!(self.activity, Some((Activity::Other, since)) if since.elapsed() < STARTUP_TIME)
+        let is_recent = |(activity, since): (Activity, Instant)| {
+            (self.is_held || activity == Activity::Other) && since.elapsed() < STARTUP_TIME
+        };
+        self.activity.is_some_and(is_recent)
     }
 }
 
@@ -96,8 +120,8 @@ impl Primary<'_> {
             _ if self.is_mirrored() => Some(Tracking::Mirrored),
             _ if self.state.mirrors.is_some() => None,
             // Without a placement the launcher refuses to start, even if this process cannot see the unit.
-            Activity::Idle if !self.order.as_ref()?.is_placed => Some(Tracking::Stopped),
-            Activity::Qemu(_) => self.guest.is_unsupported.then_some(Tracking::Untracked),
+            Activity::Idle if !self.order()?.is_placed => Some(Tracking::Stopped),
+            Activity::Qemu(_) => (self.guest.support == Support::Impossible).then_some(Tracking::Untracked),
             // A precopy would forget that the files were in sync, only because QEMU is slow to start.
             Activity::Other if self.state.stamp.is_some() && since.elapsed() < SLOW_START_TIME => None,
             _ if self.worker.has_handoff() && since.elapsed() < SLOW_START_TIME => None,
@@ -133,37 +157,66 @@ impl Primary<'_> {
         self.worker.settings().volumes.path(&self.worker.instance.to_string())
     }
 
-    fn stamp(&self) -> Result<Stamp, SourceError> {
+    pub(super) fn stamp(&self) -> Result<Stamp, SourceError> {
         Stamp::of(&self.directory(), &self.note()?)
     }
 
-    /// Opens the volumes again. All chunks are dirty unless the files are as they were when they were last tracked.
+    /// Opens the volumes again. All chunks are dirty unless their changes have been tracked so far.
     pub(super) fn reopen(&mut self, tracking: Tracking) -> Result<(), SourceError> {
         let note = self.note()?;
         // A replacement between these two steps changes the stamp again.
-        let (stamp, source) = (Stamp::of(&self.directory(), &note)?, Source::open(&self.directory(), &note)?);
-        let is_known = self.source.replace(source).is_some() && self.state.stamp.as_ref() == Some(&stamp);
-        let inherited =
-            self.worker.replace_handoff(None).and_then(|handoff| handoff.lineage_of(&self.directory(), &note.images));
-        self.lineage = inherited.unwrap_or(self.lineage);
-        if !(is_known || inherited.is_some()) || tracking == Tracking::Untracked {
-            self.mark_all_dirty();
+        let stamp = Stamp::of(&self.directory(), &note)?;
+        let was_open = self.source.replace(Source::open(&self.directory(), &note)?).is_some();
+        let handoff = self.worker.replace_handoff(None);
+        let handoff = handoff.filter(|handoff| handoff.describes(&self.directory(), &note.images));
+        if let Some((replica, handoff)) = self.replicas.first_mut().zip(handoff) {
+            replica.lineage = handoff.lineage;
+        } else {
+            self.account_for(Some(&stamp));
+            if !was_open {
+                self.mark_all_dirty();
+            }
         }
-        self.state.stamp = (tracking != Tracking::Untracked).then_some(stamp);
+        if tracking == Tracking::Untracked {
+            for replica in self.replicas.iter_mut().filter(|replica| replica.guard.may_diverge()) {
+                replica.mark_all_dirty(self.source.as_ref());
+            }
+        }
+        // A claim still relies on the stamp.
+        self.state.stamp = (tracking != Tracking::Untracked || !self.may_diverge()).then_some(stamp);
         Ok(())
     }
 
+    /// Ends all claims if the files have changed since the last stamp, and marks the changed images as dirty.
+    fn account_for(&mut self, now: Option<&Stamp>) {
+        let changed = now.zip(self.state.stamp.as_ref()).and_then(|(now, before)| now.rewritten_since(before));
+        if changed.as_ref().is_some_and(Vec::is_empty) {
+            return;
+        }
+        self.invalidate();
+        self.disconnect();
+        let (Some(changed), Some(source)) = (changed, &self.source) else { return self.mark_all_dirty() };
+        for replica in &mut self.replicas {
+            for image in &changed {
+                replica.dirty.insert(source.chunks_of_image(image));
+            }
+        }
+    }
+
     /// Returns what this host must remember of its volumes as it stops being the primary, if they equal the copy.
-    pub(super) fn handoff(&self) -> Option<Handoff> {
-        let hold = Hold::read(&self.worker.settings().run_dir, &self.worker.instance);
-        let has_left = !self.is_mirrored() || matches!(hold, Ok(Some(Hold::Sent(_))));
-        let is_equal =
-            matches!(self.state.guard, Guard::Held(_)) && self.dirty.count() == 0 && self.unanswered.is_empty();
+    pub(super) fn handoff(&self, hold: Option<&Hold>) -> Option<Handoff> {
+        // A process that has never opened the volumes does not know how their last run has ended.
+        let replica = self.replicas.first().filter(|replica| replica.is_equal() && self.source.is_some())?;
         // A change after this step ends the handoff, and one before it is noticed below.
-        let handoff = Handoff::of(self.lineage, &self.directory(), &self.note().ok()?.images)?;
-        let is_unchanged =
-            if self.is_mirrored() { self.unmirrored_change().is_none() } else { self.is_accounted_for() };
-        (has_left && is_equal && is_unchanged).then_some(handoff)
+        let handoff =
+            Handoff::of(replica.order.attempt, replica.lineage, &self.directory(), &self.note().ok()?.images)?;
+        let is_unchanged = if self.is_mirrored() {
+            let has_failed_writes = self.state.mirrors.as_ref().is_some_and(|mirrors| mirrors.has_failed_writes);
+            matches!(hold, Some(Hold::Sent(_))) && !has_failed_writes && self.unmirrored_change().is_none()
+        } else {
+            self.state.stamp.is_some() && self.stamp().ok() == self.state.stamp
+        };
+        is_unchanged.then_some(handoff)
     }
 
     pub(super) fn watch_guest(&mut self) {
@@ -172,9 +225,11 @@ impl Primary<'_> {
             self.guest = Guest {
                 server: self.guest.server.take(),
                 activity: Some((activity, Instant::now())),
+                is_launcher_waiting: self.guest.is_launcher_waiting,
                 ..Guest::default()
             };
         }
+        self.watch_hold(activity);
         if self.state.mirrors.as_ref().is_some_and(|mirrors| activity != Activity::Qemu(mirrors.pid)) {
             self.end_run();
         }
@@ -185,10 +240,12 @@ impl Primary<'_> {
             self.guest.request = None;
             self.complete(outcome);
         }
+        // With a later stamp, damage that is done during the next step would pass for an edit.
+        let stamp = (activity == Activity::Idle).then(|| self.stamp().ok()).flatten();
         self.watch_images(activity);
         match activity {
             Activity::Qemu(pid) => self.watch_qemu(pid),
-            Activity::Idle => self.watch_files(),
+            Activity::Idle => self.watch_files(stamp),
             Activity::Other => {}
         }
     }
@@ -201,17 +258,23 @@ impl Primary<'_> {
             return Ok(());
         };
         if self.source.is_none() {
-            let note = Note { images: images.iter().map(|image| image.name.clone()).collect(), ..Note::default() };
-            self.source = Source::open(&self.directory(), &note).ok().filter(|source| source.specs() == images);
+            self.open_mirrored_images();
             self.mark_all_dirty();
-        }
-        if self.source.is_none() {
-            // The files have changed under the hypervisor. Its writes must still be acknowledged.
-            self.deactivate();
         }
         let bound = Server::bind(&self.directory(), &self.worker.settings().owner, images);
         self.guest.server = Some(bound.map_err(|error| format!("cannot listen for QEMU's writes: {error}"))?);
         Ok(())
+    }
+
+    /// Opens the images of jobs that this role has not added.
+    pub(super) fn open_mirrored_images(&mut self) {
+        let Some(Mirrors { images, .. }) = &self.state.mirrors else { return };
+        let note = Note { images: images.iter().map(|image| image.name.clone()).collect(), ..Note::default() };
+        self.source = Source::open(&self.directory(), &note).ok().filter(|source| source.specs() == *images);
+        if self.source.is_none() {
+            // The files have changed under the hypervisor. Its writes must still be acknowledged.
+            self.deactivate();
+        }
     }
 
     /// Records that some writes may bypass the relay.
@@ -220,7 +283,7 @@ impl Primary<'_> {
             mirrors.active = None;
         }
         self.state.stamp = None;
-        self.state.guard.invalidate();
+        self.invalidate();
         self.disconnect();
     }
 
@@ -228,21 +291,29 @@ impl Primary<'_> {
     fn end_run(&mut self) {
         self.send_last_checkpoint();
         self.disconnect();
-        let (server, mirrors) = (self.guest.server.take(), self.state.mirrors.take());
-        let is_clean = server
-            .zip(mirrors.filter(|mirrors| !mirrors.has_failed_writes).and_then(|mirrors| mirrors.active))
-            .is_some_and(|(mut server, active)| {
-                let mut has_writes = false;
+        let server = self.guest.server.take();
+        let mirrors = self.state.mirrors.take().filter(|mirrors| !mirrors.has_failed_writes);
+        let is_clean = match (server, mirrors.map(|mirrors| mirrors.active)) {
+            (Some(mut server), Some(Some(active))) => {
+                let mut has_writes = self.replicas.iter().any(|replica| !replica.unanswered.is_empty());
                 server.receive(|_, _, _| has_writes = true);
-                !has_writes && self.unanswered.is_empty() && server.has_closed(&active)
-            });
-        (self.unanswered, self.stalled_since) = (Vec::new(), None);
+                !has_writes && server.has_closed(&active)
+            }
+            // The jobs were never ready, so the stamp from before the start shows any write.
+            (_, Some(None)) => self.state.stamp.is_some(),
+            _ => false,
+        };
+        for replica in &mut self.replicas {
+            replica.unanswered.clear();
+            replica.stalled_since = None;
+        }
         self.unreadable = None;
         // The next hypervisor cannot have written yet if a claim has kept it from starting.
-        let is_unchanged = !self.state.guard.may_diverge() || self.worker.activity() == Activity::Idle;
+        let is_unchanged =
+            !self.may_diverge() || self.guest.is_launcher_waiting || self.worker.activity() == Activity::Idle;
         let stamp = self.source.as_ref().map_or_else(|| self.stamp().ok(), Source::stamp).filter(|_| is_unchanged);
         self.state.stamp = self.state.stamp.take().or(stamp);
-        if is_unchanged && self.order.is_some() {
+        if is_unchanged && !self.replicas.is_empty() {
             _ = self.record_event(Event::Stopped);
         }
         if !is_clean {
@@ -252,15 +323,18 @@ impl Primary<'_> {
     }
 
     /// Ends a claim if the files of a stopped instance are edited. Damage does not, because the copy is all that is left.
-    fn watch_files(&mut self) {
-        match self.state.guard {
-            // The stamp was lost with the previous boot.
-            Guard::Inherited(_) if self.state.stamp.is_none() => self.state.stamp = self.stamp().ok(),
-            Guard::Inherited(_) | Guard::Held(_) => {}
-            _ => return,
+    fn watch_files(&mut self, stamp: Option<Stamp>) {
+        let has = |is_meant: fn(&Replica) -> bool| self.replicas.iter().any(is_meant);
+        let is_inherited = has(|replica| matches!(replica.guard, Guard::Inherited(_)));
+        if !is_inherited && !has(|replica| matches!(replica.guard, Guard::Held(_))) {
+            return;
         }
-        if self.damage.is_none() && self.stamp().is_ok_and(|stamp| self.state.stamp.as_ref() != Some(&stamp)) {
-            self.state.guard.invalidate();
+        if is_inherited && self.state.stamp.is_none() {
+            // The stamp was lost with the previous boot.
+            self.state.stamp.clone_from(&stamp);
+        }
+        if self.damage.is_none() && stamp.is_some_and(|stamp| self.state.stamp != Some(stamp)) {
+            self.invalidate();
         }
     }
 
@@ -277,60 +351,73 @@ impl Primary<'_> {
         }
         if let Some(image) = self.unmirrored_change() {
             self.deactivate();
-            (self.guest.is_unsupported, self.guest.error) = (true, Some(MirrorError::NotADisk(image).to_string()));
+            self.guest.support = Support::Impossible;
+            self.guest.error = Some(MirrorError::NotADisk(image).to_string());
         }
-        if !self.is_mirrored() {
-            self.state.guard.invalidate();
+        if !self.is_mirrored() && !self.awaits_mirrors() {
+            self.invalidate();
         }
         let active = self.state.mirrors.as_ref().and_then(|mirrors| mirrors.active.as_ref());
         if self.guest.server.as_ref().zip(active).is_some_and(|(server, active)| server.has_closed(active)) {
             // QEMU is exiting, and nothing else can have changed the files yet.
             self.state.stamp = self.state.stamp.take().or_else(|| self.source.as_ref()?.stamp());
         }
-        if self.guest.request.is_some()
-            || self.worker.mailbox.lock().is_migrating
-            || self.guest.next_request.is_some_and(|at| Instant::now() < at && self.order.is_some())
-        {
-            return;
+        if self.guest.request.is_none() && !self.worker.mailbox.lock().is_migrating {
+            self.guest.request = self.next_request(pid);
         }
-        let (hypervisors, instance) = (Arc::clone(&self.worker.settings().hypervisors), self.worker.instance.clone());
+    }
+
+    /// Starts the request to QEMU that is due, if there is one.
+    fn next_request(&mut self, pid: i32) -> Option<Receiver<Outcome>> {
+        let hypervisors = Arc::clone(&self.worker.settings().hypervisors);
+        let instance = self.worker.instance.clone();
         let mailbox = Arc::clone(&self.worker.mailbox);
-        // Without their jobs, writes complete on the primary alone.
-        let is_over = (self.order.is_none() || self.guest.is_unsupported) && self.state.guard.may_diverge();
-        self.guest.request = if self.state.mirrors.is_some() && is_over {
-            Some(mailbox.spawn(move || {
-                // The delay keeps a monitor that fails at once from being polled in a loop.
-                Outcome::Detached(hypervisors.detach(&instance, pid).inspect_err(|_| std::thread::sleep(RETRY_DELAY)))
-            }))
+        // The delay keeps a monitor that fails at once from being polled in a loop.
+        let delay = |_: &MirrorError| std::thread::sleep(RETRY_DELAY);
+        if self.may_resume() {
+            return Some(
+                mailbox.spawn(move || Outcome::Resumed(hypervisors.resume(&instance, pid).inspect_err(delay))),
+            );
+        }
+        if self.guest.next_request.is_some_and(|at| Instant::now() < at && !self.replicas.is_empty()) {
+            return None;
+        }
+        let is_wanted = !self.replicas.is_empty() && self.guest.support != Support::Impossible;
+        // While jobs are added or removed, writes complete on the primary alone. A held guest makes none.
+        let is_broken = self.replicas.iter().any(|replica| matches!(replica.guard, Guard::Broken(_)));
+        if self.state.mirrors.is_some() && !is_wanted && self.may_diverge() {
+            Some(mailbox.spawn(move || Outcome::Detached(hypervisors.detach(&instance, pid).inspect_err(delay))))
         } else if self.is_mirrored() {
             Some(mailbox.spawn(move || Outcome::Counted(hypervisors.count_mirrors(&instance, pid))))
-        } else if self.order.is_some() && self.state.guard.may_diverge() && !self.guest.is_unsupported {
-            let images = self.prepare_mirrors(pid);
-            images.map(|images| mailbox.spawn(move || Outcome::Attached(hypervisors.attach(&instance, pid, &images))))
+        } else if is_wanted && (self.may_diverge() || (self.awaits_mirrors() && !is_broken)) {
+            let Some(images) = self.prepare_mirrors(pid) else {
+                if self.guest.support == Support::Expected {
+                    self.guest.support = Support::Doubtful;
+                }
+                return None;
+            };
+            Some(mailbox.spawn(move || Outcome::Attached(hypervisors.attach(&instance, pid, &images))))
         } else {
             None
-        };
+        }
     }
 
     /// Opens the volumes and the NBD server for new jobs, and returns the images.
     fn prepare_mirrors(&mut self, pid: i32) -> Option<Vec<(String, u64)>> {
         self.disconnect();
         if let Err(error) = self.reopen(Tracking::Mirrored) {
-            self.fail(error_chain(&error));
+            self.replicas.iter_mut().for_each(|replica| replica.fail(error_chain(&error)));
             self.guest.next_request = Some(Instant::now() + CHECK_INTERVAL);
             return None;
         }
         let images = self.source.as_ref()?.specs();
         match &self.state.mirrors {
             // Existing jobs need the server that they know, until they are removed.
-            Some(mirrors) if mirrors.images != images => self.guest.is_unsupported = true,
+            Some(mirrors) if mirrors.images != images => self.guest.support = Support::Impossible,
             Some(_) => {}
-            None => {
-                self.state.mirrors =
-                    Some(Mirrors { pid, images: images.clone(), active: None, stamp: None, has_failed_writes: false });
-            }
+            None => self.state.mirrors = Some(Mirrors::new(pid, images.clone())),
         }
-        if self.guest.is_unsupported {
+        if self.guest.support == Support::Impossible {
             self.source = None;
             self.guest.error =
                 Some("the images have changed while the VM was running\nhint: restart the VM".to_owned());
@@ -343,21 +430,32 @@ impl Primary<'_> {
     }
 
     fn complete(&mut self, outcome: Outcome) {
-        self.guest.next_request = Some(Instant::now() + if self.is_mirrored() { CHECK_INTERVAL } else { RETRY_DELAY });
+        let retry_delay = if self.awaits_mirrors() && self.guest.is_starting() { FAST_TICK } else { RETRY_DELAY };
+        self.guest.next_request = Some(Instant::now() + if self.is_mirrored() { CHECK_INTERVAL } else { retry_delay });
         let active = self.state.mirrors.as_ref().and_then(|mirrors| mirrors.active.as_ref());
         match outcome {
             Outcome::Attached(Ok(active)) => {
                 // From here on, every write passes the relay. An earlier one has changed the stamp.
-                if self.stamp().ok() != self.state.stamp.take() {
-                    self.mark_all_dirty();
+                self.account_for(self.stamp().ok().as_ref());
+                self.state.stamp = None;
+                for replica in &mut self.replicas {
+                    replica.is_precopied = false;
+                    if !replica.is_equal() {
+                        replica.guard.invalidate();
+                    }
                 }
                 if let Some(mirrors) = &mut self.state.mirrors {
                     (mirrors.active, mirrors.stamp) = (Some(active), self.source.as_ref().and_then(Source::stamp));
                 }
-                (self.guest.error, self.is_precopied) = (None, false);
+                self.guest.error = None;
             }
             Outcome::Attached(Err(error)) => {
-                self.guest.is_unsupported = error.is_permanent();
+                self.guest.support = match error {
+                    _ if error.is_permanent() => Support::Impossible,
+                    // The guest could not be resumed either.
+                    MirrorError::Unreachable(_) => self.guest.support,
+                    _ => Support::Doubtful,
+                };
                 let is_late = self.guest.activity.is_some_and(|(_, since)| since.elapsed() >= STARTUP_TIME);
                 self.guest.error = (error.is_permanent() || is_late).then(|| error_chain(&error));
             }
@@ -370,8 +468,9 @@ impl Primary<'_> {
                 (self.state.mirrors, self.guest.server) = (None, None);
                 _ = std::fs::remove_file(self.directory().join(crate::qemu::NBD_SOCKET));
             }
+            Outcome::Resumed(Ok(())) => self.end_hold(),
             // Another client may be using the monitor.
-            Outcome::Counted(_) | Outcome::Detached(Err(_)) => {}
+            Outcome::Counted(_) | Outcome::Detached(Err(_)) | Outcome::Resumed(Err(_)) => {}
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The connection to the standby: when it is made, when it is given up, and what its loss means.
+//! The connection to a standby: when it is made, and when it is given up.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,27 +6,26 @@ use std::ops::Range;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use blixard_core::replication::{CopyState, Denial, Guard};
-use blixard_core::untrusted;
+use blixard_core::replication::{CopyState, Guard};
 use blixard_host::volumes::note::Note;
 use blixard_sys::error_chain;
 
 use super::Primary;
 use super::guest::Tracking;
-use super::nbd::{Ticket, Write};
+use super::replica::{PendingWrite, Replica};
 use super::resync::{LARGE_RESYNC_CHUNKS, Resync};
+use super::verify::Verification;
 use crate::channel::Channel;
+use crate::chunks::Chunks;
 use crate::service::lock;
-use crate::wire::{Content, Hello, Lineage, PROTOCOL, Request};
+use crate::wire::{Content, Durability, Hello, Lineage, PROTOCOL, Request};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a response that no guest is waiting for.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A stopped instance waits this long for the target of its move to become reachable.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_DELAY: Duration = Duration::from_millis(100);
 /// The longest delay between attempts to connect, which cost the guest nothing.
-const MAX_CONNECT_DELAY: Duration = Duration::from_secs(2);
+pub const MAX_CONNECT_DELAY: Duration = Duration::from_secs(2);
 /// The longest delay after a fault that may stall the guest again.
 const MAX_FAULT_DELAY: Duration = Duration::from_secs(60);
 
@@ -34,7 +33,7 @@ const MAX_FAULT_DELAY: Duration = Duration::from_secs(60);
 pub enum Purpose {
     /// With the lineage that the copy gets unless it is known.
     Hello(Lineage),
-    Guest(Ticket, Write),
+    Guest(PendingWrite),
     Compare(Range<u64>),
     Repair(Range<u64>),
     Verify(Range<u64>),
@@ -47,12 +46,15 @@ pub struct Link {
     pub channel: Channel,
     /// The requests without a response, oldest first.
     pub pending: VecDeque<(Instant, Purpose)>,
-    /// The bytes of the guest's writes among them.
+    /// The number of requests so far.
+    pub sent: u64,
+    /// The bytes of the guest's writes among the pending requests.
     pub guest_bytes: u64,
     /// Whether the standby has accepted the connection.
     pub is_open: bool,
     pub tracking: Tracking,
     pub resync: Option<Resync>,
+    pub verification: Option<Verification>,
     /// The last note that was sent.
     pub note: Note,
     pinged_at: Instant,
@@ -63,6 +65,19 @@ impl Link {
     pub fn send(&mut self, request: Request, payload: &[u8], purpose: Purpose) {
         self.channel.send(&request, payload);
         self.pending.push_back((Instant::now(), purpose));
+        self.sent += 1;
+    }
+
+    /// Checks that the standby responds, and passes on changes of the `note`, such as a backup.
+    pub fn ping(&mut self, note: Option<Note>) {
+        self.pinged_at = Instant::now();
+        match note.filter(|note| *note != self.note) {
+            None => self.send(Request::Ping, &[], Purpose::Other),
+            Some(note) => {
+                self.send(Request::Note, &encode(&note), Purpose::Other);
+                self.note = note;
+            }
+        }
     }
 }
 
@@ -97,7 +112,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    fn record_failure(&mut self) {
+    pub fn record_failure(&mut self) {
         self.not_before = Some(Instant::now() + (MIN_DELAY * (1 << self.failures.min(8))).min(MAX_CONNECT_DELAY));
         self.failures = self.failures.saturating_add(1);
         self.failing_since.get_or_insert_with(Instant::now);
@@ -111,13 +126,26 @@ impl Backoff {
         self.faults = self.faults.saturating_add(1);
     }
 
+    /// Records the loss of an open connection, and returns the time since the previous loss.
+    pub fn record_loss(&mut self) -> Option<Duration> {
+        self.lost_at.replace(Instant::now()).map(|before| before.elapsed())
+    }
+
+    pub fn record_standby_failure(&mut self) {
+        self.has_failed = true;
+    }
+
+    pub fn failing_for(&self) -> Duration {
+        self.failing_since.map(|since| since.elapsed()).unwrap_or_default()
+    }
+
     pub fn record_sync(&mut self) {
         (self.synced_at, self.has_failed) = (Some(Instant::now()), false);
     }
 
     /// Returns whether the standby or the network keeps the copy out of sync.
     pub fn is_faulty(&self) -> bool {
-        self.has_failed || self.failing_since.is_some_and(|since| since.elapsed() >= MAX_CONNECT_DELAY)
+        self.has_failed || self.failing_for() >= MAX_CONNECT_DELAY
     }
 }
 
@@ -127,64 +155,72 @@ fn encode(note: &Note) -> Vec<u8> {
 
 impl Primary<'_> {
     /// Returns how changes are tracked, if there should be a connection.
-    fn wanted_link(&self) -> Option<Tracking> {
-        let (order, tracking) = (self.order.as_ref()?, self.tracking()?);
-        let is_wanted = match self.state.guard {
+    fn wanted_link(&self, replica: &Replica) -> Option<Tracking> {
+        let tracking = self.tracking()?;
+        let copy = replica.order.copy;
+        let is_wanted = match replica.guard {
             Guard::Held(_) => tracking == Tracking::Mirrored,
-            Guard::Free if tracking == Tracking::Untracked => order.copy == CopyState::OutOfSync && !self.is_precopied,
-            Guard::Free => matches!(order.copy, CopyState::OutOfSync | CopyState::Precopied),
+            Guard::Free if tracking == Tracking::Untracked => copy == CopyState::OutOfSync && !replica.is_precopied,
+            Guard::Free => copy.is_behind(),
             _ => false,
         };
         is_wanted.then_some(tracking)
     }
 
-    pub(super) fn watch_connection(&mut self) {
-        let (now, timeout, wanted) = (Instant::now(), self.worker.settings().stall_timeout, self.wanted_link());
-        let is_claimed = !self.state.guard.may_diverge();
-        if let Some(resync) = self.connection.link_mut().and_then(|link| link.resync.as_mut()) {
+    /// Returns whether a claim that has no connection keeps the guest waiting.
+    fn is_stalled_by(&self, replica: &Replica) -> bool {
+        match replica.guard {
+            _ if replica.is_open() => false,
+            Guard::Free => false,
+            Guard::Broken(_) if self.guest.is_held => true,
+            _ => self.is_mirrored() || (self.state.mirrors.is_some() && !self.guest.is_held),
+        }
+    }
+
+    pub(super) fn watch_connection(&mut self, index: usize) {
+        let now = Instant::now();
+        let timeout = self.worker.settings().stall_timeout;
+        let wanted = self.wanted_link(&self.replicas[index]);
+        let is_stalled = self.is_stalled_by(&self.replicas[index]);
+        let replica = &mut self.replicas[index];
+        let is_claimed = !replica.guard.may_diverge();
+        if let Some(resync) = replica.connection.link_mut().and_then(|link| link.resync.as_mut()) {
             resync.take_turn(&lock(&self.worker.shared.resync_turns));
         }
-        if is_claimed && self.state.mirrors.is_some() && !self.connection.link().is_some_and(|link| link.is_open) {
-            let since = *self.stalled_since.get_or_insert(now);
-            if now - since >= timeout {
-                self.state.guard.invalidate();
-            }
+        if is_stalled && now - *replica.stalled_since.get_or_insert(now) >= timeout {
+            replica.guard.invalidate();
         }
-        match (&self.connection, wanted) {
-            (Connection::Down, None) => self.backoff.failing_since = None,
-            (Connection::Down, Some(_)) => self.connect(),
+        match (&replica.connection, wanted) {
+            (Connection::Down, None) => replica.backoff.failing_since = None,
+            (Connection::Down, Some(_)) => self.connect(index),
             (Connection::Connecting(result), Some(tracking)) => match result.try_recv() {
-                Ok(Ok(channel)) => self.greet(channel, tracking),
-                Ok(Err(error)) => self.lose_link(&error),
+                Ok(Ok(channel)) => self.greet(index, channel, tracking),
+                Ok(Err(error)) => replica.lose_link(&error, timeout),
                 Err(_) => {}
             },
             (Connection::Up(link), Some(tracking)) if link.tracking == tracking => {
                 let is_overdue = |(sent_at, purpose): &(Instant, Purpose)| {
-                    let is_awaited = is_claimed || matches!(purpose, Purpose::Guest(..));
+                    let is_awaited = is_claimed || matches!(purpose, Purpose::Guest(_));
                     now - *sent_at >= if is_awaited { timeout } else { RESPONSE_TIMEOUT }
                 };
                 if link.pending.iter().any(is_overdue) {
-                    self.give_up(
-                        "the standby does not respond in time\nhint: check its disk and the network".to_owned(),
-                        false,
-                    );
+                    replica.time_out();
                 } else if link.is_open && now - link.pinged_at >= PING_INTERVAL {
-                    self.backoff.has_failed &= now - link.opened_at < MAX_FAULT_DELAY;
-                    self.ping();
+                    replica.backoff.has_failed &= now - link.opened_at < MAX_FAULT_DELAY;
+                    self.ping(index);
                 }
             }
-            _ => self.disconnect(),
+            _ => replica.disconnect(),
         }
     }
 
-    fn connect(&mut self) {
-        let Some(order) = self.order.as_ref().filter(|_| self.backoff.not_before.is_none_or(|at| at <= Instant::now()))
-        else {
-            return;
-        };
-        let Some(address) = order.address.clone() else { return };
-        let (run_dir, standby) = (self.worker.settings().run_dir.clone(), order.standby);
-        self.connection = Connection::Connecting(
+    fn connect(&mut self, index: usize) {
+        let replica = &mut self.replicas[index];
+        let is_due = replica.backoff.not_before.is_none_or(|at| at <= Instant::now());
+        let Some(address) = replica.order.address.clone().filter(|_| is_due) else { return };
+        let run_dir = self.worker.settings().run_dir.clone();
+        let standby = replica.order.standby;
+        replica.connection = Connection::Connecting(
             self.worker.mailbox.spawn(move || Channel::connect(&run_dir, standby, &address, PROTOCOL)),
         );
     }
@@ -193,164 +229,116 @@ impl Primary<'_> {
         self.worker.settings().volumes.read_note(&self.worker.instance.to_string())
     }
 
-    fn greet(&mut self, mut channel: Channel, tracking: Tracking) {
-        self.connection = Connection::Down;
+    pub(super) fn ping(&mut self, index: usize) {
+        let note = self.read_note();
+        if let Some(link) = self.replicas[index].connection.link_mut().filter(|link| link.is_open) {
+            link.ping(note);
+        }
+    }
+
+    /// Opens the volumes for a connection, and returns their note.
+    fn prepare_link(&mut self, index: usize, tracking: Tracking) -> Result<Note, String> {
+        // Opening damaged volumes for a new standby would end the claim of the previous one, which has them intact.
+        let is_replacing = self.replicas[index].guard.may_diverge() && !self.may_diverge();
+        if let Some(damage) = self.damage.as_ref().filter(|_| is_replacing) {
+            return Err(format!("the volumes are damaged: {damage}"));
+        }
         // A precopy that is interrupted continues where it was.
         let continues = tracking == Tracking::Untracked
             && self.source.is_some()
             && self.state.stamp.is_none()
-            && self.dirty.count() > 0;
-        if tracking != Tracking::Mirrored
-            && !continues
-            && let Err(error) = self.reopen(tracking)
-        {
-            return self.fail(error_chain(&error));
+            && self.replicas[index].dirty.count() > 0;
+        if tracking != Tracking::Mirrored && !continues {
+            self.reopen(tracking).map_err(|error| error_chain(&error))?;
         }
-        if self.state.guard.may_diverge()
-            && let Err(error) = self.prepare_resync(tracking)
-        {
-            return self.fail(error_chain(&error));
+        if !self.replicas[index].guard.may_diverge() {
+            // A standby uses this note only for a resync, so a claim survives a disk from which it cannot be read.
+            return Ok(self.read_note().unwrap_or_default());
         }
-        // A standby uses this note only for a resync, so a claim survives a disk from which it cannot be read.
-        let Some(note) = self.read_note().or_else(|| (!self.state.guard.may_diverge()).then(Note::default)) else {
-            return self.fail("cannot read the note of the volumes\nhint: check the primary's disk".to_owned());
+        self.prepare_resync(tracking).map_err(|error| error_chain(&error))?;
+        self.read_note().ok_or_else(|| "cannot read the note of the volumes\nhint: check the primary's disk".to_owned())
+    }
+
+    fn greet(&mut self, index: usize, mut channel: Channel, tracking: Tracking) {
+        self.replicas[index].connection = Connection::Down;
+        let note = match self.prepare_link(index, tracking) {
+            Ok(note) => note,
+            Err(error) => return self.replicas[index].fail(error),
         };
-        let (Some(order), Some(source)) = (&self.order, &self.source) else { return };
-        let (lineage, now) = (blixard_cluster::pki::random(), Instant::now());
+        let Some(source) = &self.source else { return };
+        let replica = &mut self.replicas[index];
+        let lineage = blixard_cluster::pki::random();
         let hello = Hello {
             instance: self.worker.instance.clone(),
-            attempt: order.attempt,
-            resumes: !self.state.guard.may_diverge(),
+            attempt: replica.order.attempt,
+            resumes: !replica.guard.may_diverge(),
             images: source.specs(),
             allocated_bytes: source.allocated_bytes(),
-            lineages: [self.lineage, lineage],
+            lineages: [replica.lineage, lineage],
         };
         channel.send(&hello, &encode(&note));
-        let pending = [(now, Purpose::Hello(lineage))].into();
-        let link = Link {
+        let now = Instant::now();
+        replica.connection = Connection::Up(Box::new(Link {
             channel,
-            pending,
+            pending: [(now, Purpose::Hello(lineage))].into(),
+            sent: 0,
             guest_bytes: 0,
             is_open: false,
             tracking,
             resync: None,
+            verification: None,
             note,
             pinged_at: now,
             opened_at: now,
-        };
-        self.connection = Connection::Up(Box::new(link));
+        }));
     }
 
     /// Starts using a connection that the standby has accepted.
-    pub(super) fn open_link(&mut self, lineage: Lineage, content: Content) {
+    pub(super) fn open_link(
+        &mut self,
+        index: usize,
+        lineage: Lineage,
+        content: Content,
+        durability: Option<Durability>,
+    ) {
+        let is_running = self.tracking() != Some(Tracking::Stopped);
+        let replica = &mut self.replicas[index];
         if content != Content::Known {
-            self.lineage = lineage;
+            replica.lineage = lineage;
         }
-        self.error = None;
-        (self.backoff.failures, self.backoff.failing_since) = (0, None);
+        replica.error = None;
+        replica.backoff.failures = 0;
+        replica.backoff.failing_since = None;
+        // A standby syncs its copy before it accepts a connection.
+        let unsynced = std::mem::take(&mut replica.unsynced);
         let mut resync = None;
-        if self.state.guard.may_diverge() {
-            if content != Content::Known {
-                self.mark_all_dirty();
+        if replica.guard.may_diverge() {
+            match (content, durability) {
+                (Content::Known, _) => {}
+                (Content::Unknown, Some(Durability::Crashed)) => replica.dirty.append(&mut unsynced.into_chunks()),
+                _ => replica.mark_all_dirty(self.source.as_ref()),
             }
-            let own = self.order.as_ref().and_then(|order| order.bandwidth_mib);
-            let is_running = self.tracking() != Some(Tracking::Stopped);
-            let may_wait = is_running && own.is_none() && self.dirty.count() > LARGE_RESYNC_CHUNKS;
+            let own = replica.order.bandwidth_mib;
+            let may_wait = is_running && own.is_none() && replica.dirty.count() > LARGE_RESYNC_CHUNKS;
             resync =
                 Some(Resync::new(content == Content::Blank, own.or(self.worker.settings().bandwidth_mib), may_wait));
             // The count continues after an interruption.
-            if self.backoff.synced_at.is_some() || content != Content::Known {
-                self.sent_bytes = 0;
+            if replica.backoff.synced_at.is_some() || content != Content::Known {
+                replica.sent_bytes = 0;
             }
         } else {
             // The copy lacks only the writes that QEMU sends again.
-            (self.dirty, self.stalled_since) = (crate::chunks::Chunks::default(), None);
-            if let (false, Some(server)) = (std::mem::take(&mut self.unanswered).is_empty(), &mut self.guest.server) {
+            replica.dirty = Chunks::default();
+            replica.stalled_since = None;
+            if !std::mem::take(&mut replica.unanswered).is_empty()
+                && let Some(server) = &mut self.guest.server
+            {
                 server.disconnect();
             }
         }
-        if let Some(link) = self.connection.link_mut() {
-            (link.is_open, link.resync) = (true, resync);
+        if let Some(link) = replica.connection.link_mut() {
+            link.is_open = true;
+            link.resync = resync;
         }
-    }
-
-    /// Checks that the standby responds, and passes on changes of the note, such as a backup.
-    pub(super) fn ping(&mut self) {
-        let note = self.read_note();
-        let Some(link) = self.connection.link_mut() else { return };
-        link.pinged_at = Instant::now();
-        match note.filter(|note| *note != link.note) {
-            None => link.send(Request::Ping, &[], Purpose::Other),
-            Some(note) => {
-                link.send(Request::Note, &encode(&note), Purpose::Other);
-                link.note = note;
-            }
-        }
-    }
-
-    /// Ends the connection, and keeps track of what it has left undone.
-    pub(super) fn disconnect(&mut self) {
-        let Connection::Up(mut link) = std::mem::replace(&mut self.connection, Connection::Down) else { return };
-        if let Some(resync) = &mut link.resync {
-            self.dirty.append(&mut resync.differing);
-        }
-        for (sent_at, purpose) in link.pending {
-            match purpose {
-                Purpose::Guest(ticket, write) => {
-                    self.stalled_since.get_or_insert(sent_at);
-                    self.unanswered.push((ticket, write));
-                }
-                Purpose::Compare(chunks) | Purpose::Repair(chunks) => self.dirty.insert(chunks),
-                _ => {}
-            }
-        }
-        self.abort_verification();
-    }
-
-    /// Handles a network error. A claim survives one, if the standby is back in time.
-    pub(super) fn lose_link(&mut self, error: &io::Error) {
-        let was_open = self.connection.link().is_some_and(|link| link.is_open);
-        self.disconnect();
-        self.backoff.record_failure();
-        let timeout = self.worker.settings().stall_timeout;
-        if was_open && self.backoff.lost_at.replace(Instant::now()).is_some_and(|before| before.elapsed() < timeout) {
-            self.state.guard.invalidate();
-            self.backoff.record_fault();
-        }
-        let Some(order) = &self.order else { return };
-        let cause =
-            blixard_cluster::pki::refusal(error).map_or_else(|| error.to_string(), |refusal| error_chain(&refusal));
-        let address = order.address.as_ref().map(ToString::to_string).unwrap_or_default();
-        let failing_for = self.backoff.failing_since.map(|since| since.elapsed()).unwrap_or_default();
-        // A new standby listens only once it has its order.
-        if failing_for >= MAX_CONNECT_DELAY {
-            self.error = Some(format!(
-                "cannot reach the standby's relay at {address}: {cause}\nhint: check that the host is up and that its \
-                 firewall admits this port"
-            ));
-            self.has_failed = order.may_fail && !order.is_placed && failing_for >= MOVE_TIMEOUT;
-        }
-    }
-
-    pub(super) fn handle_denial(&mut self, denial: Denial) {
-        if denial != Denial::Unexpected {
-            // A sealed copy belongs to an instance that has stopped here, or that the cluster believes has.
-            self.state.guard.invalidate();
-        }
-        self.lose_link(&io::Error::other(denial));
-    }
-
-    /// Asks to continue without the standby. A move ends if the cause `is_permanent`.
-    pub(super) fn give_up(&mut self, error: String, is_permanent: bool) {
-        self.state.guard.invalidate();
-        self.fail(error);
-        self.backoff.has_failed = true;
-        self.has_failed &= is_permanent;
-    }
-
-    pub(super) fn handle_failure(&mut self, message: &str) {
-        let lines: Vec<_> =
-            message.lines().take(2).map(|line| untrusted::abbreviate(&untrusted::escape(line), 300)).collect();
-        self.give_up(format!("the standby has failed: {}", lines.join("\n")), true);
     }
 }

@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 use super::Primary;
 use super::guest::Tracking;
 use super::link::{Link, Purpose};
+use super::replica::Replica;
 use super::source::{Source, SourceError};
+use super::unsynced::Unsynced;
 use crate::chunks::Chunks;
 use crate::image::digest;
 use crate::wire::Request;
@@ -107,28 +109,36 @@ impl Resync {
 
 impl Primary<'_> {
     /// Sends the next request of the resync, if one is due. It reads at most one chunk, so the guest waits little.
-    pub(super) fn step_resync(&mut self) -> Result<(), SourceError> {
+    pub(super) fn step_resync(&mut self, index: usize) -> Result<(), SourceError> {
+        let replica = &self.replicas[index];
         let is_ending = |link: &Link| {
-            let is_idle = |resync: &Resync| !resync.is_finishing && resync.remaining() + self.dirty.count() == 0;
+            let is_idle = |resync: &Resync| !resync.is_finishing && resync.remaining() + replica.dirty.count() == 0;
             link.tracking != Tracking::Untracked && link.resync.as_ref().is_some_and(is_idle)
         };
-        if self.connection.link().is_some_and(is_ending) && !self.is_accounted_for() {
+        if replica.connection.link().is_some_and(is_ending) && !self.is_accounted_for() {
             // The copy is a mixture, which must not replace the last complete one.
-            self.disconnect();
+            self.replicas[index].disconnect();
         }
-        let (Some(link), Some(source)) = (self.connection.link_mut(), &mut self.source) else { return Ok(()) };
+        let Replica { connection, dirty, unsynced, sent_bytes, .. } = &mut self.replicas[index];
+        let (Some(link), Some(source)) = (connection.link_mut(), &mut self.source) else { return Ok(()) };
         let is_due =
-            |resync: &mut Resync| resync.next_step(&self.dirty, link.tracking).is_some_and(|at| at <= Instant::now());
+            |resync: &mut Resync| resync.next_step(dirty, link.tracking).is_some_and(|at| at <= Instant::now());
         let Some(mut resync) = link.resync.take_if(is_due) else { return Ok(()) };
-        let sent = step(&mut resync, &mut self.dirty, source, link);
+        let sent = step(&mut resync, dirty, unsynced, source, link);
         link.resync = Some(resync);
-        self.sent_bytes += sent? as u64;
+        *sent_bytes += sent? as u64;
         Ok(())
     }
 }
 
 /// Returns the number of data bytes sent.
-fn step(resync: &mut Resync, dirty: &mut Chunks, source: &mut Source, link: &mut Link) -> Result<usize, SourceError> {
+fn step(
+    resync: &mut Resync,
+    dirty: &mut Chunks,
+    unsynced: &mut Unsynced,
+    source: &mut Source,
+    link: &mut Link,
+) -> Result<usize, SourceError> {
     if resync.is_blank {
         resync.differing.append(dirty);
     }
@@ -149,6 +159,9 @@ fn step(resync: &mut Resync, dirty: &mut Chunks, source: &mut Source, link: &mut
     let data = source.read(&piece)?;
     chunks.remove_before(piece.chunks.end);
     resync.pending += 1;
+    if resync.is_repairing {
+        unsynced.insert(piece.chunks.clone());
+    }
     let (request, payload, purpose) = match (resync.is_repairing, digest(data)) {
         (false, digest) => (Request::Compare(piece.extent, digest), &[][..], Purpose::Compare(piece.chunks)),
         (true, None) => (Request::Zero(piece.extent), &[][..], Purpose::Repair(piece.chunks)),

@@ -98,6 +98,14 @@ impl Stamp {
         self.0.iter().find(|entry| !ignored.contains(&entry.0) && !earlier.0.contains(entry)).map(|entry| &*entry.0)
     }
 
+    /// Returns the images that have changed since the stamp `earlier`, or `None` if their names or sizes have.
+    pub fn rewritten_since(&self, earlier: &Self) -> Option<Vec<String>> {
+        let layout =
+            |stamp: &Self| stamp.0.iter().map(|(name, _, bytes, _)| (name.clone(), *bytes)).collect::<Vec<_>>();
+        let changed = self.0.iter().filter(|entry| !earlier.0.contains(entry)).map(|(name, ..)| name.clone());
+        (layout(self) == layout(earlier)).then(|| changed.collect())
+    }
+
     fn entry(name: &str, file: &fs::Metadata) -> (String, u64, u64, [i64; 2]) {
         (name.to_owned(), file.ino(), file.len(), [file.ctime(), file.ctime_nsec()])
     }
@@ -172,6 +180,13 @@ impl Source {
     pub fn chunks_of(&self, extent: Extent) -> Range<u64> {
         let (chunks, first) = (covering(extent.offset, extent.bytes), self.images[extent.image].first_chunk);
         first + chunks.start..first + chunks.end
+    }
+
+    /// Returns the chunks of the image `name`, or all if there is no such image.
+    pub fn chunks_of_image(&self, name: &str) -> Range<u64> {
+        let found = self.images.iter().position(|image| image.spec.name == name);
+        let whole = |image: usize| Extent { image, offset: 0, bytes: self.images[image].spec.bytes };
+        found.map_or(0..self.chunks(), |image| self.chunks_of(whole(image)))
     }
 
     fn image_of(&self, chunk: u64) -> usize {

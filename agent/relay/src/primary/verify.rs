@@ -16,7 +16,8 @@ use blixard_host::volumes::declared::word;
 use blixard_sys::{error_chain, wall_clock};
 
 use super::guest::Tracking;
-use super::link::Purpose;
+use super::link::{Link, Purpose};
+use super::replica::Replica;
 use super::resync::window;
 use super::source::SourceError;
 use super::{PROGRESS_INTERVAL, Primary};
@@ -97,10 +98,20 @@ impl Verification {
         self.remaining = Chunks::default();
     }
 
+    pub fn abort(self) {
+        let why = "cannot compare the volumes with their copy: the connection to the standby has ended";
+        self.respond(&Response::Failed(why.to_owned()));
+    }
+
     /// Returns false if the user has gone.
     fn respond(&self, response: &Response) -> bool {
         !matches!(&self.requester, Requester::User(client) if write_line(client, response).is_err())
     }
+}
+
+/// Returns the connection on which copies are compared.
+fn first_link(replicas: &mut [Replica]) -> Option<&mut Link> {
+    replicas.first_mut()?.connection.link_mut()
 }
 
 impl Primary<'_> {
@@ -109,9 +120,9 @@ impl Primary<'_> {
             Some(client) => self.begin_verification(client),
             None => self.follow_schedule(),
         }
-        let (Some(verification), Some(source), now) = (&mut self.verification, &self.source, Instant::now()) else {
-            return;
-        };
+        let verification = first_link(&mut self.replicas).and_then(|link| link.verification.as_mut());
+        let (Some(verification), Some(source)) = (verification, &self.source) else { return };
+        let now = Instant::now();
         if now - verification.reported_at >= PROGRESS_INTERVAL {
             let remaining_bytes = (verification.remaining.count() * CHUNK_BYTES).min(source.bytes());
             verification.reported_at = now;
@@ -138,22 +149,24 @@ impl Primary<'_> {
 
     /// Returns the number of chunks, if they can be compared now.
     fn comparable_chunks(&self) -> Option<u64> {
-        let is_in_sync =
-            matches!(self.state.guard, Guard::Held(_)) && self.connection.link().is_some_and(|link| link.is_open);
+        let is_in_sync = matches!(&self.replicas[..], [only] if matches!(only.guard, Guard::Held(_)) && only.is_open());
         self.source.as_ref().filter(|_| is_in_sync && self.is_mirrored()).map(super::source::Source::chunks)
     }
 
     fn begin_verification(&mut self, client: UnixStream) {
-        let why = match (&self.verification, self.comparable_chunks()) {
-            (Some(Verification { requester: Requester::User(_), .. }), _) => {
+        let chunks = self.comparable_chunks();
+        let is_mirrored = self.is_mirrored();
+        let current = first_link(&mut self.replicas).map(|link| &mut link.verification);
+        let why = match (current, chunks) {
+            (Some(Some(Verification { requester: Requester::User(_), .. })), _) => {
                 "another comparison is in progress\nhint: wait for it to end"
             }
-            (earlier, Some(chunks)) => {
-                let pending = earlier.as_ref().map_or(0, |earlier| earlier.pending);
-                self.verification = Some(Verification::new(Requester::User(client), chunks, pending));
+            (Some(current), Some(chunks)) => {
+                let pending = current.as_ref().map_or(0, |earlier| earlier.pending);
+                *current = Some(Verification::new(Requester::User(client), chunks, pending));
                 return;
             }
-            _ if self.is_mirrored() => "the copy is not in sync\nhint: wait for the resync, which compares it too",
+            _ if is_mirrored => "the copy is not in sync\nhint: wait for the resync, which compares it too",
             _ => "the VM is not running under QEMU\nhint: start the VM",
         };
         _ = write_line(&client, &Response::Failed(format!("cannot compare the volumes with their copy: {why}")));
@@ -162,26 +175,28 @@ impl Primary<'_> {
     fn follow_schedule(&mut self) {
         let Some(interval) = self.worker.settings().compare_interval else { return };
         // A sealed copy refuses requests, and a write that has failed halfway is a difference.
-        let is_disturbed = || self.worker.mailbox.lock().is_migrating || self.has_disk_fault();
-        if let Some(verification) = &self.verification {
-            if verification.is_scheduled() && is_disturbed() {
-                self.verification.iter_mut().for_each(Verification::abandon);
+        let is_disturbed = self.worker.mailbox.lock().is_migrating || self.has_disk_fault();
+        let chunks = self.comparable_chunks();
+        let Some(link) = first_link(&mut self.replicas) else { return };
+        if let Some(verification) = &mut link.verification {
+            if verification.is_scheduled() && is_disturbed {
+                verification.abandon();
             }
             return;
         }
-        let (Some(chunks), Some(link)) = (self.comparable_chunks(), self.connection.link()) else { return };
+        let Some(chunks) = chunks else { return };
         let last = if self.compared_at == Timestamp(0) { link.note.compared_at } else { self.compared_at };
         if last == Timestamp(0) {
             // The first interval begins with the first complete copy.
             return self.record_comparison();
         }
         // A clock that was far ahead must not end the comparisons.
-        if Duration::from_millis(wall_clock::now().abs_diff(last.0)) < interval || is_disturbed() {
+        if Duration::from_millis(wall_clock::now().abs_diff(last.0)) < interval || is_disturbed {
             return;
         }
         let turn = lock(&self.worker.shared.comparison_turn);
         if Arc::strong_count(&turn) == 1 {
-            self.verification = Some(Verification::new(Requester::Schedule { _turn: Arc::clone(&turn) }, chunks, 0));
+            link.verification = Some(Verification::new(Requester::Schedule { _turn: Arc::clone(&turn) }, chunks, 0));
         }
     }
 
@@ -196,7 +211,8 @@ impl Primary<'_> {
     }
 
     fn end_verification(&mut self) {
-        let Some((mut verification, source)) = self.verification.take().zip(self.source.as_ref()) else { return };
+        let verification = first_link(&mut self.replicas).and_then(|link| link.verification.take());
+        let Some((mut verification, source)) = verification.zip(self.source.as_ref()) else { return };
         if verification.is_abandoned() {
             return;
         }
@@ -214,9 +230,9 @@ impl Primary<'_> {
             Comparison { total_bytes: source.bytes(), differing_bytes, busy_bytes, differing_images: images };
         if differing > 0 {
             tracing::error!(instance = %self.worker.instance, differing_bytes, "a copy differs from its volumes");
-            self.dirty.append(&mut verification.differing);
+            self.replicas[0].dirty.append(&mut verification.differing);
             self.state.differs = true;
-            self.state.guard.invalidate();
+            self.invalidate();
         } else {
             tracing::info!(instance = %self.worker.instance, busy_bytes, "a copy matches its volumes");
         }
@@ -224,20 +240,10 @@ impl Primary<'_> {
         self.record_comparison();
     }
 
-    pub(super) fn abort_verification(&mut self) {
-        if let Some(verification) = self.verification.take() {
-            let why = "cannot compare the volumes with their copy: the connection to the standby has ended";
-            verification.respond(&Response::Failed(why.to_owned()));
-        }
-    }
-
     pub(super) fn step_verification(&mut self) {
         let is_due = |verification: &&mut Verification| verification.next_step().is_some_and(|at| at <= Instant::now());
-        let (Some(verification), Some(link), Some(source)) =
-            (self.verification.as_mut().filter(is_due), self.connection.link_mut(), &mut self.source)
-        else {
-            return;
-        };
+        let (Some(link), Some(source)) = (first_link(&mut self.replicas), &mut self.source) else { return };
+        let Some(verification) = link.verification.as_mut().filter(is_due) else { return };
         let piece = source.piece(&verification.remaining.first().expect("a step is due"));
         let digest = match source.read(&piece) {
             Ok(data) => digest(data),

@@ -15,6 +15,7 @@ use std::time::UNIX_EPOCH;
 
 use blixard_core::replication::{Content, CopyMode, CopyRecord, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, Hash, Timestamp};
+use blixard_host::run_dir::FileError;
 use blixard_host::volumes::VolumesError;
 use blixard_host::volumes::note::{FileIdentity, Note};
 use blixard_host::volumes::set_aside::Reason;
@@ -57,6 +58,8 @@ pub enum CopyError {
     Space(SpaceError),
     #[error(transparent)]
     Volumes(#[from] VolumesError),
+    #[error(transparent)]
+    RunDir(#[from] FileError),
 }
 
 /// A resync is repeated without a command, so a full disk has its own hint.
@@ -71,6 +74,7 @@ impl From<SpaceError> for CopyError {
 
 /// The content of `copy.json`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent, and a file format")]
 pub struct Stored {
     pub record: CopyRecord,
     pub lineage: Option<Lineage>,
@@ -91,6 +95,12 @@ pub struct Stored {
     /// When the relay last changed the images of a complete copy. Absent during a session.
     #[serde(default)]
     pub modified_at: Option<Timestamp>,
+    /// The lineage that the copy had until a crash of this host cost it its unsynced writes.
+    #[serde(default)]
+    pub crashed_lineage: Option<Lineage>,
+    /// Whether the hypervisor of a live migration may have written to the sealed images.
+    #[serde(default)]
+    pub is_lent: bool,
 }
 
 /// [`Stored`] as it is on disk.
@@ -155,7 +165,8 @@ impl Copy {
         if copy.is_damaged() {
             copy.forget(worker);
         } else if copy.record().has_lost_writes(worker.boot) {
-            copy.stored = copy.after_lost_writes()?;
+            let crashed_lineage = copy.stored.lineage;
+            copy.stored = Stored { crashed_lineage, ..copy.after_lost_writes()? };
         } else if copy.record().content != Content::Sealed && copy.images().exists() {
             let used_at = copy.modified_at().max(copy.record().complete_at.unwrap_or_default());
             // A full disk leaves the record unchanged, which is safe.
@@ -272,8 +283,13 @@ impl Copy {
 
     /// Records that the disk has lost writes, and returns the `error` that shows it.
     pub fn lose_writes(&mut self, error: io::Error) -> CopyError {
-        let remains =
-            || Stored { record: CopyRecord::default(), lineage: None, has_remains: true, ..self.stored.clone() };
+        let remains = || Stored {
+            record: CopyRecord::default(),
+            lineage: None,
+            crashed_lineage: None,
+            has_remains: true,
+            ..self.stored.clone()
+        };
         let stored = self.after_lost_writes().unwrap_or_else(|_| remains());
         self.overwrite(stored);
         self.error()(error)
@@ -285,7 +301,7 @@ impl Copy {
             // A log that an ended resync has left must not be applied to this copy.
             self.remove_undo()?;
         }
-        let mut stored = Stored { lineage: None, ..self.stored.clone() };
+        let mut stored = Stored { lineage: None, crashed_lineage: None, ..self.stored.clone() };
         stored.record.lose_writes(self.modified_at());
         Ok(stored)
     }
@@ -298,13 +314,40 @@ impl Copy {
 
     /// Makes the files those of the last complete copy, and closes them for good.
     pub fn seal(&mut self, attempt: Attempt) -> Result<(), CopyError> {
+        self.seal_with(|stored| stored.record.seal(attempt))
+    }
+
+    /// Seals the copy for the hypervisor of a live migration.
+    pub fn lend(&mut self, attempt: Attempt) -> Result<(), CopyError> {
+        self.seal_with(|stored| {
+            stored.record.seal(attempt);
+            stored.is_lent = true;
+        })
+    }
+
+    /// Takes back a copy that was lent, but not installed. Its lineage ends unless the images are known to be unchanged.
+    pub fn reclaim(&mut self, worker: &Worker) -> Result<(), CopyError> {
+        let handoff = worker.replace_handoff(None);
+        let names = self.stored.images.iter().map(|image| &image.name);
+        let is_unchanged = handoff.as_ref().is_some_and(|handoff| handoff.describes(&self.images, names));
+        worker.replace_handoff(handoff);
+        self.update(|stored| {
+            stored.lineage = stored.lineage.filter(|_| is_unchanged);
+            stored.is_lent = false;
+        })
+    }
+
+    fn seal_with(&mut self, record: impl FnOnce(&mut Stored)) -> Result<(), CopyError> {
         if self.record().content == Content::Partial {
-            self.update(|stored| stored.lineage = None)?;
+            self.update(|stored| {
+                stored.lineage = None;
+                stored.crashed_lineage = None;
+            })?;
             undo::roll_back(&self.undo(), &self.images(), &self.stored.images).map_err(self.error())?;
         }
         self.trim().map_err(self.error())?;
         self.sync()?;
-        self.update(|stored| stored.record.seal(attempt))?;
+        self.update(record)?;
         self.remove_undo()
     }
 
@@ -313,7 +356,7 @@ impl Copy {
         let lineage =
             self.lineage().filter(|_| self.record().content == Content::Sealed && !self.stored.is_temporary)?;
         let names: Vec<_> = self.stored.images.iter().map(|image| image.name.clone()).collect();
-        Handoff::of_sealed(lineage, &self.images, &names)
+        Handoff::of_sealed(self.record().attempt, lineage, &self.images, &names)
     }
 
     /// Removes the images, and the ends of images, that the complete copy does not have.
@@ -357,7 +400,8 @@ impl Copy {
             return Ok(true);
         }
         self.create().map_err(self.error())?;
-        self.update(|stored| *stored = Stored::default())?;
+        // These may be the only volumes left, so an interruption must not let them be deleted.
+        self.update(|stored| *stored = Stored { has_remains: true, note: note.clone(), ..Stored::default() })?;
         let source = volumes.path(&instance.to_string());
         let spec = |name: &String| {
             let file = fs::symlink_metadata(source.join(name)).ok().filter(fs::Metadata::is_file)?;
@@ -370,10 +414,14 @@ impl Copy {
         let Some(images) = images.filter(|images| !images.is_empty()) else { return Ok(true) };
         let (written_at, is_temporary) = (self.modified_at(), order.mode == CopyMode::Move);
         let files = identities(&self.images(), &images);
-        let lineage = worker.replace_handoff(None).and_then(|handoff| handoff.lineage_of(&self.images, &note.images));
+        let handoff = worker.replace_handoff(None).filter(|handoff| handoff.describes(&self.images, &note.images));
         self.update(|stored| {
-            stored.lineage = lineage;
+            if let Some(handoff) = handoff {
+                stored.lineage = Some(handoff.lineage);
+                stored.record.attempt = handoff.attempt;
+            }
             stored.record.complete(None, written_at);
+            stored.has_remains = false;
             stored.files = files;
             (stored.images, stored.note, stored.is_temporary) = (images, note, is_temporary);
         })?;

@@ -23,7 +23,7 @@ use crate::channel::Channel;
 use crate::chunks::{CHUNK_BYTES, covering};
 use crate::image::{self, ChunkBuffer, next_data, open_direct, open_file};
 use crate::mailbox::Incoming;
-use crate::wire::{self, Digest, Extent, Hello, ImageSpec, MAX_IMAGE_BYTES, MAX_IMAGES, Request, Response};
+use crate::wire::{self, Digest, Durability, Extent, Hello, ImageSpec, MAX_IMAGE_BYTES, MAX_IMAGES, Request, Response};
 use crate::worker::Worker;
 
 /// The number of repaired chunks that the disk may be writing before the oldest is read back.
@@ -63,6 +63,15 @@ struct Target {
     unverified: VecDeque<(Extent, Digest)>,
     buffer: ChunkBuffer,
     flusher: Flusher,
+    /// The number of the current request.
+    requests: u64,
+}
+
+/// What the primary may assume about the copy.
+struct Welcome {
+    content: wire::Content,
+    /// See [`Durability::Crashed`].
+    has_crashed: bool,
 }
 
 pub struct Session {
@@ -78,10 +87,12 @@ impl Session {
     pub fn open(worker: &Worker, copy: &mut Copy, mode: CopyMode, incoming: Incoming) -> Result<Self, SessionError> {
         let Incoming { mut channel, hello, note, .. } = incoming;
         let opened = Target::open(worker, copy, mode, &hello, &note);
-        let response = opened
-            .as_ref()
-            .map_or_else(|error| Response::Failed(error_chain(error)), |(_, content)| Response::Welcome(*content));
-        channel.send(&response, &[]);
+        match &opened {
+            Ok((_, Welcome { content, has_crashed })) => {
+                respond(&mut channel, &Response::Welcome(*content), has_crashed.then_some(Durability::Crashed));
+            }
+            Err(error) => channel.send(&Response::Failed(error_chain(error)), &[]),
+        }
         // The next call of `serve` finds a broken connection.
         _ = channel.flush();
         Ok(Self { attempt: hello.attempt, channel, target: opened?.0, used_at: now() })
@@ -108,7 +119,9 @@ impl Session {
         self.channel.receive()?;
         let mut responses = Vec::new();
         while let Some((request, payload)) = self.channel.next()? {
-            responses.push(self.target.execute(copy, request, payload)?);
+            let response = self.target.execute(copy, request, payload)?;
+            let synced = || Durability::Synced(self.target.flusher.synced(self.target.requests));
+            responses.push((response, matches!(request, Request::Ping | Request::Note).then(synced)));
         }
         for image in std::mem::take(&mut self.target.unsynced) {
             self.target.images[image].file.sync_data().map_err(|error| copy.lose_writes(error))?;
@@ -118,8 +131,8 @@ impl Session {
         } else if self.used_at.1.elapsed() > IDLE_TIMEOUT {
             return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
-        for response in &responses {
-            self.channel.send(response, &[]);
+        for (response, durability) in &responses {
+            respond(&mut self.channel, response, *durability);
         }
         Ok(())
     }
@@ -136,6 +149,11 @@ impl Session {
         self.target.verify_while(copy, |unverified| !unverified.is_empty())?;
         copy.close(self.used_at.0)
     }
+}
+
+fn respond(channel: &mut Channel, response: &Response, durability: Option<Durability>) {
+    let payload = durability.map(|durability| postcard::to_stdvec(&durability).expect("it is serialisable"));
+    channel.send(response, &payload.unwrap_or_default());
 }
 
 fn now() -> (Timestamp, Instant) {
@@ -157,7 +175,7 @@ impl Target {
         mode: CopyMode,
         hello: &Hello,
         note: &[u8],
-    ) -> Result<(Self, wire::Content), SessionError> {
+    ) -> Result<(Self, Welcome), SessionError> {
         let note: Note = serde_json::from_slice(note).map_err(|_| SessionError::Invalid)?;
         if !is_valid(&hello.images) || (hello.resumes && hello.images != copy.complete_images()) {
             return Err(SessionError::Invalid);
@@ -168,6 +186,10 @@ impl Target {
             Self::prepare_resync(copy, hello)?;
         }
         let is_known = copy.lineage() == Some(hello.lineages[0]) && copy.has_files(&hello.images);
+        // A copy that was rolled back also has unsynced writes of another boot, but lacks far more than those.
+        let has_crashed = copy.stored().crashed_lineage == Some(hello.lineages[0])
+            && note.checkpoint <= copy.stored().note.checkpoint.saturating_add(1)
+            && copy.has_files(&hello.images);
         let boot = copy.boot();
         let is_temporary = mode == CopyMode::Move && !copy.is_worth_keeping();
         copy.update(|stored| {
@@ -179,6 +201,7 @@ impl Target {
                 stored.is_accepted = false;
             }
             stored.lineage = Some(hello.lineages[usize::from(!is_known)]);
+            stored.crashed_lineage = None;
             stored.is_temporary = is_temporary;
             stored.modified_at = None;
         })?;
@@ -192,7 +215,10 @@ impl Target {
         let files = hello.images.iter().map(|spec| open_file(&copy.images().join(&spec.name), OFlags::RDONLY));
         let flusher = files.collect::<io::Result<_>>().and_then(Flusher::start).map_err(failed)?;
         let (unsynced, unverified, buffer) = (BTreeSet::new(), VecDeque::new(), ChunkBuffer::new());
-        Ok((Self { images, note, syncs_writes, unsynced, unverified, buffer, flusher }, content))
+        Ok((
+            Self { images, note, syncs_writes, unsynced, unverified, buffer, flusher, requests: 0 },
+            Welcome { content, has_crashed },
+        ))
     }
 
     /// Makes sure that the last complete copy is on disk, that no other undo log remains, and that the images fit.
@@ -209,6 +235,7 @@ impl Target {
 
     fn execute(&mut self, copy: &mut Copy, request: Request, payload: &[u8]) -> Result<Response, SessionError> {
         let is_resyncing = copy.record().content == Content::Partial;
+        self.requests += 1;
         self.limit_undo(copy)?;
         match request {
             Request::Ping => {}
@@ -305,7 +332,7 @@ impl Target {
         if self.syncs_writes && copy.record().content == Content::Complete {
             self.unsynced.insert(extent.image);
         } else {
-            self.flusher.notify();
+            self.flusher.notify(self.requests);
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_cluster::pki::{Authority, generate_cluster_id};
 use blixard_core::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
-use blixard_host::relay::{diverge, verify};
+use blixard_host::relay::{StartMode, diverge, start, verify};
 use blixard_relay::qemu::Activity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -38,6 +38,11 @@ pub struct Record {
     pub failure: Option<String>,
     is_installing: bool,
     pub is_faulty: bool,
+    continues: Option<Attempt>,
+    /// The standby that is being replaced, and its attempt.
+    pub previous: Option<(usize, Attempt)>,
+    /// How often a copy that was current has gone out of sync.
+    pub lapses: u32,
     /// The previous primary, and the generation of its volumes.
     superseded: Option<(usize, Generation)>,
 }
@@ -49,6 +54,7 @@ pub struct Cluster {
     pub authority: Authority,
     pub record: Record,
     pub has_quorum: bool,
+    pub is_standby_draining: bool,
     is_choosing_standby: bool,
 }
 
@@ -75,10 +81,21 @@ impl Cluster {
             failure: None,
             is_installing: false,
             is_faulty: false,
+            continues: None,
+            previous: None,
+            lapses: 0,
             superseded: None,
         };
         let networks = hosts.each_ref().map(|host| Network::to(host.address));
-        Self { hosts, networks, authority, record, has_quorum: true, is_choosing_standby: false }
+        Self {
+            hosts,
+            networks,
+            authority,
+            record,
+            has_quorum: true,
+            is_standby_draining: false,
+            is_choosing_standby: false,
+        }
     }
 
     /// Returns a cluster whose guest runs, with a replica that is in sync.
@@ -115,31 +132,63 @@ impl Cluster {
     }
 
     fn order_of(&self, host: usize) -> Option<Order> {
-        let Record { attempt, copy, mode, complete_at, since, is_placed, bandwidth_mib, .. } = self.record;
+        let Record { attempt, copy, since, previous, .. } = self.record;
         let base = self.record.superseded.filter(|(previous, _)| *previous == host).map(|(_, since)| since);
-        match self.record.standby {
+        match (self.record.standby, previous) {
             _ if self.record.is_installing => {
                 (host == self.record.primary).then_some(Order::Install { attempt, since })
             }
-            Some(standby) if host == self.record.primary => Some(Order::Primary(PrimaryOrder {
-                attempt,
-                copy,
-                standby: self.standby().identity.node,
-                address: Some(self.networks[standby].address.to_string().parse().unwrap()),
-                since,
-                is_placed,
-                may_fail: mode == CopyMode::Move && !copy.is_current(),
-                is_faulty: self.record.is_faulty,
-                bandwidth_mib,
-            })),
-            Some(standby) if host == standby => {
-                let (primary, is_stopped) = (self.primary().identity.node, !is_placed);
-                Some(Order::Standby(StandbyOrder { attempt, copy, mode, primary, is_stopped, complete_at, base }))
+            (Some(standby), None) if host == self.record.primary => {
+                Some(Order::Primary(self.primary_order(standby, attempt, copy)))
+            }
+            (Some(standby), Some((previous, earlier))) if host == self.record.primary => {
+                let successor = Some(Box::new(self.primary_order(standby, attempt, copy)));
+                Some(Order::Primary(PrimaryOrder {
+                    successor,
+                    ..self.primary_order(previous, earlier, CopyState::InSync)
+                }))
+            }
+            (Some(standby), _) if host == standby => Some(self.standby_order(attempt, copy, base)),
+            (_, Some((previous, earlier))) if host == previous => {
+                Some(self.standby_order(earlier, CopyState::InSync, base))
             }
             // Superseded volumes stay while they may become the base of the next copy.
-            None if self.is_choosing_standby => None,
+            (None, _) if self.is_choosing_standby => None,
             _ => base.map(|since| Order::Remove { since }),
         }
+    }
+
+    fn primary_order(&self, standby: usize, attempt: Attempt, copy: CopyState) -> PrimaryOrder {
+        let Record { mode, since, is_placed, is_faulty, bandwidth_mib, continues, .. } = self.record;
+        PrimaryOrder {
+            attempt,
+            copy,
+            standby: self.hosts[standby].identity.node,
+            address: Some(self.networks[standby].address.to_string().parse().unwrap()),
+            since,
+            is_placed,
+            may_fail: mode == CopyMode::Move && !copy.is_current(),
+            is_faulty,
+            bandwidth_mib,
+            continues,
+            is_standby_draining: self.is_standby_draining,
+            successor: None,
+        }
+    }
+
+    fn standby_order(&self, attempt: Attempt, copy: CopyState, base: Option<Generation>) -> Order {
+        let Record { mode, complete_at, is_placed, continues, .. } = self.record;
+        let primary = self.primary().identity.node;
+        Order::Standby(StandbyOrder {
+            attempt,
+            copy,
+            mode,
+            primary,
+            is_stopped: !is_placed,
+            complete_at,
+            base,
+            continues,
+        })
     }
 
     fn apply(&mut self, host: usize, report: CopyReport) {
@@ -150,18 +199,35 @@ impl Cluster {
             CopyReport::Installed if is_primary => record.is_installing = false,
             CopyReport::InSync if is_primary && is_behind => {
                 (record.copy, record.complete_at, record.is_faulty) = (CopyState::InSync, None, false);
+                record.previous = None;
             }
             CopyReport::Faulty(is_faulty) if is_primary && is_behind => record.is_faulty = is_faulty,
             CopyReport::Precopied if is_primary && is_behind => record.copy = CopyState::Precopied,
             CopyReport::Failed(why) if is_primary && is_behind => (record.failure, record.standby) = (Some(why), None),
             CopyReport::Sealed if is_standby && !is_behind => record.copy = CopyState::Sealed,
             CopyReport::Holds(complete_at) if is_standby && is_behind => record.complete_at = complete_at,
+            CopyReport::Reopen if is_primary => self.continue_in_sync(),
             CopyReport::Invalidate if is_primary || is_standby => self.invalidate(),
             _ => {}
         }
     }
 
+    fn continue_in_sync(&mut self) {
+        self.record.continues = Some(self.record.attempt);
+        self.record.attempt.0 += 1;
+        self.record.copy = CopyState::InSync;
+    }
+
+    /// Makes `host` the standby, and keeps the previous one until the new copy is in sync.
+    pub fn replace_standby(&mut self, host: usize) {
+        self.record.previous = self.record.standby.replace(host).zip(Some(self.record.attempt));
+        self.record.attempt.0 += 1;
+        self.record.copy = CopyState::OutOfSync;
+    }
+
     pub fn invalidate(&mut self) {
+        self.record.lapses += u32::from(self.record.copy.is_current());
+        self.record.continues = None;
         (self.record.attempt, self.record.copy) = (Attempt(self.record.attempt.0 + 1), CopyState::OutOfSync);
     }
 
@@ -174,10 +240,18 @@ impl Cluster {
 
     /// Acts as the agents until `condition` holds.
     #[track_caller]
-    pub fn wait_for(&mut self, mut condition: impl FnMut(&Self) -> bool) {
+    pub fn wait_for(&mut self, condition: impl FnMut(&Self) -> bool) {
+        self.wait_until(condition);
+        self.send_orders();
+    }
+
+    /// Like [`Self::wait_for`], but does not send the orders that follow from the last report.
+    #[track_caller]
+    fn wait_until(&mut self, mut condition: impl FnMut(&Self) -> bool) {
         let began = Instant::now();
         self.send_orders();
         while !condition(self) {
+            self.send_orders();
             let statuses = || self.hosts.each_ref().map(Host::status);
             assert!(began.elapsed() < TIMEOUT, "timed out with {:?} and {:?}", self.record, statuses());
             let watchers = || self.hosts.iter().filter_map(|host| host.watcher.as_ref());
@@ -187,12 +261,15 @@ impl Cluster {
             for (host, status) in statuses().into_iter().enumerate() {
                 match status.report {
                     Some((attempt, report)) if self.has_quorum && attempt == self.record.attempt => {
-                        self.apply(host, report);
+                        self.apply(host, if status.may_reopen { CopyReport::Reopen } else { report });
+                    }
+                    Some((attempt, CopyReport::Invalidate)) if self.has_quorum => {
+                        let dropped = self.record.previous.take_if(|(_, earlier)| *earlier == attempt);
+                        self.record.lapses += u32::from(dropped.is_some());
                     }
                     _ => {}
                 }
             }
-            self.send_orders();
         }
     }
 
@@ -226,6 +303,16 @@ impl Cluster {
         self.join(thread::spawn(move || diverge(&run_dir, &instance()))).unwrap();
     }
 
+    /// Places the instance, and asks the relay as the launcher of a QEMU that can start paused does.
+    pub fn launch_paused(&mut self) -> StartMode {
+        self.record.is_placed = true;
+        self.send_orders();
+        self.primary().guest.set_activity(Activity::Other);
+        self.primary().guest.qemu.machine().state = "prelaunch";
+        let run_dir = self.primary().run_dir.clone();
+        self.join(thread::spawn(move || start(&run_dir, &instance()))).unwrap()
+    }
+
     pub fn start_guest(&mut self) {
         self.launch();
         self.primary().guest.boot();
@@ -253,13 +340,25 @@ impl Cluster {
 
     /// Makes the standby the primary, and waits until it has installed its sealed copy.
     pub fn promote(&mut self) {
+        self.install();
+        self.invalidate();
+    }
+
+    /// Promotes the copy, and makes the former primary a standby that is in sync.
+    pub fn swap_in_sync(&mut self) {
+        let former = self.record.primary;
+        self.install();
+        self.record.standby = Some(former);
+        self.continue_in_sync();
+    }
+
+    fn install(&mut self) {
         assert_eq!(self.record.copy, CopyState::Sealed);
         let record = &mut self.record;
         record.superseded = Some((record.primary, record.since));
         (record.primary, record.since) = (record.standby.take().unwrap(), Generation(record.since.0 + 1));
         record.is_installing = true;
-        self.wait_for(|cluster| !cluster.record.is_installing);
-        self.invalidate();
+        self.wait_until(|cluster| !cluster.record.is_installing);
     }
 
     /// Promotes the copy, and makes the former primary its standby.

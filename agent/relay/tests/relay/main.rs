@@ -1,6 +1,7 @@
 //! Relays in one process, with real certificates, sockets and files. The agents and QEMU are simulated.
 
 mod cluster;
+mod continuity;
 mod damage;
 mod dedicated;
 mod full_disks;

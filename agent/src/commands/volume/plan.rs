@@ -94,6 +94,7 @@ fn add_step(plan: &mut OperationPlan, request: &Request, planned: Option<&proto:
         ];
         plan.warnings.extend(doubts.into_iter().flatten());
     }
+    plan.warnings.extend(planned.iter().flat_map(|job| job.warnings.clone()));
     plan.destructive |= spec.restore_as.is_empty() && point != Some(None);
     let action = PlanStep::RESTORE.to_owned();
     plan.steps.push(PlanStep { instance: spec.instance.clone(), action, host: request.host.clone(), why });

@@ -130,8 +130,12 @@ impl Place {
             select(&known, None, &[name.to_owned()]).unwrap_or_else(|_| self.without_volumes(name, &status, &own));
         let is_dead =
             |host: &str| status.nodes.iter().any(|node| node.name == host && node.lease() == Some(LeaseState::Dead));
-        // Any host can read the backups of one that is down.
-        let only_reads = is_copy || matches!(operation, VolumeOperation::ListBackups | VolumeOperation::Verify);
+        // Any host can read the backups of one that is down, and find the snapshots.
+        let only_reads = is_copy
+            || matches!(
+                operation,
+                VolumeOperation::ListBackups | VolumeOperation::ListSnapshots | VolumeOperation::Verify
+            );
         let is_down = |host: &str| status.nodes.iter().any(|node| node.name == host && !node.alive);
         // Of a VM's replicas, a command that names a host means those that are there.
         if self.host().is_some() && found.values().any(|host| *host == own) {

@@ -17,7 +17,7 @@ use crate::options::WriteOptions;
 pub struct InstanceArgs {
     /// Name of a VM or an instance, such as db or db-0
     name: String,
-    /// Host that has the snapshots [default: the host that has the volumes]
+    /// Consider only the snapshots on this host [default: those on all hosts]
     #[arg(long, value_name = "HOST")]
     on: Option<NodeName>,
     #[command(flatten)]
@@ -72,9 +72,12 @@ const OWN_HOSTS: Place = Place::Units(None, String::new());
 impl InstanceArgs {
     /// Snapshots remain on a host after the volumes are gone.
     async fn requests(&self, operation: VolumeOperation) -> Result<Vec<Request>, CliError> {
-        Place::Units(self.on.clone(), String::new())
-            .requests_for_backups(operation, &self.name, false, &self.options)
-            .await
+        let place = Place::Units(self.on.clone(), String::new());
+        let mut requests = place.requests_for_backups(operation, &self.name, false, &self.options).await?;
+        for request in &mut requests {
+            request.spec.local_only = self.on.is_some();
+        }
+        Ok(requests)
     }
 }
 

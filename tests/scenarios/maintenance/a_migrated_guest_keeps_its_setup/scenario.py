@@ -70,6 +70,10 @@ with subtest("a guest is updated live, saves a file, and has files of the store 
     save_key("first")
     saved = source.succeed("cksum < /var/lib/blixard/vms/assets-0/.saved-files")
 
+with subtest("a garbage collection on the other host keeps the runner that the guest has booted"):
+    target.wait_until_succeeds(f"readlink /nix/var/nix/gcroots/blixard/guest_* | grep -x {booted}", timeout=MAX_WAIT)
+    target.fail(f"nix-store --delete {booted}")
+
 with subtest("the target runs the runner that was booted, with the updated system"):
     pause_ms = migrate(alpha, "assets-0", target)
     assert wait_for_no_migration(hosts, "assets-0") is target

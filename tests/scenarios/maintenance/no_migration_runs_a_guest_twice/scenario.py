@@ -73,9 +73,10 @@ FAULTS = {
 # A step is recognised by a host's hold, because the cluster's status is too late for the short ones. The number is the
 # limit in seconds of the random time from then until the fault.
 STEPS = {
-    "the request": (None, 0.3),
-    "the start of the target": (TARGET, 1.5),
-    "the pause": (SOURCE, 0.03),
+    "the request": (lambda roles: True, 0.3),
+    "the start of the target": (lambda roles: is_held(roles[TARGET]), 1.5),
+    "the pause": (lambda roles: is_held(roles[SOURCE]), 0.03),
+    "the handover": (lambda roles: False, 0.3),
 }
 
 
@@ -87,10 +88,10 @@ def is_held(host):
     return os.path.exists(host.path(f"/run/blixard/vms/{INSTANCE}.hold"))
 
 
-def wait_for_step(roles, role):
-    """Also returns once the guest runs on the target, in case the step was missed."""
+def wait_for_step(roles, is_reached):
+    """Also returns once the guest runs on the target, which is the last step."""
     deadline = now() + MAX_WAIT
-    while role is not None and not is_held(roles[role]) and pulses.runs[INSTANCE][-1].host == roles[SOURCE].name:
+    while not is_reached(roles) and pulses.runs[INSTANCE][-1].host == roles[SOURCE].name:
         assert now() < deadline, "the migration has not reached the step"
         threading.Event().wait(POLL_INTERVAL)
 
@@ -125,6 +126,10 @@ for number in range(1, rounds + 1):
         wait_for_step(roles, STEPS[step][0])
         threading.Event().wait(delay)
         FAULTS[fault].inject(roles)
+        if (fault, step) == ("the target loses power", "the handover"):
+            wait_for("the failover", lambda: row(status(gamma)["vms"], "instance", INSTANCE),
+                     lambda vm, name=source.name: (vm["node"], vm["state"]) == (name, "running"))
+            counts.update(["failed over to the source"])
         network.heal()
         start_all()
         roles = settle()

@@ -26,6 +26,12 @@ def ballast_checksums(host):
     return [host.succeed(f"dd if={image} skip=32 {BALLAST} | md5sum") for image in IMAGES]
 
 
+def snapshots():
+    """Returns the snapshots of shop, oldest first."""
+    listed = json.loads(alpha.succeed("blixard volume snapshots shop --json", timeout=MAX_WAIT))["snapshots"]
+    return [(one["name"], one["node"], one["unreachable"]) for one in listed]
+
+
 def wait_until_only_on(host, instance):
     """Waits until the move is over, and the other host has nothing left of the instance's volumes."""
     wait_for("the move to end", lambda: standby_of(host, instance), lambda standby: not standby)
@@ -34,7 +40,7 @@ def wait_until_only_on(host, instance):
         lambda: json.loads(host.succeed("blixard volume ls --json"))["volumes"],
         lambda volumes: [one["node"] for one in volumes if one["instance"] == instance] == [host.name],
     )
-    images = f"find {VMS} -ignore_readdir_race -path '*/{instance}*' -name '*.img'"
+    images = f"find {VMS} -ignore_readdir_race -not -path '*/.snapshots/*' -path '*/{instance}*' -name '*.img'"
     wait_for(f"{other(host).name} to remove its images", lambda: other(host).execute(images), lambda seen: seen == (0, ""))
 
 
@@ -85,6 +91,7 @@ with subtest("the guest restarted once, its images are complete and sparse, and 
 
 with subtest("a stopped VM moves, and stays stopped"):
     away = other(wait_for_vm(hosts, "shop-0"))
+    alpha.succeed("blixard volume snapshot shop apples", timeout=MAX_WAIT)
     alpha.succeed("blixard vm stop shop")
     wait_for_state(alpha, "shop-0", "stopped")
     alpha.succeed(f"blixard vm move shop --to {away.name}", timeout=MAX_WAIT)
@@ -94,6 +101,11 @@ with subtest("a stopped VM moves, and stays stopped"):
     alpha.succeed("blixard vm start shop", timeout=MAX_WAIT)
     assert wait_for_vm(hosts, "shop-0") is away
     assert sql(alpha, "shop-0", "INSERT INTO orders VALUES ('pears'); SELECT * FROM orders") == "apples\npears"
+
+with subtest("the snapshots of both hosts have one order, and distinct names"):
+    alpha.fail("blixard volume snapshot shop apples", timeout=MAX_WAIT)
+    alpha.succeed("blixard volume snapshot shop pears", timeout=MAX_WAIT)
+    assert snapshots() == [("apples", other(away).name, False), ("pears", away.name, False)]
 
 with subtest("the command waits until a running VM has moved"):
     alpha.succeed(f"blixard vm move shop --to {other(away).name}", timeout=MAX_WAIT)
@@ -109,3 +121,23 @@ with subtest("a drain with --with-volumes moves the VMs"):
     for instance in ("ledger-0", "shop-0"):
         wait_until_only_on(source, instance)
     ledger.check()
+
+with subtest("a rollback reads a snapshot from whichever host has it"):
+    for name, orders in (("apples", "apples"), ("pears", "apples\npears")):
+        alpha.succeed(f"blixard volume rollback shop {name} --restart --yes", timeout=MAX_WAIT)
+        assert wait_for_vm(hosts, "shop-0") is source
+        assert sql(alpha, "shop-0", "SELECT * FROM orders") == orders
+
+with subtest("a snapshot on an unreachable host is named as such, and is deleted once the host is back"):
+    alpha.succeed(f"blixard node uncordon {target.name}")
+    if source is beta:  # the only server must stay up
+        alpha.succeed("blixard vm move shop --to alpha", timeout=MAX_WAIT)
+    (distant,) = (name for name, host, _ in snapshots() if host == "beta")
+    beta.succeed("systemctl stop blixard.service")
+    assert (distant, "beta", True) in snapshots()
+    assert "beta" in alpha.fail(f"blixard volume rollback shop {distant} --restart --yes 2>&1", timeout=MAX_WAIT)
+    assert "beta" in alpha.execute("blixard volume rollback shop --restart --dry-run 2>&1", timeout=MAX_WAIT)[1]
+    beta.succeed("systemctl start blixard.service")
+    wait_for("beta's snapshots", snapshots, lambda seen: (distant, "beta", False) in seen)
+    alpha.succeed(f"blixard volume delete-snapshot shop {distant}", timeout=MAX_WAIT)
+    assert [host for _, host, _ in snapshots()] == ["alpha"]

@@ -146,6 +146,9 @@ fn a_rolling_reboot_of_two_data_hosts_moves_the_instance_there_and_back() {
         fixture.settle();
         fixture.stop_and_seal();
         fixture.report_copy(to, CopyReport::Installed);
+        assert!(fixture.state.has_current_copy(&id("db-0")), "the roles swap in sync");
+        // The guest writes while its standby reboots.
+        fixture.report_copy(to, CopyReport::Invalidate);
         fixture.start_agent(from, NEXT_BOOT);
         fixture.arm(from);
         fixture.run();

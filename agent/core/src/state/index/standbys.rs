@@ -13,6 +13,8 @@ use crate::types::{InstanceId, Level, NodeId, Resources};
 pub(super) struct Standbys {
     /// The reservations on the standbys.
     pub reserved: ResourceLedger<InstanceId>,
+    /// The same on the previous standbys.
+    pub previous: ResourceLedger<InstanceId>,
     /// The primaries that have a standby or are installing a copy. They reserve nothing here.
     primaries: ResourceLedger<InstanceId>,
     /// The instances whose standby may need a decision.
@@ -24,6 +26,8 @@ impl Standbys {
         let (standby, primary) = (instance.and_then(Instance::standby), instance.and_then(Instance::volumes_on));
         let is_copying = standby.is_some() || instance.and_then(Instance::incoming_copy).is_some();
         self.reserved.set(id, standby.map(|standby| (standby.node, standby.reserved)));
+        let previous = instance.and_then(Instance::previous_standby);
+        self.previous.set(id, previous.map(|previous| (previous.node, previous.reserved)));
         self.primaries.set(id, primary.filter(|_| is_copying).map(|node| (node, Resources::default())));
         let is_unsettled = spec.filter(|_| primary.is_some()).is_some_and(|spec| match standby {
             None => spec.volumes.is_replicated() || must_evacuate,
@@ -32,9 +36,9 @@ impl Standbys {
         set(&mut self.unsettled, id, is_unsettled);
     }
 
-    /// Returns the primary and the standby of an instance that is being copied.
+    /// Returns the primary and the standbys of an instance that is being copied.
     pub fn nodes_of(&self, id: &InstanceId) -> impl Iterator<Item = NodeId> + use<> {
-        self.primaries.node_of(id).into_iter().chain(self.reserved.node_of(id))
+        self.primaries.node_of(id).into_iter().chain(self.reserved.node_of(id)).chain(self.previous.node_of(id))
     }
 }
 
@@ -47,7 +51,8 @@ fn is_steady(standby: &Standby, spec: &VmSpec) -> bool {
 impl State {
     /// Returns the instances whose volumes are copied from or to `node`.
     pub fn copies_on(&self, node: NodeId) -> impl Iterator<Item = &InstanceId> {
-        self.index.standbys.primaries.on(node).chain(self.index.standbys.reserved.on(node))
+        let Standbys { primaries, reserved, previous, .. } = &self.index.standbys;
+        primaries.on(node).chain(reserved.on(node)).chain(previous.on(node))
     }
 
     /// Returns the instances whose standby may need a decision, starting after the cursor `after`.

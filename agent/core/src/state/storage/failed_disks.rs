@@ -11,7 +11,7 @@ impl State {
     /// A primary restarts an automatic instance on its standby, which takes no write to the disk. That replaces a live
     /// migration, for which the hypervisor would have to flush the disk. A standby reports that its copy is out of sync.
     pub fn leave_failed_disk(&self, node: NodeId, id: &InstanceId) -> Option<Command> {
-        let standby = self.standby(id).filter(|standby| standby.copy.is_current())?;
+        let standby = self.failover_standby(id).filter(|standby| standby.copy.is_current())?;
         let instance = id.clone();
         if standby.node == node {
             // The last copy stays current, because the disk may recover.

@@ -7,12 +7,20 @@ use crate::command::{MAX_MESSAGE_CHARS, Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
 use crate::migration::Failure;
 use crate::refusal::{CopyRefusal, Refusal};
-use crate::replication::{CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision};
+use crate::replication::{CONTINUITY_SINCE, CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision};
 use crate::state::{CopyEvent, EpochPhase, Instance, InstanceEvent, State, Volumes};
 use crate::types::{Attempt, Generation, InstanceId, NodeId, Resources, Timestamp};
 
 fn refuse(id: &InstanceId, why: CopyRefusal) -> Refusal {
     Refusal::Copy { instance: id.clone(), why }
+}
+
+/// How the previous primary becomes the standby after a promotion.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::state) enum Succession {
+    Resync,
+    /// Its volumes equal the promoted copy, unless it reports otherwise.
+    InSync,
 }
 
 impl State {
@@ -22,7 +30,8 @@ impl State {
 
     /// Returns whether an instance's standby has every acknowledged write, or a copy that an operator has accepted.
     pub fn has_current_copy(&self, id: &InstanceId) -> bool {
-        self.standby(id).is_some_and(|standby| standby.copy.is_current() && !self.is_confirmed_dead(standby.node))
+        let standby = self.failover_standby(id);
+        standby.is_some_and(|standby| standby.copy.is_current() && !self.is_confirmed_dead(standby.node))
     }
 
     /// Returns the standby of an instance, if its copy exists only for a move.
@@ -38,7 +47,12 @@ impl State {
 
     /// Returns what is reserved for an instance on `node` as its standby.
     pub fn standby_reservation(&self, id: &InstanceId, node: NodeId) -> Resources {
-        self.standby(id).filter(|standby| standby.node == node).map(|standby| standby.reserved).unwrap_or_default()
+        self.standby_on(id, node).map(|standby| standby.reserved).unwrap_or_default()
+    }
+
+    /// See [`Instance::standby_on`].
+    pub fn standby_on(&self, id: &InstanceId, node: NodeId) -> Option<&Standby> {
+        self.instances.get(id)?.standby_on(node)
     }
 
     /// Returns the spec with which an instance would start, even if its VM is stopped.
@@ -116,7 +130,7 @@ impl State {
         }
     }
 
-    fn set_standby(&mut self, id: &InstanceId, standby: Option<Standby>) {
+    pub(super) fn set_standby(&mut self, id: &InstanceId, standby: Option<Standby>) {
         let Some(instance) = self.instances.get_mut(id) else { return };
         if instance.update_extras(|extras| extras.standby = standby.map(Box::new)) {
             self.dirty.instances.insert(id.clone());
@@ -172,7 +186,7 @@ impl State {
                 let instance = self.instances.get_mut(id).expect("the instance has a standby");
                 instance.generation = Generation(instance.generation.0 + 1);
                 let since = instance.generation;
-                self.promote(id, since, next);
+                self.promote(id, since, next, self.succession_after_stop(id));
             }
         }
         Ok(Reply::Done)
@@ -187,7 +201,15 @@ impl State {
     ) -> Result<(), Refusal> {
         let (mode, reserved) = self.standby_terms(id).expect("an instance with volumes is declared");
         self.check_schedulable(node)?;
+        if let Some(previous) = self.instances[id].previous_standby().filter(|previous| previous.node == node).copied()
+        {
+            self.reinstate(id, Standby { handover, ..previous });
+            return Ok(());
+        }
         self.check_capacity(node, reserved)?;
+        if mode != CopyMode::Move {
+            self.keep_as_previous(id);
+        }
         let standby = Standby {
             node,
             mode,
@@ -197,13 +219,15 @@ impl State {
             complete_at: None,
             handover,
             faulty_since: None,
+            continues: None,
         };
         self.set_standby(id, Some(standby));
         self.record_copy_event(id, node, CopyEvent::Assigned);
         Ok(())
     }
 
-    /// Ends a move, and drops the standby unless `mode` is that of a replica or the primary is unreachable.
+    /// Ends a move, and drops the standby unless `mode` is that of a replica or the primary is unreachable. A previous
+    /// standby that is still needed takes its place.
     pub(in crate::state) fn release_standby(
         &mut self,
         id: &InstanceId,
@@ -212,9 +236,12 @@ impl State {
         next: Attempt,
     ) {
         if mode == CopyMode::Move && self.has_reachable_primary(id) {
+            self.drop_previous(id);
             self.set_standby(id, None);
             self.record_copy_event(id, standby.node, CopyEvent::Dropped);
             self.release_superseded(id);
+        } else if let Some(previous) = self.previous_standby(id).copied() {
+            self.reinstate(id, previous);
         } else if standby.handover == Some(Handover::OlderCopy) {
             // The sealed copy is not current.
             self.invalidate_copy(id, standby, next);
@@ -235,7 +262,10 @@ impl State {
             self.record_copy_event(id, standby.node, CopyEvent::OutOfSync);
         }
         let handover = standby.handover.filter(|handover| *handover != Handover::OlderCopy);
-        self.set_standby(id, Some(Standby { attempt, copy: CopyState::OutOfSync, handover, ..standby }));
+        self.set_standby(
+            id,
+            Some(Standby { attempt, copy: CopyState::OutOfSync, handover, continues: None, ..standby }),
+        );
     }
 
     /// Applies a host's report. One that is stale, or not that host's to make, is ignored.
@@ -252,6 +282,10 @@ impl State {
             self.confirm_installation(id);
             return Reply::Done;
         }
+        if let Some(previous) = instance.previous_standby().filter(|previous| previous.attempt == attempt) {
+            self.report_previous(node, id, *previous, report, next);
+            return Reply::Done;
+        }
         let standby = instance.standby().filter(|standby| standby.attempt == attempt);
         let Some(standby) = standby.copied() else { return Reply::Done };
         let is_standby = standby.node == node;
@@ -263,6 +297,7 @@ impl State {
                     id,
                     Some(Standby { copy: CopyState::InSync, complete_at: None, faulty_since: None, ..standby }),
                 );
+                self.drop_previous(id);
                 self.restart_reboot_timeout(node, at);
                 self.release_superseded(id);
             }
@@ -274,6 +309,14 @@ impl State {
                 self.set_standby(id, Some(Standby { faulty_since, ..standby }));
             }
             CopyReport::Invalidate if is_primary || is_standby => self.invalidate_copy(id, standby, next),
+            CopyReport::Reopen if is_primary && is_placed && standby.copy.is_current() => {
+                // The hypervisor of a migration may have the sealed copy.
+                if self.migration(id).is_some() {
+                    self.invalidate_copy(id, standby, next);
+                } else {
+                    self.set_standby(id, Some(standby.reopened(next)));
+                }
+            }
             CopyReport::Failed(why) if is_primary && is_behind && standby.may_fail(is_placed) => {
                 let why: String = why.chars().take(MAX_MESSAGE_CHARS).collect();
                 self.abort_migration(id, Failure::Error(why.clone()), at);
@@ -339,7 +382,7 @@ impl State {
     }
 
     fn is_current_copy_on(&self, id: &InstanceId, node: NodeId) -> bool {
-        self.standby(id).is_some_and(|standby| standby.node == node && standby.copy.is_current())
+        self.standby_on(id, node).is_some_and(|standby| standby.copy.is_current())
     }
 
     /// Lets an unplaced instance continue from its standby's last complete copy, which must be that of `complete_at`.
@@ -355,12 +398,13 @@ impl State {
         let why = match standby.complete_at {
             _ if self.instances[id].placement.is_some() => CopyRefusal::MayBeRunning,
             _ if standby.handover == Some(Handover::OlderCopy) => CopyRefusal::Installing,
-            _ if standby.copy.is_current() => CopyRefusal::Current,
+            _ if standby.copy.is_current() || self.previous_standby(id).is_some() => CopyRefusal::Current,
             None => CopyRefusal::NoCompleteCopy,
             Some(held) if held != complete_at => CopyRefusal::OtherDate,
             Some(_) => {
                 self.check_capacity(standby.node, Resources::default())?;
                 self.record_copy_event(id, standby.node, CopyEvent::OlderCopyAccepted);
+                self.drop_previous(id);
                 let handover = Some(Handover::OlderCopy);
                 self.set_standby(id, Some(Standby { attempt, copy: CopyState::Restoring, handover, ..standby }));
                 return Ok(Reply::Done);
@@ -376,17 +420,37 @@ impl State {
         standby.is_some_and(|standby| (standby.node, standby.copy) == (node, CopyState::Sealed))
     }
 
+    /// Returns how the primary of a stopped instance becomes the standby. A forced move may be leaving a failed disk.
+    pub(in crate::state) fn succession_after_stop(&self, id: &InstanceId) -> Succession {
+        let primary = self.instances.get(id).and_then(Instance::volumes_on);
+        let is_planned = match self.standby(id).and_then(|standby| standby.handover) {
+            Some(Handover::Move { force, .. }) => !force,
+            Some(Handover::OlderCopy) => false,
+            Some(Handover::Drain) | None => primary.is_some_and(|primary| self.is_evacuating(primary)),
+        };
+        let is_equal = is_planned && self.has_reachable_primary(id) && self.instances[id].incoming_copy().is_none();
+        if is_equal && self.level() >= Some(CONTINUITY_SINCE) { Succession::InSync } else { Succession::Resync }
+    }
+
     /// Makes the standby the primary, with volumes of generation `since`. A replicated VM's previous primary becomes
     /// the standby, because its volumes differ least.
-    pub(in crate::state) fn promote(&mut self, id: &InstanceId, since: Generation, attempt: Attempt) {
+    pub(in crate::state) fn promote(
+        &mut self,
+        id: &InstanceId,
+        since: Generation,
+        attempt: Attempt,
+        succession: Succession,
+    ) {
         let instance = self.instances.get_mut(id).expect("the caller has found the instance");
         let standby = instance.standby().copied().expect("the caller has found the standby");
         let (previous, volumes) = (instance.volumes_on().expect("a standby has a primary"), instance.volumes());
+        let continues = (succession == Succession::InSync).then_some(standby.attempt);
         let next = (standby.mode != CopyMode::Move).then(|| Standby {
             node: previous,
             reserved: Resources::default(),
             attempt,
-            copy: CopyState::OutOfSync,
+            copy: if continues.is_some() { CopyState::InSync } else { CopyState::OutOfSync },
+            continues,
             complete_at: None,
             handover: None,
             faulty_since: None,
@@ -438,8 +502,16 @@ impl State {
 
     /// Drops the standbys on a node that is no longer a member.
     pub(in crate::state) fn drop_standbys_on(&mut self, node: NodeId) {
-        let own = self.copies_on(node).filter(|id| self.standby(id).is_some_and(|standby| standby.node == node));
+        let own = self.copies_on(node).filter(|id| self.standby_on(id, node).is_some());
         for id in own.cloned().collect::<Vec<_>>() {
+            match self.instances[&id].previous_standby().copied() {
+                Some(previous) if previous.node == node => self.drop_previous(&id),
+                Some(previous) => self.reinstate(&id, previous),
+                None => {}
+            }
+            if self.standby_on(&id, node).is_none() {
+                continue;
+            }
             if self.instances[&id].incoming_copy().is_none() {
                 self.retire_standby(&id);
             }
@@ -454,6 +526,8 @@ impl State {
             instance.update_extras(|extras| {
                 let standby = extras.standby.as_mut().expect("the instance has a standby");
                 (standby.attempt, standby.copy, standby.handover) = (attempt, CopyState::OutOfSync, None);
+                standby.continues = None;
+                extras.previous_standby = None;
             });
         }
     }

@@ -155,6 +155,7 @@ impl State {
             instance.update_extras(|extras| {
                 (extras.volumes_on, extras.history.volumes) = (None, Volumes::default());
                 (extras.standby, extras.incoming_copy) = (None, None);
+                extras.previous_standby = None;
             })
         };
         if self.instances.get_mut(id).is_some_and(abandoned) {

@@ -39,6 +39,8 @@ pub(in crate::state) struct InstanceExtras {
     pub last_exit: Option<Exit>,
     pub earlier_restarts: Option<EarlierRestarts>,
     pub standby: Option<Box<Standby>>,
+    /// The standby that `standby` replaces. Its copy is current, and that of `standby` is not.
+    pub previous_standby: Option<Box<Standby>>,
     /// The attempt whose sealed copy `volumes_on` has yet to install. The instance does not start before that.
     pub incoming_copy: Option<Attempt>,
     pub migrations: Option<Box<Migrations>>,
@@ -93,6 +95,16 @@ impl Instance {
 
     pub fn standby(&self) -> Option<&Standby> {
         self.extras.as_ref()?.standby.as_deref()
+    }
+
+    /// Returns the standby that stays in sync until [`Self::standby`] is.
+    pub fn previous_standby(&self) -> Option<&Standby> {
+        self.extras.as_ref()?.previous_standby.as_deref()
+    }
+
+    /// Returns the standby or the previous standby, if one of them is `node`.
+    pub fn standby_on(&self, node: NodeId) -> Option<&Standby> {
+        self.standby().into_iter().chain(self.previous_standby()).find(|standby| standby.node == node)
     }
 
     /// Returns the attempt whose sealed copy the node of the volumes has yet to install.
@@ -188,6 +200,8 @@ struct InstanceRowRef<'a> {
     migrations: Option<Migrations>,
     #[serde(with = "format::since_7")]
     scheduling: SchedulingRecord,
+    #[serde(with = "format::since_8")]
+    previous_standby: Option<Standby>,
 }
 
 impl Serialize for Instance {
@@ -212,6 +226,7 @@ impl Serialize for Instance {
             incoming_copy: self.incoming_copy(),
             migrations: self.migrations().cloned(),
             scheduling: self.scheduling(),
+            previous_standby: self.previous_standby().copied(),
         };
         row.serialize(serializer)
     }
@@ -245,6 +260,8 @@ impl<'de> Deserialize<'de> for Instance {
             migrations: Option<Box<Migrations>>,
             #[serde(with = "format::since_7")]
             scheduling: SchedulingRecord,
+            #[serde(with = "format::since_8")]
+            previous_standby: Option<Box<Standby>>,
         }
         let InstanceRow {
             generation,
@@ -261,6 +278,7 @@ impl<'de> Deserialize<'de> for Instance {
             incoming_copy,
             migrations,
             scheduling,
+            previous_standby,
         } = InstanceRow::deserialize(deserializer)?;
         let mut instance = Self { generation, placement, extras: None };
         let history = history.unwrap_or_default();
@@ -275,6 +293,7 @@ impl<'de> Deserialize<'de> for Instance {
                 last_exit,
                 earlier_restarts,
                 standby,
+                previous_standby,
                 incoming_copy,
                 migrations,
                 scheduling,

@@ -7,6 +7,7 @@ use crate::manifest::LiveMode;
 use crate::migration::{Decision, Failure, Migration, Migrations, Outcome, Phase, Report, Request};
 use crate::refusal::{MigrationRefusal, Refusal};
 use crate::replication::CopyState;
+use crate::state::storage::standby::Succession;
 use crate::state::{InstanceEvent, MigrationEvent, Placement, State};
 use crate::types::{Attempt, Failover, Generation, InstanceId, NodeId, Resources, Timestamp};
 
@@ -210,10 +211,13 @@ impl State {
             (Phase::Preparing, Report::Ready) if is_target => {
                 self.update_migrations(id, |record| record.current = next_phase(Phase::Copying));
             }
-            (Phase::Copying, Report::Received) if is_target => match self.handover_failure(id, &migration) {
-                Some(failure) => self.fail_move(id, failure, (next, at)),
-                None => self.hand_over(id, migration, (next, at)),
-            },
+            (Phase::Copying, Report::Received | Report::ReceivedMirrored) if is_target => {
+                let succession = if *report == Report::Received { Succession::Resync } else { Succession::InSync };
+                match self.handover_failure(id, &migration) {
+                    Some(failure) => self.fail_move(id, failure, (next, at)),
+                    None => self.hand_over(id, migration, succession, (next, at)),
+                }
+            }
             (Phase::Activating, &Report::Activated { pause_ms }) if is_target => {
                 let total_ms = at.0.saturating_sub(migration.started_at.0);
                 let last = Some(Outcome::Completed { pause_ms, total_ms });
@@ -233,7 +237,13 @@ impl State {
         Reply::Done
     }
 
-    fn hand_over(&mut self, id: &InstanceId, migration: Migration, (next, at): (Attempt, Timestamp)) {
+    fn hand_over(
+        &mut self,
+        id: &InstanceId,
+        migration: Migration,
+        succession: Succession,
+        (next, at): (Attempt, Timestamp),
+    ) {
         let Migration { from, to, generation, epoch, copy, .. } = migration;
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
         let placement = placement.expect("a migrating instance is placed");
@@ -241,7 +251,7 @@ impl State {
         (placement.placed_at, placement.is_provisional) = (at, false);
         self.update_scheduling(id, |record| *record = record.after_placement(to));
         if copy.is_some() {
-            self.promote(id, generation, next);
+            self.promote(id, generation, next, succession);
         }
         let current =
             Migration { phase: Phase::Activating, phase_since: at, reserved: Resources::default(), ..migration };

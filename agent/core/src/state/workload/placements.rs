@@ -100,12 +100,13 @@ impl State {
         }
         let earlier_restarts = self.carry_restarts(&self.instances[id], &mut placement);
         if promotes {
-            self.promote(id, generation, attempt);
+            self.promote(id, generation, attempt, self.succession_after_stop(id));
         }
         let location = self.assign_volumes(id, &placement, before.as_deref());
         let copied = self.instances.get(id).filter(|_| location.is_some());
         let (standby, incoming_copy) =
             (copied.and_then(Instance::standby).copied(), copied.and_then(Instance::incoming_copy));
+        let previous_standby = copied.and_then(Instance::previous_standby).copied().map(Box::new);
         let migrations = self.instances[id].migrations().cloned().map(Box::new);
         let scheduling = self.scheduling_record(id).after_placement(node);
         let mut instance = Instance::new(generation, Some(placement));
@@ -115,6 +116,7 @@ impl State {
                 (replica_phase, crash_loop, assigned, last_exit);
             (extras.earlier_restarts, extras.standby, extras.incoming_copy) =
                 (earlier_restarts, standby.map(Box::new), incoming_copy);
+            extras.previous_standby = previous_standby;
             extras.volumes_on = location.map(|location| location.node);
             extras.history.volumes = location.map(|location| location.volumes).unwrap_or_default();
         });

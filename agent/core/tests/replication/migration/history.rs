@@ -29,7 +29,12 @@ const MILESTONES: [fn(&World) -> bool; 10] = [
     |world| world.has_relay_at(Position::Holding),
     |world| world.has_relay_at(Position::Confirming),
     |world| world.has_relay_at(Position::Sealing),
-    |world| world.hosts.iter().any(|host| matches!(host.run.migration_report, Some((_, Report::Received)))),
+    |world| {
+        world
+            .hosts
+            .iter()
+            .any(|host| matches!(host.run.migration_report, Some((_, Report::Received | Report::ReceivedMirrored))))
+    },
     |world| world.migration_phase() == Some(Phase::Activating),
     |world| world.has_relay_at(Position::Installing),
 ];

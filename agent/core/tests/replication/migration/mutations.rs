@@ -9,10 +9,8 @@ use blixard_core::types::NodeId;
 use super::history::simulate;
 use crate::host::Host;
 use crate::invariants::Invariant;
+use crate::mutations::assert_violated;
 use crate::world::DB;
-
-/// The number of histories within which each mutation must be detected.
-const SEEDS: u64 = 500;
 
 /// An injected bug, in the order of the protocol's steps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -39,6 +37,8 @@ pub enum Mutation {
     StartsAfterReboot,
     SkipsSeal,
     SealsWithoutSync,
+    /// The target requests a swap of the roles, although its guest's writes are not mirrored.
+    SwapsWithoutMirror,
     ResumesBeforeHandover,
     /// The cluster applies a delayed request for the handover to whichever attempt is current.
     IgnoresAttempt,
@@ -56,7 +56,8 @@ impl Mutation {
     /// Injects a bug into the effect of a command.
     pub fn change_command(self, state: &State, mut command: Command) -> Command {
         if self == Self::IgnoresAttempt
-            && let Command::ReportMigration { attempt, report: Report::Received, .. } = &mut command
+            && let Command::ReportMigration { attempt, report: Report::Received | Report::ReceivedMirrored, .. } =
+                &mut command
             && let Some(migration) = state.migration(&DB)
         {
             *attempt = migration.attempt;
@@ -96,11 +97,7 @@ impl Mutation {
 /// Asserts that under each mutation some history violates `invariant`.
 fn assert_detected(mutations: &[Mutation], invariant: Invariant) {
     for &mutation in mutations {
-        let violations = (0..SEEDS).filter_map(|seed| simulate(seed, mutation, false).checker.violation);
-        let mut seen = Vec::new();
-        let is_detected =
-            violations.map(|(violated, _)| violated).inspect(|one| seen.push(*one)).any(|one| one == invariant);
-        assert!(is_detected, "{mutation:?} does not violate {invariant:?}, only {seen:?}");
+        assert_violated(mutation, invariant, |seed| simulate(seed, mutation, false));
     }
 }
 
@@ -137,8 +134,8 @@ fn a_handover_without_a_sealed_copy_is_detected() {
 }
 
 #[test]
-fn a_sealed_copy_that_lacks_writes_is_detected() {
-    assert_detected(&[Mutation::SealsWithoutSync], Invariant::CopyIsCurrent);
+fn a_copy_that_lacks_writes_is_detected() {
+    assert_detected(&[Mutation::SealsWithoutSync, Mutation::SwapsWithoutMirror], Invariant::CopyIsCurrent);
 }
 
 #[test]

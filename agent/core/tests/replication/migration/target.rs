@@ -41,7 +41,11 @@ impl World {
             _ => {
                 order.copy.map_or(Ok(()), |attempt| self.seal_for_migration(host, attempt))?;
                 self.check_process(host)?;
-                self.finish(host, Report::Received);
+                // A released relay attaches no mirror before the handover.
+                let is_mirrored = order.copy.is_some() && self.spec.volumes.is_replicated() && !self.fails(25);
+                let is_attached = is_mirrored && self.migrations.mutation != Mutation::SwapsWithoutMirror;
+                self.hosts[host].guest_mut().into_iter().for_each(|guest| guest.is_mirrored = is_attached);
+                self.finish(host, if is_mirrored { Report::ReceivedMirrored } else { Report::Received });
                 if self.migrations.mutation == Mutation::ResumesBeforeHandover {
                     self.resume_guest(host);
                 }
@@ -119,6 +123,7 @@ impl World {
         if mutation != Mutation::SkipsSeal {
             copy.record.seal(attempt);
         }
+        own.relay.handoff = Some((attempt, own.stamp));
         Ok(())
     }
 

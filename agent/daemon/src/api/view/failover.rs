@@ -73,7 +73,7 @@ pub fn is_known_stopped(state: &State, placement: &Placement) -> bool {
 pub fn unknown(state: &State, id: &InstanceId, placement: &Placement) -> String {
     let node = state.name_of(placement.node);
     let may_run = format!("{node} is unreachable, so the instance may still be running there");
-    let standby = state.standby(id).filter(|standby| standby.copy.is_current());
+    let standby = state.failover_standby(id).filter(|standby| standby.copy.is_current());
     match (placement.unit.failover, state.failover_state()) {
         (Failover::Manual, _) if placement.constraints.host.is_some() => {
             format!("{may_run}; it is pinned to {node}, so it waits for that host")
@@ -107,7 +107,7 @@ pub fn explained(state: &State, id: &InstanceId, placement: Option<&Placement>, 
     if !spec.is_some_and(|spec| spec.volumes.is_replicated()) {
         return mode;
     }
-    let Some(standby) = state.standby(id) else {
+    let Some(standby) = state.failover_standby(id) else {
         return format!("{mode}. That requires an in-sync copy of its volumes, and it has no standby yet");
     };
     let host = state.name_of(standby.node);
@@ -314,7 +314,7 @@ mod tests {
         /// Returns the instance's displayed state and reason.
         fn shown(&self) -> (String, String) {
             let mut all = Vec::new();
-            crate::api::view::explain(&self.0, &[].into(), "web", &mut all);
+            crate::api::view::explain(&self.0, &[].into(), &[].into(), "web", &mut all);
             let shown = all.remove(0).instance.unwrap();
             (shown.state, shown.reason)
         }

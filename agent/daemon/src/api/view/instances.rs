@@ -65,7 +65,13 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
 }
 
 /// Appends the next batch of instances that match `name`, a VM or an instance. Returns whether more may follow.
-pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto::Explained>) -> bool {
+pub fn explain(
+    state: &State,
+    relays: &Relays,
+    missing: &migrations::MissingRunners,
+    name: &str,
+    known: &mut Vec<proto::Explained>,
+) -> bool {
     const BATCH_SIZE: usize = 16;
     let (state, before) = (&CachedState::new(state), known.len());
     let capacity = Capacity::new(state);
@@ -103,7 +109,7 @@ pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto
             verdicts,
             failover,
             move_targets,
-            migration: migrations::explained(state, id),
+            migration: migrations::explained(state, missing, id),
             rules: state.rules(&id.vm).map(ToString::to_string).unwrap_or_default(),
             ineligible: reasons.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),
         }
@@ -159,6 +165,7 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         last_exit: inner.last_exit().map(Exit::code).unwrap_or_default().to_owned(),
         about_to_be_placed: Some(false),
         standby: None,
+        previous_standby: None,
         volumes_host: String::new(),
         installing_copy: false,
         migration: None,
@@ -414,7 +421,7 @@ pub mod tests {
         let many = Command::PutVm { name: "many".parse().unwrap(), spec: spec("many", 40), running: true, must: None };
         apply(&mut state, 9, None, many);
         let mut explained = Vec::new();
-        while explain(&state, &Relays::new(), "many", &mut explained) {}
+        while explain(&state, &Relays::new(), &migrations::MissingRunners::new(), "many", &mut explained) {}
         assert!(explained.iter().map(|one| one.instance.as_ref().unwrap().replica).eq(0..40));
     }
 }

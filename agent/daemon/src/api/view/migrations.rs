@@ -1,11 +1,13 @@
 //! Live migrations: their progress, and whether an instance could migrate.
 
+use std::collections::BTreeSet;
+
 use blixard_core::manifest::LiveMode;
-use blixard_core::migration::{BlockedReason, Outcome, Phase};
+use blixard_core::migration::{BlockedReason, Mobility, Outcome, Phase};
 use blixard_core::replication::CopyState;
 use blixard_core::schedule::migrations::{blocked_reason, live_mode, target_blocked_reason};
-use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId, Timestamp};
+use blixard_core::state::{Instance, State};
+use blixard_core::types::{Hypervisor, InstanceId, NodeId, NodeName, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{InstanceState, MigrationPhase};
@@ -13,6 +15,42 @@ use blixard_proto::state::{InstanceState, MigrationPhase};
 use super::standbys::Relays;
 
 const STUCK_AFTER_MS: u64 = 30_000;
+
+/// The hosts that report that they lack the runner that an instance has booted from.
+pub type MissingRunners = BTreeSet<(NodeName, InstanceId)>;
+
+/// Returns why a running instance cannot migrate to `node`, by the state or by that host's report.
+pub fn target_reason(state: &State, missing: &MissingRunners, id: &InstanceId, node: NodeId) -> Option<BlockedReason> {
+    let placement = state.running_placement(id)?;
+    let host = &state.nodes().get(&node)?.name;
+    let is_missing = !placement.replaced_runners.is_empty() && missing.contains(&(host.clone(), id.clone()));
+    target_blocked_reason(state, placement, node)
+        .or_else(|| is_missing.then(|| BlockedReason::BootedRunnerMissing(host.clone())))
+}
+
+/// Returns the runners of the guests that can migrate, and whose systems can change while they run.
+pub fn guest_runners(state: &State, host: &NodeName) -> Option<Vec<proto::GuestRunners>> {
+    let (node, member) = state.node_named(host)?;
+    let runs_qemu = member
+        .info
+        .as_ref()
+        .is_some_and(|info| info.resources.cpus > 0 && info.hypervisors.contains(&Hypervisor::Qemu));
+    let describe = |(id, instance): (&InstanceId, &Instance)| {
+        let placement = instance.placement.as_deref().filter(|placement| placement.in_place)?;
+        let is_mobile = match placement.mobility {
+            Some(mobility) => !matches!(mobility, Mobility::Blocked(_)),
+            // A host examines the runner again after each update.
+            None => !placement.replaced_runners.is_empty() && placement.constraints.hypervisor == Hypervisor::Qemu,
+        };
+        (is_mobile && placement.constraints.host.is_none()).then(|| proto::GuestRunners {
+            instance: id.to_string(),
+            booted: placement.replaced_runners.first().unwrap_or(&placement.unit.runner).to_string(),
+            current: placement.unit.runner.to_string(),
+            is_target: runs_qemu && placement.node != node && target_blocked_reason(state, placement, node).is_none(),
+        })
+    };
+    Some(state.instances().iter().filter_map(describe).collect())
+}
 
 /// Returns a reason as one line.
 pub fn reason_text(reason: &BlockedReason) -> String {
@@ -62,11 +100,11 @@ pub(super) fn problem(state: &State, id: &InstanceId, now: Timestamp) -> Option<
 }
 
 /// Returns whether a running instance would migrate live, and why not.
-pub(super) fn explained(state: &State, id: &InstanceId) -> String {
+pub(super) fn explained(state: &State, missing: &MissingRunners, id: &InstanceId) -> String {
     let Some(placement) = state.running_placement(id) else { return String::new() };
     let others = || state.nodes().keys().filter(|node| **node != placement.node);
     let excluded: Vec<(NodeId, _)> =
-        others().filter_map(|node| Some((*node, target_blocked_reason(state, placement, *node)?))).collect();
+        others().filter_map(|node| Some((*node, target_reason(state, missing, id, *node)?))).collect();
     match (blocked_reason(state, id), excluded.first()) {
         (Some(BlockedReason::NotRunning | BlockedReason::Unexamined), _) => String::new(),
         (Some(reason), _) => format!("cannot migrate live: {}", reason_text(&reason)),

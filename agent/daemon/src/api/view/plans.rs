@@ -13,6 +13,7 @@ use blixard_core::state::{Node, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanReply, PlanStep};
 
+use super::migrations::MissingRunners;
 use crate::api::downtime::drained_volumes;
 
 mod copies;
@@ -32,11 +33,23 @@ pub struct Drains {
 }
 
 /// Returns the plan of a command that a user issues. The caller checks whether the command would be refused.
-pub fn of_command(state: &State, raft_status: &RaftStatus, command: &Command, drains: Drains) -> OperationPlan {
+pub fn of_command(
+    state: &State,
+    raft_status: &RaftStatus,
+    missing_runners: &MissingRunners,
+    command: &Command,
+    drains: Drains,
+) -> OperationPlan {
     let Drains { moves_volumes, live } = drains;
     let voters = Voters::new(state, raft_status);
-    let mut planner =
-        Planner { state, live, plan: OperationPlan::default(), down: BTreeSet::new(), noted: BTreeSet::new() };
+    let mut planner = Planner {
+        state,
+        missing_runners,
+        live,
+        plan: OperationPlan::default(),
+        down: BTreeSet::new(),
+        noted: BTreeSet::new(),
+    };
     match *command {
         Command::SetAvailability { node, availability, abandon_volumes, .. } => {
             if availability.is_draining() {
@@ -86,6 +99,7 @@ pub fn of_manifest(state: &State, changes: PlanReply) -> OperationPlan {
 
 struct Planner<'a> {
     state: &'a State,
+    missing_runners: &'a MissingRunners,
     live: LiveMode,
     plan: OperationPlan,
     /// The VMs with a note on why they do not migrate live.

@@ -24,7 +24,7 @@ pub type Relays = BTreeMap<NodeName, BTreeMap<InstanceId, RelayStatus>>;
 pub fn target_obstacle(state: &State, capacity: &Capacity, id: &InstanceId, node: NodeId) -> Option<UnfitReason> {
     use UnfitReason::{Cpus, Disk, Memory, OvercommittedCpus};
     let spec = state.next_spec(id)?;
-    let is_standby = state.standby(id).is_some_and(|standby| standby.node == node);
+    let is_standby = state.standby_on(id, node).is_some();
     let growth = state.request(&spec).saturating_sub(state.standby_reservation(id, node));
     match capacity.unfit_reason(state, id, node, &spec)? {
         Cpus { .. } | OvercommittedCpus { .. } | Memory { .. } | Disk { .. }
@@ -64,6 +64,7 @@ impl<'a> Copies<'a> {
         shown.volumes_host = self.state.name_of(self.primary);
         shown.installing_copy = self.instance.incoming_copy().is_some();
         shown.standby = self.instance.standby().map(|standby| self.standby(standby));
+        shown.previous_standby = self.state.previous_standby(self.id).map(|previous| self.standby(previous));
         if let Some(reason) = self.wait().filter(|_| shown.reason.is_empty() || self.instance.placement.is_none()) {
             shown.reason = reason;
         }

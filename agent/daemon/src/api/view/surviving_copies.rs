@@ -10,7 +10,7 @@ use super::standbys::accept_command;
 /// Returns how an instance can continue without the volumes on its primary, if another reachable host has a copy.
 pub fn safe_step(state: &State, id: &InstanceId) -> Option<String> {
     let primary = state.volumes_on(id).or_else(|| Some(state.retained_volumes(id)?.node))?;
-    if let Some(standby) = state.standby(id).filter(|standby| !state.is_confirmed_dead(standby.node)) {
+    if let Some(standby) = state.failover_standby(id).filter(|standby| !state.is_confirmed_dead(standby.node)) {
         if standby.copy.is_current() {
             return Some(format!("run `blixard vm move {id} --to {}`", state.name_of(standby.node)));
         }

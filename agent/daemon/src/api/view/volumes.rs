@@ -30,7 +30,7 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
 fn copy(state: &State, node: NodeId, id: &InstanceId) -> Option<proto::Volumes> {
     let instance = id.to_string();
     let is_reported = |directory: &VolumeDirectory| directory.name == instance && !directory.abandoned;
-    let (directory, shown) = if state.standby(id).is_some_and(|standby| standby.node == node) {
+    let (directory, shown) = if state.standby_on(id, node).is_some() {
         (format!(".standby/{id}"), VolumeState::Standby)
     } else if state.directories_on(node).iter().any(is_reported) {
         return None;

@@ -91,6 +91,25 @@ fn abandoning_a_copy_that_is_not_installed_sets_the_previous_volumes_aside() {
 }
 
 #[test]
+fn a_previous_primary_keeps_its_order_while_the_new_one_is_lost_before_the_installation() {
+    let mut fixture = Fixture::with_replica(3);
+    fixture.move_db(2);
+    fixture.settle();
+    fixture.stop_and_seal();
+    assert_eq!(order(&fixture, 1), None);
+    fixture.lose_node(2);
+    assert!(matches!(order(&fixture, 1), Some(Order::Standby(order)) if order.copy == CopyState::InSync));
+    let attempt = fixture.standby().attempt;
+    fixture.propose(Command::ReportCopy {
+        node: NodeId(1),
+        instance: id("db-0"),
+        attempt,
+        report: CopyReport::Invalidate,
+    });
+    assert!(matches!(order(&fixture, 1), Some(Order::Standby(order)) if order.copy == CopyState::OutOfSync));
+}
+
+#[test]
 fn removing_a_vm_before_its_previous_primary_has_become_the_standby_leaves_no_superseded_volumes() {
     for (is_reachable, expected) in [(true, (false, Fate::Removable)), (false, (true, Fate::Kept))] {
         let mut fixture = Fixture::with_db(3, &db(2));

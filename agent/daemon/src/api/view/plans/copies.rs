@@ -11,8 +11,8 @@ use super::{MOVE, Planner, START, host_of};
 impl Planner<'_> {
     pub(super) fn move_with_volumes(&mut self, id: &InstanceId, to: NodeId) {
         let (state, target) = (self.state, self.state.name_of(to));
-        let standby = state.standby(id);
-        let is_copied = standby.is_some_and(|standby| standby.node == to && standby.copy.is_current());
+        let standby = state.standby_on(id, to);
+        let is_copied = standby.is_some_and(|standby| standby.copy.is_current());
         let why = match (host_of(state, id).is_empty(), is_copied) {
             (true, true) => format!("switches to the in-sync copy of its volumes on {target}"),
             (true, false) => format!("its volumes are copied to {target}; it does not run meanwhile"),
@@ -33,8 +33,10 @@ impl Planner<'_> {
         let (state, target) = (self.state, self.state.name_of(to));
         let Some(replaced) = state.standby(id).filter(|standby| standby.node != to) else { return };
         let host = state.name_of(replaced.node);
-        if replaced.mode == CopyMode::Move {
+        if replaced.mode == CopyMode::Move || state.previous_standby(id).is_some() {
             self.plan.notes.push(format!("the move of {id} to {host} is cancelled"));
+        } else if state.keeps_replaced_standby(id) {
+            self.plan.notes.push(format!("{host} stays the standby of {id} until the copy on {target} is in sync"));
         } else {
             self.plan.warnings.push(format!(
                 "{target} replaces {host} as the standby of {id}, which is unprotected until the new copy is in sync"
@@ -83,8 +85,9 @@ impl Planner<'_> {
     pub(super) fn lose_standbys(&mut self, node: NodeId, until: &str) {
         let (state, host) = (self.state, self.state.name_of(node));
         for id in state.copies_on(node) {
-            let Some(standby) = state.standby(id).filter(|standby| standby.node == node) else { continue };
-            self.plan.warnings.push(if standby.mode == CopyMode::Move {
+            let Some(standby) = state.standby_on(id, node) else { continue };
+            let is_spare = state.previous_standby(id).is_some_and(|previous| previous.node != node);
+            self.plan.warnings.push(if standby.mode == CopyMode::Move || is_spare {
                 format!("{host} is the target of the move of {id}, which cannot complete")
             } else {
                 format!("{host} is the standby of {id}, which cannot fail over {until}")

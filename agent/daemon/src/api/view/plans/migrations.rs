@@ -3,11 +3,11 @@
 use blixard_core::manifest::LiveMode;
 use blixard_core::migration::BlockedReason;
 use blixard_core::schedule::DrainOutcome;
-use blixard_core::schedule::migrations::{blocked_reason, live_mode, planned_target, target_blocked_reason};
+use blixard_core::schedule::migrations::{blocked_reason, live_mode, planned_target};
 use blixard_core::types::{InstanceId, NodeId};
 
 use super::{MOVE, Planner};
-use crate::api::view::migrations::reason_text;
+use crate::api::view::migrations::{reason_text, target_reason};
 
 impl Planner<'_> {
     pub(super) fn migrate(&mut self, id: &InstanceId, to: NodeId) {
@@ -23,7 +23,8 @@ impl Planner<'_> {
         if mode == LiveMode::Never || self.state.runs_everywhere(&id.vm) {
             return false;
         }
-        match planned_target(self.state, id, outcome) {
+        let check = |to| target_reason(self.state, self.missing_runners, id, to).map_or(Ok(to), Err);
+        match planned_target(self.state, id, outcome).and_then(check) {
             Ok(to) => self.add_migration(id, to),
             Err(reason) if mode == LiveMode::Always && reason != BlockedReason::NotRunning => {
                 let why = reason_text(&reason);
@@ -41,8 +42,8 @@ impl Planner<'_> {
 
     /// Says why an instance that restarts on `to` does not migrate there.
     pub(super) fn explain_restart(&mut self, id: &InstanceId, to: NodeId) {
-        let (state, placement) = (self.state, self.state.running_placement(id));
-        if let Some(reason) = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement?, to)) {
+        let state = self.state;
+        if let Some(reason) = blocked_reason(state, id).or_else(|| target_reason(state, self.missing_runners, id, to)) {
             self.note_reason(id, &reason);
         }
     }
@@ -57,7 +58,7 @@ impl Planner<'_> {
 
     fn add_migration(&mut self, id: &InstanceId, to: NodeId) {
         let state = self.state;
-        let is_copied = state.standby(id).is_some_and(|standby| standby.node == to && standby.copy.is_current());
+        let is_copied = state.standby_on(id, to).is_some_and(|standby| standby.copy.is_current());
         let after = if state.volumes_on(id).is_some() && !is_copied { " after its volumes are copied" } else { "" };
         self.step(id, MOVE, format!("migrates live to {}{after}", state.name_of(to)));
     }

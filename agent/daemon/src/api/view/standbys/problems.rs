@@ -25,13 +25,18 @@ impl Copies<'_> {
             return self.failed_installation();
         }
         let Some(standby) = self.instance.standby() else { return self.missing() };
+        let fallback = self.state.previous_standby(self.id).unwrap_or(standby);
         if !self.state.is_alive(self.primary) && standby.handover != Some(Handover::OlderCopy) {
-            return if standby.copy.is_current() { self.unconfirmed(standby) } else { Some(self.lost(Some(standby))) };
+            return if fallback.copy.is_current() {
+                self.unconfirmed(fallback)
+            } else {
+                Some(self.lost(Some(standby)))
+            };
         }
         if standby.handover.is_some() {
             return self.stuck_move(standby).or_else(|| self.out_of_sync(standby));
         }
-        self.damaged(standby)
+        self.damaged(fallback)
             .or_else(|| self.unreserved(standby))
             .or_else(|| self.out_of_sync(standby))
             .or_else(|| self.unavailable(standby))
@@ -191,6 +196,10 @@ impl Copies<'_> {
             return None;
         }
         let host = state.name_of(standby.node);
+        let previous = state.previous_standby(id).filter(|previous| state.is_alive(previous.node));
+        if previous.is_some() && state.is_alive(standby.node) && self.error().is_none() {
+            return None;
+        }
         let (why, hint) = match self.error() {
             _ if !state.is_alive(standby.node) => (
                 format!("{host} is unreachable"),
@@ -202,7 +211,10 @@ impl Copies<'_> {
             }
             None => ("its resync has not begun".to_owned(), format!("if this persists, {}", self.relay_hint())),
         };
-        let message = format!("{id} cannot fail over, because its copy on {host} is out of sync: {why}");
+        let message = match previous.map(|previous| state.name_of(previous.node)) {
+            Some(previous) => format!("the copy of {id} on {host} cannot replace the one on {previous} yet: {why}"),
+            None => format!("{id} cannot fail over, because its copy on {host} is out of sync: {why}"),
+        };
         Some(self.new_problem(ProblemCode::StandbyOutOfSync, message, hint))
     }
 

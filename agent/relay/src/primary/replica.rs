@@ -1,0 +1,255 @@
+//! What the primary knows about one standby's copy, and what the loss of its connection means.
+
+use std::io;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use blixard_core::replication::{CopyReport, CopyState, Denial, Guard, PrimaryOrder};
+use blixard_core::untrusted;
+use blixard_host::relay::{Progress, Status};
+use blixard_sys::error_chain;
+
+use super::PROGRESS_INTERVAL;
+use super::link::{Backoff, Connection, MAX_CONNECT_DELAY, Purpose};
+use super::nbd::{Server, Ticket, Write};
+use super::source::Source;
+use super::unsynced::Unsynced;
+use super::verify::Verification;
+use crate::chunks::{CHUNK_BYTES, Chunks};
+use crate::wire::Lineage;
+
+/// A stopped instance waits this long for the target of its move to become reachable.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A guest's write that waits for one replica. The last replica to complete it acknowledges it.
+#[derive(Clone)]
+pub struct PendingWrite {
+    ticket: Rc<Ticket>,
+    pub write: Write,
+}
+
+impl PendingWrite {
+    pub fn new(ticket: Ticket, write: Write) -> Self {
+        Self { ticket: Rc::new(ticket), write }
+    }
+
+    pub fn complete(self, server: Option<&mut Server>) {
+        if let Some((server, ticket)) = server.zip(Rc::into_inner(self.ticket)) {
+            server.acknowledge(ticket);
+        }
+    }
+}
+
+pub struct Replica {
+    pub order: PrimaryOrder,
+    pub guard: Guard,
+    pub connection: Connection,
+    pub backoff: Backoff,
+    /// The chunks in which the copy of `lineage` may differ, apart from those that the connection is working on.
+    pub dirty: Chunks,
+    pub unsynced: Unsynced,
+    pub lineage: Lineage,
+    /// Writes whose connection was lost while a claim was held.
+    pub unanswered: Vec<PendingWrite>,
+    /// Since when a claim has kept the guest's writes from completing.
+    pub stalled_since: Option<Instant>,
+    /// Whether a pass has ended although the hypervisor is not mirrored.
+    pub is_precopied: bool,
+    /// Whether the standby has refused a connection in this attempt, because it has sealed its copy.
+    is_sealed: bool,
+    pub sent_bytes: u64,
+    pub error: Option<String>,
+    /// Whether `error` should end a move.
+    pub has_failed: bool,
+    progress: Option<(Instant, Progress, u64)>,
+}
+
+impl Replica {
+    pub fn new(order: PrimaryOrder, guard: Guard) -> Self {
+        Self {
+            order,
+            guard,
+            connection: Connection::Down,
+            backoff: Backoff::default(),
+            dirty: Chunks::default(),
+            unsynced: Unsynced::default(),
+            lineage: blixard_cluster::pki::random(),
+            unanswered: Vec::new(),
+            stalled_since: None,
+            is_precopied: false,
+            is_sealed: false,
+            sent_bytes: 0,
+            error: None,
+            has_failed: false,
+            progress: None,
+        }
+    }
+
+    /// Takes the current order for the same standby.
+    pub fn follow(&mut self, order: PrimaryOrder) {
+        if order.attempt != self.order.attempt {
+            self.disconnect();
+            self.is_precopied = false;
+            if std::mem::take(&mut self.is_sealed) {
+                self.backoff = Backoff::default();
+            }
+        }
+        self.has_failed &= order.may_fail;
+        self.guard.observe(&order);
+        self.order = order;
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.connection.link().is_some_and(|link| link.is_open)
+    }
+
+    pub fn is_quiet(&self) -> bool {
+        let verification = self.connection.link().and_then(|link| link.verification.as_ref());
+        self.order.copy.is_current() && verification.is_none_or(Verification::is_scheduled)
+    }
+
+    /// Returns whether the copy is claimed, and known to equal the volumes in every chunk.
+    pub fn is_equal(&self) -> bool {
+        matches!(self.guard, Guard::Held(_)) && self.dirty.count() == 0 && self.unanswered.is_empty()
+    }
+
+    /// Returns whether the standby has sealed the copy of an instance that is placed again.
+    pub fn needs_reopening(&self) -> bool {
+        self.is_sealed && self.order.is_placed && matches!(self.guard, Guard::Held(_))
+    }
+
+    pub fn mark_all_dirty(&mut self, source: Option<&Source>) {
+        self.dirty = Chunks::from(0..source.map_or(0, Source::chunks));
+        self.unsynced = Unsynced::default();
+    }
+
+    /// Completes the writes that the standby lacks.
+    pub fn continue_alone(&mut self, source: Option<&Source>, mut server: Option<&mut Server>) {
+        self.stalled_since = None;
+        for pending in std::mem::take(&mut self.unanswered) {
+            self.skip(pending.write, source);
+            pending.complete(server.as_deref_mut());
+        }
+    }
+
+    /// Leaves a write to the next resync.
+    pub fn skip(&mut self, write: Write, source: Option<&Source>) {
+        assert_eq!(self.guard, Guard::Free, "a claim forbids this");
+        if let Some(source) = source {
+            self.dirty.insert(source.chunks_of(write.extent));
+        }
+    }
+
+    /// Ends the connection, and keeps track of what it has left undone.
+    pub fn disconnect(&mut self) {
+        let Connection::Up(mut link) = std::mem::replace(&mut self.connection, Connection::Down) else { return };
+        if let Some(resync) = &mut link.resync {
+            self.dirty.append(&mut resync.differing);
+        }
+        for (sent_at, purpose) in link.pending {
+            match purpose {
+                Purpose::Guest(pending) => {
+                    self.stalled_since.get_or_insert(sent_at);
+                    self.unanswered.push(pending);
+                }
+                Purpose::Compare(chunks) | Purpose::Repair(chunks) => self.dirty.insert(chunks),
+                _ => {}
+            }
+        }
+        if let Some(verification) = link.verification {
+            verification.abort();
+        }
+    }
+
+    /// Handles a network error. A claim survives one, if the standby is back within `stall_timeout`.
+    pub fn lose_link(&mut self, error: &io::Error, stall_timeout: Duration) {
+        let was_open = self.is_open();
+        self.disconnect();
+        self.backoff.record_failure();
+        if was_open && self.backoff.record_loss().is_some_and(|since_last| since_last < stall_timeout) {
+            self.guard.invalidate();
+            self.backoff.record_fault();
+        } else if was_open && self.order.is_standby_draining {
+            // The guest would wait in vain for a host that is rebooting.
+            self.guard.invalidate();
+        }
+        let cause =
+            blixard_cluster::pki::refusal(error).map_or_else(|| error.to_string(), |refusal| error_chain(&refusal));
+        let address = self.order.address.as_ref().map(ToString::to_string).unwrap_or_default();
+        let failing_for = self.backoff.failing_for();
+        // A new standby listens only once it has its order.
+        if failing_for >= MAX_CONNECT_DELAY {
+            self.error = Some(format!(
+                "cannot reach the standby's relay at {address}: {cause}\nhint: check that the host is up and that its \
+                 firewall admits this port"
+            ));
+            self.has_failed = self.order.may_fail && !self.order.is_placed && failing_for >= MOVE_TIMEOUT;
+        }
+    }
+
+    pub fn handle_denial(&mut self, denial: Denial, stall_timeout: Duration) {
+        match denial {
+            Denial::Unexpected => {}
+            Denial::Sealed if self.order.is_placed && !self.is_open() => self.is_sealed = true,
+            // A sealed copy belongs to an instance that the cluster believes has stopped here.
+            Denial::Sealed | Denial::Lost => self.guard.invalidate(),
+        }
+        self.lose_link(&io::Error::other(denial), stall_timeout);
+    }
+
+    /// Records an error that a retry is unlikely to fix soon.
+    pub fn fail(&mut self, error: String) {
+        self.disconnect();
+        self.backoff.record_fault();
+        self.error = Some(error);
+        self.has_failed = self.order.may_fail;
+    }
+
+    /// Asks to continue without the standby.
+    fn give_up(&mut self, error: String) {
+        self.guard.invalidate();
+        self.fail(error);
+        self.backoff.record_standby_failure();
+    }
+
+    /// Gives up on a standby that is slow, which does not end a move.
+    pub fn time_out(&mut self) {
+        self.give_up("the standby does not respond in time\nhint: check its disk and the network".to_owned());
+        self.has_failed = false;
+    }
+
+    pub fn handle_failure(&mut self, message: &str) {
+        let lines: Vec<_> =
+            message.lines().take(2).map(|line| untrusted::abbreviate(&untrusted::escape(line), 300)).collect();
+        self.give_up(format!("the standby has failed: {}", lines.join("\n")));
+    }
+
+    /// Returns what the cluster has yet to learn about a copy that is not claimed.
+    pub fn outcome(&self) -> Option<CopyReport> {
+        let order = &self.order;
+        match &self.error {
+            Some(error) if self.has_failed => Some(CopyReport::Failed(error.chars().take(400).collect())),
+            _ if order.copy.is_behind() && order.is_faulty != self.backoff.is_faulty() => {
+                Some(CopyReport::Faulty(!order.is_faulty))
+            }
+            _ => (self.is_precopied && order.copy == CopyState::OutOfSync).then_some(CopyReport::Precopied),
+        }
+    }
+
+    /// Returns the progress and the error.
+    pub fn status(&mut self, source: Option<&Source>) -> Status {
+        let now = Instant::now();
+        let resync = self.connection.link().and_then(|link| link.resync.as_ref()).zip(source);
+        let progress = resync.map(|(resync, source)| {
+            let remaining_bytes = ((self.dirty.count() + resync.remaining()) * CHUNK_BYTES).min(source.bytes());
+            (now, Progress { remaining_bytes, total_bytes: source.bytes() }, self.sent_bytes)
+        });
+        self.progress = progress.and(self.progress.filter(|(at, ..)| now - *at < PROGRESS_INTERVAL)).or(progress);
+        Status {
+            progress: self.progress.map(|(_, progress, _)| progress),
+            sent_bytes: self.progress.map_or(self.sent_bytes, |(.., sent_bytes)| sent_bytes),
+            error: self.error.clone(),
+            ..Status::default()
+        }
+    }
+}

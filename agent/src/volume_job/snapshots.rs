@@ -1,0 +1,166 @@
+//! The jobs that take, list and delete snapshots. They see those of all hosts, as rollbacks do.
+
+use std::collections::BTreeSet;
+
+use blixard_core::types::{NodeName, StorePath};
+use blixard_host::volumes::error::OperationError;
+use blixard_host::volumes::operation::Made;
+use blixard_host::volumes::snapshot_index::{HostListing, Listings, Located, merge};
+use blixard_host::volumes::snapshots::MAX_SNAPSHOTS;
+use blixard_host::volumes::store::Store as _;
+use blixard_proto::api as proto;
+use blixard_proto::state::{JobState, VolumeOperation};
+
+use super::backups::Target;
+use super::{Job, JobError, Outcome};
+
+mod store;
+
+use store::AllSnapshots;
+
+impl Job {
+    /// Lists the snapshots of all hosts, and returns a warning for each host that does not respond.
+    fn find_snapshots(&self) -> Result<(AllSnapshots<'_>, Vec<String>), JobError> {
+        let own = self.config.name();
+        let mut listings = Listings::from([(own.clone(), HostListing::read(&self.volumes, &self.instance)?)]);
+        let members = if self.spec.local_only { Vec::new() } else { self.cluster.overview()?.hosts };
+        let names = |is_alive: bool| {
+            let hosts = members.iter().filter(move |host| host.alive == is_alive && host.name != own.as_str());
+            hosts.filter_map(|host| host.name.parse::<NodeName>().ok())
+        };
+        let mut unreachable: BTreeSet<_> = names(false).collect();
+        let mut warnings: Vec<_> =
+            unreachable.iter().map(|host| format!("{host} is unreachable, and may have further snapshots")).collect();
+        let others: Vec<_> = names(true).collect();
+        for (host, reply) in others.iter().zip(self.cluster.host_snapshots(&others, &self.instance)?) {
+            let reply = reply.map_err(|status| status.message().to_owned());
+            match reply.and_then(|listing| serde_json::from_slice(&listing).map_err(|error| error.to_string())) {
+                Ok(listing) => drop(listings.insert(host.clone(), listing)),
+                Err(why) => {
+                    warnings.push(format!("cannot list the snapshots on {host}: {why}"));
+                    unreachable.insert(host.clone());
+                }
+            }
+        }
+        self.volumes.index_snapshots(&self.instance, own, &listings);
+        if self.volumes.has_index(&self.instance) {
+            listings.iter_mut().filter(|(host, _)| *host != own).for_each(|(_, listing)| listing.forget_index());
+        }
+        if !self.spec.local_only {
+            // These have been removed from the cluster, or are unreachable.
+            let indexed = listings.values().flat_map(HostListing::indexed_hosts);
+            unreachable.extend(indexed.filter(|host| !listings.contains_key(*host)).cloned());
+        }
+        Ok((AllSnapshots::new(self, merge(&listings, &unreachable)), warnings))
+    }
+
+    pub(super) fn plan_rollback(&self) -> Result<Outcome, JobError> {
+        let (source, warnings) = self.rollback_source()?;
+        Ok(Outcome { warnings, ..self.plan_restore(source)? })
+    }
+
+    /// Returns the snapshots of all hosts, and warnings if a later one may exist. Fails if the one that the job names,
+    /// or else the latest, is unreachable.
+    pub(super) fn rollback_source(&self) -> Result<(Target<'_>, Vec<String>), JobError> {
+        let (all, warnings) = self.find_snapshots()?;
+        let is_meant = |found: &&Located| self.name().is_none_or(|name| found.entry.name == name);
+        all.located().iter().rfind(is_meant).map_or(Ok(()), ensure_reachable)?;
+        let warnings = if self.name().is_some() { Vec::new() } else { warnings };
+        Ok((Target { store: Box::new(all), operation: self.operation() }, warnings))
+    }
+
+    /// Like [`Self::rollback_source`], for the snapshot with the data that `runner` left before an update.
+    pub(super) fn undo_source(&self, runner: &StorePath) -> Result<(Target<'_>, Vec<String>), JobError> {
+        let (all, warnings) = self.find_snapshots()?;
+        let automatic: Vec<_> = all.located().iter().filter(|found| found.stored.updated_from.is_some()).collect();
+        let needed = automatic.iter().rfind(|found| found.stored.updated_from.as_ref() == Some(runner));
+        // If no other runner has started since that snapshot, the volumes are used as they are.
+        let is_unused = self.has_data_of(runner) && needed == automatic.last();
+        needed.filter(|_| !is_unused).map_or(Ok(()), |found| ensure_reachable(found))?;
+        Ok((Target { store: Box::new(all), operation: self.operation() }, warnings))
+    }
+
+    pub(super) fn snapshot(&self) -> Result<Outcome, JobError> {
+        let operation = self.operation();
+        let Made { entry, warnings } = if self.local.before_update {
+            // The snapshot must depend neither on a quorum nor on other hosts.
+            operation.snapshot_before_update(self.rollback_runner().ok().flatten().as_ref())?
+        } else {
+            operation.snapshot(Some(&self.unused_name()?))?
+        };
+        let message = format!("snapshot {} of {} was taken", entry.name, self.instance);
+        let own = Target { store: Box::new(operation.snapshots()), operation };
+        Ok(Outcome { message, warnings, backups: self.describe(&own, vec![(entry, None)]) })
+    }
+
+    /// Returns the name for a new snapshot, which no host has used.
+    fn unused_name(&self) -> Result<String, JobError> {
+        let catalog = self.find_snapshots()?.0.catalog(&self.progress)?;
+        match self.name() {
+            Some(name) if catalog.get(name).is_some() => Err(OperationError::NameTaken(name.to_owned()).into()),
+            _ if catalog.entries().len() >= MAX_SNAPSHOTS => {
+                Err(OperationError::TooManySnapshots(MAX_SNAPSHOTS).into())
+            }
+            name => Ok(name.map_or_else(|| catalog.free_name(self.operation().now, ""), str::to_owned)),
+        }
+    }
+
+    pub(super) fn list_snapshots(&self) -> Result<Outcome, JobError> {
+        let (all, warnings) = self.find_snapshots()?;
+        let located = all.located().to_vec();
+        let target = Target { store: Box::new(all), operation: self.operation() };
+        let mut backups = self.describe(&target, target.operation.list(&*target.store)?);
+        for (shown, found) in backups.iter_mut().zip(located).filter(|(_, found)| !found.is_reachable) {
+            shown.host = found.stored.host.to_string();
+            shown.created_at = found.stored.created_at.0;
+            shown.damage.clear();
+            shown.unreachable = true;
+        }
+        Ok(Outcome { warnings, backups, ..Outcome::default() })
+    }
+
+    pub(super) fn delete_snapshot(&self) -> Result<Outcome, JobError> {
+        let (all, _) = self.find_snapshots()?;
+        all.catalog(&self.progress)?.find(&self.spec.name).map_err(OperationError::from)?;
+        let found = all.find(&self.spec.name).expect("the catalog has it");
+        let is_member = |host: &NodeName| {
+            Ok::<_, JobError>(self.cluster.overview()?.hosts.iter().any(|member| member.name == host.as_str()))
+        };
+        if found.stored.host == *self.config.name() {
+            self.operation().delete_snapshot(&found.stored.name)?;
+        } else if !is_member(&found.stored.host)? {
+            self.volumes.forget_snapshot(&self.instance, &found.stored);
+        } else {
+            ensure_reachable(found)?;
+            self.delete_elsewhere(found)?;
+            // This updates the index.
+            self.find_snapshots()?;
+        }
+        let message = format!("snapshot {} of {} was deleted", self.spec.name, self.instance);
+        Ok(Outcome { message, ..Outcome::default() })
+    }
+
+    fn delete_elsewhere(&self, found: &Located) -> Result<(), JobError> {
+        let spec = proto::VolumeJobSpec {
+            name: found.stored.name.clone(),
+            local_only: true,
+            ..proto::VolumeJobSpec::new(VolumeOperation::DeleteSnapshot, &self.instance)
+        };
+        let mut job = self.cluster.start_job(found.stored.host.as_str(), spec)?;
+        while !job.is_finished() {
+            self.pause_briefly()?;
+            job = self.cluster.job(&proto::VolumeJobRef { host: job.host, id: job.id })?;
+        }
+        if job.state() == Some(JobState::Succeeded) {
+            return Ok(());
+        }
+        Err(JobError::NotDeleted { host: job.host, message: job.message })
+    }
+}
+
+fn ensure_reachable(found: &Located) -> Result<(), JobError> {
+    if found.is_reachable {
+        return Ok(());
+    }
+    Err(JobError::SnapshotUnreachable { name: found.entry.name.clone(), host: found.stored.host.to_string() })
+}

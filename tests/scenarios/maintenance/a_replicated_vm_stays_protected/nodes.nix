@@ -1,0 +1,14 @@
+{ cluster }:
+cluster {
+  hosts = {
+    alpha = { };
+    beta = { };
+    gamma = { };
+  };
+  settings.lease = "fast";
+  vms.mail = {
+    memoryMiB = 128;
+    diskMiB = 32;
+    volumes.replicas = 2;
+  };
+}

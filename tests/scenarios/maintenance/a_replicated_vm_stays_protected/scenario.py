@@ -1,0 +1,94 @@
+"""A writing guest has a copy in sync through migrations, restarts and the replacement of its standby."""
+
+from ledger import NetworkLedger
+from power import Power
+
+INSTANCE = "mail-0"
+MIB = 1 << 20
+IMAGES_MIB = 32
+
+hosts = [alpha, beta, gamma]
+power = Power(hosts)
+
+
+def count_lapses():
+    return third.succeed("blixard events --vm mail --json").count('"out-of-sync"')
+
+
+def relay_reads():
+    """Returns the MiB that all relays have read from files."""
+    counter = "sed -n 's/^rchar: //p' /proc/$(systemctl show --value --property MainPID blixard-relay.service)/io"
+    return sum(int(host.succeed(counter)) for host in (primary, standby)) / MIB
+
+
+def maintain(command, is_swapped):
+    """Runs a command, and checks that the copy has stayed in sync without being read. Returns the new roles."""
+    lapses = count_lapses()
+    before = relay_reads()
+    third.succeed(command, timeout=MAX_WAIT)
+    ledger.wait_for_writes()
+    roles = wait_until_in_sync(hosts, INSTANCE)
+    assert roles == ((standby, primary) if is_swapped else (primary, standby)), roles
+    assert count_lapses() == lapses, third.succeed("blixard events --vm mail")
+    assert (mib := relay_reads() - before) < IMAGES_MIB / 2, f"the relays have read {mib:.0f} MiB"
+    third.succeed("blixard volume verify mail --standby", timeout=MAX_WAIT)
+    return roles
+
+
+def lead_from(host):
+    """Keeps an election from outlasting a lease on a busy machine."""
+    if wait_for_cluster(hosts)["leader"] != host.name:
+        host.succeed(f"blixard cluster transfer-leader {host.name}", timeout=MAX_WAIT)
+    wait_for("the fences", lambda: status(host)["nodes"], lambda nodes: all(one.get("lease") == "armed" for one in nodes))
+
+
+def fail_over(lost, survivor):
+    """Cuts the primary's power. The guest must find all of its records on the `survivor`, without an operator."""
+    connection = ledger.runs[-1]
+    power.cut(lost)
+    wait_for("the failover", lambda: row(status(survivor)["vms"], "instance", INSTANCE),
+             lambda vm: (vm["node"], vm["state"]) == (survivor.name, "running"))
+    wait_for("a new connection", ledger.wait_for_writes, lambda seen: seen is not connection)
+    lost.start()
+
+
+with subtest("a guest writes records, with a copy in sync"):
+    network.attach_rig()
+    ledger = NetworkLedger(hosts, INSTANCE)
+    start_all()
+    wait_for_cluster(hosts)
+    ledger.wait_for_writes()
+    primary, standby = wait_until_in_sync(hosts, INSTANCE)
+    third = next(host for host in hosts if host not in (primary, standby))
+    lead_from(third)
+
+with subtest("a live migration swaps primary and standby in sync"):
+    connection = ledger.wait_for_writes()
+    primary, standby = maintain(f"blixard vm move mail --to {standby.name} --live --yes", is_swapped=True)
+    assert ledger.wait_for_writes() is connection
+
+with subtest("so does a move with a restart"):
+    primary, standby = maintain(f"blixard vm move mail --to {standby.name} --no-live --yes", is_swapped=True)
+
+with subtest("a restart stays in sync, and so does a start from a sealed copy"):
+    maintain("blixard vm restart mail", is_swapped=False)
+    maintain("blixard vm stop mail --wait && blixard vm start mail", is_swapped=False)
+
+with subtest("the VM fails over to its source if the target is lost right after a handover"):
+    migrate(third, INSTANCE, standby)
+    fail_over(standby, primary)
+    lead_from(third)
+    assert wait_until_in_sync(hosts, INSTANCE) == (primary, standby)
+
+with subtest("the standby protects the VM while another host is replacing it"):
+    lead_from(standby)
+    # The new standby's relay cannot be reached, so its copy stays incomplete.
+    network.cut([primary.name], [third.name])
+    standby.succeed(f"blixard vm move mail --to {third.name} --no-wait --yes")
+    vm = wait_for("the replacement", lambda: row(status(standby)["vms"], "instance", INSTANCE),
+                  lambda vm: vm["previousStandby"])
+    assert (vm["standby"]["host"], vm["previousStandby"]["host"]) == (third.name, standby.name), vm
+    assert vm["standby"]["state"] != vm["previousStandby"]["state"] == "in-sync", vm
+    ledger.wait_for_writes(records=64)
+    fail_over(primary, standby)
+    ledger.check()
