@@ -5,23 +5,17 @@ from QEMU's STOP event on the source until its RESUME event on the target. The t
 """
 
 import socket
-from concurrent.futures import ThreadPoolExecutor
-
-from qmp import Monitor
+from functools import partial
 
 ROUNDS = int(os.environ.get("BLIXARD_ROUNDS", "7"))
-ROUND_TIMEOUT = 120
-PORT = 4444
-LIMITS = {"downtime-limit": 100, "max-bandwidth": 100 << 20}
 WORKLOAD = "yes | head -c 4m > /a; while :; do dd if=/a of=/b bs=1M conv=notrunc 2> /dev/null; sleep 0.1; done\n"
-MANAGED, UNMANAGED = "/var/lib/blixard/vms/cache-0", "/run/by-hand"
+MANAGED = "/var/lib/blixard/vms/cache-0"
 
 
 def add_runners(host):
     """Returns the runner of the cluster's guest, and that of the other."""
     data = host.succeed("head -c 768M < <(yes) > /var/tmp/data && nix-store --add /var/tmp/data && rm /var/tmp/data").strip()
-    arguments = (f"-device loader,file={data},addr=0x8000000,force-raw=on -chardev file,id=rig,path=/dev/null "
-                 "-chardev socket,id=events,path=events.sock,server=on,wait=off -mon chardev=events,mode=control")
+    arguments = f"-device loader,file={data},addr=0x8000000,force-raw=on {OBSERVED}"
     console = "socket,id=stdio,path=console.sock,server=on,wait=off,logfile=console.log"
     edits = (f"/BLIXARD_INCOMING/d; s/-m 128M/-m 1024M/; s|-chardev socket,id=rig,[^ ]*|{arguments}|; "
              f"s|stdio,id=stdio,signal=off|{console}|")
@@ -30,43 +24,8 @@ def add_runners(host):
     return managed, add_changed_runner(host, managed, "sed -i s/cache-0/by-hand/g bin/*")
 
 
-def start_by_hand(host, arguments=""):
-    host.succeed(f"{unmanaged}/bin/tap-up && install -d -o blixard-vm {UNMANAGED} && systemd-run --collect --unit=by-hand "
-                 f"--uid=blixard-vm --gid=kvm --working-directory={UNMANAGED} {unmanaged}/bin/microvm-run {arguments}")
-
-
-def monitor(host, directory):
-    return Monitor(str(host.path(f"{directory}/events.sock")))
-
-
-def migrate_by_hand(source, target):
-    """Returns the pause and the total time in seconds."""
-    sender, began = monitor(source, UNMANAGED), time.monotonic()
-    start_by_hand(target, f"-incoming tcp:0.0.0.0:{PORT}")
-    receiver = monitor(target, UNMANAGED)
-    sender.execute("migrate-set-parameters", LIMITS)
-    sender.execute("migrate", {"uri": f"tcp:{host_address(target)}:{PORT}"})
-    pause, total = receiver.wait_for_event("RESUME") - sender.wait_for_event("STOP"), time.monotonic() - began
-    source.succeed(f"systemctl stop by-hand && {unmanaged}/bin/tap-down")
-    return pause, total
-
-
-def migrate_by_cluster(source, target):
-    sender, began = monitor(source, MANAGED), time.monotonic()
-    with ThreadPoolExecutor() as pool:
-        receiver = pool.submit(monitor, target, MANAGED)
-        alpha.succeed(f"blixard vm move cache --to {target.name} --live --yes", timeout=ROUND_TIMEOUT)
-    total = time.monotonic() - began
-    assert wait_for_no_migration([source, target], "cache-0") is target
-    return receiver.result().wait_for_event("RESUME") - sender.wait_for_event("STOP"), total
-
-
-def host_address(host):
-    return row(status(alpha)["nodes"], "name", host.name)["address"].rpartition(":")[0]
-
-
 def compare(pause_gate):
-    sides = {"blixard": migrate_by_cluster, "by hand": migrate_by_hand}
+    sides = {"blixard": partial(migrate_by_cluster, "cache-0"), "by hand": partial(migrate_by_hand, unmanaged)}
     pauses, totals = {side: [] for side in sides}, {side: [] for side in sides}
     for _ in range(ROUNDS):
         time_limit(ROUND_TIMEOUT)
@@ -90,7 +49,7 @@ spec = manifest(alpha)["vms"]["web"] | {"runners": [managed], "memoryMiB": 1024,
 apply(alpha, manifest(alpha) | {"vms": {"cache": spec}})
 if wait_for_vm(workers, "cache-0") is epsilon:
     workers.reverse()
-start_by_hand(workers[0])
+start_by_hand(unmanaged, workers[0])
 for directory in (MANAGED, UNMANAGED):
     workers[0].wait_until_succeeds(f"grep 'built-in shell' {directory}/console.log", timeout=MAX_WAIT)
 

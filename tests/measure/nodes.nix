@@ -6,6 +6,7 @@ let
     resources = {
       cpus = 512;
       memory_mib = 65536;
+      disk_mib = 16384;
     };
   };
 in

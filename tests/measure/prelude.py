@@ -1,9 +1,20 @@
 """What parts share, after the scenarios' prelude."""
 
 import shlex
+from concurrent.futures import ThreadPoolExecutor
+
+from qmp import Monitor
 
 servers = [alpha, beta, gamma]
 IDLE = {"microvm-run": "#!/bin/sh\nexec sleep infinity\n", "microvm-shutdown": "#!/bin/sh\nkill $MAINPID\n"}
+ROUND_TIMEOUT = 120
+# A guest that is migrated by hand has this directory, this port, and Blixard's default limits.
+UNMANAGED = "/run/by-hand"
+PORT = 4444
+LIMITS = {"downtime-limit": 100, "max-bandwidth": 100 << 20}
+# Replaces a runner's connection to the rig by a monitor for its events.
+OBSERVED = ("-chardev file,id=rig,path=/dev/null "
+            "-chardev socket,id=events,path=events.sock,server=on,wait=off -mon chardev=events,mode=control")
 
 
 def idle_runners(host, count):
@@ -37,3 +48,40 @@ def start_cluster():
     start_all()
     wait_for_cluster(servers)
     wait_for("the workers", lambda: [node["name"] for node in status(alpha)["nodes"]], lambda seen: len(seen) == len(machines))
+
+
+def start_by_hand(runner, host, arguments=""):
+    host.succeed(f"{runner}/bin/tap-up && install -d -o blixard-vm {UNMANAGED} && systemd-run --collect --unit=by-hand "
+                 f"--uid=blixard-vm --gid=kvm --working-directory={UNMANAGED} {runner}/bin/microvm-run {arguments}")
+
+
+def monitor(host, directory):
+    return Monitor(str(host.path(f"{directory}/events.sock")))
+
+
+def migrate_by_hand(runner, source, target):
+    """Returns the pause and the total time in seconds."""
+    sender, began = monitor(source, UNMANAGED), time.monotonic()
+    start_by_hand(runner, target, f"-incoming tcp:0.0.0.0:{PORT}")
+    receiver = monitor(target, UNMANAGED)
+    sender.execute("migrate-set-parameters", LIMITS)
+    sender.execute("migrate", {"uri": f"tcp:{host_address(target)}:{PORT}"})
+    pause, total = receiver.wait_for_event("RESUME") - sender.wait_for_event("STOP"), time.monotonic() - began
+    source.succeed(f"systemctl stop by-hand && {runner}/bin/tap-down")
+    return pause, total
+
+
+def migrate_by_cluster(instance, source, target):
+    """Returns the pause and the total time in seconds."""
+    directory = f"/var/lib/blixard/vms/{instance}"
+    sender, began = monitor(source, directory), time.monotonic()
+    with ThreadPoolExecutor() as pool:
+        receiver = pool.submit(monitor, target, directory)
+        alpha.succeed(f"blixard vm move {instance} --to {target.name} --live --yes", timeout=ROUND_TIMEOUT)
+    total = time.monotonic() - began
+    assert wait_for_no_migration([source, target], instance) is target
+    return receiver.result().wait_for_event("RESUME") - sender.wait_for_event("STOP"), total
+
+
+def host_address(host):
+    return row(status(alpha)["nodes"], "name", host.name)["address"].rpartition(":")[0]

@@ -188,7 +188,13 @@ class NetworkLedger(Ledger):
     """
 
     def _begin(self, hosts: Iterable[Host]) -> None:
+        self._is_closed = False
         threading.Thread(target=self._connect, daemon=True).start()
+
+    def close(self) -> None:
+        """Leaves the guest's address to another ledger."""
+        self._is_closed = True
+        self.runs[-1].connection.shutdown(socket.SHUT_RDWR)
 
     def reconnect(self) -> None:
         """Starts a new run, for which the guest reads all records from its disks."""
@@ -198,7 +204,7 @@ class NetworkLedger(Ledger):
             pass
 
     def _connect(self) -> None:
-        while not self.faults:
+        while not self.faults and not self._is_closed:
             try:
                 connection = socket.create_connection((address(self.instance), PORT), timeout=CONNECT_TIMEOUT)
             except OSError:

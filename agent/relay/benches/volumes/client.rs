@@ -62,8 +62,20 @@ impl Client {
 
     /// Returns the median time in µs of a random read, or a random write and a flush, of 4 KiB.
     pub fn latency(&mut self, command: Command, duration: Duration) -> f64 {
-        let (end, mut times) = (Instant::now() + duration, Vec::new());
-        while Instant::now() < end {
+        let end = Instant::now() + duration;
+        median(&self.times(command, || Instant::now() >= end))
+    }
+
+    /// Returns the 99th percentile in µs of a random write and a flush of 4 KiB.
+    pub fn p99_of_writes(&mut self, is_done: impl Fn() -> bool) -> f64 {
+        let mut times = self.times(Command::Write, is_done);
+        times.sort_by(f64::total_cmp);
+        times[times.len() * 99 / 100]
+    }
+
+    fn times(&mut self, command: Command, is_done: impl Fn() -> bool) -> Vec<f64> {
+        let mut times = Vec::new();
+        while !is_done() {
             let began = Instant::now();
             self.execute(command, fastrand::u64(..self.bytes / 4096) * 4096, 4096);
             if command == Command::Write {
@@ -71,7 +83,7 @@ impl Client {
             }
             times.push(micros(began.elapsed()));
         }
-        median(&times)
+        times
     }
 
     /// Returns the rate in MiB/s of sequential writes of 1 MiB, with four in progress.

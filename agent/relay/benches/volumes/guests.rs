@@ -1,10 +1,11 @@
 //! A guest's IO on a local volume, with QEMU's bare mirror, and with replicas.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use blixard_core::replication::CopyMode;
-use blixard_testkit::bench_report::{Samples, Target};
+use blixard_testkit::bench_report::{Samples, Target, median};
 
 use crate::client::{Client, Command};
 use crate::hosts::Pair;
@@ -64,16 +65,48 @@ pub fn on_disk(options: &Options) -> bool {
         [|client, time| client.latency(Command::Read, time), |client, time| client.latency(Command::Write, time)],
     );
     let rows = [
-        ("4 KiB read, µs", reads, Target::AtMost { threshold: 1.25, goal: 1.05 }),
-        ("4 KiB write and flush, µs", writes, Target::AtMost { threshold: 2.6, goal: 1.6 }),
+        ("4 KiB read, µs", &reads, Target::AtMost { threshold: 1.25, goal: 1.05 }),
+        ("4 KiB write and flush, µs", &writes, Target::AtMost { threshold: 2.0, goal: goal_of_writes(&writes) }),
     ];
     let passed = rows.map(|(title, samples, target)| {
-        print_sides(title, &samples, &SIDES);
-        print_ratio(&samples, ["mirror", "local"], None);
-        print_ratio(&samples, ["synced", "local"], None);
-        print_ratio(&samples, ["replica", "local"], Some(target))
+        print_sides(title, samples, &SIDES);
+        print_ratio(samples, ["mirror", "local"], None);
+        print_ratio(samples, ["synced", "local"], None);
+        print_ratio(samples, ["replica", "mirror"], None);
+        print_ratio(samples, ["replica", "local"], Some(target))
     });
     passed == [true; 2]
+}
+
+/// Returns the ratio to a local volume that is 5 % above that of QEMU's bare mirror.
+fn goal_of_writes(writes: &Samples) -> f64 {
+    let [mirror, local] = ["mirror", "local"].map(|side| median(writes.of(side).expect("each side was measured")));
+    (105.0 * mirror / local).round() / 100.0
+}
+
+/// Compares a guest's slowest writes during a resync that reads all data with those while the copy is in sync.
+pub fn during_resync(options: &Options) -> bool {
+    let size_mib = options.data_mib;
+    let mut pair =
+        Pair::start(&options.disk, CopyMode::Replica, |directory| image::write(directory, size_mib, 0..size_mib));
+    pair.start_guest(options);
+    pair.sync();
+    let mut latencies = Samples::default();
+    for _ in 0..options.rounds {
+        // After a crash of QEMU, nothing is known of the copy.
+        pair.start_guest(options);
+        let mut client = qemu::client(&pair.volumes());
+        let began = Instant::now();
+        thread::scope(|scope| {
+            let resync = scope.spawn(|| pair.sync());
+            latencies.add("resync", client.p99_of_writes(|| resync.is_finished()));
+        });
+        let end = Instant::now() + began.elapsed();
+        latencies.add("in sync", client.p99_of_writes(|| Instant::now() >= end));
+    }
+    image::assert_equal(&pair.volumes(), &pair.copy());
+    print_sides(&format!("p99 of a 4 KiB write and flush on {size_mib} MiB, µs"), &latencies, &["resync", "in sync"]);
+    print_ratio(&latencies, ["resync", "in sync"], Some(Target::AtMost { threshold: 5.0, goal: 2.0 }))
 }
 
 pub fn on_tmpfs(options: &Options) -> bool {

@@ -39,7 +39,7 @@ struct Options {
     /// disk, tmpfs: duration of each side's turn
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
-    /// move, resync: the volume's data
+    /// move, resync, contention: the volume's data
     #[arg(long, default_value_t = 1024)]
     data_mib: u64,
     /// A directory on a disk
@@ -74,6 +74,8 @@ enum Part {
     Move,
     /// The bytes of a resync after a change of 1 %
     Resync,
+    /// The latency of a guest's slowest writes during a resync
+    Contention,
     /// The relays' peak memory with a small and a large volume
     Memory,
 }
@@ -94,6 +96,7 @@ fn main() -> ExitCode {
             Part::Discards => guests::discards(&options),
             Part::Move => copies::moves(&options),
             Part::Resync => copies::resync(&options),
+            Part::Contention => guests::during_resync(&options),
             Part::Memory => copies::memory(&options),
         };
         print_conditions([monitor.end()].iter());
