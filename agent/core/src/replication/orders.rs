@@ -114,10 +114,9 @@ fn standby_order(node: NodeId, state: &State, instance: &Instance, base: Option<
     let primary = instance.volumes_on()?;
     let standby = instance.standby_on(node)?;
     let is_primary_lost = state.node_liveness(primary).is_some_and(|liveness| !liveness.alive);
-    // The previous primary leaves its volumes alone until the copy is installed, unless they may have to take over again.
-    let may_take_over =
-        standby.copy == CopyState::Sealed || (is_primary_lost && state.level() >= Some(super::CONTINUITY_SINCE));
-    if instance.incoming_copy().is_some() && !may_take_over {
+    // The previous primary leaves its volumes alone until the copy is installed, unless they have to take over again.
+    let takes_over = standby.copy == CopyState::Sealed || (standby.copy == CopyState::InSync && is_primary_lost);
+    if instance.incoming_copy().is_some() && !takes_over {
         return None;
     }
     Some(StandbyOrder {

@@ -152,6 +152,7 @@ impl World {
             70..72 => self.confirm_dead(node),
             72..75 => self.restore_during_migration(node),
             75..79 => self.repeat_reports(),
+            79..81 => self.reboot_before_reports(from),
             _ => self.compete(node, from),
         }
     }
@@ -195,6 +196,17 @@ impl World {
         self.log.retain(|command| !command.is_decision() && command.required_sender().is_none());
         self.reports.clear();
         self.hosts.iter_mut().for_each(|host| host.is_dirty = true);
+    }
+
+    /// Reboots the source, and loses all reports on the migration until its agent is back.
+    fn reboot_before_reports(&mut self, from: NodeId) {
+        self.fail(index_of(from), Part::Power, 1);
+        self.fail(index_of(from), Part::Relay, 20);
+        for _ in 0..12 {
+            self.reports.clear();
+            self.log.retain(|command| !matches!(command, Command::ReportMigration { .. }));
+            self.run_rounds(1);
+        }
     }
 
     /// Delivers duplicates of all reports, most of which are on earlier migrations.

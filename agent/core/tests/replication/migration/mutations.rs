@@ -125,7 +125,9 @@ fn a_source_that_resumes_the_guest_without_an_abort_is_detected() {
 
 #[test]
 fn a_source_that_boots_the_guest_without_an_abort_is_detected() {
-    assert_detected(&[Mutation::LauncherIgnoresHold, Mutation::StartsAfterReboot], Invariant::OneGuest);
+    assert_detected(&[Mutation::LauncherIgnoresHold], Invariant::OneGuest);
+    // The handover places the instance on a host without the new boot, before the target can execute the old one.
+    assert_detected(&[Mutation::StartsAfterReboot], Invariant::SameBoot);
 }
 
 #[test]

@@ -91,7 +91,7 @@ fn abandoning_a_copy_that_is_not_installed_sets_the_previous_volumes_aside() {
 }
 
 #[test]
-fn a_previous_primary_keeps_its_order_while_the_new_one_is_lost_before_the_installation() {
+fn a_previous_primary_becomes_the_standby_before_the_installation_only_if_the_new_one_is_lost() {
     let mut fixture = Fixture::with_replica(3);
     fixture.move_db(2);
     fixture.settle();
@@ -99,14 +99,6 @@ fn a_previous_primary_keeps_its_order_while_the_new_one_is_lost_before_the_insta
     assert_eq!(order(&fixture, 1), None);
     fixture.lose_node(2);
     assert!(matches!(order(&fixture, 1), Some(Order::Standby(order)) if order.copy == CopyState::InSync));
-    let attempt = fixture.standby().attempt;
-    fixture.propose(Command::ReportCopy {
-        node: NodeId(1),
-        instance: id("db-0"),
-        attempt,
-        report: CopyReport::Invalidate,
-    });
-    assert!(matches!(order(&fixture, 1), Some(Order::Standby(order)) if order.copy == CopyState::OutOfSync));
 }
 
 #[test]
