@@ -105,7 +105,8 @@ def remove_vm():
     apply(alpha, manifest(alpha) | {"vms": {}})
     wait_for("the VM to be gone", lambda: status(alpha)["vms"], lambda seen: not seen)
     for host in workers:
-        host.wait_until_fails(f"test -e {VMS}/.standby/{INSTANCE}", timeout=MAX_WAIT)
+        # The relay removes its status once it has set its copy aside.
+        host.wait_until_fails(f"test -e /run/blixard/relay/status/{INSTANCE}.json", timeout=MAX_WAIT)
         host.succeed(f"rm -rf {VMS}/{INSTANCE}*")
     wait_for("its volumes to be gone", lambda: alpha.succeed("blixard volume ls --json"), lambda seen: INSTANCE not in seen)
 
