@@ -119,6 +119,7 @@ let
         ./credentials.nix
         ./grow-volumes.nix
         ./saved-files.nix
+        ./store-disk.nix
         {
           blixard = {
             inherit (vm) credentials savedFiles scratchVolumes;

@@ -33,6 +33,14 @@ in
     vm.config = { };
     holds = { entry, guest, ... }: !(entry ? migration) && guest.microvm.qemu.extraArgs == [ ];
   };
+  "a store disk does not depend on hard links, with any other flags" = {
+    vm.config.microvm.storeDiskErofsFlags = [ "-zlzma" ];
+    holds = { guest, ... }: toString guest.microvm.storeDiskErofsFlags == "-zlzma --hard-dereference";
+  };
+  "the store disk of a guest that cannot migrate is unchanged" = {
+    vm.config.microvm.hypervisor = "cloud-hypervisor";
+    holds = { guest, ... }: !lib.elem "--hard-dereference" guest.microvm.storeDiskErofsFlags;
+  };
   "a guest that must migrate may share the store by virtiofs" =
     always { shares = [ (store "virtiofs") ]; }
     // {
