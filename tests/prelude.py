@@ -73,6 +73,12 @@ def wait_for_cluster(hosts, servers=None):
     return wait_for("the hosts to agree on a leader", lambda: cluster_of(hosts), agree)[hosts[0].name]
 
 
+def lead_from(host, hosts):
+    """Makes a host the leader, so that no election outlasts a lease when another host fails on a busy machine."""
+    if wait_for_cluster(hosts)["leader"] != host.name:
+        host.succeed(f"blixard cluster transfer-leader {host.name}", timeout=MAX_WAIT)
+
+
 def wait_for_health(host, timeout=MAX_WAIT):
     """Until the cluster is as declared; its status then."""
     return wait_for("a healthy cluster", lambda: status(host), lambda seen: seen["healthy"], timeout)

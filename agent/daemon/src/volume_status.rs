@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
 use blixard_core::types::{InstanceId, NodeName};
-use blixard_host::run_dir::{FileError, RunDir};
+use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_host::systemd::{Units, UnitsError};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
@@ -76,12 +76,14 @@ pub async fn run<U: Units>(
         });
         // The read fails if the agent is shutting down.
         let Ok((context, disk_problems)) = gathered else { return };
+        let booted_runners = booted_runners(&run_dir, &context.updated);
         let all_jobs = jobs.clone();
         let targets = config.backups.clone();
         let inspect = move || Findings::of(&context, &all_jobs.all(), &targets);
         findings = disk.run(|| tokio::task::spawn_blocking(inspect)).await.unwrap_or(findings);
         let observed = jobs.all();
         let mut report = report(config.name().as_str(), &run_dir, &observed, &findings);
+        report.booted_runners = booted_runners;
         report.problems.splice(..0, disk_problems);
         report.problems.extend(other_problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
         report.problems.truncate(MAX_ENTRIES);
@@ -152,7 +154,22 @@ fn report(host: &str, run_dir: &RunDir, jobs: &[ObservedJob], findings: &Finding
     problems.extend(findings.problems.iter().cloned());
     let is_shown = |job: &&proto::VolumeJob| !job.is_finished() && !job.is_listing();
     let jobs = jobs.iter().map(|job| &job.record.job).filter(is_shown).take(MAX_ENTRIES).cloned().collect();
-    proto::VolumeReport { host: host.to_owned(), jobs, problems, copies, set_aside: findings.set_aside.clone() }
+    proto::VolumeReport {
+        host: host.to_owned(),
+        jobs,
+        problems,
+        copies,
+        set_aside: findings.set_aside.clone(),
+        ..<_>::default()
+    }
+}
+
+fn booted_runners(run_dir: &RunDir, instances: &[InstanceId]) -> Vec<proto::BootedRunner> {
+    let read = |id: &InstanceId| {
+        let runner = run_dir::read(&run_dir.vm_booted(id)).ok()??;
+        Some(proto::BootedRunner { instance: id.to_string(), runner })
+    };
+    instances.iter().filter_map(read).take(MAX_ENTRIES).collect()
 }
 
 /// Returns the queue of a job. The jobs of one queue run in turn, so that they do not saturate the host's disk or compete

@@ -45,7 +45,7 @@ use account::AccountIds;
 use backoff::RestartBackoff;
 use blixard_core::fence::{self, FenceReply, FenceRequest};
 use blixard_core::limits;
-use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, TaskId};
+use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, StorePath, TaskId};
 use blixard_core::unit::{ExitRecord, Incoming};
 use blixard_sys::input;
 use error::{LauncherError, RefusedStart};
@@ -56,6 +56,7 @@ use crate::console::service;
 use crate::disk_watch;
 use crate::fence::{processes_of, send_request};
 use crate::guest::{credentials, login, saved_files, shares, vsock};
+use crate::migration::boot_files::BootFiles;
 use crate::migration::script::QemuScript;
 use crate::net::bridge;
 use crate::net::tap::Taps;
@@ -329,7 +330,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     let mode = request_relay_permission(run_dir, installed)
         .map_err(|source| RefusedStart::CopyInSync { name: name(), source })?;
     let booted = incoming.as_ref().map_or(&installed.unit.runner, |incoming| &incoming.booted);
-    run_dir::write(&run_dir.vm_booted(&installed.unit.instance), booted).map_err(file_error(&name()))?;
+    record_boot(run_dir, &installed.unit.instance, booted).map_err(file_error(&name()))?;
     let reception = incoming.map(|incoming| Reception::open(incoming, &installed.unit.instance, &volumes, &ids));
     let reception = reception.transpose().map_err(|source| LauncherError::Reception { name: name(), source })?;
     for previous_run_file in [RunDir::vm_switch, RunDir::vm_alive, RunDir::vm_failing, RunDir::vm_addresses] {
@@ -379,6 +380,13 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
         eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
     }
     Ok(reception.map_or(Start::Boot(mode), Start::Reception))
+}
+
+/// Records what a migration needs to know about this start.
+fn record_boot(run_dir: &RunDir, instance: &InstanceId, runner: &StorePath) -> Result<(), FileError> {
+    let files = BootFiles::named_in(&Path::new(runner.as_str()).join("bin/microvm-run"));
+    run_dir::write(&run_dir.vm_boot_files(instance), &files)?;
+    run_dir::write(&run_dir.vm_booted(instance), runner)
 }
 
 /// Execs the runner. Returns only on failure.

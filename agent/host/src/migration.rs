@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::run_dir::{self, FileError, RunDir};
 
+pub mod boot_files;
 pub mod script;
 
 const HOLD_SUFFIX: &str = ".hold";

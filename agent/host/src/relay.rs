@@ -112,7 +112,10 @@ pub enum RelayError {
     Orders(FileError),
     #[error("cannot reach the relay\nhint: see `journalctl --unit blixard-relay.service`")]
     Unreachable(#[source] io::Error),
-    #[error("the cluster has not recorded its copy as out of sync\nhint: check that the cluster has a quorum")]
+    #[error(
+        "the cluster has not recorded its copy as out of sync, or the relay does not respond\n\
+         hint: check that the cluster has a quorum; if it has, restart blixard-relay.service"
+    )]
     NotRecorded,
     #[error("{0}")]
     Failed(String),

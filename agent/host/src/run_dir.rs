@@ -130,6 +130,10 @@ impl RunDir {
     pub fn vm_booted(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.booted"))
     }
+    /// Holds the [`BootFiles`](crate::migration::boot_files::BootFiles) of the VM's last start.
+    pub fn vm_boot_files(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.opened"))
+    }
     /// Holds the result of the last live switch since the VM was started.
     pub fn vm_switch(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.switch"))

@@ -209,6 +209,7 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_clock_behind,
             RunDir::vm_login,
             RunDir::vm_booted,
+            RunDir::vm_boot_files,
             RunDir::vm_switch,
             RunDir::vm_alive,
             RunDir::vm_failing,

@@ -1062,6 +1062,16 @@ pub struct VolumeReport {
     pub copies: ::prost::alloc::vec::Vec<RelayStatus>,
     #[prost(message, repeated, tag = "5")]
     pub set_aside: ::prost::alloc::vec::Vec<SetAsideCopy>,
+    #[prost(message, repeated, tag = "6")]
+    pub booted_runners: ::prost::alloc::vec::Vec<BootedRunner>,
+}
+/// The runner that an updated guest's hypervisor was started from. The cluster's state does not show a restart.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BootedRunner {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub runner: ::prost::alloc::string::String,
 }
 /// A directory of volumes that are no longer used, and that only an operator deletes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

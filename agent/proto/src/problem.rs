@@ -119,7 +119,7 @@ problem_codes! {
     WritesWaiting = "writes-waiting", Error;
     MoveStuck = "move-stuck", Error;
     MigrationStuck = "migration-stuck", Error;
-    BootedRunnerMissing = "booted-runner-missing", Notice;
+    RunnerMissing = "runner-missing", Notice;
     SavedFilesTooLarge = "saved-files-too-large", Error;
     TaskStuck = "task-stuck", Error;
     TaskClockSkew = "task-clock-skew", Notice;

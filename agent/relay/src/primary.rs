@@ -174,7 +174,7 @@ impl<'a> Primary<'a> {
         self.follow_order();
         let mailbox = Arc::clone(&self.worker.mailbox);
         // Requests are taken first, so that they are judged by a state of the hypervisor that is no older than they are.
-        let verifying = mailbox.lock().verifying.take();
+        let verifying = if self.is_reconnecting() { None } else { mailbox.lock().verifying.take() };
         let starting = std::mem::take(&mut mailbox.lock().starting);
         self.guest.is_launcher_waiting = !starting.is_empty();
         self.watch_guest();
@@ -289,13 +289,14 @@ impl<'a> Primary<'a> {
         let is_mirrored = self.is_mirrored();
         let to_reopen = self.replicas.iter().find(|replica| is_mirrored && replica.needs_reopening());
         let reopening = to_reopen.map(|replica| (replica.order.attempt, CopyReport::Invalidate));
+        let stall_timeout = self.worker.settings().stall_timeout;
         // A claim that is not stored would not bind the next process.
         let is_stored = self.stored.as_ref() == Some(&self.state);
         let report = self.replicas.iter().find_map(|replica| {
             let claim = replica.guard.report(replica.order.copy).filter(|_| is_stored);
-            claim.or_else(|| Some((replica.order.attempt, replica.outcome()?)))
+            claim.or_else(|| Some((replica.order.attempt, replica.outcome(stall_timeout)?)))
         });
-        let shown_after = self.worker.settings().stall_timeout + WAIT_SHOWN_AFTER;
+        let shown_after = stall_timeout + WAIT_SHOWN_AFTER;
         let mut stalls = self.replicas.iter().filter_map(|replica| replica.stalled_since);
         let writes_wait = stalls.any(|since| since.elapsed() >= shown_after);
         // The cluster shows the successor as the standby.

@@ -105,7 +105,7 @@ impl Relay {
         control.set_nonblocking(true)?;
         let (mut listener, mut busy_at, mut loaded_at) = (None, Instant::now(), None::<Instant>);
         let mut is_receiver = false;
-        while !shared.mailbox.lock().is_stopping && busy_at.elapsed() < shared.idle_timeout() {
+        while !shared.mailbox.lock().is_stopping {
             if loaded_at.is_none_or(|at| at.elapsed() >= TICK) {
                 (is_receiver, loaded_at) = (shared.load_orders(), Some(Instant::now()));
             }
@@ -121,6 +121,8 @@ impl Relay {
             let has_workers = !lock(&shared.workers).is_empty();
             if shared.clients.load(Ordering::Relaxed) > 0 || has_workers || !lock(&shared.migrators).is_empty() {
                 busy_at = Instant::now();
+            } else if busy_at.elapsed() >= shared.idle_timeout() {
+                break;
             }
             let sockets = [Some(control.as_fd()), listener.as_ref().map(TcpListener::as_fd)].into_iter().flatten();
             if shared.mailbox.wait(sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)), TICK) {

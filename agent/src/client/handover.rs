@@ -140,7 +140,9 @@ impl Handover<'_> {
         let Self { name, to, .. } = self;
         match self.failure(options).await {
             Some(why) => format!("cannot move {name} to {to}: {why}"),
-            None => format!("the move of {name} to {to} was cancelled\nhint: see `blixard events --vm {name}`"),
+            None => format!(
+                "the move of {name} to {to} was cancelled, or {to} can no longer run it\nhint: see `blixard explain {name}`"
+            ),
         }
     }
 

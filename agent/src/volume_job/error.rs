@@ -20,6 +20,8 @@ pub enum JobError {
          if that host is lost"
     )]
     Elsewhere { instance: InstanceId, node: String },
+    #[error("{instance} has moved to {node} meanwhile, with its volumes as they were\nhint: run the command again")]
+    Moved { instance: InstanceId, node: String },
     #[error(
         "the volumes of {instance} are on {node}\nhint: first run `blixard vm move {instance} --to {host}`, or \
          `blixard node confirm-dead {node}` if that host is lost"
@@ -50,8 +52,8 @@ pub enum JobError {
     )]
     NoSnapshot(InstanceId),
     #[error(
-        "snapshot {name} is on {host}, which is unreachable\nhint: start or upgrade {host}, or choose another snapshot \
-         from `blixard volume snapshots`"
+        "snapshot {name} is on {host}, which is unreachable\nhint: start or upgrade {host}; `blixard volume snapshots` \
+         shows where each snapshot is"
     )]
     SnapshotUnreachable { name: String, host: String },
     #[error("the snapshot is on {host}, which has not deleted it: {message}")]

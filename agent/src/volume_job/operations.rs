@@ -1,7 +1,7 @@
 //! Carries out a job's operation, and describes its outcome.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_core::types::StorePath;
 use blixard_daemon::config::Config;
@@ -9,6 +9,7 @@ use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::volumes::catalog::BackupMetadata;
 use blixard_host::volumes::declared::word;
+use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::guest::{Guest as _, RunState};
 use blixard_host::volumes::verify::Verdict;
 use blixard_proto::api as proto;
@@ -29,6 +30,9 @@ pub fn is_configured(config: &Config, directory: &Path) -> bool {
         |configured: &Path| configured.canonicalize().is_ok_and(|real| directory.canonicalize().ok() == Some(real));
     config.backups.directory.as_deref().is_some_and(|configured| configured == directory || is_same(configured))
 }
+
+/// The time in which a host reports a new directory of volumes.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Job {
     pub(super) fn perform(&self) -> Result<Outcome, JobError> {
@@ -52,7 +56,8 @@ impl Job {
             VolumeOperation::Verify => self.verify(),
             VolumeOperation::VerifyStandby => self.verify_standby(),
             VolumeOperation::ListBackups => self.list(&self.target()?),
-            VolumeOperation::Snapshot => self.snapshot(),
+            // A migration has the claim until the volumes have left.
+            VolumeOperation::Snapshot => self.snapshot().or_else(|error| self.explain_by_move(error)),
             VolumeOperation::ListSnapshots => self.list_snapshots(),
             VolumeOperation::DeleteSnapshot => self.delete_snapshot(),
             VolumeOperation::DeleteCopy => self.delete_copy(),
@@ -67,6 +72,16 @@ impl Job {
         }
     }
 
+    /// Replaces the error of a job that has found no volumes because they have moved.
+    fn explain_by_move(&self, error: JobError) -> Result<Outcome, JobError> {
+        if matches!(error, JobError::Operation(OperationError::NoVolumes(_)))
+            && let Err(moved @ JobError::Moved { .. }) = self.ensure_not_moved()
+        {
+            return Err(moved);
+        }
+        Err(error)
+    }
+
     /// Fails if `runner` has its volumes on shared storage. Any local images are then leftovers that it does not use.
     pub(super) fn ensure_not_shared(&self, runner: &str) -> Result<(), JobError> {
         let Ok(Some(storage)) = SharedStorage::of_runner(Path::new(runner)) else { return Ok(()) };
@@ -76,6 +91,15 @@ impl Job {
     /// Returns the name of the requested backup or snapshot.
     pub(super) fn name(&self) -> Option<&str> {
         Some(self.spec.name.as_str()).filter(|name| !name.is_empty())
+    }
+
+    /// Like [`Self::rollback_runner`], which the cluster shows only once this host has reported volumes that have moved here.
+    pub(super) fn await_rollback_runner(&self) -> Result<StorePath, JobError> {
+        let began = Instant::now();
+        while self.cluster.volumes(&self.instance)?.is_empty() && began.elapsed() < REPORT_TIMEOUT {
+            self.pause_briefly()?;
+        }
+        self.rollback_runner()?.ok_or(JobError::NoRollback)
     }
 
     /// Returns the runner that a rollback of the VM would give the instance.

@@ -89,7 +89,7 @@ impl Job {
                 shown.is_none_or(|shown| shown.node.is_empty() && shown.state() == Some(InstanceState::Stopped))
             });
             // A drain may have moved the instance to its standby, where it has started with the previous volumes.
-            if let Err(error @ JobError::Elsewhere { .. }) = self.ensure_not_moved() {
+            if let Err(error @ JobError::Moved { .. }) = self.ensure_not_moved() {
                 return Err(error);
             }
             if is_idle && suits_any_runner {

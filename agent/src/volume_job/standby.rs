@@ -61,6 +61,6 @@ impl Job {
     pub(super) fn ensure_not_moved(&self) -> Result<(), JobError> {
         let home = self.cluster.instance(&self.instance)?.map(|shown| shown.volumes_host);
         let other = home.filter(|node| !node.is_empty() && node != self.config.name().as_str());
-        other.map_or(Ok(()), |node| Err(JobError::Elsewhere { instance: self.instance.clone(), node }))
+        other.map_or(Ok(()), |node| Err(JobError::Moved { instance: self.instance.clone(), node }))
     }
 }

@@ -124,6 +124,22 @@ async fn a_drain_moves_volumes_only_on_request_and_waits_for_the_last_pass() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_drain_is_not_complete_while_the_standby_cannot_take_its_instance() {
+    let cluster = Cluster::start(2).await;
+    cluster.sync(ALPHA).await;
+    cluster.until("status", "replica on beta: in sync").await;
+    assert_says(&cluster.run("node drain alpha --no-wait").await, 0, &[]);
+    cluster.until("vm ls", "db-0 pending").await;
+    cluster.set_status(BETA, &Status { error: Some("the disk is full".to_owned()), ..Status::default() });
+    let cause = "db-0 is down, and cannot start on beta: beta reports: the disk is full";
+    assert_says(&cluster.until("status", cause).await, 1, &["`blixard node uncordon alpha`"]);
+    assert_says(&cluster.run("node drain alpha --timeout 1s").await, 1, &[cause]);
+    let draining = cluster.spawn("node drain alpha");
+    cluster.take_over(BETA).await;
+    assert_says(&finish(draining).await, 0, &["alpha is empty"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_timeout_of_a_drain_counts_from_the_last_progress_of_a_copy() {
     const TIMEOUT: Duration = Duration::from_secs(4);
     let cluster = Cluster::start(1).await;

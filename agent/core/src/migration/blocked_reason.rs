@@ -65,8 +65,8 @@ pub enum BlockedReason {
     Failed,
     /// Under KVM a guest sees its host's vendor with any model, and its kernel has set itself up for that.
     CpuVendor(NodeName),
-    /// This target reports that it lacks the runner that the guest booted from. The state never has this reason.
-    BootedRunnerMissing(NodeName),
+    /// This target reports that it cannot fetch a runner of the guest. The state never has this reason.
+    RunnerMissing(NodeName),
 }
 
 /// A hint is on a line of its own.
@@ -102,10 +102,9 @@ impl fmt::Display for BlockedReason {
                 )
             }
             Self::CpuVendor(host) => return write!(f, "the CPU of {host} is from another vendor"),
-            Self::BootedRunnerMissing(host) => (
-                format!("{host} cannot fetch the runner that it booted from"),
-                "`blixard status` shows how to copy it".to_owned(),
-            ),
+            Self::RunnerMissing(host) => {
+                (format!("{host} cannot fetch its runner"), "`blixard status` shows how to copy it".to_owned())
+            }
             Self::Failed => ("its migration has failed".to_owned(), "`blixard events` shows why".to_owned()),
         };
         write!(f, "{cause}\nhint: {hint}")

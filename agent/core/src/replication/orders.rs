@@ -49,6 +49,9 @@ pub struct PrimaryOrder {
     /// Whether the standby is being drained, so that it probably does not return soon after a lost connection.
     #[serde(default)]
     pub is_standby_draining: bool,
+    /// Whether the instance is down until the standby has sealed its replica. A failure report would end that move.
+    #[serde(default)]
+    pub awaits_seal: bool,
     /// The standby that replaces this one once it is in sync. A relay of release 0.1.0 ignores it.
     #[serde(default)]
     pub successor: Option<Box<Self>>,
@@ -149,6 +152,7 @@ fn primary_order(state: &State, instance: &Instance, standby: &Standby) -> Prima
         },
         continues: standby.continues,
         is_standby_draining: state.is_evacuating(standby.node),
+        awaits_seal: state.awaits_seal(standby, is_placed),
         successor: None,
     }
 }

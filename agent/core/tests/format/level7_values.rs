@@ -145,7 +145,7 @@ fn reasons() -> Vec<BlockedReason> {
         BlockedReason::Cpu(parse("beta"), 3),
         BlockedReason::Failed,
         BlockedReason::CpuVendor(parse("beta")),
-        BlockedReason::BootedRunnerMissing(parse("beta")),
+        BlockedReason::RunnerMissing(parse("beta")),
     ]
 }
 

@@ -19,6 +19,8 @@ use tokio::task::JoinSet;
 use crate::api::{ApiRouter, Service};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The same after a failed fetch. A move that follows an operator's copy must not be planned as a restart.
+const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Why a runner could not be fetched, and when.
@@ -30,8 +32,9 @@ pub async fn run<U: Units>(host: NodeName, units: Arc<U>, api: Service, problems
     let mut failures = Failures::new();
     let mut fetching = JoinSet::new();
     loop {
+        let interval = if failures.is_empty() { POLL_INTERVAL } else { FAST_POLL_INTERVAL };
         tokio::select! {
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = tokio::time::sleep(interval) => {}
             Some(Ok((runner, Err(why)))) = fetching.join_next() => drop(failures.insert(runner, (why, Instant::now()))),
         }
         // Without a server, or with an older one, the roots stay as they are.
@@ -45,10 +48,8 @@ pub async fn run<U: Units>(host: NodeName, units: Arc<U>, api: Service, problems
                 continue;
             }
         };
-        // A migration fetches the current runner as any start does.
-        let updated = guests.iter().filter(|guest| guest.is_target && guest.booted != guest.current);
-        let needed = updated.filter_map(|guest| Some((absent.iter().find(|one| one.as_str() == guest.booted)?, guest)));
-        let needed: BTreeMap<_, _> = needed.collect();
+        let needed: BTreeMap<_, _> =
+            absent.iter().filter_map(|runner| Some((runner, guest_that_needs(&guests, runner)?))).collect();
         failures.retain(|runner, _| needed.contains_key(runner));
         let is_due =
             |runner: &&&StorePath| failures.get(**runner).is_none_or(|(_, at)| at.elapsed() >= FETCH_RETRY_INTERVAL);
@@ -60,7 +61,8 @@ pub async fn run<U: Units>(host: NodeName, units: Arc<U>, api: Service, problems
                 (runner, fetched)
             });
         }
-        let found: Vec<_> = failures.iter().map(|(runner, (why, _))| problem(&host, needed[runner], why)).collect();
+        let found: Vec<_> =
+            failures.iter().map(|(runner, (why, _))| problem(&host, needed[runner], runner, why)).collect();
         problems.send_if_modified(|known| std::mem::replace(known, found.clone()) != found);
     }
 }
@@ -73,12 +75,24 @@ fn parse(guest: &proto::GuestRunners) -> Option<GuestRunners> {
     })
 }
 
-fn problem(host: &NodeName, guest: &proto::GuestRunners, why: &str) -> Problem {
-    let proto::GuestRunners { instance, booted, .. } = guest;
+/// Returns a guest that could migrate here if this host had `runner`.
+fn guest_that_needs<'a>(guests: &'a [proto::GuestRunners], runner: &StorePath) -> Option<&'a proto::GuestRunners> {
+    guests.iter().find(|guest| guest.is_target && (guest.booted == runner.as_str() || guest.current == runner.as_str()))
+}
+
+fn problem(host: &NodeName, guest: &proto::GuestRunners, runner: &StorePath, why: &str) -> Problem {
+    let instance = &guest.instance;
+    let mut hint = format!("run `nix-copy-closure --to {host} {runner}` on its host");
+    let missing = if guest.current == runner.as_str() {
+        "its runner"
+    } else {
+        hint = format!("{hint}, or `blixard vm restart {instance}`");
+        "the runner that it booted from"
+    };
     Problem::new(
-        ProblemCode::BootedRunnerMissing,
+        ProblemCode::RunnerMissing,
         Subject::Instance(instance),
-        format!("{instance} cannot migrate live to {host}, which lacks the runner that it booted from: {why}"),
-        format!("run `nix-copy-closure --to {host} {booted}` on its host, or `blixard vm restart {instance}`"),
+        format!("{instance} cannot migrate live to {host}, which lacks {missing}: {why}"),
+        hint,
     )
 }

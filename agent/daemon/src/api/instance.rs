@@ -137,7 +137,9 @@ impl Target {
 
     fn unknown(&self) -> Status {
         match self {
-            Self::Host(name) => Status::not_found(format!("host {name} is no longer in this cluster")),
+            Self::Host(name) => Status::not_found(format!(
+                "host {name} is not in this cluster; hint: `blixard node ls` lists the hosts"
+            )),
             Self::Instance(instance) => Status::failed_precondition(format!(
                 "{instance} is not placed on any host; hint: run `blixard explain {instance}` to see why"
             )),

@@ -367,7 +367,8 @@ impl proto::api_server::Api for Api {
         request: Request<proto::ListGuestRunnersRequest>,
     ) -> Result<Response<proto::ListGuestRunnersReply>, Status> {
         let host = parse(&request.into_inner().host)?;
-        let guests = self.read(|state, _| view::migrations::guest_runners(state, &host))?;
+        let reports = self.volume_reports.borrow().clone();
+        let guests = self.read(|state, _| view::migrations::guest_runners(state, &reports, &host))?;
         let guests = guests.ok_or_else(|| Status::not_found(format!("host {host} is not in this cluster")))?;
         Ok(Response::new(proto::ListGuestRunnersReply { guests }))
     }

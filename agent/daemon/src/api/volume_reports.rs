@@ -51,12 +51,17 @@ pub(super) fn relays(reports: &VolumeReports) -> Relays {
 pub(super) fn missing_runners(reports: &VolumeReports) -> MissingRunners {
     let mut missing = MissingRunners::new();
     for (host, (_, report)) in reports.iter().filter(|(_, (received, _))| received.elapsed() < EXPIRY) {
-        let problems =
-            report.problems.iter().filter(|problem| problem.code == ProblemCode::BootedRunnerMissing.as_str());
+        let problems = report.problems.iter().filter(|problem| problem.code == ProblemCode::RunnerMissing.as_str());
         let instances = problems.filter_map(|problem| problem.subject.as_ref()?.name.parse().ok());
         missing.extend(instances.map(|instance| (host.clone(), instance)));
     }
     missing
+}
+
+/// Returns the runner that the guest of `instance` on `host` has booted from, if the host reports it.
+pub(super) fn booted_runner<'a>(reports: &'a VolumeReports, host: &NodeName, instance: &str) -> Option<&'a str> {
+    let (_, report) = reports.get(host).filter(|(received, _)| received.elapsed() < EXPIRY)?;
+    report.booted_runners.iter().find(|booted| booted.instance == instance).map(|booted| booted.runner.as_str())
 }
 
 /// Returns whether a host reports that the disk of an instance has failed.
@@ -94,7 +99,11 @@ pub(super) fn describe_set_aside(reports: &VolumeReports, volumes: &mut [proto::
 
 /// Returns whether a report has nothing to show.
 pub fn is_empty(report: &proto::VolumeReport) -> bool {
-    report.jobs.is_empty() && report.problems.is_empty() && report.copies.is_empty() && report.set_aside.is_empty()
+    entry_counts(report).iter().all(|count| *count == 0)
+}
+
+fn entry_counts(report: &proto::VolumeReport) -> [usize; 5] {
+    [report.jobs.len(), report.problems.len(), report.copies.len(), report.set_aside.len(), report.booted_runners.len()]
 }
 
 fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::VolumeReport) {
@@ -114,8 +123,7 @@ fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::
 impl Api {
     pub(super) fn receive_volume_report(&self, report: proto::VolumeReport) -> Result<(), Status> {
         let host: NodeName = parse(&report.host)?;
-        let counts = [report.jobs.len(), report.problems.len(), report.copies.len(), report.set_aside.len()];
-        if counts.iter().any(|count| *count > MAX_ENTRIES) {
+        if entry_counts(&report).iter().any(|count| *count > MAX_ENTRIES) {
             return Err(Status::invalid_argument(format!("a volume report has at most {MAX_ENTRIES} entries")));
         }
         if self.read(|state, _| state.node_named(&host).is_none())? {

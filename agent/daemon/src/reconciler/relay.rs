@@ -116,12 +116,16 @@ impl RelayLink {
             if (is_outdated && (is_needed || announced.is_some())) || (is_needed && socket.is_none()) {
                 match self.announce(socket.take()).await {
                     Ok(connected) => (socket, has_leftovers) = (Some(connected).filter(|_| is_needed), false),
-                    Err(error) if is_outdated => tracing::warn!(%error, "cannot reach the relay"),
+                    Err(error) if is_outdated => {
+                        tracing::warn!(%error, "cannot reach the relay");
+                        // The relay must also learn that its last order has ended.
+                        has_leftovers = true;
+                    }
                     Err(_) => {}
                 }
             }
             let has_proposed = self.report(orders.as_ref()).await;
-            let retries = has_proposed || orders.is_none() || (is_needed && socket.is_none());
+            let retries = has_proposed || orders.is_none() || ((is_needed || has_leftovers) && socket.is_none());
             announced = orders.filter(|_| is_needed);
             tokio::select! {
                 result = changes.changed() => if result.is_err() { return },
@@ -199,7 +203,7 @@ fn is_news(order: &Order, attempt: Attempt, report: &CopyReport) -> bool {
             _ if order.attempt != attempt => false,
             CopyReport::InSync => !order.copy.is_current(),
             CopyReport::Precopied => order.copy == OutOfSync,
-            CopyReport::Failed(_) => order.may_fail,
+            CopyReport::Failed(_) => order.may_fail || order.awaits_seal,
             CopyReport::Faulty(is_faulty) => order.copy.is_behind() && order.is_faulty != *is_faulty,
             _ => matches!(report, CopyReport::Invalidate | CopyReport::Reopen),
         }),

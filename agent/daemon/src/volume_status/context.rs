@@ -16,6 +16,8 @@ pub struct Context {
     pub instances: Vec<InstanceId>,
     /// Those of `instances` that have started here with their current declaration.
     pub started: Vec<StartedInstance>,
+    /// The instances here whose guests may have been updated live.
+    pub updated: Vec<InstanceId>,
 }
 
 pub struct StartedInstance {
@@ -42,6 +44,9 @@ impl Context {
             has_started.then(|| StartedInstance { id: id.clone(), runner, disk_mib: placement.request.disk_mib })
         });
         let started = started.collect();
-        Self { host: state.name_of(node), volumes: volumes.clone(), instances, started }
+        let is_updated =
+            |id: &&InstanceId| state.running_placement(id).is_some_and(|placed| !placed.replaced_runners.is_empty());
+        let updated = state.placed_on(node).filter(is_updated).cloned().collect();
+        Self { host: state.name_of(node), volumes: volumes.clone(), instances, started, updated }
     }
 }

@@ -116,7 +116,7 @@ impl<N: NixStore> Runners<N> {
     }
 
     /// Keeps the runners that `guests` on any host have booted or switched to, as far as this host has them, and
-    /// releases those of all other guests. Returns the booted runners that it lacks.
+    /// releases those of all other guests. Returns the runners that it lacks.
     ///
     /// A guest may still have files of every system since its boot open, so each current runner gets a root of its own.
     pub async fn keep_for_guests(&self, guests: &[GuestRunners]) -> Result<Vec<StorePath>, NixError> {
@@ -130,16 +130,18 @@ impl<N: NixStore> Runners<N> {
                 self.nix.remove_root(root).await?;
             }
         }
-        let is_present = |runner: &StorePath| nix::is_complete(Path::new(runner.as_str()));
+        let mut absent = Vec::new();
         for guest in guests {
-            for runner in [&guest.booted, &guest.current] {
+            for runner in BTreeSet::from([&guest.booted, &guest.current]) {
                 let root = prefix(guest) + hash_of(runner);
-                if !roots.contains(&root) && is_present(runner) {
+                if !nix::is_complete(Path::new(runner.as_str())) {
+                    absent.push(runner.clone());
+                } else if !roots.contains(&root) {
                     self.nix.add_root(&root, runner).await?;
                 }
             }
         }
-        Ok(guests.iter().map(|guest| &guest.booted).filter(|booted| !is_present(booted)).cloned().collect())
+        Ok(absent)
     }
 
     /// Removes the GC roots of an instance's current runner and of the runner that it booted with.

@@ -176,6 +176,7 @@ impl Pair {
             is_faulty: false,
             continues: None,
             is_standby_draining: false,
+            awaits_seal: false,
             successor: None,
             bandwidth_mib: None,
         }));

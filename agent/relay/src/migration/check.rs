@@ -7,6 +7,7 @@ use blixard_core::migration::{Failure, Order};
 use blixard_core::types::StorePath;
 use blixard_host::disk_watch::file_systems::PROBE_INTERVAL;
 use blixard_host::guest::saved_files;
+use blixard_host::migration::boot_files::BootFiles;
 use blixard_host::run_dir;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::volumes::declared::word;
@@ -62,6 +63,15 @@ impl Migrator {
         if let Some(image) = drives::writable_images(&mut monitor).map_err(failed)?.iter().find(|one| !follows(one)) {
             return unsupported(format!(
                 "its disk {} would stay on this host\nhint: declare it in microvm.volumes, with a relative path",
+                word(image)
+            ));
+        }
+        let files: BootFiles =
+            run_dir::read(&self.run_dir().vm_boot_files(&self.instance)).map_err(failed)?.unwrap_or_default();
+        let read_only = drives::read_only_images(&mut monitor).map_err(failed)?;
+        if let Some(image) = read_only.iter().find(|image| files.is_replaced(image)) {
+            return unsupported(format!(
+                "its read-only disk {} has been replaced or removed since it started\nhint: restart the VM once",
                 word(image)
             ));
         }

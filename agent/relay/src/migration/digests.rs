@@ -83,3 +83,34 @@ fn blank_erofs_uuid(start: &mut [u8]) {
         start[EROFS_UUID].fill(0);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn a_huge_disk_is_read_only_until_the_migration_is_cancelled() {
+        let directory = tempfile::tempdir().unwrap();
+        let run_dir = RunDir::new(directory.path());
+        let disk = directory.path().join("store.erofs");
+        File::create(&disk).unwrap().set_len(1 << 40).unwrap();
+        let chunks_left = Cell::new(3);
+        let digest = digest_of(&run_dir, &disk, || chunks_left.replace(chunks_left.get() - 1) > 0);
+        assert_eq!(digest.unwrap(), None);
+        assert!(!run_dir.disk_digests().exists());
+    }
+
+    #[test]
+    fn a_disk_that_cannot_be_read_to_its_end_has_no_digest() {
+        let directory = tempfile::tempdir().unwrap();
+        let run_dir = RunDir::new(directory.path());
+        let disk = directory.path().join("store.erofs");
+        let file = File::create(&disk).unwrap();
+        file.set_len(2 * CHUNK_BYTES).unwrap();
+        let digest = digest_of(&run_dir, &disk, || file.set_len(CHUNK_BYTES).is_ok());
+        assert_eq!(digest.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert!(!run_dir.disk_digests().exists());
+    }
+}

@@ -80,7 +80,7 @@ impl Hardware {
             None => Ok(()),
             Some((path, _)) => Err(refusal(&format!(
                 "the read-only disk {} has other contents on the target\n\
-                 hint: build the VM on one machine and copy it to all hosts; until then, move it with --no-live",
+                 hint: build the VM on one machine and copy it to all hosts",
                 word(path)
             ))),
         }

@@ -21,6 +21,9 @@ use crate::wire::Lineage;
 /// A stopped instance waits this long for the target of its move to become reachable.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A stopped instance waits this many stall timeouts for the target of its move to seal its copy.
+const SEAL_TIMEOUT_FACTOR: u32 = 6;
+
 /// A guest's write that waits for one replica. The last replica to complete it acknowledges it.
 #[derive(Clone)]
 pub struct PendingWrite {
@@ -57,6 +60,8 @@ pub struct Replica {
     pub is_precopied: bool,
     /// Whether the standby has refused a connection in this attempt, because it has sealed its copy.
     is_sealed: bool,
+    /// See [`PrimaryOrder::awaits_seal`].
+    awaits_seal_since: Option<Instant>,
     pub sent_bytes: u64,
     pub error: Option<String>,
     /// Whether `error` should end a move.
@@ -78,6 +83,7 @@ impl Replica {
             stalled_since: None,
             is_precopied: false,
             is_sealed: false,
+            awaits_seal_since: None,
             sent_bytes: 0,
             error: None,
             has_failed: false,
@@ -95,6 +101,7 @@ impl Replica {
             }
         }
         self.has_failed &= order.may_fail;
+        self.awaits_seal_since = order.awaits_seal.then(|| self.awaits_seal_since.unwrap_or_else(Instant::now));
         self.guard.observe(&order);
         self.order = order;
     }
@@ -224,10 +231,18 @@ impl Replica {
         self.give_up(format!("the standby has failed: {}", lines.join("\n")));
     }
 
-    /// Returns what the cluster has yet to learn about a copy that is not claimed.
-    pub fn outcome(&self) -> Option<CopyReport> {
+    /// Returns what the cluster has yet to learn about the copy, apart from a claim.
+    pub fn outcome(&self, stall_timeout: Duration) -> Option<CopyReport> {
         let order = &self.order;
+        let seal_timeout = stall_timeout * SEAL_TIMEOUT_FACTOR;
         match &self.error {
+            _ if self.awaits_seal_since.is_some_and(|since| since.elapsed() >= seal_timeout) => {
+                Some(CopyReport::Failed(format!(
+                    "the target has not synced and closed its copy within {} s\nhint: check its disk, its free space and \
+                     `journalctl -u blixard-relay`",
+                    seal_timeout.as_secs()
+                )))
+            }
             Some(error) if self.has_failed => Some(CopyReport::Failed(error.chars().take(400).collect())),
             _ if order.copy.is_behind() && order.is_faulty != self.backoff.is_faulty() => {
                 Some(CopyReport::Faulty(!order.is_faulty))

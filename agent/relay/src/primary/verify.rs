@@ -153,6 +153,15 @@ impl Primary<'_> {
         self.source.as_ref().filter(|_| is_in_sync && self.is_mirrored()).map(super::source::Source::chunks)
     }
 
+    /// Returns whether a copy in sync is about to have a connection again, as after a handover. A request waits for that.
+    pub(super) fn is_reconnecting(&self) -> bool {
+        let timeout = self.worker.settings().stall_timeout;
+        let is_due = |replica: &Replica| {
+            matches!(replica.guard, Guard::Held(_)) && !replica.is_open() && replica.backoff.failing_for() < timeout
+        };
+        self.is_mirrored() && self.replicas.first().is_some_and(is_due)
+    }
+
     fn begin_verification(&mut self, client: UnixStream) {
         let chunks = self.comparable_chunks();
         let is_mirrored = self.is_mirrored();

@@ -47,6 +47,7 @@ pub struct Record {
     superseded: Option<(usize, Generation)>,
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "tests switch them independently")]
 pub struct Cluster {
     pub hosts: [Host; 3],
     /// The way to each host's relay.
@@ -55,6 +56,8 @@ pub struct Cluster {
     pub record: Record,
     pub has_quorum: bool,
     pub is_standby_draining: bool,
+    /// Whether a user is moving the instance to its replica.
+    pub is_moving: bool,
     is_choosing_standby: bool,
 }
 
@@ -94,6 +97,7 @@ impl Cluster {
             record,
             has_quorum: true,
             is_standby_draining: false,
+            is_moving: false,
             is_choosing_standby: false,
         }
     }
@@ -172,6 +176,7 @@ impl Cluster {
             bandwidth_mib,
             continues,
             is_standby_draining: self.is_standby_draining,
+            awaits_seal: self.is_moving && !is_placed && copy == CopyState::InSync,
             successor: None,
         }
     }

@@ -10,7 +10,7 @@ use blixard_relay::qemu::Activity;
 
 use crate::cluster::Cluster;
 use crate::guest::Change;
-use crate::host::{Images, edit, resize, rot};
+use crate::host::{Host, Images, edit, resize, rot};
 use crate::{DATA, MIB, instance, pattern};
 
 impl Cluster {
@@ -154,6 +154,34 @@ fn a_planned_move_swaps_the_roles_in_sync_there_and_back() {
 }
 
 #[test]
+fn a_move_fails_if_its_target_does_not_seal_the_copy() {
+    let mut cluster = Cluster::replicated(3);
+    cluster.primary().guest.quit();
+    cluster.hosts.iter_mut().for_each(Host::stop_relay);
+    cluster.record.is_placed = false;
+    cluster.is_moving = true;
+    cluster.send_orders();
+    cluster.hosts[0].stall_timeout = Duration::from_millis(50);
+    cluster.hosts[0].start_relay();
+    cluster.wait_for(|cluster| matches!(cluster.primary().status().report, Some((_, CopyReport::Failed(_)))));
+    assert_eq!(cluster.record.lapses, 0);
+}
+
+#[test]
+fn a_comparison_waits_for_the_connection_to_a_copy_in_sync() {
+    let mut cluster = Cluster::replicated(3);
+    cluster.hosts[0].stop_relay();
+    cluster.network().hold_after(0);
+    cluster.hosts[0].start_relay();
+    let run_dir = cluster.primary().run_dir.clone();
+    let comparing = std::thread::spawn(move || blixard_host::relay::verify(&run_dir, &instance(), |_| true));
+    let began = Instant::now();
+    cluster.wait_for(|_| began.elapsed() > Duration::from_millis(500));
+    cluster.network().release();
+    cluster.join(comparing).unwrap();
+}
+
+#[test]
 fn a_former_primary_whose_unit_is_slow_to_stop_stays_in_sync() {
     let mut cluster = Cluster::replicated(3);
     cluster.stop_guest();
@@ -164,6 +192,34 @@ fn a_former_primary_whose_unit_is_slow_to_stop_stays_in_sync() {
     cluster.hosts[0].guest.set_activity(Activity::Idle);
     cluster.wait_for_copy(CopyState::Sealed);
     assert_eq!(cluster.record.lapses, 0);
+}
+
+#[test]
+fn a_former_primary_keeps_its_volumes_if_turning_them_into_a_copy_is_interrupted() {
+    let mut cluster = Cluster::replicated(3);
+    cluster.stop_guest();
+    let volumes = cluster.volumes();
+    cluster.hosts[0].guest.set_activity(Activity::Other);
+    cluster.swap_in_sync();
+    cluster.wait_for(|cluster| !cluster.hosts[0].run_dir.relay_primary(&instance()).exists());
+    cluster.hosts[0].stop_relay();
+    cluster.hosts[1].stop_relay();
+    // The images are moved first, and cannot be synced with this among them.
+    let pipe = cluster.hosts[0].copy("pipe");
+    fs::create_dir_all(cluster.hosts[0].copy("")).unwrap();
+    rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, 0o600.into()).unwrap();
+    cluster.hosts[0].guest.set_activity(Activity::Idle);
+    cluster.send_orders();
+    cluster.hosts[0].start_relay();
+    cluster.wait_for(|cluster| cluster.hosts[0].has_error("cannot write the copy"));
+    cluster.hosts[0].stop_relay();
+    assert!(!cluster.hosts[0].volume(DATA).exists());
+    fs::remove_file(pipe).unwrap();
+    cluster.record.standby = None;
+    cluster.send_orders();
+    cluster.hosts[0].start_relay();
+    cluster.wait_for(|cluster| !cluster.hosts[0].copy("").exists());
+    assert_eq!(cluster.hosts[0].set_aside().into_iter().map(|(_, images)| images).collect::<Vec<_>>(), [volumes]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Attempt, NodeId, StorePath};
 use blixard_core::unit::Incoming;
 use blixard_host::guest::saved_files;
+use blixard_host::migration::boot_files::BootFiles;
 use blixard_host::migration::{Hold, Status, held_for, statuses};
 use blixard_host::run_dir;
 use serde_json::json;
@@ -282,6 +283,28 @@ fn a_read_only_disk_must_have_the_same_contents_apart_from_its_uuid() {
         assert!(pair.source.wait_for_failure().contains("store.erofs has other contents on the target"));
         assert_eq!(pair.source.guest.qemu.machine().migration, None);
     }
+}
+
+#[test]
+fn a_disk_that_the_target_cannot_read_is_named() {
+    let mut pair = with_store_disks(1087);
+    fs::remove_file(pair.target.volume("store.erofs")).unwrap();
+    pair.target.order_step(Step::Receive { from: SOURCE, is_ready: false });
+    assert!(pair.target.wait_for_failure().contains("cannot read the disk store.erofs"));
+}
+
+#[test]
+fn a_guest_does_not_migrate_once_its_disk_has_been_replaced() {
+    let source = &mut Pair::new().source;
+    let disk = source.volume("store.erofs");
+    let script = source.volume("script");
+    fs::write(&disk, "what the guest has open").unwrap();
+    fs::write(&script, format!("exec qemu -cdrom {}", disk.display())).unwrap();
+    run_dir::write(&source.run_dir.vm_boot_files(&instance()), &BootFiles::named_in(&script)).unwrap();
+    source.guest.qemu.machine().read_only_disk = Some(disk.display().to_string().leak());
+    fs::rename(script, disk).unwrap();
+    source.order_step(Step::Check);
+    assert!(source.wait_for_failure().contains("has been replaced or removed since it started"));
 }
 
 #[test]

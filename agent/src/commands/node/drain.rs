@@ -187,14 +187,22 @@ pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusRe
     let tasks = (member.held as usize).saturating_sub(there.len());
     let held = format!("{} and {}", text::count(there.len(), "instance"), text::count(tasks, "task"));
     let mut text = format!("{} still has {held}", member.name);
-    // The last pass over the volumes of an instance that has stopped still needs their host.
+    // An instance that has stopped still needs the host of its volumes, until its standby has closed a complete copy.
     let is_leaving = |instance: &&proto::Instance| {
-        let purpose = instance.standby.as_ref().and_then(proto::Standby::purpose);
-        instance.node.is_empty() && instance.volumes_host == member.name && purpose == Some(StandbyPurpose::Move)
+        let is_awaited = |standby: &proto::Standby| {
+            standby.purpose() == Some(StandbyPurpose::Move) || instance.is_about_to_be_placed()
+        };
+        instance.node.is_empty()
+            && instance.volumes_host == member.name
+            && instance.standby.as_ref().is_some_and(is_awaited)
     };
     let leaving: Vec<_> = status.instances.iter().filter(is_leaving).collect();
     for instance in there.iter().chain(&leaving).filter(|instance| !instance.reason.is_empty()) {
-        let _ = write!(text, "; {} is {}: {}", instance.name, instance.state, instance.reason);
+        let stuck = status.problem_details.iter().find(|problem| problem.is_stuck_move_of(&instance.name));
+        let _ = match stuck.filter(|_| instance.node.is_empty()) {
+            Some(problem) => write!(text, "; {}", problem.line()),
+            None => write!(text, "; {} is {}: {}", instance.name, instance.state, instance.reason),
+        };
     }
     (member.held > 0 || !leaving.is_empty()).then_some(text)
 }

@@ -38,6 +38,16 @@ def change_runner(change):
     return runner
 
 
+def explanation():
+    return alpha.succeed("blixard explain assets")
+
+
+def remove_runner(host, runner):
+    """Deletes a runner from a host's store in spite of its roots, and returns the file that has its archive."""
+    host.succeed(f"nix-store --export {runner} > /run/runner.nar && nix-store --delete --ignore-liveness {runner}")
+    return "/run/runner.nar"
+
+
 def metric(name):
     return float(alpha.succeed(f"curl -sf http://localhost:7422/metrics | grep '^{name}{{'").split()[-1])
 
@@ -73,6 +83,18 @@ with subtest("a guest is updated live, saves a file, and has files of the store 
 with subtest("a garbage collection on the other host keeps the runner that the guest has booted"):
     target.wait_until_succeeds(f"readlink /nix/var/nix/gcroots/blixard/guest_* | grep -x {booted}", timeout=MAX_WAIT)
     target.fail(f"nix-store --delete {booted}")
+
+with subtest("no migration is promised to a host that lacks the booted or the current runner, and cannot fetch it"):
+    for runner in (booted, current):
+        archive = remove_runner(target, runner)
+        wait_for("the explanation", explanation, lambda text: f"{target.name} cannot fetch its runner" in text)
+        problem = row(status(alpha)["problemDetails"], "code", "runner-missing")
+        assert f"nix-copy-closure --to {target.name} {runner}" in problem["hint"], problem
+        for command in (f"vm move assets --to {target.name}", f"node drain {source.name}"):
+            refusal = alpha.fail(f"blixard {command} --live --yes 2>&1")
+            assert "cannot fetch" in refusal, refusal
+        target.succeed(f"nix-store --import < {archive}")
+        wait_for("the explanation", explanation, lambda text: "can migrate live" in text)
 
 with subtest("the target runs the runner that was booted, with the updated system"):
     pause_ms = migrate(alpha, "assets-0", target)
@@ -122,3 +144,7 @@ with subtest("the last save before a restart is kept after a failed migration"):
     assert wait_for_answer(alpha, "assets-0") != boot
     restore_files()
     assert inside("cat /keys/host") == "last\n"
+
+with subtest("after that restart, the hosts release the runners of the guest's earlier boot"):
+    for host in hosts:
+        host.wait_until_fails(f"readlink /nix/var/nix/gcroots/blixard/guest_* | grep -x {booted}", timeout=MAX_WAIT)

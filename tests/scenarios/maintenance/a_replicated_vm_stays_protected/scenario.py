@@ -35,11 +35,9 @@ def maintain(command, is_swapped):
     return roles
 
 
-def lead_from(host):
-    """Keeps an election from outlasting a lease on a busy machine."""
-    if wait_for_cluster(hosts)["leader"] != host.name:
-        host.succeed(f"blixard cluster transfer-leader {host.name}", timeout=MAX_WAIT)
-    wait_for("the fences", lambda: status(host)["nodes"], lambda nodes: all(one.get("lease") == "armed" for one in nodes))
+def prepare_failover(survivor):
+    lead_from(survivor, hosts)
+    wait_for("the fences", lambda: status(survivor)["nodes"], lambda nodes: all(one.get("lease") == "armed" for one in nodes))
 
 
 def fail_over(lost, survivor):
@@ -52,6 +50,14 @@ def fail_over(lost, survivor):
     lost.start()
 
 
+def begin_replacement():
+    """Moves the VM to the third host, whose relay cannot be reached, so that its copy stays incomplete."""
+    network.cut([primary.name], [third.name])
+    standby.succeed(f"blixard vm move mail --to {third.name} --no-wait --yes")
+    return wait_for("the replacement", lambda: row(status(standby)["vms"], "instance", INSTANCE),
+                    lambda vm: vm["previousStandby"])
+
+
 with subtest("a guest writes records, with a copy in sync"):
     network.attach_rig()
     ledger = NetworkLedger(hosts, INSTANCE)
@@ -60,7 +66,7 @@ with subtest("a guest writes records, with a copy in sync"):
     ledger.wait_for_writes()
     primary, standby = wait_until_in_sync(hosts, INSTANCE)
     third = next(host for host in hosts if host not in (primary, standby))
-    lead_from(third)
+    prepare_failover(third)
 
 with subtest("a live migration swaps primary and standby in sync"):
     connection = ledger.wait_for_writes()
@@ -77,18 +83,26 @@ with subtest("a restart stays in sync, and so does a start from a sealed copy"):
 with subtest("the VM fails over to its source if the target is lost right after a handover"):
     migrate(third, INSTANCE, standby)
     fail_over(standby, primary)
-    lead_from(third)
+    prepare_failover(third)
     assert wait_until_in_sync(hosts, INSTANCE) == (primary, standby)
 
 with subtest("the standby protects the VM while another host is replacing it"):
-    lead_from(standby)
-    # The new standby's relay cannot be reached, so its copy stays incomplete.
-    network.cut([primary.name], [third.name])
-    standby.succeed(f"blixard vm move mail --to {third.name} --no-wait --yes")
-    vm = wait_for("the replacement", lambda: row(status(standby)["vms"], "instance", INSTANCE),
-                  lambda vm: vm["previousStandby"])
+    prepare_failover(standby)
+    vm = begin_replacement()
     assert (vm["standby"]["host"], vm["previousStandby"]["host"]) == (third.name, standby.name), vm
     assert vm["standby"]["state"] != vm["previousStandby"]["state"] == "in-sync", vm
     ledger.wait_for_writes(records=64)
     fail_over(primary, standby)
+
+with subtest("a previous standby that stalls is dropped, and its copy is listed for an operator"):
+    network.heal()
+    primary, standby = wait_until_in_sync(hosts, INSTANCE)
+    third = next(host for host in hosts if host not in (primary, standby))
+    prepare_failover(standby)
+    begin_replacement()
+    standby.succeed("systemctl kill --signal STOP blixard-relay.service")
+    wait_for("the drop", lambda: row(status(standby)["vms"], "instance", INSTANCE), lambda vm: not vm["previousStandby"])
+    standby.succeed("systemctl kill --signal CONT blixard-relay.service")
+    wait_for("the copy", lambda: json.loads(standby.succeed("blixard volume ls --json"))["volumes"],
+             lambda volumes: any(one["node"] == standby.name and one["setAside"] for one in volumes))
     ledger.check()

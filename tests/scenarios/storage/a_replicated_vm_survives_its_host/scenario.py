@@ -24,11 +24,6 @@ def wait_for_equal_copies():
     return roles
 
 
-def lead_from_gamma():
-    if wait_for_cluster(hosts)["leader"] != "gamma":
-        gamma.succeed("blixard cluster transfer-leader gamma", timeout=MAX_WAIT)
-
-
 def explanations():
     """Returns what the status says about the instance."""
     seen = status(gamma)
@@ -119,7 +114,7 @@ with subtest("a drain switches over"):
     assert wait_for_equal_copies() == (primary, standby)
 
 with subtest("in a rolling reboot, the VM runs on whichever host is up"):
-    lead_from_gamma()  # the leader would reboot last
+    lead_from(gamma, hosts)  # the leader would reboot last
     starts = len(ledger.runs)
     gamma.succeed("blixard rollout reboot alpha beta")
     for rebooting, other in ((alpha, beta), (beta, alpha)):
@@ -132,7 +127,7 @@ with subtest("in a rolling reboot, the VM runs on whichever host is up"):
     assert wait_for_equal_copies() == (primary, standby)
 
 with subtest("the standby is cut off, the guest continues after a bounded stall, and the status says so"):
-    lead_from_gamma()  # an election could outlast the primary's lease on a busy machine
+    lead_from(gamma, hosts)  # an election could outlast the primary's lease on a busy machine
     running = ledger.wait_for_writes()
     ledger.take_longest_stall()
     earliest = ledger.mark()

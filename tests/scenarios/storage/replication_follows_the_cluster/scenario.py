@@ -33,12 +33,6 @@ def roles(among=hosts):
     return *pair, next(host for host in hosts if host not in pair)
 
 
-def lead_from(host):
-    """Keeps an election from outlasting a lease on a busy machine."""
-    if wait_for_cluster(hosts)["leader"] != host.name:
-        host.succeed(f"blixard cluster transfer-leader {host.name}", timeout=MAX_WAIT)
-
-
 def directories(host):
     """Returns the state of each volume directory on a host."""
     volumes = json.loads(host.succeed("blixard volume ls --json"))["volumes"]
@@ -50,7 +44,7 @@ with subtest("before it is replicated, a move of the VM continues after the lead
     wait_for_cluster(hosts)
     source = named(hosts, ledger.wait_for_writes().host)
     target, leader = (host for host in hosts if host is not source)
-    lead_from(leader)
+    lead_from(leader, hosts)
     source.wait_until_succeeds(f"blixard volume ls | grep {INSTANCE}", timeout=MAX_WAIT)
     image = f"/var/lib/blixard/vms/{INSTANCE}/disk0.img"
     source.succeed(f"dd if=/dev/urandom of={image} bs=1M seek=32 count=16 conv=notrunc,nocreat iflag=fullblock")
@@ -92,7 +86,7 @@ with subtest("a relay restarts when its settings change, and the guest keeps wri
     assert roles() == (primary, standby, third) and len(ledger.runs) == 3
 
 with subtest("jumps of the clocks leave the copy in sync"):
-    lead_from(third)
+    lead_from(third, hosts)
     for offsets in ((DAY, -DAY, DAY), (-DAY, DAY, -DAY), (0, 0, 0)):
         for host, offset in zip((primary, standby, third), offsets, strict=True):
             host.skew(offset)
@@ -117,7 +111,7 @@ with subtest("the copy catches up once there is space, even while the guest is p
 
 with subtest("a lost standby is replaced, and sets its copy aside when it returns"):
     declare(third, volumes={"replicas": 2, "standbyTimeoutSeconds": 2})
-    lead_from(third)
+    lead_from(third, hosts)
     network.partition([standby.name], [primary.name, third.name])
     assert roles([third, primary]) == (primary, third, standby)
     network.heal()
@@ -125,7 +119,7 @@ with subtest("a lost standby is replaced, and sets its copy aside when it return
     standby, third = third, standby
 
 with subtest("a host that shuts down hands the VM over"):
-    lead_from(third)
+    lead_from(third, hosts)
     primary.shutdown()
     ledger.wait_for_writes(on=standby)
     primary.start()
@@ -137,7 +131,7 @@ with subtest("with manual failover and no quorum, writes wait and the status say
     third.succeed("blixard vm restart ledger", timeout=MAX_WAIT)
     primary, standby, third = roles()
     running = ledger.wait_for_writes()
-    lead_from(third)
+    lead_from(third, hosts)
     network.partition([primary.name], [standby.name, third.name])
     wait_for("the problem", lambda: primary.execute("blixard status 2>&1")[1], lambda said: "writes-waiting" in said)
     acknowledged = running.acknowledged

@@ -249,6 +249,22 @@ fn an_instance_starts_on_its_primary_again_if_the_target_of_its_move_fails() {
 }
 
 #[test]
+fn an_instance_starts_on_its_primary_again_if_its_replica_is_not_sealed_in_time() {
+    let mut fixture = Fixture::with_replica(3);
+    let failure = || CopyReport::Failed("the target has not closed its copy".to_owned());
+    fixture.move_db(2);
+    fixture.settle();
+    fixture.report_copy(1, failure());
+    assert!(fixture.standby().handover.is_some(), "the instance has not stopped yet");
+    fixture.report("db-0", InstancePhase::Stopped);
+    fixture.settle();
+    assert_eq!(fixture.node_of("db-0"), None);
+    fixture.report_copy(1, failure());
+    fixture.settle();
+    assert_eq!((fixture.node_of("db-0"), fixture.standby().copy), (Some(1), CopyState::InSync));
+}
+
+#[test]
 fn a_standby_that_stays_faulty_is_replaced_and_does_not_hold_up_a_drain() {
     let mut fixture = Fixture::with_db(3, &db(2));
     fixture.report_copy(1, CopyReport::Faulty(true));

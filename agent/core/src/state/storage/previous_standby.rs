@@ -79,7 +79,10 @@ impl State {
                 self.reinstate(id, previous);
                 self.invalidate_copy(id, previous, next);
             }
-            CopyReport::Invalidate if is_primary || node == previous.node => self.drop_previous(id),
+            CopyReport::Invalidate if is_primary || node == previous.node => {
+                self.record_copy_event(id, previous.node, CopyEvent::OutOfSync);
+                self.drop_previous(id);
+            }
             _ => {}
         }
     }

@@ -250,10 +250,13 @@ impl State {
         }
     }
 
-    /// Ends a running instance's move to `node`, and keeps the copy.
+    /// Ends a running instance's move to `node`, and keeps the copy unless the previous standby has a better one.
     pub(in crate::state) fn end_move(&mut self, id: &InstanceId, node: NodeId) {
         if let Some(standby) = self.standby(id).filter(|standby| standby.node == node).copied() {
-            self.set_standby(id, Some(Standby { handover: None, ..standby }));
+            match self.previous_standby(id).copied() {
+                Some(previous) => self.reinstate(id, previous),
+                None => self.set_standby(id, Some(Standby { handover: None, ..standby })),
+            }
         }
     }
 
@@ -266,6 +269,15 @@ impl State {
             id,
             Some(Standby { attempt, copy: CopyState::OutOfSync, handover, continues: None, ..standby }),
         );
+    }
+
+    /// Returns whether a user's move only waits for a replica to be sealed. Ending such a move keeps the copy.
+    pub fn awaits_seal(&self, standby: &Standby, is_placed: bool) -> bool {
+        self.level() >= Some(CONTINUITY_SINCE)
+            && !is_placed
+            && standby.copy == CopyState::InSync
+            && standby.mode != CopyMode::Move
+            && matches!(standby.handover, Some(Handover::Move { .. }))
     }
 
     /// Applies a host's report. One that is stale, or not that host's to make, is ignored.
@@ -290,6 +302,7 @@ impl State {
         let Some(standby) = standby.copied() else { return Reply::Done };
         let is_standby = standby.node == node;
         let is_behind = standby.copy.is_behind();
+        let may_fail = (is_behind && standby.may_fail(is_placed)) || self.awaits_seal(&standby, is_placed);
         match report {
             CopyReport::InSync if is_primary && is_behind => {
                 self.record_copy_event(id, standby.node, CopyEvent::InSync);
@@ -317,7 +330,7 @@ impl State {
                     self.set_standby(id, Some(standby.reopened(next)));
                 }
             }
-            CopyReport::Failed(why) if is_primary && is_behind && standby.may_fail(is_placed) => {
+            CopyReport::Failed(why) if is_primary && may_fail => {
                 let why: String = why.chars().take(MAX_MESSAGE_CHARS).collect();
                 self.abort_migration(id, Failure::Error(why.clone()), at);
                 self.record_copy_event(id, standby.node, CopyEvent::MoveFailed(why));

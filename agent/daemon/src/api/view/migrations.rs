@@ -7,47 +7,51 @@ use blixard_core::migration::{BlockedReason, Mobility, Outcome, Phase};
 use blixard_core::replication::CopyState;
 use blixard_core::schedule::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use blixard_core::state::{Instance, State};
-use blixard_core::types::{Hypervisor, InstanceId, NodeId, NodeName, Timestamp};
+use blixard_core::types::{Hypervisor, InstanceId, NodeId, NodeName, StorePath, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{InstanceState, MigrationPhase};
 
 use super::standbys::Relays;
+use crate::api::volume_reports::{VolumeReports, booted_runner};
 
 const STUCK_AFTER_MS: u64 = 30_000;
 
-/// The hosts that report that they lack the runner that an instance has booted from.
+/// The hosts that report that they cannot fetch a runner of an instance.
 pub type MissingRunners = BTreeSet<(NodeName, InstanceId)>;
 
 /// Returns why a running instance cannot migrate to `node`, by the state or by that host's report.
 pub fn target_reason(state: &State, missing: &MissingRunners, id: &InstanceId, node: NodeId) -> Option<BlockedReason> {
     let placement = state.running_placement(id)?;
     let host = &state.nodes().get(&node)?.name;
-    let is_missing = !placement.replaced_runners.is_empty() && missing.contains(&(host.clone(), id.clone()));
+    let is_missing = missing.contains(&(host.clone(), id.clone()));
     target_blocked_reason(state, placement, node)
-        .or_else(|| is_missing.then(|| BlockedReason::BootedRunnerMissing(host.clone())))
+        .or_else(|| is_missing.then(|| BlockedReason::RunnerMissing(host.clone())))
 }
 
-/// Returns the runners of the guests that can migrate, and whose systems can change while they run.
-pub fn guest_runners(state: &State, host: &NodeName) -> Option<Vec<proto::GuestRunners>> {
+/// Returns the runners of the guests that can migrate.
+pub fn guest_runners(state: &State, reports: &VolumeReports, host: &NodeName) -> Option<Vec<proto::GuestRunners>> {
     let (node, member) = state.node_named(host)?;
     let runs_qemu = member
         .info
         .as_ref()
         .is_some_and(|info| info.resources.cpus > 0 && info.hypervisors.contains(&Hypervisor::Qemu));
     let describe = |(id, instance): (&InstanceId, &Instance)| {
-        let placement = instance.placement.as_deref().filter(|placement| placement.in_place)?;
+        let placement = instance.placement.as_deref()?;
         let is_mobile = match placement.mobility {
             Some(mobility) => !matches!(mobility, Mobility::Blocked(_)),
             // A host examines the runner again after each update.
             None => !placement.replaced_runners.is_empty() && placement.constraints.hypervisor == Hypervisor::Qemu,
         };
-        (is_mobile && placement.constraints.host.is_none()).then(|| proto::GuestRunners {
-            instance: id.to_string(),
-            booted: placement.replaced_runners.first().unwrap_or(&placement.unit.runner).to_string(),
-            current: placement.unit.runner.to_string(),
-            is_target: runs_qemu && placement.node != node && target_blocked_reason(state, placement, node).is_none(),
-        })
+        if !is_mobile || placement.constraints.host.is_some() {
+            return None;
+        }
+        let instance = id.to_string();
+        let reported = booted_runner(reports, &state.nodes().get(&placement.node)?.name, &instance);
+        let booted = reported.or_else(|| placement.runners().next().map(StorePath::as_str))?.to_owned();
+        let is_blocked = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, node)).is_some();
+        let is_target = runs_qemu && placement.node != node && !is_blocked;
+        Some(proto::GuestRunners { instance, booted, current: placement.unit.runner.to_string(), is_target })
     };
     Some(state.instances().iter().filter_map(describe).collect())
 }

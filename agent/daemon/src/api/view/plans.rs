@@ -146,6 +146,12 @@ impl Planner<'_> {
         self.evacuate(node, drained_volumes(false, abandon_volumes), &format!("until another host joins as {host}"));
         self.lose_standbys(node, "until another host has a copy");
         self.plan.notes.push(format!("{host} leaves the cluster"));
+        if state.directories().next().is_some() {
+            self.plan.warnings.push(format!(
+                "snapshots stay on the host that took them, so any on {host} can no longer be used; `blixard volume \
+                 snapshots VM` shows where they are"
+            ));
+        }
         if state.absent().contains_key(&node) && state.directories().next().is_some() {
             self.plan.warnings.push(format!(
                 "{host} has not rejoined, and may have newer volumes than the cluster has recorded; without it, VMs start with \

@@ -31,7 +31,8 @@ fn a_replaced_standby_keeps_its_order_and_its_reservation_until_the_new_one_is_i
 
 #[test]
 fn a_move_that_is_cancelled_fails_or_turns_back_leaves_the_previous_standby_in_sync() {
-    let endings: [fn(&mut Fixture); 3] = [
+    let endings: [fn(&mut Fixture); 4] = [
+        |fixture| fixture.state.end_move(&id("db-0"), NodeId(3)),
         |fixture| drop(fixture.move_db(1)),
         |fixture| drop(fixture.move_db(2)),
         |fixture| fixture.report_copy(1, CopyReport::Failed("the disk is full".to_owned())),

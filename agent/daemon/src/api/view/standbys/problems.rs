@@ -37,6 +37,7 @@ impl Copies<'_> {
             return self.stuck_move(standby).or_else(|| self.out_of_sync(standby));
         }
         self.damaged(fallback)
+            .or_else(|| self.stuck_drain(standby))
             .or_else(|| self.unreserved(standby))
             .or_else(|| self.out_of_sync(standby))
             .or_else(|| self.unavailable(standby))
@@ -170,6 +171,23 @@ impl Copies<'_> {
             ProblemCode::MoveStuck,
             format!("the move of {id} to {host} is stuck: {why}"),
             format!("{hint}; to end the move, run {cancel}"),
+        ))
+    }
+
+    /// Describes an instance that a drain has stopped, and whose standby cannot close its copy.
+    fn stuck_drain(&self, standby: &Standby) -> Option<Problem> {
+        let Self { state, id, primary, .. } = *self;
+        let is_down = self.instance.placement.is_none() && state.is_desired(id);
+        let waits = is_down && state.is_evacuating(primary) && standby.copy == CopyState::InSync;
+        let ErrorText { message, hint } = self.error().filter(|_| waits)?;
+        Some(self.new_problem(
+            ProblemCode::MoveStuck,
+            format!("{id} is down, and cannot start on {}: {message}", state.name_of(standby.node)),
+            format!(
+                "{}; to start it where it was, run `blixard node uncordon {}`",
+                hint.unwrap_or_else(|| self.relay_hint()),
+                state.name_of(primary)
+            ),
         ))
     }
 

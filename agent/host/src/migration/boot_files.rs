@@ -1,0 +1,58 @@
+//! The files that a runner's script names, as they were when its hypervisor started.
+//!
+//! A guest keeps the disk that it has opened, but the target of a migration opens whatever is at that path by then. The
+//! relay may not look at a hypervisor's descriptors, so the launcher records what they will be.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use blixard_core::limits;
+use blixard_sys::input;
+use serde::{Deserialize, Serialize};
+
+use crate::volumes::note::FileIdentity;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct BootFiles(BTreeMap<PathBuf, FileIdentity>);
+
+impl BootFiles {
+    /// Identifies the regular files whose absolute paths appear in `script`.
+    pub fn named_in(script: &Path) -> Self {
+        let text = input::read_text(script, limits::RUNNER_FILE).unwrap_or_default();
+        let words = text.split(|character: char| character.is_whitespace() || "'\",=".contains(character));
+        let paths = words.map(Path::new).filter(|path| path.is_absolute() && path.is_file());
+        Self(paths.filter_map(|path| Some((path.to_owned(), FileIdentity::of(path)?))).collect())
+    }
+
+    /// Returns whether `path` is known to have been another file at the start.
+    pub fn is_replaced(&self, path: &Path) -> bool {
+        self.0.get(path).is_some_and(|known| FileIdentity::of(path) != Some(*known))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn a_rename_or_another_link_target_replaces_a_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        for name in ["kept", "renamed", "old", "new", "other"] {
+            fs::write(path(name), name).unwrap();
+        }
+        symlink("old", path("link")).unwrap();
+        let root = directory.path().display();
+        let script = format!("exec qemu -drive 'file={root}/kept,if=none' -cdrom {root}/renamed -hda \"{root}/link\"");
+        fs::write(path("script"), script).unwrap();
+        let files = BootFiles::named_in(&path("script"));
+        fs::rename(path("other"), path("renamed")).unwrap();
+        fs::remove_file(path("link")).unwrap();
+        symlink("new", path("link")).unwrap();
+        let replaced = ["kept", "renamed", "link", "unnamed"].map(|name| files.is_replaced(&path(name)));
+        assert_eq!(replaced, [false, true, true, false]);
+    }
+}
