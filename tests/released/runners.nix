@@ -88,7 +88,19 @@ let
     let
       cfg = (hostWith (released + "/guest")).services.blixard;
       guests = import (released + "/guest/guests.nix") { inherit cfg lib; };
-      build = name: vm: guests.buildRunners name (vm // { evaluated = guests.evaluate name vm; });
+      # The one change that docs/upgrading.md announces.
+      withAnnouncedChange =
+        vm:
+        vm
+        // {
+          config.imports = [
+            vm.config
+            ../../modules/guest/store-disk.nix
+          ];
+        };
+      build =
+        name: vm:
+        guests.buildRunners name (vm // { evaluated = guests.evaluate name (withAnnouncedChange vm); });
     in
     lib.mapAttrs (name: vm: map toString (build name vm)) cfg.vms;
 

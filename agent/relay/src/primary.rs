@@ -290,11 +290,14 @@ impl<'a> Primary<'a> {
         let to_reopen = self.replicas.iter().find(|replica| is_mirrored && replica.needs_reopening());
         let reopening = to_reopen.map(|replica| (replica.order.attempt, CopyReport::Invalidate));
         let stall_timeout = self.worker.settings().stall_timeout;
+        // Volumes that are damaged have no alternative to the move.
+        let is_intact = self.damage.is_none() && !self.has_disk_fault();
         // A claim that is not stored would not bind the next process.
         let is_stored = self.stored.as_ref() == Some(&self.state);
         let report = self.replicas.iter().find_map(|replica| {
             let claim = replica.guard.report(replica.order.copy).filter(|_| is_stored);
-            claim.or_else(|| Some((replica.order.attempt, replica.outcome(stall_timeout)?)))
+            let overdue = || replica.overdue_seal(stall_timeout).filter(|_| is_intact);
+            claim.or_else(|| Some((replica.order.attempt, replica.outcome().or_else(overdue)?)))
         });
         let shown_after = stall_timeout + WAIT_SHOWN_AFTER;
         let mut stalls = self.replicas.iter().filter_map(|replica| replica.stalled_since);

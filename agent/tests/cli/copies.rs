@@ -130,6 +130,7 @@ async fn a_drain_is_not_complete_while_the_standby_cannot_take_its_instance() {
     cluster.until("status", "replica on beta: in sync").await;
     assert_says(&cluster.run("node drain alpha --no-wait").await, 0, &[]);
     cluster.until("vm ls", "db-0 pending").await;
+    assert_says(&cluster.run("node drain alpha --timeout 1s").await, 1, &["db-0 is down until its standby has synced"]);
     cluster.set_status(BETA, &Status { error: Some("the disk is full".to_owned()), ..Status::default() });
     let cause = "db-0 is down, and cannot start on beta: beta reports: the disk is full";
     assert_says(&cluster.until("status", cause).await, 1, &["`blixard node uncordon alpha`"]);

@@ -152,7 +152,7 @@ fn primary_order(state: &State, instance: &Instance, standby: &Standby) -> Prima
         },
         continues: standby.continues,
         is_standby_draining: state.is_evacuating(standby.node),
-        awaits_seal: state.awaits_seal(standby, is_placed),
+        awaits_seal: state.awaits_seal(instance, standby),
         successor: None,
     }
 }

@@ -74,6 +74,19 @@ pub fn target_blocked_reason(state: &State, placement: &Placement, node: NodeId)
     old_fence(state, placement, node)
 }
 
+/// Returns whether a running instance could migrate to `node` if that had room.
+#[must_use]
+pub fn is_possible_target(state: &State, id: &InstanceId, node: NodeId) -> bool {
+    let Some(placement) = state.running_placement(id).filter(|placement| placement.node != node) else { return false };
+    let Some(member) = state.nodes().get(&node) else { return false };
+    let is_suitable = member.info.as_ref().zip(state.desired_spec(id)).is_some_and(|(info, spec)| {
+        info.resources.cpus > 0 && super::unfit::check_labels(info, &spec.requires, &mut Err).is_ok()
+    });
+    is_suitable
+        && super::unfit::check_constraints(member, &placement.constraints, &mut Err).is_ok()
+        && blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, node)).is_none()
+}
+
 fn old_fence(state: &State, placement: &Placement, node: NodeId) -> Option<BlockedReason> {
     let member = state.nodes().get(&node)?;
     let is_old = placement.unit.failover == Failover::Automatic && member.info.as_ref()?.fence < SINCE;

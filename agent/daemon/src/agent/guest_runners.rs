@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::{ApiRouter, Service};
+use crate::config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The same after a failed fetch. A move that follows an operator's copy must not be planned as a restart.
@@ -27,7 +28,10 @@ const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 type Failures = BTreeMap<StorePath, (String, Instant)>;
 
 /// Runs until the agent stops, and publishes the guests that cannot migrate here as `problems`.
-pub async fn run<U: Units>(host: NodeName, units: Arc<U>, api: Service, problems: watch::Sender<Vec<Problem>>) {
+pub async fn run<U: Units>(config: Config, units: Arc<U>, api: Service, problems: watch::Sender<Vec<Problem>>) {
+    let host = config.name();
+    // Such a host saves disk space, and copies a current runner only once it needs it.
+    let omits_runners = config.manifest.as_ref().is_some_and(|manifest| manifest.store_paths.is_some());
     let mut api = ApiClient::new(ApiRouter::new(api)).max_decoding_message_size(MAX_REPLY_BYTES);
     let mut failures = Failures::new();
     let mut fetching = JoinSet::new();
@@ -48,8 +52,9 @@ pub async fn run<U: Units>(host: NodeName, units: Arc<U>, api: Service, problems
                 continue;
             }
         };
-        let needed: BTreeMap<_, _> =
+        let mut needed: BTreeMap<_, _> =
             absent.iter().filter_map(|runner| Some((runner, guest_that_needs(&guests, runner)?))).collect();
+        needed.retain(|runner, guest| !omits_runners || guest.current != runner.as_str());
         failures.retain(|runner, _| needed.contains_key(runner));
         let is_due =
             |runner: &&&StorePath| failures.get(**runner).is_none_or(|(_, at)| at.elapsed() >= FETCH_RETRY_INTERVAL);
@@ -62,7 +67,7 @@ pub async fn run<U: Units>(host: NodeName, units: Arc<U>, api: Service, problems
             });
         }
         let found: Vec<_> =
-            failures.iter().map(|(runner, (why, _))| problem(&host, needed[runner], runner, why)).collect();
+            failures.iter().map(|(runner, (why, _))| problem(host, needed[runner], runner, why)).collect();
         problems.send_if_modified(|known| std::mem::replace(known, found.clone()) != found);
     }
 }

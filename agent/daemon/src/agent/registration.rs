@@ -69,7 +69,7 @@ pub fn start_reconciler<U: Units, F>(
     tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
     let liveness = reconciler::liveness::LivenessRestarts::new(config.name().clone());
     let (runner_problems, missing_runners) = watch::channel(Vec::new());
-    tasks.spawn(super::guest_runners::run(config.name().clone(), Arc::clone(&units), api.clone(), runner_problems));
+    tasks.spawn(super::guest_runners::run(config.clone(), Arc::clone(&units), api.clone(), runner_problems));
     tasks.spawn(volume_status::run(
         handle.clone(),
         Arc::clone(&units),

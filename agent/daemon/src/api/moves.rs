@@ -67,7 +67,14 @@ impl Api {
         if abandon_volumes && mode == LiveMode::Always {
             return Err(Status::invalid_argument("a live migration cannot abandon volumes"));
         }
-        let missing = volume_reports::missing_runners(&self.volume_reports.borrow());
+        let mut missing = volume_reports::missing_runners(&self.volume_reports.borrow());
+        // A restart needs the current runner too, and the command may have fetched it since the target's report.
+        let is_updated = |state: &State| {
+            state.running_placement(&instance).is_some_and(|placed| !placed.replaced_runners.is_empty())
+        };
+        if !self.read(|state, _| is_updated(state))? {
+            missing.clear();
+        }
         if !abandon_volumes && self.read(|state, _| live::is_live_move(state, &missing, &instance, to, mode))?? {
             return Ok(Command::Migrate { instance, to, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
         }

@@ -6,21 +6,25 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits;
-use blixard_sys::input;
 use serde::{Deserialize, Serialize};
 
+use super::script::QemuScript;
 use crate::volumes::note::FileIdentity;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BootFiles(BTreeMap<PathBuf, FileIdentity>);
 
 impl BootFiles {
-    /// Identifies the regular files whose absolute paths appear in `script`.
+    /// Identifies the regular files whose absolute paths appear only in the QEMU command of `script`. An earlier command
+    /// that names a file may create it anew.
     pub fn named_in(script: &Path) -> Self {
-        let text = input::read_text(script, limits::RUNNER_FILE).unwrap_or_default();
-        let words = text.split(|character: char| character.is_whitespace() || "'\",=".contains(character));
-        let paths = words.map(Path::new).filter(|path| path.is_absolute() && path.is_file());
+        let Some(script) = QemuScript::read(script) else { return Self::default() };
+        let (preparation, command) = script.split();
+        let words = command.split(|character: char| character.is_whitespace() || "'\",=".contains(character));
+        let paths = words
+            .filter(|word| !preparation.contains(word))
+            .map(Path::new)
+            .filter(|path| path.is_absolute() && path.is_file());
         Self(paths.filter_map(|path| Some((path.to_owned(), FileIdentity::of(path)?))).collect())
     }
 
@@ -41,18 +45,22 @@ mod tests {
     fn a_rename_or_another_link_target_replaces_a_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);
-        for name in ["kept", "renamed", "old", "new", "other"] {
+        for name in ["kept", "renamed", "seed", "old", "new", "other"] {
             fs::write(path(name), name).unwrap();
         }
         symlink("old", path("link")).unwrap();
         let root = directory.path().display();
-        let script = format!("exec qemu -drive 'file={root}/kept,if=none' -cdrom {root}/renamed -hda \"{root}/link\"");
+        let script = format!(
+            "#!/bin/sh\ncp x {root}/seed\nexec qemu-system-x86_64 -drive 'file={root}/kept,if=none' -cdrom {root}/renamed \
+             -hda \"{root}/link\" -hdb {root}/seed\n"
+        );
         fs::write(path("script"), script).unwrap();
         let files = BootFiles::named_in(&path("script"));
         fs::rename(path("other"), path("renamed")).unwrap();
+        fs::remove_file(path("seed")).unwrap();
         fs::remove_file(path("link")).unwrap();
         symlink("new", path("link")).unwrap();
-        let replaced = ["kept", "renamed", "link", "unnamed"].map(|name| files.is_replaced(&path(name)));
+        let replaced = ["kept", "renamed", "link", "seed"].map(|name| files.is_replaced(&path(name)));
         assert_eq!(replaced, [false, true, true, false]);
     }
 }

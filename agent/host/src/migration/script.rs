@@ -76,6 +76,11 @@ impl QemuScript {
         Some(Self { text, command, program_end })
     }
 
+    /// Returns the text before the QEMU command, and that command.
+    pub(super) fn split(&self) -> (&str, &str) {
+        self.text.split_at(self.command)
+    }
+
     /// Returns QEMU's major version, if the name of its store path ends with a version.
     fn major_version(&self) -> Option<u64> {
         let (package, _) = self.text[self.command..self.program_end].rsplit_once("/bin/")?;

@@ -118,17 +118,15 @@ impl<N: NixStore> Runners<N> {
     /// Keeps the runners that `guests` on any host have booted or switched to, as far as this host has them, and
     /// releases those of all other guests. Returns the runners that it lacks.
     ///
-    /// A guest may still have files of every system since its boot open, so each current runner gets a root of its own.
+    /// A guest may still have files of every system since its boot open, so each current runner gets a root of its own,
+    /// which lasts until the guest boots another runner.
     pub async fn keep_for_guests(&self, guests: &[GuestRunners]) -> Result<Vec<StorePath>, NixError> {
-        let prefix = |guest: &GuestRunners| format!("{GUEST_ROOT}{}_", guest.instance);
-        let updated: BTreeSet<_> = guests.iter().filter(|guest| guest.booted != guest.current).map(prefix).collect();
-        let current: BTreeSet<_> = guests.iter().map(|guest| prefix(guest) + hash_of(&guest.current)).collect();
+        let prefix = |guest: &GuestRunners| format!("{GUEST_ROOT}{}_{}_", guest.instance, hash_of(&guest.booted));
+        let boots: BTreeSet<_> = guests.iter().map(prefix).collect();
         let roots: BTreeSet<_> =
             self.nix.roots().await?.into_iter().filter(|root| root.starts_with(GUEST_ROOT)).collect();
-        for root in roots.difference(&current) {
-            if !updated.contains(root.trim_end_matches(|character| character != '_')) {
-                self.nix.remove_root(root).await?;
-            }
+        for root in roots.iter().filter(|root| !boots.contains(root.trim_end_matches(|character| character != '_'))) {
+            self.nix.remove_root(root).await?;
         }
         let mut absent = Vec::new();
         for guest in guests {

@@ -92,6 +92,7 @@ pub fn during_resync(options: &Options) -> bool {
     pair.start_guest(options);
     pair.sync();
     let mut latencies = Samples::default();
+    let mut durations = Samples::default();
     for _ in 0..options.rounds {
         // After a crash of QEMU, nothing is known of the copy.
         pair.start_guest(options);
@@ -101,10 +102,12 @@ pub fn during_resync(options: &Options) -> bool {
             let resync = scope.spawn(|| pair.sync());
             latencies.add("resync", client.p99_of_writes(|| resync.is_finished()));
         });
+        durations.add("resync", began.elapsed().as_secs_f64());
         let end = Instant::now() + began.elapsed();
         latencies.add("in sync", client.p99_of_writes(|| Instant::now() >= end));
     }
     image::assert_equal(&pair.volumes(), &pair.copy());
+    print_sides("duration, s", &durations, &["resync"]);
     print_sides(&format!("p99 of a 4 KiB write and flush on {size_mib} MiB, µs"), &latencies, &["resync", "in sync"]);
     print_ratio(&latencies, ["resync", "in sync"], Some(Target::AtMost { threshold: 5.0, goal: 2.0 }))
 }

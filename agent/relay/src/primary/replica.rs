@@ -231,18 +231,22 @@ impl Replica {
         self.give_up(format!("the standby has failed: {}", lines.join("\n")));
     }
 
-    /// Returns what the cluster has yet to learn about the copy, apart from a claim.
-    pub fn outcome(&self, stall_timeout: Duration) -> Option<CopyReport> {
+    /// Returns the failure of a move whose target takes too long to seal its copy.
+    pub fn overdue_seal(&self, stall_timeout: Duration) -> Option<CopyReport> {
+        let timeout = stall_timeout * SEAL_TIMEOUT_FACTOR;
+        (self.awaits_seal_since?.elapsed() >= timeout).then(|| {
+            CopyReport::Failed(format!(
+                "the target has not synced and closed its copy within {} s\nhint: check its disk, its free space and \
+                 `journalctl -u blixard-relay`",
+                timeout.as_secs()
+            ))
+        })
+    }
+
+    /// Returns what the cluster has yet to learn about a copy that is not claimed.
+    pub fn outcome(&self) -> Option<CopyReport> {
         let order = &self.order;
-        let seal_timeout = stall_timeout * SEAL_TIMEOUT_FACTOR;
         match &self.error {
-            _ if self.awaits_seal_since.is_some_and(|since| since.elapsed() >= seal_timeout) => {
-                Some(CopyReport::Failed(format!(
-                    "the target has not synced and closed its copy within {} s\nhint: check its disk, its free space and \
-                     `journalctl -u blixard-relay`",
-                    seal_timeout.as_secs()
-                )))
-            }
             Some(error) if self.has_failed => Some(CopyReport::Failed(error.chars().take(400).collect())),
             _ if order.copy.is_behind() && order.is_faulty != self.backoff.is_faulty() => {
                 Some(CopyReport::Faulty(!order.is_faulty))

@@ -25,11 +25,16 @@ const BATCH_CHUNKS: u64 = 32;
 pub const LARGE_RESYNC_CHUNKS: u64 = 1024;
 const MAX_LARGE_RESYNCS: usize = 2;
 
+/// While the guest is writing, a resync sends one request at a time, and leaves the connection to the guest for this long
+/// after each.
+const YIELD_TIME: Duration = Duration::from_millis(3);
+
 /// Returns the number of requests that a resync or verification may have pending. A guest's writes queue behind them.
 pub const fn window(tracking: Tracking) -> usize {
     if matches!(tracking, Tracking::Mirrored) { 4 } else { 8 }
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Resync {
     /// The chunks that are known to differ.
     pub differing: Chunks,
@@ -37,6 +42,8 @@ pub struct Resync {
     is_blank: bool,
     is_repairing: bool,
     is_finishing: bool,
+    /// Whether the guest has written since the resync last yielded.
+    is_contended: bool,
     pending: usize,
     bandwidth_mib: Option<NonZeroU32>,
     /// When the bandwidth limit allows the next request.
@@ -62,6 +69,7 @@ impl Resync {
             is_blank,
             is_repairing: false,
             is_finishing: false,
+            is_contended: false,
             pending: 0,
             bandwidth_mib,
             not_before,
@@ -88,13 +96,20 @@ impl Resync {
     /// Returns when the next request can be sent, or `None` if that depends on a response.
     pub fn next_step(&self, dirty: &Chunks, tracking: Tracking) -> Option<Instant> {
         let has_work = dirty.count() + self.differing.count() > 0 || self.pending == 0;
-        (has_work && !self.is_finishing && !self.is_waiting() && self.pending < window(tracking))
-            .then_some(self.not_before)
+        let window = if self.is_contended { 1 } else { window(tracking) };
+        (has_work && !self.is_finishing && !self.is_waiting() && self.pending < window).then_some(self.not_before)
+    }
+
+    pub const fn record_write(&mut self) {
+        self.is_contended = true;
     }
 
     /// Records the response to a comparison or a repair.
     pub fn complete(&mut self, differing: Option<Range<u64>>) {
         self.pending -= 1;
+        if self.pending == 0 && std::mem::take(&mut self.is_contended) {
+            self.not_before = self.not_before.max(Instant::now() + YIELD_TIME);
+        }
         self.differing.insert(differing.unwrap_or_default());
     }
 
@@ -175,6 +190,20 @@ fn step(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_resync_yields_only_while_the_guest_writes() {
+        let dirty = Chunks::from(0..9);
+        let mut resync = Resync { pending: 1, ..Resync::new(false, None, false) };
+        assert!(resync.next_step(&dirty, Tracking::Mirrored).is_some());
+        resync.record_write();
+        assert_eq!(resync.next_step(&dirty, Tracking::Mirrored), None);
+        let completed_at = Instant::now();
+        resync.complete(None);
+        assert!(resync.next_step(&dirty, Tracking::Mirrored) >= Some(completed_at + YIELD_TIME));
+        resync.pending = 1;
+        assert!(resync.next_step(&dirty, Tracking::Mirrored).is_some());
+    }
 
     #[test]
     fn two_large_resyncs_run_at_a_time() {

@@ -57,6 +57,9 @@ impl Replica {
         link.guest_bytes += data.len() as u64;
         link.send(request, data, Purpose::Guest(pending.clone()));
         self.unsynced.insert(source.chunks_of(write.extent));
+        if let Some(resync) = &mut link.resync {
+            resync.record_write();
+        }
         if let Some(verification) = &mut link.verification {
             verification.record_write(source.chunks_of(write.extent));
         }

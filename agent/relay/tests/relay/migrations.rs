@@ -299,7 +299,7 @@ fn a_guest_does_not_migrate_once_its_disk_has_been_replaced() {
     let disk = source.volume("store.erofs");
     let script = source.volume("script");
     fs::write(&disk, "what the guest has open").unwrap();
-    fs::write(&script, format!("exec qemu -cdrom {}", disk.display())).unwrap();
+    fs::write(&script, format!("#!/bin/sh\nexec qemu-system-x86_64 -cdrom {}", disk.display())).unwrap();
     run_dir::write(&source.run_dir.vm_boot_files(&instance()), &BootFiles::named_in(&script)).unwrap();
     source.guest.qemu.machine().read_only_disk = Some(disk.display().to_string().leak());
     fs::rename(script, disk).unwrap();

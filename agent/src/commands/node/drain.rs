@@ -188,19 +188,23 @@ pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusRe
     let held = format!("{} and {}", text::count(there.len(), "instance"), text::count(tasks, "task"));
     let mut text = format!("{} still has {held}", member.name);
     // An instance that has stopped still needs the host of its volumes, until its standby has closed a complete copy.
+    let is_copying = |instance: &proto::Instance| {
+        instance.standby.as_ref().and_then(proto::Standby::purpose) == Some(StandbyPurpose::Move)
+    };
     let is_leaving = |instance: &&proto::Instance| {
-        let is_awaited = |standby: &proto::Standby| {
-            standby.purpose() == Some(StandbyPurpose::Move) || instance.is_about_to_be_placed()
-        };
-        instance.node.is_empty()
-            && instance.volumes_host == member.name
-            && instance.standby.as_ref().is_some_and(is_awaited)
+        let is_swapping = instance.standby.is_some() && instance.is_about_to_be_placed();
+        instance.node.is_empty() && instance.volumes_host == member.name && (is_copying(instance) || is_swapping)
     };
     let leaving: Vec<_> = status.instances.iter().filter(is_leaving).collect();
     for instance in there.iter().chain(&leaving).filter(|instance| !instance.reason.is_empty()) {
         let stuck = status.problem_details.iter().find(|problem| problem.is_stuck_move_of(&instance.name));
         let _ = match stuck.filter(|_| instance.node.is_empty()) {
             Some(problem) => write!(text, "; {}", problem.line()),
+            None if instance.is_about_to_be_placed() && !is_copying(instance) => write!(
+                text,
+                "; {} is down until its standby has synced and closed its copy; `blixard node uncordon {}` starts it again",
+                instance.name, member.name
+            ),
             None => write!(text, "; {} is {}: {}", instance.name, instance.state, instance.reason),
         };
     }

@@ -265,6 +265,17 @@ fn an_instance_starts_on_its_primary_again_if_its_replica_is_not_sealed_in_time(
 }
 
 #[test]
+fn a_forced_move_waits_for_the_seal_however_long_that_takes() {
+    let mut fixture = Fixture::with_replica(3);
+    fixture.propose(Command::MoveVolumes { instance: id("db-0"), to: NodeId(2), force: true, bandwidth_mib: None });
+    fixture.settle();
+    fixture.report("db-0", InstancePhase::Stopped);
+    fixture.report_copy(1, CopyReport::Failed("the target has not closed its copy".to_owned()));
+    fixture.settle();
+    assert_eq!(fixture.node_of("db-0"), None);
+}
+
+#[test]
 fn a_standby_that_stays_faulty_is_replaced_and_does_not_hold_up_a_drain() {
     let mut fixture = Fixture::with_db(3, &db(2));
     fixture.report_copy(1, CopyReport::Faulty(true));

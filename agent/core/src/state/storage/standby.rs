@@ -271,13 +271,15 @@ impl State {
         );
     }
 
-    /// Returns whether a user's move only waits for a replica to be sealed. Ending such a move keeps the copy.
-    pub fn awaits_seal(&self, standby: &Standby, is_placed: bool) -> bool {
+    /// Returns whether a user's move only waits for a replica to be sealed, and could end with a start on the primary.
+    /// A forced move may be the flight from a failed disk.
+    pub fn awaits_seal(&self, instance: &Instance, standby: &Standby) -> bool {
         self.level() >= Some(CONTINUITY_SINCE)
-            && !is_placed
+            && instance.placement.is_none()
+            && instance.volumes_on().is_some_and(|primary| self.check_schedulable(primary).is_ok())
             && standby.copy == CopyState::InSync
             && standby.mode != CopyMode::Move
-            && matches!(standby.handover, Some(Handover::Move { .. }))
+            && matches!(standby.handover, Some(Handover::Move { force: false, .. }))
     }
 
     /// Applies a host's report. One that is stale, or not that host's to make, is ignored.
@@ -302,7 +304,7 @@ impl State {
         let Some(standby) = standby.copied() else { return Reply::Done };
         let is_standby = standby.node == node;
         let is_behind = standby.copy.is_behind();
-        let may_fail = (is_behind && standby.may_fail(is_placed)) || self.awaits_seal(&standby, is_placed);
+        let may_fail = (is_behind && standby.may_fail(is_placed)) || self.awaits_seal(instance, &standby);
         match report {
             CopyReport::InSync if is_primary && is_behind => {
                 self.record_copy_event(id, standby.node, CopyEvent::InSync);

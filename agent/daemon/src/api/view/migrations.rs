@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use blixard_core::manifest::LiveMode;
 use blixard_core::migration::{BlockedReason, Mobility, Outcome, Phase};
 use blixard_core::replication::CopyState;
-use blixard_core::schedule::migrations::{blocked_reason, live_mode, target_blocked_reason};
+use blixard_core::schedule::migrations::{blocked_reason, is_possible_target, live_mode, target_blocked_reason};
 use blixard_core::state::{Instance, State};
 use blixard_core::types::{Hypervisor, InstanceId, NodeId, NodeName, StorePath, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
@@ -31,11 +31,7 @@ pub fn target_reason(state: &State, missing: &MissingRunners, id: &InstanceId, n
 
 /// Returns the runners of the guests that can migrate.
 pub fn guest_runners(state: &State, reports: &VolumeReports, host: &NodeName) -> Option<Vec<proto::GuestRunners>> {
-    let (node, member) = state.node_named(host)?;
-    let runs_qemu = member
-        .info
-        .as_ref()
-        .is_some_and(|info| info.resources.cpus > 0 && info.hypervisors.contains(&Hypervisor::Qemu));
+    let (node, _) = state.node_named(host)?;
     let describe = |(id, instance): (&InstanceId, &Instance)| {
         let placement = instance.placement.as_deref()?;
         let is_mobile = match placement.mobility {
@@ -49,8 +45,7 @@ pub fn guest_runners(state: &State, reports: &VolumeReports, host: &NodeName) ->
         let instance = id.to_string();
         let reported = booted_runner(reports, &state.nodes().get(&placement.node)?.name, &instance);
         let booted = reported.or_else(|| placement.runners().next().map(StorePath::as_str))?.to_owned();
-        let is_blocked = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, node)).is_some();
-        let is_target = runs_qemu && placement.node != node && !is_blocked;
+        let is_target = is_possible_target(state, id, node);
         Some(proto::GuestRunners { instance, booted, current: placement.unit.runner.to_string(), is_target })
     };
     Some(state.instances().iter().filter_map(describe).collect())

@@ -37,7 +37,15 @@ fn copy(state: &State, node: NodeId, id: &InstanceId) -> Option<proto::Volumes> 
     } else {
         (instance.clone(), VolumeState::Used)
     };
-    Some(proto::Volumes { node: state.name_of(node), directory, instance, state: shown.to_string(), ..<_>::default() })
+    let rollback_runner = rollback_runner(state, &directory).unwrap_or_default();
+    Some(proto::Volumes {
+        node: state.name_of(node),
+        directory,
+        instance,
+        rollback_runner,
+        state: shown.to_string(),
+        ..<_>::default()
+    })
 }
 
 fn rollback_runner(state: &State, directory: &str) -> Option<String> {

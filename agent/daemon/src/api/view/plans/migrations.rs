@@ -14,6 +14,9 @@ impl Planner<'_> {
         if self.state.volumes_on(id).is_some() {
             self.replace_standby(id, to);
         }
+        if let Some(reason) = target_reason(self.state, self.missing_runners, id, to) {
+            self.plan.warnings.push(format!("the migration of {id} is likely to fail: {}", reason_text(&reason)));
+        }
         self.add_migration(id, to);
     }
 
