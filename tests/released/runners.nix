@@ -1,4 +1,5 @@
-# Fails if a guest gets another runner or manifest than in the release with feature level 7: an upgrade would restart it.
+# Fails if a guest gets another runner or manifest than in the release with feature level 7, unless the upgrade notes
+# announce that: an upgrade would restart it.
 #
 # A runner's hash changes with nixpkgs, so the expected runners are built with a copy of the release's guest modules.
 # Never edit the guests.

@@ -93,7 +93,9 @@ def _run(claim: str) -> Result:
     done = subprocess.run([sys.executable, sys.argv[0], claim], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                           stderr=subprocess.STDOUT, text=True, errors="replace", check=False)
     passed, seconds = done.returncode == 0, time.monotonic() - begun
-    said = "" if passed else "".join(f"\n        {line}" for line in _shortened(done.stdout.splitlines()))
+    # A longer randomised run ends with its statistics.
+    is_quiet = passed and "BLIXARD_ROUNDS" not in os.environ
+    said = "" if is_quiet else "".join(f"\n        {line}" for line in _shortened(done.stdout.splitlines()))
     print(f"{'ok     ' if passed else 'FAILED '} scenario {claim} ({seconds:.0f} s){said}", flush=True)
     return passed, seconds
 

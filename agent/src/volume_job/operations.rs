@@ -1,7 +1,7 @@
 //! Carries out a job's operation, and describes its outcome.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blixard_core::types::StorePath;
 use blixard_daemon::config::Config;
@@ -30,9 +30,6 @@ pub fn is_configured(config: &Config, directory: &Path) -> bool {
         |configured: &Path| configured.canonicalize().is_ok_and(|real| directory.canonicalize().ok() == Some(real));
     config.backups.directory.as_deref().is_some_and(|configured| configured == directory || is_same(configured))
 }
-
-/// The time in which a host reports a new directory of volumes.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Job {
     pub(super) fn perform(&self) -> Result<Outcome, JobError> {
@@ -91,15 +88,6 @@ impl Job {
     /// Returns the name of the requested backup or snapshot.
     pub(super) fn name(&self) -> Option<&str> {
         Some(self.spec.name.as_str()).filter(|name| !name.is_empty())
-    }
-
-    /// Like [`Self::rollback_runner`], which the cluster shows only once this host has reported volumes that have moved here.
-    pub(super) fn await_rollback_runner(&self) -> Result<StorePath, JobError> {
-        let began = Instant::now();
-        while self.cluster.volumes(&self.instance)?.is_empty() && began.elapsed() < REPORT_TIMEOUT {
-            self.pause_briefly()?;
-        }
-        self.rollback_runner()?.ok_or(JobError::NoRollback)
     }
 
     /// Returns the runner that a rollback of the VM would give the instance.

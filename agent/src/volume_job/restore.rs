@@ -107,7 +107,7 @@ impl Job {
 
     /// Returns the snapshot that [`Self::undo_update`] would use, if it needs one.
     pub(super) fn plan_undo_update(&self) -> Result<Outcome, JobError> {
-        let runner = self.await_rollback_runner()?;
+        let runner = self.rollback_runner()?.ok_or(JobError::NoRollback)?;
         let (target, warnings) = self.undo_source(&runner)?;
         let catalog = target.store.catalog(&self.progress)?;
         let chosen = self.snapshot_before(&catalog, &runner)?.and_then(|snapshot| catalog.get(snapshot.name));
@@ -130,7 +130,7 @@ impl Job {
 
     /// Returns the instance to the snapshot from before its update, while its VM is rolled back.
     pub(super) fn undo_update(&self) -> Result<Outcome, JobError> {
-        let runner = self.await_rollback_runner()?;
+        let runner = self.rollback_runner()?.ok_or(JobError::NoRollback)?;
         let (target, _) = self.undo_source(&runner)?;
         let catalog = target.store.catalog(&self.progress)?;
         let Some(snapshot) = self.snapshot_before(&catalog, &runner)? else {

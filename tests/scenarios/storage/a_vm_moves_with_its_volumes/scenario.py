@@ -38,7 +38,7 @@ def wait_until_only_on(host, instance):
     wait_for(
         f"the volumes of {instance} to be listed only on {host.name}",
         lambda: json.loads(host.succeed("blixard volume ls --json"))["volumes"],
-        lambda volumes: [one["node"] for one in volumes if one["instance"] == instance] == [host.name],
+        lambda volumes: [one["node"] for one in volumes if one["directory"].endswith(instance)] == [host.name],
     )
     images = f"find {VMS} -ignore_readdir_race -not -path '*/.snapshots/*' -path '*/{instance}*' -name '*.img'"
     wait_for(f"{other(host).name} to remove its images", lambda: other(host).execute(images), lambda seen: seen == (0, ""))
@@ -128,7 +128,7 @@ with subtest("a rollback reads a snapshot from whichever host has it"):
         assert wait_for_vm(hosts, "shop-0") is source
         assert sql(alpha, "shop-0", "SELECT * FROM orders") == orders
 
-with subtest("a snapshot on an unreachable host is named as such, and is deleted once the host is back"):
+with subtest("a snapshot on an unreachable host is named as such"):
     alpha.succeed(f"blixard node uncordon {target.name}")
     if source is beta:  # the only server must stay up
         alpha.succeed("blixard vm move shop --to alpha", timeout=MAX_WAIT)
@@ -139,5 +139,22 @@ with subtest("a snapshot on an unreachable host is named as such, and is deleted
     assert "beta" in alpha.execute("blixard volume rollback shop --restart --dry-run 2>&1", timeout=MAX_WAIT)[1]
     beta.succeed("systemctl start blixard.service")
     wait_for("beta's snapshots", snapshots, lambda seen: (distant, "beta", False) in seen)
+
+with subtest("a rollback to another host's damaged snapshot changes nothing"):
+    image = beta.succeed(f"find {VMS}/.snapshots -path '*/{distant}/*' -name '*.img'").split()[0]
+    beta.succeed(f"echo damage | dd of={image} bs=1k seek=1 conv=notrunc")
+    assert "damaged" in alpha.fail(f"blixard volume rollback shop {distant} --restart --yes 2>&1", timeout=MAX_WAIT)
+    assert sql(alpha, "shop-0", "SELECT * FROM orders") == "apples\npears"
     alpha.succeed(f"blixard volume delete-snapshot shop {distant}", timeout=MAX_WAIT)
+    assert [host for _, host, _ in snapshots()] == ["alpha"]
+
+with subtest("the removal of a host warns of its snapshots, which can then be deleted from the list"):
+    alpha.succeed("blixard vm move shop --to beta && blixard volume snapshot shop last", timeout=MAX_WAIT)
+    alpha.succeed("blixard node drain beta --with-volumes", timeout=MAX_WAIT)
+    for instance in ("ledger-0", "shop-0"):
+        wait_until_only_on(alpha, instance)
+    assert "snapshots stay on the host" in alpha.succeed("blixard node remove beta --yes 2>&1", timeout=MAX_WAIT)
+    assert snapshots()[-1] == ("last", "beta", True)
+    assert "beta" in alpha.fail("blixard volume rollback shop --restart --yes 2>&1", timeout=MAX_WAIT)
+    alpha.succeed("blixard volume delete-snapshot shop last", timeout=MAX_WAIT)
     assert [host for _, host, _ in snapshots()] == ["alpha"]

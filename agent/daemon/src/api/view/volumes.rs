@@ -1,12 +1,16 @@
 //! The volume view for `blixard vm volumes`.
 
-use blixard_core::command::{MAX_SAVED_BYTES, VolumeDirectory};
+use blixard_cluster::server;
+use blixard_core::command::{InstancePhase, MAX_SAVED_BYTES, VolumeDirectory};
 use blixard_core::replication::Fate;
-use blixard_core::state::State;
+use blixard_core::state::{Instance, State};
 use blixard_core::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::VolumeState;
+
+/// The time in which a host reports volumes that have moved there.
+const REPORT_DELAY_MS: u64 = 15_000;
 
 pub fn volumes(state: &State) -> Vec<proto::Volumes> {
     let shown = state.directories().map(|(node, directory)| proto::Volumes {
@@ -22,8 +26,21 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
     });
     let mut shown: Vec<_> = shown.collect();
     shown.extend(state.nodes().keys().flat_map(|node| state.copies_on(*node).filter_map(|id| copy(state, *node, id))));
+    let now = server::now();
+    let moved = state.instances().iter().filter_map(|(id, instance)| Some((id, new_host(instance, now)?)));
+    shown.extend(moved.filter_map(|(id, node)| copy(state, node, id)));
     shown.sort_by(|one, other| (&one.directory, &one.node).cmp(&(&other.directory, &other.node)));
     shown
+}
+
+/// Returns the host on which an instance without a standby has just been placed with volumes that already existed.
+fn new_host(instance: &Instance, now: Timestamp) -> Option<NodeId> {
+    let placement = instance.placement.as_ref()?;
+    let is_recent = now.0.saturating_sub(placement.placed_at.0) < REPORT_DELAY_MS;
+    let has_started =
+        matches!(placement.phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused);
+    let has_copy = instance.standby().is_some() || instance.incoming_copy().is_some();
+    (is_recent && has_started && !has_copy && instance.volumes().exist).then_some(placement.node)
 }
 
 /// Returns the copy that `node` has as an instance's standby, or has yet to report as its volumes.
