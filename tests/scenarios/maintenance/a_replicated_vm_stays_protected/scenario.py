@@ -37,7 +37,8 @@ def maintain(command, is_swapped):
 
 def prepare_failover(survivor):
     lead_from(survivor, hosts)
-    wait_for("the fences", lambda: status(survivor)["nodes"], lambda nodes: all(one.get("lease") == "armed" for one in nodes))
+    wait_for("the fences", lambda: status(survivor)["nodes"],
+             lambda nodes: all(one.get("lease") == "armed" for one in nodes))
 
 
 def fail_over(lost, survivor):
