@@ -16,7 +16,7 @@ pub struct BootFiles(BTreeMap<PathBuf, FileIdentity>);
 
 impl BootFiles {
     /// Identifies the regular files whose absolute paths appear only in the QEMU command of `script`. An earlier command
-    /// that names a file may create it anew.
+    /// that names a file may recreate it.
     pub fn named_in(script: &Path) -> Self {
         let Some(script) = QemuScript::read(script) else { return Self::default() };
         let (preparation, command) = script.split();

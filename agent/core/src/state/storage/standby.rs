@@ -272,7 +272,7 @@ impl State {
     }
 
     /// Returns whether a user's move only waits for a replica to be sealed, and could end with a start on the primary.
-    /// A forced move may be the flight from a failed disk.
+    /// A forced move may be a failover from a failed disk.
     pub fn awaits_seal(&self, instance: &Instance, standby: &Standby) -> bool {
         self.level() >= Some(CONTINUITY_SINCE)
             && instance.placement.is_none()
