@@ -31,6 +31,7 @@ with subtest("three hosts with a replica each, and a client"):
     assert len({wait_for_vm(hosts, instance).name for instance in instances}) == 3
     clients = Clients(instances)
     first = manifest(alpha)
+    runner_on_alpha = row(status(alpha)["vms"], "node", "alpha")["runner"]
 
 with subtest("a changed VM is updated, and no two replicas are down at once"):
     second = change(first, "echo second > share/microvm/note")
@@ -42,9 +43,7 @@ with subtest("a changed VM is updated, and no two replicas are down at once"):
         wait_for_vm(hosts, instance)
     assert events() == ["updating", "updated"]
     earlier = alpha.succeed("readlink /nix/var/nix/gcroots/blixard/earlier/*").split()
-    # The prefetch of the new runner is retained there too.
-    [previous] = set(earlier) - set(second["vms"]["web"]["runners"])
-    assert previous in first["vms"]["web"]["runners"], "a rollback needs no substituter"
+    assert runner_on_alpha in earlier, "a rollback needs no substituter"
 
 with subtest("a failing guest is tried on one replica, which is rolled back"):
     broken = change(first, "printf '#!/bin/sh\\nexit 7\\n' > bin/microvm-run")
