@@ -173,12 +173,12 @@ impl Replica {
         let was_open = self.is_open();
         self.disconnect();
         self.backoff.record_failure();
-        if was_open && self.backoff.record_loss().is_some_and(|since_last| since_last < stall_timeout) {
+        if was_open && self.order.is_standby_draining {
+            // The guest would wait in vain for a host that is rebooting. This is no sign of a flapping connection.
+            self.guard.invalidate();
+        } else if was_open && self.backoff.record_loss().is_some_and(|since_last| since_last < stall_timeout) {
             self.guard.invalidate();
             self.backoff.record_fault();
-        } else if was_open && self.order.is_standby_draining {
-            // The guest would wait in vain for a host that is rebooting.
-            self.guard.invalidate();
         }
         let cause =
             blixard_cluster::pki::refusal(error).map_or_else(|| error.to_string(), |refusal| error_chain(&refusal));
