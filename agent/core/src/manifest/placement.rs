@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::{InvalidField, MAX_LABEL_KEY_BYTES, Violation, VmSpec, unique_keys};
 use crate::types::{Labels, NodeName, VmName};
 
+mod groups;
+
 const DEFAULT_AFTER_TIMEOUT_SECONDS: u16 = 300;
 /// The longest chain of `affinity` rules. The scheduler follows a whole chain for one decision.
 const MAX_AFFINITY_DEPTH: usize = 8;
@@ -147,7 +149,11 @@ pub(super) fn validate(vms: &Vms) -> Result<(), InvalidField> {
     if let Some((vm, _)) = chains.iter().find(|(_, length)| **length > MAX_AFFINITY_DEPTH) {
         return Err(invalid(vm, "affinity", RuleViolation::LongChain));
     }
-    ruled().try_for_each(|(vm, spec, rules)| validate_neighbours(vms, vm, spec, rules))
+    let contradictory = groups::contradictory(vms, &chains);
+    ruled().try_for_each(|(vm, spec, rules)| {
+        validate_pin(vms, vm, spec, rules)?;
+        if contradictory.contains(vm) { validate_group(vms, vm, spec, rules) } else { Ok(()) }
+    })
 }
 
 fn validate_own(vms: &Vms, vm: &VmName, spec: &VmSpec, rules: &PlacementRules) -> Result<(), InvalidField> {
@@ -210,13 +216,19 @@ fn longest_chains<'a>(
     Ok(lengths)
 }
 
-/// Checks the VMs that must share a host with an instance of `vm`, and those that must not.
-fn validate_neighbours(vms: &Vms, vm: &VmName, spec: &VmSpec, rules: &PlacementRules) -> Result<(), InvalidField> {
+/// Checks that no VM which must avoid `vm` is pinned to the same host.
+fn validate_pin(vms: &Vms, vm: &VmName, spec: &VmSpec, rules: &PlacementRules) -> Result<(), InvalidField> {
     let is_pinned_beside = |other: &&VmName| spec.host.is_some() && vms[*other].host == spec.host;
     let others = rules.anti_affinity.iter().filter(|other| *other != vm || spec.runners.len() > 1);
     if let Some(other) = others.into_iter().find(is_pinned_beside) {
         return Err(invalid(vm, "antiAffinity", RuleViolation::PinnedTogether(other.clone())));
     }
+    Ok(())
+}
+
+/// Checks the VMs that must share a host with an instance of `vm`. This visits all of them, so it only names an error that
+/// [`groups`] has found.
+fn validate_group(vms: &Vms, vm: &VmName, spec: &VmSpec, rules: &PlacementRules) -> Result<(), InvalidField> {
     let mut together = BTreeSet::from([vm]);
     let mut unvisited = vec![vm];
     while let Some(member) = unvisited.pop() {

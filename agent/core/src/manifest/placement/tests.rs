@@ -1,5 +1,7 @@
+use blixard_testkit::random::Random;
 use serde_json::{Value, json};
 
+use super::*;
 use crate::manifest::Manifest;
 
 /// Parses a manifest whose VMs have these fields in addition to the required ones.
@@ -96,4 +98,36 @@ fn a_start_order_may_be_as_long_as_the_manifest_but_an_affinity_chain_may_not() 
     chain("after", 10_000).unwrap();
     chain("affinity", 8).unwrap();
     assert!(chain("affinity", 9).unwrap_err().contains("more than 8 affinity rules"));
+}
+
+#[test]
+fn the_fast_check_of_affinity_groups_finds_exactly_what_a_visit_of_each_group_finds() {
+    let mut counts = [0; 2];
+    for seed in 0..300 {
+        let random = &mut Random::new(seed);
+        // The larger manifests have more conflicts than one pass examines.
+        let size = if seed % 10 == 0 { 400 } else { 12 };
+        let name = |number: usize| format!("vm{number}").parse::<VmName>().unwrap();
+        let mut vms = Vms::new();
+        for number in 0..size {
+            let mut some = |below: usize, percent| {
+                let count = if below > 0 && random.percent(percent) { 1 + random.index(2) } else { 0 };
+                (0..count).map(|_| name(random.index(below))).collect()
+            };
+            let rules = PlacementRules { affinity: some(number, 50), anti_affinity: some(size, 60), ..<_>::default() };
+            let mut spec = crate::state::tests::vm(name(number).as_str(), 1 + random.index(2));
+            spec.host = random.percent(10).then(|| format!("host{}", random.index(5)).parse().unwrap());
+            spec.requires =
+                random.percent(15).then(|| ("rack".to_owned(), random.index(3).to_string())).into_iter().collect();
+            spec.system = if random.percent(2) { "aarch64-linux".to_owned() } else { spec.system };
+            vms.insert(name(number), VmSpec { placement: Some(Box::new(rules)), ..spec });
+        }
+        let found = groups::contradictory(&vms, &longest_chains(&vms, "affinity", |rules| &rules.affinity).unwrap());
+        for (vm, spec) in &vms {
+            let is_invalid = validate_group(&vms, vm, spec, spec.placement.as_deref().unwrap()).is_err();
+            assert_eq!(found.contains(vm), is_invalid, "seed {seed}, {vm}");
+            counts[usize::from(is_invalid)] += 1;
+        }
+    }
+    assert!(counts.iter().all(|count| *count > 500), "{counts:?}");
 }
