@@ -26,6 +26,7 @@ mod reply;
 mod report;
 mod request;
 mod rollout;
+mod runners;
 mod saved_files;
 mod task;
 mod user;
@@ -35,6 +36,7 @@ pub use reply::{CommandResponse, ManifestReply, Reply};
 pub use report::{InstancePhase, TaskPhase, TaskReport, VmReport, VolumeDirectory};
 pub use request::{AuditAction, Request, TraceParent};
 pub use rollout::RolloutStep;
+pub use runners::{INVENTORY_SINCE, RunnerInventory, RunnerPresence, RunnersDigest};
 pub use saved_files::{MAX_SAVED_BYTES, SavedFiles};
 pub use task::{ScheduledRun, TaskOptions, TaskSpec};
 pub use user::User;
@@ -118,6 +120,9 @@ pub enum Command {
     Unplace {
         instance: InstanceId,
         generation: Generation,
+        /// The node whose capacity is reserved for the instance meanwhile.
+        #[serde(default, with = "format::since_8")]
+        to: Option<NodeId>,
     },
     /// Decision: places a task on a node.
     PlaceTask {
@@ -404,6 +409,10 @@ pub enum Command {
     PutManifestPart {
         hash: Hash,
         bytes: Vec<u8>,
+    },
+    /// Lets failback and rebalancing move an instance again, because its last move was not a user's choice of host.
+    ForgetChosenNode {
+        instance: InstanceId,
     },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]

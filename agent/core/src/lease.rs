@@ -41,5 +41,5 @@ mod liveness;
 pub mod margin;
 pub mod renewal;
 
-pub use grants::{Grants, RenewalError, failover_wait, freeze_decision};
+pub use grants::{Grants, RenewalError, failover_wait, freeze_decision, is_frozen_without};
 pub use liveness::Liveness;

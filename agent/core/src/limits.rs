@@ -98,6 +98,7 @@ limits! {
     MESSAGE = 16 << 10, "bytes", "message, reason or directory name";
     HOST_FACTS = command::MAX_HOST_ADDRESSES, "entries", "IP addresses or port errors of a host";
     CAPABILITIES = 200_000, "entries", "needs that a host meets";
+    EXAMINED_RUNNERS = 10_000, "runners", "runners whose presence on each host is tracked";
     SEALED_KEYS = 16, "keys", "keys in a secret rotation";
     AUDIT_TEXT = 16 << 10, "bytes", "user or description of an audit event";
 }

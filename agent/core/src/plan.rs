@@ -1,13 +1,13 @@
-//! Plans: the changes that applying a manifest would cause, per instance and with reasons.
+//! How a manifest differs from what the instances run, per instance and with reasons. Whether and where each change would
+//! take effect is the result of a [`Forecast`](crate::forecast::Forecast).
 
 use std::fmt;
 
 use crate::command::InstancePhase;
 use crate::manifest::{Manifest, Networks, UpdatePolicy, VmDifference, VmSpec};
 use crate::refusal::Refusal;
-use crate::schedule::{Capacity, PlacementChange, UnfitReason};
 use crate::state::{CachedState, Owner, Placement, State};
-use crate::types::{InstanceId, NodeId, StorePath};
+use crate::types::{InstanceId, StorePath};
 
 /// The planned change of one instance.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,8 +37,10 @@ pub enum PlannedAction {
     Restart,
     /// The instance is stopped and then started on another node.
     Move,
-    /// The instance stays unchanged: its node cannot accommodate the change, and the instance cannot move.
+    /// The instance stays unchanged: no node can accommodate the change, or its update policy postpones it.
     Hold,
+    /// The instance should run, and has no node.
+    Down,
     Stop,
 }
 
@@ -50,6 +52,7 @@ impl PlannedAction {
             Self::Restart => "restart",
             Self::Move => "move",
             Self::Hold => "hold",
+            Self::Down => "down",
             Self::Stop => "stop",
         }
     }
@@ -62,7 +65,7 @@ impl fmt::Display for PlannedChange {
     }
 }
 
-/// Returns the planned changes, sorted by instance. Instances that are unchanged or not owned by the manifest are
+/// Returns the declared changes, sorted by instance. Instances that are unchanged or not owned by the manifest are
 /// omitted.
 ///
 /// # Errors
@@ -70,7 +73,6 @@ impl fmt::Display for PlannedChange {
 pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Refusal> {
     state.check_owners(manifest)?;
     let state = &CachedState::new(state);
-    let capacity = Capacity::new(state);
     let mut planned = Vec::new();
     let mut add = |instance: &InstanceId, action, why: String| {
         let live = if action == PlannedAction::Restart { live_runners(state, manifest, instance) } else { None };
@@ -106,41 +108,11 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
             Some(parts) if parts.is_empty() => "an earlier change has not been applied yet".to_owned(),
             Some(parts) => VmDifference::list(&parts),
         };
-        match capacity.change(state, &id, placement, spec) {
-            None if state.rules(&id.vm) == spec.placement.as_deref() => {}
-            None => add(&id, PlannedAction::Update, VmDifference::PlacementRules.to_string()),
-            Some(PlacementChange::InPlace) => add(&id, PlannedAction::Update, differences()),
-            Some(PlacementChange::Restart) => add(&id, PlannedAction::Restart, differences()),
-            Some(PlacementChange::Replace) => {
-                add(
-                    &id,
-                    PlannedAction::Restart,
-                    format!("{}; failover becomes {}", differences(), state.failover(spec)),
-                );
-            }
-            Some(PlacementChange::Move(unfit))
-                if !unfit.evicts() && capacity.explain_if_infeasible(state, &id, spec).is_some() =>
-            {
-                let node = name_of(state, placement.node);
-                let why = format!(
-                    "{}; no host can run the new declaration, so the instance keeps running unchanged; {node}: {unfit}",
-                    differences()
-                );
-                add(&id, PlannedAction::Hold, why);
-            }
-            Some(PlacementChange::Move(unfit)) => {
-                add(
-                    &id,
-                    PlannedAction::Move,
-                    format!("{}; {}: {unfit}", differences(), name_of(state, placement.node)),
-                );
-            }
-            Some(PlacementChange::Blocked(unfit)) => {
-                let node = name_of(state, placement.node);
-                let volumes = if unfit == UnfitReason::OldFence { "" } else { " (has the instance's volumes)" };
-                let why = format!("{}; {node}{volumes}: {unfit}", differences());
-                add(&id, PlannedAction::Hold, why);
-            }
+        if !placement.matches_spec(&id, spec) {
+            let has_runner = spec.runners.get(usize::from(id.replica)) == Some(&placement.unit.runner);
+            add(&id, if has_runner { PlannedAction::Update } else { PlannedAction::Restart }, differences());
+        } else if state.rules(&id.vm) != spec.placement.as_deref() {
+            add(&id, PlannedAction::Update, VmDifference::PlacementRules.to_string());
         }
     }
     for id in state.instances().keys() {
@@ -208,10 +180,6 @@ pub fn lines(state: &State, manifest: &Manifest) -> Vec<String> {
         }
         Err(conflict) => vec![conflict.one_line()],
     }
-}
-
-fn name_of(state: &State, node: NodeId) -> &str {
-    state.nodes().get(&node).map_or("its host", |node| node.name.as_str())
 }
 
 #[cfg(test)]

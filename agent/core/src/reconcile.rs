@@ -196,6 +196,8 @@ pub struct KnownAttempts {
     pub fetching: BTreeSet<String>,
     /// The error of each last attempt that failed.
     pub failures: BTreeMap<String, String>,
+    /// The generations of the starts and updates among `failures`. Their errors say nothing about a later generation.
+    pub failed_generations: BTreeMap<InstanceId, Generation>,
     /// Tasks that this agent has reported as running since it started.
     pub claimed: BTreeSet<TaskId>,
     /// Instances that cannot be updated live and must restart, with the affected generation and the reason.
@@ -233,7 +235,8 @@ pub fn report(
     let vms = all.filter_map(|(id, placement)| {
         let vm = observed.vms.get(id);
         let name = id.to_string();
-        let message = attempts.failure(&name);
+        let is_earlier = attempts.failed_generations.get(id).is_some_and(|failed| *failed != placement.unit.generation);
+        let message = if is_earlier { String::new() } else { attempts.failure(&name) };
         if (placement.stopping && attempts.in_progress.contains(&name)) || observed.holds.contains_key(id) {
             return None;
         }
@@ -374,6 +377,7 @@ pub fn should_reboot(node: NodeId, state: &State, observed: &Observed) -> bool {
     state.is_reboot_requested(node)
         && state.workload_count(node) == 0
         && !state.is_sending_volumes(node)
+        && !state.is_handing_over(node)
         && is_idle
         && quorum_blocker(state, node).is_none()
 }

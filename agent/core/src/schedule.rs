@@ -1,8 +1,9 @@
 //! The scheduler: the leader's decisions to place, replace and unplace instances, and the reasons that `explain` shows.
 //!
-//! Unplaced instances are tried by priority and then by name, so equal states give equal decisions. `unfit` and
-//! `neighbours` say which nodes are feasible. Among them, the scheduler takes the node that an operator requested, or
-//! else the best by `ranking`, then by the strategy in `candidates`, then by ID.
+//! Unplaced instances are tried in their [`QueueOrder`](crate::state::QueueOrder), so equal states give equal decisions.
+//! `unfit` and `neighbours` say which nodes are feasible. Among them, the scheduler takes the node that was chosen before
+//! the instance stopped, or else the best by `ranking`, then by the strategy in `candidates`, then by ID. If that would
+//! leave an instance without a node, `batch` looks for a better arrangement.
 //!
 //! Every decision that stops an instance passes the disruption budget; see `budget`. The reasons for such a stop are in
 //! `rollouts`, `drains`, `standbys`, `spread`, `preemption` and `sweep`.
@@ -10,26 +11,30 @@
 //! The leader has other work, such as sending heartbeats. So a [`Pass`] over all unsettled items runs in slices, and
 //! each slice sees the effects of the previous ones.
 
-use crate::command::{Command, InstancePhase};
-use crate::state::{Placement, SchedulingDecision, State};
-use crate::types::{Failover, Generation, NodeId, StorePath, Timestamp};
+use crate::command::Command;
+use crate::state::{Placement, State, TRANSIT_SINCE};
+use crate::types::{Failover, Generation, InstanceId, NodeId, Timestamp};
 
 pub mod admission;
+mod batch;
 mod budget;
 mod candidates;
 mod capacity;
 mod clock;
-mod drain_plan;
 mod drains;
 mod explain;
+mod failed_starts;
 mod host_selection;
 mod loss;
+mod making_room;
 pub mod migrations;
 mod neighbours;
 mod new_cluster;
+mod packing;
 mod pass;
 mod placing;
 mod preemption;
+pub mod prefetch;
 mod ranking;
 mod rebalance;
 pub mod reboots;
@@ -46,11 +51,10 @@ mod unfit;
 pub use budget::{Budget, Readiness, Shortfall, readiness};
 pub use capacity::{Capacity, PlacementChange};
 pub use clock::{Clock, ClockMonitor};
-pub use drain_plan::{DrainOutcome, DrainedVolumes, drain_plan};
+pub(crate) use drains::eviction_beyond_budget;
 pub use drains::{DrainWait, DrainWaits};
-pub use explain::violated_rule;
-use host_selection::Search;
-pub use loss::{LossEstimate, LossEstimator, Outage};
+pub use explain::{could_ever_run, violated_rule};
+pub use loss::{LossEstimate, LossEstimator, Outage, breaks_quorum};
 pub use neighbours::Tenancy;
 pub use pass::Pass;
 pub use rebalance::rebalance;
@@ -77,34 +81,17 @@ pub fn depends_on_time(state: &State, clock: Clock) -> bool {
         || state.unsettled_standbys(None).next().is_some()
         || state.migrating_instances(None).next().is_some()
         || state.held_instances(None).next().is_some()
+        || state.failed_starts(None).next().is_some()
         || spread::is_due(state, clock)
         || (state.unplaced_instances(None).next().is_some() && state.settings().scheduling.preemption)
         || (state.unplaced_instances(None).next().is_some() && spread::may_be_waiting(state, clock))
 }
 
-/// Returns the node and the runner with which a running instance would start if `decision` stopped it now.
-#[must_use]
-pub fn prefetch_target(state: &State, decision: &Command) -> Option<(NodeId, StorePath)> {
-    let (id, target) = match decision {
-        Command::Unplace { instance, .. } | Command::Place { instance, .. } => (instance, None),
-        Command::DecideScheduling { instance, decision: SchedulingDecision::Relocate { to, is_live: false, .. } } => {
-            (instance, Some(*to))
-        }
-        _ => return None,
-    };
-    let placement = state.instances().get(id)?.placement.as_ref()?;
-    let runs = matches!(placement.phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused);
-    let is_over = placement.stopping || state.has_outlived_its_epoch(placement);
-    if !runs || is_over || !state.is_alive(placement.node) {
-        return None;
-    }
-    let runner = state.desired_spec(id)?.runners.get(usize::from(id.replica))?.clone();
-    if matches!(decision, Command::Place { .. }) {
-        // The host would fetch the runner itself, but then stop the instance on a check of the budget that is stale.
-        return (runner != placement.unit.runner && state.replicas(&id.vm) > 1).then_some((placement.node, runner));
-    }
-    let node = target.or_else(|| Search::new(state).for_leaving(id))?;
-    (node != placement.node).then_some((node, runner))
+/// Returns the decision that stops an instance, and keeps the capacity of the node `to` for it.
+fn stop_for(state: &State, id: &InstanceId, placement: &Placement, to: Option<NodeId>) -> Command {
+    // The replicas of an `everywhere` VM are interchangeable, and a spare one serves the next host.
+    let is_kept = state.level() >= Some(TRANSIT_SINCE) && !state.runs_everywhere(&id.vm);
+    Command::Unplace { instance: id.clone(), generation: placement.unit.generation, to: to.filter(|_| is_kept) }
 }
 
 /// Returns whether the node has the lease that a start requires. Without one, the instance is placed again once the
@@ -130,6 +117,8 @@ mod policy_tests;
 mod rule_drain_tests;
 #[cfg(test)]
 mod rule_tests;
+#[cfg(test)]
+mod runner_tests;
 #[cfg(test)]
 mod shared_storage_tests;
 #[cfg(test)]

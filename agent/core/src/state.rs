@@ -10,7 +10,9 @@ use packed::Packed;
 use serde::{Deserialize, Serialize};
 use sessions::SessionLookup;
 
-use crate::command::{Command, CommandResponse, Entry, NewNode, NodeInfo, Reply, SavedFiles, User, VolumeDirectory};
+use crate::command::{
+    Command, CommandResponse, Entry, NewNode, NodeInfo, Reply, RunnersDigest, SavedFiles, User, VolumeDirectory,
+};
 use crate::format;
 use crate::manifest::{ClusterSettings, DeclaredNode, LiveMode, VmSpec};
 use crate::refusal::Refusal;
@@ -48,13 +50,14 @@ pub use events::{
     ClusterEvent, CopyEvent, Event, EventKind, InstanceEvent, LostReason, MAX_EVENTS, MigrationEvent, NodeEvent,
     PlacementReason, RolloutEvent, StopReason,
 };
+pub use index::queue::QueueOrder;
 pub use rows::{RowChange, RowError, StateLoader};
 pub use sessions::SESSION_WINDOW;
 pub use storage::shared::STORAGE_IDS_SINCE;
 pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation, Volumes};
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
-pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory};
+pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, TRANSIT_SINCE, Transit};
 pub use workload::manifest_contents::MANIFEST_PARTS_SINCE;
 pub use workload::manifests::{ManifestRecord, PendingManifest, StoredManifest};
 pub use workload::placement::Placement;
@@ -77,6 +80,8 @@ pub struct State {
     vms: BTreeMap<VmName, Packed<Vm>>,
     /// The VM that owns each runner. Derived from `vms`.
     runners: BTreeMap<workload::vms::RunnerKey, VmName>,
+    /// The digest of the keys of `runners`. A worker knows only its own VMs, so it receives this in its assignment.
+    runners_digest: RunnersDigest,
     instances: BTreeMap<InstanceId, Instance>,
     tasks: BTreeMap<TaskId, Task>,
     /// The last submitted run of each scheduled task.
@@ -255,8 +260,8 @@ impl State {
     fn take_outcome(&mut self, answer: CommandResponse) -> Outcome {
         let dirty = std::mem::take(&mut self.dirty);
         let mut nodes = self.update_indexes(&dirty);
-        if dirty.cluster {
-            // The cluster row determines whether anything may start at all, so every node needs it.
+        if dirty.cluster || dirty.runners {
+            // The cluster row determines whether anything may start at all, and every node looks for new runners.
             nodes.extend(self.nodes.keys());
         }
         // The target of a move keeps its copy while the primary is unreachable.

@@ -46,7 +46,6 @@ mod consensus_thread;
 mod data;
 mod degraded;
 mod file_access;
-mod guest_runners;
 mod inbound;
 mod local_instances;
 mod machine;
@@ -56,6 +55,7 @@ pub mod recovery;
 mod registration;
 mod relay_facts;
 mod role;
+mod runner_inventory;
 mod watchdog;
 
 use data::Data;

@@ -44,6 +44,7 @@ mod plan;
 mod power_off;
 mod prefetch;
 mod routing;
+mod runners;
 mod service;
 mod snapshots;
 mod status;

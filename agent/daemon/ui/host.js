@@ -40,7 +40,7 @@ export function oneHost(place) {
 }
 
 /** @param {Host} shown @param {NonNullable<HostDetails["loss"]>} impact */
-function loss(shown, { moved, stranded, waiting, ends_quorum, outages = [] }) {
+function loss(shown, { moved, stranded, waiting, ends_quorum, outages = [], unknown = [] }) {
   const title = shown.alive ? "If this host is lost" : "If this host stays unreachable";
   if (ends_quorum) {
     return panel(
@@ -57,6 +57,7 @@ function loss(shown, { moved, stranded, waiting, ends_quorum, outages = [] }) {
     stranded.length ? "bad" : "",
     facts({
       "Start elsewhere": list(moved),
+      Unknown: unknown.length > 0 && lines(unknown.map(linked)),
       "No eligible host": list(stranded),
       "Wait for the host or an operator": list(waiting),
       Why: outages.length > 0 && lines(outages.map(({ cause }) => linked(cause))),

@@ -126,6 +126,7 @@ interface HostDetails {
     waiting: string[];
     ends_quorum: boolean;
     outages?: { cause: string }[];
+    unknown?: string[];
   } | null;
 }
 

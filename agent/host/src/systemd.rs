@@ -39,8 +39,8 @@ pub use error::UnitsError;
 pub use interface::Units;
 use migration::MobilityCache;
 use recent_exits::RecentExits;
-pub use runners::GuestRunners;
 use runners::Runners;
+pub use runners::{AbsentRunners, ClusterRunners, GuestRunners};
 use services::{Services, wait_for_start};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -478,8 +478,8 @@ impl<N: NixStore> Units for Systemd<N> {
         self.runners.prefetch(runner).await
     }
 
-    async fn keep_for_guests(&self, guests: &[GuestRunners]) -> Result<Vec<StorePath>, NixError> {
-        self.runners.keep_for_guests(guests).await
+    async fn keep_runners(&self, cluster: &ClusterRunners) -> Result<AbsentRunners, NixError> {
+        self.runners.keep(cluster).await
     }
 
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, NixError> {

@@ -432,12 +432,15 @@ pub struct PlanReply {
     /// Changes to the cluster and host settings, one line each.
     #[prost(string, repeated, tag = "3")]
     pub settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What the plan assumes because no host has checked it yet, one line each.
+    #[prost(string, repeated, tag = "4")]
+    pub unknown: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Planned {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
-    /// start, update, restart, move, hold or stop.
+    /// start, update, restart, move, hold, stop, or down: the instance should run, but no host can run it.
     #[prost(string, tag = "2")]
     pub action: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -1409,6 +1412,9 @@ pub struct MoveRequest {
     pub bandwidth_mib: u32,
     #[prost(enumeration = "Live", tag = "6")]
     pub live: i32,
+    /// Whether the target was proposed by `PlanRebalance`. Otherwise failback and rebalancing leave the instance there.
+    #[prost(bool, tag = "7")]
+    pub is_rebalancing: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelMoveRequest {
@@ -1612,11 +1618,37 @@ pub struct ListGuestRunnersRequest {
     /// The name of the host that asks.
     #[prost(string, tag = "1")]
     pub host: ::prost::alloc::string::String,
+    /// Whether the host saves disk space, and keeps only the runners of the instances that it would take over.
+    #[prost(bool, tag = "2")]
+    pub omits_runners: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListGuestRunnersReply {
+    /// The running guests that can migrate.
     #[prost(message, repeated, tag = "1")]
     pub guests: ::prost::alloc::vec::Vec<GuestRunners>,
+    /// The runners with which instances may start. Empty if there are too many.
+    #[prost(message, repeated, tag = "2")]
+    pub runners: ::prost::alloc::vec::Vec<InstanceRunner>,
+    /// Identifies the declared runners. Absent if there are too many, or the feature level is below 8.
+    #[prost(uint64, optional, tag = "3")]
+    pub digest: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InstanceRunner {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub runner: ::prost::alloc::string::String,
+    /// Whether the host that asks should fetch and keep the runner.
+    #[prost(bool, tag = "3")]
+    pub is_wanted: bool,
+    /// Whether the instance should run, and does not.
+    #[prost(bool, tag = "4")]
+    pub is_down: bool,
+    /// Whether the host that asks has registered that it cannot fetch the runner.
+    #[prost(bool, tag = "5")]
+    pub is_unavailable: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestRunners {
@@ -1787,13 +1819,16 @@ pub struct Loss {
     /// One for each instance in `stranded`, and then for each in `waiting`.
     #[prost(message, repeated, tag = "6")]
     pub outages: ::prost::alloc::vec::Vec<Outage>,
+    /// What `moved` depends on and is not known yet, one line each.
+    #[prost(string, repeated, tag = "7")]
+    pub unknown: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Outage {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
-    /// no-capacity, no-eligible-host, preempted, manual-failover or copy-out-of-sync.
+    /// no-capacity, no-eligible-host, preempted, manual-failover, copy-out-of-sync, failover-frozen or hosts-absent.
     #[prost(string, tag = "2")]
     pub code: ::prost::alloc::string::String,
     /// A clause that names the instance, such as "db needs 8192 MiB, gamma has 6100 MiB free".
@@ -1806,6 +1841,9 @@ pub struct Survival {
     /// The reachable hosts whose loss would end the quorum or leave instances down, without `moved`. Empty if it survives.
     #[prost(message, repeated, tag = "1")]
     pub losses: ::prost::alloc::vec::Vec<Loss>,
+    /// What a failover depends on and is not known yet, one line each. The survival is certain only without any.
+    #[prost(string, repeated, tag = "2")]
+    pub unknown: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WhatIfRequest {

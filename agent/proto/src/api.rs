@@ -1,5 +1,7 @@
 //! The API for the CLI, the web UI and other gRPC clients, generated from `api.proto`.
 
+use std::collections::BTreeSet;
+
 #[allow(clippy::pedantic, reason = "generated code")]
 mod generated {
     include!("../generated/blixard.api.v1.rs");
@@ -36,6 +38,20 @@ impl Survival {
         let part = |is_short: bool| self.losses.iter().filter(move |loss| loss.stranded.is_empty() != is_short);
         part(true).chain(part(false))
     }
+
+    /// Returns whether the loss of any one host is known to be survived.
+    pub fn is_certain(&self) -> bool {
+        self.losses.is_empty() && self.unknown.is_empty()
+    }
+
+    pub fn unknown_lines(&self) -> impl Iterator<Item = String> {
+        self.unknown.iter().map(|what| unknown_line(what))
+    }
+}
+
+/// Returns the line for something that a prediction does not know.
+pub fn unknown_line(what: &str) -> String {
+    format!("unknown: {what}")
 }
 
 impl Loss {
@@ -57,8 +73,16 @@ impl From<PlanReply> for OperationPlan {
         let step = |Planned { instance, action, why }| PlanStep { instance, action, host: String::new(), why };
         let steps: Vec<_> = reply.planned.into_iter().map(step).collect();
         let destructive = steps.iter().any(|step| step.action == PlanStep::STOP);
-        Self { steps, notes: reply.settings, destructive, ..Self::default() }
+        let notes = reply.settings.into_iter().chain(reply.unknown.iter().map(|what| unknown_line(what))).collect();
+        Self { down_vms: down_vms(&steps), steps, notes, destructive, ..Self::default() }
     }
+}
+
+/// Returns the VMs that have a `down` step, sorted.
+pub fn down_vms(steps: &[PlanStep]) -> Vec<String> {
+    let down = steps.iter().filter(|step| step.action == PlanStep::DOWN);
+    let vms: BTreeSet<_> = down.filter_map(|step| Some(step.instance.rsplit_once('-')?.0)).collect();
+    vms.into_iter().map(str::to_owned).collect()
 }
 
 impl Worker {

@@ -52,6 +52,9 @@ pub async fn doctor(DoctorArgs { hosts, options }: &DoctorArgs) -> CliResult {
     if !status.problems.is_empty() {
         let _ = write!(text, "; `blixard status` lists {}", count(status.problems.len(), "problem"));
     }
+    if status.survival.is_some_and(|survival| survival.losses.iter().any(|loss| !loss.stranded.is_empty())) {
+        text.push_str("; the loss of a host would leave VMs without a host, see `blixard status`");
+    }
     options.output.print_result(&text, || serde_json::json!({ "healthy": is_healthy, "findings": findings }))?;
     Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

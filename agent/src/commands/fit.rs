@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use blixard_core::command::NodeInfo;
+use blixard_core::driver::Membership;
 use blixard_core::forecast::{Forecast, ForecastError};
 use blixard_core::limits;
 use blixard_core::manifest::{Manifest, strip_bom};
+use blixard_core::membership::desired_servers;
 use blixard_core::state::State;
 use blixard_core::types::{Hypervisor, Level, NodeName, NodeRole, Resources};
+use blixard_daemon::api::view::unknowns::Unknowns;
 use blixard_daemon::api::view::{forecast, survival};
 use blixard_daemon::config::Config;
 use blixard_proto::api::PlanStep;
@@ -18,7 +21,11 @@ use serde::Deserialize;
 use crate::error::{CliError, CliResult};
 use crate::manifest_file::read_manifest;
 use crate::options::OutputFormat;
+use crate::output::plan::write_err;
 use crate::output::text::count;
+
+mod formation;
+mod idle_rules;
 
 /// One entry of the hosts file: a machine, before the reserve and the overcommit of its configuration.
 #[derive(Deserialize)]
@@ -40,6 +47,8 @@ pub enum FitError {
     Read { path: PathBuf, source: std::io::Error },
     #[error("invalid hosts file {path}: {reason}")]
     Invalid { path: PathBuf, reason: String },
+    #[error("the hosts cannot form a cluster: {0}")]
+    NoCluster(String),
     #[error("cannot predict the placement")]
     Forecast(#[source] ForecastError),
     #[error("the VMs do not fit the hosts:\n  {}\nhint: add capacity, or relax the VMs' requirements", .0.join("\n  "))]
@@ -48,14 +57,23 @@ pub enum FitError {
 
 pub fn check_fit(manifest: &Path, hosts: &Path, output: OutputFormat) -> CliResult {
     let (_, manifest) = read_manifest(manifest)?;
-    let hosts = read_machines(hosts)
-        .map_err(CliError::Fit)?
-        .iter()
-        .map(|machine| host(machine, &manifest))
-        .collect::<Result<Vec<_>, _>>()?;
+    let machines = read_machines(hosts).map_err(CliError::Fit)?;
+    let configs = machines.iter().map(|machine| Config::check(&machine.config).map_err(CliError::Config));
+    let configs = configs.collect::<Result<Vec<_>, _>>()?;
+    let first = formation::first_server(&configs).map_err(|why| CliError::Fit(FitError::NoCluster(why)))?;
+    for warning in idle_rules::warnings(&manifest, &configs) {
+        write_err(&format!("warning: {warning}\n"));
+    }
+    let mut hosts: Vec<_> =
+        machines.iter().zip(&configs).map(|(machine, config)| host(machine, config, &manifest)).collect();
+    hosts.sort_by_key(|(name, ..)| name != first);
     let summary = format!("{} on {}", count(manifest.vms.len(), "VM"), count(hosts.len(), "host"));
     let waiting = check(hosts, manifest).map_err(CliError::Fit)?;
-    let verdict = if waiting.is_empty() { "and survive the loss of any one" } else { "and these do not fail over:" };
+    let verdict = if waiting.is_empty() {
+        "and survive the loss of any one"
+    } else {
+        "but not every loss of a host is survived:"
+    };
     output.print_message(
         &[format!("{summary} fit, {verdict}")].into_iter().chain(waiting).collect::<Vec<_>>().join("\n  "),
     )
@@ -71,8 +89,7 @@ fn read_machines(path: &Path) -> Result<Vec<Machine>, FitError> {
 }
 
 /// Returns what the host would register, if it has KVM and whatever the VMs need of it.
-fn host(machine: &Machine, manifest: &Manifest) -> Result<(NodeName, NodeRole, NodeInfo), CliError> {
-    let config = Config::check(&machine.config).map_err(CliError::Config)?;
+fn host(machine: &Machine, config: &Config, manifest: &Manifest) -> (NodeName, NodeRole, NodeInfo) {
     let resources = Resources { cpus: machine.cpus, memory_mib: machine.memory_mib, disk_mib: machine.disk_mib };
     let info = NodeInfo {
         kvm: true,
@@ -82,13 +99,14 @@ fn host(machine: &Machine, manifest: &Manifest) -> Result<(NodeName, NodeRole, N
         capabilities: manifest.vms.values().flat_map(|spec| &spec.needs).cloned().collect::<BTreeSet<_>>(),
         ..NodeInfo::new(config.allocatable(resources), &machine.system)
     };
-    Ok((config.name().clone(), config.role(), config.resources.overcommit().apply(Level::NEWEST, info)))
+    (config.name().clone(), config.role(), config.resources.overcommit().apply(Level::NEWEST, info))
 }
 
-/// Places the VMs, and estimates the loss of each host. Returns a line for each host whose VMs would wait for it.
+/// Places the VMs, and estimates the loss of each host. Returns a line for each loss that more capacity
+/// would not make survivable.
 fn check(hosts: Vec<(NodeName, NodeRole, NodeInfo)>, manifest: Manifest) -> Result<Vec<String>, FitError> {
     let mut future = Forecast::of_hosts(hosts).map_err(FitError::Forecast)?;
-    future.apply(manifest).and_then(|()| future.settle()).map_err(FitError::Forecast)?;
+    future.apply(manifest).and_then(|_| future.settle()).map_err(FitError::Forecast)?;
     let (state, steps) = (future.state(), forecast::plan(&State::default(), &future).steps);
     let down = steps.into_iter().filter(|step| step.action == PlanStep::DOWN);
     let mut faults: Vec<_> = down.map(|step| format!("{}: {}", step.instance, step.why)).collect();
@@ -99,11 +117,16 @@ fn check(hosts: Vec<(NodeName, NodeRole, NodeInfo)>, manifest: Manifest) -> Resu
     });
     faults.extend(lacks_standby.map(|id| format!("{id}: no host can be the standby of its volumes")));
     let mut waiting = Vec::new();
-    for loss in survival::harmful_losses(state, future.now().into()) {
+    let voters = Vec::from_iter(desired_servers(state, &Membership::default(), |_| false).voting);
+    for loss in survival::check(state, &voters, future.now().into(), Unknowns::as_of(state)).losses {
         let (stranded, others) = loss.outages.split_at(loss.stranded.len());
         let line = |outage: &blixard_proto::api::Outage| format!("losing {}: {}", loss.node, outage.cause);
         faults.extend(stranded.iter().map(line));
-        waiting.extend(others.iter().map(line));
+        if loss.ends_quorum {
+            waiting.push(loss.line());
+        } else {
+            waiting.extend(others.iter().map(line));
+        }
     }
     if faults.is_empty() { Ok(waiting) } else { Err(FitError::Short(faults)) }
 }

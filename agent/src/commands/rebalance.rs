@@ -8,7 +8,7 @@ use blixard_proto::compat::is_outdated_agent;
 use clap::Args;
 
 use super::top;
-use super::vm::move_instance::move_and_wait;
+use super::vm::move_instance::{move_and_wait, prefetch_runner};
 use crate::client::connect;
 use crate::client::lookup::only_instance;
 use crate::confirm::ConfirmOptions;
@@ -56,8 +56,9 @@ pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
         }
         // The user has not agreed to restart a guest that the plan migrates.
         let live = if live { proto::Live::Always } else { proto::Live::Never }.into();
-        let request = proto::MoveRequest { instance, to, live, ..<_>::default() };
-        match move_and_wait(client.clone(), found, request, options).await {
+        let request = proto::MoveRequest { instance, to, live, is_rebalancing: true, ..<_>::default() };
+        prefetch_runner(&mut client, &found, &request.to).await?;
+        match move_and_wait(client.clone(), request, options).await {
             Ok(_) => completed += 1,
             // Another move was faster.
             Err(error) if matches!(error.refusal_code(), Some("move-not-placed" | "move-to-same-node")) => {

@@ -119,6 +119,10 @@ pub async fn run(command: WhatIfCommand) -> CliResult {
     options.output.print_result(text.trim_end(), || {
         let mut json = plan::json(&format!("predicted effect of {what}"), &outcome);
         json["survival"] = survival::json(afterwards.as_ref());
+        if let Some(afterwards) = &afterwards {
+            // Nothing is known about a new host or runner, and that alone must not fail a script.
+            json["survival"]["survives"] = afterwards.losses.is_empty().into();
+        }
         json
     })?;
     Ok(ExitCode::from(u8::from(!outcome.down_vms.is_empty() || afterwards.is_none())))

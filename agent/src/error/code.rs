@@ -82,7 +82,9 @@ impl CliError {
             Self::Fit(FitError::Short(_)) => ErrorCode::ResourceExhausted,
             Self::AmbiguousInstance { .. }
             | Self::DuplicateLabel { .. }
-            | Self::Fit(FitError::Invalid { .. } | FitError::Forecast(_)) => ErrorCode::InvalidArgument,
+            | Self::Fit(FitError::Invalid { .. } | FitError::NoCluster(_) | FitError::Forecast(_)) => {
+                ErrorCode::InvalidArgument
+            }
             Self::LocalOnly | Self::NotLocal(NotLocal::Elsewhere { .. } | NotLocal::NotLost { .. }) => {
                 ErrorCode::WrongHost
             }

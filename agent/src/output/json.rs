@@ -465,7 +465,9 @@ pub fn plan(reply: proto::PlanReply) -> String {
         serde_json::json!({ "instance": instance, "action": action, "why": why })
     };
     let changes: Vec<_> = reply.planned.into_iter().map(of).collect();
-    line_of(&serde_json::json!({ "changes": changes, "unchanged": reply.unchanged, "settings": reply.settings }))
+    line_of(
+        &serde_json::json!({ "changes": changes, "unchanged": reply.unchanged, "settings": reply.settings, "unknown": reply.unknown }),
+    )
 }
 
 pub fn manifests(reply: proto::ListManifestsReply) -> String {

@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 const MAX_HOSTS: usize = 5;
 
 pub fn lines(survival: &Survival) -> Vec<String> {
-    if survival.losses.is_empty() {
+    if survival.is_certain() {
         return vec!["the loss of any one host is survived".to_owned()];
     }
     let more = survival.losses.len().checked_sub(MAX_HOSTS).filter(|more| *more > 0);
     let more = more.map(|more| format!("and {more} more hosts; see `blixard status --json`"));
-    survival.worst_first().take(MAX_HOSTS).map(Loss::line).chain(more).collect()
+    survival.worst_first().take(MAX_HOSTS).map(Loss::line).chain(more).chain(survival.unknown_lines()).collect()
 }
 
 /// Returns null for an agent that does not know.
@@ -20,7 +20,8 @@ pub fn json(survival: Option<&Survival>) -> Value {
     let outage =
         |Outage { instance, code, cause }: &Outage| json!({ "instance": instance, "code": code, "cause": cause });
     let loss = |loss: &Loss| json!({ "node": loss.node, "endsQuorum": loss.ends_quorum, "down": loss.outages.iter().map(outage).collect::<Vec<_>>() });
-    survival.map_or(Value::Null, |Survival { losses }| {
-        json!({ "survives": losses.is_empty(), "losses": losses.iter().map(loss).collect::<Vec<_>>() })
+    survival.map_or(Value::Null, |survival| {
+        let losses: Vec<_> = survival.losses.iter().map(loss).collect();
+        json!({ "survives": survival.is_certain(), "losses": losses, "unknown": survival.unknown })
     })
 }

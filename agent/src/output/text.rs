@@ -260,7 +260,7 @@ pub fn plan(reply: &proto::PlanReply, style: Style) -> String {
     let row = |planned: &proto::Planned| -> Vec<Cell> {
         let colour = match planned.action.as_str() {
             "start" => Colour::Good,
-            "stop" => Colour::Bad,
+            "stop" | "down" => Colour::Bad,
             _ => Colour::Waiting,
         };
         vec![Cell::new(planned.action.as_str(), colour), planned.instance.as_str().into(), planned.why.as_str().into()]
@@ -272,6 +272,9 @@ pub fn plan(reply: &proto::PlanReply, style: Style) -> String {
     }
     for line in &reply.settings {
         let _ = writeln!(text, "{line}");
+    }
+    for what in &reply.unknown {
+        let _ = writeln!(text, "{}", proto::unknown_line(what));
     }
     let _ = writeln!(text, "{} changed, {} unchanged", rows.len(), reply.unchanged);
     text

@@ -146,7 +146,7 @@ pub fn samples() -> Vec<Entry> {
             tasks: vec![TaskReport { task, phase: TaskPhase::Running, message: String::new() }],
         },
         Command::SetNodeAlive { node, alive: true },
-        Command::Unplace { instance: instance(), generation },
+        Command::Unplace { instance: instance(), generation, to: None },
         Command::PlaceTask { task, node },
         Command::PutVm { name: name(), spec, running: true, must: Some(Presence::Absent) },
         Command::SetVmRunning { name: name(), running: false },

@@ -260,7 +260,7 @@ async fn plan_predicts_apply_and_explain_gives_the_reasons() {
     fixture.agent.wait_until_healthy().await;
     let next = fixture.manifest(&[("web", ""), ("wide", r#", "requires": { "zone": "b" }"#)]);
     let plan = fixture.ok(&["plan", &next]);
-    assert_eq!((row(&plan, "stop")[1], row(&plan, "start")[1]), ("db-0", "wide-0"));
+    assert_eq!((row(&plan, "stop")[1], row(&plan, "down")[1]), ("db-0", "wide-0"));
     assert!(plan.ends_with("2 changed, 1 unchanged\n"), "{plan}");
     assert!(fixture.ok(&["vm", "ls"]).contains("db-0"), "a plan changes nothing");
 

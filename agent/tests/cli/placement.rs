@@ -93,7 +93,7 @@ fn large(name: &str) -> (&str, u64, Value) {
 #[tokio::test(flavor = "multi_thread")]
 async fn status_and_what_if_predict_outages_and_change_nothing() {
     let cluster = Cluster::start().await;
-    assert_eq!(cluster.json("status")["survival"], json!({ "survives": true, "losses": [] }));
+    assert_eq!(cluster.json("status")["survival"], json!({ "survives": true, "losses": [], "unknown": [] }));
     let status = cluster.apply(&[large("a"), large("b")]).await;
     let (first, second) = (host_of(&status, "a"), host_of(&status, "b"));
     assert_eq!(status["survival"]["losses"][0]["down"][0]["code"], "manual-failover");
@@ -109,7 +109,7 @@ async fn status_and_what_if_predict_outages_and_change_nothing() {
     assert_says(&cluster.run(&format!("apply {four}")), 0, &[]);
     let status = cluster.until(|status| instances(status).filter(|vm| vm["state"] == "running").count() == 3).await;
     assert_eq!(predicted["steps"][0]["why"], format!("starts on {}", host_of(&status, "c")));
-    assert_eq!((&status["survival"], host_of(&status, "d")), (&predicted["survival"], ""));
+    assert_eq!((&status["survival"]["losses"], host_of(&status, "d")), (&predicted["survival"]["losses"], ""));
 
     assert_says(&cluster.run("what-if add delta"), 0, &["d-0", "starts on delta"]);
     assert!(!cluster.run("what-if add delta --memory 2G").1.contains("starts on"));
@@ -217,6 +217,61 @@ fn check_fit_fails_unless_the_loss_of_any_host_is_survived() {
     let truncated = write(dir, "truncated.json", &machines.to_string()[..40]);
     let (code, _, error) = run(&["check-fit", &write(dir, "fit.json", declare(&[])), &truncated]);
     assert_says(&(code, error), 1, &["truncated.json: EOF while parsing"]);
+    assert_says(
+        &check(&[large("a")], &json!([machines[1], machines[2]])),
+        1,
+        &["cannot form a cluster: no host is the first"],
+    );
+    assert_says(&check(&[large("a")], &json!([machines[0]])), 1, &["only 1 of the 3 hosts in cluster.servers exist"]);
+    assert_says(
+        &check(&[large("a")], &json!([machines[0], machines[1], machines[1]])),
+        1,
+        &["two hosts are named beta"],
+    );
+    let typos = json!({ "preferredHosts": ["gama"], "preferredLabels": { "disk": "sdd" }, "spread": "rakc" });
+    let warnings = [
+        "preferredHosts: no host is named gama",
+        "no host has the label disk=sdd",
+        "spread: no host has the label rakc",
+    ];
+    assert_says(&check(&[("a", 100, typos)], &machines), 0, &warnings);
+    let mut alone: Value = serde_json::from_slice(declare(&[("a", 100, Value::Null)]).as_ref()).unwrap();
+    alone["cluster"] = json!({ "servers": 1 });
+    let files = [write(dir, "alone.json", alone.to_string()), write(dir, "all.json", machines.to_string())];
+    let (code, output, _) = run(&["check-fit", &files[0], &files[1]]);
+    assert_says(&(code, output), 0, &["losing alpha: the cluster loses its quorum"]);
     assert_says(&check(&[large("a")], &json!([])), 1, &["hosts.json: it has no host"]);
     assert_says(&check(&[large("a")], &json!([{ "cpu": 1 }])), 1, &["unknown field `cpu`"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plan_shows_what_fits_nowhere_and_what_it_does_not_know() {
+    let cluster = Cluster::start().await;
+    cluster.apply(&[("web", 100, Value::Null)]).await;
+    let file = cluster.file(&[("huge", 8000, Value::Null), ("new", 100, Value::Null), ("web", 8000, Value::Null)]);
+    let plan = cluster.json(&format!("plan {file}"));
+    let changes = plan["changes"].as_array().unwrap();
+    assert_eq!(changes.iter().map(|change| &change["action"]).collect::<Vec<_>>(), ["down", "start", "hold"], "{plan}");
+    assert!(changes[2]["why"].as_str().unwrap().contains("the instance keeps running unchanged"), "{plan}");
+    assert_eq!(
+        plan["unknown"],
+        json!(["whether the hosts have or can fetch the runners of new; assuming that all do"])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plan_names_a_preempted_vm_that_the_manifest_does_not_declare() {
+    let cluster = Cluster::start().await;
+    cluster.apply(&[large("a"), large("b")]).await;
+    let runner = format!("/nix/store/{}-scratch", "a".repeat(32));
+    assert_says(&cluster.run(&format!("vm create scratch --runner {runner} --vcpus 1 --memory 2500 --no-kvm")), 0, &[]);
+    cluster.until(|status| instances(status).filter(|vm| vm["state"] == "running").count() == 3).await;
+    let mut declared: Value = serde_json::from_slice(&declare(&[large("a"), large("b"), large("c")])).unwrap();
+    declared["cluster"]["scheduling"] = json!({ "preemption": true });
+    for name in ["a", "b", "c"] {
+        declared["vms"][name]["priority"] = json!(900);
+    }
+    let file = write(cluster.hosts[0].dir.path(), "preempting.json", declared.to_string());
+    let plan = cluster.json(&format!("apply {file} --dry-run"));
+    assert_eq!((&plan["down"], &plan["destructive"]), (&json!(["scratch"]), &json!(true)), "{plan}");
 }

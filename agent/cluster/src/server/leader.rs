@@ -157,7 +157,7 @@ impl Server {
             self.lead.next_sweep_tick = self.ticks + SWEEP_INTERVAL_TICKS;
             self.lead.dirty |= self.lead.pass.has_postponed_move();
         }
-        self.lead.dirty |= self.poll_prefetches();
+        self.lead.dirty |= self.prefetcher.poll(Instant::now());
         if self.lead.pass.may_restart() && std::mem::take(&mut self.lead.dirty) {
             self.lead.pass.restart(clock);
         }

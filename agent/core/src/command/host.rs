@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::RunnerInventory;
 use crate::format;
 use crate::migration::HostCpu;
 use crate::types::{Address, Hash, Hypervisor, Labels, Level, Need, NodeName, NodeRole, Resources};
@@ -59,6 +60,9 @@ pub struct NodeInfo {
     /// The identity of the shared storage at each mount point that a VM needs.
     #[serde(default, with = "format::since_8")]
     pub storage_ids: BTreeMap<String, Hash>,
+    /// `None` until the node has examined its Nix store.
+    #[serde(default, with = "format::since_8")]
+    pub runners: Option<Box<RunnerInventory>>,
 }
 
 impl NodeInfo {
@@ -79,6 +83,7 @@ impl NodeInfo {
             relay: None,
             cpu: None,
             storage_ids: BTreeMap::new(),
+            runners: None,
         }
     }
 

@@ -74,6 +74,7 @@ impl Command {
             | Self::ReportMigration { .. }
             | Self::DrainLive { .. } => migration::SINCE,
             Self::DecideScheduling { .. } => RULES_SINCE,
+            Self::ForgetChosenNode { .. } => Level(8),
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]

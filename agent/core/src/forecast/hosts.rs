@@ -1,28 +1,34 @@
 //! The reports of an ideal host, on which everything succeeds at once.
 
+use std::collections::BTreeMap;
+
 use crate::command::{Command, InstancePhase, VmReport, VolumeDirectory};
-use crate::migration::{self, Phase};
+use crate::migration::{self, Mobility, Phase};
 use crate::replication::{CopyReport, CopyState};
 use crate::state::State;
-use crate::types::{InstanceId, NodeId};
+use crate::types::{Exit, InstanceId, NodeId, StorePath};
 
 /// Returns the next reports of `node`.
-pub(super) fn reports(state: &State, node: NodeId) -> Vec<Command> {
+pub(super) fn reports(state: &State, mobility: &BTreeMap<StorePath, Mobility>, node: NodeId) -> Vec<Command> {
     if !state.is_alive(node) {
         return Vec::new();
     }
-    let vms: Vec<_> = state.placed_on(node).filter_map(|id| unit_report(state, id)).collect();
+    let vms: Vec<_> = state.placed_on(node).filter_map(|id| unit_report(state, mobility, id)).collect();
     let units = (!vms.is_empty()).then(|| Command::Report { node, vms, tasks: Vec::new() });
     let copies = state.copies_on(node).filter_map(|id| copy_report(state, node, id));
     let migrations = state.migrations_on(node).filter_map(|id| migration_report(state, node, id));
     units.into_iter().chain(new_volumes(state, node)).chain(copies).chain(migrations).collect()
 }
 
-fn unit_report(state: &State, id: &InstanceId) -> Option<VmReport> {
+fn unit_report(state: &State, mobility: &BTreeMap<StorePath, Mobility>, id: &InstanceId) -> Option<VmReport> {
     let placement = state.instances().get(id)?.placement.as_deref()?;
+    let lacks_runner = state.hosts_without(&placement.unit.runner).contains(&placement.node);
     let phase = match placement.phase {
         _ if placement.stopping => InstancePhase::Stopped,
-        InstancePhase::Starting if !placement.is_held => InstancePhase::Running,
+        InstancePhase::Starting if placement.is_held => return None,
+        InstancePhase::Starting if !lacks_runner => InstancePhase::Running,
+        // A guest that awaits an update keeps running until its host has the new runner.
+        InstancePhase::Starting if placement.replaced_runners.is_empty() => InstancePhase::Ended(Exit::NotStarted),
         _ => return None,
     };
     Some(VmReport {
@@ -33,7 +39,7 @@ fn unit_report(state: &State, id: &InstanceId) -> Option<VmReport> {
         message: String::new(),
         ends: 0,
         last_exit: None,
-        mobility: placement.mobility,
+        mobility: mobility.get(&placement.unit.runner).copied(),
     })
 }
 
@@ -65,7 +71,7 @@ fn copy_report(state: &State, node: NodeId, id: &InstanceId) -> Option<Command> 
     let standby = if is_primary { instance.standby() } else { instance.standby_on(node) }?;
     let is_placed = instance.placement.is_some();
     match standby.copy {
-        copy if copy.is_behind() && is_primary && state.is_alive(standby.node) => {
+        copy if copy.is_behind() && is_primary && state.is_alive(standby.node) && standby.faulty_since.is_none() => {
             report(standby.attempt, CopyReport::InSync)
         }
         CopyState::InSync | CopyState::Restoring if !is_primary && !is_placed => {

@@ -13,7 +13,7 @@ const SEEDS: u64 = 240;
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 fn forecast(fixture: &Fixture, change: impl FnOnce(&mut Forecast)) -> Forecast {
-    let mut forecast = Forecast::new(fixture.state.clone(), fixture.index, fixture.now());
+    let mut forecast = fixture.forecast();
     change(&mut forecast);
     forecast.settle().unwrap();
     forecast
@@ -71,6 +71,12 @@ fn check_predictions(seed: u64) -> usize {
     }
     fixture.declare_with(json!({ "strategy": if random.percent(30) { "pack" } else { "balance" } }), &vms);
     fixture.converge();
+    for node in &nodes {
+        let elsewhere =
+            vms.iter().flat_map(|(name, spec)| fixture.nodes_of(name).into_iter().zip(spec.runners.clone()));
+        let lacking = elsewhere.filter(|(host, _)| *host != node.0 && random.percent(15)).map(|(_, runner)| runner);
+        fixture.lack_runners(node.0, &lacking.collect::<Vec<_>>());
+    }
     let (mut estimator, mut outages) = (LossEstimator::new(&fixture.state, fixture.now().into()), 0);
     for node in nodes {
         let mut real = fixture.clone();
@@ -127,7 +133,10 @@ fn a_drain_completes_its_live_migrations_and_moves_of_volumes() {
         let mut fixture = Fixture::with_mobile_db(3, &spec);
         for mobility in [Mobility::NamedCpu, Mobility::HostCpu] {
             fixture.report_mobility(DB, mobility);
-            assert_eq!(changes(&fixture, |forecast| forecast.drain(NodeId(1)).unwrap()), [(DB.to_owned(), 1, 2)]);
+            assert_eq!(
+                changes(&fixture, |forecast| *forecast = drain_plan(forecast, &Drain::of(NodeId(1))).unwrap().future),
+                [(DB.to_owned(), 1, 2)]
+            );
         }
     }
 }
@@ -150,7 +159,7 @@ fn a_manifest_is_rolled_out_and_what_does_not_fit_stays_down() {
     let next = manifest(&[("huge", VmSpec { vcpus: 9, ..vm("huge", 1) }), ("web", vm("next", 2))]);
     let expected = [("huge-0", 0, 0), ("old-0", 1, 0), ("web-0", 2, 2), ("web-1", 1, 1)];
     assert_eq!(
-        changes(&fixture, |forecast| forecast.apply(next).unwrap()),
+        changes(&fixture, |forecast| _ = forecast.apply(next).unwrap()),
         expected.map(|(name, from, to)| (name.to_owned(), from, to))
     );
 }
@@ -162,4 +171,15 @@ fn a_cluster_of_declared_hosts_gives_new_volumes_their_standby() {
     forecast.apply(manifest(&[("db", db(2))])).unwrap();
     forecast.settle().unwrap();
     assert!(forecast.state().has_current_copy(&id(DB)));
+}
+
+#[test]
+fn a_need_that_no_host_has_checked_is_assumed_and_one_that_all_lack_is_not() {
+    let needing = |name, need: &str| VmSpec { needs: vec![need.parse().unwrap()], ..vm(name, 1) };
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.declare(&[("db", needing("db", "bridge:br-none"))]);
+    let next = manifest(&[("db", needing("db", "bridge:br-none")), ("web", needing("web", "file:/run/key"))]);
+    let apply =
+        |forecast: &mut Forecast| assert_eq!(forecast.apply(next).unwrap(), ["file:/run/key".parse().unwrap()].into());
+    assert_eq!(changes(&fixture, apply), [("web-0".to_owned(), 0, 1)]);
 }

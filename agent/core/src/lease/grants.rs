@@ -192,6 +192,15 @@ pub fn freeze_decision(state: &State, is_unreachable: impl Fn(NodeId) -> bool) -
     has_changed.then_some(Command::SetFailoverFrozen { is_frozen })
 }
 
+/// Returns whether failover would be frozen if the nodes that `is_lost` became unreachable too.
+#[must_use]
+pub fn is_frozen_without(state: &State, is_lost: impl Fn(NodeId) -> bool) -> bool {
+    match freeze_decision(state, |node| is_lost(node) || !state.is_alive(node)) {
+        Some(decision) => decision == Command::SetFailoverFrozen { is_frozen: true },
+        None => matches!(state.failover_state(), FailoverState::Frozen { .. }),
+    }
+}
+
 fn open_epochs(state: &State) -> impl Iterator<Item = (NodeId, NodeEpoch, &Arming)> {
     state.nodes().iter().filter_map(|(id, member)| Some((*id, member.lease.epoch, member.lease.live_arming()?)))
 }

@@ -1,9 +1,9 @@
 //! The limits on commands. API handlers check them, and the leader checks them again for commands from its peers.
 
 use super::{
-    ADDRESS, AUDIT_TEXT, CAPABILITIES, CONFIG_ENTRIES, Excess, HOST_FACTS, MANIFEST_PART, MANIFEST_PARTS, MESSAGE,
-    NAME, PEM_FILE, REBOOT_HOSTS, REPORTED, SAVED_FILES, SEALED_KEYS, SYSTEM, TASK_ARGUMENTS, TASK_COMMAND, VMS,
-    check_labels, check_manifest, check_vm,
+    ADDRESS, AUDIT_TEXT, CAPABILITIES, CONFIG_ENTRIES, EXAMINED_RUNNERS, Excess, HOST_FACTS, MANIFEST_PART,
+    MANIFEST_PARTS, MESSAGE, NAME, PEM_FILE, REBOOT_HOSTS, REPORTED, SAVED_FILES, SEALED_KEYS, SYSTEM, TASK_ARGUMENTS,
+    TASK_COMMAND, VMS, check_labels, check_manifest, check_vm,
 };
 use crate::command::{Command, Entry, ManifestOrigin, NodeInfo};
 use crate::migration::Report;
@@ -130,6 +130,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::DecideMigration { .. }
         | Command::ReportMigration { .. }
         | Command::DrainLive { .. }
+        | Command::ForgetChosenNode { .. }
         | Command::DecideScheduling { .. }
         | Command::OfferManifestHash { .. }
         | Command::RecordAction => Ok(()),
@@ -146,6 +147,10 @@ fn check_host(host: &NodeInfo) -> Result<(), Excess> {
     CAPABILITIES.check("the needs that the host meets", host.capabilities.len())?;
     CAPABILITIES.check("the host's shared mounts", host.storage_ids.len())?;
     host.storage_ids.keys().try_for_each(|path| MESSAGE.check("a mount point of the host", path.len()))?;
+    if let Some(runners) = &host.runners {
+        let count = runners.absent.len() + runners.unavailable.len() + runners.unavailable_booted.len();
+        EXAMINED_RUNNERS.check("the runners that the host lacks", count)?;
+    }
     let mut messages = host.port_faults.iter().chain(&host.no_fence);
     messages.try_for_each(|message| MESSAGE.check("an error message of the host", message.len()))
 }

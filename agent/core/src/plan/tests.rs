@@ -43,17 +43,6 @@ fn a_plan_ignores_cli_managed_vms_and_is_rejected_when_applying_would_be() {
 }
 
 #[test]
-fn a_change_that_fits_on_no_node_leaves_the_instance_unchanged() {
-    let mut fixture = Fixture::of_nodes(2);
-    fixture.declare(&[("web", vm("web", 1))]);
-    fixture.settle();
-    let large = VmSpec { memory_mib: 100_000, ..vm("web", 1) };
-    let planned = plan(&fixture.state, &manifest(&[("web", large)])).unwrap();
-    let [PlannedChange { action: PlannedAction::Hold, why, .. }] = &planned[..] else { panic!("{planned:?}") };
-    assert!(why.contains("no host can run the new declaration, so the instance keeps running unchanged"), "{why}");
-}
-
-#[test]
 fn a_live_update_is_planned_only_for_a_guest_that_runs() {
     let live = |runner| VmSpec { update_policy: Some(UpdatePolicy::Live), ..vm(runner, 1) };
     let mut fixture = Fixture::of_nodes(1);

@@ -362,3 +362,21 @@ fn a_task_is_cleaned_up_once_the_cluster_has_recorded_its_exit() {
     assert_eq!(changes(&fixture, &over), [UnitChange::StopTask(TaskId(1))]);
     assert!(!starts(&fixture, &Observed::default(), &claim()), "the task has already run");
 }
+
+#[test]
+fn the_error_of_an_earlier_generation_is_not_reported_for_the_next() {
+    let mut fixture = Fixture::of_nodes(1);
+    fixture.declare(&[("web", vm("web", 1))]);
+    fixture.settle();
+    let phases = |generation| {
+        let attempts = KnownAttempts {
+            failures: [("web-0".to_owned(), "the volumes are missing".to_owned())].into(),
+            failed_generations: [("web-0".parse().unwrap(), Generation(generation))].into(),
+            ..KnownAttempts::default()
+        };
+        let (reports, _) = report(NodeId(1), &fixture.state, &Observed::default(), &attempts);
+        reports.into_iter().map(|report| report.phase).collect::<Vec<_>>()
+    };
+    assert_eq!(phases(1), [InstancePhase::Ended(Exit::NotStarted)]);
+    assert_eq!(phases(0), []);
+}

@@ -127,7 +127,9 @@ fn would_stay_down(state: &State, id: &InstanceId, is_restart: bool) -> bool {
     };
     let neighbours = Neighbours::of(state, &Tentative::default(), id);
     let role = if state.required_node(id, &spec).is_some() { Role::Bound } else { Role::Free };
-    let fits_here = fits_here && neighbours.allows(placement.node, role);
+    let runner = spec.runners.get(usize::from(id.replica));
+    let has_runner = runner.is_none_or(|runner| !state.hosts_without(runner).contains(&placement.node));
+    let fits_here = fits_here && has_runner && neighbours.allows(placement.node, role);
     // A move has its own check of the target.
     let fits = !is_restart || fits_here || capacity.explain_if_infeasible(state, id, &spec).is_none();
     !fits || state.start_blocker(id, &spec).is_some()

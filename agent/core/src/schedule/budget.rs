@@ -86,6 +86,7 @@ pub struct Budget<'a> {
     state: &'a State,
     clock: Clock,
     vms: BTreeMap<VmName, Tally>,
+    is_unlimited: bool,
 }
 
 /// The replicas of one VM, by readiness.
@@ -101,7 +102,12 @@ struct Tally {
 
 impl<'a> Budget<'a> {
     pub fn new(state: &'a State, clock: Clock) -> Self {
-        Self { state, clock, vms: BTreeMap::new() }
+        Self { state, clock, vms: BTreeMap::new(), is_unlimited: false }
+    }
+
+    /// Returns a budget that allows every stop, for a prediction of what follows a wait.
+    pub(super) fn unlimited(state: &'a State, clock: Clock) -> Self {
+        Self { is_unlimited: true, ..Self::new(state, clock) }
     }
 
     /// Checks whether an instance may be stopped now.
@@ -109,6 +115,9 @@ impl<'a> Budget<'a> {
     /// # Errors
     /// Too few other replicas are ready.
     pub fn check(&mut self, id: &InstanceId) -> Result<(), Shortfall> {
+        if self.is_unlimited {
+            return Ok(());
+        }
         let state = self.state;
         let tally = self.tally(&id.vm);
         if !tally.ready.contains(&id.replica) && !tally.warming_up.contains(&id.replica) {

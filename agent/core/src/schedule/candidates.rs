@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use super::capacity::{Capacity, Room};
-use super::unfit::{Demand, check_host, unschedulable_reason};
-use crate::manifest::{Constraints, Strategy};
+use super::unfit::{Demand, Requirements, check_host, unschedulable_reason};
+use crate::manifest::Strategy;
 use crate::state::{Node, State};
-use crate::types::{Failover, Resources};
+use crate::types::Resources;
 
 /// Maximum number of different constraints for which the suitable nodes are remembered.
 const MAX_CLASSES: usize = 16;
@@ -33,8 +33,7 @@ type Position = (u32, u32);
 
 /// Which nodes suit the instances with the same constraints, as far as that has been checked.
 struct Class {
-    constraints: Constraints,
-    failover: Failover,
+    requirements: Requirements,
     suits: Vec<Option<bool>>,
 }
 
@@ -80,6 +79,11 @@ impl<'a> Candidates<'a> {
         }
     }
 
+    /// Returns the slots of the schedulable nodes.
+    pub fn slots(&self) -> impl ExactSizeIterator<Item = usize> {
+        self.order.iter().map(|(_, slot)| *slot as usize)
+    }
+
     pub fn contains(&self, slot: usize, room: &Room) -> bool {
         self.order.binary_search(&self.position(slot, room)).is_ok()
     }
@@ -105,8 +109,8 @@ impl<'a> Candidates<'a> {
     ) -> usize {
         let mut for_task = Vec::new();
         let suits = match needs {
-            Demand::OfInstance(constraints, failover) => {
-                let class = self.class(constraints, failover);
+            Demand::OfInstance(requirements) => {
+                let class = self.class(requirements);
                 &mut self.classes[class].suits
             }
             Demand::OfTask(_) => {
@@ -132,17 +136,12 @@ impl<'a> Candidates<'a> {
         1 + seen / SKIPPED_PER_UNIT + checked * weight(needs) / CHECKED_PER_UNIT
     }
 
-    /// Returns the position of the class with these constraints, which is added if necessary.
-    fn class(&mut self, constraints: &Constraints, failover: Failover) -> usize {
-        let known =
-            self.classes.iter().position(|class| class.failover == failover && class.constraints == *constraints);
+    /// Returns the position of the class with these requirements, which is added if necessary.
+    fn class(&mut self, requirements: &Requirements) -> usize {
+        let known = self.classes.iter().position(|class| class.requirements == *requirements);
         known.unwrap_or_else(|| {
             self.classes.truncate(MAX_CLASSES - 1);
-            self.classes.push(Class {
-                constraints: constraints.clone(),
-                failover,
-                suits: vec![None; self.members.len()],
-            });
+            self.classes.push(Class { requirements: requirements.clone(), suits: vec![None; self.members.len()] });
             self.classes.len() - 1
         })
     }
@@ -151,7 +150,7 @@ impl<'a> Candidates<'a> {
 /// Returns the cost of checking a node, relative to a demand with few labels and needs.
 fn weight(needs: Demand<'_>) -> usize {
     1 + match needs {
-        Demand::OfInstance(constraints, _) => constraints.requires.len() + constraints.needs.len(),
+        Demand::OfInstance(Requirements { constraints, .. }) => constraints.requires.len() + constraints.needs.len(),
         Demand::OfTask(labels) => labels.len(),
     } / 4
 }

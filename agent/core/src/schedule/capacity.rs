@@ -1,6 +1,8 @@
 //! The free capacity of each node, on which decisions and explanations are based.
 
-use super::unfit::{Demand, Report, UnfitReason, check_capacity, check_constraints, check_host, unschedulable_reason};
+use super::unfit::{
+    Demand, Report, Request, UnfitReason, check_capacity, check_constraints, check_host, unschedulable_reason,
+};
 use crate::manifest::VmSpec;
 use crate::state::{Placement, State};
 use crate::types::{Failover, InstanceId, NodeId, Resources};
@@ -31,7 +33,7 @@ pub struct Capacity {
 pub(super) struct Room {
     pub node: NodeId,
     pub total: Resources,
-    /// What the reservations leave.
+    /// What the reservations leave, including those for instances that are stopping in order to start there.
     pub free: Resources,
     /// See [`State::unreserved_disk_mib`].
     pub unreserved_disk_mib: u64,
@@ -88,7 +90,13 @@ impl Capacity {
             let free = total.saturating_sub(used);
             Some(Room { node, total, free, unreserved_disk_mib: state.unreserved_disk_mib(node) })
         }));
-        Self { rooms }
+        let mut capacity = Self { rooms };
+        for (node, request) in state.arrivals() {
+            if let Some(slot) = capacity.slot(node) {
+                capacity.rooms[slot].free = capacity.rooms[slot].free.saturating_sub(request);
+            }
+        }
+        capacity
     }
 
     pub(super) fn slot(&self, node: NodeId) -> Option<usize> {
@@ -153,15 +161,17 @@ impl Capacity {
     pub(super) fn check_instance(
         &self,
         state: &State,
-        (id, node): (&InstanceId, NodeId),
-        (needs, request): (Demand<'_>, Resources),
+        id: &InstanceId,
+        node: NodeId,
+        request: &Request,
         report: Report<'_>,
     ) -> Result<(), UnfitReason> {
         let Some(member) = state.nodes().get(&node) else { return report(UnfitReason::NotRegistered) };
-        check_host(state, (node, member), needs, report)?;
+        check_host(state, (node, member), request.demand(), report)?;
+        let request = request.resources;
         let Some((worker, room)) = member.info.as_ref().zip(self.room(node)) else { return Ok(()) };
         let amounts = match state.existing_volumes_mib(id, node) {
-            0 => (request.saturating_sub(state.standby_reservation(id, node)), room.available()),
+            0 => (request.saturating_sub(state.kept_for(id, node)), room.available()),
             existing_mib => {
                 (Resources { disk_mib: request.disk_mib.saturating_sub(existing_mib), ..request }, room.free)
             }

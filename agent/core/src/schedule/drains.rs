@@ -1,9 +1,9 @@
 //! Evictions from nodes that are drained, rebooted or removed.
 //!
 //! One instance per node stops at a time: first those that are down anyway, last those that will stay down, and
-//! otherwise by priority, so that the important ones get the free capacity. An instance that must wait does not hold up
-//! the others. An instance that no other node can run stops only if an operator has accepted its downtime; see
-//! [`drain_plan`](super::drain_plan). An instance that can migrate live does so instead.
+//! otherwise by priority and size, so that the important ones get the free capacity. An instance that must wait does not hold up
+//! the others, but keeps its room if the wait is brief. An instance that no other node can run stops only if an operator has accepted its downtime; see
+//! [`drain_plan`](crate::forecast::drain_plan). An instance that can migrate live does so instead.
 //!
 //! An instance with an affinity leaves right after its anchor. The instances of `everywhere` VMs may serve the others,
 //! so they stop last, and need no other node.
@@ -14,11 +14,14 @@ use super::budget::{Budget, Shortfall};
 use super::host_selection::Search;
 use super::migrations::{self, Departure};
 use super::neighbours::{anchors, desired_instances};
-use super::{Clock, standbys};
-use crate::command::Command;
+use super::{Clock, standbys, stop_for};
+use crate::command::{Command, InstancePhase};
 use crate::migration::BlockedReason;
 use crate::state::{Downtime, Instance, Placement, State};
 use crate::types::{InstanceId, NodeId, VmName};
+
+/// How long a replica may take to start while the instances that wait for it keep their room.
+const BRIEF_START_MS: u64 = 5 * 60 * 1000;
 
 /// Why an instance stays on a node that is being drained.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,37 +54,83 @@ pub(super) fn next_eviction(
     if placed.iter().any(|(_, placement)| placement.stopping) {
         return None;
     }
-    placed.sort_by_cached_key(|(id, _)| {
-        let priority = Reverse(state.priority_of(&id.vm));
+    placed.sort_by_cached_key(|(id, placement)| {
+        let priority = Reverse((state.priority_of(&id.vm), placement.request.memory_mib));
         let awaits_anchor = awaited_anchor(state, id, node).is_some();
         let follows_now = !awaits_anchor && anchors(state, &id.vm).next().is_some();
         (awaits_anchor, !budget.is_down(id), state.accepts_downtime(node, &id.vm), !follows_now, priority)
     });
-    let allowed = |(id, placement)| Some((id, placement, check(search, budget, (id, placement), clock).ok()?));
-    let (id, placement, target) = placed.into_iter().find_map(allowed)?;
-    if let Some(target) = target {
-        return Some(migrations::start(search, id, placement, target));
+    let mut chosen = None;
+    let mut keeps_room = false;
+    for (id, placement) in placed {
+        match check(search, budget, (id, placement), clock) {
+            // An instance that stays down would use up the budget, or take the room, of those that can move.
+            Ok(Eviction::Stop(None)) if !budget.is_down(id) => {
+                chosen = chosen.or((!keeps_room).then_some((id, placement, Eviction::Stop(None))));
+            }
+            Ok(eviction) => {
+                chosen = Some((id, placement, eviction));
+                break;
+            }
+            // Those that overtake an instance must not take its room, or the outcome would depend on the guests' speed.
+            Err(wait) if is_brief(state, id, &wait, clock) => {
+                if search.is_selected(id) || search.for_leaving(id).is_some() {
+                    keeps_room = true;
+                    chosen = None;
+                }
+            }
+            Err(_) => {}
+        }
     }
-    budget.take(id).ok()?;
-    Some(Command::Unplace { instance: id.clone(), generation: placement.unit.generation })
+    let (id, placement, eviction) = chosen?;
+    match eviction {
+        Eviction::Migrate(to) => Some(migrations::start(search, id, placement, to)),
+        Eviction::Stop(to) => budget.take(id).ok().map(|()| stop_for(state, id, placement, to)),
+    }
 }
 
-/// Checks whether an instance may be evicted now, and reserves its capacity on another node. Returns the target of its
-/// live migration, or `None` if it stops.
+/// Returns whether an instance waits only for the migration of another, or for a replica that is starting.
+fn is_brief(state: &State, id: &InstanceId, wait: &DrainWait, clock: Clock) -> bool {
+    match wait {
+        DrainWait::Migration => !state.is_migrating(id),
+        DrainWait::Budget(shortfall) => {
+            let awaited = state.running_placement(&shortfall.awaited);
+            shortfall.is_temporary
+                || awaited.is_some_and(|placement| {
+                    placement.phase == InstancePhase::Starting && clock.elapsed_ms(placement.placed_at) < BRIEF_START_MS
+                })
+        }
+        _ => false,
+    }
+}
+
+/// Returns the eviction from `node` that would be next if the disruption budget allowed it.
+pub(crate) fn eviction_beyond_budget(state: &State, node: NodeId, clock: Clock) -> Option<Command> {
+    next_eviction(&mut Search::new(state), &mut Budget::unlimited(state, clock), node, clock)
+}
+
+/// How an instance leaves its node.
+enum Eviction {
+    Migrate(NodeId),
+    /// It stops, and then starts on this node if it has one.
+    Stop(Option<NodeId>),
+}
+
+/// Checks whether an instance may be evicted now, and reserves its capacity on another node.
 fn check(
     search: &mut Search<'_>,
     budget: &mut Budget<'_>,
     (id, placement): (&InstanceId, &Placement),
     clock: Clock,
-) -> Result<Option<NodeId>, DrainWait> {
+) -> Result<Eviction, DrainWait> {
     let state = search.state;
     if state.runs_everywhere(&id.vm) && state.placed_on(placement.node).any(|other| !state.runs_everywhere(&other.vm)) {
         return Err(DrainWait::Others);
     }
     let verdict = match migrations::departure(search, id, placement, clock) {
-        Departure::Migrate(target) => Ok(Some(target)),
+        Departure::Migrate(target) => Ok(Eviction::Migrate(target)),
         Departure::Wait(wait) => Err(wait),
-        Departure::Restart => check_stop(search, budget, id, placement).map(|()| None),
+        Departure::Restart => check_stop(search, budget, id, placement).map(Eviction::Stop),
     };
     verdict.map_err(|wait| match (&wait, awaited_anchor(state, id, placement.node)) {
         (DrainWait::NoHost | DrainWait::NotLive(BlockedReason::NoTarget), Some(anchor)) => {
@@ -104,10 +153,14 @@ fn check_stop(
     budget: &mut Budget<'_>,
     id: &InstanceId,
     placement: &Placement,
-) -> Result<(), DrainWait> {
+) -> Result<Option<NodeId>, DrainWait> {
     budget.check(id).map_err(DrainWait::Budget)?;
-    if placement.is_finished() || search.for_leaving(id).is_some() || search.state.runs_everywhere(&id.vm) {
-        return Ok(());
+    if placement.is_finished() {
+        return Ok(None);
+    }
+    let to = search.for_leaving(id);
+    if to.is_some() || search.state.runs_everywhere(&id.vm) {
+        return Ok(to);
     }
     let state = search.state;
     let is_accepted = state.accepts_downtime(placement.node, &id.vm);
@@ -116,7 +169,7 @@ fn check_stop(
     if !is_announced && awaits_copy(search, id, placement) {
         return Err(DrainWait::Copy);
     }
-    if is_accepted { Ok(()) } else { Err(DrainWait::NoHost) }
+    if is_accepted { Ok(None) } else { Err(DrainWait::NoHost) }
 }
 
 /// Returns whether an instance will be able to leave with a copy of its volumes.
@@ -140,6 +193,11 @@ pub struct DrainWaits<'a> {
 impl<'a> DrainWaits<'a> {
     pub fn new(state: &'a State, clock: Clock) -> Self {
         Self { state, clock, budget: Budget::new(state, clock), search: None }
+    }
+
+    /// Like [`Self::new`], for the reasons that would remain if the disruption budget allowed every stop.
+    pub(crate) fn beyond_budget(state: &'a State, clock: Clock) -> Self {
+        Self { budget: Budget::unlimited(state, clock), ..Self::new(state, clock) }
     }
 
     /// Returns why an instance cannot be evicted from its node now, or `None` if it can or need not be.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::capacity::Capacity;
 use super::neighbours::{Neighbours, Role, Tentative};
-use super::unfit::{Demand, Report, UnfitReason};
+use super::unfit::{Demand, Report, Request, UnfitReason, check_constraints};
 use crate::command::TaskSpec;
 use crate::manifest::VmSpec;
 use crate::replication::Standby;
@@ -17,6 +17,15 @@ use crate::types::{InstanceId, NodeId};
 pub fn violated_rule(state: &State, id: &InstanceId) -> Option<UnfitReason> {
     state.rules(&id.vm)?;
     Neighbours::of(state, &Tentative::default(), id).violation(state.running_placement(id)?.node)
+}
+
+/// Returns whether `node` could run instances of `spec` if it were empty, schedulable and had their runners.
+#[must_use]
+pub fn could_ever_run(state: &State, node: NodeId, spec: &VmSpec) -> bool {
+    state.nodes().get(&node).is_some_and(|member| {
+        member.info.as_ref().is_some_and(|info| state.request(spec).fits_in(info.resources))
+            && check_constraints(member, &spec.constraints(), &mut Err).is_ok()
+    })
 }
 
 impl Capacity {
@@ -50,7 +59,7 @@ impl Capacity {
         id: &'a InstanceId,
         spec: &VmSpec,
     ) -> impl Fn(NodeId, Report<'_>) -> Result<(), UnfitReason> + use<'a> {
-        let (constraints, failover, request) = (spec.constraints(), state.failover(spec), state.request(spec));
+        let request = Request::of(state, id, spec);
         let neighbours = Neighbours::of(state, &Tentative::default(), id);
         let home = state.volumes_on(id).and_then(|home| state.nodes().get_key_value(&home));
         let (standby, required) = (state.standby(id).filter(|_| home.is_some()), state.required_node(id, spec));
@@ -66,7 +75,7 @@ impl Capacity {
             if let Some((_, member)) = home.filter(|_| !is_home && copy.is_none()) {
                 report(UnfitReason::Volumes { on: member.name.clone() })?;
             }
-            self.check_instance(state, (id, node), (Demand::OfInstance(&constraints, failover), request), report)?;
+            self.check_instance(state, id, node, &request, report)?;
             if copy.is_some_and(|standby| !standby.copy.is_current()) {
                 report(UnfitReason::CopyOutOfSync)?;
             } else if is_home && standby.is_some_and(Standby::is_switching) {
@@ -102,12 +111,10 @@ impl Capacity {
     #[must_use]
     pub fn unfit_reason(&self, state: &State, id: &InstanceId, node: NodeId, spec: &VmSpec) -> Option<UnfitReason> {
         state.nodes().get(&node)?;
-        let constraints = spec.constraints();
-        let needs = Demand::OfInstance(&constraints, state.failover(spec));
         let is_standby = state.standby_on(id, node).is_some();
         let role = if is_standby { Role::Bound } else { Role::Free };
         let rules = Neighbours::of(state, &Tentative::default(), id).check(node, role, &mut Err);
-        rules.and_then(|()| self.check_fit(state, node, needs, state.request(spec))).err()
+        rules.and_then(|()| self.check_instance(state, id, node, &Request::of(state, id, spec), &mut Err)).err()
     }
 
     /// Returns the unplaced replicas of an `everywhere` VM that no host is waiting for. `id` is any of its instances.

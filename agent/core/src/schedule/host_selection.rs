@@ -8,14 +8,14 @@ use super::candidates::Candidates;
 use super::capacity::{Capacity, Room};
 use super::neighbours::{Neighbours, Role, Tentative};
 use super::ranking::{Rank, Ranking, Spread};
-use super::unfit::Demand;
+use super::unfit::{Demand, Request, Requirements};
 use super::{migrations, standbys};
 use crate::command::TaskSpec;
-use crate::manifest::{Constraints, VmSpec};
+use crate::manifest::VmSpec;
 use crate::migration::BlockedReason;
 use crate::replication::Standby;
 use crate::state::{Instance, Node, Placement, State};
-use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, VmName};
+use crate::types::{InstanceId, Labels, NodeId, Resources, VmName};
 
 mod reservations;
 
@@ -23,7 +23,7 @@ mod reservations;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct InfeasibleCache {
     /// Larger requests fail too.
-    requests: Vec<(Constraints, Failover, Resources)>,
+    requests: Vec<(Requirements, Resources)>,
     /// The VMs whose rules leave no node for another replica, each with whether for its previous declaration.
     vms: BTreeSet<(VmName, bool)>,
 }
@@ -60,33 +60,6 @@ struct LastVm<'a> {
     spec: VmSpec,
     is_behind: bool,
     spread: Spread<'a>,
-}
-
-/// What an instance needs of a node.
-pub(super) struct Request {
-    pub constraints: Constraints,
-    pub failover: Failover,
-    pub resources: Resources,
-}
-
-impl Request {
-    /// Returns what a new placement of `spec` needs.
-    pub fn of(state: &State, spec: &VmSpec) -> Self {
-        Self { constraints: spec.constraints(), failover: state.failover(spec), resources: state.request(spec) }
-    }
-
-    /// Returns what an instance needs to continue as it is placed.
-    fn to_continue(placement: &Placement) -> Self {
-        Self {
-            constraints: placement.constraints.clone(),
-            failover: placement.unit.failover,
-            resources: placement.reserved,
-        }
-    }
-
-    pub fn demand(&self) -> Demand<'_> {
-        Demand::OfInstance(&self.constraints, self.failover)
-    }
 }
 
 impl<'a> Search<'a> {
@@ -139,7 +112,7 @@ impl<'a> Search<'a> {
     /// Selects a node for an instance of `spec` that abandons its volumes, and reserves its capacity.
     pub fn for_new_volumes(&mut self, id: &InstanceId, spec: &VmSpec) -> Option<NodeId> {
         self.reserve_for_moves();
-        let (request, ranking) = (Request::of(self.state, spec), self.ranking(id, Role::Free, None));
+        let (request, ranking) = (Request::of(self.state, id, spec), self.ranking(id, Role::Free, None));
         let (_, node) = self.best(&request, (&ranking, &self.spread(&id.vm)), |_| true)?;
         self.select(id, node, request.resources);
         Some(node)
@@ -160,8 +133,12 @@ impl<'a> Search<'a> {
         let lacks_copy =
             |room: &Room| room.node != primary && state.standby(id).is_none_or(|copy| copy.node != room.node);
         let spread = self.spread(&id.vm).around(primary);
-        let mut request = Request::of(state, spec);
-        let found = self.best(&request, (&ranking, &spread), lacks_copy);
+        let mut request = Request::of(state, id, spec);
+        let mut found = self.best(&request, (&ranking, &spread), lacks_copy);
+        // A standby protects the data even if it cannot run the instance yet.
+        if found.is_none() && spec.volumes.is_replicated() && request.requirements.scarce_runner.take().is_some() {
+            found = self.best(&request, (&ranking, &spread), lacks_copy);
+        }
         if found.is_some() || !spec.volumes.is_replicated() {
             return found.map(|(_, node)| node);
         }
@@ -183,7 +160,7 @@ impl<'a> Search<'a> {
     pub fn fits_on(&self, id: &InstanceId, standby: &Standby) -> bool {
         let state = self.state;
         let Some(spec) = state.next_spec(id) else { return false };
-        standby.faulty_since.is_none() && self.fits(id, standby.node, &Request::of(state, &spec), Role::Bound)
+        standby.faulty_since.is_none() && self.fits(id, standby.node, &Request::of(state, id, &spec), Role::Bound)
     }
 
     /// Selects the target of a live migration, and reserves its capacity. Volumes require their standby.
@@ -216,13 +193,33 @@ impl<'a> Search<'a> {
         self.take(node, placement.reserved.saturating_sub(self.state.standby_reservation(id, node)));
     }
 
-    fn fits(&self, id: &InstanceId, node: NodeId, request: &Request, role: Role) -> bool {
-        self.is_candidate(node)
-            && self
-                .capacity
-                .check_instance(self.state, (id, node), (request.demand(), request.resources), &mut Err)
-                .is_ok()
+    pub fn fits(&self, id: &InstanceId, node: NodeId, request: &Request, role: Role) -> bool {
+        self.fits_without_rules(id, node, request)
             && Neighbours::of(self.state, &self.tentative, id).check(node, role, &mut Err).is_ok()
+    }
+
+    pub fn fits_without_rules(&self, id: &InstanceId, node: NodeId, request: &Request) -> bool {
+        self.is_candidate(node) && self.capacity.check_instance(self.state, id, node, request, &mut Err).is_ok()
+    }
+
+    /// Returns the capacity of each schedulable node, in the order of the cluster's strategy.
+    pub fn open_rooms(&self) -> impl ExactSizeIterator<Item = Room> {
+        self.candidates.slots().map(|slot| self.capacity.rooms[slot])
+    }
+
+    /// Returns the only nodes on which an instance may start, best first, if it is pinned or has volumes.
+    pub fn bound_nodes(&self, id: &InstanceId, spec: &VmSpec) -> Option<impl Iterator<Item = NodeId> + use<>> {
+        let state = self.state;
+        let home = (spec.disk_mib > 0 || spec.host.is_some()).then(|| state.required_node(id, spec))??;
+        let instance = state.instances().get(id)?;
+        let standby = if self.tentative.failed == Some(home) { state.failover_standby(id) } else { instance.standby() };
+        // For a placed instance, the question is where it would start after a stop.
+        let is_usable = |standby: &&Standby| match instance.placement {
+            Some(_) => standbys::is_ready(standby),
+            None => state.is_promotable(id, standby.node),
+        };
+        let staying = (!standby.is_some_and(Standby::is_switching)).then_some(home);
+        Some(staying.into_iter().chain(standby.filter(is_usable).map(|standby| standby.node)))
     }
 
     pub fn is_candidate(&self, node: NodeId) -> bool {
@@ -246,7 +243,7 @@ impl<'a> Search<'a> {
             _ => LastVm { vm: id.vm.clone(), spec: state.desired_spec(id)?, is_behind, spread: self.spread(&id.vm) },
         };
         self.examined += state.scheduling_surcharge(&id.vm) + state.addressing_surcharge(&last.spec);
-        let request = Request::of(state, &last.spec);
+        let request = Request::of(state, id, &last.spec);
         let found = self.node((id, instance), &request, &mut last);
         if let Some(node) = found {
             if let Some(before) = Spread::counted_node(&self.tentative, id, instance) {
@@ -274,28 +271,21 @@ impl<'a> Search<'a> {
         request: &Request,
         last: &mut LastVm<'a>,
     ) -> Option<NodeId> {
-        let (state, spec) = (self.state, &last.spec);
+        let spec = &last.spec;
         if !self.is_startable(id, spec) {
             return None;
         }
-        let home = (spec.disk_mib > 0 || spec.host.is_some()).then(|| state.required_node(id, spec)).flatten();
-        if let Some(home) = home {
-            let fits = |node: &NodeId| self.fits(id, *node, request, Role::Bound);
-            let standby =
-                if self.tentative.failed == Some(home) { state.failover_standby(id) } else { instance.standby() };
-            let Some(standby) = standby else { return Some(home).filter(fits) };
-            // For a placed instance, the question is where it would start after a stop.
-            let is_placed = instance.placement.is_some();
-            let is_usable = if is_placed { standbys::is_ready(standby) } else { state.is_promotable(id, standby.node) };
-            let candidates = [(!standby.is_switching()).then_some(home), is_usable.then_some(standby.node)];
-            return candidates.into_iter().flatten().find(fits);
+        if let Some(mut nodes) = self.bound_nodes(id, spec) {
+            return nodes.find(|node| self.fits(id, *node, request, Role::Bound));
         }
-        if let Some(node) = instance.target_node().filter(|node| self.fits(id, *node, request, Role::Free)) {
+        if let Some(node) = instance.next_node().filter(|node| self.fits(id, *node, request, Role::Free)) {
             return Some(node);
         }
-        let is_infeasible = |(other, of, least): &(Constraints, Failover, Resources)| {
-            *of == request.failover && least.fits_in(request.resources) && *other == request.constraints
+        let is_infeasible = |(requirements, least): &(Requirements, Resources)| {
+            least.fits_in(request.resources) && *requirements == request.requirements
         };
+        // What holds for this replica holds for the others, unless its runner excludes nodes.
+        let is_typical = request.requirements.scarce_runner.is_none();
         if self.infeasible.requests.iter().any(is_infeasible) {
             return None;
         }
@@ -303,13 +293,14 @@ impl<'a> Search<'a> {
         let ranking = self.ranking(id, Role::Free, avoided);
         let Some((rank, node)) = self.best(request, (&ranking, &last.spread), |_| true) else {
             if ranking.neighbours.is_restrictive() {
-                self.infeasible.vms.extend(is_interchangeable(instance).then(|| (id.vm.clone(), last.is_behind)));
+                let is_general = is_typical && is_interchangeable(instance);
+                self.infeasible.vms.extend(is_general.then(|| (id.vm.clone(), last.is_behind)));
             } else if self.infeasible.requests.len() < MAX_INFEASIBLE {
-                self.infeasible.requests.push((request.constraints.clone(), request.failover, request.resources));
+                self.infeasible.requests.push((request.requirements.clone(), request.resources));
             }
             return None;
         };
-        if ranking.is_shared_by_replicas() {
+        if is_typical && ranking.is_shared_by_replicas() {
             last.spread.floor = rank.crowding;
         }
         (!rank.is_avoided || !instance.should_move_for_crash_loop()).then_some(node)

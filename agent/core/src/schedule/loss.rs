@@ -3,18 +3,18 @@
 //! The estimate runs the scheduler's own searches in the scheduler's order, and then undoes them. It needs no copy of
 //! the state, so the estimates for all nodes cost about one search per instance.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use super::budget::Budget;
 use super::capacity::Room;
-use super::host_selection::{Request, Search};
+use super::host_selection::Search;
 use super::neighbours::{Role, dependents, desired_instances};
-use super::unfit::{UnfitReason, check_capacity};
-use super::{Clock, placing, preemption};
-use crate::state::{ManualFailoverReason, State};
-use crate::types::{Failover, InstanceId, NodeId, Priority, Resources, VmName};
+use super::unfit::{Request, UnfitReason, check_capacity};
+use super::{Clock, batch, placing, preemption};
+use crate::lease::is_frozen_without;
+use crate::state::{FailoverState, ManualFailoverReason, QueueOrder, State};
+use crate::types::{Failover, InstanceId, NodeId, Resources, VmName};
 
 /// Maximum number of instances per lost node for which the most nearly suitable node is named.
 const MAX_DETAILS: usize = 8;
@@ -40,12 +40,22 @@ pub enum Outage {
     NoEligibleHost(Option<(NodeId, UnfitReason)>),
     /// It would be stopped for this instance, and then fit nowhere.
     Preempted(InstanceId),
+    /// It would have a node, but failover would be frozen until an operator resumes it.
+    Frozen,
+    /// It would have a node, but nothing is placed until the members of an earlier cluster epoch have returned.
+    AbsentHosts,
+}
+
+/// Returns whether the quorum is lost with the nodes that `is_gone`. `voters` are the voting servers.
+pub fn breaks_quorum(state: &State, voters: &[NodeId], is_gone: impl Fn(NodeId) -> bool) -> bool {
+    let left = voters.iter().filter(|node| !is_gone(**node) && state.is_alive(**node));
+    voters.iter().any(|node| is_gone(*node)) && left.count() <= voters.len() / 2
 }
 
 impl Outage {
     /// Returns whether the instance could fail over, and lacks only a node.
     pub fn is_stranded(&self) -> bool {
-        !matches!(self, Self::Manual(_) | Self::NoCurrentCopy)
+        matches!(self, Self::NoCapacity(_) | Self::NoEligibleHost(_) | Self::Preempted(_))
     }
 
     /// Returns a clause such as "db needs 8192 MiB, gamma has 6100 MiB free".
@@ -58,6 +68,10 @@ impl Outage {
             }
             Self::Manual(_) => return format!("{name} has manual failover"),
             Self::NoCurrentCopy => return format!("{name} has no other copy of its volumes that is in sync"),
+            Self::Frozen => {
+                return format!("{name} waits for `blixard cluster resume`, because failover is then frozen");
+            }
+            Self::AbsentHosts => return format!("{name} waits until all hosts have rejoined the recovered cluster"),
             Self::Preempted(by) => return format!("{name} is preempted by {by}"),
             Self::NoCapacity(None) => return format!("{name} fits on no other host"),
             Self::NoEligibleHost(None) => return format!("{name} has no other eligible host"),
@@ -79,25 +93,42 @@ impl Outage {
 pub struct LossEstimator<'a> {
     search: Search<'a>,
     clock: Clock,
+    /// Whether so few nodes are unreachable that no single further loss freezes failover.
+    is_far_from_freeze: bool,
 }
 
 impl<'a> LossEstimator<'a> {
     pub fn new(state: &'a State, clock: Clock) -> Self {
         let mut search = Search::new(state);
         search.reserve_for_moves();
-        Self { search, clock }
+        let reachable = search.open_rooms().len();
+        let is_far_from_freeze =
+            state.failover_state() == FailoverState::Enabled && 3 * (state.nodes().len() - reachable + 1) <= reachable;
+        Self { search, clock, is_far_from_freeze }
     }
 
     /// Estimates the loss of the node `gone` alone.
     pub fn estimate(&mut self, gone: NodeId) -> LossEstimate {
-        estimate(&mut self.search, gone, self.clock)
+        let state = self.search.state;
+        let mut loss = estimate(&mut self.search, gone, self.clock);
+        let wait = if !self.is_far_from_freeze && is_frozen_without(state, |node| node == gone) {
+            Outage::Frozen
+        } else if !state.absent().is_empty() {
+            Outage::AbsentHosts
+        } else {
+            return loss;
+        };
+        let is_displaced = |id: &InstanceId| state.placed_on(gone).any(|placed| placed == id);
+        let waiting = loss.moved.drain(..).filter(|(id, _)| is_displaced(id) && !state.runs_everywhere(&id.vm));
+        loss.outages.extend(waiting.map(|(id, _)| (id, wait.clone())));
+        loss
     }
 }
 
 /// The instances that are waiting for a node, in the scheduler's order.
-type Queue = BTreeSet<(Reverse<Priority>, InstanceId)>;
+type Queue = BTreeSet<(QueueOrder, InstanceId)>;
 
-/// Estimates the loss of `gone`, including the instances for which `search` has selected it.
+/// Estimates the loss of `gone` once failover proceeds, including the instances for which `search` has selected it.
 pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> LossEstimate {
     search.try_out(|search| {
         let (state, mut loss) = (search.state, LossEstimate::default());
@@ -111,7 +142,9 @@ pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
         }
         let mut waiting: BTreeSet<_> = queue.iter().map(|(_, id)| id.clone()).collect();
         let mut failed: Vec<(_, InstanceId)> = Vec::new();
-        while let Some((priority, id)) = queue.pop_first() {
+        let together = select_batch(search, &queue);
+        loss.moved.extend(together.into_iter().filter(|(id, _)| waiting.contains(id)));
+        while let Some((order, id)) = queue.pop_first() {
             if search.is_selected(&id) {
                 continue;
             }
@@ -119,7 +152,7 @@ pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
             let is_waiting = |other: &InstanceId| {
                 waiting.contains(other) || (state.is_queued(other) && !state.needs_admission(other))
             };
-            let next = queue.first().map(|(Reverse(priority), _)| *priority);
+            let next = queue.first().map(|(order, _)| order.priority());
             if let Some(group) = placing::select_group(search, &id, (None, next), is_waiting) {
                 loss.moved.extend(group.into_iter().filter(|(other, _)| waiting.contains(other)));
                 // As in the next pass, an instance that follows this one may have a node now.
@@ -135,12 +168,12 @@ pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
                 .preemption
                 .then(|| preemption::select(search, &mut budget, &id, (&[], &victims)));
             let Some(preemption) = preemption.flatten() else {
-                failed.push((priority, id));
+                failed.push((order, id));
                 continue;
             };
             for (victim, placement) in preemption.victims {
                 search.release(preemption.node, placement.reserved);
-                queue.insert((Reverse(state.placed_priority(victim)), victim.clone()));
+                queue.extend(queue_entry(state, victim));
                 preempted.push((victim, id.clone()));
                 victims.insert(victim.clone());
                 waiting.insert(victim.clone());
@@ -165,7 +198,22 @@ pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
 /// Returns the instances of `vm` that wait for a node before the loss.
 fn pending_instances(state: &State, vm: &VmName) -> Queue {
     let pending = desired_instances(state, vm).filter(|(id, _)| state.is_queued(id) && !state.needs_admission(id));
-    pending.filter_map(|(id, _)| Some((Reverse(state.desired_spec(id)?.priority), id.clone()))).collect()
+    pending.filter_map(|(id, _)| queue_entry(state, id)).collect()
+}
+
+fn queue_entry(state: &State, id: &InstanceId) -> Option<(QueueOrder, InstanceId)> {
+    Some((QueueOrder::of(state.instances().get(id)?, &state.desired_spec(id)?), id.clone()))
+}
+
+/// Considers the displaced instances together with those that are pending already, as the first pass after a loss does.
+fn select_batch(search: &mut Search<'_>, displaced: &Queue) -> Vec<(InstanceId, NodeId)> {
+    if displaced.is_empty() || !batch::is_possible(search) {
+        return Vec::new();
+    }
+    let pending = search.state.unplaced_instances(None).take(batch::MAX_COST);
+    let mut queue: Queue = pending.map(|(order, id)| (order, id.clone())).collect();
+    queue.extend(displaced.iter().cloned());
+    batch::select(search, queue.into_iter(), None)
 }
 
 /// Returns the instances of `gone` that the scheduler would try to place, and records why the others would wait.
@@ -186,8 +234,7 @@ fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Q
             Failover::Manual => Outage::Manual(state.manual_failover_reason(&spec)),
             Failover::Automatic if spec.disk_mib > 0 && !has_copy => Outage::NoCurrentCopy,
             Failover::Automatic => {
-                let priority = if instance.target_node().is_some() { Priority::MAX } else { spec.priority };
-                queue.insert((Reverse(priority), id.clone()));
+                queue.insert((QueueOrder::of(instance, &spec), id.clone()));
                 continue;
             }
         };
@@ -202,7 +249,7 @@ fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Q
 fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detailed: bool) -> Outage {
     let state = search.state;
     let Some(spec) = state.desired_spec(id) else { return Outage::NoEligibleHost(None) };
-    let (request, standby) = (Request::of(state, &spec), state.failover_standby(id).map(|standby| standby.node));
+    let (request, standby) = (Request::of(state, id, &spec), state.failover_standby(id).map(|standby| standby.node));
     let ranking = search.ranking(id, if standby.is_some() { Role::Bound } else { Role::Free }, None);
     let (mut roomiest, mut excluded): (Option<Room>, _) = (None, None);
     search.visit_suitable(&request, Resources::default(), |room, _| {
@@ -218,18 +265,23 @@ fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detai
     });
     if let Some(room) = roomiest {
         let (worker, needs) = (state.nodes()[&room.node].info.as_ref(), request.resources);
-        let growth = needs.saturating_sub(state.standby_reservation(id, room.node));
+        let growth = needs.saturating_sub(state.kept_for(id, room.node));
         let reason =
             worker.and_then(|worker| check_capacity(worker, needs.cpus, (growth, room.available()), &mut Err).err());
         return Outage::NoCapacity(reason.filter(|_| is_detailed).map(|reason| (room.node, reason)));
     }
-    let reason = match excluded {
-        Some(node) => ranking.neighbours.check(node, ranking.role, &mut Err).err().map(|reason| (node, reason)),
-        None => standby.or(state.nodes().keys().copied().find(|node| *node != gone)).and_then(|node| {
-            Some((node, search.capacity.check_fit(state, node, request.demand(), request.resources).err()?))
-        }),
-    };
-    Outage::NoEligibleHost(reason)
+    if let Some(node) = excluded {
+        return Outage::NoEligibleHost(
+            ranking.neighbours.check(node, ranking.role, &mut Err).err().map(|reason| (node, reason)),
+        );
+    }
+    let others = state.nodes().keys().copied().filter(|node| *node != gone && standby.is_none_or(|only| only == *node));
+    let check = |node| Some((node, search.capacity.check_instance(state, id, node, &request, &mut Err).err()?));
+    let mut reasons = others.filter_map(check);
+    // A node that lacks only the runner comes closest.
+    let lacks_runner = |(_, reason): &(NodeId, UnfitReason)| matches!(reason, UnfitReason::NoRunner(_));
+    let closest = request.requirements.scarce_runner.as_ref().and_then(|_| reasons.clone().find(lacks_runner));
+    Outage::NoEligibleHost(closest.or_else(|| reasons.next()))
 }
 
 /// Returns the part of `request` that a node has available, in thousandths of the scarcest resource.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::admission::check_request;
 use super::*;
-use crate::command::{Reply, TaskSpec, VmReport};
+use crate::command::{InstancePhase, Reply, TaskSpec, VmReport};
 use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::reconcile::should_reboot;
 use crate::state::tests::{Fixture, NEXT_BOOT, id, vm};
@@ -390,5 +390,6 @@ fn a_replicas_new_runner_is_fetched_before_the_decision_to_restart_it() {
     fixture.declare(&[("web", vm("b", 2))]);
     fixture.run_after(30);
     let [decision] = schedule(&fixture.state, fixture.later()).try_into().unwrap();
-    assert_eq!(prefetch_target(&fixture.state, &decision), Some((NodeId(1), vm("b", 2).runners[0].clone())));
+    let expected = prefetch::Prefetch { node: NodeId(1), runner: vm("b", 2).runners[0].clone(), is_required: false };
+    assert_eq!(prefetch::needed_for(&fixture.state, &decision), Some(expected));
 }

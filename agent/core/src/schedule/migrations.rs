@@ -3,10 +3,10 @@
 //! A migration interrupts no service, so it needs no disruption budget. Each host takes part in one at a time, so that its
 //! bandwidth limit also bounds the total.
 
+use super::Clock;
 use super::drains::DrainWait;
 use super::host_selection::Search;
 use super::standbys::moves_for_drain;
-use super::{Clock, DrainOutcome};
 use crate::command::{Command, InstancePhase};
 use crate::manifest::LiveMode;
 use crate::migration::{BlockedReason, Decision, Failure, Migration, Mobility, Outcome, Phase, SINCE};
@@ -71,20 +71,14 @@ pub fn target_blocked_reason(state: &State, placement: &Placement, node: NodeId)
         let level = state.nodes().keys().filter_map(|node| Some(cpu(*node)?.level)).filter(|level| *level > 0).min();
         return Some(BlockedReason::Cpu(state.nodes().get(&node)?.name.clone(), level.unwrap_or(0)));
     }
-    old_fence(state, placement, node)
-}
-
-/// Returns whether a running instance could migrate to `node` if that had room.
-#[must_use]
-pub fn is_possible_target(state: &State, id: &InstanceId, node: NodeId) -> bool {
-    let Some(placement) = state.running_placement(id).filter(|placement| placement.node != node) else { return false };
-    let Some(member) = state.nodes().get(&node) else { return false };
-    let is_suitable = member.info.as_ref().zip(state.desired_spec(id)).is_some_and(|(info, spec)| {
-        info.resources.cpus > 0 && super::unfit::check_labels(info, &spec.requires, &mut Err).is_ok()
+    let lacks_runner = state.runner_inventory(node).is_some_and(|inventory| {
+        inventory.unavailable.contains(&placement.unit.runner)
+            || inventory.unavailable_booted.contains(&placement.unit.instance)
     });
-    is_suitable
-        && super::unfit::check_constraints(member, &placement.constraints, &mut Err).is_ok()
-        && blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, node)).is_none()
+    if lacks_runner {
+        return Some(BlockedReason::RunnerMissing(state.nodes().get(&node)?.name.clone()));
+    }
+    old_fence(state, placement, node)
 }
 
 fn old_fence(state: &State, placement: &Placement, node: NodeId) -> Option<BlockedReason> {
@@ -97,33 +91,6 @@ fn old_fence(state: &State, placement: &Placement, node: NodeId) -> Option<Block
 #[must_use]
 pub fn live_mode(state: &State, id: &InstanceId, requested: LiveMode) -> LiveMode {
     requested.or(state.declaring_vm(id).map(|vm| vm.spec.migration.live).unwrap_or_default())
-}
-
-/// Returns the host to which a drain would migrate an instance that it would otherwise restart with `outcome`.
-///
-/// # Errors
-/// The instance cannot migrate.
-pub fn planned_target(state: &State, id: &InstanceId, outcome: DrainOutcome) -> Result<NodeId, BlockedReason> {
-    blocked_reason(state, id).map_or(Ok(()), Err)?;
-    let placement = state.running_placement(id).ok_or(BlockedReason::NotRunning)?;
-    let node = match outcome {
-        DrainOutcome::Moves(node) | DrainOutcome::MovesWithVolumes(node) => node,
-        DrainOutcome::DownWithVolumes if state.standby(id).is_some() => return Err(BlockedReason::NoTarget),
-        DrainOutcome::DownWithVolumes | DrainOutcome::MovesWithoutVolumes(_) => {
-            return Err(BlockedReason::LocalVolumes);
-        }
-        DrainOutcome::DownPinned | DrainOutcome::DownNoHost | DrainOutcome::Stops => {
-            return Err(BlockedReason::NoTarget);
-        }
-    };
-    match target_blocked_reason(state, placement, node) {
-        Some(_) if placement.request.disk_mib == 0 => {
-            let mut search = Search::new(state);
-            search.close(placement.node);
-            search.for_migration(id, placement)
-        }
-        reason => reason.map_or(Ok(node), Err),
-    }
 }
 
 /// How an instance leaves a node that is being drained.
@@ -176,7 +143,10 @@ pub(super) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
         };
     }
     match search.for_migration(id, placement) {
-        Ok(node) if is_busy(search, node) => Departure::Wait(DrainWait::Migration),
+        Ok(node) if is_busy(search, node) => {
+            search.expect_on(id, node);
+            Departure::Wait(DrainWait::Migration)
+        }
         Ok(node) => Departure::Migrate(node),
         Err(reason) => blocked(reason),
     }

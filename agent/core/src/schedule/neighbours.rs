@@ -27,7 +27,7 @@ impl Tentative {
     /// Returns the node on which an instance that should run does, or is about to.
     pub fn node_of(&self, id: &InstanceId, instance: &Instance) -> Option<NodeId> {
         let staying = instance.placement.as_ref().filter(|placement| !placement.stopping);
-        let known = staying.map(|placement| placement.node).or(instance.target_node()).or(instance.volumes_on());
+        let known = staying.map(|placement| placement.node).or(instance.next_node()).or(instance.volumes_on());
         self.nodes.get(id).copied().or(known)
     }
 
@@ -160,7 +160,9 @@ impl<'a> Neighbours<'a> {
                 let pinned = || *pinned.get_or_insert_with(|| pinned_node(state, vm));
                 instance.volumes_on().or_else(pinned).map(|node| (node, Tenancy::Home))
             };
-            let arriving = selected.into_iter().chain(migration.map(|migration| migration.to));
+            let awaited =
+                instance.next_node().filter(|_| instance.placement.as_ref().is_some_and(|placed| placed.stopping));
+            let arriving = selected.or(awaited).into_iter().chain(migration.map(|migration| migration.to));
             let standby = tentative.standby_of(other, instance).map(|node| (node, Tenancy::Standby));
             for (node, tenancy) in
                 present.into_iter().chain(arriving.map(|node| (node, Tenancy::Running))).chain(standby)
@@ -171,6 +173,11 @@ impl<'a> Neighbours<'a> {
                 }
             }
         }
+    }
+
+    /// Returns each VM that the instance must join, with its nodes.
+    pub fn anchors(&self) -> &[(&'a VmName, BTreeSet<NodeId>)] {
+        &self.required
     }
 
     /// Returns whether any node is excluded.

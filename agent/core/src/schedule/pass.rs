@@ -1,6 +1,5 @@
 //! One pass of the scheduler: its stages, in the order of their urgency.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::host_selection::{InfeasibleCache, Search};
@@ -8,9 +7,9 @@ use super::reserve::Reserve;
 use super::rollouts::Rollouts;
 use super::stops::Stops;
 use super::sweep::Sweep;
-use super::{Clock, SLICE_BUDGET, migrations, placing, preemption, spread, start_order};
+use super::{Clock, SLICE_BUDGET, batch, failed_starts, migrations, placing, preemption, spread, start_order};
 use crate::command::Command;
-use crate::state::{SchedulingDecision, State};
+use crate::state::{QueueOrder, SchedulingDecision, State};
 use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
 
 /// Each slice starts by reading all nodes. A larger cluster gets longer slices, so that this stays a small part.
@@ -27,6 +26,8 @@ pub struct Pass {
     drained: BTreeSet<NodeId>,
     /// The capacity that is kept for instances whose victims are stopping.
     nominated: Vec<(NodeId, Resources)>,
+    /// See [`placing::place_arrivals`].
+    arrived: BTreeSet<InstanceId>,
     sweep: Sweep,
 }
 
@@ -46,10 +47,11 @@ enum Stage {
 enum Cursor {
     Rollouts(Option<VmName>),
     Changed(Option<InstanceId>),
+    FailedStarts(Option<InstanceId>),
     Provisional(Option<InstanceId>),
     /// All moves are decided.
     Moved,
-    Unplaced(Option<(Reverse<Priority>, InstanceId)>),
+    Unplaced(Option<(QueueOrder, InstanceId)>),
     /// After the unplaced instances, which need capacity more urgently.
     Standbys(Option<InstanceId>),
     Migrations(Option<InstanceId>),
@@ -79,6 +81,7 @@ impl Pass {
             infeasible: InfeasibleCache::default(),
             drained: BTreeSet::new(),
             nominated: Vec::new(),
+            arrived: BTreeSet::new(),
             sweep: Sweep::default(),
         }
     }
@@ -120,6 +123,13 @@ impl Pass {
             *self = Self::finished();
         }
         let mut decisions = Vec::new();
+        if !self.is_finished() {
+            decisions = placing::place_arrivals(state, &mut self.arrived);
+            if !decisions.is_empty() {
+                drop_shared_runners(state, &mut decisions);
+                return decisions;
+            }
+        }
         self.sweep.late_hosts.update(state, self.clock);
         let last_stage = if self.sweep.is_needed(state) { Stage::Sweep { has_begun: false } } else { Stage::Done };
         if let Stage::Unsettled(cursor) = &self.stage {
@@ -188,6 +198,13 @@ impl Pass {
                     decisions.extend(stops.change(search, &mut self.drained, id));
                     Cursor::Changed(Some(id.clone()))
                 }
+                None => Cursor::FailedStarts(None),
+            },
+            Cursor::FailedStarts(after) => match state.failed_starts(after.as_ref()).next() {
+                Some(id) => {
+                    decisions.extend(failed_starts::decide(search, id, clock));
+                    Cursor::FailedStarts(Some(id.clone()))
+                }
                 None if spread::is_due(state, clock) => Cursor::Provisional(None),
                 None => Cursor::Moved,
             },
@@ -205,12 +222,7 @@ impl Pass {
                 }
                 Cursor::Unplaced(None)
             }
-            Cursor::Unplaced(after) => {
-                let mut queue = state.unplaced_instances(after.as_ref());
-                let Some((priority, id)) = queue.next() else { return Cursor::Standbys(None) };
-                self.place(slice, id, queue.next().map(|(priority, _)| priority.0));
-                Cursor::Unplaced(Some((priority, id.clone())))
-            }
+            Cursor::Unplaced(after) => self.place_next(slice, after.as_ref()),
             Cursor::Standbys(after) => {
                 state.unsettled_standbys(after.as_ref()).next().map_or(Cursor::Migrations(None), |id| {
                     decisions.extend(stops.standby(search, id, clock));
@@ -241,6 +253,20 @@ impl Pass {
             }),
             Cursor::Done => Cursor::Done,
         }
+    }
+
+    /// Examines the unplaced instance after the cursor `after`, and returns the next position.
+    fn place_next(&mut self, slice: &mut Slice<'_>, after: Option<&(QueueOrder, InstanceId)>) -> Cursor {
+        let state = slice.search.state;
+        if after.is_none() {
+            let waiting = state.unplaced_instances(None).map(|(order, id)| (order, id.clone()));
+            let selected = batch::select(&mut slice.search, waiting, Some(self.clock));
+            slice.decisions.extend(selected.into_iter().map(|selected| placing::place(state, selected)));
+        }
+        let mut queue = state.unplaced_instances(after);
+        let Some((order, id)) = queue.next() else { return Cursor::Standbys(None) };
+        self.place(slice, id, queue.next().map(|(order, _)| order.priority()));
+        Cursor::Unplaced(Some((order, id.clone())))
     }
 
     /// Places an unplaced instance, or makes room for it. `next` is the priority of the one after it.
@@ -276,6 +302,7 @@ fn search<'a>(state: &'a State, nominated: &[(NodeId, Resources)]) -> Search<'a>
 
 fn is_settled(state: &State, clock: Clock) -> bool {
     state.is_settled()
+        && state.failed_starts(None).next().is_none()
         && state.unsettled_standbys(None).next().is_none()
         && state.migrating_instances(None).next().is_none()
         && !state.has_due_tasks(clock.now)

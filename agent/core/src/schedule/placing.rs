@@ -1,5 +1,7 @@
 //! Decisions about unplaced instances that should run.
 
+use std::collections::BTreeSet;
+
 use super::host_selection::Search;
 use super::neighbours::{dependents, desired_instances, share};
 use super::{Clock, new_cluster, spread};
@@ -21,14 +23,9 @@ pub(super) fn select_group(
     (clock, next): (Option<Clock>, Option<Priority>),
     is_waiting: impl Fn(&InstanceId) -> bool,
 ) -> Option<Vec<(InstanceId, NodeId)>> {
-    let (state, node) = (search.state, search.for_instance(id)?);
-    let is_free = || {
-        state.instances()[id].target_node().is_none()
-            && state.desired_spec(id).is_some_and(|spec| state.required_node(id, &spec).is_none())
-    };
-    let awaits_hosts =
-        |clock| spread::awaits_other_hosts(state, node, clock) || new_cluster::awaits_hosts(state, id, clock);
-    if search.last_replicas_on(node) > 1 && clock.is_some_and(awaits_hosts) && is_free() {
+    let state = search.state;
+    let node = search.for_instance(id)?;
+    if search.last_replicas_on(node) > 1 && awaits_hosts(state, id, node, clock) {
         return Some(Vec::new());
     }
     let preempting = next.filter(|_| state.settings().scheduling.preemption);
@@ -49,6 +46,35 @@ pub(super) fn select_group(
         }
     }
     Some(group)
+}
+
+/// Returns whether an instance should wait for hosts that are still booting, instead of joining a replica on `node`.
+pub(super) fn awaits_hosts(state: &State, id: &InstanceId, node: NodeId, clock: Option<Clock>) -> bool {
+    let is_expected =
+        |clock| spread::awaits_other_hosts(state, node, clock) || new_cluster::awaits_hosts(state, id, clock);
+    clock.is_some_and(is_expected)
+        && state.instances()[id].next_node().is_none()
+        && state.desired_spec(id).is_some_and(|spec| state.required_node(id, &spec).is_none())
+}
+
+/// Places the instances that have stopped for a node which can still run them. The capacity that was kept for them
+/// appears free from their stop, so this precedes every other decision. Each is examined once, and added to `examined`.
+pub(super) fn place_arrivals(state: &State, examined: &mut BTreeSet<InstanceId>) -> Vec<Command> {
+    let stopped = state.instances_in_transit().filter(|id| state.is_queued(id) && !state.needs_admission(id));
+    let stopped: Vec<_> = stopped.filter(|id| examined.insert((*id).clone())).take(MAX_GROUP).collect();
+    if stopped.is_empty() {
+        return Vec::new();
+    }
+    let mut search = Search::new(state);
+    let mut decisions = Vec::new();
+    for id in stopped {
+        let found = search.try_out(|search| search.for_instance(id));
+        if let Some(node) = found.filter(|node| state.instances()[id].next_node() == Some(*node)) {
+            search.for_instance(id);
+            decisions.push(place(state, (id.clone(), node)));
+        }
+    }
+    decisions
 }
 
 pub(super) fn place(state: &State, (instance, node): (InstanceId, NodeId)) -> Command {

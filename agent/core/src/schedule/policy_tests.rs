@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::json;
 
 use super::*;
-use crate::command::NodeInfo;
+use crate::command::{InstancePhase, NodeInfo};
 use crate::manifest::VmSpec;
 use crate::state::RelocationReason;
 use crate::state::tests::{Fixture, id, register, ruled, vm, worker};

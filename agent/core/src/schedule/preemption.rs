@@ -9,13 +9,16 @@ use std::ops::ControlFlow;
 
 use super::budget::Budget;
 use super::capacity::Room;
-use super::host_selection::{Request, Search};
+use super::host_selection::Search;
 use super::neighbours::{Role, anchors};
+use super::unfit::Request;
 use crate::state::{Placement, State};
 use crate::types::{InstanceId, NodeId, Priority, Resources};
 
 /// Maximum number of nodes whose victims are compared.
-const MAX_NODES: usize = 16;
+const MAX_NODES: usize = 32;
+/// Maximum number of possible victims on one node for which another node is sought.
+const MAX_RELOCATED_VICTIMS: usize = 16;
 /// The number of instances that one unit of the scheduler's budget examines.
 const INSTANCES_PER_UNIT: usize = 32;
 
@@ -26,7 +29,8 @@ pub(super) struct Preemption<'a> {
     pub victims: Vec<(&'a InstanceId, &'a Placement)>,
 }
 
-/// Selects the node whose victims have the lowest priority, and then are the fewest, and takes their budget.
+/// Selects the node whose victims have the lowest priority, then of which the fewest would stay down, and then that has the
+/// fewest. Takes their budget.
 ///
 /// The nodes in `nominated` are kept for other instances, and the instances in `gone` have been preempted already.
 pub(super) fn select<'a>(
@@ -38,7 +42,7 @@ pub(super) fn select<'a>(
     let state = search.state;
     // A standby has its capacity reserved.
     let spec = state.desired_spec(id).filter(|spec| state.standby(id).is_none() && search.is_startable(id, spec))?;
-    let (request, home) = (Request::of(state, &spec), state.required_node(id, &spec));
+    let (request, home) = (Request::of(state, id, &spec), state.required_node(id, &spec));
     let ranking = search.ranking(id, if home.is_some() { Role::Bound } else { Role::Free }, None);
     let is_victim = |other: &InstanceId| {
         state.placed_priority(other) < spec.priority
@@ -47,63 +51,102 @@ pub(super) fn select<'a>(
             && !gone.contains(other)
             && !state.is_migrating(other)
     };
-    let (mut options, mut instances) = (Vec::new(), 0);
+    let mut rooms = Vec::new();
+    let mut instances = 0;
     search.visit_suitable(&request, Resources::default(), |room, _| {
         let is_free = nominated.iter().all(|(node, _)| *node != room.node);
         if is_free && home.is_none_or(|home| home == room.node) && ranking.neighbours.allows(room.node, ranking.role) {
             instances += state.placed_on(room.node).count();
             let disk_mib = request.resources.disk_mib.saturating_sub(state.existing_volumes_mib(id, room.node));
-            let needed = Resources { disk_mib, ..request.resources };
-            options.extend(victims(state, *room, needed, is_victim, budget).map(|victims| (room.node, victims)));
+            rooms.extend(Shortage::on(state, *room, Resources { disk_mib, ..request.resources }, is_victim));
         }
-        if options.len() < MAX_NODES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if rooms.len() < MAX_NODES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     search.examined += instances / INSTANCES_PER_UNIT;
-    let highest = |victims: &[(&InstanceId, _)]| victims.iter().map(|(id, _)| state.placed_priority(id)).max();
-    let (node, victims) = options.into_iter().min_by_key(|(_, victims)| (highest(victims), victims.len()))?;
+    let options =
+        rooms.into_iter().filter_map(|shortage| Some((shortage.room.node, shortage.victims(search, budget)?)));
+    let cost = |victims: &[Victim<'_>]| {
+        let highest = victims.iter().map(|victim| victim.priority).max();
+        (highest, victims.iter().filter(|victim| victim.stays_down).count(), victims.len())
+    };
+    let (node, victims) = options.min_by_key(|(_, victims)| cost(victims))?;
+    let victims: Vec<_> = victims.into_iter().map(|victim| (victim.id, victim.placement)).collect();
     let ids: Vec<_> = victims.iter().map(|(id, _)| (*id).clone()).collect();
     budget.take_all(&ids).then_some(Preemption { node, request: request.resources, victims })
 }
 
-/// Returns instances whose stop makes room for `needed` on a node, none of which could be spared.
-fn victims<'a>(
-    state: &'a State,
-    mut room: Room,
+struct Victim<'a> {
+    id: &'a InstanceId,
+    placement: &'a Placement,
+    priority: Priority,
+    /// Whether no other node could run it.
+    stays_down: bool,
+}
+
+/// A node that would have enough capacity without its possible victims.
+struct Shortage<'a> {
+    /// The capacity once the instances that are stopping have stopped.
+    room: Room,
     needed: Resources,
-    is_victim: impl Fn(&InstanceId) -> bool,
-    budget: &Budget<'a>,
-) -> Option<Vec<(&'a InstanceId, &'a Placement)>> {
-    let mut candidates: Vec<(Priority, &InstanceId, &Placement)> = Vec::new();
-    for (id, instance) in state.placed_on(room.node).filter_map(|id| state.instances().get_key_value(id)) {
-        match instance.placement.as_deref()? {
-            placement if placement.stopping && instance.target_node() != Some(room.node) => {
-                room = room.released(placement.reserved);
+    candidates: Vec<Victim<'a>>,
+}
+
+impl<'a> Shortage<'a> {
+    fn on(
+        state: &'a State,
+        mut room: Room,
+        needed: Resources,
+        is_victim: impl Fn(&InstanceId) -> bool,
+    ) -> Option<Self> {
+        let mut candidates = Vec::new();
+        for (id, instance) in state.placed_on(room.node).filter_map(|id| state.instances().get_key_value(id)) {
+            match instance.placement.as_deref()? {
+                placement if placement.stopping && instance.target_node() != Some(room.node) => {
+                    room = room.released(placement.reserved);
+                }
+                placement if !placement.stopping && is_victim(id) => {
+                    candidates.push(Victim { id, placement, priority: state.placed_priority(id), stays_down: true });
+                }
+                _ => {}
             }
-            placement if !placement.stopping && is_victim(id) => {
-                candidates.push((state.placed_priority(id), id, placement));
+        }
+        let emptied = candidates.iter().fold(room, |room, victim| room.released(victim.placement.reserved));
+        needed.fits_in(emptied.available()).then_some(Self { room, needed, candidates })
+    }
+
+    /// Returns instances whose stop ends the shortage, none of which could be spared.
+    fn victims(self, search: &mut Search<'a>, budget: &Budget<'a>) -> Option<Vec<Victim<'a>>> {
+        let Self { mut room, needed, mut candidates } = self;
+        let fits = |room: Room| needed.fits_in(room.available());
+        let order =
+            |victim: &Victim<'_>| (victim.priority, victim.stays_down, Reverse(victim.placement.reserved.memory_mib));
+        if fits(room) {
+            return Some(Vec::new());
+        }
+        candidates.sort_by_key(order);
+        for victim in candidates.iter_mut().take(MAX_RELOCATED_VICTIMS) {
+            victim.stays_down = search.try_out(|search| {
+                search.close(room.node);
+                search.for_instance(victim.id).is_none()
+            });
+        }
+        candidates.sort_by_key(order);
+        let mut budget = budget.clone();
+        let mut victims = Vec::new();
+        for victim in candidates {
+            if !fits(room) && budget.take(victim.id).is_ok() {
+                room = room.released(victim.placement.reserved);
+                victims.push(victim);
             }
-            _ => {}
         }
-    }
-    let fits = |room: Room| needed.fits_in(room.available());
-    if !fits(candidates.iter().fold(room, |room, (.., placement)| room.released(placement.reserved))) {
-        return None;
-    }
-    candidates.sort_by_key(|(priority, _, placement)| (*priority, Reverse(placement.reserved.memory_mib)));
-    let (mut budget, mut victims) = (budget.clone(), Vec::new());
-    for (_, id, placement) in candidates {
-        if !fits(room) && budget.take(id).is_ok() {
-            room = room.released(placement.reserved);
-            victims.push((id, placement));
+        // A later victim may have made an earlier one unnecessary.
+        for at in (0..victims.len()).rev() {
+            let without = room.taken(Resources { disk_mib: 0, ..victims[at].placement.reserved });
+            if fits(without) {
+                room = without;
+                victims.remove(at);
+            }
         }
+        fits(room).then_some(victims)
     }
-    // A later victim may have made an earlier one unnecessary.
-    for at in (0..victims.len()).rev() {
-        let without = room.taken(Resources { disk_mib: 0, ..victims[at].1.reserved });
-        if fits(without) {
-            room = without;
-            victims.remove(at);
-        }
-    }
-    fits(room).then_some(victims)
 }

@@ -116,6 +116,8 @@ struct Dependent {
     nodes: [Option<NodeId>; 2],
     /// What it needs on any other node. `None` if its volumes tie it to `nodes`.
     demand: Option<(Constraints, Resources)>,
+    /// The nodes of each other VM that it must be with, as far as that VM has any.
+    other_anchors: Vec<BTreeSet<NodeId>>,
 }
 
 /// Everything that ranks the nodes for one instance, apart from the spread of its replicas.
@@ -124,6 +126,8 @@ pub(super) struct Ranking<'a> {
     pub role: Role,
     rules: Option<&'a PlacementRules>,
     dependents: Vec<Dependent>,
+    /// The anchors of `dependents` that go to the ranked node.
+    group: BTreeSet<VmName>,
     /// For a standby: the nodes of each VM that must be beside the instance, including their standbys.
     companions: Vec<BTreeSet<NodeId>>,
     avoided: Option<NodeId>,
@@ -132,7 +136,15 @@ pub(super) struct Ranking<'a> {
 impl<'a> Ranking<'a> {
     pub fn new(state: &'a State, tentative: &Tentative, id: &InstanceId, role: Role, avoided: Option<NodeId>) -> Self {
         let (neighbours, rules) = (Neighbours::of(state, tentative, id), state.rules(&id.vm));
-        let mut ranking = Self { neighbours, role, rules, dependents: Vec::new(), companions: Vec::new(), avoided };
+        let mut ranking = Self {
+            neighbours,
+            role,
+            rules,
+            dependents: Vec::new(),
+            group: BTreeSet::new(),
+            companions: Vec::new(),
+            avoided,
+        };
         if role == Role::Standby {
             let nodes = |(id, instance)| [tentative.node_of(id, instance), tentative.standby_of(id, instance)];
             let vms = anchors(state, &id.vm).chain(dependents(state, &id.vm));
@@ -146,7 +158,14 @@ impl<'a> Ranking<'a> {
 
     /// Adds this anchor's share of the dependents that no other replica of its VM is with, and their dependents.
     fn add_dependents(&mut self, state: &State, tentative: &Tentative, anchor: &InstanceId) {
-        for vm in dependents(state, &anchor.vm) {
+        let following = dependents(state, &anchor.vm);
+        if !following.is_empty() {
+            self.group.insert(anchor.vm.clone());
+        }
+        for vm in following {
+            if self.dependents.len() == MAX_DEPENDENTS {
+                return;
+            }
             let node_of =
                 |id, instance| tentative.node_of(id, instance).filter(|node| !tentative.is_lost(state, *node));
             let others = desired_instances(state, &anchor.vm).filter(|(other, _)| *other != anchor);
@@ -162,12 +181,20 @@ impl<'a> Ranking<'a> {
             unserved.sort_by_key(|(.., node)| (node.is_none() || *node != own, node.is_some()));
             let share = share(state, vm, &anchor.vm);
             let Some(spec) = state.vm(vm).map(|vm| vm.spec) else { continue };
+            let hosts = |other| desired_instances(state, other).filter_map(|(id, one)| node_of(id, one)).collect();
+            let other_anchors: Vec<BTreeSet<_>> = anchors(state, vm)
+                .filter(|other| **other != anchor.vm && !self.group.contains(other))
+                .map(hosts)
+                .filter(|nodes: &BTreeSet<_>| !nodes.is_empty())
+                .collect();
+            self.neighbours.work += other_anchors.iter().map(BTreeSet::len).sum::<usize>();
             for (id, instance, node) in unserved.into_iter().take(share) {
                 if self.dependents.len() == MAX_DEPENDENTS {
                     return;
                 }
                 let demand = instance.volumes_on().is_none().then(|| (spec.constraints(), state.request(&spec)));
-                self.dependents.push(Dependent { nodes: [node, tentative.standby_of(id, instance)], demand });
+                let nodes = [node, tentative.standby_of(id, instance)];
+                self.dependents.push(Dependent { nodes, demand, other_anchors: other_anchors.clone() });
                 self.add_dependents(state, tentative, id);
             }
         }
@@ -190,7 +217,9 @@ impl<'a> Ranking<'a> {
         for dependent in self.dependents.iter().filter(|dependent| !dependent.nodes.contains(&Some(node))) {
             match &dependent.demand {
                 Some((constraints, request))
-                    if request.fits_in(left) && check_constraints(member, constraints, &mut Err).is_ok() =>
+                    if request.fits_in(left)
+                        && dependent.other_anchors.iter().all(|nodes| nodes.contains(&node))
+                        && check_constraints(member, constraints, &mut Err).is_ok() =>
                 {
                     left = left.saturating_sub(*request);
                     rank.moved_dependents += u32::from(dependent.nodes[0].is_some());

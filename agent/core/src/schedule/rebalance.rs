@@ -3,18 +3,21 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::Clock;
 use super::budget::Budget;
 use super::host_selection::Search;
 use super::relocation::{self, Goal, Loads, Relocation};
+use super::{Clock, making_room};
 use crate::command::InstancePhase;
 use crate::state::State;
 use crate::types::InstanceId;
 
+/// Maximum number of pending instances for which moves are sought.
+const MAX_PENDING: usize = 100;
+
 /// Returns up to `max_moves` moves, to be made one after another. `cpu_usage` is in thousandths of a CPU.
 ///
-/// Spread comes first, then preferences, load and balance. Among equals, a live migration beats a restart, and the
-/// fullest node is relieved first, by its largest instance.
+/// Moves that let a pending instance start come first, then spread, preferences, load and balance. Among equals, a live
+/// migration beats a restart, and the fullest node is relieved first, by its largest instance.
 #[must_use]
 pub fn rebalance(
     state: &State,
@@ -24,10 +27,18 @@ pub fn rebalance(
 ) -> Vec<Relocation> {
     let (mut search, mut budget, mut moves) = (Search::new(state), Budget::new(state, clock), Vec::new());
     search.reserve_for_moves();
+    let pending = state.unplaced_instances(None).map(|(_, id)| id).filter(|id| !state.is_spare(id));
+    for id in pending.take(MAX_PENDING) {
+        if moves.len() < max_moves && !search.is_selected(id) && !state.needs_admission(id) {
+            moves.extend(
+                making_room::moves_for(&mut search, &mut budget, id, max_moves - moves.len()).into_iter().flatten(),
+            );
+        }
+    }
     let mut loads = Loads { instances: cpu_usage, nodes: BTreeMap::new() };
     for (id, load) in &loads.instances {
         if let Some(placement) = state.running_placement(id) {
-            *loads.nodes.entry(placement.node).or_default() += load;
+            *loads.nodes.entry(search.tentative.nodes.get(id).copied().unwrap_or(placement.node)).or_default() += load;
         }
     }
     while moves.len() < max_moves {

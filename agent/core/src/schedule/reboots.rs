@@ -13,6 +13,8 @@ use crate::types::{Availability, InstanceId, NodeId};
 /// Timeout from a host's reboot decision until it has booted, including its drain. It starts again after each
 /// move of volumes, which may take any time.
 const REBOOT_TIMEOUT_MS: u64 = 45 * 60 * 1000;
+/// Timeout for the lease of a host that has booted.
+const LEASE_TIMEOUT_MS: u64 = 60 * 1000;
 /// Timeout for VMs to run again after a boot.
 const VM_START_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
@@ -27,7 +29,7 @@ pub enum RebootWait {
     Removal(NodeId),
     /// The selected host still has instances or tasks, or is sending volumes.
     Drain(NodeId),
-    /// The selected host has yet to boot.
+    /// The selected host has yet to boot, or the previous one to get its lease.
     Boot(NodeId),
 }
 
@@ -66,6 +68,9 @@ fn step(
     if let Some(id) = (elapsed_ms < VM_START_TIMEOUT_MS).then(|| unready_instance(state, clock)).flatten() {
         return Some(Err(RebootWait::Instance(id.clone())));
     }
+    if let Some(node) = (elapsed_ms < LEASE_TIMEOUT_MS).then(|| node_without_lease(state)).flatten() {
+        return Some(Err(RebootWait::Boot(node)));
+    }
     let is_leaving = |node: NodeId| state.nodes().get(&node).is_some_and(|member| member.leaving);
     let order = |node: &NodeId| (is_leaving(*node), !state.is_alive(*node), Some(*node) == leader, *node);
     let node = reboots.pending.iter().copied().min_by_key(order)?;
@@ -86,7 +91,7 @@ fn follow(state: &State, node: NodeId, elapsed_ms: u64) -> Result<Command, Reboo
     }
     Err(match quorum_blocker(state, node) {
         _ if !state.is_alive(node) => RebootWait::Boot(node),
-        _ if !state.is_empty(node) => RebootWait::Drain(node),
+        _ if !state.is_empty(node) || state.is_handing_over(node) => RebootWait::Drain(node),
         Some(server) => RebootWait::Server(server),
         None => RebootWait::Boot(node),
     })
@@ -111,6 +116,15 @@ fn is_up(state: &State, server: NodeId) -> bool {
         node.accepted_downtime == Downtime::All || (node.availability == Availability::Rebooting && !is_queued)
     };
     state.is_alive(server) && !state.nodes().get(&server).is_some_and(is_shutting_down)
+}
+
+/// Returns a node that has booted, and cannot take over automatic instances until its fence is armed again.
+fn node_without_lease(state: &State) -> Option<NodeId> {
+    state.alive_nodes().find(|node| {
+        let member = &state.nodes()[node];
+        let has_fence = member.info.as_ref().is_some_and(|info| info.no_fence.is_none());
+        has_fence && member.booted_at.is_some() && member.lease.live_arming().is_none()
+    })
 }
 
 /// Returns an instance that should be running and is not ready.

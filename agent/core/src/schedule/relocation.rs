@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 
 use super::capacity::Room;
-use super::host_selection::{Request, Search};
+use super::host_selection::Search;
 use super::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use super::neighbours::{Role, anchors, dependents};
 use super::ranking::Rank;
+use super::unfit::Request;
 use crate::manifest::{LiveMode, Strategy, VmSpec};
 use crate::migration::Outcome;
 use crate::replication::CopyState;
@@ -30,6 +31,8 @@ pub struct Relocation {
     pub to: NodeId,
     pub reason: RelocationReason,
     pub is_live: bool,
+    /// The pending instance that can start after this move, and any that precede it.
+    pub enables: Option<InstanceId>,
 }
 
 /// The measured CPU usage of instances and nodes, in thousandths of a CPU.
@@ -91,7 +94,7 @@ pub(super) fn find(
     let avoided = state.instances()[id].avoided_node(spec.runners.get(usize::from(id.replica)));
     let (ranking, mut spread) = (search.ranking(id, Role::Free, avoided), search.spread(&id.vm));
     spread.remove(from);
-    let (request, source) = (Request::of(state, &spec), search.capacity.room(from)?);
+    let (request, source) = (Request::of(state, id, &spec), search.capacity.room(from)?);
     let rank_on = |room: Room| ranking.rank(&spread, (room.node, &state.nodes()[&room.node]), room.available());
     let own = Rank { is_avoided: false, ..rank_on(source) };
     let standby = ready_standby(search, id).map(|room| (rank_on(room), room));
@@ -115,7 +118,14 @@ pub(super) fn find(
             even_out(state, (id, placement), source, loads, equal)?
         }
     };
-    Some(Relocation { instance: id.clone(), from, to, reason, is_live: is_live(state, id, placement, &spec, to)? })
+    Some(Relocation {
+        instance: id.clone(),
+        from,
+        to,
+        reason,
+        is_live: is_live(state, id, placement, &spec, to)?,
+        enables: None,
+    })
 }
 
 /// Returns the standby of an instance, if the instance could move there without waiting for a copy.
@@ -156,7 +166,13 @@ fn even_out(
 }
 
 /// Returns whether the instance would migrate live or restart, or `None` if it must be live and cannot be.
-fn is_live(state: &State, id: &InstanceId, placement: &Placement, spec: &VmSpec, to: NodeId) -> Option<bool> {
+pub(super) fn is_live(
+    state: &State,
+    id: &InstanceId,
+    placement: &Placement,
+    spec: &VmSpec,
+    to: NodeId,
+) -> Option<bool> {
     let is_possible = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, to)).is_none();
     match live_mode(state, id, spec.migration.live) {
         LiveMode::Never => Some(false),

@@ -4,21 +4,20 @@
 //! One check estimates the loss of every node, so it runs in slices, for a batch of instances at once. A batch that fails
 //! is halved, until a single instance is deferred.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::host_selection::Search;
-use super::loss::{self, Outage};
+use super::loss::{self, Outage, breaks_quorum};
 use super::neighbours::anchors;
 use super::{Clock, placing};
 use crate::command::Command;
-use crate::state::{Admission, SchedulingDecision, State};
-use crate::types::{InstanceId, NodeId, Priority};
+use crate::state::{Admission, QueueOrder, SchedulingDecision, State};
+use crate::types::{InstanceId, NodeId};
 
 /// Maximum number of instances that are checked together.
 const MAX_BATCH: usize = 128;
 
-type QueuePosition = (Reverse<Priority>, InstanceId);
+type QueuePosition = (QueueOrder, InstanceId);
 
 /// The progress of admission control in one pass.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -85,14 +84,14 @@ impl Reserve {
         let is_new = |id: &InstanceId| {
             state.is_queued(id) && state.needs_admission(id) && !anchors(state, &id.vm).any(|vm| moving.contains(vm))
         };
-        for (priority, id) in state.unplaced_instances(self.after.as_ref()) {
+        for (order, id) in state.unplaced_instances(self.after.as_ref()) {
             // An instance that was deferred before will probably be again, so it is checked alone.
             let is_alone = deferring_node(state, id).is_some();
             if is_alone && !batch.is_empty() {
                 break;
             }
             search.examined += 1;
-            last = Some((priority, id.clone()));
+            last = Some((order, id.clone()));
             if is_new(id) && !search.is_selected(id) {
                 batch.extend(placing::select_group(search, id, (Some(clock), None), is_new).into_iter().flatten());
             }
@@ -122,12 +121,19 @@ impl Reserve {
         // The node that has deferred an instance before is the most likely to do so again.
         let suspect = deferring_node(state, &batch[0].0).filter(|_| self.checked.is_none());
         let checked = self.checked.take();
+        let servers: Vec<_> = state.servers().map(|(node, _)| *node).collect();
+        // An instance that was deferred is not admitted merely because a server is rebooting.
+        let awaits_servers = servers.len() > 2 && deferring_node(state, &batch[0].0).is_some();
         let remaining = state.nodes().keys().copied().filter(|node| Some(*node) > checked);
         // Selecting the batch may have used up the budget, and each slice must make progress.
         let budget = budget.max(search.examined.saturating_add(MAX_BATCH));
         for (node, is_in_order) in
             suspect.map(|node| (node, false)).into_iter().chain(remaining.map(|node| (node, true)))
         {
+            // Nothing fails over without a quorum, so a reserve would protect nothing.
+            if !awaits_servers && breaks_quorum(state, &servers, |other| other == node) {
+                continue;
+            }
             search.examined += 1 + batch.len() / 8;
             let with_batch = search.try_out(|search| {
                 for (id, node, request) in &requests {

@@ -107,7 +107,11 @@ impl<'a> Rollouts<'a> {
                 let Some(placement) = placement.filter(|placement| !placement.stopping) else { continue };
                 match budget.check(id) {
                     Ok(()) => {
-                        return Ok(Command::Unplace { instance: id.clone(), generation: placement.unit.generation });
+                        return Ok(Command::Unplace {
+                            instance: id.clone(),
+                            generation: placement.unit.generation,
+                            to: None,
+                        });
                     }
                     Err(shortfall) => remaining.stalled = Some(RolloutWait::Budget(id.clone(), shortfall)),
                 }

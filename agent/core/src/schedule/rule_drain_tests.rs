@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::forecast::{DrainOutcome, DrainedVolumes};
 use crate::manifest::VmSpec;
 use crate::migration::Mobility;
 use crate::state::tests::{Fixture, id, ruled, vm};
@@ -84,7 +85,7 @@ fn a_drain_gives_scarce_capacity_to_the_higher_priority() {
     let vms = [("batch", with_priority("batch", 2, "100")), ("db", with_priority("db", 2, "900")), ("filler", filler)];
     fixture = start(fixture, &vms);
     set_and_converge(&mut fixture, 2, Availability::Active);
-    let plan = drain_plan(&fixture.state, NodeId(1), DrainedVolumes::Stay);
+    let plan = fixture.drain_outcomes(1, DrainedVolumes::Stay);
     assert_eq!(plan[1], (id("db-0"), DrainOutcome::Moves(NodeId(2))));
     set_and_converge(&mut fixture, 1, Availability::Draining);
     assert_eq!(["batch-0", "db-0"].map(|name| fixture.node_of(name)), [Some(1), Some(2)]);
@@ -103,7 +104,7 @@ fn an_everywhere_vm_of_higher_priority_gets_a_new_host_before_waiting_vms() {
 fn the_reserve_admits_no_vm_ahead_of_the_moving_one_that_it_follows() {
     let mut fixture = start(Fixture::of_nodes(4), &[("cache", vm("cache", 1))]);
     fixture.set_node(1, Availability::Draining);
-    fixture.decide(Command::Unplace { instance: id("cache-0"), generation: Generation(1) });
+    fixture.decide(Command::Unplace { instance: id("cache-0"), generation: Generation(1), to: None });
     let vms = [("app", ruled(vm("app", 1), json!({ "affinity": ["cache"] }))), ("cache", vm("cache", 1))];
     fixture.declare_with(json!({ "reserveFailoverCapacity": true }), &vms);
     assert_eq!(fixture.decisions(), []);

@@ -3,11 +3,12 @@
 use serde_json::json;
 
 use super::*;
-use crate::command::{NodeInfo, Reply};
+use crate::command::{InstancePhase, NodeInfo, Reply};
+use crate::forecast::{DrainOutcome, DrainedVolumes};
 use crate::manifest::VmSpec;
 use crate::replication::CopyReport;
 use crate::state::tests::{DB, Fixture, NEXT_BOOT, assert_refused, db, id, register, ruled, vm, worker};
-use crate::state::{Downtime, RelocationReason};
+use crate::state::{Downtime, RelocationReason, SchedulingDecision};
 use crate::types::{Availability, Labels};
 
 fn reasons(fixture: &Fixture, instance: &str) -> Vec<Vec<String>> {
@@ -40,11 +41,12 @@ fn last_reason(fixture: &Fixture, kind: &str) -> String {
 fn anti_affinity_binds_both_vms_through_a_failover() {
     let web = ruled(vm("web", 3), json!({ "antiAffinity": ["db"] }));
     let mut fixture = start(3, &[("db", vm("db", 1)), ("web", web)]);
-    assert_eq!((fixture.nodes_of("db"), fixture.nodes_of("web")), (vec![1], vec![2, 3, 2]));
-    fixture.lose_node(1);
+    assert_eq!((fixture.nodes_of("db"), fixture.nodes_of("web")), (vec![2], vec![1, 3, 3]));
+    fixture.lose_node(2);
     fixture.converge();
     assert_eq!(fixture.nodes_of("db"), [0], "db declares nothing");
-    assert_eq!(reasons(&fixture, DB)[1..], [["runs web-0 (anti-affinity)"], ["runs web-1 (anti-affinity)"]]);
+    let reasons = reasons(&fixture, DB);
+    assert_eq!([&reasons[0], &reasons[2]], [&["runs web-0 (anti-affinity)"], &["runs web-1 (anti-affinity)"]]);
     let forced = Command::Place { instance: id(DB), node: NodeId(3), generation: Generation(2) };
     assert_refused(&fixture.decide(forced), &["must not share a host with web-1"]);
 }
@@ -132,7 +134,7 @@ fn an_affinity_to_a_stopped_vm_does_not_apply_and_that_vm_joins_its_dependent() 
 fn a_drain_moves_a_anchor_and_then_its_dependent_as_planned() {
     let app = ruled(vm("app", 1), json!({ "affinity": ["cache"] }));
     let mut fixture = start(3, &[("app", app), ("cache", vm("cache", 1))]);
-    let plan = drain_plan(&fixture.state, NodeId(1), DrainedVolumes::Stay);
+    let plan = fixture.drain_outcomes(1, DrainedVolumes::Stay);
     assert_eq!(plan, ["app-0", "cache-0"].map(|name| (id(name), DrainOutcome::Moves(NodeId(2)))));
     fixture.set_node(1, Availability::Draining);
     let wait = DrainWaits::new(&fixture.state, fixture.now().into()).of(&id("app-0"));
@@ -300,11 +302,14 @@ fn an_everywhere_vm_is_updated_without_its_spares_and_leaves_a_drained_host_last
             == agent("b").runners[replica])
     );
 
-    let plan = drain_plan(&fixture.state, NodeId(1), DrainedVolumes::Stay);
+    let plan = fixture.drain_outcomes(1, DrainedVolumes::Stay);
     assert_eq!(plan, [(id("agent-0"), DrainOutcome::Stops), (id("web-0"), DrainOutcome::Moves(NodeId(2)))]);
     fixture.set_node(1, Availability::Draining);
     fixture.propose(Command::AcceptDowntime { node: Some(NodeId(1)), downtime: Downtime::None });
-    assert_eq!(fixture.decisions(), [Command::Unplace { instance: id("web-0"), generation: Generation(1) }]);
+    assert_eq!(
+        fixture.decisions(),
+        [Command::Unplace { instance: id("web-0"), generation: Generation(1), to: Some(NodeId(2)) }]
+    );
     fixture.converge();
     assert_eq!(fixture.nodes_of("agent"), [0, 2, 3, 0, 0]);
 }

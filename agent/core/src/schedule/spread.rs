@@ -7,7 +7,7 @@
 
 use super::budget::Budget;
 use super::host_selection::Search;
-use super::{Clock, new_cluster};
+use super::{Clock, new_cluster, stop_for};
 use crate::command::{Command, InstancePhase};
 use crate::state::{Instance, Node, Rollout, State};
 use crate::types::{Availability, InstanceId, NodeId};
@@ -71,9 +71,9 @@ pub(super) fn next_move(
         return None;
     }
     budget.check(id).ok()?;
-    search.for_leaving(id).filter(|target| improves(*target))?;
+    let to = search.for_leaving(id).filter(|target| improves(*target))?;
     budget.take(id).ok()?;
-    Some(Command::Unplace { instance: id.clone(), generation: placement.unit.generation })
+    Some(stop_for(state, id, placement, Some(to)))
 }
 
 fn has_booted_within(state: &State, node: NodeId, limit_ms: u64, clock: Clock) -> bool {

@@ -55,8 +55,11 @@ pub(super) fn decide(
         (Some(placement), Some(Handover::Move { force, .. })) if !state.is_migrating(id) => {
             let is_ready = is_ready(standby) && !placement.stopping && search.fits_on_standby(id);
             let can_stop = state.is_alive(primary) || state.has_outlived_its_epoch(placement);
-            (is_ready && can_stop && (force || budget.take(id).is_ok()))
-                .then(|| Command::Unplace { instance: id.clone(), generation: placement.unit.generation })
+            (is_ready && can_stop && (force || budget.take(id).is_ok())).then(|| Command::Unplace {
+                instance: id.clone(),
+                generation: placement.unit.generation,
+                to: None,
+            })
         }
         // An instance that should run is promoted by its placement.
         (None, handover) if standby.copy == CopyState::Sealed && !should_run(state, id, instance) => {

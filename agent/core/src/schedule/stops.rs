@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::budget::Budget;
 use super::host_selection::Search;
-use super::{Clock, PlacementChange, drains, may_change, next, spread, standbys};
+use super::{Clock, PlacementChange, drains, may_change, next, spread, standbys, stop_for};
 use crate::command::Command;
 use crate::state::State;
 use crate::types::{InstanceId, NodeId, VmName};
@@ -36,8 +36,8 @@ impl<'a> Stops<'a> {
         let state = search.state;
         let instance = state.instances().get(id)?;
         let placement = instance.placement.as_ref()?;
-        let (node, unplace) =
-            (placement.node, Command::Unplace { instance: id.clone(), generation: placement.unit.generation });
+        let node = placement.node;
+        let unplace = stop_for(state, id, placement, None);
         if state.is_evacuating(node) {
             if !state.is_alive(node) {
                 return state.has_outlived_its_epoch(placement).then_some(unplace);
@@ -47,8 +47,11 @@ impl<'a> Stops<'a> {
         if state.migration(id).is_some() {
             return None;
         }
-        if instance.should_move_for_crash_loop() && state.is_alive(node) && self.may_move(search, id) {
-            return Some(unplace);
+        if instance.should_move_for_crash_loop()
+            && state.is_alive(node)
+            && let Some(to) = self.take_target(search, id)
+        {
+            return Some(stop_for(state, id, placement, Some(to)));
         }
         search.examined += state.scheduling_surcharge(&id.vm);
         let spec = state.desired_spec(id)?;
@@ -62,7 +65,7 @@ impl<'a> Stops<'a> {
                 self.budget.take(id).is_ok().then_some(unplace)
             }
             // Do not stop an instance for a change that no node has capacity for.
-            PlacementChange::Move(_) => self.may_move(search, id).then_some(unplace),
+            PlacementChange::Move(_) => self.take_target(search, id).map(|to| stop_for(state, id, placement, Some(to))),
             PlacementChange::Replace => self.budget.take(id).is_ok().then_some(unplace),
             _ if !may_change(state, placement) => None,
             PlacementChange::Restart if self.budget.take(id).is_err() => None,
@@ -90,9 +93,10 @@ impl<'a> Stops<'a> {
         standbys::decide(search, &mut self.budget, id, clock)
     }
 
-    /// Returns whether the budget allows a stop and another node can run the instance. If so, both are reserved.
-    fn may_move(&mut self, search: &mut Search<'_>, id: &InstanceId) -> bool {
-        self.budget.check(id).is_ok() && search.for_leaving(id).is_some() && self.budget.take(id).is_ok()
+    /// Returns another node that can run the instance, if the budget allows a stop. Both are then reserved.
+    fn take_target(&mut self, search: &mut Search<'_>, id: &InstanceId) -> Option<NodeId> {
+        self.budget.check(id).ok()?;
+        search.for_leaving(id).filter(|_| self.budget.take(id).is_ok())
     }
 
     /// Returns whether an instance should stop because instances that exchange their runners wait for each other.

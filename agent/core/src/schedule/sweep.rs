@@ -153,7 +153,7 @@ fn enforce(
         Some(found) => start(state, found, placement, clock).map(Some),
         None if state.runs_everywhere(&id.vm) && placement.request.disk_mib == 0 => {
             Budget::new(state, clock).check(id).map_err(|_| Postponed)?;
-            Ok(Some(Command::Unplace { instance: id.clone(), generation: placement.unit.generation }))
+            Ok(Some(Command::Unplace { instance: id.clone(), generation: placement.unit.generation, to: None }))
         }
         None => Ok(None),
     }
@@ -180,7 +180,7 @@ fn replace_standby(
 }
 
 fn start(state: &State, found: Relocation, placement: &Placement, clock: Clock) -> Result<Command, Postponed> {
-    let Relocation { instance, from, to, reason, is_live } = found;
+    let Relocation { instance, from, to, reason, is_live, .. } = found;
     let is_too_soon = state.scheduling_record(&instance).last_relocation.is_some_and(|(target, at)| match reason {
         RelocationReason::Balance | RelocationReason::Load => clock.elapsed_ms(at) < BALANCE_INTERVAL_MS,
         _ => target != from && clock.elapsed_ms(at) < RETRY_MS,

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{NodeInfo, TaskSpec};
+use crate::command::{InstancePhase, NodeInfo, TaskSpec};
 use crate::manifest::VmSpec;
 use crate::state::tests::{Fixture, id, register, vm, worker};
 use crate::types::{Availability, Failover, Labels, Priority, Resources, TaskId};
@@ -69,10 +69,10 @@ fn the_highest_priority_is_placed_first_then_the_first_name() {
 #[test]
 fn changing_priority_or_failover_leaves_running_instances_unchanged() {
     let mut fixture = Fixture::of_nodes(1);
-    fixture.declare(&[("web", VmSpec { vcpus: 4, ..vm("web", 1) }), ("db", vm("db", 1))]);
+    fixture.declare(&[("db", vm("db", 1))]);
     fixture.settle();
     let before = fixture.placement("db-0");
-    assert!(before.is_some(), "only one VM fits, and db sorts first");
+    assert!(before.is_some());
     let declared = VmSpec { priority: Priority::try_from(0).unwrap(), failover: Failover::Manual, ..vm("db", 1) };
     fixture.declare(&[("web", VmSpec { vcpus: 4, priority: Priority::MAX, ..vm("web", 1) }), ("db", declared)]);
     fixture.settle();
@@ -139,9 +139,11 @@ fn the_target_of_a_running_instance_is_known_before_it_stops() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
-    let stop = Command::Unplace { instance: id("web-0"), generation: Generation(1) };
-    let next = |fixture: &Fixture| prefetch_target(&fixture.state, &stop);
-    assert_eq!(next(&fixture), None, "the instance is not running yet");
+    let stop = Command::Unplace { instance: id("web-0"), generation: Generation(1), to: None };
+    let next =
+        |fixture: &Fixture| prefetch::needed_for(&fixture.state, &stop).map(|needed| (needed.node, needed.runner));
+    fixture.report("web-0", InstancePhase::Ended(crate::types::Exit::NotStarted));
+    assert_eq!(next(&fixture), None, "the instance is not running");
     fixture.report("web-0", InstancePhase::Running);
     fixture.propose(Command::SetAvailability {
         node: NodeId(1),

@@ -1,11 +1,13 @@
-//! The reasons why an instance does not fit on a node, and the checks that find them.
+//! The reasons why an instance cannot start on a node, and the checks that find them. The scheduler, `explain` and every
+//! prediction use these checks.
 
 use super::neighbours::Tenancy;
 use crate::command::NodeInfo;
-use crate::manifest::Constraints;
-use crate::state::{Node, StartBlocker, State};
+use crate::manifest::{Constraints, VmSpec};
+use crate::state::{Node, Placement, StartBlocker, State};
 use crate::types::{
-    Availability, Failover, Hypervisor, InstanceId, Labels, Need, NodeId, NodeName, Resources, Timestamp, VmName,
+    Availability, Failover, Hypervisor, InstanceId, Labels, Need, NodeId, NodeName, Resources, StorePath, Timestamp,
+    VmName,
 };
 
 mod text;
@@ -48,6 +50,8 @@ pub enum UnfitReason {
         needs: String,
     },
     Lacks(Need),
+    /// The node lacks the instance's runner, and has failed to fetch it.
+    NoRunner(StorePath),
     Cpus {
         needs: u32,
         free: u32,
@@ -98,10 +102,50 @@ pub enum UnfitReason {
     },
 }
 
+/// What an instance needs of a node, apart from capacity and the placement rules.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Requirements {
+    pub constraints: Constraints,
+    pub failover: Failover,
+    /// The runner, if some nodes cannot get it. Otherwise the replicas of a VM have equal requirements.
+    pub scarce_runner: Option<StorePath>,
+}
+
+/// What an instance needs of a node.
+pub(super) struct Request {
+    pub requirements: Requirements,
+    pub resources: Resources,
+}
+
+impl Request {
+    /// Returns what a new placement of an instance with `spec` needs.
+    pub fn of(state: &State, id: &InstanceId, spec: &VmSpec) -> Self {
+        let scarce_runner = spec.runners.get(usize::from(id.replica)).and_then(|runner| scarce(state, runner));
+        let requirements =
+            Requirements { constraints: spec.constraints(), failover: state.failover(spec), scarce_runner };
+        Self { requirements, resources: state.request(spec) }
+    }
+
+    /// Returns what an instance needs to continue as it is placed. A migration has its own check of the runners.
+    pub fn to_continue(placement: &Placement) -> Self {
+        let constraints = placement.constraints.clone();
+        let requirements = Requirements { constraints, failover: placement.unit.failover, scarce_runner: None };
+        Self { requirements, resources: placement.reserved }
+    }
+
+    pub fn demand(&self) -> Demand<'_> {
+        Demand::OfInstance(&self.requirements)
+    }
+}
+
+fn scarce(state: &State, runner: &StorePath) -> Option<StorePath> {
+    (!state.hosts_without(runner).is_empty()).then(|| runner.clone())
+}
+
 /// The properties that a node must have, apart from capacity.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Demand<'a> {
-    OfInstance(&'a Constraints, Failover),
+    OfInstance(&'a Requirements),
     OfTask(&'a Labels),
 }
 
@@ -145,15 +189,18 @@ pub(super) fn check_host(
         Some(status) => report(UnfitReason::NotAlive { since: status.since })?,
         None => report(UnfitReason::NotRegistered)?,
     }
-    let (constraints, failover) = match needs {
+    let Requirements { constraints, failover, scarce_runner } = match needs {
         Demand::OfTask(labels) => return check_labels(worker, labels, report),
-        Demand::OfInstance(constraints, failover) => (constraints, failover),
+        Demand::OfInstance(requirements) => requirements,
     };
     check_constraints(node, constraints, report)?;
-    if failover == Failover::Automatic && node.lease.arming().is_none() {
+    if let Some(runner) = scarce_runner.as_ref().filter(|runner| state.hosts_without(runner).contains(&id)) {
+        report(UnfitReason::NoRunner(runner.clone()))?;
+    }
+    if *failover == Failover::Automatic && node.lease.arming().is_none() {
         report(worker.no_fence.clone().map_or(UnfitReason::NotArmed, |why| UnfitReason::NoFence { why }))?;
     }
-    if failover == Failover::Automatic && worker.fence < constraints.fence {
+    if *failover == Failover::Automatic && worker.fence < constraints.fence {
         report(UnfitReason::OldFence)?;
     }
     Ok(())

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rows::{Dirty, RowError};
 use super::{Counters, RowChange, State, Table};
+use crate::command::RunnersDigest;
 use crate::format::{self, Unreadable};
 use crate::types::{Need, NodeId, Priority, RaftId, VmName};
 
@@ -23,6 +24,9 @@ pub struct Assignment {
     /// See [`State::needs`].
     #[serde(default, with = "format::grown_since_5")]
     needs: BTreeSet<Need>,
+    /// See [`State::runners_digest`].
+    #[serde(default, with = "format::since_8")]
+    runners_digest: RunnersDigest,
 }
 
 /// The reason why an assignment was rejected.
@@ -60,7 +64,7 @@ impl State {
             vms: prioritised.cloned().collect(),
             cluster: true,
             nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(&peers | &sources).collect(),
-            node_liveness: sources,
+            node_liveness: &peers | &sources,
             node_infos: peers,
             instances: self
                 .placed_on(node)
@@ -81,7 +85,12 @@ impl State {
             RowChange { table: Table::Counters, key: Vec::new(), value: Some(format::encode_row(&counters).into()) };
         let rows = rows.into_iter().chain([counters]);
         let rows = rows.filter_map(|RowChange { table, key, value }| Some((table, key, value?.to_vec())));
-        Assignment { applied, rows: rows.collect(), needs: self.needs().clone() }
+        Assignment {
+            applied,
+            rows: rows.collect(),
+            needs: self.needs().clone(),
+            runners_digest: self.runners_digest().unwrap_or_default(),
+        }
     }
 }
 
@@ -108,12 +117,13 @@ impl Assignment {
         let rows = self.rows.iter().map(|(table, key, value)| (*table, key, value));
         let mut state = State::from_rows(rows).map_err(AssignmentError::Row)?;
         state.needs.all.clone_from(&self.needs);
+        state.runners_digest = self.runners_digest;
         Ok(state)
     }
 
     /// Returns whether both assignments have the same content, ignoring the applied index.
     pub fn has_same_content(&self, other: &Self) -> bool {
-        (&self.rows, &self.needs) == (&other.rows, &other.needs)
+        self.rows == other.rows && self.needs == other.needs && self.runners_digest == other.runners_digest
     }
 }
 

@@ -27,7 +27,7 @@ impl State {
             Command::Report { node, vms, tasks } => self.report(*node, vms, tasks, at),
             Command::RunTask(spec) => self.run_task(spec, at),
             Command::Place { instance, node, generation } => self.place(instance, *node, *generation, at, attempt),
-            Command::Unplace { instance, generation } => self.unplace(instance, *generation, at),
+            Command::Unplace { instance, generation, to } => self.unplace(instance, *generation, *to, at),
             Command::PlaceTask { task, node } => self.place_task(*task, *node, at),
             Command::PutVm { name, spec, running, must } => self.put_vm(name, spec, *running, *must, at),
             Command::SetVmRunning { name, running } => self.set_vm_running(name, *running, at),
@@ -99,6 +99,7 @@ impl State {
             Command::DecideScheduling { instance, decision } => {
                 self.decide_scheduling(instance, decision, (attempt, at))
             }
+            Command::ForgetChosenNode { instance } => Ok(self.forget_chosen_node(instance)),
             #[cfg(feature = "next-level")]
             Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
         }

@@ -1,6 +1,5 @@
 //! In-memory indexes, so that scheduling, reports and validation need no full scans.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -9,15 +8,18 @@ use super::rows::Dirty;
 use super::storage::disk_ledger::DiskLedger;
 use super::workload::runners::UndeclaredRunners;
 use super::{Instance, Rollout, State, Task, Vm};
+use crate::manifest::VmSpec;
 use crate::replication::Fate;
-use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, VmName};
+use crate::types::{InstanceId, NodeId, Priority, Resources, StorePath, TaskId, VmName};
 
 mod migrations;
+pub(super) mod queue;
 mod rules;
 mod standbys;
 mod tasks;
 
 use migrations::Migrations;
+use queue::{PlacementQueue, QueueOrder};
 use rules::Rules;
 use standbys::Standbys;
 use tasks::TaskQueues;
@@ -36,6 +38,14 @@ pub(super) struct Indexes {
     /// The provisionally placed instances.
     provisional: BTreeSet<InstanceId>,
     stopping: BTreeSet<InstanceId>,
+    /// What the stopping instances need on their next nodes. `apply` does not count this.
+    arrivals: BTreeMap<InstanceId, Arrival>,
+    /// The instances that are stopping for a chosen node, or have stopped and are not placed yet.
+    in_transit: BTreeSet<InstanceId>,
+    /// The instances that have a [failed start](Instance::failed_start).
+    failed_starts: BTreeSet<InstanceId>,
+    /// The nodes that have failed to fetch each runner.
+    unavailable_runners: BTreeMap<StorePath, BTreeSet<NodeId>>,
     /// The instances that wait for their `after` list.
     held: BTreeSet<InstanceId>,
     /// The priorities of the placed instances, except for the default.
@@ -48,43 +58,6 @@ pub(super) struct Indexes {
     fenced: BTreeSet<NodeId>,
     /// The VMs with an active rollout.
     active_rollouts: BTreeSet<VmName>,
-}
-
-/// The unplaced instances that should run, in scheduling order.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct PlacementQueue(BTreeMap<Reverse<Priority>, BTreeSet<InstanceId>>);
-
-impl PlacementQueue {
-    /// Inserts an instance with `priority`, or removes it. Few priorities are in use, so all of them are searched
-    /// for its old position.
-    fn set(&mut self, id: &InstanceId, priority: Option<Priority>) {
-        self.0.retain(|known, ids| {
-            if Some(known.0) != priority {
-                ids.remove(id);
-            }
-            !ids.is_empty()
-        });
-        if let Some(priority) = priority {
-            set(self.0.entry(Reverse(priority)).or_default(), id, true);
-        }
-    }
-
-    /// Returns the instances after the cursor `after`.
-    fn after<'a>(
-        &'a self,
-        after: Option<&'a (Reverse<Priority>, InstanceId)>,
-    ) -> impl Iterator<Item = (Reverse<Priority>, &'a InstanceId)> {
-        let from = after.map_or(Bound::Unbounded, |(priority, _)| Bound::Included(*priority));
-        self.0.range((from, Bound::Unbounded)).flat_map(move |(priority, ids)| {
-            let same = after.filter(|(known, _)| known == priority);
-            let start = same.map_or(Bound::Unbounded, |(_, id)| Bound::Excluded(id));
-            ids.range::<InstanceId, _>((start, Bound::Unbounded)).map(move |id| (*priority, id))
-        })
-    }
-
-    fn compact(self) -> Self {
-        Self(self.0.into_iter().map(|(priority, ids)| (priority, ids.into_iter().collect())).collect())
-    }
 }
 
 /// The resources that each instance or task reserves on its node.
@@ -223,6 +196,34 @@ impl State {
         self.index.stopping.iter()
     }
 
+    /// Returns the capacity that is kept for each instance which is stopping in order to start on another node.
+    pub fn arrivals(&self) -> impl Iterator<Item = (NodeId, Resources)> {
+        let expected = self.index.arrivals.values().filter(|arrival| self.is_alive(arrival.from));
+        expected.map(|arrival| (arrival.to, arrival.request))
+    }
+
+    /// Returns the capacity of `node` that an instance has already: as its standby, or as the node that it stops for.
+    pub fn kept_for(&self, id: &InstanceId, node: NodeId) -> Resources {
+        let arrival = self.index.arrivals.get(id).filter(|arrival| arrival.to == node && self.is_alive(arrival.from));
+        arrival.map_or_else(|| self.standby_reservation(id, node), |arrival| arrival.request)
+    }
+
+    /// Returns the instances that have a [next node](Instance::next_node).
+    pub fn instances_in_transit(&self) -> impl Iterator<Item = &InstanceId> {
+        self.index.in_transit.iter()
+    }
+
+    /// Returns the instances that have a [failed start](Instance::failed_start), starting after the cursor `after`.
+    pub fn failed_starts(&self, after: Option<&InstanceId>) -> impl Iterator<Item = &InstanceId> {
+        self.index.failed_starts.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    }
+
+    /// Returns the nodes that lack a runner, and have failed to fetch it.
+    pub fn hosts_without(&self, runner: &StorePath) -> &BTreeSet<NodeId> {
+        const NONE: &BTreeSet<NodeId> = &BTreeSet::new();
+        self.index.unavailable_runners.get(runner).unwrap_or(NONE)
+    }
+
     /// Returns the placed instances that wait for their `after` list, starting after the cursor `after`.
     pub fn held_instances(&self, after: Option<&InstanceId>) -> impl Iterator<Item = &InstanceId> {
         self.index.held.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
@@ -250,14 +251,14 @@ impl State {
     /// Returns the unplaced instances that should run, in scheduling order, starting after the cursor `after`.
     pub fn unplaced_instances<'a>(
         &'a self,
-        after: Option<&'a (Reverse<Priority>, InstanceId)>,
-    ) -> impl Iterator<Item = (Reverse<Priority>, &'a InstanceId)> {
+        after: Option<&'a (QueueOrder, InstanceId)>,
+    ) -> impl Iterator<Item = (QueueOrder, &'a InstanceId)> {
         self.index.unplaced.after(after)
     }
 
     /// Returns whether an instance is among the [`Self::unplaced_instances`].
     pub fn is_queued(&self, id: &InstanceId) -> bool {
-        self.index.unplaced.0.values().any(|ids| ids.contains(id))
+        self.index.unplaced.contains(id)
     }
 
     /// Returns whether a placed instance needs updating or moving.
@@ -268,7 +269,7 @@ impl State {
     /// Returns whether everything that should run is placed as declared and no rollout is active.
     pub fn is_settled(&self) -> bool {
         self.index.outdated.is_empty()
-            && self.index.unplaced.0.is_empty()
+            && self.index.unplaced.is_empty()
             && self.index.held.is_empty()
             && self.pending_tasks(None).next().is_none()
             && !self.has_active_rollout()
@@ -405,12 +406,16 @@ impl Indexes {
                     || instance.is_some_and(Instance::should_move_for_crash_loop)
                     || (!awaits_update && !placement.matches_spec(id, spec)))
         });
-        // An instance that a user moved or restarted is scheduled first, so it keeps the capacity it just released.
-        let has_target = instance.is_some_and(|instance| instance.target_node().is_some());
         let reservation = placement.map(|placement| (placement.node, placement.reserved));
         self.disks.move_reservation(id, self.instances.holders.get(id).copied(), reservation);
         self.instances.set(id, reservation);
-        self.unplaced.set(id, waits.map(|spec| if has_target { Priority::MAX } else { spec.priority }));
+        self.unplaced.set(id, instance.zip(waits).map(|(instance, spec)| QueueOrder::of(instance, spec)));
+        match instance.zip(spec).and_then(|(instance, spec)| Arrival::of(instance, spec)) {
+            Some(arrival) => self.arrivals.insert(id.clone(), arrival),
+            None => self.arrivals.remove(id),
+        };
+        set(&mut self.in_transit, id, instance.and_then(Instance::next_node).is_some());
+        set(&mut self.failed_starts, id, instance.and_then(Instance::failed_start).is_some());
         set(&mut self.outdated, id, is_outdated);
         set(&mut self.provisional, id, placement.is_some_and(|placement| placement.is_provisional));
         set(&mut self.stopping, id, placement.is_some_and(|placement| placement.stopping));
@@ -434,6 +439,27 @@ impl Indexes {
         set(&mut self.servers, &id, node.is_some_and(|node| node.raft.is_some()));
         let worker = node.and_then(|node| node.info.as_ref());
         set(&mut self.fenced, &id, worker.is_some_and(|worker| worker.no_fence.is_none()));
+        self.unavailable_runners.retain(|_, nodes| !(nodes.remove(&id) && nodes.is_empty()));
+        for runner in worker.iter().flat_map(|worker| &worker.runners).flat_map(|inventory| &inventory.unavailable) {
+            self.unavailable_runners.entry(runner.clone()).or_default().insert(id);
+        }
+    }
+}
+
+/// What a stopping instance needs on its next node. The stop cannot be confirmed while `from` is unreachable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Arrival {
+    from: NodeId,
+    to: NodeId,
+    request: Resources,
+}
+
+impl Arrival {
+    /// Returns `None` if the capacity is reserved in another way.
+    fn of(instance: &Instance, spec: &VmSpec) -> Option<Self> {
+        let placement = instance.placement.as_ref().filter(|placement| placement.stopping)?;
+        let to = instance.next_node().filter(|node| *node != placement.node && instance.standby_on(*node).is_none())?;
+        Some(Self { from: placement.node, to, request: spec.request(placement.sizing_level) })
     }
 }
 

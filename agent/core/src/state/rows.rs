@@ -29,6 +29,8 @@ pub struct RowChange {
 #[expect(clippy::struct_excessive_bools, reason = "one flag for each single-row table")]
 pub(super) struct Dirty {
     pub cluster: bool,
+    /// Whether the set of declared runners has changed. It has no row of its own.
+    pub runners: bool,
     pub counters: bool,
     pub consistency_check: bool,
     pub rolling_reboot: bool,
@@ -157,6 +159,7 @@ impl State {
     pub fn all_rows(&self) -> Vec<RowChange> {
         let mut rows = self.rows(Dirty {
             cluster: self.cluster.is_some(),
+            runners: false,
             counters: true,
             consistency_check: self.consistency_check.is_some(),
             rolling_reboot: self.rolling_reboot.is_some(),
@@ -301,6 +304,7 @@ impl StateLoader {
         state.node_liveness = self.node_liveness.into_iter().collect();
         state.vms = self.vms.into_iter().collect();
         state.runners = self.runners.into_iter().collect();
+        state.runners.keys().for_each(|key| state.runners_digest.toggle(*key));
         state.tasks = self.tasks.into_iter().collect();
         state.manifests = self.manifests.into_iter().collect();
         state.pending_manifests = self.pending_manifests.into_iter().collect();

@@ -50,7 +50,7 @@ fn an_instance_that_may_still_run_elsewhere_is_not_placed() {
     assert_eq!(fixture.node_of("web-0"), Some(1));
     let elsewhere = Command::Place { instance: id("web-0"), node: NodeId(2), generation: Generation(2) };
     assert!(fixture.decide(elsewhere.clone()).refusal().is_some());
-    fixture.decide(Command::Unplace { instance: id("web-0"), generation: Generation(1) });
+    fixture.decide(Command::Unplace { instance: id("web-0"), generation: Generation(1), to: None });
     assert!(fixture.decide(elsewhere.clone()).refusal().is_some(), "the instance is stopping, not stopped");
     fixture.report("web-0", InstancePhase::Stopped);
     assert_eq!(fixture.decide(elsewhere), Reply::Done);

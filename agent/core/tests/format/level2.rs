@@ -49,7 +49,7 @@ fn log() -> Vec<Entry> {
         Command::Place { instance: instance("web-0"), node, generation },
         Command::ReportVolumes { node, directories },
         report(InstancePhase::Ended(Exit::Exited(0))),
-        Command::Unplace { instance: instance("web-0"), generation },
+        Command::Unplace { instance: instance("web-0"), generation, to: None },
         report(InstancePhase::Stopped),
     ];
     samples().into_iter().take(2).chain(new.map(entry)).collect()

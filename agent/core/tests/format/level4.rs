@@ -58,7 +58,7 @@ fn log() -> Vec<Entry> {
         report(InstancePhase::Running, 0),
         report(InstancePhase::Paused, 0),
         report(InstancePhase::Starting, 8),
-        Command::Unplace { instance: web(), generation: Generation(1) },
+        Command::Unplace { instance: web(), generation: Generation(1), to: None },
         report(InstancePhase::Stopped, 0),
         run(1, false),
         run(2, false),

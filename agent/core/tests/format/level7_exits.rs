@@ -44,7 +44,7 @@ fn log() -> Vec<Entry> {
     let restarts = (1..).zip(causes).map(|(times, cause)| report(InstancePhase::Starting, times, cause));
     let end = [
         report(InstancePhase::Ended(Exit::Cause(Cause::KernelPanic)), 8, Cause::KernelPanic),
-        Command::Unplace { instance: web(), generation },
+        Command::Unplace { instance: web(), generation, to: None },
         report(InstancePhase::Stopped, 0, Cause::StopTimeout),
     ];
     samples().into_iter().take(2).chain(start.into_iter().chain(restarts).chain(end).map(entry)).collect()

@@ -1,16 +1,19 @@
-//! Golden encoding of level 8: the identities of shared storage, and copies that stay in sync through maintenance.
+//! Golden encoding of level 8: the identities of shared storage, copies that stay in sync through maintenance, runner
+//! inventories, and the nodes of instances in transit.
 
-use blixard_core::command::{Command, Entry};
+use blixard_core::command::{Command, Entry, RunnerInventory, RunnersDigest};
 use blixard_core::format::level_of_entry;
+use blixard_core::manifest::VmSpec;
 use blixard_core::replication::CopyState;
 use blixard_core::state::State;
-use blixard_core::types::{Hash, Level, NodeId};
+use blixard_core::types::{Failover, Generation, Hash, Hypervisor, InstanceId, Level, NodeId};
 use blixard_testkit::samples::{TERM, continuity_samples, entry, samples};
 
 use super::assert_golden_encoding;
 
 const GOLDEN: &str = include_str!("golden/8.txt");
 const CONTINUITY: &str = include_str!("golden/8-continuity.txt");
+const PLACEMENT: &str = include_str!("golden/8-placement.txt");
 
 fn registration(mount_points: &[&str]) -> Entry {
     let mut commands = samples().into_iter().map(|entry| entry.command);
@@ -55,4 +58,37 @@ fn only_the_reports_that_continue_a_copy_require_the_level() {
         |entry: &Entry| matches!(entry.command, Command::ReportCopy { .. } | Command::ReportMigration { .. });
     let levels = continuity_samples().into_iter().filter(is_report).map(|entry| level_of_entry(&entry.encode()).0);
     assert_eq!(levels.collect::<Vec<_>>(), [7, 8, 7, 7, 8, 7, 7]);
+}
+
+/// Returns entries that leave `web-0` stopping for a node, and a node with every part of an inventory.
+fn placement_samples() -> Vec<Entry> {
+    let instance: InstanceId = "web-0".parse().unwrap();
+    let runner = |name: &str| format!("/nix/store/{}-{name}", "a".repeat(32)).parse().unwrap();
+    let mut registered = registration(&[]);
+    if let Command::RegisterNode { worker, .. } = &mut registered.command {
+        worker.runners = Some(Box::new(RunnerInventory {
+            examined: RunnersDigest(7),
+            absent: [runner("db")].into(),
+            unavailable: [runner("mail")].into(),
+            unavailable_booted: [instance.clone()].into(),
+        }));
+    }
+    let spec = VmSpec {
+        failover: Failover::Manual,
+        ..VmSpec::new(vec![runner("web")], "x86_64-linux", Hypervisor::Qemu, 1, 64)
+    };
+    let new = [
+        Command::RaiseLevel { level: Level(8) },
+        registered.command,
+        Command::PutVm { name: instance.vm.clone(), spec, running: true, must: None },
+        Command::Place { instance: instance.clone(), node: NodeId(1), generation: Generation(1) },
+        Command::ForgetChosenNode { instance: instance.clone() },
+        Command::Unplace { instance, generation: Generation(1), to: Some(NodeId(2)) },
+    ];
+    samples().into_iter().take(2).chain(new.map(entry)).collect()
+}
+
+#[test]
+fn placement_encoding_is_stable() {
+    assert_golden_encoding(PLACEMENT, Level(8), 0, &placement_samples());
 }

@@ -64,6 +64,20 @@ pub fn simulate_with_rules(seed: u64, mutation: Mutation, traces: bool) -> World
     world
 }
 
+/// Runs operations one after another on hosts that lack runners, bridges and secrets, and checks the plan of each.
+pub fn simulate_plans(seed: u64, mutation: Mutation, traces: bool) -> World {
+    let random = &mut Random::new(seed);
+    let mut world = STARTS[random.index(STARTS.len())].clone();
+    world.mutation = mutation;
+    world.trace = traces.then(|| format!("{:?}\n", world.declared));
+    world.open_gaps(random);
+    for _ in 0..random.between(1, 4) {
+        world.check_plan(random);
+    }
+    world.check_prediction(random);
+    world
+}
+
 /// Returns a cluster that has come to rest after some operations and faults.
 fn disturbed(random: &mut Random, (mutation, traces): (Mutation, bool), has_rules: bool) -> World {
     let mut world = STARTS[random.index(STARTS.len())].clone();
@@ -96,7 +110,7 @@ impl World {
         });
     }
 
-    fn come_to_rest(&mut self, random: &mut Random) {
+    pub fn come_to_rest(&mut self, random: &mut Random) {
         self.run(random, |world| {
             let poll = world.next_poll().filter(|_| world.idle_ms() < REST_MS);
             world.next_timer().into_iter().chain(poll).min()

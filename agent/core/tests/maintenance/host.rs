@@ -1,12 +1,13 @@
 //! A simulated host: its guests, and an agent that runs the real reconciler.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::command::{Command, NodeInfo};
-use blixard_core::reconcile::{self, KnownAttempts, UnitChange};
+use blixard_core::command::{Command, NodeInfo, RunnerInventory};
+use blixard_core::reconcile::{self, KnownAttempts, UnitAction, UnitChange};
 use blixard_core::state::State;
 use blixard_core::types::{
-    Exit, Failover, Hash, Hypervisor, InstanceId, Level, NodeId, NodeRole, Nonce, Resources, RestartPolicy,
+    Exit, Failover, Hash, Hypervisor, InstanceId, Level, Need, NodeId, NodeRole, Nonce, Resources, RestartPolicy,
+    StorePath,
 };
 use blixard_core::unit::{ExitRecord, Observed, ObservedVm, UnitPhase, Unready, VmUnit};
 
@@ -105,9 +106,19 @@ pub struct Host {
     pub is_dirty: bool,
     /// Whether one of the agent's commands is in the log and not yet applied.
     pub is_waiting: bool,
+    pub gaps: Option<Gaps>,
+    /// The starts that have failed for one of the gaps.
+    attempts: KnownAttempts,
     boots: u8,
     /// Changes whenever the fence loses its lease.
     nonce: u8,
+}
+
+/// What a host lacks. A host without this record has no needs to check, and registers no inventory.
+#[derive(Clone, Debug, Default)]
+pub struct Gaps {
+    pub needs: BTreeSet<Need>,
+    pub runners: BTreeSet<StorePath>,
 }
 
 /// What an agent does after one pass.
@@ -128,6 +139,8 @@ impl Host {
             guests,
             is_dirty: true,
             is_waiting: false,
+            gaps: None,
+            attempts: KnownAttempts::default(),
             boots: 0,
             nonce: 0,
         }
@@ -173,11 +186,9 @@ impl Host {
         self.is_dirty = false;
         let (node, Some(member)) = (self.id, state.nodes().get(&self.id)) else { return AgentStep::Idle };
         let (boot, nonce) = (Hash::from_bytes([self.boots; 32]), Nonce([self.nonce; 16]));
-        if member.boot != Some(boot) || !state.is_alive(node) {
-            let resources = Resources { cpus: CPUS, memory_mib: 4096, disk_mib: 4096 };
-            let labels = [("rack".to_owned(), rack(node).to_string())].into_iter().collect();
-            let worker =
-                NodeInfo { hypervisors: vec![Hypervisor::Qemu], labels, ..NodeInfo::new(resources, "x86_64-linux") };
+        let has_changed = self.gaps.is_some() && member.info.as_ref() != Some(&self.info(state));
+        if member.boot != Some(boot) || !state.is_alive(node) || has_changed {
+            let worker = self.info(state);
             let (address, understands, role) = (member.address.clone(), Level::NEWEST, Self::role(node));
             return AgentStep::Propose(Command::RegisterNode {
                 node,
@@ -193,9 +204,11 @@ impl Host {
             self.guests.retain(|_, guest| guest.unit.failover == Failover::Manual);
             return AgentStep::Propose(Command::Arm { node, expected: member.lease.epoch, nonce, machine: None });
         }
-        let attempts = KnownAttempts::default();
+        let attempts = self.attempts.clone();
         let observed = Observed { armed: Some(member.lease.epoch), ..self.observe() };
-        for action in reconcile::reconcile(node, state, &observed, &attempts) {
+        let mut actions = reconcile::reconcile(node, state, &observed, &attempts);
+        self.fail_starts(state, &mut actions);
+        for action in actions {
             self.perform(action.change, now);
         }
         let skips_check =
@@ -206,6 +219,45 @@ impl Host {
         // As on a real host, the report describes the units from before the actions.
         let (vms, tasks) = reconcile::report(node, state, &observed, &attempts);
         if vms.is_empty() { AgentStep::Idle } else { AgentStep::Propose(Command::Report { node, vms, tasks }) }
+    }
+
+    fn info(&self, state: &State) -> NodeInfo {
+        let resources = Resources { cpus: CPUS, memory_mib: 4096, disk_mib: 4096 };
+        let labels = [("rack".to_owned(), rack(self.id).to_string())].into_iter().collect();
+        let mut info =
+            NodeInfo { hypervisors: vec![Hypervisor::Qemu], labels, ..NodeInfo::new(resources, "x86_64-linux") };
+        if let Some((gaps, examined)) = self.gaps.as_ref().zip(state.runners_digest()) {
+            info.capabilities = state.needs() - &gaps.needs;
+            let unavailable =
+                gaps.runners.iter().filter(|runner| state.vm_of_runner(runner).is_some()).cloned().collect();
+            info.runners = Some(Box::new(RunnerInventory { examined, unavailable, ..RunnerInventory::default() }));
+        }
+        info
+    }
+
+    /// Drops the actions for each instance that needs something which this host lacks, and records their failure.
+    fn fail_starts(&mut self, state: &State, actions: &mut Vec<UnitAction>) {
+        let Some(gaps) = &self.gaps else { return };
+        let lacks = |unit: &VmUnit| {
+            let mut needs =
+                state.running_placement(&unit.instance).into_iter().flat_map(|placed| &placed.constraints.needs);
+            gaps.runners.contains(&unit.runner) || needs.any(|need| gaps.needs.contains(need))
+        };
+        let failed = actions.iter().filter_map(|action| match &action.change {
+            UnitChange::StartVm(unit, ..) if lacks(unit) => Some((unit.instance.clone(), unit.generation)),
+            _ => None,
+        });
+        let failed: BTreeMap<_, _> = failed.collect();
+        actions.retain(|action| match &action.change {
+            UnitChange::StartVm(VmUnit { instance, .. }, ..) | UnitChange::StopVm(instance) => {
+                !failed.contains_key(instance)
+            }
+            _ => true,
+        });
+        self.is_dirty |= failed != self.attempts.failed_generations;
+        self.attempts.failures =
+            failed.keys().map(|id| (id.to_string(), "the host lacks something".to_owned())).collect();
+        self.attempts.failed_generations = failed;
     }
 
     fn perform(&mut self, change: UnitChange, now: u64) {

@@ -10,6 +10,7 @@ use blixard_core::types::{Availability, InstanceId, NodeId, StorePath, VmName};
 
 use super::host::{Host, Stage};
 use super::releases::{CPUS, Declaration, NAMES, PROBATION_SECONDS};
+use super::rules::lacks_something;
 use super::world::Appended;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,6 +41,8 @@ pub enum Invariant {
     StartOrder,
     /// The loss of a host leaves down exactly the instances that the survival check names.
     Prediction,
+    /// An operation that nothing disturbs ends as its plan said.
+    Plan,
 }
 
 /// How often each kind of event has happened.
@@ -59,6 +62,9 @@ pub struct Counts {
     pub relocations: u64,
     pub preemptions: u64,
     pub predicted_outages: u64,
+    pub checked_plans: u64,
+    /// The instances that a checked plan has announced as down.
+    pub planned_outages: u64,
 }
 
 /// What the cluster could know when an entry was appended.
@@ -209,9 +215,12 @@ impl Checker {
             .filter(is_waiting)
             .filter(|other| all_armed && can_move(other) && !is_contested(other))
             .filter(|other| !state.is_subject_to_rules(&other.vm) && !state.needs_admission(other))
+            .filter(|other| state.nodes().keys().all(|node| !lacks_something(state, other, *node)))
             .count();
-        let free: u32 = state.nodes().keys().map(|node| free_cpus(state, *node)).sum();
-        placement(state, id).is_some_and(Placement::is_finished) || (can_move(id) && free as usize > waiting)
+        let free = |node: &NodeId| free_cpus(state, *node) as usize;
+        let has_host = state.nodes().keys().any(|node| free(node) > 0 && !lacks_something(state, id, *node));
+        let is_left = has_host && state.nodes().keys().map(free).sum::<usize>() > waiting;
+        placement(state, id).is_some_and(Placement::is_finished) || (can_move(id) && is_left)
     }
 
     /// Returns the node and the runner of the instance that a command may stop, unless it is stopping already.

@@ -11,6 +11,7 @@ mod invariants;
 mod mutations;
 mod operator;
 mod outcome;
+mod plans;
 mod releases;
 mod rules;
 mod seeds;

@@ -1,11 +1,8 @@
 //! The operations and faults of a history.
 
-use std::collections::BTreeSet;
-
 use blixard_core::command::{Command, ManifestOrigin};
+use blixard_core::forecast::{Drain, DrainKind, DrainPlan, drain_plan};
 use blixard_core::manifest::Manifest;
-use blixard_core::schedule::DrainedVolumes;
-use blixard_core::schedule::drain_plan;
 use blixard_core::state::Downtime;
 use blixard_core::types::{Availability, InstanceId, NodeId, RestartPolicy};
 use blixard_testkit::random::Random;
@@ -34,11 +31,11 @@ impl World {
             _ if !self.has_quorum() => {}
             27..45 => self.update(vm, random),
             45..54 => self.change_settings(vm, random),
-            54..65 => self.drain(node, Availability::Draining),
+            54..65 => _ = self.drain(node),
             65..69 => self.set_availability(node, Availability::Active),
             69..71 => self.set_availability(node, Availability::Cordoned),
             71..72 if node.0 > 3 => self.remove(node),
-            71..79 => self.reboot(random.percent(30).then_some(node)),
+            71..79 => _ = self.reboot(random.percent(30).then_some(node)),
             79..81 => self.append(Command::HaltReboots { why: None }),
             81..86 => self.request(Command::Restart { instance, force: random.percent(10) }),
             86..91 => self.request(Command::Move { instance, to: node, abandon_volumes: false, force: false }),
@@ -48,10 +45,14 @@ impl World {
     }
 
     pub fn declare(&mut self) {
+        self.append(Command::OfferManifest { manifest: self.manifest(), from: ManifestOrigin::User(String::new()) });
+    }
+
+    pub fn manifest(&self) -> Manifest {
         let vms = NAMES.iter().cloned().zip(self.declared.iter().map(super::releases::Declaration::spec));
         let mut manifest = Manifest::new(vms.collect()).expect("the VMs have different runners");
         manifest.cluster.scheduling = self.policy;
-        self.append(Command::OfferManifest { manifest, from: ManifestOrigin::User(String::new()) });
+        manifest
     }
 
     /// Declares another release. It may use runners that the other VM, or other replicas, still run.
@@ -71,7 +72,7 @@ impl World {
         self.declare();
     }
 
-    fn scale(&mut self, vm: usize, random: &mut Random) {
+    pub fn scale(&mut self, vm: usize, random: &mut Random) {
         let declared = &mut self.declared[vm];
         declared.replicas = 1 + random.index(MAX_REPLICAS);
         declared.min_available = declared.min_available.filter(|least| usize::from(*least) < declared.replicas);
@@ -94,24 +95,28 @@ impl World {
         self.append(Command::SetAvailability { node, availability, abandon_volumes: false });
     }
 
-    /// Shows the plan for these nodes, and returns the downtime that it announces.
-    fn show_plan(&mut self, nodes: &[NodeId]) -> Downtime {
-        let outcomes = nodes.iter().flat_map(|node| drain_plan(&self.state, *node, DrainedVolumes::Stay));
-        let down: BTreeSet<_> = outcomes.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect();
-        self.checker.announce(nodes, &down);
-        if self.mutation == Mutation::AcceptsAnyDowntime { Downtime::All } else { Downtime::Vms(down) }
+    /// Shows the plan of an operation on `nodes`, and submits the operation with the downtime that the plan announces.
+    fn submit(&mut self, kind: DrainKind, nodes: &[NodeId], command: Command) -> Option<DrainPlan> {
+        let node = (!matches!(kind, DrainKind::Reboot(_))).then(|| nodes[0]);
+        let plan = drain_plan(&self.forecast(), &Drain { kind, ..Drain::of(nodes[0]) }).ok()?;
+        self.checker.announce(nodes, &plan.down);
+        let downtime = if self.mutation == Mutation::AcceptsAnyDowntime { Downtime::All } else { plan.downtime() };
+        self.append(command);
+        self.append(Command::AcceptDowntime { node, downtime });
+        Some(plan)
     }
 
-    fn drain(&mut self, node: NodeId, availability: Availability) {
-        let downtime = self.show_plan(&[node]);
-        self.set_availability(node, availability);
-        self.append(Command::AcceptDowntime { node: Some(node), downtime });
+    pub fn drain(&mut self, node: NodeId) -> Option<DrainPlan> {
+        let command = Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes: false };
+        self.submit(DrainKind::Drain(node), &[node], command)
     }
 
     fn remove(&mut self, node: NodeId) {
-        let downtime = self.show_plan(&[node]);
-        self.append(Command::RemoveNode { node, dead: false, abandon_volumes: false });
-        self.append(Command::AcceptDowntime { node: Some(node), downtime });
+        self.submit(
+            DrainKind::Remove(node),
+            &[node],
+            Command::RemoveNode { node, dead: false, abandon_volumes: false },
+        );
     }
 
     /// Drains a host as its shutdown does.
@@ -122,11 +127,18 @@ impl World {
     }
 
     /// Starts or resumes a rolling reboot.
-    fn reboot(&mut self, only: Option<NodeId>) {
+    pub fn reboot(&mut self, only: Option<NodeId>) -> Option<DrainPlan> {
         let all: Vec<_> = self.hosts.iter().map(|host| host.id).collect();
-        let downtime = self.show_plan(&all);
-        self.append(Command::BeginReboots { nodes: only.into_iter().collect() });
-        self.append(Command::AcceptDowntime { node: None, downtime });
+        let reboots = self.state.rolling_reboot();
+        let current = reboots.and_then(|reboots| reboots.current);
+        let is_queued = |node: &NodeId| match reboots {
+            Some(reboots) => Some(*node) == current || Some(*node) == only || reboots.pending.contains(node),
+            None => only.is_none_or(|only| only == *node),
+        };
+        let mut order: Vec<_> = all.iter().copied().filter(is_queued).collect();
+        // The first host leads while it is up, and the leader reboots last.
+        order.sort_by_key(|node| (Some(*node) != current, *node == all[0]));
+        self.submit(DrainKind::Reboot(order), &all, Command::BeginReboots { nodes: only.into_iter().collect() })
     }
 
     fn crash_guest(&mut self, id: &InstanceId) {

@@ -12,6 +12,7 @@ use super::rules::Rule;
 pub const CPUS: u32 = 3;
 pub const MAX_REPLICAS: usize = 3;
 pub const RELEASES: usize = 16;
+pub const NEEDS: [&str; 2] = ["bridge:br-dmz", "file:/run/secrets/key"];
 pub const PROBATION_SECONDS: u16 = 60;
 
 pub static NAMES: LazyLock<[VmName; 2]> = LazyLock::new(|| ["api", "web"].map(|name| name.parse().unwrap()));
@@ -22,6 +23,11 @@ static RUNNERS: LazyLock<Vec<Vec<StorePath>>> = LazyLock::new(|| {
     let runners = |release| (0..=MAX_REPLICAS).map(|replica| runner(release, replica).parse().unwrap()).collect();
     (0..RELEASES + 2).map(runners).collect()
 });
+
+/// Returns all runners of a release.
+pub fn runners_of(release: usize) -> &'static [StorePath] {
+    &RUNNERS[release]
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Behaviour {
@@ -60,6 +66,8 @@ pub struct Declaration {
     pub has_check: bool,
     pub min_healthy_seconds: u16,
     pub rule: Option<Rule>,
+    /// One of [`NEEDS`].
+    pub need: Option<&'static str>,
 }
 
 /// The part of a declaration whose change may bring back a failed release.
@@ -96,6 +104,7 @@ impl Declaration {
             has_check: random.percent(70),
             min_healthy_seconds: if random.percent(60) { 20 } else { 0 },
             rule: None,
+            need: None,
         }
     }
 
@@ -116,6 +125,7 @@ impl Declaration {
             min_healthy_seconds: Some(self.min_healthy_seconds),
             probation_seconds: Some(PROBATION_SECONDS),
             update_policy: Some(self.policy),
+            needs: self.need.iter().map(|need| need.parse().unwrap()).collect(),
             placement: self.rule.map(Rule::declared),
             ..VmSpec::new(self.runners().to_vec(), "x86_64-linux", Hypervisor::Qemu, vcpus, 64)
         }

@@ -2,7 +2,7 @@
 
 use blixard_testkit::seeds::run_seeds;
 
-use super::history::{simulate, simulate_with_rules};
+use super::history::{simulate, simulate_plans, simulate_with_rules};
 use super::invariants::Counts;
 use super::mutations::Mutation;
 use super::world::World;
@@ -10,6 +10,7 @@ use super::world::World;
 /// Default number of seeds, across all shards.
 const SEEDS: u64 = 4_000;
 const SEEDS_WITH_RULES: u64 = 2_000;
+const SEEDS_WITH_PLANS: u64 = 2_000;
 
 /// Runs one history. If it violates an invariant, it is repeated with a trace.
 fn check(simulate: fn(u64, Mutation, bool) -> World, seed: u64) -> Counts {
@@ -58,6 +59,23 @@ mod with_rules {
             |one: Counts| all = [all[0] + one.relocations, all[1] + one.preemptions, all[2] + one.predicted_outages];
         let seeds = run_seeds(part, SEEDS_WITH_RULES, |seed| check(simulate_with_rules, seed), add);
         assert!(seeds.is_none_or(|seeds| all.iter().all(|count| *count > seeds / 200)), "too little happened: {all:?}");
+    }
+
+    blixard_testkit::shard_tests!(run_shard);
+}
+
+mod with_plans {
+    use super::{Counts, SEEDS_WITH_PLANS, check, run_seeds, simulate_plans};
+
+    fn run_shard(part: u64) {
+        let mut plans = 0;
+        let mut outages = 0;
+        let add = |one: Counts| {
+            plans += one.checked_plans;
+            outages += one.planned_outages;
+        };
+        let seeds = run_seeds(part, SEEDS_WITH_PLANS, |seed| check(simulate_plans, seed), add);
+        assert!(seeds.is_none_or(|seeds| plans > seeds && outages > seeds / 10), "{plans} plans, {outages} outages");
     }
 
     blixard_testkit::shard_tests!(run_shard);

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 
 use blixard_core::command::{Command, Entry, NewNode};
+use blixard_core::forecast::Forecast;
 use blixard_core::manifest::SchedulingPolicy;
 use blixard_core::schedule::admission::{InFlight, check_request};
 use blixard_core::schedule::{self, Clock, ClockMonitor, Pass, reboots};
@@ -126,6 +127,11 @@ impl World {
     pub fn clock(&mut self) -> Clock {
         let wall = Timestamp(self.wall_offset + self.now);
         if self.mutation == Mutation::TrustsWallClock { wall.into() } else { self.leader.monitor.read(wall, self.now) }
+    }
+
+    /// Returns a forecast that starts from the applied entries.
+    pub fn forecast(&self) -> Forecast {
+        Forecast::new(self.state.clone(), self.applied, Timestamp(self.wall_offset + self.now))
     }
 
     pub fn append(&mut self, command: Command) {

@@ -3,13 +3,13 @@
 use std::num::NonZeroU16;
 
 use blixard_core::command::Command;
+use blixard_core::forecast::DrainedVolumes;
 use blixard_core::manifest::{VmSpec, VolumePolicy};
-use blixard_core::replication::{CopyState, Fate, orders};
-use blixard_core::schedule::DrainedVolumes;
+use blixard_core::replication::{CopyState, Fate, Guard, orders};
 use blixard_core::types::{Failover, Hypervisor, NodeId};
 use blixard_testkit::random::Random;
 
-use super::host::Part;
+use super::host::{Host, Part};
 use super::invariants::Invariant;
 use super::mutations::Mutation;
 use super::operator::{rival, vm};
@@ -48,6 +48,26 @@ pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
     world.settle(None);
     if world.checker.violation.is_none() {
         world.leave_primary();
+    }
+    world
+}
+
+/// Kills hypervisors during resyncs, and relays while they prepare a claim. Random faults rarely hit that moment.
+pub fn simulate_claims(seed: u64, mutation: Mutation, is_traced: bool) -> World {
+    let mut world = healthy_world(seed, mutation, is_traced);
+    world.slowness = 25;
+    for _ in 0..DISTURBANCES {
+        world.provoke_resync();
+        for _ in 0..30 {
+            if world.random.percent(15) {
+                world.kill_hypervisors(0..world.hosts.len());
+            }
+            world.run_round();
+            let is_preparing = |host: &Host| host.run.guards.iter().any(|guard| matches!(guard, Guard::Prepared(_)));
+            if let Some(host) = world.hosts.iter().position(is_preparing) {
+                world.fail(host, Part::Relay, 1);
+            }
+        }
     }
     world
 }

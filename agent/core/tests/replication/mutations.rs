@@ -6,7 +6,7 @@ use blixard_core::command::Command;
 use blixard_core::replication::{CopyReport, CopyState, Fate, Guard, Order};
 use blixard_core::state::State;
 
-use super::history::simulate;
+use super::history::{simulate, simulate_claims};
 use super::invariants::Invariant;
 use super::world::{DB, World};
 
@@ -134,8 +134,12 @@ fn a_primary_that_writes_alone_during_its_claim_is_detected() {
 
 #[test]
 fn a_claim_that_misses_a_start_is_detected() {
-    for mutation in [Mutation::TrustsPreparedClaim, Mutation::SkipsProcessCheck, Mutation::SkipsStartGate] {
+    for mutation in [Mutation::SkipsProcessCheck, Mutation::SkipsStartGate] {
         assert_detected(mutation, Invariant::CopyIsCurrent);
+    }
+    assert_detected_by(simulate_claims, Mutation::TrustsPreparedClaim, Invariant::CopyIsCurrent);
+    for seed in 0..100 {
+        assert_eq!(simulate_claims(seed, Mutation::None, false).checker.violation, None, "seed {seed}");
     }
 }
 

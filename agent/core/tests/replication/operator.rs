@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use blixard_core::command::Command;
+use blixard_core::forecast::{Drain, DrainedVolumes, Forecast, drain_plan};
 use blixard_core::manifest::VmSpec;
 use blixard_core::replication::{Content, Guard};
-use blixard_core::schedule::{DrainedVolumes, drain_plan};
 use blixard_core::state::{Downtime, EpochOrigin, InitialNode, Instance, Volumes};
 use blixard_core::types::{Availability, Hypervisor, NodeId, VmName};
 
@@ -98,8 +98,8 @@ impl World {
     }
 
     pub fn drain(&mut self, node: NodeId, volumes: DrainedVolumes) {
-        let plan = drain_plan(&self.state, node, volumes).into_iter();
-        let down = plan.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect();
+        let start = Forecast::new(self.state.clone(), self.applied, self.now());
+        let down = drain_plan(&start, &Drain { volumes, ..Drain::of(node) }).map(|plan| plan.down).unwrap_or_default();
         self.log.push_back(Command::SetAvailability {
             node,
             availability: Availability::Draining,
@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Cuts the standby off, and waits until the following resync is under way.
-    fn provoke_resync(&mut self) {
+    pub fn provoke_resync(&mut self) {
         let Some(host) = self.state.standby(&DB).map(|standby| index_of(standby.node)) else { return };
         self.fail(host, Part::StorageNetwork, 30);
         for _ in 0..60 {

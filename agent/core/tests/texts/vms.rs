@@ -24,7 +24,7 @@ pub fn ownership(cluster: &mut Cluster) {
 
 pub fn placement(cluster: &mut Cluster) {
     let place = |generation| Command::Place { instance: parse("web-0"), node: ALPHA, generation };
-    let unplace = Command::Unplace { instance: parse("web-0"), generation: Generation(7) };
+    let unplace = Command::Unplace { instance: parse("web-0"), generation: Generation(7), to: None };
     cluster.refusal("place an undeclared instance", place(Generation(1)));
     cluster.apply(put("web", json!({ "restart": "never" })));
     cluster.refusal("place a stale generation", place(Generation(7)));
@@ -39,7 +39,7 @@ pub fn placement(cluster: &mut Cluster) {
 
     cluster.apply(put("db", json!({ "diskMiB": 10 })));
     cluster.place("db-0", ALPHA);
-    cluster.apply(Command::Unplace { instance: parse("db-0"), generation: Generation(1) });
+    cluster.apply(Command::Unplace { instance: parse("db-0"), generation: Generation(1), to: None });
     report(cluster, "db-0", InstancePhase::Stopped);
     cluster.refusal("place away from the volumes", cluster.placing("db-0", BETA));
 

@@ -9,6 +9,7 @@ use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{
     BringRunnerRequest, ExplainRequest, Freshness, MAX_REPLY_BYTES, ReadStoreRequest, StatusRequest,
 };
+use blixard_proto::compat::is_outdated_agent;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tonic::{Code, Status};
@@ -30,14 +31,14 @@ impl PeerStore {
 }
 
 impl RunnerFetcher for PeerStore {
-    fn fetch(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, ()> {
+    fn fetch(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, bool> {
         let request = BringRunnerRequest { host: host.to_string(), runner: runner.to_string() };
         let (host, mut api) = (host.clone(), self.api.clone());
         async move {
             let fetched = async { api.bring_runner(request).await?.into_inner().message().await };
-            if let Err(error) = fetched.await {
-                tracing::warn!(%host, error = error_message(&error), "cannot prefetch a runner");
-            }
+            let Err(error) = fetched.await else { return true };
+            tracing::warn!(%host, error = error_message(&error), "cannot prefetch a runner");
+            is_outdated_agent(&error)
         }
         .boxed()
     }

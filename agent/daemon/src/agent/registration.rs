@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::Handle;
-use blixard_core::command::{Command, NodeInfo};
+use blixard_core::command::{Command, INVENTORY_SINCE, NodeInfo, RunnerInventory};
 use blixard_core::migration;
 use blixard_core::replication;
 use blixard_core::state::STORAGE_IDS_SINCE;
@@ -26,6 +26,7 @@ use super::boot::boot;
 use super::file_access::{self, Readable};
 use super::peer_store::has_departed;
 use super::role::HostContext;
+use super::runner_inventory;
 use crate::api::PortStatus;
 use crate::reconciler;
 use crate::reconciler::lease::HeldLease;
@@ -43,7 +44,7 @@ const FACTS_INTERVAL: Duration = Duration::from_secs(1);
 pub fn start_reconciler<U: Units, F>(
     HostContext { config, secrets, api, .. }: &HostContext<U, F>,
     handle: &Handle,
-    (units, (mut held, registered)): (Arc<U>, (watch::Receiver<HeldLease>, watch::Sender<bool>)),
+    (units, (held, registered)): (Arc<U>, (watch::Receiver<HeldLease>, watch::Sender<bool>)),
     tasks: &mut JoinSet<()>,
 ) -> Result<(), AgentError> {
     let machine = inventory::machine(&config.node.data_dir).map_err(AgentError::Inventory)?;
@@ -59,17 +60,20 @@ pub fn start_reconciler<U: Units, F>(
     let (relay_address, cpu) = (config.relay_address(), inventory::cpu());
     let relay =
         RelayLink::new(handle.clone(), RunDir::new(&config.node.run_dir), VolumeDir::new(&config.node.data_dir), boot);
-    let mut ports = api.ports().subscribe();
+    let ports = api.ports().subscribe();
     let (node, fences, served) = (handle.node(), held.clone(), ports.clone());
     let account = config.vm_account();
     let has_watchdog = config.fence.watchdog.is_some();
     let overcommit = config.resources.overcommit();
     let (run_dir, watched) = (RunDir::new(&config.node.run_dir), RunDir::new(&config.node.run_dir));
-    let (results, mut readable) = watch::channel(Readable::new());
+    let (results, readable) = watch::channel(Readable::new());
     tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
     let liveness = reconciler::liveness::LivenessRestarts::new(config.name().clone());
     let (runner_problems, missing_runners) = watch::channel(Vec::new());
-    tasks.spawn(super::guest_runners::run(config.clone(), Arc::clone(&units), api.clone(), runner_problems));
+    let (inventory, runners) = watch::channel(None);
+    let outputs = runner_inventory::Outputs { inventory, problems: runner_problems };
+    tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(&units), api.clone(), outputs));
+    let mut sources = Sources { held: held.clone(), ports, readable: readable.clone(), runners: runners.clone() };
     tasks.spawn(volume_status::run(
         handle.clone(),
         Arc::clone(&units),
@@ -98,6 +102,7 @@ pub fn start_reconciler<U: Units, F>(
             relay,
             cpu,
             storage_ids,
+            runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
             ..offered.clone()
         };
         if FileSystems::read(&run_dir).root.is_failed() {
@@ -120,9 +125,7 @@ pub fn start_reconciler<U: Units, F>(
         let order = own.read(|state, _| StartOrder::new(state, node)).unwrap_or_default();
         registered.send_replace(true);
         let again = async {
-            while next_registration(&own, &mut held, &mut ports, &mut readable, &watched, &registration, &accepted)
-                .await
-            {
+            while next_registration(&own, &mut sources, &watched, &registration, &accepted).await {
                 accepted = reconciler::register(&own, &registration).await;
             }
         };
@@ -154,12 +157,18 @@ fn identify_storage(own: &Handle, run_dir: &RunDir, met: &mut BTreeSet<Need>) ->
     found
 }
 
+/// The parts of a registration that other tasks keep up to date.
+struct Sources {
+    held: watch::Receiver<HeldLease>,
+    ports: watch::Receiver<PortStatus>,
+    readable: watch::Receiver<Readable>,
+    runners: watch::Receiver<Option<RunnerInventory>>,
+}
+
 /// Waits until this host has changed and must register again. Returns false if the node has stopped.
 async fn next_registration(
     own: &Handle,
-    held: &mut watch::Receiver<HeldLease>,
-    ports: &mut watch::Receiver<PortStatus>,
-    readable: &mut watch::Receiver<Readable>,
+    Sources { held, ports, readable, runners }: &mut Sources,
     run_dir: &RunDir,
     registration: impl Fn() -> Command,
     accepted: &Command,
@@ -169,6 +178,7 @@ async fn next_registration(
         held.mark_unchanged();
         ports.mark_unchanged();
         readable.mark_unchanged();
+        runners.mark_unchanged();
         revisions.mark_unchanged();
         let read_facts = || (host_addresses::read(run_dir), FileSystems::read(run_dir).root);
         let facts = read_facts();
@@ -191,6 +201,7 @@ async fn next_registration(
             changed = held.changed() => changed,
             changed = ports.changed() => changed,
             changed = readable.changed() => changed,
+            changed = runners.changed() => changed,
             changed = revisions.changed(), if may_rise => changed,
             () = other_needs => Ok(()),
             () = other_facts => Ok(()),

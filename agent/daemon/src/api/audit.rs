@@ -210,6 +210,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         | Command::DecideMigration { .. }
         | Command::ReportMigration { .. }
         | Command::DrainLive { .. }
+        | Command::ForgetChosenNode { .. }
         | Command::DecideScheduling { .. }
         | Command::RunTask(_) => return None,
         #[cfg(feature = "next-level")]

@@ -3,16 +3,18 @@
 use std::collections::BTreeSet;
 
 use blixard_core::command::Command;
+use blixard_core::forecast::{Drain, DrainKind, DrainedVolumes, ForecastError, drain_plan};
 use blixard_core::limits;
 use blixard_core::manifest::LiveMode;
 use blixard_core::replication;
-use blixard_core::schedule::{DrainedVolumes, drain_plan};
 use blixard_core::state::{ACCEPTED_DOWNTIME_SINCE, Downtime, State};
 use blixard_core::types::NodeId;
 use blixard_proto::api as proto;
 use tonic::Status;
 
 use super::live;
+use super::view::plans::reboot_order;
+use super::what_if::{failure, forecast_of};
 use super::{Api, check_size, parse};
 
 pub(super) fn drained_volumes(moves: bool, abandons: bool) -> DrainedVolumes {
@@ -36,22 +38,20 @@ pub(super) fn rebooted_live_mode(state: &State, request: &proto::BeginRebootsReq
 impl Api {
     pub(super) async fn start_reboots(&self, request: proto::BeginRebootsRequest) -> Result<u64, Status> {
         let nodes = self.find_nodes(&request.nodes).await?;
-        let (nodes, affected) = self.read(|state, _| {
-            let reboots = state.rolling_reboot();
-            let remaining = reboots.into_iter().flat_map(|reboots| reboots.pending.iter().chain(&reboots.current));
-            let mut affected: BTreeSet<NodeId> = remaining.chain(&nodes).copied().collect();
-            // Below level 7, `apply` would queue all nodes again.
-            let repeats = nodes.is_empty() && state.level() < Some(ACCEPTED_DOWNTIME_SINCE);
-            let nodes = if repeats { affected.clone() } else { nodes };
-            if affected.is_empty() {
-                affected.extend(state.nodes().keys());
-            }
-            (nodes, affected)
+        let drain = self.read(|state, raft_status| Drain {
+            kind: DrainKind::Reboot(reboot_order(state, raft_status, &nodes)),
+            volumes: rebooted_volumes(state, &request),
+            live: rebooted_live_mode(state, &request),
         })?;
-        let volumes = self.read(|state, _| rebooted_volumes(state, &request))?;
-        let downtime = self.planned_downtime(request.accepted_downtime.as_ref(), &affected, volumes)?;
-        let mode = self.read(|state, _| rebooted_live_mode(state, &request))?;
-        self.check_live_drain(&affected, volumes, live::mode(request.live()))?;
+        // Below level 7, `apply` would queue all nodes again.
+        let nodes = self.read(|state, _| match state.rolling_reboot() {
+            Some(reboots) if nodes.is_empty() && state.level() < Some(ACCEPTED_DOWNTIME_SINCE) => {
+                reboots.pending.iter().chain(&reboots.current).copied().collect()
+            }
+            _ => nodes,
+        })?;
+        let Drain { volumes, live: mode, .. } = drain;
+        let downtime = self.check_drain(drain, live::mode(request.live()), request.accepted_downtime.as_ref()).await?;
         let index = self.change_with_downtime(Command::BeginReboots { nodes }, None, downtime, volumes).await?;
         self.set_live_mode(None, mode).await.map(|()| index)
     }
@@ -76,31 +76,37 @@ impl Api {
         let downtime = if dead {
             Downtime::None
         } else {
-            self.planned_downtime(accepted_downtime.as_ref(), &[node].into(), volumes)?
+            let drain = Drain { kind: DrainKind::Remove(node), volumes, live: LiveMode::Auto };
+            self.check_drain(drain, LiveMode::Auto, accepted_downtime.as_ref()).await?
         };
         let command = Command::RemoveNode { node, dead, abandon_volumes };
         let index = self.change_with_downtime(command, Some(node), downtime, volumes).await?;
         Ok(proto::RemoveNodeReply { index, node: node.0 })
     }
 
-    /// Returns the VMs that the client's plan leaves down. For a client that shows no plan, the current plan applies.
-    pub(super) fn planned_downtime(
+    /// Checks that a drain can be as live as `requested`, and returns the VMs that the plan `shown` by the client leaves
+    /// down. For a client that shows no plan, the current plan applies.
+    pub(super) async fn check_drain(
         &self,
+        drain: Drain,
+        requested: LiveMode,
         shown: Option<&proto::AcceptedDowntime>,
-        nodes: &BTreeSet<NodeId>,
-        volumes: DrainedVolumes,
     ) -> Result<Downtime, Status> {
-        let current = |state: &State| {
-            let outcomes = nodes.iter().flat_map(|node| drain_plan(state, *node, volumes));
-            outcomes.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect()
-        };
-        let vms: BTreeSet<_> = match shown {
-            Some(shown) => {
-                check_size(limits::VMS, "accepted_downtime", shown.vms.len())?;
-                shown.vms.iter().map(|name| parse(name)).collect::<Result<_, _>>()?
-            }
-            None => self.read(|state, _| current(state))?,
-        };
+        let mut vms = BTreeSet::new();
+        if shown.is_none() || requested == LiveMode::Always {
+            let forecast =
+                self.with_copy(move |state, raft_status| match drain_plan(&forecast_of(state, raft_status), &drain) {
+                    Ok(plan) => live::check_drain(&plan, requested).map(|()| plan.down),
+                    // The command itself gets that refusal, with its code.
+                    Err(ForecastError::Refused(_)) => Ok(BTreeSet::new()),
+                    Err(error) => Err(failure(error)),
+                });
+            vms = forecast.await?;
+        }
+        if let Some(shown) = shown {
+            check_size(limits::VMS, "accepted_downtime", shown.vms.len())?;
+            vms = shown.vms.iter().map(|name| parse(name)).collect::<Result<_, _>>()?;
+        }
         Ok(if vms.is_empty() { Downtime::None } else { Downtime::Vms(vms) })
     }
 

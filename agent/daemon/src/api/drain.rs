@@ -1,8 +1,8 @@
 //! Cordons, drains and uncordons nodes, and restarts instances.
 
 use blixard_core::command::Command;
+use blixard_core::forecast::{Drain, DrainKind, DrainedVolumes};
 use blixard_core::manifest::LiveMode;
-use blixard_core::schedule::DrainedVolumes;
 use blixard_core::schedule::admission::BUDGETED_REQUESTS_SINCE;
 use blixard_core::state::Downtime;
 use blixard_core::types::{Availability, InstanceId};
@@ -22,16 +22,19 @@ impl Api {
         let node = self.find_node(&request.name).await?;
         let (abandon_volumes, volumes) = (request.abandon_volumes, volumes(&request)?);
         let shown = request.accepted_downtime.as_ref();
+        let mode = live::mode(request.live());
+        let drain = Drain { kind: DrainKind::Drain(node), volumes, live: mode };
         let downtime = match availability {
             Availability::Active | Availability::Cordoned => Downtime::None,
             // A host that is shutting down shows no plan.
-            Availability::Rebooting if shown.is_none() && !request.with_volumes => Downtime::All,
-            _ => self.planned_downtime(shown, &[node].into(), volumes)?,
+            Availability::Rebooting if shown.is_none() && !request.with_volumes => {
+                self.check_drain(drain, mode, Some(&proto::AcceptedDowntime::default())).await?;
+                Downtime::All
+            }
+            _ => self.check_drain(drain, mode, shown).await?,
         };
         // The drain of a shutdown continues with the mode of any drain that is in progress.
         if availability.is_draining() && (downtime != Downtime::All || request.live() != proto::Live::Auto) {
-            let mode = live::mode(request.live());
-            self.check_live_drain(&[node].into(), volumes, mode)?;
             self.set_live_mode(Some(node), mode).await?;
         }
         let command = Command::SetAvailability { node, availability, abandon_volumes };

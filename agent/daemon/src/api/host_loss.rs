@@ -1,18 +1,20 @@
 //! Predicts the impact of losing a node, in slices, because a read of the state delays applying entries.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
 use blixard_core::limits;
-use blixard_core::schedule::LossEstimator;
+use blixard_core::schedule::{LossEstimate, LossEstimator, breaks_quorum};
 use blixard_core::state::State;
-use blixard_core::types::NodeId;
+use blixard_core::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
 use tokio::sync::watch;
 use tonic::Status;
 
 use super::view::survival;
+use super::view::unknowns::Unknowns;
 use super::{Api, check_size, to_status};
 
 /// Maximum time of one read, once it has covered one node.
@@ -31,6 +33,9 @@ pub(super) struct Check {
     finished: Instant,
     took: Duration,
     losses: Vec<proto::Loss>,
+    unknown: Vec<String>,
+    /// The instances that each node would take over after the loss of some other node.
+    takeovers: BTreeMap<NodeId, BTreeSet<InstanceId>>,
 }
 
 impl Api {
@@ -39,15 +44,41 @@ impl Api {
         check_size(limits::NAME, "node", name.len())?;
         let is_named = |state: &State, node| name.is_empty() || state.nodes()[&node].name.as_str() == name;
         let voters = self.read(survival::voters)?;
-        let with_quorum = |state: &State, gone, loss| {
-            Some(proto::Loss { ends_quorum: survival::breaks_quorum(state, &voters, |node| node == gone), ..loss })
+        let mut losses = Vec::new();
+        let add = |state: &State, gone, estimate: LossEstimate| {
+            let ends_quorum = breaks_quorum(state, &voters, |node| node == gone);
+            let mut unknowns = Unknowns::as_of(state);
+            estimate.moved.iter().for_each(|(id, node)| unknowns.add_start(state, id, *node));
+            losses.push(proto::Loss {
+                ends_quorum,
+                unknown: unknowns.lines(),
+                ..survival::loss(state, gone, &estimate)
+            });
         };
-        Ok(proto::ForeseeLossReply { losses: estimate(&self.handle()?, is_named, with_quorum).await? })
+        estimate(&self.handle()?, is_named, add).await?;
+        Ok(proto::ForeseeLossReply { losses })
     }
 }
 
 /// Returns whether the cluster survives the loss of any one host.
 pub(super) async fn check_survival(handle: &Handle, cache: &SurvivalCache) -> Result<proto::Survival, Status> {
+    let check = recent_check(handle, cache).await?;
+    let found = proto::Survival { losses: check.losses.clone(), unknown: check.unknown.clone() };
+    let survival =
+        handle.read(|state, raft_status| survival::with_quorum(state, &survival::voters(state, raft_status), found));
+    survival.map_err(|error| to_status(&error))
+}
+
+/// Returns the instances that would start on `node` after the loss of some other node.
+pub(super) async fn takeovers(
+    handle: &Handle,
+    cache: &SurvivalCache,
+    node: NodeId,
+) -> Result<BTreeSet<InstanceId>, Status> {
+    Ok(recent_check(handle, cache).await?.takeovers.get(&node).cloned().unwrap_or_default())
+}
+
+async fn recent_check(handle: &Handle, cache: &SurvivalCache) -> Result<Arc<Check>, Status> {
     let progress = handle.read(|state, raft_status| (raft_status.applied, state.instances().len()));
     let (applied, instances) = progress.map_err(|error| to_status(&error))?;
     let known = cache.borrow().clone().filter(|check| {
@@ -55,28 +86,41 @@ pub(super) async fn check_survival(handle: &Handle, cache: &SurvivalCache) -> Re
         (check.applied == applied && age < MAX_AGE)
             || (instances > MAX_EXACT_INSTANCES && age < check.took * IDLE_FACTOR)
     });
-    let losses = if let Some(check) = known {
-        check.losses.clone()
-    } else {
-        let begun = Instant::now();
-        let is_occupied = |state: &State, node| state.is_alive(node) && state.placed_on(node).next().is_some();
-        let losses = estimate(handle, is_occupied, |_, _, loss| survival::harm(loss)).await?;
-        let check = Check { applied, finished: Instant::now(), took: begun.elapsed(), losses: losses.clone() };
-        cache.send_replace(Some(Arc::new(check)));
-        losses
+    if let Some(check) = known {
+        return Ok(check);
+    }
+    let begun = Instant::now();
+    let mut losses = Vec::new();
+    let mut unknowns = handle.read(|state, _| Unknowns::as_of(state)).map_err(|error| to_status(&error))?;
+    let mut takeovers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    let is_occupied = |state: &State, node| state.is_alive(node) && state.placed_on(node).next().is_some();
+    let add = |state: &State, gone, estimate: LossEstimate| {
+        losses.extend(survival::harm(state, gone, &estimate));
+        for (id, node) in estimate.moved {
+            unknowns.add_start(state, &id, node);
+            takeovers.entry(node).or_default().insert(id);
+        }
     };
-    let survival =
-        handle.read(|state, raft_status| survival::survival(state, &survival::voters(state, raft_status), losses));
-    survival.map_err(|error| to_status(&error))
+    estimate(handle, is_occupied, add).await?;
+    let check = Arc::new(Check {
+        applied,
+        finished: Instant::now(),
+        took: begun.elapsed(),
+        losses,
+        unknown: unknowns.lines(),
+        takeovers,
+    });
+    cache.send_replace(Some(Arc::clone(&check)));
+    Ok(check)
 }
 
-/// Estimates the loss of each selected node, and returns what `keep` makes of it. Entries may be applied between nodes.
+/// Estimates the loss of each selected node, and passes it to `add`. Entries may be applied between nodes.
 async fn estimate(
     handle: &Handle,
     is_selected: impl Fn(&State, NodeId) -> bool,
-    keep: impl Fn(&State, NodeId, proto::Loss) -> Option<proto::Loss>,
-) -> Result<Vec<proto::Loss>, Status> {
-    let (mut losses, mut from) = (Vec::new(), Some(NodeId(0)));
+    mut add: impl FnMut(&State, NodeId, LossEstimate),
+) -> Result<(), Status> {
+    let mut from = Some(NodeId(0));
     while let Some(first) = from {
         let slice = handle.read(|state, _| {
             let (until, mut estimator) = (Instant::now() + MAX_READ_TIME, None);
@@ -85,12 +129,12 @@ async fn estimate(
                     return Some(node);
                 }
                 let estimator = estimator.get_or_insert_with(|| LossEstimator::new(state, now().into()));
-                losses.extend(keep(state, node, survival::loss(state, node, estimator.estimate(node))));
+                add(state, node, estimator.estimate(node));
             }
             None
         });
         from = slice.map_err(|error| to_status(&error))?;
         tokio::task::yield_now().await;
     }
-    Ok(losses)
+    Ok(())
 }

@@ -1,19 +1,17 @@
 //! Decides whether a move or a drain migrates guests live.
 
-use std::collections::BTreeSet;
-
 use blixard_core::command::Command;
+use blixard_core::forecast::DrainPlan;
 use blixard_core::manifest::LiveMode;
 use blixard_core::migration::{BlockedReason, SINCE};
-use blixard_core::schedule::migrations::{blocked_reason, live_mode, planned_target};
-use blixard_core::schedule::{DrainedVolumes, drain_plan};
+use blixard_core::schedule::migrations::{blocked_reason, live_mode};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use super::view::migrations::{MissingRunners, target_reason};
-use super::{Api, volume_reports};
+use super::Api;
+use super::view::migrations::target_reason;
 
 pub(super) const fn mode(live: proto::Live) -> LiveMode {
     match live {
@@ -34,20 +32,13 @@ fn refuse(id: &InstanceId, reason: &BlockedReason) -> Status {
 }
 
 /// Returns whether a move to `to` is a live migration. Refuses one that must be and cannot.
-pub(super) fn is_live_move(
-    state: &State,
-    missing: &MissingRunners,
-    id: &InstanceId,
-    to: NodeId,
-    requested: LiveMode,
-) -> Result<bool, Status> {
+pub(super) fn is_live_move(state: &State, id: &InstanceId, to: NodeId, requested: LiveMode) -> Result<bool, Status> {
     let placement = state.running_placement(id);
     // The move has its own refusal.
     if placement.is_some_and(|placement| placement.node == to) {
         return Ok(false);
     }
-    match (live_mode(state, id, requested), blocked_reason(state, id).or_else(|| target_reason(state, missing, id, to)))
-    {
+    match (live_mode(state, id, requested), blocked_reason(state, id).or_else(|| target_reason(state, id, to))) {
         (LiveMode::Never, _) | (LiveMode::Auto, Some(_)) => Ok(false),
         // The VM's option protects a running guest only.
         (LiveMode::Always, Some(BlockedReason::NotRunning)) if requested == LiveMode::Auto => Ok(false),
@@ -56,35 +47,14 @@ pub(super) fn is_live_move(
     }
 }
 
-/// Refuses a drain of `nodes` that must be live, if a running instance there cannot migrate.
-fn check_drain(
-    state: &State,
-    missing: &MissingRunners,
-    nodes: &BTreeSet<NodeId>,
-    volumes: DrainedVolumes,
-    mode: LiveMode,
-) -> Result<(), Status> {
-    let outcomes = nodes.iter().filter(|_| mode == LiveMode::Always).flat_map(|node| drain_plan(state, *node, volumes));
-    let outcomes = outcomes.filter(|(id, _)| !state.runs_everywhere(&id.vm));
-    let mut reasons = outcomes.filter_map(|(id, outcome)| {
-        let reason = planned_target(state, &id, outcome).map_or_else(Some, |to| target_reason(state, missing, &id, to));
-        Some((reason?, id))
-    });
-    reasons.find(|(reason, _)| *reason != BlockedReason::NotRunning).map_or(Ok(()), |(why, id)| Err(refuse(&id, &why)))
+/// Refuses a drain for which the user has requested `mode`, if that insists on a live migration which is impossible.
+pub(super) fn check_drain(plan: &DrainPlan, mode: LiveMode) -> Result<(), Status> {
+    let departures = plan.departures.iter().filter(|_| mode == LiveMode::Always);
+    let mut reasons = departures.filter_map(|departure| Some((&departure.instance, departure.not_live.as_ref()?)));
+    reasons.find(|(_, reason)| **reason != BlockedReason::NotRunning).map_or(Ok(()), |(id, why)| Err(refuse(id, why)))
 }
 
 impl Api {
-    /// See [`check_drain`].
-    pub(super) fn check_live_drain(
-        &self,
-        nodes: &BTreeSet<NodeId>,
-        volumes: DrainedVolumes,
-        mode: LiveMode,
-    ) -> Result<(), Status> {
-        let missing = volume_reports::missing_runners(&self.volume_reports.borrow());
-        self.read(|state, _| check_drain(state, &missing, nodes, volumes, mode))?
-    }
-
     /// Records the mode of the drain of `node`, or else of the rolling reboot. Below the feature level nothing migrates.
     pub(super) async fn set_live_mode(&self, node: Option<NodeId>, mode: LiveMode) -> Result<(), Status> {
         let is_needed = |state: &State| {

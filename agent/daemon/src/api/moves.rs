@@ -1,6 +1,7 @@
 //! Moves instances, with or without their volumes, and switches them to an older copy.
 
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use blixard_core::command::Command;
 use blixard_core::limits;
@@ -19,10 +20,42 @@ use super::live;
 use super::view::standbys::target_obstacle;
 use super::{Api, check_size, parse, refusal_status, volume_reports};
 
+/// A host that lacks a runner looks for it every second.
+const RUNNER_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
 impl Api {
     pub(super) async fn move_instance(&self, request: proto::MoveRequest) -> Result<proto::MoveReply, Status> {
         let command = self.move_command(&request).await?;
-        self.begin_move(&parse(&request.instance)?, command).await
+        let instance: InstanceId = parse(&request.instance)?;
+        let reply = self.begin_move(&instance, command).await?;
+        let forget = Command::ForgetChosenNode { instance: instance.clone() };
+        let is_recorded = |state: &State| {
+            state.level() >= Some(forget.since()) && state.scheduling_record(&instance).chosen_node.is_some()
+        };
+        if request.is_rebalancing {
+            self.await_fresh(proto::Freshness::Linearizable).await?;
+            if self.read(|state, _| is_recorded(state))? {
+                self.change(forget).await?;
+            }
+        }
+        Ok(reply)
+    }
+
+    /// Gives a host that is recorded as unable to fetch an instance's runner the time to report a copy that it has just got.
+    async fn await_runner_report(&self, id: &InstanceId, node: NodeId) -> Result<(), Status> {
+        let mut changes = self.handle()?.changes();
+        let is_lacking = |state: &State| {
+            let runner = state.next_spec(id).and_then(|spec| spec.runners.get(usize::from(id.replica)).cloned());
+            state.runner_inventory(node).is_some_and(|inventory| {
+                inventory.unavailable_booted.contains(id)
+                    || runner.is_some_and(|runner| inventory.unavailable.contains(&runner))
+            })
+        };
+        let reported = async {
+            while self.read(|state, _| is_lacking(state))? && changes.changed().await.is_ok() {}
+            Ok(())
+        };
+        tokio::time::timeout(RUNNER_REPORT_TIMEOUT, reported).await.unwrap_or(Ok(()))
     }
 
     pub(super) async fn accept_older_copy(
@@ -50,6 +83,7 @@ impl Api {
         let proto::MoveRequest { abandon_volumes, force, bandwidth_mib, .. } = *request;
         let instance: InstanceId = parse(&request.instance)?;
         let to = self.find_node(&request.to).await?;
+        self.await_runner_report(&instance, to).await?;
         let with_volumes = self.read(|state, _| {
             let with_volumes = !abandon_volumes && state.volumes_on(&instance).is_some();
             check_move(state, &instance, to, with_volumes).map(|()| with_volumes)
@@ -67,15 +101,7 @@ impl Api {
         if abandon_volumes && mode == LiveMode::Always {
             return Err(Status::invalid_argument("a live migration cannot abandon volumes"));
         }
-        let mut missing = volume_reports::missing_runners(&self.volume_reports.borrow());
-        // A restart needs the current runner too, and the command may have fetched it since the target's report.
-        let is_updated = |state: &State| {
-            state.running_placement(&instance).is_some_and(|placed| !placed.replaced_runners.is_empty())
-        };
-        if !self.read(|state, _| is_updated(state))? {
-            missing.clear();
-        }
-        if !abandon_volumes && self.read(|state, _| live::is_live_move(state, &missing, &instance, to, mode))?? {
+        if !abandon_volumes && self.read(|state, _| live::is_live_move(state, &instance, to, mode))?? {
             return Ok(Command::Migrate { instance, to, bandwidth_mib: NonZeroU32::new(bandwidth_mib) });
         }
         if with_volumes {
@@ -166,6 +192,10 @@ fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) ->
         None if with_volumes && !instance.volumes().exist => Err(refuse_copy(id, CopyRefusal::NoVolumes)),
         // The command checks the node's availability when it is applied.
         None | Some(UnfitReason::Cordoned | UnfitReason::Draining | UnfitReason::Rebooting) => Ok(()),
+        Some(obstacle @ UnfitReason::NoRunner(_)) => Err(Status::failed_precondition(format!(
+            "{target} cannot run {id}: {obstacle}; hint: {}",
+            obstacle.remedy(id, &target)
+        ))),
         Some(obstacle) => Err(Status::failed_precondition(format!("{target} cannot run {id}: {obstacle}"))),
     }
 }

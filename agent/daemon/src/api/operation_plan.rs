@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use blixard_cluster::server::{RaftStatus, now};
 use blixard_core::command::{Command, Entry};
+use blixard_core::forecast::DrainedVolumes;
 use blixard_core::manifest::Manifest;
 use blixard_core::membership::check_removal;
 use blixard_core::refusal::{Refusal, RefusalReason};
-use blixard_core::schedule::DrainedVolumes;
 use blixard_core::schedule::admission::check_request;
 use blixard_core::state::State;
 use blixard_core::types::VmName;
@@ -27,6 +27,7 @@ use super::manifests::parse_manifest;
 use super::plan::manifest_changes;
 use super::view::plans;
 use super::view::plans::Drains;
+use super::what_if::forecast_of;
 use super::{Api, Caller, audit, drain, in_background, parse, refusal_status, refusal_status_in, to_status};
 use crate::volume_status::copies::UNCLEAN_COPY;
 
@@ -54,17 +55,21 @@ impl Api {
                 let (node, availability) = (self.find_node(&request.name).await?, drain::availability(&request));
                 let command = Command::SetAvailability { node, availability, abandon_volumes: request.abandon_volumes };
                 let (volumes, live) = (drain::volumes(&request)?, live::mode(request.live()));
-                self.check_live_drain(&[node].into(), volumes, live)?;
-                self.plan_with(command, Drains { moves_volumes: volumes == DrainedVolumes::Move, live }).await
+                self.plan_with(
+                    command,
+                    Drains { moves_volumes: volumes == DrainedVolumes::Move, live, requested: live },
+                )
+                .await
             }
             Operation::BeginReboots(request) => {
                 let nodes = self.find_nodes(&request.nodes).await?;
                 let volumes = self.read(|state, _| rebooted_volumes(state, &request))?;
-                let all = self.read(|state, _| state.nodes().keys().copied().collect())?;
-                let affected = if nodes.is_empty() { &all } else { &nodes };
-                self.check_live_drain(affected, volumes, live::mode(request.live()))?;
                 let live = self.read(|state, _| rebooted_live_mode(state, &request))?;
-                let drains = Drains { moves_volumes: volumes == DrainedVolumes::Move, live };
+                let drains = Drains {
+                    moves_volumes: volumes == DrainedVolumes::Move,
+                    live,
+                    requested: live::mode(request.live()),
+                };
                 self.plan_with(Command::BeginReboots { nodes }, drains).await
             }
             Operation::RemoveNode(proto::RemoveNodeRequest { name, dead, abandon_volumes, .. }) => {
@@ -110,10 +115,10 @@ impl Api {
         if let Some(caller) = Caller::current() {
             audit::authorise_command(&caller, &command)?;
         }
-        let missing = super::volume_reports::missing_runners(&self.volume_reports.borrow());
         self.with_copy(move |state, raft_status| {
-            let plan = plans::of_command(state, raft_status, &missing, &command, drains);
-            rehearse(state, raft_status, command).map(|()| plan)
+            let start = forecast_of(state, raft_status);
+            rehearse(state, raft_status, command.clone())?;
+            plans::of_command(&start, raft_status, &command, drains)
         })
         .await
     }

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use blixard_cluster::server::{RaftStatus, now};
+use blixard_cluster::server::RaftStatus;
 use blixard_core::manifest::Manifest;
 use blixard_core::plan::{self, PlannedAction, PlannedChange, VolumeDeclaration};
 use blixard_core::refusal::RefusalReason;
@@ -15,7 +15,8 @@ use blixard_proto::api as proto;
 use tonic::Status;
 
 use super::manifests::parse_manifest;
-use super::view::rules::complete_plan;
+use super::view::manifest_plan;
+use super::what_if::forecast_of;
 use super::{Api, in_background, refusal_status};
 
 impl Api {
@@ -31,13 +32,12 @@ pub(super) fn manifest_changes(
     raft_status: &RaftStatus,
     manifest: &Manifest,
 ) -> Result<proto::PlanReply, Status> {
-    let mut planned =
-        plan::plan(state, manifest).map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
-    complete_plan(state, (raft_status.applied, now()), manifest, &mut planned);
+    let declared = plan::plan(state, manifest).map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
+    let (planned, unknown) = manifest_plan::complete(forecast_of(state, raft_status), manifest, declared);
     let settings = state.settings_diff(manifest).iter().map(ToString::to_string).collect();
     let is_unchanged = |id: &InstanceId| planned.binary_search_by(|change| change.instance.cmp(id)).is_err();
     let unchanged = u32::try_from(manifest.instances().filter(is_unchanged).count()).unwrap_or(u32::MAX);
-    Ok(proto::PlanReply { planned: planned.into_iter().map(resolve).collect(), unchanged, settings })
+    Ok(proto::PlanReply { planned: planned.into_iter().map(resolve).collect(), unchanged, settings, unknown })
 }
 
 fn resolve(PlannedChange { instance, action, why, live, volumes }: PlannedChange) -> proto::Planned {

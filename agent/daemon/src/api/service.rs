@@ -87,9 +87,8 @@ impl proto::api_server::Api for Api {
         let name = request.vm;
         check_size(limits::NAME, "vm", name.len())?;
         let (mut instances, relays) = (Vec::new(), volume_reports::relays(&self.volume_reports.borrow()));
-        let missing = volume_reports::missing_runners(&self.volume_reports.borrow());
         // Explaining an instance scans every node, so yield between batches to let entries be applied.
-        while self.read(|state, _| view::explain(state, &relays, &missing, &name, &mut instances))? {
+        while self.read(|state, _| view::explain(state, &relays, &name, &mut instances))? {
             tokio::task::yield_now().await;
         }
         if instances.is_empty() {
@@ -366,11 +365,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::ListGuestRunnersRequest>,
     ) -> Result<Response<proto::ListGuestRunnersReply>, Status> {
-        let host = parse(&request.into_inner().host)?;
-        let reports = self.volume_reports.borrow().clone();
-        let guests = self.read(|state, _| view::migrations::guest_runners(state, &reports, &host))?;
-        let guests = guests.ok_or_else(|| Status::not_found(format!("host {host} is not in this cluster")))?;
-        Ok(Response::new(proto::ListGuestRunnersReply { guests }))
+        self.list_runners(request.into_inner()).await.map(Response::new)
     }
 
     async fn list_host_snapshots(

@@ -71,7 +71,15 @@ pub(super) async fn status(
         let next = handle.read(|state, _| page_after(state, Some(&last)));
         page = next.map_err(|error| to_status(&error))?;
     }
-    let survival = check_survival(handle, survival).await?;
+    let mut survival = check_survival(handle, survival).await?;
+    if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
+        survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());
+    }
+    let has_inventories =
+        handle.read(|state, _| state.runners_digest().is_some()).map_err(|error| to_status(&error))?;
+    if !has_inventories && reply.problem_details.iter().any(|one| one.code == ProblemCode::RunnerMissing.as_str()) {
+        survival.unknown.push("whether a failover would choose a host that lacks the runner".to_owned());
+    }
     reply.add_problems(view::survival::problem(&survival));
     Ok(proto::StatusReply { survival: Some(survival), ..reply })
 }

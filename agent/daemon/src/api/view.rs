@@ -15,6 +15,7 @@ pub mod forecast;
 mod health;
 mod instances;
 mod maintenance;
+pub mod manifest_plan;
 pub mod manifests;
 pub mod migrations;
 mod nodes;
@@ -29,6 +30,7 @@ mod stuck_tasks;
 pub mod survival;
 pub mod surviving_copies;
 mod tasks;
+pub mod unknowns;
 pub mod upgrade;
 mod volumes;
 

@@ -16,7 +16,6 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::instance::forward_with_timeout;
-use super::view::migrations::MissingRunners;
 use super::view::standbys::Relays;
 use super::{Api, Service, parse};
 
@@ -46,16 +45,6 @@ pub(super) fn relays(reports: &VolumeReports) -> Relays {
         report.copies.iter().filter_map(|copy| Some((copy.instance.parse().ok()?, copy.clone()))).collect()
     };
     current.map(|(host, (_, report))| (host.clone(), by_instance(report))).collect()
-}
-
-pub(super) fn missing_runners(reports: &VolumeReports) -> MissingRunners {
-    let mut missing = MissingRunners::new();
-    for (host, (_, report)) in reports.iter().filter(|(_, (received, _))| received.elapsed() < EXPIRY) {
-        let problems = report.problems.iter().filter(|problem| problem.code == ProblemCode::RunnerMissing.as_str());
-        let instances = problems.filter_map(|problem| problem.subject.as_ref()?.name.parse().ok());
-        missing.extend(instances.map(|instance| (host.clone(), instance)));
-    }
-    missing
 }
 
 /// Returns the runner that the guest of `instance` on `host` has booted from, if the host reports it.

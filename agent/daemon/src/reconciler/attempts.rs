@@ -43,6 +43,18 @@ struct Failure {
     at: Instant,
 }
 
+impl Failure {
+    /// Returns the instance and the generation that could not be started or updated.
+    fn generation(&self) -> Option<(InstanceId, Generation)> {
+        match &self.change {
+            UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) | UnitChange::ReceiveVm(unit, ..) => {
+                Some((unit.instance.clone(), unit.generation))
+            }
+            _ => None,
+        }
+    }
+}
+
 /// The work to perform for one instance or task.
 pub struct Attempt {
     name: String,
@@ -75,6 +87,7 @@ impl Attempts {
             fetching: self.in_progress.iter().filter(lacks).map(|(name, _)| name.clone()).collect(),
             in_progress: self.in_progress.keys().cloned().collect(),
             failures: self.failed.iter().map(message).collect(),
+            failed_generations: self.failed.values().filter_map(Failure::generation).collect(),
             claimed: self.claimed.clone(),
             restarts: self.restarts.clone(),
         }

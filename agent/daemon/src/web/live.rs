@@ -50,7 +50,7 @@ struct StatusUpdate<'a> {
     rollouts: &'a [proto::Rollout],
     reboots: &'a Option<proto::Reboots>,
     volume_jobs: &'a [proto::VolumeJob],
-    /// A line for each of the first hosts whose loss is not survived.
+    /// A line for each of the first hosts whose loss is not survived, and for what is unknown.
     losses: Option<Vec<String>>,
     hosts: Difference<'a, proto::Node>,
     instances: Difference<'a, proto::Instance>,
@@ -118,10 +118,9 @@ async fn next(
         rollouts: &status.rollouts,
         reboots: &status.reboots,
         volume_jobs: &status.volume_jobs[..status.volume_jobs.len().min(MAX_PROBLEMS)],
-        losses: status
-            .survival
-            .as_ref()
-            .map(|survival| survival.worst_first().take(MAX_PROBLEMS).map(proto::Loss::line).collect()),
+        losses: status.survival.as_ref().map(|survival| {
+            survival.worst_first().map(proto::Loss::line).chain(survival.unknown_lines()).take(MAX_PROBLEMS).collect()
+        }),
         hosts: difference(&before.nodes, &status.nodes, |node| &node.name),
         instances: difference(&before.instances, &status.instances, |instance| &instance.name),
     });

@@ -13,7 +13,7 @@ use blixard_core::unit::{GuestAccess, Observed, Usage, VmUnit};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
-use super::UnitsError;
+use super::{AbsentRunners, ClusterRunners, UnitsError};
 use crate::guest::exec::GuestStream;
 use crate::guest::network;
 use crate::nix::{Archives, NixError, StorePeers};
@@ -211,15 +211,12 @@ pub trait Units: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Protects the runners of `guests` on any host from garbage collection. Returns the booted runners that are absent.
+    /// Protects the runners that this host should keep from garbage collection. Returns the runners that it lacks.
     ///
     /// # Errors
     /// Fails if the GC roots cannot be changed.
-    fn keep_for_guests(
-        &self,
-        _guests: &[super::GuestRunners],
-    ) -> impl Future<Output = Result<Vec<StorePath>, NixError>> + Send {
-        async { Ok(Vec::new()) }
+    fn keep_runners(&self, _: &ClusterRunners) -> impl Future<Output = Result<AbsentRunners, NixError>> + Send {
+        async { Ok(AbsentRunners::new()) }
     }
 
     /// Streams the archives of paths in a runner's closure, for another host.

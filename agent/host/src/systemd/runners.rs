@@ -4,12 +4,14 @@
 //! earlier may still delete the runner, which only `nix-store` can rule out. It is queried after the VM has started,
 //! and the VM is stopped again if its runner cannot be realised.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use blixard_core::types::{InstanceId, StorePath, TaskId};
 use blixard_core::unit::{TaskUnit, VmUnit};
+use blixard_sys::ErrorText;
 use tokio::sync::Semaphore;
 
 use super::UnitsError;
@@ -21,6 +23,7 @@ const TASK_ROOT: &str = "task_";
 const PREFETCH_ROOT: &str = "ahead_";
 const BOOTED_ROOT: &str = "booted_";
 const GUEST_ROOT: &str = "guest_";
+const TAKEOVER_ROOT: &str = "takeover_";
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for the store to confirm a runner that is present.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,9 +36,23 @@ pub struct GuestRunners {
     pub current: StorePath,
 }
 
+/// The runners of instances on any host that matter to this one.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterRunners {
+    pub guests: Vec<GuestRunners>,
+    /// The runners that this host should keep, because it may have to start them.
+    pub wanted: BTreeSet<StorePath>,
+    pub others: BTreeSet<StorePath>,
+}
+
+/// The runners that a host lacks, each with the error of its last fetch, if there was one.
+pub type AbsentRunners = BTreeMap<StorePath, Option<String>>;
+
 #[derive(Debug)]
 pub struct Runners<N> {
     pub nix: N,
+    /// The result of the last fetch of each runner that does not look complete.
+    fetches: Mutex<BTreeMap<StorePath, Result<(), String>>>,
     /// One permit for each confirmation in progress.
     confirm_permits: Semaphore,
     /// Interval between confirmations while a garbage collection is running.
@@ -44,7 +61,12 @@ pub struct Runners<N> {
 
 impl<N: NixStore> Runners<N> {
     pub fn new(nix: N) -> Self {
-        Self { nix, confirm_permits: Semaphore::new(MAX_CONCURRENT_CONFIRMS), retry_interval: CONFIRM_RETRY_INTERVAL }
+        Self {
+            nix,
+            fetches: Mutex::default(),
+            confirm_permits: Semaphore::new(MAX_CONCURRENT_CONFIRMS),
+            retry_interval: CONFIRM_RETRY_INTERVAL,
+        }
     }
 
     /// Realises a VM's runner and adds its GC root.
@@ -56,9 +78,9 @@ impl<N: NixStore> Runners<N> {
     /// Realises a runner before any VM here needs it. It is retained as long as a previously used runner.
     pub async fn prefetch(&self, runner: &StorePath) -> Result<(), NixError> {
         if !nix::is_complete(Path::new(runner.as_str())) {
-            self.nix.realise(runner).await?;
+            self.fetch(runner).await?;
         }
-        let root = format!("{PREFETCH_ROOT}{}", runner.as_str().rsplit('/').next().unwrap_or_default());
+        let root = format!("{PREFETCH_ROOT}{}", name_of(runner));
         self.nix.add_root(&root, runner).await?;
         // The target of a removed root is retained for a day.
         self.nix.remove_root(&root).await
@@ -115,31 +137,48 @@ impl<N: NixStore> Runners<N> {
         added.map_err(|source| UnitsError::Roots { source })
     }
 
-    /// Keeps the runners that `guests` on any host have booted or switched to, as far as this host has them, and
-    /// releases those of all other guests. Returns the runners that it lacks.
+    /// Roots the runners of `cluster` that this host should keep, as far as it has them, and releases those that it no longer
+    /// should. Returns the runners that it lacks.
     ///
     /// A guest may still have files of every system since its boot open, so each current runner gets a root of its own,
     /// which lasts until the guest boots another runner.
-    pub async fn keep_for_guests(&self, guests: &[GuestRunners]) -> Result<Vec<StorePath>, NixError> {
+    pub async fn keep(&self, cluster: &ClusterRunners) -> Result<AbsentRunners, NixError> {
         let prefix = |guest: &GuestRunners| format!("{GUEST_ROOT}{}_{}_", guest.instance, hash_of(&guest.booted));
-        let boots: BTreeSet<_> = guests.iter().map(prefix).collect();
-        let roots: BTreeSet<_> =
-            self.nix.roots().await?.into_iter().filter(|root| root.starts_with(GUEST_ROOT)).collect();
-        for root in roots.iter().filter(|root| !boots.contains(root.trim_end_matches(|character| character != '_'))) {
+        let boots: BTreeSet<_> = cluster.guests.iter().map(prefix).collect();
+        let mut needed: BTreeMap<String, &StorePath> =
+            cluster.wanted.iter().map(|runner| (format!("{TAKEOVER_ROOT}{}", hash_of(runner)), runner)).collect();
+        for guest in &cluster.guests {
+            needed.extend([&guest.booted, &guest.current].map(|runner| (prefix(guest) + hash_of(runner), runner)));
+        }
+        let roots: BTreeSet<_> = self.nix.roots().await?.into_iter().collect();
+        let is_obsolete = |root: &&String| {
+            let is_of_other_boot = || !boots.contains(root.trim_end_matches(|character| character != '_'));
+            (root.starts_with(GUEST_ROOT) && is_of_other_boot())
+                || (root.starts_with(TAKEOVER_ROOT) && !needed.contains_key(*root))
+        };
+        for root in roots.iter().filter(is_obsolete) {
             self.nix.remove_root(root).await?;
         }
-        let mut absent = Vec::new();
-        for guest in guests {
-            for runner in BTreeSet::from([&guest.booted, &guest.current]) {
-                let root = prefix(guest) + hash_of(runner);
-                if !nix::is_complete(Path::new(runner.as_str())) {
-                    absent.push(runner.clone());
-                } else if !roots.contains(&root) {
-                    self.nix.add_root(&root, runner).await?;
-                }
-            }
+        let absent = self.absent(needed.values().copied().chain(&cluster.others));
+        for (root, runner) in
+            needed.iter().filter(|(root, runner)| !roots.contains(*root) && !absent.contains_key(**runner))
+        {
+            self.nix.add_root(root, runner).await?;
         }
         Ok(absent)
+    }
+
+    /// Returns those of `runners` that are not in the store, and forgets the fetches of all others.
+    fn absent<'a>(&self, runners: impl Iterator<Item = &'a StorePath>) -> AbsentRunners {
+        let incomplete: BTreeSet<_> = runners.filter(|runner| !nix::is_complete(Path::new(runner.as_str()))).collect();
+        let mut fetches = self.fetches();
+        fetches.retain(|runner, _| incomplete.contains(runner));
+        let absence = |runner: &StorePath| match fetches.get(runner) {
+            // Nix has confirmed the path, on a file system that does not preserve its modification time.
+            Some(Ok(())) if Path::new(runner.as_str()).exists() => None,
+            result => Some((runner.clone(), result.and_then(|result| result.clone().err()))),
+        };
+        incomplete.into_iter().filter_map(absence).collect()
     }
 
     /// Removes the GC roots of an instance's current runner and of the runner that it booted with.
@@ -168,15 +207,30 @@ impl<N: NixStore> Runners<N> {
     }
 
     pub async fn realise(&self, vm: &VmUnit) -> Result<(), UnitsError> {
-        let realised = self.nix.realise(&vm.runner).await;
+        let realised = self.fetch(&vm.runner).await;
         realised.map_err(|source| UnitsError::Realise { instance: vm.instance.clone(), source })
+    }
+
+    /// Realises a runner, and records the result for [`Self::keep`].
+    async fn fetch(&self, runner: &StorePath) -> Result<(), NixError> {
+        let fetched = self.nix.realise(runner).await;
+        let result = fetched.as_ref().copied().map_err(|error| ErrorText::of(error).message);
+        self.fetches().insert(runner.clone(), result);
+        fetched
+    }
+
+    fn fetches(&self) -> MutexGuard<'_, BTreeMap<StorePath, Result<(), String>>> {
+        self.fetches.lock().expect("the lock is not poisoned")
     }
 }
 
 /// Returns the part of a store path that identifies it.
 fn hash_of(path: &StorePath) -> &str {
-    let name = path.as_str().rsplit('/').next().unwrap_or_default();
-    name.split('-').next().unwrap_or_default()
+    name_of(path).split('-').next().unwrap_or_default()
+}
+
+fn name_of(path: &StorePath) -> &str {
+    path.as_str().rsplit('/').next().unwrap_or_default()
 }
 
 /// Returns the root name for an instance's booted runner. It is never a valid instance name.

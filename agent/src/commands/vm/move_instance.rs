@@ -46,7 +46,7 @@ pub struct MoveArgs {
     /// Move the instance even if that leaves fewer than minAvailable replicas ready
     #[arg(long)]
     force: bool,
-    /// Do not wait for the move; the target host then fetches the runner only after the instance has stopped
+    /// Return once the target host has the runner, without waiting for the move
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -77,7 +77,12 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
         abandon_volumes,
         force: *force,
         bandwidth_mib: bandwidth_mib.map_or(0, NonZeroU32::get),
+        is_rebalancing: false,
     };
+    // This precedes the plan, which would refuse a host whose last fetch has failed.
+    if !confirm.dry_run {
+        prefetch_runner(&mut client, &found, to.as_str()).await?;
+    }
     if abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty() {
         let (what, operation) = (format!("move {name} to {to}"), Operation::Move(request.clone()));
         if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
@@ -88,18 +93,12 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
         within_budget(options.output, async || client.r#move(request.clone()).await).await?;
         return options.output.print_message(&format!("{name} is being moved to {to}"));
     }
-    move_and_wait(client, found, request, options).await
+    move_and_wait(client, request, options).await
 }
 
-/// Moves the instance `found`, and waits until it runs on the target.
-pub async fn move_and_wait(
-    mut client: Client,
-    found: proto::Instance,
-    request: proto::MoveRequest,
-    options: &WriteOptions,
-) -> CliResult {
+/// Moves an instance, and waits until it runs on the target.
+pub async fn move_and_wait(mut client: Client, request: proto::MoveRequest, options: &WriteOptions) -> CliResult {
     let (name, to) = (&request.instance, &request.to);
-    prefetch_runner(&mut client, found, to).await?;
     let begun = within_budget(options.output, async || client.r#move(request.clone()).await).await?;
     if begun.with_volumes || begun.live {
         return Handover { name, to, begun }.wait(options).await;
@@ -109,14 +108,14 @@ pub async fn move_and_wait(
 }
 
 /// Prefetches the runner on the target host, because the instance is down from the move until it has booted there.
-async fn prefetch_runner(client: &mut Client, moved: proto::Instance, to: &str) -> Result<(), CliError> {
+pub async fn prefetch_runner(client: &mut Client, moved: &proto::Instance, to: &str) -> Result<(), CliError> {
     let state = moved.state();
     let proto::Instance { name: instance, node, runner, .. } = moved;
     if state != Some(InstanceState::Running) || node == to {
         return Ok(());
     }
     // If the host is unreachable or too old, leave any error to the move itself.
-    let request = proto::BringRunnerRequest { host: to.to_owned(), runner };
+    let request = proto::BringRunnerRequest { host: to.to_owned(), runner: runner.clone() };
     let Ok(response) = client.bring_runner(request).await else { return Ok(()) };
     let mut response = response.into_inner();
     let mut fetched = std::pin::pin!(response.message());

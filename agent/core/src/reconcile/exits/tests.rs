@@ -84,7 +84,7 @@ fn a_forced_stop_is_one_event_at_level_7() {
         let mut fixture = cluster(level, vm("web", 1));
         let last = ExitRecord { generation: fixture.placement("web-0").unwrap().unit.generation, exit: STOP_TIMEOUT };
         let gone = Observed { stopped: [(id("web-0"), last)].into(), ..Observed::default() };
-        fixture.decide(Command::Unplace { instance: id("web-0"), generation: last.generation });
+        fixture.decide(Command::Unplace { instance: id("web-0"), generation: last.generation, to: None });
         assert_eq!(events(&mut fixture, &gone), [expected]);
         fixture.settle();
         assert_eq!(events(&mut fixture, &gone), [""; 0], "the next placement does not report it again");

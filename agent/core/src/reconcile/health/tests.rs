@@ -28,7 +28,7 @@ fn redeclare(fixture: &mut Fixture, spec: VmSpec) {
 
 fn stop(fixture: &mut Fixture) {
     let generation = fixture.placement("web-0").unwrap().unit.generation;
-    fixture.decide(Command::Unplace { instance: id("web-0"), generation });
+    fixture.decide(Command::Unplace { instance: id("web-0"), generation, to: None });
     fixture.report("web-0", InstancePhase::Stopped);
 }
 

@@ -26,9 +26,9 @@ impl Search<'_> {
         (self.infeasible, self.last) = (InfeasibleCache::default(), None);
     }
 
-    /// Records that an instance goes to `node`, and reserves what its standby and its volumes do not take there yet.
+    /// Records that an instance goes to `node`, and reserves what it does not have there yet.
     pub fn select(&mut self, id: &InstanceId, node: NodeId, request: Resources) {
-        let growth = request.saturating_sub(self.state.standby_reservation(id, node));
+        let growth = request.saturating_sub(self.state.kept_for(id, node));
         let covered_mib = self.state.existing_volumes_mib(id, node).min(growth.disk_mib);
         let cover =
             |room: Room| Room { unreserved_disk_mib: room.unreserved_disk_mib.saturating_sub(covered_mib), ..room };

@@ -4,7 +4,7 @@ use super::*;
 use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::replication::CopyReport;
 use crate::state::tests::{Fixture, db, id, ruled, vm};
-use crate::types::Availability;
+use crate::types::{Availability, Priority};
 
 fn outages(fixture: &Fixture, node: u64) -> Vec<String> {
     let loss = LossEstimator::new(&fixture.state, fixture.now().into()).estimate(NodeId(node));
@@ -35,9 +35,11 @@ fn rules_and_manual_failover_are_named() {
     let alone = ruled(vm("web", 3), json!({ "antiAffinity": ["web"] }));
     let agent = ruled(vm("agent", 4), json!({ "everywhere": true }));
     let fixture = start(json!({}), &[("agent", agent), ("db", db(1)), ("gate", pinned), ("web", alone)]);
-    let web = fixture.nodes_of("web").iter().position(|node| *node == 1).unwrap();
-    let stranded = format!("web-{web} has no other eligible host (node2: runs web-0 (anti-affinity))");
-    assert_eq!(outages(&fixture, 1), ["db has its only volumes there", "gate is pinned to it", &stranded]);
+    let stranded =
+        |replica, neighbour| format!("web-{replica} has no other eligible host ({neighbour} (anti-affinity))");
+    assert_eq!((fixture.nodes_of("db"), fixture.nodes_of("web")), (vec![2], vec![2, 3, 1]));
+    assert_eq!(outages(&fixture, 1), ["gate is pinned to it", &stranded(2, "node3: runs web-1")]);
+    assert_eq!(outages(&fixture, 2)[0], "db has its only volumes there");
 }
 
 #[test]

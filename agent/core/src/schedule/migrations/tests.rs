@@ -4,6 +4,7 @@ use std::num::NonZeroU16;
 
 use super::*;
 use crate::command::{NodeInfo, Reply};
+use crate::forecast::{DrainOutcome, DrainedVolumes};
 use crate::manifest::{MigrationPolicy, VmSpec};
 use crate::migration::{Blocker, HostCpu, Report};
 use crate::replication::CopyReport;
@@ -148,8 +149,8 @@ fn a_drain_passes_over_hosts_that_cannot_receive_the_guest() {
     let mut fixture = mobile(4);
     fixture.propose(register(2, NodeInfo { fence: Level(6), ..relay_host() }));
     fixture.propose(register(3, NodeInfo { relay: None, ..relay_host() }));
+    assert_eq!(fixture.drain_outcomes(1, DrainedVolumes::Stay), [(id(DB), DrainOutcome::Migrates(NodeId(4)))]);
     drain(&mut fixture, LiveMode::Auto);
-    assert_eq!(planned_target(&fixture.state, &id(DB), DrainOutcome::Moves(NodeId(2))), Ok(NodeId(4)));
     fixture.settle();
     assert_eq!(routes(&fixture), [(1, 4)]);
 }

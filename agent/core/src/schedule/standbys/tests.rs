@@ -1,11 +1,12 @@
 //! Examples of the scheduler's decisions about standbys. The fixture also reloads the state after each entry.
 
 use crate::command::{Command, InstancePhase, NodeInfo, Reply, VolumeDirectory};
+use crate::forecast::{DrainOutcome, DrainedVolumes, Forecast};
 use crate::manifest::VmSpec;
 use crate::plan::{PlannedAction, plan};
 use crate::reconcile::should_reboot;
 use crate::replication::{CopyReport, CopyState};
-use crate::schedule::{DrainOutcome, DrainWait, DrainWaits, DrainedVolumes, drain_plan, reboots};
+use crate::schedule::{DrainWait, DrainWaits, reboots};
 use crate::state::tests::{Fixture, NEXT_BOOT, db, id, manifest, register, vm, worker};
 use crate::types::{Availability, Failover, NodeId, Resources};
 use crate::unit::Observed;
@@ -97,7 +98,7 @@ fn manual_failover_waits_for_the_confirmation() {
 #[test]
 fn a_drain_waits_for_the_replica_and_then_swaps_the_roles() {
     let mut fixture = two_data_hosts();
-    let outcome = |fixture: &Fixture| drain_plan(&fixture.state, NodeId(1), DrainedVolumes::Stay)[0].1;
+    let outcome = |fixture: &Fixture| fixture.drain_outcomes(1, DrainedVolumes::Stay).remove(0).1;
     assert_eq!(outcome(&fixture), DrainOutcome::MovesWithVolumes(NodeId(2)));
     fixture.set_node(1, Availability::Draining);
     fixture.settle();
@@ -175,6 +176,11 @@ fn a_rolling_reboot_neither_times_out_nor_reboots_while_volumes_are_copied() {
     };
     assert_eq!(next_steps(&fixture), (None, false));
     fixture.report_copy(1, CopyReport::InSync);
+    assert_eq!(next_steps(&fixture), (None, false), "the copy is usable only while the primary's relay is connected");
+    fixture.settle();
+    fixture.report_copy(fixture.standby().node.0, CopyReport::Sealed);
+    fixture.run();
+    assert_eq!(fixture.node_of("db-0"), Some(2));
     assert_eq!(next_steps(&fixture), (None, true));
 }
 
@@ -182,9 +188,10 @@ fn a_rolling_reboot_neither_times_out_nor_reboots_while_volumes_are_copied() {
 fn switching_replication_restarts_the_instance_once_as_planned() {
     let mut fixture = Fixture::with_db(3, &db(1));
     for (copies, expected) in [(2, Failover::Automatic), (1, Failover::Manual)] {
-        let planned = plan(&fixture.state, &manifest(&[("db", db(copies))])).unwrap();
-        assert_eq!(planned[0].action, PlannedAction::Restart);
-        assert!(planned[0].why.ends_with(&format!("failover becomes {expected}")), "{planned:?}");
+        let mut future = Forecast::new(fixture.state.clone(), fixture.index, fixture.now());
+        future.apply(manifest(&[("db", db(copies))])).unwrap();
+        future.settle().unwrap();
+        assert_eq!(future.state().running_placement(&id("db-0")).unwrap().unit.failover, expected);
         fixture.declare(&[("db", db(copies))]);
         fixture.settle();
         fixture.report("db-0", InstancePhase::Stopped);
@@ -279,9 +286,7 @@ fn a_forced_move_waits_for_the_seal_however_long_that_takes() {
 fn a_standby_that_stays_faulty_is_replaced_and_does_not_hold_up_a_drain() {
     let mut fixture = Fixture::with_db(3, &db(2));
     fixture.report_copy(1, CopyReport::Faulty(true));
-    let plan = |fixture: &Fixture| {
-        crate::schedule::drain_plan(&fixture.state, NodeId(1), crate::schedule::DrainedVolumes::Stay)[0].1
-    };
+    let plan = |fixture: &Fixture| fixture.drain_outcomes(1, DrainedVolumes::Stay).remove(0).1;
     assert!(plan(&fixture).is_down());
     fixture.report_copy(1, CopyReport::Faulty(false));
     assert!(!plan(&fixture).is_down());

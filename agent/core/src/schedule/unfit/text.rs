@@ -41,6 +41,7 @@ impl fmt::Display for UnfitReason {
                     "has no fence that can reset it; set fence.watchdog to a device with magic close, and reboot the host"
                 )
             }
+            Self::NoRunner(_) => write!(f, "cannot fetch the runner"),
             Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
             Self::OvercommittedCpus { needs, free, total, cpus } => {
                 write!(f, "{free} of {total} vCPUs free ({cpus} CPUs, overcommitted), needs {needs}")
@@ -79,6 +80,9 @@ impl UnfitReason {
             Self::Lacks(Need::Bridge(name) | Need::Link(name) | Need::File(name) | Need::Mount(name)) => {
                 format!("provide {name} on {host}")
             }
+            Self::NoRunner(runner) => format!(
+                "switch {host} to the current configuration, or run `nix-copy-closure --to {host} {runner}` on a host that has it"
+            ),
             Self::Cpus { needs, free, .. } | Self::OvercommittedCpus { needs, free, .. } => {
                 format!("free {} more vCPUs on {host}, or overcommit its CPUs", needs - free)
             }

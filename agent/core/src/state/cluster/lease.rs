@@ -292,10 +292,14 @@ impl State {
     pub(in crate::state) fn release_placement(&mut self, id: &InstanceId, what: InstanceEvent) {
         self.forget_migrations(id);
         let is_recorded = self.tracks_volumes() && self.is_desired(id);
+        let is_in_transit = is_recorded && self.level() >= Some(crate::state::TRANSIT_SINCE);
         let earlier_restarts = self.instances.get(id).and_then(|instance| self.restarts_after_release(instance));
         let instance = self.instances.get_mut(id).expect("a placed instance exists");
         if let Some(placement) = instance.placement.take() {
-            instance.update_extras(|extras| extras.earlier_restarts = earlier_restarts);
+            instance.update_extras(|extras| {
+                extras.earlier_restarts = earlier_restarts;
+                extras.transit.from = is_in_transit.then_some(placement.node);
+            });
             // An instance that a user moves should run again on the target.
             let stays_finished = is_recorded && instance.target_node().is_none() && placement.is_finished();
             if let (InstancePhase::Ended(exit), true) = (placement.phase, stays_finished) {

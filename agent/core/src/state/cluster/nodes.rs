@@ -79,8 +79,11 @@ impl State {
             (member.supported_level, member.role) = (supported_level, role);
             self.dirty.nodes.insert(node);
         }
-        if member.info.as_ref() != Some(worker) {
-            member.info = Some(worker.clone());
+        // An agent registers before it has examined its store again.
+        let runners = worker.runners.clone().or_else(|| member.info.as_ref()?.runners.clone());
+        let info = NodeInfo { runners, ..worker.clone() };
+        if member.info.as_ref() != Some(&info) {
+            member.info = Some(info);
             self.dirty.node_infos.insert(node);
             self.record_storage_of_node(node);
         }
@@ -100,6 +103,7 @@ impl State {
             self.record_node_event(node, if alive { NodeEvent::Reachable } else { NodeEvent::Unreachable });
             if !alive {
                 self.requeue_unstarted_tasks(node, at);
+                self.release_reservations_on(node);
             }
         }
         Ok(Reply::Done)

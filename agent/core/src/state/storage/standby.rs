@@ -98,6 +98,23 @@ impl State {
         })
     }
 
+    /// Returns whether an instance has stopped on `node` for its standby, whose copy is not sealed yet. Until then, the
+    /// copy may still turn out to need the volumes on `node`. A worker's assignment suffices for this.
+    pub fn is_handing_over(&self, node: NodeId) -> bool {
+        self.copies_on(node).filter_map(|id| self.instances.get(id)).any(|instance| {
+            let is_awaited = |standby: &Standby| {
+                instance.transit().to == Some(standby.node)
+                    && standby.copy != CopyState::Sealed
+                    && standby.faulty_since.is_none()
+                    && self.is_alive(standby.node)
+                    && self.check_schedulable(standby.node).is_ok()
+            };
+            instance.placement.is_none()
+                && instance.volumes_on() == Some(node)
+                && instance.standby().is_some_and(is_awaited)
+        })
+    }
+
     pub(super) fn has_reachable_primary(&self, id: &InstanceId) -> bool {
         self.instances.get(id).and_then(Instance::volumes_on).is_some_and(|primary| self.is_alive(primary))
     }

@@ -1,10 +1,7 @@
 //! Checks that the indexes agree with a full scan of the rows.
 
-use std::cmp::Reverse;
-
 use super::*;
 use crate::command::{InstancePhase, TaskPhase, TaskSpec};
-use crate::types::Priority;
 
 pub fn usage_is_the_sum_of_placements(state: &State) {
     for node in state.nodes.keys() {
@@ -34,15 +31,8 @@ pub fn scheduler_indexes_match_a_full_scan(state: &State) {
         }
     };
     let seen: Vec<_> = state.instances.iter().filter(is_seen).map(|(id, _)| id).collect();
-    let priority = |id: &InstanceId| {
-        let is_bound = state.instances[id].target_node().is_some();
-        Reverse(if is_bound {
-            Priority::MAX
-        } else {
-            state.desired_spec(id).expect("the instance is desired").priority
-        })
-    };
-    assert!(state.unplaced_instances(None).all(|(known, id)| known == priority(id)));
+    let order = |id| QueueOrder::of(&state.instances[id], &state.desired_spec(id).expect("the instance is desired"));
+    assert!(state.unplaced_instances(None).all(|(known, id)| known == order(id)));
     let known: BTreeSet<_> =
         state.outdated_instances(None).chain(state.unplaced_instances(None).map(|(_, id)| id)).collect();
     assert_eq!(known.into_iter().collect::<Vec<_>>(), seen);
@@ -71,7 +61,7 @@ fn the_outcome_lists_the_nodes_whose_placements_or_tasks_changed() {
     let place = |node| Command::Place { instance: id("web-0"), node: NodeId(node), generation: Generation(1) };
     assert_eq!(nodes(&mut fixture, Some(TERM), place(2)), [2]);
     assert_eq!(nodes(&mut fixture, Some(TERM), place(2)), [0; 0], "a stale decision");
-    let unplace = Command::Unplace { instance: id("web-0"), generation: Generation(1) };
+    let unplace = Command::Unplace { instance: id("web-0"), generation: Generation(1), to: None };
     assert_eq!(nodes(&mut fixture, Some(TERM), unplace), [2]);
     let gone = VmReport {
         instance: id("web-0"),

@@ -2,11 +2,12 @@
 
 use serde_json::Value;
 
-use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply};
+use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply, RunnerInventory};
+use crate::forecast::{Drain, DrainOutcome, DrainedVolumes, Forecast, drain_plan};
 use crate::manifest::VmSpec;
 use crate::schedule::{Pass, schedule};
 use crate::state::tests::{Fixture, manifest, register, worker};
-use crate::types::Timestamp;
+use crate::types::{InstanceId, NodeId, StorePath, Timestamp};
 
 /// Returns `spec` with the rules of a manifest's `placement` field.
 pub fn ruled(spec: VmSpec, rules: Value) -> VmSpec {
@@ -90,5 +91,26 @@ impl Fixture {
     pub fn revive(&mut self, node: u64) {
         self.set_alive(node, true);
         self.arm(node);
+    }
+}
+
+impl Fixture {
+    pub fn forecast(&self) -> Forecast {
+        Forecast::new(self.state.clone(), self.index, self.now())
+    }
+
+    /// Returns what the plan of a node's drain says about each instance.
+    pub fn drain_outcomes(&self, node: u64, volumes: DrainedVolumes) -> Vec<(InstanceId, DrainOutcome)> {
+        let plan =
+            drain_plan(&self.forecast(), &Drain { volumes, ..Drain::of(NodeId(node)) }).expect("the drain is allowed");
+        plan.departures.into_iter().map(|departure| (departure.instance, departure.outcome)).collect()
+    }
+
+    /// Registers a node that has failed to fetch these runners, and has all others.
+    pub fn lack_runners(&mut self, node: u64, runners: &[StorePath]) {
+        let examined = self.state.runners_digest().expect("the level has inventories");
+        let inventory = RunnerInventory { examined, unavailable: runners.iter().cloned().collect(), ..<_>::default() };
+        let known = self.state.nodes()[&NodeId(node)].info.clone().expect("the node is registered");
+        self.propose(register(node, NodeInfo { runners: Some(Box::new(inventory)), ..known }));
     }
 }

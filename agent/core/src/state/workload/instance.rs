@@ -13,7 +13,7 @@ use crate::replication::Standby;
 use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::restarts::EarlierRestarts;
 use crate::state::{Placement, ReplicaPhase, SchedulingRecord, Volumes};
-use crate::types::{Attempt, Exit, Generation, InstanceId, NodeId, StorePath, Timestamp};
+use crate::types::{Attempt, Exit, Generation, InstanceId, Level, NodeId, StorePath, Timestamp};
 
 /// One replica of a VM, which may be in the process of removal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -45,6 +45,21 @@ pub(in crate::state) struct InstanceExtras {
     pub incoming_copy: Option<Attempt>,
     pub migrations: Option<Box<Migrations>>,
     pub scheduling: SchedulingRecord,
+    pub transit: Transit,
+}
+
+/// The feature level from which an instance's [`Transit`] is recorded.
+pub const TRANSIT_SINCE: Level = Level(8);
+
+/// The nodes of an instance that is between two placements.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Transit {
+    /// The node of the last placement, once that has ended.
+    pub from: Option<NodeId>,
+    /// The node whose capacity the scheduler reserved before it stopped the instance.
+    pub to: Option<NodeId>,
+    /// Whether the instance has left a node on which it could not start, and has not run since.
+    pub follows_failed_start: bool,
 }
 
 /// The node that an instance left because of a crash loop. An instance moves for this reason only once per runner.
@@ -87,6 +102,35 @@ impl Instance {
     /// Returns the node that a user chose for the next placement.
     pub fn target_node(&self) -> Option<NodeId> {
         self.extras.as_ref()?.target_node
+    }
+
+    /// Returns the node that a user or the scheduler chose for the next placement.
+    pub fn next_node(&self) -> Option<NodeId> {
+        self.target_node().or(self.transit().to)
+    }
+
+    pub fn transit(&self) -> Transit {
+        self.extras.as_ref().map(|extras| extras.transit).unwrap_or_default()
+    }
+
+    /// Returns the placement of an instance whose last start failed, if neither data nor a pin ties it to that node.
+    pub fn failed_start(&self) -> Option<&Placement> {
+        let placement = self.placement.as_deref().filter(|placement| !placement.stopping)?;
+        let has_failed = match placement.phase {
+            InstancePhase::Ended(exit) => exit == Exit::NotStarted,
+            InstancePhase::Starting => placement.consecutive_exits > 0,
+            _ => false,
+        };
+        let has_data = placement.request.disk_mib > 0 && !self.awaits_first_volumes();
+        (has_failed && !has_data && placement.constraints.host.is_none()).then_some(placement)
+    }
+
+    /// Returns whether the current placement is the one that should create the volumes, and could not even start.
+    pub fn awaits_first_volumes(&self) -> bool {
+        self.placement.as_ref().is_some_and(|placement| {
+            self.volumes() == Volumes { since: placement.unit.generation, exist: false }
+                && placement.phase == InstancePhase::Ended(Exit::NotStarted)
+        })
     }
 
     pub fn volumes(&self) -> Volumes {
@@ -202,6 +246,8 @@ struct InstanceRowRef<'a> {
     scheduling: SchedulingRecord,
     #[serde(with = "format::since_8")]
     previous_standby: Option<Standby>,
+    #[serde(with = "format::since_8")]
+    transit: Transit,
 }
 
 impl Serialize for Instance {
@@ -227,6 +273,7 @@ impl Serialize for Instance {
             migrations: self.migrations().cloned(),
             scheduling: self.scheduling(),
             previous_standby: self.previous_standby().copied(),
+            transit: self.transit(),
         };
         row.serialize(serializer)
     }
@@ -262,6 +309,8 @@ impl<'de> Deserialize<'de> for Instance {
             scheduling: SchedulingRecord,
             #[serde(with = "format::since_8")]
             previous_standby: Option<Box<Standby>>,
+            #[serde(with = "format::since_8")]
+            transit: Transit,
         }
         let InstanceRow {
             generation,
@@ -279,6 +328,7 @@ impl<'de> Deserialize<'de> for Instance {
             migrations,
             scheduling,
             previous_standby,
+            transit,
         } = InstanceRow::deserialize(deserializer)?;
         let mut instance = Self { generation, placement, extras: None };
         let history = history.unwrap_or_default();
@@ -297,6 +347,7 @@ impl<'de> Deserialize<'de> for Instance {
                 incoming_copy,
                 migrations,
                 scheduling,
+                transit,
             }
         });
         Ok(instance)

@@ -12,7 +12,7 @@ use crate::state::cluster::nodes::not_a_member;
 use crate::state::workload::runners::REPLACED_RUNNERS_SINCE;
 use crate::state::workload::vms::key_of;
 use crate::state::{
-    Admission, CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason,
+    Admission, CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason, Transit,
 };
 use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 
@@ -109,8 +109,10 @@ impl State {
         let previous_standby = copied.and_then(Instance::previous_standby).copied().map(Box::new);
         let migrations = self.instances[id].migrations().cloned().map(Box::new);
         let scheduling = self.scheduling_record(id).after_placement(node);
+        let follows_failed_start = self.instances[id].transit().follows_failed_start;
         let mut instance = Instance::new(generation, Some(placement));
         instance.update_extras(|extras| {
+            extras.transit.follows_failed_start = follows_failed_start;
             (extras.migrations, extras.scheduling) = (migrations, scheduling);
             (extras.replica_phase, extras.crash_loop, extras.addresses, extras.last_exit) =
                 (replica_phase, crash_loop, assigned, last_exit);
@@ -162,6 +164,7 @@ impl State {
         &mut self,
         id: &InstanceId,
         generation: Generation,
+        to: Option<NodeId>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
@@ -184,6 +187,9 @@ impl State {
                         to: self.nodes[&standby.node].name.clone(),
                     }),
                 };
+                if let Some(to) = to.filter(|_| !placement.stopping) {
+                    self.reserve_next_node(id, to);
+                }
                 self.begin_stop(id, reason, at);
                 if is_crash_looping && let Some(instance) = self.instances.get_mut(id) {
                     instance.update_extras(|extras| extras.crash_loop = Some(CrashLoopRecord { node, runner }));
@@ -196,6 +202,28 @@ impl State {
                 requested: generation,
             }),
             None => Err(Refusal::InstanceNotPlaced { instance: id.clone() }),
+        }
+    }
+
+    /// Records the node for which an instance is about to stop.
+    fn reserve_next_node(&mut self, id: &InstanceId, to: NodeId) {
+        let instance = &self.instances[id];
+        let has_failed_to_start = instance.failed_start().is_some();
+        if instance.awaits_first_volumes() {
+            self.abandon_instance_volumes(id);
+        }
+        self.instances.get_mut(id).expect("the instance is placed").update_extras(|extras| {
+            extras.transit.to = Some(to);
+            extras.transit.follows_failed_start |= has_failed_to_start;
+        });
+    }
+
+    /// Lets the instances that were stopped for an unreachable node go to any other.
+    pub(in crate::state) fn release_reservations_on(&mut self, node: NodeId) {
+        let reserved = self.instances_in_transit().filter(|id| self.instances[*id].transit().to == Some(node));
+        for id in reserved.cloned().collect::<Vec<_>>() {
+            self.instances.get_mut(&id).expect("it is indexed").update_extras(|extras| extras.transit.to = None);
+            self.dirty.instances.insert(id);
         }
     }
 
@@ -269,6 +297,10 @@ impl State {
             instance.update_extras(|extras| extras.last_exit = report.last_exit);
             self.dirty.instances.insert(report.instance.clone());
         }
+        if report.phase == InstancePhase::Running && instance.transit().follows_failed_start {
+            instance.update_extras(|extras| extras.transit.follows_failed_start = false);
+            self.dirty.instances.insert(report.instance.clone());
+        }
         // Any other forced stop is included in the event that ends the run.
         let is_replaced = is_new_exit && report.restarts == 0 && !matches!(report.phase, InstancePhase::Ended(_));
         let killed = report.last_exit.and_then(Exit::cause).filter(|cause| is_replaced && cause.is_forced_stop());
@@ -284,7 +316,12 @@ impl State {
         let reason = if self.is_declared(id) { StopReason::Requested } else { StopReason::Undeclared };
         self.begin_stop(id, reason, at);
         // Clear the final exit, so that stopping and starting the VM runs it again.
-        let forgets = |instance: &mut Instance| instance.update_extras(|extras| extras.history.final_exit = None);
+        let forgets = |instance: &mut Instance| {
+            instance.update_extras(|extras| {
+                extras.history.final_exit = None;
+                extras.transit = Transit::default();
+            })
+        };
         if self.instances.get_mut(id).is_some_and(forgets) {
             self.dirty.instances.insert(id.clone());
         }

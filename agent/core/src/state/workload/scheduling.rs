@@ -123,6 +123,11 @@ impl State {
         }
     }
 
+    pub(in crate::state) fn forget_chosen_node(&mut self, id: &InstanceId) -> Reply {
+        self.update_scheduling(id, |record| record.chosen_node = None);
+        Reply::Done
+    }
+
     /// Makes the instances that stay placed through a boot of `node` wait for their `after` lists again.
     pub(in crate::state) fn hold_starts(&mut self, node: NodeId, at: Timestamp) {
         for id in self.placed_on(node).filter(|id| self.has_start_order(&id.vm)).cloned().collect::<Vec<_>>() {

@@ -153,6 +153,7 @@ impl State {
         };
         self.dirty.vms.insert(name.clone());
         self.known_conflict = KnownConflict::default();
+        let digest_before = self.runners_digest;
         let declared_before = before.as_ref().map(Packed::value);
         let before = before.as_ref().map(Packed::header::<VmHeader>);
         for runner in before.iter().flat_map(|vm| &vm.runners) {
@@ -160,11 +161,16 @@ impl State {
             // The same manifest may already have reassigned the runner to another VM.
             if self.runners.get(&key) == Some(name) {
                 self.runners.remove(&key);
+                self.runners_digest.toggle(key);
             }
         }
         for runner in vm.iter().flat_map(|vm| &vm.spec.runners) {
-            self.runners.insert(key_of(runner.as_str()), name.clone());
+            let key = key_of(runner.as_str());
+            if self.runners.insert(key, name.clone()).is_none() {
+                self.runners_digest.toggle(key);
+            }
         }
+        self.dirty.runners |= self.runners_digest != digest_before;
         for id in vm.iter().flat_map(|vm| vm.spec.instances(name)) {
             if !self.instances.contains_key(&id) {
                 let generation = self.counters.generation_floor;

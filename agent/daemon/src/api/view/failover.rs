@@ -314,7 +314,7 @@ mod tests {
         /// Returns the instance's displayed state and reason.
         fn shown(&self) -> (String, String) {
             let mut all = Vec::new();
-            crate::api::view::explain(&self.0, &[].into(), &[].into(), "web", &mut all);
+            crate::api::view::explain(&self.0, &[].into(), "web", &mut all);
             let shown = all.remove(0).instance.unwrap();
             (shown.state, shown.reason)
         }

@@ -1,15 +1,34 @@
-//! The outcome of a what-if analysis, as the steps of a plan.
+//! The outcome of a forecast, as the steps of a plan.
 
-use blixard_core::forecast::{Change, Forecast};
+use blixard_core::forecast::{Change, Forecast, ForecastError};
 use blixard_core::schedule::{Capacity, violated_rule};
-use blixard_core::state::{RolloutPhase, State};
-use blixard_core::types::{Failover, InstanceId, NodeId};
-use blixard_proto::api::{OperationPlan, PlanStep};
+use blixard_core::state::{Rollout, RolloutPhase, State};
+use blixard_core::types::{Failover, InstanceId, NodeId, VmName};
+use blixard_proto::api::{OperationPlan, PlanStep, down_vms};
 
 use super::pending_reason;
 
+/// Maximum work of a forecast that a command can do without. It takes a few seconds.
+pub const MAX_PLAN_WORK: usize = 300_000;
+
+/// Runs `future`, which is `start` with a change. Returns how its instances end up differently than without the change.
+///
+/// # Errors
+/// A forecast takes too long.
+pub fn side_effects(start: &Forecast, future: &mut Forecast) -> Result<Vec<Change>, ForecastError> {
+    future.settle()?;
+    let mut unchanged = start.clone();
+    unchanged.settle()?;
+    Ok(future.changes_since(unchanged.state()))
+}
+
 /// Returns what happens to the instances of `before`, and warns of what does not come to an end.
 pub fn plan(before: &State, forecast: &Forecast) -> OperationPlan {
+    with_steps(steps(before, forecast, forecast.changes_since(before)), warnings(before, forecast.state()))
+}
+
+/// Returns a step for each change of an instance that users see.
+pub fn steps(before: &State, forecast: &Forecast, changes: Vec<Change>) -> Vec<PlanStep> {
     let (after, capacity) = (forecast.state(), Capacity::new(forecast.state()));
     let step = |Change { instance: id, from, to }| {
         let (action, why) = match (from, to) {
@@ -21,12 +40,12 @@ pub fn plan(before: &State, forecast: &Forecast) -> OperationPlan {
                 from?;
                 (PlanStep::STOP, "its VM runs on every eligible host".to_owned())
             }
-            (_, None) => (PlanStep::DOWN, why_down(after, &capacity, &id)),
+            (_, None) => (PlanStep::DOWN, why_down(forecast, &capacity, &id)),
         };
         let host = from.map(|node| before.name_of(node)).unwrap_or_default();
         Some(PlanStep { instance: id.to_string(), action: action.to_owned(), host, why })
     };
-    with_steps(forecast.changes_since(before).into_iter().filter_map(step).collect(), warnings(before, after))
+    changes.into_iter().filter_map(step).collect()
 }
 
 /// Returns the plan for the loss of `lost`, with which the quorum is lost too.
@@ -45,11 +64,21 @@ pub fn without_quorum(state: &State, is_lost: impl Fn(NodeId) -> bool) -> Operat
     with_steps(state.instances().keys().filter_map(step).collect(), vec!["the cluster loses its quorum".to_owned()])
 }
 
+/// Returns the plan of a loss that freezes failover. `plan` has what happens once an operator resumes it.
+pub fn while_frozen(before: &State, plan: OperationPlan) -> OperationPlan {
+    let OperationPlan { mut steps, mut warnings, .. } = plan;
+    // An instance of a host that is unreachable already has no host in its step.
+    let is_placed = |step: &PlanStep| step.instance.parse().is_ok_and(|id| before.running_placement(&id).is_some());
+    for step in steps.iter_mut().filter(|step| step.action == "move" || (step.action == "start" && is_placed(step))) {
+        PlanStep::DOWN.clone_into(&mut step.action);
+        step.why = format!("failover is frozen; after `blixard cluster resume` it {}", step.why);
+    }
+    warnings.push("more than a third of the hosts are lost, so failover waits for `blixard cluster resume`".to_owned());
+    with_steps(steps, warnings)
+}
+
 fn with_steps(steps: Vec<PlanStep>, warnings: Vec<String>) -> OperationPlan {
-    let down = steps.iter().filter(|step| step.action == PlanStep::DOWN);
-    let mut down_vms: Vec<_> = down.filter_map(|step| Some(step.instance.rsplit_once('-')?.0.to_owned())).collect();
-    down_vms.dedup();
-    OperationPlan { steps, warnings, down_vms, ..OperationPlan::default() }
+    OperationPlan { down_vms: down_vms(&steps), steps, warnings, ..OperationPlan::default() }
 }
 
 /// Returns whether an instance of an `everywhere` VM is not missing on any eligible host.
@@ -59,22 +88,30 @@ pub(crate) fn is_unneeded(state: &State, capacity: &Capacity, id: &InstanceId) -
     is_tied || capacity.spare_replicas(state, id, &spec).contains(&id.replica)
 }
 
-pub(crate) fn why_down(state: &State, capacity: &Capacity, id: &InstanceId) -> String {
-    match (state.instances()[id].placement.as_ref(), state.desired_spec(id)) {
+pub(crate) fn why_down(forecast: &Forecast, capacity: &Capacity, id: &InstanceId) -> String {
+    let state = forecast.state();
+    let why = match (state.instances()[id].placement.as_ref(), state.desired_spec(id)) {
         (None, Some(spec)) => pending_reason(state, &capacity.explain(state, id, &spec)),
+        (Some(placed), _) if placed.unit.failover == Failover::Automatic => "failover is frozen".to_owned(),
         _ => "it has manual failover, and waits for its host or for an operator".to_owned(),
+    };
+    forecast.preemptor_of(id).map(|by| format!("preempted by {by}; {why}")).unwrap_or(why)
+}
+
+/// Returns why a rollout has come to rest without updating every replica.
+pub(crate) fn why_not_updated(vm: &VmName, rollout: &Rollout) -> String {
+    match rollout.phase {
+        RolloutPhase::Waiting => format!("the update of {vm} waits for `blixard vm update {vm}`"),
+        RolloutPhase::OnRestart => format!("{vm} is updated only when it restarts"),
+        _ if rollout.reason.is_empty() => format!("the update of {vm} does not finish"),
+        _ => format!("the update of {vm} fails: {}", rollout.reason),
     }
 }
 
 fn warnings(before: &State, after: &State) -> Vec<String> {
     let changed =
         after.rollouts().filter(|(vm, rollout)| before.rollout(vm).is_none_or(|known| known.phase != rollout.phase));
-    let rollouts = changed.map(|(vm, rollout)| match rollout.phase {
-        RolloutPhase::Waiting => format!("the update of {vm} waits for `blixard vm update {vm}`"),
-        RolloutPhase::OnRestart => format!("{vm} is updated only when it restarts"),
-        _ if rollout.reason.is_empty() => format!("the update of {vm} does not finish"),
-        _ => format!("the update of {vm} fails: {}", rollout.reason),
-    });
+    let rollouts = changed.map(|(vm, rollout)| why_not_updated(vm, rollout));
     let stuck = after.outdated_instances(None).filter_map(|id| {
         let node = after.running_placement(id).map(|placed| placed.node).filter(|node| after.is_alive(*node))?;
         Some(if after.is_evacuating(node) {

@@ -65,13 +65,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
 }
 
 /// Appends the next batch of instances that match `name`, a VM or an instance. Returns whether more may follow.
-pub fn explain(
-    state: &State,
-    relays: &Relays,
-    missing: &migrations::MissingRunners,
-    name: &str,
-    known: &mut Vec<proto::Explained>,
-) -> bool {
+pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto::Explained>) -> bool {
     const BATCH_SIZE: usize = 16;
     let (state, before) = (&CachedState::new(state), known.len());
     let capacity = Capacity::new(state);
@@ -109,7 +103,7 @@ pub fn explain(
             verdicts,
             failover,
             move_targets,
-            migration: migrations::explained(state, missing, id),
+            migration: migrations::explained(state, id),
             rules: state.rules(&id.vm).map(ToString::to_string).unwrap_or_default(),
             ineligible: reasons.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),
         }
@@ -421,7 +415,7 @@ pub mod tests {
         let many = Command::PutVm { name: "many".parse().unwrap(), spec: spec("many", 40), running: true, must: None };
         apply(&mut state, 9, None, many);
         let mut explained = Vec::new();
-        while explain(&state, &Relays::new(), &migrations::MissingRunners::new(), "many", &mut explained) {}
+        while explain(&state, &Relays::new(), "many", &mut explained) {}
         assert!(explained.iter().map(|one| one.instance.as_ref().unwrap().replica).eq(0..40));
     }
 }

@@ -1,54 +1,22 @@
 //! Live migrations: their progress, and whether an instance could migrate.
 
-use std::collections::BTreeSet;
-
 use blixard_core::manifest::LiveMode;
-use blixard_core::migration::{BlockedReason, Mobility, Outcome, Phase};
+use blixard_core::migration::{BlockedReason, Outcome, Phase};
 use blixard_core::replication::CopyState;
-use blixard_core::schedule::migrations::{blocked_reason, is_possible_target, live_mode, target_blocked_reason};
-use blixard_core::state::{Instance, State};
-use blixard_core::types::{Hypervisor, InstanceId, NodeId, NodeName, StorePath, Timestamp};
+use blixard_core::schedule::migrations::{blocked_reason, live_mode, target_blocked_reason};
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{InstanceState, MigrationPhase};
 
 use super::standbys::Relays;
-use crate::api::volume_reports::{VolumeReports, booted_runner};
 
 const STUCK_AFTER_MS: u64 = 30_000;
 
-/// The hosts that report that they cannot fetch a runner of an instance.
-pub type MissingRunners = BTreeSet<(NodeName, InstanceId)>;
-
-/// Returns why a running instance cannot migrate to `node`, by the state or by that host's report.
-pub fn target_reason(state: &State, missing: &MissingRunners, id: &InstanceId, node: NodeId) -> Option<BlockedReason> {
-    let placement = state.running_placement(id)?;
-    let host = &state.nodes().get(&node)?.name;
-    let is_missing = missing.contains(&(host.clone(), id.clone()));
-    target_blocked_reason(state, placement, node)
-        .or_else(|| is_missing.then(|| BlockedReason::RunnerMissing(host.clone())))
-}
-
-/// Returns the runners of the guests that can migrate.
-pub fn guest_runners(state: &State, reports: &VolumeReports, host: &NodeName) -> Option<Vec<proto::GuestRunners>> {
-    let (node, _) = state.node_named(host)?;
-    let describe = |(id, instance): (&InstanceId, &Instance)| {
-        let placement = instance.placement.as_deref()?;
-        let is_mobile = match placement.mobility {
-            Some(mobility) => !matches!(mobility, Mobility::Blocked(_)),
-            // A host examines the runner again after each update.
-            None => !placement.replaced_runners.is_empty() && placement.constraints.hypervisor == Hypervisor::Qemu,
-        };
-        if !is_mobile || placement.constraints.host.is_some() {
-            return None;
-        }
-        let instance = id.to_string();
-        let reported = booted_runner(reports, &state.nodes().get(&placement.node)?.name, &instance);
-        let booted = reported.or_else(|| placement.runners().next().map(StorePath::as_str))?.to_owned();
-        let is_target = is_possible_target(state, id, node);
-        Some(proto::GuestRunners { instance, booted, current: placement.unit.runner.to_string(), is_target })
-    };
-    Some(state.instances().iter().filter_map(describe).collect())
+/// Returns why a running instance cannot migrate to `node`.
+pub fn target_reason(state: &State, id: &InstanceId, node: NodeId) -> Option<BlockedReason> {
+    target_blocked_reason(state, state.running_placement(id)?, node)
 }
 
 /// Returns a reason as one line.
@@ -99,11 +67,11 @@ pub(super) fn problem(state: &State, id: &InstanceId, now: Timestamp) -> Option<
 }
 
 /// Returns whether a running instance would migrate live, and why not.
-pub(super) fn explained(state: &State, missing: &MissingRunners, id: &InstanceId) -> String {
+pub(super) fn explained(state: &State, id: &InstanceId) -> String {
     let Some(placement) = state.running_placement(id) else { return String::new() };
     let others = || state.nodes().keys().filter(|node| **node != placement.node);
     let excluded: Vec<(NodeId, _)> =
-        others().filter_map(|node| Some((*node, target_reason(state, missing, id, *node)?))).collect();
+        others().filter_map(|node| Some((*node, target_reason(state, id, *node)?))).collect();
     match (blocked_reason(state, id), excluded.first()) {
         (Some(BlockedReason::NotRunning | BlockedReason::Unexamined), _) => String::new(),
         (Some(reason), _) => format!("cannot migrate live: {}", reason_text(&reason)),

@@ -1,20 +1,25 @@
 //! The plans that the CLI and the web UI show before an operation.
 //!
-//! A plan names every instance that the operation stops, and every volume that it abandons. `down_vms` has exactly the
-//! VMs with a `down` step.
+//! A plan names every instance that the operation stops, and every volume that it abandons. Where instances end up is the
+//! result of a forecast; this module only describes it.
 
 use std::collections::BTreeSet;
 
 use blixard_cluster::server::RaftStatus;
 use blixard_core::command::{Command, InstancePhase};
+use blixard_core::forecast::{Departure, Drain, DrainKind, DrainOutcome, Forecast, drain_plan};
 use blixard_core::manifest::LiveMode;
-use blixard_core::schedule::{DrainOutcome, DrainedVolumes, drain_plan};
 use blixard_core::state::{Node, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
-use blixard_proto::api::{OperationPlan, PlanReply, PlanStep};
+use blixard_proto::api::{OperationPlan, PlanReply, PlanStep, down_vms, unknown_line};
+use tonic::Status;
 
-use super::migrations::MissingRunners;
+use super::forecast;
+use super::maintenance::shortfall_text;
+use super::unknowns::Unknowns;
 use crate::api::downtime::drained_volumes;
+use crate::api::live;
+use crate::api::what_if::failure;
 
 mod copies;
 mod migrations;
@@ -30,40 +35,59 @@ const START: &str = "start";
 pub struct Drains {
     pub moves_volumes: bool,
     pub live: LiveMode,
+    /// The mode in the request. `live` may be that of an operation which it resumes.
+    pub requested: LiveMode,
 }
 
-/// Returns the plan of a command that a user issues. The caller checks whether the command would be refused.
+/// Returns the plan of a command that a user issues to the cluster in `start`. The caller has checked that it is allowed.
+///
+/// # Errors
+/// A drain cannot be as live as requested, or takes too long to predict.
 pub fn of_command(
-    state: &State,
+    start: &Forecast,
     raft_status: &RaftStatus,
-    missing_runners: &MissingRunners,
     command: &Command,
     drains: Drains,
-) -> OperationPlan {
-    let Drains { moves_volumes, live } = drains;
+) -> Result<OperationPlan, Status> {
+    let state = start.state();
     let voters = Voters::new(state, raft_status);
     let mut planner = Planner {
         state,
-        missing_runners,
-        live,
         plan: OperationPlan::default(),
+        departures: Vec::new(),
         down: BTreeSet::new(),
         noted: BTreeSet::new(),
+        unknowns: Unknowns::as_of(state),
     };
+    if let Some(drain) = drain_of(state, raft_status, command, drains) {
+        let predicted = drain_plan(start, &drain).map_err(failure)?;
+        live::check_drain(&predicted, drains.requested)?;
+        planner.departures = predicted.departures;
+        planner.down = predicted.down;
+        if !predicted.unplanned.is_empty() {
+            let hosts = state.names_of(&predicted.unplanned);
+            planner.plan.notes.push(unknown_line(&format!(
+                "what happens on {hosts}, because the cluster is large; if the reboot waits there, run this command again"
+            )));
+        }
+    }
     match *command {
         Command::SetAvailability { node, availability, abandon_volumes, .. } => {
             if availability.is_draining() {
-                planner.drain(node, availability, drained_volumes(moves_volumes, abandon_volumes));
+                planner.drain(node, availability);
                 planner.plan.warnings.extend(voters.shutdown_warning(node));
+            }
+            if availability == Availability::Draining && drains.moves_volumes {
+                planner.leave_idle_volumes(node);
             }
             if abandon_volumes {
                 planner.abandon_volumes_on(node);
             }
-            planner.plan.destructive = abandon_volumes || !planner.down.is_empty();
+            planner.plan.destructive |= abandon_volumes || !planner.down.is_empty();
         }
         Command::BeginReboots { ref nodes, .. } => {
-            let hosts = reboot_order(state, nodes, voters.leader);
-            planner.reboot(&hosts, drained_volumes(moves_volumes, false));
+            let hosts = reboot_order(state, raft_status, nodes);
+            planner.reboot(&hosts);
             planner.plan.warnings.extend(voters.reboot_warnings(&hosts));
         }
         Command::RemoveNode { node, dead, abandon_volumes, .. } => {
@@ -81,7 +105,29 @@ pub fn of_command(
         }
         _ => {}
     }
-    planner.finish()
+    if let Command::Move { instance, to, .. }
+    | Command::MoveVolumes { instance, to, .. }
+    | Command::Migrate { instance, to, .. } = command
+    {
+        planner.follow_move(start, command, instance, *to)?;
+    }
+    Ok(planner.finish())
+}
+
+/// Returns the drain that a command starts.
+fn drain_of(state: &State, raft_status: &RaftStatus, command: &Command, drains: Drains) -> Option<Drain> {
+    let (kind, abandons) = match *command {
+        Command::SetAvailability { node, availability, abandon_volumes } if availability.is_draining() => {
+            (DrainKind::Drain(node), abandon_volumes)
+        }
+        Command::BeginReboots { ref nodes } => (DrainKind::Reboot(reboot_order(state, raft_status, nodes)), false),
+        Command::RemoveNode { node, dead: false, abandon_volumes } => (DrainKind::Remove(node), abandon_volumes),
+        Command::RemoveNode { node, dead: true, abandon_volumes } | Command::ConfirmDead { node, abandon_volumes } => {
+            (DrainKind::ConfirmDead(node), abandon_volumes)
+        }
+        _ => return None,
+    };
+    Some(Drain { kind, volumes: drained_volumes(drains.moves_volumes, abandons), live: drains.live })
 }
 
 /// Returns the plan of a manifest, given its changes.
@@ -90,6 +136,7 @@ pub fn of_manifest(state: &State, changes: PlanReply) -> OperationPlan {
     for step in &mut plan.steps {
         let Ok(id) = step.instance.parse() else { continue };
         step.host = host_of(state, &id);
+        plan.destructive |= step.action == PlanStep::DOWN && !step.host.is_empty();
         if step.action == PlanStep::STOP {
             plan.notes.extend(retained_volumes(state, &id));
         }
@@ -99,17 +146,18 @@ pub fn of_manifest(state: &State, changes: PlanReply) -> OperationPlan {
 
 struct Planner<'a> {
     state: &'a State,
-    missing_runners: &'a MissingRunners,
-    live: LiveMode,
     plan: OperationPlan,
+    /// The departures that have no step yet.
+    departures: Vec<Departure>,
     /// The VMs with a note on why they do not migrate live.
     noted: BTreeSet<VmName>,
-    /// The VMs with a `down` step.
+    /// The VMs whose downtime the operation needs to have accepted.
     down: BTreeSet<VmName>,
+    unknowns: Unknowns,
 }
 
 impl Planner<'_> {
-    fn drain(&mut self, node: NodeId, availability: Availability, volumes: DrainedVolumes) {
+    fn drain(&mut self, node: NodeId, availability: Availability) {
         let (state, host) = (self.state, self.state.name_of(node));
         // A reboot does not uncordon a host that an operator has cordoned or drained.
         let is_cordoned = state
@@ -118,22 +166,19 @@ impl Planner<'_> {
             .is_some_and(|member| matches!(member.availability, Availability::Cordoned | Availability::Draining));
         let returns = availability == Availability::Rebooting && !is_cordoned;
         let until = if returns { format!("until {host} has rebooted") } else { format!("until {host} is uncordoned") };
-        self.evacuate(node, volumes, &until);
+        self.evacuate(node, &until);
         self.lose_standbys(node, &until);
-        if volumes == DrainedVolumes::Move && availability == Availability::Draining {
-            self.leave_idle_volumes(node);
-        }
         self.await_tasks(node);
         if !state.is_alive(node) {
             self.plan.warnings.push(format!("{host} is unreachable, so it cannot be drained until it returns"));
         }
     }
 
-    fn reboot(&mut self, hosts: &[NodeId], volumes: DrainedVolumes) {
+    fn reboot(&mut self, hosts: &[NodeId]) {
         let names = self.names(hosts);
         self.plan.notes.push(format!("hosts reboot one at a time: {names}"));
         for node in hosts {
-            self.drain(*node, Availability::Rebooting, volumes);
+            self.drain(*node, Availability::Rebooting);
         }
         if hosts.len() > 1 {
             self.plan.notes.push("an instance that moves to a host that has yet to reboot moves again".to_owned());
@@ -143,7 +188,7 @@ impl Planner<'_> {
 
     fn remove_node(&mut self, node: NodeId, dead: bool, abandon_volumes: bool) {
         let (state, host) = (self.state, self.state.name_of(node));
-        self.evacuate(node, drained_volumes(false, abandon_volumes), &format!("until another host joins as {host}"));
+        self.evacuate(node, &format!("until another host joins as {host}"));
         self.lose_standbys(node, "until another host has a copy");
         self.plan.notes.push(format!("{host} leaves the cluster"));
         if state.directories().next().is_some() {
@@ -178,7 +223,7 @@ impl Planner<'_> {
 
     fn confirm_dead(&mut self, node: NodeId, abandon_volumes: bool) {
         let until = format!("until {} returns", self.state.name_of(node));
-        self.evacuate(node, drained_volumes(false, abandon_volumes), &until);
+        self.evacuate(node, &until);
         self.lose_standbys(node, &format!("{until} or another host has a copy"));
         self.assume_dead(node);
         if abandon_volumes {
@@ -215,41 +260,106 @@ impl Planner<'_> {
         self.plan.destructive = true;
     }
 
-    /// Adds a step for each instance on `node`. Instances that are tied to the node stay down `until` some event.
-    fn evacuate(&mut self, node: NodeId, volumes: DrainedVolumes, until: &str) {
-        let state = self.state;
-        let (mut outcomes, is_lost) = (drain_plan(state, node, volumes), !state.is_alive(node));
-        outcomes.retain(|(id, outcome)| {
-            is_lost
-                || matches!(outcome, DrainOutcome::MovesWithoutVolumes(_) | DrainOutcome::Stops)
-                || !self.leave_live(id, *outcome, self.live)
-        });
-        for (id, outcome) in &mut outcomes {
-            if is_lost && matches!(outcome, DrainOutcome::MovesWithVolumes(_)) {
-                *outcome = DrainOutcome::DownWithVolumes;
-            }
-            let why = match outcome {
-                DrainOutcome::Moves(to) if state.has_current_copy(id) => {
-                    format!("restarts on {} with the in-sync copy of its volumes", state.name_of(*to))
-                }
-                DrainOutcome::Moves(to) => format!("restarts on {}", state.name_of(*to)),
-                DrainOutcome::MovesWithoutVolumes(to) => {
-                    format!("restarts on {} with empty volumes", state.name_of(*to))
-                }
-                DrainOutcome::MovesWithVolumes(to) => {
-                    self.describe_copy(id);
-                    format!("restarts on {} after its volumes are copied", state.name_of(*to))
-                }
-                DrainOutcome::DownWithVolumes => format!("{}; down {until}", self.why_tied(id, is_lost)),
-                DrainOutcome::DownPinned => format!("it is pinned to this host; down {until}"),
-                DrainOutcome::DownNoHost => "no other host can run it; down until one can".to_owned(),
-                DrainOutcome::Stops => "stops last; its VM runs on every eligible host".to_owned(),
-            };
-            let action = if *outcome == DrainOutcome::Stops { PlanStep::STOP } else { MOVE };
-            self.step(id, if outcome.is_down() { PlanStep::DOWN } else { action }, why);
-            self.down.extend(outcome.is_down().then(|| id.vm.clone()));
+    /// Adds what else a move to `to` causes, and warns if the instance does not stay there.
+    fn follow_move(&mut self, start: &Forecast, command: &Command, id: &InstanceId, to: NodeId) -> Result<(), Status> {
+        let start = &start.clone().with_work_limit(forecast::MAX_PLAN_WORK);
+        let mut future = start.clone();
+        future.request(command.clone()).map_err(failure)?;
+        let Ok(mut effects) = forecast::side_effects(start, &mut future) else {
+            self.plan.notes.push(unknown_line("what else the move causes, because the cluster is changing too much"));
+            return Ok(());
+        };
+        effects.retain(|change| change.instance != *id);
+        let steps = forecast::steps(self.state, &future, effects);
+        self.plan.destructive |= steps.iter().any(|step| step.action == PlanStep::DOWN);
+        self.plan.steps.extend(steps);
+        self.unknowns.add_start(self.state, id, to);
+        let after = future.state();
+        let end = after.running_placement(id).map(|placement| placement.node);
+        if end != Some(to) && after.is_desired(id) {
+            let fate = end.map_or_else(
+                || "it would be down".to_owned(),
+                |node| format!("it would run on {}", after.name_of(node)),
+            );
+            self.plan.warnings.push(format!("{id} does not end up on {}: {fate}", after.name_of(to)));
         }
-        self.check_min_available(&outcomes);
+        Ok(())
+    }
+
+    /// Adds a step for each departure that the drain of `node` causes. Instances that are tied to the node stay down `until`
+    /// some event.
+    fn evacuate(&mut self, node: NodeId, until: &str) {
+        let departures: Vec<_> = self.departures.extract_if(.., |departure| departure.drained == node).collect();
+        let mut stops = Vec::new();
+        for departure in departures {
+            let Departure { instance: id, from, outcome, .. } = &departure;
+            self.explain_departure(&departure);
+            let Some(mut why) = self.describe(&departure, until) else { continue };
+            if let Some(by) = &departure.preempted_by {
+                why = format!("preempted by {by}; {why}");
+                self.plan.destructive = true;
+            }
+            if let Some(shortfall) = &departure.shortfall {
+                why = format!("{why}; first waits for {}", shortfall_text(shortfall));
+            }
+            let action = match outcome {
+                DrainOutcome::Stops => PlanStep::STOP,
+                _ if outcome.is_down() => PlanStep::DOWN,
+                _ => MOVE,
+            };
+            let host = self.state.name_of(*from);
+            self.plan.steps.push(PlanStep { instance: id.to_string(), action: action.to_owned(), host, why });
+            outcome.target().inspect(|to| self.unknowns.add_start(self.state, id, *to));
+            let is_there = self.state.running_placement(id).is_some_and(|placement| placement.node == node);
+            if is_there && !matches!(outcome, DrainOutcome::Migrates(_)) {
+                stops.push((departure.instance, departure.outcome));
+            }
+        }
+        self.check_min_available(&stops);
+    }
+
+    /// Returns what happens to a departing instance, or `None` if it cannot leave.
+    fn describe(&mut self, departure: &Departure, until: &str) -> Option<String> {
+        let state = self.state;
+        let id = &departure.instance;
+        let target = departure.outcome.target().map(|node| state.name_of(node)).unwrap_or_default();
+        Some(match departure.outcome {
+            DrainOutcome::Migrates(to) => self.describe_migration(id, to),
+            DrainOutcome::Moves(_) if state.volumes_on(id).is_some() => {
+                format!("restarts on {target} with the in-sync copy of its volumes")
+            }
+            DrainOutcome::Moves(_) => format!("restarts on {target}"),
+            DrainOutcome::MovesWithoutVolumes(_) => format!("restarts on {target} with empty volumes"),
+            DrainOutcome::MovesWithVolumes(_) => {
+                self.describe_copy(id);
+                format!("restarts on {target} after its volumes are copied")
+            }
+            DrainOutcome::DownUntilPreempting(_) => {
+                format!("no other host has capacity; down until it has preempted instances on {target}")
+            }
+            DrainOutcome::DownPinned | DrainOutcome::DownWithVolumes if departure.preempted_by.is_some() => {
+                "it can run only on this host; down until the host has capacity".to_owned()
+            }
+            DrainOutcome::DownWithVolumes => {
+                format!("{}; down {until}", self.why_tied(id, !state.is_alive(departure.from)))
+            }
+            DrainOutcome::DownPinned => format!("it is pinned to this host; down {until}"),
+            DrainOutcome::DownNoHost => format!("no other host can run it{}; down until one can", self.runner_hint(id)),
+            DrainOutcome::Stops => "stops last; its VM runs on every eligible host".to_owned(),
+            DrainOutcome::Stays(_) => return None,
+        })
+    }
+
+    /// Names the hosts that cannot fetch an instance's runner, which an operator can fix before the drain.
+    fn runner_hint(&self, id: &InstanceId) -> String {
+        let state = self.state;
+        let runner = state.desired_spec(id).and_then(|spec| spec.runners.get(usize::from(id.replica)).cloned());
+        let lacking: Vec<_> = runner.iter().flat_map(|runner| state.hosts_without(runner)).copied().collect();
+        if lacking.is_empty() {
+            String::new()
+        } else {
+            format!(" ({} cannot fetch its runner)", state.names_of(&lacking))
+        }
     }
 
     /// Warns about each VM that these outcomes, all of one host, take below its `minAvailable`.
@@ -269,7 +379,9 @@ impl Planner<'_> {
             let up = || state.instances_of(name).map(|(id, _)| id).filter(|id| is_up(state, id));
             let staying = up().filter(|id| !down.contains(id)).count();
             let is_tied = |(id, outcome): &&(InstanceId, DrainOutcome)| {
-                id.vm == *name && outcome.is_down() && (*outcome != DrainOutcome::DownNoHost || !is_any_open)
+                id.vm == *name
+                    && outcome.is_down()
+                    && (matches!(outcome, DrainOutcome::DownPinned | DrainOutcome::DownWithVolumes) || !is_any_open)
             };
             // The disruption budget does not wait for replicas that can run only on this host.
             let awaited = least.min(replicas - outcomes.iter().filter(is_tied).count());
@@ -342,17 +454,22 @@ impl Planner<'_> {
     }
 
     fn finish(self) -> OperationPlan {
-        let mut plan = OperationPlan { down_vms: self.down.iter().map(ToString::to_string).collect(), ..self.plan };
-        if !plan.down_vms.is_empty() {
-            plan.warnings.insert(0, format!("these VMs have instances that stay down: {}", plan.down_vms.join(", ")));
+        let mut plan = self.plan;
+        let down = down_vms(&plan.steps);
+        if !down.is_empty() {
+            plan.warnings.insert(0, format!("these VMs have instances that stay down: {}", down.join(", ")));
         }
+        let accepted: BTreeSet<_> = self.down.iter().map(ToString::to_string).chain(down).collect();
+        plan.down_vms = accepted.into_iter().collect();
+        plan.notes.extend(self.unknowns.lines().iter().map(|what| unknown_line(what)));
         plan
     }
 }
 
 /// Returns the hosts that would reboot, in order. While a rolling reboot is in progress or halted, these are its
 /// current and pending hosts and those in `requested`.
-fn reboot_order(state: &State, requested: &BTreeSet<NodeId>, leader: Option<NodeId>) -> Vec<NodeId> {
+pub fn reboot_order(state: &State, raft_status: &RaftStatus, requested: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    let leader = Voters::new(state, raft_status).leader;
     let (mut hosts, reboots) = (requested.clone(), state.rolling_reboot());
     match reboots {
         Some(reboots) => hosts.extend(reboots.pending.iter().chain(&reboots.current)),

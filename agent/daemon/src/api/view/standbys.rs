@@ -22,18 +22,7 @@ pub type Relays = BTreeMap<NodeName, BTreeMap<InstanceId, RelayStatus>>;
 
 /// Returns why `node` could not run an instance if it had a copy of the volumes. A standby's reservation counts.
 pub fn target_obstacle(state: &State, capacity: &Capacity, id: &InstanceId, node: NodeId) -> Option<UnfitReason> {
-    use UnfitReason::{Cpus, Disk, Memory, OvercommittedCpus};
-    let spec = state.next_spec(id)?;
-    let is_standby = state.standby_on(id, node).is_some();
-    let growth = state.request(&spec).saturating_sub(state.standby_reservation(id, node));
-    match capacity.unfit_reason(state, id, node, &spec)? {
-        Cpus { .. } | OvercommittedCpus { .. } | Memory { .. } | Disk { .. }
-            if is_standby && state.has_room(node, growth) =>
-        {
-            None
-        }
-        obstacle => Some(obstacle),
-    }
+    capacity.unfit_reason(state, id, node, &state.next_spec(id)?)
 }
 
 /// Returns each node other than the primary, with its [`target_obstacle`]. Returns none without volumes.

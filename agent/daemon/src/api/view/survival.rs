@@ -1,17 +1,19 @@
 //! Whether the cluster survives the loss of each host.
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::schedule::{Clock, LossEstimate, LossEstimator, Outage};
+use blixard_core::schedule::{Clock, LossEstimate, LossEstimator, Outage, breaks_quorum};
 use blixard_core::state::State;
 use blixard_core::types::NodeId;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
+use super::unknowns::Unknowns;
+
 /// Maximum number of hosts that the notice names.
 const MAX_NAMED_HOSTS: usize = 5;
 
 /// Returns the effects of the loss of `node`, apart from those on the quorum.
-pub fn loss(state: &State, node: NodeId, LossEstimate { moved, outages }: LossEstimate) -> proto::Loss {
+pub fn loss(state: &State, node: NodeId, LossEstimate { moved, outages }: &LossEstimate) -> proto::Loss {
     let names = |is_stranded| {
         outages.iter().filter(|(_, outage)| outage.is_stranded() == is_stranded).map(|(id, _)| id.to_string()).collect()
     };
@@ -28,6 +30,7 @@ pub fn loss(state: &State, node: NodeId, LossEstimate { moved, outages }: LossEs
         stranded: names(true),
         waiting: names(false),
         ends_quorum: false,
+        unknown: Vec::new(),
         outages: shown.collect(),
     }
 }
@@ -39,33 +42,35 @@ fn code(outage: &Outage) -> &'static str {
         Outage::NoCapacity(_) => "no-capacity",
         Outage::NoEligibleHost(_) => "no-eligible-host",
         Outage::Preempted(_) => "preempted",
+        Outage::Frozen => "failover-frozen",
+        Outage::AbsentHosts => "hosts-absent",
     }
 }
 
-/// Returns the losses of reachable hosts that leave instances down. It examines all instances at once.
-pub fn harmful_losses(state: &State, clock: Clock) -> Vec<proto::Loss> {
+/// Returns the survival of a cluster with these voting servers. It examines all instances at once.
+pub fn check(state: &State, voters: &[NodeId], clock: Clock, mut unknowns: Unknowns) -> proto::Survival {
     let mut estimator = LossEstimator::new(state, clock);
-    let reachable = state.nodes().keys().filter(|node| state.is_alive(**node));
-    reachable.filter_map(|node| harm(loss(state, *node, estimator.estimate(*node)))).collect()
+    let mut losses = Vec::new();
+    for node in state.alive_nodes() {
+        let estimate = estimator.estimate(node);
+        losses.extend(harm(state, node, &estimate));
+        estimate.moved.iter().for_each(|(id, to)| unknowns.add_start(state, id, *to));
+    }
+    with_quorum(state, voters, proto::Survival { losses, unknown: unknowns.lines() })
 }
 
-/// Returns what a status has of a loss, if it leaves instances down.
-pub fn harm(loss: proto::Loss) -> Option<proto::Loss> {
-    (!loss.outages.is_empty()).then(|| proto::Loss { moved: Vec::new(), ..loss })
-}
-
-/// Returns whether the quorum is lost with the nodes that `is_gone`. `voters` are the voting servers.
-pub fn breaks_quorum(state: &State, voters: &[NodeId], is_gone: impl Fn(NodeId) -> bool) -> bool {
-    let left = voters.iter().filter(|node| !is_gone(**node) && state.is_alive(**node));
-    voters.iter().any(|node| is_gone(*node)) && left.count() <= voters.len() / 2
+/// Returns what a status has of the loss of `node`, if it leaves instances down.
+pub fn harm(state: &State, node: NodeId, estimate: &LossEstimate) -> Option<proto::Loss> {
+    (!estimate.outages.is_empty()).then(|| proto::Loss { moved: Vec::new(), ..loss(state, node, estimate) })
 }
 
 pub fn voters(state: &State, raft_status: &RaftStatus) -> Vec<NodeId> {
     raft_status.voters.iter().filter_map(|raft| Some(state.node_of_raft(*raft)?.0)).collect()
 }
 
-/// Returns the survival of a cluster with these [`harmful_losses`], sorted by host.
-pub fn survival(state: &State, voters: &[NodeId], mut losses: Vec<proto::Loss>) -> proto::Survival {
+/// Adds the losses that end the quorum, and sorts all by host.
+pub fn with_quorum(state: &State, voters: &[NodeId], survival: proto::Survival) -> proto::Survival {
+    let proto::Survival { mut losses, unknown } = survival;
     let is_needed = |voter: &&NodeId| state.is_alive(**voter) && breaks_quorum(state, voters, |node| node == **voter);
     for node in voters.iter().filter(is_needed).map(|voter| state.name_of(*voter)) {
         match losses.iter_mut().find(|loss| loss.node == node) {
@@ -74,7 +79,7 @@ pub fn survival(state: &State, voters: &[NodeId], mut losses: Vec<proto::Loss>) 
         }
     }
     losses.sort_by(|one, other| one.node.cmp(&other.node));
-    proto::Survival { losses }
+    proto::Survival { losses, unknown }
 }
 
 /// Returns a notice if instances with automatic failover would find no host. A lost quorum has problems of its own.
@@ -91,6 +96,8 @@ pub fn problem(survival: &proto::Survival) -> Option<Problem> {
         ProblemCode::FailoverWithoutHost,
         Subject::Cluster,
         format!("the loss of {named}{more} would leave VMs without a host"),
-        format!("see `blixard what-if lose {first}`; add capacity, or relax the VMs' requirements"),
+        format!(
+            "see `blixard what-if lose {first}`; add capacity, provide what the other hosts lack, or relax the VMs' requirements"
+        ),
     ))
 }

@@ -1,6 +1,7 @@
 use super::*;
 use crate::command::VolumeDirectory;
 use crate::command::{Command, InstancePhase, TaskSpec};
+use crate::forecast::DrainedVolumes;
 use crate::manifest::VmSpec;
 use crate::schedule::{DrainWait, DrainWaits};
 use crate::state::InitialNode;
@@ -15,8 +16,7 @@ fn set(fixture: &mut Fixture, node: u64, availability: Availability) -> Reply {
 
 /// Drains a node, and accepts the downtime of its plan.
 fn drain(fixture: &mut Fixture, node: u64, availability: Availability) {
-    let plan =
-        crate::schedule::drain_plan(&fixture.state, NodeId(node), crate::schedule::DrainedVolumes::Stay).into_iter();
+    let plan = fixture.drain_outcomes(node, DrainedVolumes::Stay).into_iter();
     let down = plan.filter(|(_, outcome)| outcome.is_down()).map(|(id, _)| id.vm).collect();
     assert_eq!(set(fixture, node, availability), Reply::Done);
     fixture.propose(Command::AcceptDowntime { node: Some(NodeId(node)), downtime: Downtime::Vms(down) });

@@ -162,7 +162,7 @@ fn a_vm_with_volumes_halts_and_is_rolled_back_only_by_a_user() {
     );
     fixture.declare(&[("web", of("c"))]);
     let generation = fixture.placement("web-0").unwrap().unit.generation;
-    fixture.decide(Command::Unplace { instance: id("web-0"), generation });
+    fixture.decide(Command::Unplace { instance: id("web-0"), generation, to: None });
     fixture.report("web-0", InstancePhase::Stopped);
     fixture.settle();
     assert_eq!(versions(&fixture), ["c", "a"], "its data has seen b, so it is never started by a");
@@ -177,7 +177,7 @@ fn an_instance_placed_again_before_its_update_uses_the_good_spec() {
     fixture.declare(&[("web", version("b", 3))]);
     fixture.settle();
     let generation = fixture.placement("web-2").unwrap().unit.generation;
-    fixture.decide(Command::Unplace { instance: id("web-2"), generation });
+    fixture.decide(Command::Unplace { instance: id("web-2"), generation, to: None });
     fixture.report("web-2", InstancePhase::Stopped);
     fixture.settle();
     assert_eq!(versions(&fixture), ["b", "a", "a"]);

@@ -1,12 +1,13 @@
 //! The parts of plans that concern live migrations.
 
-use blixard_core::manifest::LiveMode;
+use blixard_core::forecast::{Departure, DrainOutcome};
 use blixard_core::migration::BlockedReason;
-use blixard_core::schedule::DrainOutcome;
-use blixard_core::schedule::migrations::{blocked_reason, live_mode, planned_target};
+use blixard_core::schedule::DrainWait;
+use blixard_core::schedule::migrations::blocked_reason;
 use blixard_core::types::{InstanceId, NodeId};
 
 use super::{MOVE, Planner};
+use crate::api::view::maintenance;
 use crate::api::view::migrations::{reason_text, target_reason};
 
 impl Planner<'_> {
@@ -14,39 +15,33 @@ impl Planner<'_> {
         if self.state.volumes_on(id).is_some() {
             self.replace_standby(id, to);
         }
-        if let Some(reason) = target_reason(self.state, self.missing_runners, id, to) {
+        if let Some(reason) = target_reason(self.state, id, to) {
             self.plan.warnings.push(format!("the migration of {id} is likely to fail: {}", reason_text(&reason)));
         }
-        self.add_migration(id, to);
+        self.step(id, MOVE, self.describe_migration(id, to));
     }
 
-    /// Plans the departure of an instance from a drained host, and returns true, unless it restarts with `outcome`.
-    pub(super) fn leave_live(&mut self, id: &InstanceId, outcome: DrainOutcome, requested: LiveMode) -> bool {
-        let mode = live_mode(self.state, id, requested);
-        if mode == LiveMode::Never || self.state.runs_everywhere(&id.vm) {
-            return false;
-        }
-        let check = |to| target_reason(self.state, self.missing_runners, id, to).map_or(Ok(to), Err);
-        match planned_target(self.state, id, outcome).and_then(check) {
-            Ok(to) => self.add_migration(id, to),
-            Err(reason) if mode == LiveMode::Always && reason != BlockedReason::NotRunning => {
-                let why = reason_text(&reason);
+    /// Says why an instance does not leave a drained host live, or not at all.
+    pub(super) fn explain_departure(&mut self, departure: &Departure) {
+        let id = &departure.instance;
+        match (&departure.outcome, &departure.not_live) {
+            (DrainOutcome::Stays(DrainWait::NotLive(reason)), _) => {
+                let why = reason_text(reason);
                 self.plan.warnings.push(format!("the drain waits for {id}, which must migrate live but cannot: {why}"));
             }
-            Err(reason) => {
-                if !outcome.is_down() {
-                    self.note_reason(id, &reason);
-                }
-                return false;
+            (DrainOutcome::Stays(wait), _) => {
+                let (why, _) = maintenance::drain(self.state, id, departure.from, wait.clone());
+                self.plan.warnings.push(format!("the drain waits for {id}, which {why}"));
             }
+            (outcome, Some(reason)) if !outcome.is_down() => self.note_reason(id, reason),
+            _ => {}
         }
-        true
     }
 
     /// Says why an instance that restarts on `to` does not migrate there.
     pub(super) fn explain_restart(&mut self, id: &InstanceId, to: NodeId) {
         let state = self.state;
-        if let Some(reason) = blocked_reason(state, id).or_else(|| target_reason(state, self.missing_runners, id, to)) {
+        if let Some(reason) = blocked_reason(state, id).or_else(|| target_reason(state, id, to)) {
             self.note_reason(id, &reason);
         }
     }
@@ -59,10 +54,10 @@ impl Planner<'_> {
         }
     }
 
-    fn add_migration(&mut self, id: &InstanceId, to: NodeId) {
+    pub(super) fn describe_migration(&self, id: &InstanceId, to: NodeId) -> String {
         let state = self.state;
         let is_copied = state.standby_on(id, to).is_some_and(|standby| standby.copy.is_current());
         let after = if state.volumes_on(id).is_some() && !is_copied { " after its volumes are copied" } else { "" };
-        self.step(id, MOVE, format!("migrates live to {}{after}", state.name_of(to)));
+        format!("migrates live to {}{after}", state.name_of(to))
     }
 }

@@ -1,0 +1,38 @@
+//! What a host reports about the runners in its Nix store.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{InstanceId, Level, StorePath};
+
+/// The feature level from which hosts register a [`RunnerInventory`].
+pub const INVENTORY_SINCE: Level = Level(8);
+
+/// Identifies the set of all declared runners.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RunnersDigest(pub u64);
+
+/// The runners that a host lacks. Most hosts have all of them, so this is shorter than a list of those that it has.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RunnerInventory {
+    /// The runners that the host has looked for.
+    pub examined: RunnersDigest,
+    /// The runners that the host is still fetching, or has not needed so far.
+    pub absent: BTreeSet<StorePath>,
+    /// The runners that the host has failed to fetch.
+    pub unavailable: BTreeSet<StorePath>,
+    /// The guests that were updated live, and whose booted runner the host has failed to fetch.
+    pub unavailable_booted: BTreeSet<InstanceId>,
+}
+
+/// Whether a host has a runner.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RunnerPresence {
+    Present,
+    /// The host has not reported since the declared runners changed.
+    Unexamined,
+    /// The host may still be able to fetch the runner.
+    Absent,
+    Unavailable,
+}

@@ -1,0 +1,84 @@
+//! The order in which unplaced instances are placed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use crate::manifest::VmSpec;
+use crate::state::Instance;
+use crate::types::{InstanceId, Level, Priority};
+
+/// The position of an instance in the queue. Earlier fields outweigh later ones, and the name breaks ties.
+///
+/// Within a priority, the instances with the fewest possible hosts come first, and then the largest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct QueueOrder {
+    priority: Reverse<Priority>,
+    /// Whether neither a pin nor volumes tie the instance to a host.
+    is_free: bool,
+    /// The number of labels, needs and anti-affinities.
+    constraints: Reverse<usize>,
+    memory_mib: Reverse<u64>,
+    cpus: Reverse<u32>,
+}
+
+impl QueueOrder {
+    pub fn of(instance: &Instance, spec: &VmSpec) -> Self {
+        // An instance that a user moved or restarted is scheduled first, so it keeps the capacity it just released.
+        let priority = if instance.target_node().is_some() { Priority::MAX } else { spec.priority };
+        let anti_affinities = spec.placement.as_ref().map_or(0, |rules| rules.anti_affinity.len());
+        let request = spec.request(Level::NEWEST);
+        Self {
+            priority: Reverse(priority),
+            is_free: spec.host.is_none() && instance.volumes_on().is_none(),
+            constraints: Reverse(spec.requires.len() + spec.needs.len() + anti_affinities),
+            memory_mib: Reverse(request.memory_mib),
+            cpus: Reverse(request.cpus),
+        }
+    }
+
+    pub const fn priority(self) -> Priority {
+        self.priority.0
+    }
+}
+
+/// The unplaced instances that should run.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct PlacementQueue {
+    sorted: BTreeSet<(QueueOrder, InstanceId)>,
+    orders: BTreeMap<InstanceId, QueueOrder>,
+}
+
+impl PlacementQueue {
+    /// Inserts an instance, or removes it.
+    pub fn set(&mut self, id: &InstanceId, order: Option<QueueOrder>) {
+        if self.orders.get(id) == order.as_ref() {
+            return;
+        }
+        if let Some((id, before)) = self.orders.remove_entry(id) {
+            self.sorted.remove(&(before, id));
+        }
+        if let Some(order) = order {
+            self.orders.insert(id.clone(), order);
+            self.sorted.insert((order, id.clone()));
+        }
+    }
+
+    pub fn contains(&self, id: &InstanceId) -> bool {
+        self.orders.contains_key(id)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.orders.is_empty()
+    }
+
+    /// Returns the instances after the cursor `after`.
+    pub fn after(&self, after: Option<&(QueueOrder, InstanceId)>) -> impl Iterator<Item = (QueueOrder, &InstanceId)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.sorted.range((from, Bound::Unbounded)).map(|(order, id)| (*order, id))
+    }
+
+    pub fn compact(self) -> Self {
+        Self { sorted: self.sorted.into_iter().collect(), orders: self.orders.into_iter().collect() }
+    }
+}

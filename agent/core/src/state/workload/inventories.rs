@@ -1,0 +1,33 @@
+//! Which hosts have which runners, according to the inventories that they register.
+
+use super::vms::RunnerKey;
+use crate::command::{INVENTORY_SINCE, RunnerInventory, RunnerPresence, RunnersDigest};
+use crate::state::State;
+use crate::types::{NodeId, StorePath};
+
+impl RunnersDigest {
+    /// Adds a runner to the set, or removes it. The order of the changes does not matter.
+    pub(in crate::state) fn toggle(&mut self, runner: RunnerKey) {
+        self.0 ^= u64::try_from(runner >> 64).expect("half of the key fits");
+    }
+}
+
+impl State {
+    /// Returns the digest of the declared runners, or `None` at a feature level without inventories.
+    pub fn runners_digest(&self) -> Option<RunnersDigest> {
+        (self.level() >= Some(INVENTORY_SINCE)).then_some(self.runners_digest)
+    }
+
+    pub fn runner_inventory(&self, node: NodeId) -> Option<&RunnerInventory> {
+        self.nodes.get(&node)?.info.as_ref()?.runners.as_deref()
+    }
+
+    pub fn runner_presence(&self, node: NodeId, runner: &StorePath) -> RunnerPresence {
+        match self.runner_inventory(node) {
+            Some(inventory) if inventory.unavailable.contains(runner) => RunnerPresence::Unavailable,
+            Some(inventory) if inventory.absent.contains(runner) => RunnerPresence::Absent,
+            Some(inventory) if inventory.examined == self.runners_digest => RunnerPresence::Present,
+            _ => RunnerPresence::Unexamined,
+        }
+    }
+}

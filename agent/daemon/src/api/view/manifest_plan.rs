@@ -1,0 +1,133 @@
+//! The plan of a manifest: its differences from what runs, each with its outcome in the forecast.
+
+use std::collections::BTreeMap;
+
+use blixard_core::forecast::{Change, Forecast, ForecastError};
+use blixard_core::manifest::{Manifest, VmSpec};
+use blixard_core::plan::{PlannedAction, PlannedChange};
+use blixard_core::schedule::{Capacity, PlacementChange, UnfitReason, violated_rule};
+use blixard_core::state::{CachedState, Placement, State};
+use blixard_core::types::InstanceId;
+
+use super::forecast::{MAX_PLAN_WORK, is_unneeded, side_effects, why_down, why_not_updated};
+use super::unknowns;
+
+/// Adds the outcomes to the `declared` changes. Returns the plan, and what it does not know.
+pub fn complete(
+    start: Forecast,
+    manifest: &Manifest,
+    declared: Vec<PlannedChange>,
+) -> (Vec<PlannedChange>, Vec<String>) {
+    let start = start.with_work_limit(MAX_PLAN_WORK);
+    let mut future = start.clone();
+    let forecast =
+        future.apply(manifest.clone()).and_then(|unchecked| Ok((unchecked, side_effects(&start, &mut future)?)));
+    let (unchecked, effects) = match forecast {
+        Ok(forecast) => forecast,
+        Err(ForecastError::TooLong) => {
+            let unknown =
+                "where the instances run afterwards, because the change is large; see `blixard what-if apply`";
+            return (declared, vec![unknown.to_owned()]);
+        }
+        Err(error) => return (declared, vec![format!("where the instances run afterwards: {error}")]),
+    };
+    let outcomes = Outcomes {
+        before: start.state(),
+        after: CachedState::new(future.state()),
+        future: &future,
+        capacity_before: Capacity::new(start.state()),
+        capacity: Capacity::new(future.state()),
+    };
+    let mut planned: BTreeMap<_, _> = declared.into_iter().map(|change| (change.instance.clone(), change)).collect();
+    let newly_violated = manifest.instances().filter(|id| outcomes.new_violation(id).is_some());
+    for instance in effects.into_iter().map(|Change { instance, .. }| instance).chain(newly_violated) {
+        let unchanged = PlannedChange {
+            instance: instance.clone(),
+            action: PlannedAction::Update,
+            why: String::new(),
+            live: None,
+            volumes: None,
+        };
+        planned.entry(instance).or_insert(unchanged);
+    }
+    let with_outcome = |change: PlannedChange| match outcomes.after.desired_spec(&change.instance) {
+        // The desired spec is the previous one while an update is postponed. A VM of `vm create` has no other.
+        Some(desired) => {
+            let spec = manifest.vms.get(&change.instance.vm).unwrap_or(&desired);
+            outcomes.complete(change, spec)
+        }
+        None => Some(change),
+    };
+    let planned = planned.into_values().filter_map(with_outcome).filter(|change| !change.why.is_empty()).collect();
+    (planned, unknowns::of_manifest(start.state(), future.state(), &unchecked))
+}
+
+struct Outcomes<'a> {
+    before: &'a State,
+    after: CachedState<'a>,
+    future: &'a Forecast,
+    capacity_before: Capacity,
+    capacity: Capacity,
+}
+
+impl Outcomes<'_> {
+    /// Returns the change of an instance that should run with `spec`, or `None` if users do not see the instance.
+    fn complete(&self, change: PlannedChange, spec: &VmSpec) -> Option<PlannedChange> {
+        let id = &change.instance;
+        let state: &State = &self.after;
+        let was = self.before.running_placement(id);
+        let (action, outcome) = match (was, state.running_placement(id)) {
+            (None, None) if is_unneeded(state, &self.capacity, id) && state.is_spare(id) => return None,
+            (Some(_), None) if is_unneeded(state, &self.capacity, id) && state.is_spare(id) => {
+                (PlannedAction::Stop, "its host is no longer eligible".to_owned())
+            }
+            (_, None) if state.is_queued(id) => (PlannedAction::Down, why_down(self.future, &self.capacity, id)),
+            (_, None) => return Some(change),
+            (None, Some(is)) => (PlannedAction::Start, format!("starts on {}", state.name_of(is.node))),
+            (Some(was), Some(is)) if was.node != is.node => {
+                (PlannedAction::Move, self.describe_move(id, was, is, spec))
+            }
+            (Some(_), Some(is)) if !is.matches_spec(id, spec) => (PlannedAction::Hold, self.why_held(id, is, spec)),
+            (Some(was), Some(is)) if was.unit.failover != is.unit.failover => {
+                (PlannedAction::Restart, format!("failover becomes {}", is.unit.failover))
+            }
+            (Some(_), Some(_)) => match self.new_violation(id) {
+                Some(rule) => (PlannedAction::Hold, format!("it cannot move, although its host {rule}")),
+                None => return Some(change),
+            },
+        };
+        let separator = if change.why.is_empty() { "" } else { "; " };
+        Some(PlannedChange { action, why: format!("{}{separator}{outcome}", change.why), live: None, ..change })
+    }
+
+    fn new_violation(&self, id: &InstanceId) -> Option<UnfitReason> {
+        violated_rule(&self.after, id).filter(|_| violated_rule(self.before, id).is_none())
+    }
+
+    fn describe_move(&self, id: &InstanceId, was: &Placement, is: &Placement, spec: &VmSpec) -> String {
+        let from = self.before.name_of(was.node);
+        let route = format!("moves from {from} to {}", self.after.name_of(is.node));
+        match (self.future.preemptor_of(id), self.capacity_before.change(self.before, id, was, spec)) {
+            (Some(by), _) => format!("preempted by {by}; {route}"),
+            (None, Some(PlacementChange::Move(unfit))) => format!("{from}: {unfit}; {route}"),
+            _ => route,
+        }
+    }
+
+    fn why_held(&self, id: &InstanceId, placement: &Placement, spec: &VmSpec) -> String {
+        let state: &State = &self.after;
+        let host = state.name_of(placement.node);
+        match self.capacity.change(state, id, placement, spec) {
+            _ if !state.is_alive(placement.node) => format!("{host} is unreachable"),
+            Some(PlacementChange::Blocked(unfit @ UnfitReason::OldFence)) => format!("{host}: {unfit}"),
+            Some(PlacementChange::Blocked(unfit)) => format!("{host} (has the instance's volumes): {unfit}"),
+            Some(PlacementChange::Move(unfit)) if self.capacity.explain_if_infeasible(state, id, spec).is_some() => {
+                format!("no host can run the new declaration, so the instance keeps running unchanged; {host}: {unfit}")
+            }
+            _ => match state.rollout(&id.vm) {
+                Some(rollout) => why_not_updated(&id.vm, rollout),
+                None => format!("the change waits; `blixard explain {id}` will show why"),
+            },
+        }
+    }
+}
