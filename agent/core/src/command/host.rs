@@ -63,6 +63,9 @@ pub struct NodeInfo {
     /// `None` until the node has examined its Nix store.
     #[serde(default, with = "format::since_8")]
     pub runners: Option<Box<RunnerInventory>>,
+    /// Whether the file system of the volumes is full.
+    #[serde(default, with = "format::since_8")]
+    pub is_disk_full: bool,
 }
 
 impl NodeInfo {
@@ -84,6 +87,7 @@ impl NodeInfo {
             cpu: None,
             storage_ids: BTreeMap::new(),
             runners: None,
+            is_disk_full: false,
         }
     }
 

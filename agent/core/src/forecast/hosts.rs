@@ -70,11 +70,12 @@ fn copy_report(state: &State, node: NodeId, id: &InstanceId) -> Option<Command> 
     }
     let standby = if is_primary { instance.standby() } else { instance.standby_on(node) }?;
     let is_placed = instance.placement.is_some();
+    let is_disk_full = state.nodes()[&node].info.as_ref().is_some_and(|info| info.is_disk_full);
     match standby.copy {
         copy if copy.is_behind() && is_primary && state.is_alive(standby.node) && standby.faulty_since.is_none() => {
             report(standby.attempt, CopyReport::InSync)
         }
-        CopyState::InSync | CopyState::Restoring if !is_primary && !is_placed => {
+        CopyState::InSync | CopyState::Restoring if !is_primary && !is_placed && !is_disk_full => {
             report(standby.attempt, CopyReport::Sealed)
         }
         CopyState::Sealed if is_primary && is_placed && !state.is_migrating(id) => {

@@ -170,6 +170,12 @@ impl Capacity {
         check_host(state, (node, member), request.demand(), report)?;
         let request = request.resources;
         let Some((worker, room)) = member.info.as_ref().zip(self.room(node)) else { return Ok(()) };
+        // An instance that is down already may as well try.
+        let needs_copy =
+            || request.disk_mib > 0 && state.running_placement(id).is_some_and(|placed| placed.node != node);
+        if worker.is_disk_full && needs_copy() {
+            report(UnfitReason::DiskFull)?;
+        }
         let amounts = match state.existing_volumes_mib(id, node) {
             0 => (request.saturating_sub(state.kept_for(id, node)), room.available()),
             existing_mib => {

@@ -250,6 +250,9 @@ fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detai
     let state = search.state;
     let Some(spec) = state.desired_spec(id) else { return Outage::NoEligibleHost(None) };
     let (request, standby) = (Request::of(state, id, &spec), state.failover_standby(id).map(|standby| standby.node));
+    if let Some(node) = standby.filter(|node| state.nodes()[node].info.as_ref().is_some_and(|info| info.is_disk_full)) {
+        return Outage::NoEligibleHost(Some((node, UnfitReason::DiskFull)));
+    }
     let ranking = search.ranking(id, if standby.is_some() { Role::Bound } else { Role::Free }, None);
     let (mut roomiest, mut excluded): (Option<Room>, _) = (None, None);
     search.visit_suitable(&request, Resources::default(), |room, _| {

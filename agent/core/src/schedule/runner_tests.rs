@@ -68,6 +68,21 @@ fn a_standby_without_the_runner_still_protects_the_data_but_is_no_failover_targe
 }
 
 #[test]
+fn no_instance_is_stopped_for_a_standby_whose_disk_is_full() {
+    let mut fixture = Fixture::with_replica(3);
+    let working = fixture.state.nodes()[&NodeId(2)].info.clone().unwrap();
+    fixture.propose(register(2, NodeInfo { is_disk_full: true, ..working.clone() }));
+    assert_eq!(outages(&fixture, 1), ["db has no other eligible host (node2: its disk is full)"]);
+    assert_eq!(fixture.drain_outcomes(1, DrainedVolumes::Stay), [(id(DB), DrainOutcome::DownWithVolumes)]);
+    fixture.set_node(1, Availability::Draining);
+    fixture.settle();
+    assert!(!fixture.is_db_stopping());
+    fixture.propose(register(2, working));
+    fixture.settle();
+    assert!(fixture.is_db_stopping());
+}
+
+#[test]
 fn a_stop_waits_for_the_runner_on_its_target_unless_that_is_known_to_have_it() {
     let web = ruled(vm("web", 1), json!({ "preferredHosts": ["node2"], "failback": true }));
     let mut fixture = Fixture::of_nodes(2);

@@ -52,6 +52,8 @@ pub enum UnfitReason {
     Lacks(Need),
     /// The node lacks the instance's runner, and has failed to fetch it.
     NoRunner(StorePath),
+    /// The node could not close or install a copy of the instance's volumes.
+    DiskFull,
     Cpus {
         needs: u32,
         free: u32,

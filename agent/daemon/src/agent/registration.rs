@@ -18,6 +18,7 @@ use blixard_host::run_dir::RunDir;
 use blixard_host::shared_storage::monitor;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
+use blixard_host::volumes::probe::Condition;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -105,9 +106,11 @@ pub fn start_reconciler<U: Units, F>(
             runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
             ..offered.clone()
         };
-        if FileSystems::read(&run_dir).root.is_failed() {
+        let disk = FileSystems::read(&run_dir).root;
+        if disk.is_failed() {
             worker.resources.disk_mib = 0;
         }
+        worker.is_disk_full = disk == Condition::Full && understands >= INVENTORY_SINCE;
         let worker = overcommit.apply(understands, worker);
         Command::RegisterNode { node, address: address.clone(), understands, role, worker, secrets, boot }
     };

@@ -21,6 +21,8 @@ use crate::volumes::probe::{Condition, probe};
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// A file system hangs once its probe has taken this long.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(30);
+/// A file system with less free space is full. ext4 still accepts single pages after larger writes have failed.
+const SPARE_BYTES: u64 = 1 << 20;
 /// The results are dropped after this long without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 
@@ -88,8 +90,10 @@ impl Prober {
     }
 
     fn spawn(&mut self, directory: PathBuf, mount: Option<InstanceId>, now: Instant) -> io::Result<()> {
+        // An instance's own file system may be just large enough for its images.
+        let spare_bytes = if mount.is_none() { SPARE_BYTES } else { 0 };
         if let std::collections::btree_map::Entry::Vacant(entry) = self.probes.entry(mount) {
-            entry.insert((thread::Builder::new().spawn(move || probe(&directory, 0))?, now));
+            entry.insert((thread::Builder::new().spawn(move || probe(&directory, spare_bytes))?, now));
         }
         Ok(())
     }

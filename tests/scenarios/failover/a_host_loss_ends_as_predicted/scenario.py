@@ -9,6 +9,7 @@ hosts = [alpha, beta, gamma]
 rounds = int(os.environ.get("BLIXARD_ROUNDS", "1"))
 seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
 choices = random.Random(seed)
+ROUND_TIMEOUT = 240
 # A host reports at most this many missing runners.
 MAX_MISSING = 5
 RULES = {
@@ -60,12 +61,12 @@ def random_vms(prefix, memory_mib):
 
 
 def wait_for_rest(asked, names, is_ready=lambda seen: True):
-    """Returns the status once each VM runs or is pending, and none has changed for two seconds."""
+    """Returns the status once each VM runs or has no host that can start it, and none has changed for two seconds."""
     unchanged_since = {}
 
     def is_at_rest(seen):
         states = frozenset((vm["instance"], vm["state"], vm["generation"]) for vm in seen["vms"])
-        resting = {instance for instance, state, _ in states if state in ["running", "pending"]}
+        resting = {instance for instance, state, _ in states if state in ["running", "pending", "failed"]}
         if resting != {f"{name}-0" for name in names} or not is_ready(seen):
             return False
         return time.monotonic() - unchanged_since.setdefault(states, time.monotonic()) >= 2
@@ -95,6 +96,7 @@ def check_random_cluster(prefix):
 
     predicted = row(wait_for_rest(survivors[0], vms, is_known)["survival"]["losses"], "node", lost.name).get("down", [])
     before = active(vms, hosts)
+    predicted = [outage for outage in predicted if outage["instance"] in before]
     lost.crash()
     wait_for_rest(survivors[0], vms, lambda seen: row(seen["nodes"], "name", lost.name)["lease"] == "fenced")
     down = before - active(vms, survivors)
@@ -137,4 +139,5 @@ with subtest("db starts once its host is back"):
 
 with subtest(f"{rounds} random clusters end as status predicted (seed {seed})"):
     for number in range(rounds):
+        time_limit(ROUND_TIMEOUT)
         print(f"  round {number}: predicted outages {check_random_cluster(f'r{number}')}", flush=True)

@@ -35,8 +35,8 @@ def listed(host, runner):
     return host.succeed(f"nix-store --dump-db $(nix-store --query --requisites {runner})")
 
 
-def reason(host, instance):
-    return row(status(host)["vms"], "instance", instance).get("reason") or ""
+def problems(host):
+    return json.dumps(status(host).get("problemDetails"))
 
 
 with subtest("a VM runs on a host that has its runner"):
@@ -54,7 +54,7 @@ with subtest("a copy with the wrong hash is not added to any store"):
     digest = right.splitlines()[1]
     delta.succeed(f"echo {shlex.quote(right.replace(digest, digest[::-1]))} > {LIST}", "blixard node uncordon delta")
     alpha.crash()
-    wait_for("delta to refuse the copy", lambda: reason(beta, "idle-0"), lambda said: "hash mismatch" in said)
+    wait_for("delta to refuse the copy", lambda: problems(beta), lambda said: "hash mismatch" in said)
     delta.fail(f"nix-store --check-validity {runner}")
 
 with subtest("the VM fails over to a host that fetches its runner from a surviving host"):
@@ -69,14 +69,26 @@ with subtest("a running VM is not stopped for a move until the target has its ru
     delta.succeed("blixard node cordon delta", "blixard node uncordon beta")
     runner = build(beta, "other")
     create(beta, "other", runner)
-    delta.succeed(f"echo {shlex.quote(listed(beta, runner))} > {LIST}", "blixard node uncordon delta")
     replace_nix_store(delta, 'touch /run/blixard/asked; until test -e /run/blixard/go; do :; done; exec /run/nix-store "$@"')
+    delta.succeed(f"echo {shlex.quote(listed(beta, runner))} > {LIST}", "blixard node uncordon delta")
     beta.succeed("blixard node drain beta --no-wait")
     delta.wait_until_succeeds("test -e /run/blixard/asked", timeout=MAX_WAIT)
     assert is_active(beta, "other-0")
     delta.succeed("touch /run/blixard/go")
     delta.wait_until_succeeds("systemctl is-active blixard-auto@other-0.service", timeout=MAX_WAIT)
     assert not is_active(beta, "other-0")
+
+with subtest("the host that would take a VM over fetches its runner in advance, and keeps it"):
+    beta.succeed("blixard node uncordon beta", "blixard node cordon delta", "blixard node cordon alpha")
+    alpha.start()
+    beta.succeed("blixard vm rm other --yes")
+    runner = build(beta, "early")
+    create(beta, "early", runner)
+    delta.succeed(f"echo {shlex.quote(listed(beta, runner))} >> {LIST}", "blixard node uncordon delta")
+    delta.wait_until_succeeds(f"nix-store --query --roots {runner} | grep takeover_", timeout=MAX_WAIT)
+    delta.succeed(f"nix-store --verify-path {runner}")
+    assert is_active(beta, "early-0")
+    beta.succeed("blixard vm rm early --yes")
 
 with subtest("the VM is not moved to a host that cannot fetch its runner"):
     beta.succeed("blixard node uncordon beta", "blixard node cordon delta")

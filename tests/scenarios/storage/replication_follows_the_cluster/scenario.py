@@ -106,6 +106,14 @@ with subtest("the copy catches up once there is space, even while the guest is p
     wait_for_state(third, INSTANCE, "paused")
     standby.succeed("rm /var/lib/blixard/filler")
     wait_for("the resync", lambda: standby_of(third, INSTANCE), lambda seen: seen["state"] == "in-sync")
+
+with subtest("a standby that is in sync is no target while its disk is full"):
+    wait_for("the standby to be a target", lambda: status(third)["survival"], lambda seen: seen["survives"])
+    standby.fail("cat /dev/zero > /var/lib/blixard/filler")
+    wait_for("the prediction", lambda: json.dumps(status(third)["survival"]), lambda said: "its disk is full" in said)
+    assert "its disk is full" in third.fail(f"blixard vm move ledger --to {standby.name} --no-live 2>&1")
+    standby.succeed("rm /var/lib/blixard/filler")
+    wait_for("the standby to be a target", lambda: status(third)["survival"], lambda seen: seen["survives"])
     third.succeed("blixard vm resume ledger", timeout=MAX_WAIT)
     assert roles() == (primary, standby, third) and len(ledger.runs) == 3
 

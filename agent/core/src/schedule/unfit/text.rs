@@ -41,6 +41,7 @@ impl fmt::Display for UnfitReason {
                     "has no fence that can reset it; set fence.watchdog to a device with magic close, and reboot the host"
                 )
             }
+            Self::DiskFull => write!(f, "its disk is full"),
             Self::NoRunner(_) => write!(f, "cannot fetch the runner"),
             Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
             Self::OvercommittedCpus { needs, free, total, cpus } => {
@@ -80,6 +81,7 @@ impl UnfitReason {
             Self::Lacks(Need::Bridge(name) | Need::Link(name) | Need::File(name) | Need::Mount(name)) => {
                 format!("provide {name} on {host}")
             }
+            Self::DiskFull => format!("free some disk space on {host}"),
             Self::NoRunner(runner) => format!(
                 "switch {host} to the current configuration, or run `nix-copy-closure --to {host} {runner}` on a host that has it"
             ),
