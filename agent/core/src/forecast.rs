@@ -259,9 +259,11 @@ impl Forecast {
         let ids: BTreeSet<_> = before.instances().keys().chain(self.state.instances().keys()).collect();
         let change = |id: &InstanceId| {
             let (was, is) = (running(before, id), running(&self.state, id));
-            let is_new = self.state.is_queued(id) && !before.is_desired(id);
+            let was_moving =
+                before.instances().get(id).is_some_and(|one| one.placement.is_some() && one.next_node().is_some());
+            let is_stranded = self.state.is_queued(id) && (was_moving || !before.is_desired(id));
             let node = |running: Option<(NodeId, _)>| running.map(|(node, _)| node);
-            (was != is || is_new).then(|| Change { instance: id.clone(), from: node(was), to: node(is) })
+            (was != is || is_stranded).then(|| Change { instance: id.clone(), from: node(was), to: node(is) })
         };
         ids.into_iter().filter_map(change).collect()
     }

@@ -54,6 +54,7 @@ pub use clock::{Clock, ClockMonitor};
 pub(crate) use drains::eviction_beyond_budget;
 pub use drains::{DrainWait, DrainWaits};
 pub use explain::{could_ever_run, violated_rule};
+pub use failed_starts::may_run_elsewhere;
 pub use loss::{LossEstimate, LossEstimator, Outage, breaks_quorum};
 pub use neighbours::Tenancy;
 pub use pass::Pass;
@@ -83,6 +84,7 @@ pub fn depends_on_time(state: &State, clock: Clock) -> bool {
         || state.held_instances(None).next().is_some()
         || state.failed_starts(None).next().is_some()
         || spread::is_due(state, clock)
+        || (state.unplaced_instances(None).next().is_some() && placing::may_await_reports(state, clock))
         || (state.unplaced_instances(None).next().is_some() && state.settings().scheduling.preemption)
         || (state.unplaced_instances(None).next().is_some() && spread::may_be_waiting(state, clock))
 }

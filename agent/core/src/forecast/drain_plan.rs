@@ -11,7 +11,7 @@ use crate::command::Command;
 use crate::manifest::LiveMode;
 use crate::migration::BlockedReason;
 use crate::schedule::migrations::{blocked_reason, live_mode, target_blocked_reason};
-use crate::schedule::{Budget, DrainWait, DrainWaits, Shortfall, eviction_beyond_budget};
+use crate::schedule::{Budget, DrainWait, DrainWaits, Shortfall, awaited_vm, eviction_beyond_budget};
 use crate::state::{Downtime, Placement, State};
 use crate::types::{Availability, Hash, InstanceId, NodeId, VmName};
 
@@ -86,6 +86,8 @@ pub enum DrainOutcome {
     MovesWithVolumes(NodeId),
     /// The instance stops without a node, and starts on this one after it has preempted others.
     DownUntilPreempting(NodeId),
+    /// The instance moves to this node, and waits there for a VM of its `after` list.
+    DownUntilStartOrder(NodeId),
     /// The instance stays down until the node returns, because its volumes are there.
     DownWithVolumes,
     /// The instance stays down until the node returns, because it is pinned there.
@@ -100,7 +102,14 @@ pub enum DrainOutcome {
 
 impl DrainOutcome {
     pub const fn is_down(&self) -> bool {
-        matches!(self, Self::DownUntilPreempting(_) | Self::DownWithVolumes | Self::DownPinned | Self::DownNoHost)
+        matches!(
+            self,
+            Self::DownUntilPreempting(_)
+                | Self::DownUntilStartOrder(_)
+                | Self::DownWithVolumes
+                | Self::DownPinned
+                | Self::DownNoHost
+        )
     }
 
     /// Returns the node on which the instance runs afterwards, if that is another one.
@@ -110,6 +119,7 @@ impl DrainOutcome {
             | Self::Moves(node)
             | Self::MovesWithoutVolumes(node)
             | Self::MovesWithVolumes(node)
+            | Self::DownUntilStartOrder(node)
             | Self::DownUntilPreempting(node) => Some(node),
             _ => None,
         }
@@ -220,6 +230,13 @@ impl Run<'_> {
     /// Starts the drain of `node` with `command`, and runs until the node is empty or nothing more can leave it.
     fn empty(&mut self, node: NodeId, command: Command) -> Result<(), ForecastError> {
         let before = self.instances_on(node);
+        let state = &self.future.state;
+        let arriving = state.instances_in_transit().filter_map(|id| {
+            let instance = &state.instances()[id];
+            let from = instance.placement.as_ref()?.node;
+            (instance.next_node() == Some(node) && from != node).then(|| (id.clone(), from))
+        });
+        let arriving: Vec<_> = arriving.collect();
         let scope = (!matches!(self.drain.kind, DrainKind::Reboot(_))).then_some(node);
         self.future.history = History::default();
         self.future.execute(Command::SetNodeAlive { node, alive: true });
@@ -236,6 +253,7 @@ impl Run<'_> {
                 shortfalls.insert(id, shortfall);
             } else if !self.accept_downtime(node) {
                 self.record(node, before, &shortfalls);
+                self.record_stranded(node, arriving);
                 return Ok(());
             }
         }
@@ -263,7 +281,7 @@ impl Run<'_> {
         // A dependent may be able to follow its anchor once that has stopped.
         let mut accepted = vms(|wait| *wait == DrainWait::NoHost);
         if accepted.is_empty() {
-            accepted = vms(|wait| matches!(wait, DrainWait::Anchor(_) | DrainWait::Copy));
+            accepted = vms(|wait| matches!(wait, DrainWait::Anchor(_) | DrainWait::StartOrder(_) | DrainWait::Copy));
         }
         self.down.extend(accepted.iter().cloned());
         !accepted.is_empty()
@@ -329,6 +347,22 @@ impl Run<'_> {
         self.departures.extend(departures);
     }
 
+    /// Records those of the instances that were stopping for `node` which have found no other. Each has its source.
+    fn record_stranded(&mut self, node: NodeId, arriving: Vec<(InstanceId, NodeId)>) {
+        for (instance, from) in arriving.into_iter().filter(|(id, _)| self.future.state.is_queued(id)) {
+            self.down.insert(instance.vm.clone());
+            self.departures.push(Departure {
+                outcome: outcome_without_node(&self.future.state, &instance),
+                instance,
+                drained: node,
+                from,
+                preempted_by: None,
+                not_live: None,
+                shortfall: None,
+            });
+        }
+    }
+
     fn outcome(&self, node: NodeId, id: &InstanceId, before: &Before) -> DrainOutcome {
         let Forecast { state, history, now, .. } = &self.future;
         let Some(to) = state.running_placement(id).map(|placement| placement.node) else {
@@ -339,6 +373,8 @@ impl Run<'_> {
             DrainOutcome::Stays(wait.unwrap_or(DrainWait::NoHost))
         } else if history.migrated.contains(id) {
             DrainOutcome::Migrates(to)
+        } else if !before.placement.is_held && awaited_vm(state, id, (*now).into()).is_some() {
+            DrainOutcome::DownUntilStartOrder(to)
         } else if state.is_alive(node) && history.preemptions.iter().any(|preemption| preemption.by == *id) {
             DrainOutcome::DownUntilPreempting(to)
         } else if !before.has_volumes || before.copy == Some(to) {

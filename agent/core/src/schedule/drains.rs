@@ -14,7 +14,7 @@ use super::budget::{Budget, Shortfall};
 use super::host_selection::Search;
 use super::migrations::{self, Departure};
 use super::neighbours::{anchors, desired_instances};
-use super::{Clock, standbys, stop_for};
+use super::{Clock, standbys, start_order, stop_for};
 use crate::command::{Command, InstancePhase};
 use crate::migration::BlockedReason;
 use crate::state::{Downtime, Instance, Placement, State};
@@ -37,6 +37,8 @@ pub enum DrainWait {
     NotLive(BlockedReason),
     /// The instance must be with this VM, which has yet to get another node.
     Anchor(VmName),
+    /// The instance would not start on its next node until this VM is ready.
+    StartOrder(VmName),
     /// The instance's VM runs on every host, and other instances are still on this one.
     Others,
 }
@@ -51,7 +53,9 @@ pub(super) fn next_eviction(
     let state = search.state;
     let placed = state.placed_on(node).filter_map(|id| Some((id, state.instances().get(id)?.placement.as_deref()?)));
     let mut placed: Vec<_> = placed.collect();
-    if placed.iter().any(|(_, placement)| placement.stopping) {
+    // An instance that has just moved must be allowed to start before a VM of its `after` list stops.
+    let is_about_to_start = |id| start_order::decide(state, id, clock).is_some();
+    if placed.iter().any(|(_, placement)| placement.stopping) || state.held_instances(None).any(is_about_to_start) {
         return None;
     }
     placed.sort_by_cached_key(|(id, placement)| {
@@ -89,17 +93,18 @@ pub(super) fn next_eviction(
     }
 }
 
-/// Returns whether an instance waits only for the migration of another, or for a replica that is starting.
+/// Returns whether an instance waits only for the migration of another, or for one that is starting.
 fn is_brief(state: &State, id: &InstanceId, wait: &DrainWait, clock: Clock) -> bool {
+    let is_starting = |other: &InstanceId| {
+        state.running_placement(other).is_some_and(|placement| {
+            matches!(placement.phase, InstancePhase::Starting | InstancePhase::Running)
+                && clock.elapsed_ms(placement.placed_at) < BRIEF_START_MS
+        })
+    };
     match wait {
         DrainWait::Migration => !state.is_migrating(id),
-        DrainWait::Budget(shortfall) => {
-            let awaited = state.running_placement(&shortfall.awaited);
-            shortfall.is_temporary
-                || awaited.is_some_and(|placement| {
-                    placement.phase == InstancePhase::Starting && clock.elapsed_ms(placement.placed_at) < BRIEF_START_MS
-                })
-        }
+        DrainWait::Budget(shortfall) => shortfall.is_temporary || is_starting(&shortfall.awaited),
+        DrainWait::StartOrder(vm) => desired_instances(state, vm).any(|(other, _)| is_starting(other)),
         _ => false,
     }
 }
@@ -130,7 +135,7 @@ fn check(
     let verdict = match migrations::departure(search, id, placement, clock) {
         Departure::Migrate(target) => Ok(Eviction::Migrate(target)),
         Departure::Wait(wait) => Err(wait),
-        Departure::Restart => check_stop(search, budget, id, placement).map(Eviction::Stop),
+        Departure::Restart => check_stop(search, budget, id, placement, clock).map(Eviction::Stop),
     };
     verdict.map_err(|wait| match (&wait, awaited_anchor(state, id, placement.node)) {
         (DrainWait::NoHost | DrainWait::NotLive(BlockedReason::NoTarget), Some(anchor)) => {
@@ -153,17 +158,22 @@ fn check_stop(
     budget: &mut Budget<'_>,
     id: &InstanceId,
     placement: &Placement,
+    clock: Clock,
 ) -> Result<Option<NodeId>, DrainWait> {
     budget.check(id).map_err(DrainWait::Budget)?;
     if placement.is_finished() {
         return Ok(None);
     }
-    let to = search.for_leaving(id);
-    if to.is_some() || search.state.runs_everywhere(&id.vm) {
-        return Ok(to);
-    }
     let state = search.state;
     let is_accepted = state.accepts_downtime(placement.node, &id.vm);
+    let is_spared = !is_accepted && !placement.is_held && !state.runs_everywhere(&id.vm);
+    if let Some(vm) = start_order::unready_vm(state, id, placement.node, clock).filter(|_| is_spared) {
+        return Err(DrainWait::StartOrder(vm.clone()));
+    }
+    let to = search.for_leaving(id);
+    if to.is_some() || state.runs_everywhere(&id.vm) {
+        return Ok(to);
+    }
     // A shutdown accepts all downtime, but has a timeout of its own.
     let is_announced = is_accepted && *state.accepted_downtime(Some(placement.node)) != Downtime::All;
     if !is_announced && awaits_copy(search, id, placement) {

@@ -5,7 +5,7 @@ use super::host_selection::Search;
 use super::unfit::check_constraints;
 use super::{Clock, stop_for};
 use crate::command::{Command, InstancePhase};
-use crate::state::TRANSIT_SINCE;
+use crate::state::{Placement, State, TRANSIT_SINCE};
 use crate::types::{Exit, InstanceId};
 
 /// How long a host retries a start that fails for an unknown cause, before the instance tries one other host.
@@ -20,7 +20,8 @@ pub(super) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> 
     let runner = &placement.unit.runner;
     let is_recorded = state.level() >= Some(TRANSIT_SINCE);
     let has_volumes = placement.request.disk_mib > 0;
-    let is_due = if state.hosts_without(runner).contains(&placement.node) {
+    let lacks_runner = state.hosts_without(runner).contains(&placement.node);
+    let is_due = if lacks_runner {
         true
     } else if has_volumes {
         // Only a host without the runner has certainly not begun to create them.
@@ -38,7 +39,19 @@ pub(super) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> 
     let to = search.try_out(|search| {
         search.close(placement.node);
         if has_volumes { search.for_new_volumes(id, &spec) } else { search.for_instance(id) }
-    })?;
+    });
+    let Some(to) = to else {
+        // A pending instance holds no capacity, and preemption or `rebalance` can make room for it.
+        let is_released = lacks_runner && !has_volumes && may_run_elsewhere(state, placement);
+        return is_released.then(|| stop_for(state, id, placement, None));
+    };
     search.select(id, to, state.request(&spec));
     Some(stop_for(state, id, placement, Some(to)))
+}
+
+/// Returns whether another reachable node may have the runner of a placement.
+#[must_use]
+pub fn may_run_elsewhere(state: &State, placement: &Placement) -> bool {
+    let lacking = state.hosts_without(&placement.unit.runner);
+    state.alive_nodes().any(|node| node != placement.node && !lacking.contains(&node))
 }

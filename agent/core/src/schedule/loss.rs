@@ -111,7 +111,11 @@ impl<'a> LossEstimator<'a> {
     pub fn estimate(&mut self, gone: NodeId) -> LossEstimate {
         let state = self.search.state;
         let mut loss = estimate(&mut self.search, gone, self.clock);
-        let wait = if !self.is_far_from_freeze && is_frozen_without(state, |node| node == gone) {
+        let keeps_quorum = || {
+            let servers: Vec<_> = state.servers().map(|(node, _)| *node).collect();
+            !breaks_quorum(state, &servers, |node| node == gone)
+        };
+        let wait = if !self.is_far_from_freeze && is_frozen_without(state, |node| node == gone) && keeps_quorum() {
             Outage::Frozen
         } else if !state.absent().is_empty() {
             Outage::AbsentHosts

@@ -6,11 +6,14 @@ use super::host_selection::Search;
 use super::neighbours::{dependents, desired_instances, share};
 use super::{Clock, new_cluster, spread};
 use crate::command::Command;
+use crate::manifest::VmSpec;
 use crate::state::State;
 use crate::types::{InstanceId, NodeId, Priority};
 
 /// Maximum number of instances that are placed together with an anchor. Any others follow in the next pass.
 const MAX_GROUP: usize = 64;
+/// How long hosts get to check the needs of a new manifest.
+const REPORT_DELAY_MS: u64 = 1000;
 
 /// Selects the node of an instance, and at once those of its dependents that are waiting, before others take their room.
 /// The instance comes first in the result, which is `None` if it has no node. `next` is the priority of the next waiting
@@ -25,7 +28,7 @@ pub(super) fn select_group(
 ) -> Option<Vec<(InstanceId, NodeId)>> {
     let state = search.state;
     let node = search.for_instance(id)?;
-    if search.last_replicas_on(node) > 1 && awaits_hosts(state, id, node, clock) {
+    if (search.last_replicas_on(node) > 1 && awaits_hosts(state, id, node, clock)) || awaits_reports(state, id, clock) {
         return Some(Vec::new());
     }
     let preempting = next.filter(|_| state.settings().scheduling.preemption);
@@ -55,6 +58,28 @@ pub(super) fn awaits_hosts(state: &State, id: &InstanceId, node: NodeId, clock: 
     clock.is_some_and(is_expected)
         && state.instances()[id].next_node().is_none()
         && state.desired_spec(id).is_some_and(|spec| state.required_node(id, &spec).is_none())
+}
+
+/// Returns whether a new instance should wait for hosts that may be about to report its bridges or secrets. Otherwise
+/// the first host to report would get all replicas.
+fn awaits_reports(state: &State, id: &InstanceId, clock: Option<Clock>) -> bool {
+    let instance = &state.instances()[id];
+    let is_lacking = |spec: &VmSpec| {
+        let mut hosts = state.alive_nodes().filter_map(|node| state.nodes()[&node].info.as_ref());
+        hosts.any(|info| spec.needs.iter().any(|need| !info.capabilities.contains(need)))
+    };
+    clock.is_some_and(|clock| has_new_needs(state, clock, REPORT_DELAY_MS))
+        && instance.transit().from.or(instance.next_node()).is_none()
+        && state.desired_spec(id).is_some_and(|spec| state.required_node(id, &spec).is_none() && is_lacking(&spec))
+}
+
+/// Returns whether an instance may have been postponed for reports. That holds until well after its wait.
+pub(super) fn may_await_reports(state: &State, clock: Clock) -> bool {
+    has_new_needs(state, clock, 60 * REPORT_DELAY_MS)
+}
+
+fn has_new_needs(state: &State, clock: Clock, age_ms: u64) -> bool {
+    !state.needs().is_empty() && state.manifest_applied_at().is_some_and(|at| clock.elapsed_ms(at) < age_ms)
 }
 
 /// Places the instances that have stopped for a node which can still run them. The capacity that was kept for them

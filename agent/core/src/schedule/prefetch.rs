@@ -5,7 +5,7 @@ use crate::command::{Command, InstancePhase, RunnerPresence};
 use crate::state::{SchedulingDecision, State};
 use crate::types::{InstanceId, NodeId, StorePath};
 
-/// A runner that a node is not known to have.
+/// A runner that a node must confirm or fetch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Prefetch {
     pub node: NodeId,
@@ -34,7 +34,8 @@ pub fn needed_for(state: &State, decision: &Command) -> Option<Prefetch> {
     let prefetch = |id: &InstanceId, node, is_required| {
         let runner = state.desired_spec(id)?.runners.get(usize::from(id.replica))?.clone();
         let is_present = state.runner_presence(node, &runner) == RunnerPresence::Present;
-        (!is_present).then_some(Prefetch { node, runner, is_required })
+        // A required fetch also shows that the node is still there.
+        (is_required || !is_present).then_some(Prefetch { node, runner, is_required })
     };
     match decision {
         // The host would fetch the runner itself, but then stop the instance on a check of the budget that is stale.

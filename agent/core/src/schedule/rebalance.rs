@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::budget::Budget;
 use super::host_selection::Search;
 use super::relocation::{self, Goal, Loads, Relocation};
-use super::{Clock, making_room};
+use super::{Clock, making_room, start_order};
 use crate::command::InstancePhase;
 use crate::state::State;
 use crate::types::InstanceId;
@@ -46,7 +46,9 @@ pub fn rebalance(
             let placement = relocation::settled_placement(state, id).filter(|_| !search.is_selected(id))?;
             let is_running = placement.phase == InstancePhase::Running;
             let found = is_running.then(|| relocation::find(&mut search, id, placement, Goal::Rebalance(&loads)))??;
-            let is_allowed = found.is_live || budget.check(id).err().is_none_or(|shortfall| shortfall.is_temporary);
+            let may_restart = budget.check(id).err().is_none_or(|shortfall| shortfall.is_temporary)
+                && start_order::unready_vm(state, id, found.to, clock).is_none();
+            let is_allowed = found.is_live || may_restart;
             let fullness = (loads.level(state, found.from, 0), search.capacity.room(found.from)?.utilisation());
             let size = (loads.instances.get(id).copied(), placement.reserved.memory_mib);
             is_allowed.then_some(((found.reason, !found.is_live, Reverse((fullness, size))), found, placement))

@@ -83,7 +83,7 @@ fn no_instance_is_stopped_for_a_standby_whose_disk_is_full() {
 }
 
 #[test]
-fn a_stop_waits_for_the_runner_on_its_target_unless_that_is_known_to_have_it() {
+fn a_stop_waits_for_the_runner_on_its_target() {
     let web = ruled(vm("web", 1), json!({ "preferredHosts": ["node2"], "failback": true }));
     let mut fixture = Fixture::of_nodes(2);
     fixture.set_node(2, Availability::Cordoned);
@@ -98,6 +98,9 @@ fn a_stop_waits_for_the_runner_on_its_target_unless_that_is_known_to_have_it() {
     assert_eq!(needed(&fixture), expected(true), "failback");
     fixture.set_node(1, Availability::Draining);
     assert_eq!(needed(&fixture), expected(true), "drain");
+    let mut reported = fixture.clone();
+    reported.lack_runners(2, &[]);
+    assert_eq!(needed(&reported), expected(true), "the target may have failed since its report");
     fixture.propose(Command::AcceptDowntime { node: Some(NodeId(1)), downtime: Downtime::All });
     assert_eq!(needed(&fixture), expected(false), "shutdown");
     fixture.lack_runners(2, &[]);
@@ -235,6 +238,73 @@ fn a_start_that_fails_for_an_unknown_cause_is_tried_on_one_other_host() {
     assert_eq!(host_after_failure(&mut fixture), Some(2));
     fixture.report("web-0", InstancePhase::Running);
     assert_eq!(host_after_failure(&mut fixture), Some(1), "no host is avoided for good");
+}
+
+#[test]
+fn an_instance_holds_no_capacity_on_a_host_without_its_runner() {
+    let web = sized("web", 3, "500");
+    let mut fixture = running(2, &[("db", pinned(sized("db", 3, "500"), "node2"))]);
+    fixture.declare(&[("db", pinned(sized("db", 3, "500"), "node2")), ("web", web.clone())]);
+    fixture.settle();
+    fixture.lack_runners(1, &web.runners);
+    fixture.report("web-0", InstancePhase::Ended(Exit::NotStarted));
+    fixture.converge();
+    assert_eq!(fixture.nodes_of("web"), [0]);
+}
+
+#[test]
+fn an_instance_is_not_stopped_for_a_move_while_it_could_not_start_in_its_order() {
+    let web = ruled(vm("web", 1), json!({ "after": ["db"], "preferredHosts": ["node1", "node2"], "failback": true }));
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.set_node(1, Availability::Cordoned);
+    fixture.declare(&[("db", pinned(vm("db", 1), "node3")), ("web", web)]);
+    fixture.converge();
+    fixture.report(DB, InstancePhase::Unready);
+    fixture.set_node(1, Availability::Active);
+    assert_eq!(fixture.decisions(), [], "failback");
+    let outcomes = fixture.drain_outcomes(2, DrainedVolumes::Stay);
+    assert_eq!(outcomes, [(id("web-0"), DrainOutcome::DownUntilStartOrder(NodeId(1)))]);
+    fixture.set_node(2, Availability::Draining);
+    assert_eq!(fixture.decisions(), [], "drain");
+}
+
+#[test]
+fn an_instance_grows_in_place_once_its_neighbour_has_shrunk() {
+    let sizes = |a, b| [("a", sized("a", a, "500")), ("b", sized("b", b, "500"))];
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.set_node(2, Availability::Cordoned);
+    fixture.declare(&sizes(1, 3));
+    fixture.converge();
+    fixture.set_node(2, Availability::Active);
+    fixture.declare(&sizes(3, 1));
+    fixture.converge();
+    assert_eq!(["a", "b"].map(|vm| fixture.nodes_of(vm)[0]), [1, 1]);
+}
+
+#[test]
+fn predictions_include_an_instance_that_is_stopping_for_the_host() {
+    let mut fixture = running(2, &[("web", vm("web", 1))]);
+    fixture.set_node(1, Availability::Draining);
+    fixture.settle();
+    assert_eq!(fixture.drain_outcomes(2, DrainedVolumes::Stay), [(id("web-0"), DrainOutcome::DownNoHost)]);
+    let mut future = fixture.forecast();
+    future.lose(&[NodeId(2)].into());
+    future.settle().unwrap();
+    assert_eq!(future.changes_since(&fixture.state).iter().map(|change| change.to).collect::<Vec<_>>(), [None]);
+}
+
+#[test]
+fn the_first_host_to_report_a_new_need_does_not_get_all_replicas() {
+    let need: crate::types::Need = "bridge:br0".parse().unwrap();
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.declare(&[("web", VmSpec { needs: [need.clone()].into(), ..vm("web", 2) })]);
+    let applied = fixture.now();
+    let report = |node| register(node, NodeInfo { capabilities: [need.clone()].into(), ..worker() });
+    fixture.apply_at(applied, None, report(1));
+    assert_eq!(schedule(&fixture.state, applied), []);
+    assert_eq!(schedule(&fixture.state, Timestamp(applied.0 + 1000)).len(), 2);
+    fixture.apply_at(applied, None, report(2));
+    assert_eq!(schedule(&fixture.state, applied).len(), 2);
 }
 
 #[test]

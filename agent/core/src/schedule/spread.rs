@@ -67,6 +67,7 @@ pub(super) fn next_move(
         || !state.nodes().keys().copied().any(improves)
         || state.rollout(&id.vm).is_some_and(Rollout::is_changing_replicas)
         || state.instances_of(&id.vm).any(is_moving)
+        || super::start_order::unready_vm(state, id, placement.node, clock).is_some()
     {
         return None;
     }

@@ -18,7 +18,12 @@ const STALE_REPORTS_MS: u64 = 10 * 1000;
 #[must_use]
 pub fn awaited_vm<'a>(state: &'a State, id: &InstanceId, clock: Clock) -> Option<&'a VmName> {
     let placement = state.running_placement(id).filter(|placement| placement.is_held)?;
-    state.rules(&id.vm)?.after.iter().find(|vm| !is_ready(state, vm, placement.node, clock))
+    unready_vm(state, id, placement.node, clock)
+}
+
+/// Returns a VM that an instance would wait for if it were placed on `node` now.
+pub(super) fn unready_vm<'a>(state: &'a State, id: &InstanceId, node: NodeId, clock: Clock) -> Option<&'a VmName> {
+    state.rules(&id.vm)?.after.iter().find(|vm| !is_ready(state, vm, node, clock))
 }
 
 /// Returns the decision that lets a held instance start, once it need not or may not wait any longer.

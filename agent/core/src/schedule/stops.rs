@@ -6,8 +6,9 @@ use super::budget::Budget;
 use super::host_selection::Search;
 use super::{Clock, PlacementChange, drains, may_change, next, spread, standbys, stop_for};
 use crate::command::Command;
-use crate::state::State;
-use crate::types::{InstanceId, NodeId, VmName};
+use crate::manifest::VmSpec;
+use crate::state::{Placement, State};
+use crate::types::{InstanceId, NodeId, Resources, VmName};
 
 /// The longest chain of instances that wait for each other's runners that is examined for a cycle.
 const MAX_RUNNER_CYCLE: usize = 64;
@@ -64,6 +65,11 @@ impl<'a> Stops<'a> {
             PlacementChange::Move(unfit) if state.runs_everywhere(&id.vm) && !unfit.is_lack_of_capacity() => {
                 self.budget.take(id).is_ok().then_some(unplace)
             }
+            PlacementChange::Move(unfit)
+                if unfit.is_lack_of_capacity() && self.fits_soon(search, id, placement, &spec) =>
+            {
+                None
+            }
             // Do not stop an instance for a change that no node has capacity for.
             PlacementChange::Move(_) => self.take_target(search, id).map(|to| stop_for(state, id, placement, Some(to))),
             PlacementChange::Replace => self.budget.take(id).is_ok().then_some(unplace),
@@ -91,6 +97,25 @@ impl<'a> Stops<'a> {
     /// Returns the decision about an instance's standby.
     pub fn standby(&mut self, search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
         standbys::decide(search, &mut self.budget, id, clock)
+    }
+
+    /// Returns whether the instance can grow on its node once the others there have stopped or shrunk.
+    fn fits_soon(&mut self, search: &Search<'_>, id: &InstanceId, placement: &Placement, spec: &VmSpec) -> bool {
+        let state = search.state;
+        let Some(mut room) = search.capacity.room(placement.node) else { return false };
+        for other in state.placed_on(placement.node).filter(|other| *other != id) {
+            let Some(placed) = state.instances()[other].placement.as_deref() else { continue };
+            let is_due = state.is_outdated(other) && !state.awaits_update(other) && self.budget.check(other).is_ok();
+            let shrunk =
+                is_due.then(|| state.desired_spec(other)).flatten().map(|spec| spec.request(placed.sizing_level));
+            let kept = match shrunk.filter(|shrunk| shrunk.fits_in(placed.request)) {
+                _ if placed.stopping => Resources::default(),
+                Some(shrunk) => shrunk,
+                None => placed.request,
+            };
+            room = room.released(placed.reserved.saturating_sub(kept));
+        }
+        spec.request(placement.sizing_level).saturating_sub(placement.reserved).fits_in(room.available())
     }
 
     /// Returns another node that can run the instance, if the budget allows a stop. Both are then reserved.

@@ -5,12 +5,12 @@
 
 use std::ops::Bound;
 
-use super::Clock;
 use super::budget::{Budget, Readiness, readiness};
 use super::host_selection::Search;
 use super::neighbours::{Neighbours, Role, Tenancy};
 use super::new_cluster::LateHosts;
 use super::relocation::{self, Goal, Loads, Relocation};
+use super::{Clock, start_order};
 use crate::command::{Command, InstancePhase};
 use crate::replication::StandbyDecision;
 use crate::state::{Placement, RelocationReason, SchedulingDecision, State};
@@ -185,7 +185,11 @@ fn start(state: &State, found: Relocation, placement: &Placement, clock: Clock) 
         RelocationReason::Balance | RelocationReason::Load => clock.elapsed_ms(at) < BALANCE_INTERVAL_MS,
         _ => target != from && clock.elapsed_ms(at) < RETRY_MS,
     });
-    if is_too_soon || (!is_live && Budget::new(state, clock).check(&instance).is_err()) {
+    let may_restart = || {
+        Budget::new(state, clock).check(&instance).is_ok()
+            && start_order::unready_vm(state, &instance, to, clock).is_none()
+    };
+    if is_too_soon || !(is_live || may_restart()) {
         return Err(Postponed);
     }
     let decision = SchedulingDecision::Relocate { generation: placement.unit.generation, to, reason, is_live };

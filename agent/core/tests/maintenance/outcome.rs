@@ -60,6 +60,9 @@ impl World {
                 (Some(placed), _) if !state.is_evacuating(placed.node) => !placed.stopping,
                 (_, Some(DrainWait::Budget(shortfall))) => is_real(state, shortfall),
                 (_, Some(DrainWait::NoHost | DrainWait::Anchor(_))) => fits_nowhere(state, id),
+                (_, Some(DrainWait::StartOrder(vm))) => {
+                    state.instances_of(vm).all(|(other, _)| !is_running(state, other))
+                }
                 (Some(placed), Some(DrainWait::Others)) => state.placed_on(placed.node).any(|other| other.vm != id.vm),
                 (_, Some(DrainWait::Copy | DrainWait::Migration | DrainWait::NotLive(_)) | None) => false,
             };

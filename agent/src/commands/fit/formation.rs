@@ -14,6 +14,12 @@ pub fn first_server(configs: &[Config]) -> Result<&NodeName, String> {
     if let Some(repeated) = configs.iter().find(|config| !names.insert(config.name())) {
         return Err(format!("two hosts are named {}\nhint: give each host its own node.name", repeated.name()));
     }
+    let mut addresses = BTreeSet::new();
+    if let Some(repeated) =
+        configs.iter().map(Config::advertised).find(|own| !addresses.insert(own.address.to_string()))
+    {
+        return Err(format!("two hosts have the address {}\nhint: give each host its own address", repeated.address));
+    }
     let is_first = |config: &&Config| config.servers().first().is_some_and(|first| first.name == *config.name());
     let first = match configs.iter().filter(is_first).collect::<Vec<_>>()[..] {
         [first] => first,

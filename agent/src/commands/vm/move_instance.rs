@@ -127,7 +127,7 @@ pub async fn prefetch_runner(client: &mut Client, moved: &proto::Instance, to: &
     };
     let why = |status: tonic::Status| {
         let why = format!("cannot fetch the runner on {to}, so {instance} was not moved: {}", status.message());
-        CliError::Rpc(tonic::Status::new(status.code(), why))
+        CliError::Rpc(tonic::Status::failed_precondition(why))
     };
     fetched.map(drop).map_err(why)
 }

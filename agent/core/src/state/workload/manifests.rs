@@ -190,6 +190,10 @@ impl State {
         self.manifest_contents.size(stored.content?)
     }
 
+    pub fn manifest_applied_at(&self) -> Option<Timestamp> {
+        self.manifests.last_key_value().map(|(_, record)| record.at)
+    }
+
     /// Returns the current manifest in full.
     pub fn load_current_manifest(&self) -> Option<Manifest> {
         Some(self.load_manifest(self.current_manifest()?.manifest.as_ref()?))

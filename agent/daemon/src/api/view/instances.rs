@@ -5,6 +5,8 @@ use std::ops::Bound;
 
 use blixard_cluster::server;
 use blixard_core::command::InstancePhase;
+use blixard_core::command::RunnerPresence;
+use blixard_core::schedule::may_run_elsewhere;
 use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason, awaited_vm};
 use blixard_core::state::{CachedState, Instance, Owner, Placement, State, Vm};
 use blixard_core::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
@@ -17,6 +19,7 @@ use super::migrations;
 use super::rules::{self, Spares};
 use super::standbys::{self, Copies, Relays};
 use super::{addresses, failover, health, is_about_to_be_placed, maintenance, pending_reason};
+use crate::api::runners::MAX_TRACKED_INSTANCES;
 
 /// A page of instances, ordered by name.
 #[derive(Default)]
@@ -192,9 +195,21 @@ fn shown_state(
     if placement.stopping && inner.target_node() == Some(placement.node) {
         return (shown, placement.phase_since, "restarting on the same host".to_owned());
     }
+    if inner.failed_start().is_some() && !state.runs_everywhere(&id.vm) && tries_another_host(state, placement) {
+        return (InstanceState::Starting, placement.phase_since, reason);
+    }
     let awaited =
         awaited_vm(state, id, server::now().into()).map(|vm| format!("waiting for {vm} to become ready (after)"));
     (shown, placement.phase_since, awaited.unwrap_or(reason))
+}
+
+/// Returns whether a start has failed on a host that lacks the runner, and the scheduler is about to give that host up.
+fn tries_another_host(state: &State, placement: &Placement) -> bool {
+    state.runners_digest().is_some()
+        && state.instances().len() <= MAX_TRACKED_INSTANCES
+        && state.runner_presence(placement.node, &placement.unit.runner) != RunnerPresence::Present
+        && placement.request.disk_mib == 0
+        && may_run_elsewhere(state, placement)
 }
 
 fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (InstanceState, String) {

@@ -31,6 +31,11 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
         }
         DrainWait::Migration => ("its live migration".to_owned(), None),
         DrainWait::Anchor(vm) => (format!("{vm} to get another host (affinity)"), None),
+        DrainWait::StartOrder(vm) => {
+            let is_coming = state.instances_of(&vm).any(|(other, _)| state.running_placement(other).is_some());
+            let hint = format!("see `blixard explain {vm}`, or run the command again to accept the downtime");
+            (format!("{vm} to become ready (after)"), (!is_coming).then_some(hint))
+        }
         DrainWait::Others => ("the other VMs to leave".to_owned(), None),
         DrainWait::NotLive(reason) => {
             let ErrorText { message, hint } = ErrorText::parse(&reason.to_string());

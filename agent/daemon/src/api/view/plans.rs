@@ -334,6 +334,9 @@ impl Planner<'_> {
                 self.describe_copy(id);
                 format!("restarts on {target} after its volumes are copied")
             }
+            DrainOutcome::DownUntilStartOrder(_) => {
+                format!("moves to {target}; down until the VMs of its `after` list are ready, or that wait times out")
+            }
             DrainOutcome::DownUntilPreempting(_) => {
                 format!("no other host has capacity; down until it has preempted instances on {target}")
             }
