@@ -206,7 +206,10 @@ fn pending_instances(state: &State, vm: &VmName) -> Queue {
 }
 
 fn queue_entry(state: &State, id: &InstanceId) -> Option<(QueueOrder, InstanceId)> {
-    Some((QueueOrder::of(state.instances().get(id)?, &state.desired_spec(id)?), id.clone()))
+    Some((
+        QueueOrder::of(state.instances().get(id)?, &state.desired_spec(id)?, state.settings().scheduling.strategy),
+        id.clone(),
+    ))
 }
 
 /// Considers the displaced instances together with those that are pending already, as the first pass after a loss does.
@@ -238,7 +241,7 @@ fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Q
             Failover::Manual => Outage::Manual(state.manual_failover_reason(&spec)),
             Failover::Automatic if spec.disk_mib > 0 && !has_copy => Outage::NoCurrentCopy,
             Failover::Automatic => {
-                queue.insert((QueueOrder::of(instance, &spec), id.clone()));
+                queue.insert((QueueOrder::of(instance, &spec, state.settings().scheduling.strategy), id.clone()));
                 continue;
             }
         };

@@ -308,6 +308,16 @@ fn the_first_host_to_report_a_new_need_does_not_get_all_replicas() {
 }
 
 #[test]
+fn waiting_instances_are_sorted_by_size_unless_hosts_are_packed() {
+    let vms = [("a", VmSpec { memory_mib: 8000, ..vm("a", 1) }), ("b", VmSpec { memory_mib: 9000, ..vm("b", 1) })];
+    let mut fixture = Fixture::of_nodes(1);
+    for (strategy, first) in [("balance", "b-0"), ("pack", "a-0"), ("balance", "b-0")] {
+        fixture.declare_with(json!({ "strategy": strategy }), &vms);
+        assert_eq!(fixture.state.unplaced_instances(None).next().unwrap().1, &id(first), "{strategy}");
+    }
+}
+
+#[test]
 fn no_loss_is_survived_that_freezes_failover() {
     let mut fixture = running(5, &[("web", vm("web", 1))]);
     assert_eq!(outages(&fixture, 1), [""; 0]);

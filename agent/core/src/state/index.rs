@@ -8,7 +8,7 @@ use super::rows::Dirty;
 use super::storage::disk_ledger::DiskLedger;
 use super::workload::runners::UndeclaredRunners;
 use super::{Instance, Rollout, State, Task, Vm};
-use crate::manifest::VmSpec;
+use crate::manifest::{Strategy, VmSpec};
 use crate::replication::Fate;
 use crate::types::{InstanceId, NodeId, Priority, Resources, StorePath, TaskId, VmName};
 
@@ -35,6 +35,8 @@ pub(super) struct Indexes {
     /// The placed instances that need updating or moving.
     outdated: BTreeSet<InstanceId>,
     unplaced: PlacementQueue,
+    /// The strategy by which `unplaced` is sorted.
+    strategy: Strategy,
     /// The provisionally placed instances.
     provisional: BTreeSet<InstanceId>,
     stopping: BTreeSet<InstanceId>,
@@ -292,7 +294,8 @@ impl State {
     }
 
     pub(super) fn rebuild_indexes(&mut self) {
-        let (mut index, mut last) = (Indexes::default(), None);
+        let mut index = Indexes { strategy: self.settings().scheduling.strategy, ..Indexes::default() };
+        let mut last = None;
         for (id, instance) in &self.instances {
             let vm = decode_cached(&mut last, &self.vms, &id.vm);
             let rollout = self.rollouts.get(&id.vm);
@@ -312,10 +315,15 @@ impl State {
     /// Updates the indexes for an entry's changes and returns the affected nodes.
     pub(super) fn update_indexes(&mut self, dirty: &Dirty) -> BTreeSet<NodeId> {
         let before = self.nodes_of(dirty);
+        let strategy = self.settings().scheduling.strategy;
+        let is_reordered = std::mem::replace(&mut self.index.strategy, strategy) != strategy;
+        let reordered = self.index.unplaced.after(None).take_while(|_| is_reordered).map(|(_, id)| id);
         let of_vms = dirty.vms.iter().chain(&dirty.rollouts).flat_map(|name| self.instances_of(name)).map(|(id, _)| id);
         let of_nodes = dirty.nodes.iter().flat_map(|node| self.placed_on(*node));
         let mut last = None;
-        for id in dirty.instances.iter().chain(of_vms).chain(of_nodes).cloned().collect::<BTreeSet<_>>() {
+        for id in
+            dirty.instances.iter().chain(of_vms).chain(of_nodes).chain(reordered).cloned().collect::<BTreeSet<_>>()
+        {
             let instance = self.instances.get(&id);
             let must_evacuate = instance.is_some_and(|instance| self.must_evacuate(instance));
             let vm = decode_cached(&mut last, &self.vms, &id.vm).map(|vm| (vm, self.rollouts.get(&id.vm)));
@@ -409,7 +417,8 @@ impl Indexes {
         let reservation = placement.map(|placement| (placement.node, placement.reserved));
         self.disks.move_reservation(id, self.instances.holders.get(id).copied(), reservation);
         self.instances.set(id, reservation);
-        self.unplaced.set(id, instance.zip(waits).map(|(instance, spec)| QueueOrder::of(instance, spec)));
+        self.unplaced
+            .set(id, instance.zip(waits).map(|(instance, spec)| QueueOrder::of(instance, spec, self.strategy)));
         match instance.zip(spec).and_then(|(instance, spec)| Arrival::of(instance, spec)) {
             Some(arrival) => self.arrivals.insert(id.clone(), arrival),
             None => self.arrivals.remove(id),

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use crate::manifest::VmSpec;
+use crate::manifest::{Strategy, VmSpec};
 use crate::state::Instance;
-use crate::types::{InstanceId, Level, Priority};
+use crate::types::{InstanceId, Level, Priority, Resources};
 
 /// The position of an instance in the queue. Earlier fields outweigh later ones, and the name breaks ties.
 ///
@@ -23,11 +23,12 @@ pub struct QueueOrder {
 }
 
 impl QueueOrder {
-    pub fn of(instance: &Instance, spec: &VmSpec) -> Self {
+    pub fn of(instance: &Instance, spec: &VmSpec, strategy: Strategy) -> Self {
         // An instance that a user moved or restarted is scheduled first, so it keeps the capacity it just released.
         let priority = if instance.target_node().is_some() { Priority::MAX } else { spec.priority };
         let anti_affinities = spec.placement.as_ref().map_or(0, |rules| rules.anti_affinity.len());
-        let request = spec.request(Level::NEWEST);
+        // Packing only large VMs onto a host exhausts its CPUs or its memory, and strands the other.
+        let request = if strategy == Strategy::Pack { Resources::default() } else { spec.request(Level::NEWEST) };
         Self {
             priority: Reverse(priority),
             is_free: spec.host.is_none() && instance.volumes_on().is_none(),

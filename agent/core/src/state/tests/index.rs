@@ -31,7 +31,13 @@ pub fn scheduler_indexes_match_a_full_scan(state: &State) {
         }
     };
     let seen: Vec<_> = state.instances.iter().filter(is_seen).map(|(id, _)| id).collect();
-    let order = |id| QueueOrder::of(&state.instances[id], &state.desired_spec(id).expect("the instance is desired"));
+    let order = |id| {
+        QueueOrder::of(
+            &state.instances[id],
+            &state.desired_spec(id).expect("the instance is desired"),
+            state.settings().scheduling.strategy,
+        )
+    };
     assert!(state.unplaced_instances(None).all(|(known, id)| known == order(id)));
     let known: BTreeSet<_> =
         state.outdated_instances(None).chain(state.unplaced_instances(None).map(|(_, id)| id)).collect();
