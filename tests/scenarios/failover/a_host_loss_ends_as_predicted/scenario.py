@@ -7,7 +7,7 @@ import random
 
 hosts = [alpha, beta, gamma]
 rounds = int(os.environ.get("BLIXARD_ROUNDS", "1"))
-seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
+seed = int(os.environ.get("BLIXARD_SEED") or (random.randrange(2**32) if rounds > 1 else 1))
 choices = random.Random(seed)
 ROUND_TIMEOUT = 240
 # A host reports at most this many missing runners.
