@@ -280,7 +280,8 @@ fn a_read_only_disk_must_have_the_same_contents_apart_from_its_uuid() {
         let mut pair = with_store_disks(offset);
         pair.prepare(SOURCE);
         pair.send();
-        assert!(pair.source.wait_for_failure().contains("store.erofs has other contents on the target"));
+        let failure = pair.source.wait_for_failure();
+        assert!(failure.contains("store.erofs has other contents on the target"), "{failure}");
         assert_eq!(pair.source.guest.qemu.machine().migration, None);
     }
 }
