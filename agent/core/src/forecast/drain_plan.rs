@@ -201,7 +201,7 @@ impl Run<'_> {
             }
             let current = state.rolling_reboot().and_then(|reboots| reboots.current);
             if current.is_some_and(|current| current != node) {
-                // The plan says what that host waits for, and goes on as if an operator had skipped it.
+                // The plan says what that host waits for, and continues as if an operator had skipped it.
                 self.future.execute(Command::HaltReboots { why: None });
             }
             let begin = Command::BeginReboots { nodes: nodes[position..].iter().copied().collect() };
