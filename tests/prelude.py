@@ -84,6 +84,15 @@ def wait_for_health(host, timeout=MAX_WAIT):
     return wait_for("a healthy cluster", lambda: status(host), lambda seen: seen["healthy"], timeout)
 
 
+def wait_for_recovery(host):
+    """Like `wait_for_health`, after so many faults that the status reports their repetition."""
+    def errors():
+        problems = status(host).get("problemDetails", [{"severity": "error", "code": "no status"}])
+        return [it for it in problems if it["severity"] == "error" and it["code"] != "instance-fenced-repeatedly"]
+
+    wait_for("the cluster to recover", errors, lambda seen: not seen)
+
+
 def wait_for_state(host, instance, state, timeout=MAX_WAIT):
     """Until an instance is in a state; its row of the status."""
     seen = wait_for(
@@ -291,3 +300,9 @@ def wait_for_no_migration(hosts, instance):
     found = wait_for("one hypervisor and no hold", lambda: [host.execute(listing)[1].split() for host in hosts],
                      lambda seen: [it for it in seen if it] == [["qemu"]])
     return hosts[found.index(["qemu"])]
+
+
+def is_suspended(host, instance):
+    """Returns whether the kernel has confirmed that the fence has frozen an instance."""
+    group = f"blixard.slice/blixard-fenced.slice/blixard-auto@{instance}.service/suspendable"
+    return "frozen 1" in host.execute(f"cat /sys/fs/cgroup/{{,unified/}}{group}/cgroup.events 2>/dev/null", timeout=20)[1]

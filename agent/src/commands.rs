@@ -14,6 +14,7 @@ pub mod node;
 mod offline;
 pub mod rebalance;
 pub mod rollout;
+pub mod shutdown;
 pub mod ssh;
 pub mod status;
 pub mod task;

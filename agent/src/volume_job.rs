@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use blixard_core::types::{InstanceId, NodeName, Timestamp};
 use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::{JobDir, JobId, JobRecord};
+use blixard_host::fence::wait_while_suspended;
 use blixard_host::launcher::account::{AccountError, AccountIds, KVM_GROUP};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::claim::Claim;
@@ -243,6 +244,7 @@ impl Guest for Job {
     fn set_paused(&self, paused: bool) -> Result<(), String> {
         let change = || {
             self.recorder.update(|record| record.has_paused_guest = true)?;
+            wait_while_suspended(&self.instance);
             self.cluster.set_paused(&self.instance, paused)?;
             self.recorder.update(|record| record.has_paused_guest = paused)
         };

@@ -128,7 +128,7 @@ in
         description = ''
           Lease timing for automatic failover. An unreachable host fences its VMs, and other hosts then start them.
           Failover takes 18 seconds with "default", 10 with "fast" (for wired local networks), and 54 with "relaxed" (for
-          networks and hosts that stall). A host that stalls for longer than its lease loses these VMs. Instead of a
+          networks and hosts that stall). A host that stalls for longer than its lease suspends these VMs. Instead of a
           preset, you can set the four durations; the system build fails if they are inconsistent. A change takes effect
           on each host at its next boot.
         '';

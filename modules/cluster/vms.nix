@@ -302,8 +302,9 @@ let
           default = 500;
           description = ''
             Scheduling priority, from 0 to 1000. Among waiting VMs, the highest priority is placed first. If the
-            remaining hosts lack capacity for all VMs, those with the lowest priority wait. Running VMs are never
-            preempted.
+            remaining hosts lack capacity for all VMs, those with the lowest priority wait. Running VMs are stopped
+            for others only with {option}`services.blixard.scheduling.preemption`. `blixard cluster shutdown` stops VMs
+            with a lower priority first.
           '';
         };
         minAvailable = mkOption {

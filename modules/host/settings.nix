@@ -204,6 +204,16 @@ in
                 already started elsewhere. Enable this only if the host is never paused or migrated.
               '';
             };
+            max_suspend_seconds = mkOption {
+              type = types.nullOr (types.ints.between 0 86400);
+              default = null;
+              example = 900;
+              description = ''
+                How long VMs with automatic failover stay suspended after this host's lease has expired. They resume if
+                the lease is renewed in that time, and are killed otherwise. If null, the limit is 300 seconds. With 0,
+                they are killed as soon as the lease expires. The limit does not affect when they start on other hosts.
+              '';
+            };
           };
           resources = {
             cpus = mkOption {

@@ -242,9 +242,9 @@ in
       }
     );
 
-    # Stops every blixard-auto@ when this host's lease expires. If the fence dies, systemd stops those units and
-    # restarts the fence. It then kills any remaining processes before it serves requests, and allows no starts until
-    # the cluster re-arms it.
+    # Suspends or kills every blixard-auto@ when this host's lease expires. If the fence dies, systemd stops those units
+    # and restarts the fence. It then kills any remaining processes before it serves requests, and allows no starts
+    # until the cluster re-arms it.
     systemd.services.blixard-fence = template // {
       description = "Blixard fence";
       documentation = [ "man:blixard(1)" ];
@@ -276,7 +276,7 @@ in
           LimitMEMLOCK = "infinity";
           LimitRTPRIO = 1;
           RestrictRealtime = false;
-          # The fence kills VMs through the cgroup of blixard-fenced.slice.
+          # The fence freezes and kills VMs through the cgroup of blixard-fenced.slice.
           ProtectControlGroups = false;
           PrivateNetwork = true;
           RestrictAddressFamilies = [ "AF_UNIX" ];

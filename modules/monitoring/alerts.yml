@@ -68,6 +68,22 @@ groups:
           summary: "The writes of {{ $labels.vm }}-{{ $labels.replica }} wait for its standby or a quorum"
           description: "Run `blixard status` on {{ $labels.host }}."
 
+      - alert: BlixardVmSuspended
+        expr: max by (job, vm, replica, host) (blixard_vm_suspended) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.vm }}-{{ $labels.replica }} is suspended, because {{ $labels.host }} has no lease"
+          description: "Run `blixard status` on {{ $labels.host }}."
+
+      - alert: BlixardVmFenced
+        # The subquery joins the series of different leaders.
+        expr: >-
+          increase((max by (job, vm, replica) (blixard_vm_suspensions_total + blixard_vm_fence_kills_total))[30m:30s]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.vm }}-{{ $labels.replica }} was suspended or killed, because its host had lost its lease"
+          description: "Run `blixard events --vm {{ $labels.vm }}`."
+
       - alert: BlixardStandbyOutOfSync
         expr: max by (job, vm, replica) (last_over_time(blixard_vm_standby_in_sync{purpose="replica"}[150s])) == 0
         for: 15m

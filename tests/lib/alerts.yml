@@ -156,3 +156,25 @@ tests:
         eval_time: 3m
         exp_samples:
           - { labels: '{alertname="BlixardWritesWaiting", vm="db", host="a"}', value: 1 }
+
+  - name: a VM is suspended during an outage, which the next leader counts
+    interval: 1m
+    input_series:
+      - { series: 'blixard_agent_is_leader{host="a"}', values: 1x60 }
+      - { series: 'blixard_vm_suspended{vm="db", host="b"}', values: _x3 1 stale }
+      - { series: 'blixard_vm_suspensions_total{vm="db", instance="a"}', values: 2x2 stale }
+      - { series: 'blixard_vm_fence_kills_total{vm="db", instance="a"}', values: 1x2 stale }
+      - { series: 'blixard_vm_suspensions_total{vm="db", instance="c"}', values: _x4 3x56 }
+      - { series: 'blixard_vm_fence_kills_total{vm="db", instance="c"}', values: _x4 1x56 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="BlixardVmSuspended", vm="db", host="b"}', value: 1 }
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="BlixardVmFenced", vm="db"}', value: 1 }
+      - expr: *firing
+        eval_time: 40m
+        exp_samples: []

@@ -126,10 +126,8 @@ class Ledger:
         while True:
             for listener in select.select(list(listeners), [], [])[0]:
                 run = Run(listeners[listener], listener.accept()[0])
-                if self.runs and self.runs[-1].is_alive():
-                    self._fault(f"two writers: it started on {run.host} while it was running on {self.runs[-1].host}")
-                    continue
-                if serving:
+                # A run that is still alive may be suspended. Its next acknowledgement is a fault.
+                if serving and not self.runs[-1].is_alive():
                     serving.join()  # its last acknowledgement may be unread
                     self.runs[-1].connection.close()
                 with self._changed:
@@ -169,6 +167,9 @@ class Ledger:
             self._fault(f"on {run.host}, the write of record {batch[0]} failed: {os.strerror(error)}")
             return
         with self._changed:
+            if run is not self.runs[-1]:
+                self._fault(f"two writers: it started on {self.runs[-1].host} while it was running on {run.host}")
+                return
             self._records.acknowledge(batch)
             self._longest_stall = max(self._longest_stall, now() - sent)
             run.first_write = run.first_write or now()

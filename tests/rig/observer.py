@@ -1,9 +1,9 @@
-"""Sees every microVM live and die, from outside of the hosts: no instance may live twice at once.
+"""Sees from outside the hosts when each hypervisor executes: no instance may execute in two of them.
 
-Each runner's hypervisor connects to a socket of this observer, of its instance and of the host that it is on, before its
-guest does anything. Nobody writes to that connection. It lasts exactly as long as the hypervisor's process, whatever
-becomes of systemd, the agent, the fence and the network: a paused one still has it, and the kernel ends it with a killed
-one. What it can't see is a guest that a runner did not start.
+Before its guest starts, each hypervisor connects a monitor to this observer's socket for its instance and host. The
+connection lasts exactly as long as the process, whatever becomes of systemd, the agent, the fence and the network. The
+observer keeps sending requests. A suspended hypervisor has one waiting, and responds as soon as it executes again. A guest
+that no runner has started is not seen.
 
 All times are the machine's CLOCK_BOOTTIME when the observer noticed, which is some milliseconds late at most.
 """
@@ -14,12 +14,16 @@ import socket
 import threading
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from host import Host
 
 LIVES = "/opt/rig/lives"  # in every host: a socket per instance
+PROBE = b"{}\n"  # QEMU responds with an error
+PROBE_INTERVAL = 0.2
+SILENCE = 1  # seconds without a response, after which `executing` omits a hypervisor
 
 
 def now() -> float:
@@ -34,9 +38,13 @@ class Life:
     host: str
     begin: float
     end: float | None = None  # it lives
+    executed: float | None = None  # when it last did; None if only its lifetime is known
 
     def overlap(self, other: "Life") -> float:
-        """For how many seconds both lived; below 0: for how many neither did in between."""
+        """For how many seconds both executed; below 0: for how many neither did in between."""
+        earlier, _ = sorted((self, other), key=lambda life: life.begin)
+        if earlier.executed is not None:
+            return earlier.executed - max(self.begin, other.begin)
         ends = [life.end for life in (self, other) if life.end is not None]
         return min(ends, default=float("inf")) - max(self.begin, other.begin)
 
@@ -53,6 +61,7 @@ class Observer:
     def __init__(self, hosts: Iterable[Host], instances: Iterable[str]) -> None:
         self.lives: list[Life] = []
         self._forgotten = 0
+        self._answered: set[socket.socket] = set()
         self._began = now()
         self._events = selectors.DefaultSelector()
         names = sorted(instances)
@@ -73,22 +82,46 @@ class Observer:
 
     def _observe(self) -> None:
         os.setpriority(os.PRIO_PROCESS, 0, -20)  # of this thread alone
+        probed = 0.0
         while True:
             # What ended comes first: what began only because of that is never taken for an overlap.
-            for key, _ in sorted(self._events.select(), key=lambda event: not isinstance(event[0].data, Life)):
+            for key, _ in sorted(self._events.select(PROBE_INTERVAL), key=lambda event: not isinstance(event[0].data, Life)):
                 connection = key.fileobj
                 assert isinstance(connection, socket.socket)
-                if not isinstance(key.data, Life):
-                    life = Life(*key.data, begin=now())
-                    self.lives.append(life)
-                    self._events.register(connection.accept()[0], selectors.EVENT_READ, life)
-                elif not connection.recv(1):
-                    key.data.end = now()
-                    self._events.unregister(connection)
-                    connection.close()
+                if isinstance(key.data, Life):
+                    self._receive(connection, key.data)
+                    continue
+                begin = now()
+                life = Life(*key.data, begin=begin, executed=begin)
+                self.lives.append(life)
+                connection = connection.accept()[0]
+                self._events.register(connection, selectors.EVENT_READ, life)
+                self._answered.add(connection)
+                probed = 0.0  # an earlier life must not execute from now on
+            if now() - probed >= PROBE_INTERVAL:
+                probed = now()
+                while self._answered:
+                    with suppress(OSError):  # it has just exited
+                        self._answered.pop().send(PROBE)
+
+    def _receive(self, connection: socket.socket, life: Life) -> None:
+        with suppress(ConnectionResetError):  # it has exited with an unread request
+            if connection.recv(1 << 16):
+                life.executed = now()
+                self._answered.add(connection)
+                return
+        life.end = now()
+        self._answered.discard(connection)
+        self._events.unregister(connection)
+        connection.close()
+
+    def executing(self, instance: str) -> list[str]:
+        """Returns the hosts on which it has just executed."""
+        recent = [life for life in self.lives if life.end is None and now() - (life.executed or 0) < SILENCE]
+        return [life.host for life in recent if life.instance == instance]
 
     def living(self, instance: str) -> list[str]:
-        """The hosts on which it lives now."""
+        """The hosts on which its process exists now, even if suspended."""
         return [life.host for life in self.lives if life.instance == instance and life.end is None]
 
     def began(self, instance: str) -> float:

@@ -74,16 +74,21 @@ class Guests(unittest.TestCase):
         guest.connect(str(self.directory / "lives/ledger-0.ledger"))
         return guest
 
-    def write_one_batch(self, result: int) -> socket.socket:
+    def receive_one_batch(self) -> socket.socket:
         guest = self.connect()
         guest.sendall(bytes(4 * SLOTS))
         guest.recv(8 * BATCH, socket.MSG_WAITALL)
+        return guest
+
+    def write_one_batch(self, result: int) -> socket.socket:
+        guest = self.receive_one_batch()
         guest.sendall(struct.pack("<I", result))
         return guest
 
     def test_two_writers_are_a_fault(self) -> None:
-        self.write_one_batch(0)
-        self.connect()
+        first = self.receive_one_batch()
+        self.receive_one_batch()
+        first.sendall(struct.pack("<I", 0))
         self.assertRaisesRegex(AssertionError, "two writers", self.ledger.wait_for_writes)
 
     def test_a_failed_write_is_a_fault(self) -> None:

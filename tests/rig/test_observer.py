@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import store  # noqa: F401 (prelude is found through it)
-from observer import Life, Observer, overlaps
+from observer import PROBE, Life, Observer, overlaps
 from prelude import wait_for
 
 
@@ -66,11 +66,14 @@ class Connections(unittest.TestCase):
         self.wait_for_lives("beta")
         self.observer.check()
 
-    def test_a_second_copy_fails_the_check_until_it_is_forgotten(self) -> None:
-        self.begin(0, "web-0")
-        self.wait_for_lives("alpha")
+    def test_a_second_copy_fails_the_check_once_the_first_executes_and_until_it_is_forgotten(self) -> None:
+        first = self.begin(0, "web-0")
+        self.assertEqual(first.recv(100), PROBE)
         self.begin(1, "web-0")
         self.wait_for_lives("alpha", "beta")
+        self.observer.check()
+        first.send(b"response")
+        self.assertEqual(first.recv(100), PROBE)
         with self.assertRaisesRegex(AssertionError, "web-0: on alpha from .* until now, and on beta from"):
             self.observer.check()
         self.observer.forget()

@@ -27,7 +27,7 @@ BOOTING = {"a_guest_keeps_its_small_files": 3, "a_running_vms_volumes_are_backed
            "a_replicated_vm_survives_its_host": 3, "no_acknowledged_write_is_lost": 4,
            "a_guest_migrates_live": 2, "a_guest_migrates_with_its_storage": 2, "no_migration_runs_a_guest_twice": 2,
            "a_replicated_vm_stays_protected": 2, "a_migrated_guest_keeps_its_setup": 2,
-           "the_docs_examples_run": 2, "the_page_shows_300_hosts": 4}
+           "no_suspended_guest_runs_twice": 3, "the_docs_examples_run": 2, "the_page_shows_300_hosts": 4}
 # Guests and their hosts share the CPUs: 2 guests per CPU leave a third of the time idle, and 3.5 leave a tenth.
 GUESTS_AT_ONCE = int(os.environ.get("BLIXARD_GUESTS", 3 * (os.cpu_count() or 1)))
 # Many scenarios only wait for leases to expire. One more may start after each interval in which the CPUs were this idle.

@@ -102,7 +102,7 @@ impl Host {
         match fence::send_request(&fence::socket_path(&self.dir.join("run")), &FenceRequest::Status) {
             Ok(FenceReply::Status(status)) => match status.stage {
                 Stage::Armed { deadline, .. } => deadline,
-                Stage::Clearing | Stage::Unable(_) | Stage::Idle { .. } => None,
+                Stage::Clearing | Stage::Unable(_) | Stage::Idle { .. } | Stage::Suspended { .. } => None,
             },
             _ => None,
         }

@@ -10,11 +10,12 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
+use crate::fence::Suspension;
 use crate::format::{self, Unreadable};
 use crate::manifest::{LiveMode, Manifest, VmSpec};
 use crate::migration;
 use crate::replication::{CopyReport, StandbyDecision};
-use crate::state::{Downtime, SchedulingDecision};
+use crate::state::{Downtime, SchedulingDecision, ShutdownStep};
 use crate::types::{
     Address, Attempt, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId,
     NodeRole, Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
@@ -413,6 +414,22 @@ pub enum Command {
     /// Lets failback and rebalancing move an instance again, because its last move was not a user's choice of host.
     ForgetChosenNode {
         instance: InstanceId,
+    },
+    /// Reports a suspension that has ended, from the node's fence.
+    ReportSuspension {
+        node: NodeId,
+        suspension: Suspension,
+    },
+    /// Starts a shutdown of the cluster. The hosts power off after `timeout_seconds` at the latest.
+    BeginShutdown {
+        timeout_seconds: u32,
+    },
+    /// Cancels a shutdown, so that the instances start again.
+    CancelShutdown,
+    /// Decision: advances the shutdown that was requested at `began`.
+    StepShutdown {
+        began: Timestamp,
+        step: ShutdownStep,
     },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]

@@ -1,18 +1,23 @@
-//! The fence's state machine: which instances may start, and when all of them are killed. The fence process in
-//! `agent/host/src/fence` performs the IO.
+//! The fence's state machine: which instances may start, and when all of them are suspended, resumed or killed. The
+//! fence process in `agent/host/src/fence` performs the IO.
 //!
 //! ```text
 //!   start ─▶ Clearing ── nothing runs, seen twice ──▶ Idle{nonce} ── Arm{nonce, epoch} ──▶ Armed{epoch, D}
-//!               ▲                     │  ▲                                                    │
-//!               │   prerequisite lost ▼  │ restored                                           │
-//!               │                    Unable                                                   │
-//!               └─────────────────────────── deadline D passed, or End request ───────────────┘
+//!               ▲                     │  ▲                                                    │  ▲
+//!               │   prerequisite lost ▼  │ restored                                  D passed ▼  │ Renewed
+//!               │                    Unable                                                Suspended
+//!               └──────────── the limit (which may be zero), Denied, unsynced writes, or End ─┘
 //! ```
 //!
 //! * The fence generates a **nonce** after it has twice observed its slice empty, and is armed with an epoch for that
 //!   nonce. So once the cluster has accepted the nonce, nothing of an older epoch runs on this host.
-//! * The **lease** counts from the time its renewal was sent, on a clock that keeps running during suspend. Its expiry
-//!   also ends the epoch: the fence refuses all starts, kills the slice's cgroup, and generates a new nonce.
+//! * The **lease** counts from the time its renewal was sent, on a clock that keeps running while the host sleeps.
+//!   At its expiry the fence refuses all starts and freezes the instances. Those that do not freeze in time are killed.
+//! * Only a renewal of the same epoch whose lease is still ahead **resumes** them. It proves what any renewal proves:
+//!   the cluster has not fenced the host, and cannot before the new deadline. Every other end of a suspension kills
+//!   the instances while they are frozen, and ends the epoch.
+//! * **Keepalives** stop shortly after the expiry unless every instance is frozen or gone, so the watchdog resets the
+//!   host by the same time whether or not the fence suspends.
 //! * A **start** requires more than one second of lease, a generation that is placed here and not permanently stopped,
 //!   and a caller inside the cgroup that would be killed.
 //!
@@ -20,15 +25,19 @@
 //! nothing beyond the requests it has received, and refuses unknown requests.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
-
-use serde::{Deserialize, Serialize};
 
 use crate::types::{BootTime, Generation, InstanceId, LeaseTerms, Level, NodeEpoch, Nonce};
 
+mod protocol;
+mod suspension;
 #[cfg(test)]
 mod tests;
+
+pub use protocol::{FenceRefusal, FenceReply, FenceRequest, FenceStatus, Stage, Unable};
+pub use suspension::{
+    SUSPENSION_SINCE, SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy,
+};
 
 /// Maximum number of instances allowed at once: a status must fit in one packet.
 pub const MAX_ALLOWED: usize = 1024;
@@ -37,159 +46,11 @@ pub const MAX_INSTANCES: usize = 16_384;
 
 /// A start requires more than this much remaining lease time.
 const START_MARGIN: Duration = Duration::from_secs(1);
-/// Interval between checks that all killed processes are gone.
+/// Interval between checks that all processes are gone or frozen.
 const CLEARING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Watchdog keepalive interval of a fence that was never armed. Short enough for any device timeout that an earlier
 /// fence has set.
 const UNARMED_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
-
-/// A request to the fence. Only root can open the fence's socket.
-///
-/// A fence outlives upgrades of its clients, so existing variants never change and new ones are appended.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum FenceRequest {
-    Status,
-    /// The cluster has raised the node's epoch for this nonce.
-    Arm {
-        nonce: Nonce,
-        epoch: NodeEpoch,
-        terms: LeaseTerms,
-    },
-    /// The leader has granted the renewal that was sent at `sent`.
-    Renewed {
-        epoch: NodeEpoch,
-        sent: BootTime,
-    },
-    /// The instance is placed on this node.
-    Allow {
-        epoch: NodeEpoch,
-        instance: InstanceId,
-        generation: Generation,
-    },
-    /// Requests permission to start. The launcher sends this from inside the instance's unit, before it runs the VM.
-    Start {
-        instance: InstanceId,
-        generation: Generation,
-    },
-    /// Permanently stops this generation. The reply says whether any process of the instance remains. Once none does,
-    /// the stop may be reported to the cluster.
-    Stop {
-        instance: InstanceId,
-        generation: Generation,
-    },
-    /// Stops all instances, closes the watchdog device and exits.
-    End,
-    /// Requests the newest feature level that this fence supports. A level 1 fence does not know this request.
-    Level,
-    /// Asks whether this fence resets the host if writes to shared storage outlast its lease. A fence below level 7
-    /// does not know this request.
-    CanReset,
-}
-
-/// The fence's reply to a [`FenceRequest`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum FenceReply {
-    Done,
-    Status(FenceStatus),
-    Refused(FenceRefusal),
-    Level(Level),
-}
-
-/// Why a fence refuses a request.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-pub enum FenceRefusal {
-    #[error("this host's fence is not armed: the host has no lease; run `blixard status` for the cause")]
-    NotArmed,
-    #[error("the nonce is stale: arm this host's fence with the nonce from its current status")]
-    Nonce,
-    #[error("this host's fence is armed with epoch {armed}, not {requested}")]
-    Epoch {
-        armed: NodeEpoch,
-        // The running fence may be older than the agent, so the JSON name is fixed.
-        #[serde(rename = "asked")]
-        requested: NodeEpoch,
-    },
-    #[error("the renewal arrived too late: the lease has already expired")]
-    Late,
-    #[error("the renewal's timestamp is in the future: it was sent during another boot")]
-    Future,
-    #[error("the host's lease expires within a second: the instance starts when the lease is renewed")]
-    Ending,
-    #[error("generation {requested} is not placed on this host{}", now_allowed(*allowed))]
-    NotAllowed {
-        #[serde(rename = "asked")]
-        requested: Generation,
-        allowed: Option<Generation>,
-    },
-    #[error("generation {stopped} was stopped permanently: the instance may be running on another host")]
-    IsStopped { stopped: Generation },
-    #[error("an instance can be started only by its unit; run `systemctl start blixard-auto@NAME`")]
-    Outside,
-    #[error("processes of the instance are still running")]
-    Runs,
-    #[error(
-        "this host's fence has reached its limit of tracked instances; drain the host and restart \
-         blixard-fence.service"
-    )]
-    Full,
-    #[error("this host's fence is older than the agent and does not support the request; drain and reboot the host")]
-    Unknown,
-    #[error(transparent)]
-    Unable(#[from] Unable),
-    #[error("this host's fence has no watchdog device that keeps running if the fence crashes")]
-    NoWatchdog,
-}
-
-fn now_allowed(allowed: Option<Generation>) -> String {
-    allowed.map_or_else(String::new, |generation| format!(" (the placed generation is {generation})"))
-}
-
-/// Why a fence cannot be armed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-pub enum Unable {
-    #[error(
-        "this host is a virtual machine ({hypervisor}), and its clock may not advance while it is paused; set \
-         fence.allow_virtual_hosts if it is never paused"
-    )]
-    Virtual { hypervisor: String },
-    #[error("cannot use the watchdog device {device}: {reason}; set fence.watchdog to another device or to \"none\"")]
-    Watchdog { device: String, reason: String },
-    #[error("cannot kill processes by cgroup: {reason}; cgroup v2 and Linux 5.14 or newer are required")]
-    ControlGroups { reason: String },
-}
-
-/// The state that a fence reports.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FenceStatus {
-    pub stage: Stage,
-    /// The only generation of each instance that may start.
-    pub allowed: BTreeMap<InstanceId, Generation>,
-}
-
-/// The stage of the fence's state machine.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Stage {
-    /// The fence is killing the processes in its slice.
-    Clearing,
-    /// Nothing runs, and the fence cannot be armed.
-    Unable(Unable),
-    /// Nothing runs, and nothing starts until the fence is armed for this nonce.
-    Idle { nonce: Nonce },
-    /// Instances may run until `deadline`, which the first renewal sets. After one lease duration without a renewal,
-    /// the fence returns to `Clearing`.
-    Armed { epoch: NodeEpoch, terms: LeaseTerms, deadline: Option<BootTime> },
-}
-
-impl fmt::Display for Stage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Clearing => f.write_str("killing remaining processes"),
-            Self::Unable(unable) => write!(f, "cannot be armed: {unable}"),
-            Self::Idle { .. } => f.write_str("not armed"),
-            Self::Armed { epoch, terms, .. } => write!(f, "armed with epoch {epoch} ({terms})"),
-        }
-    }
-}
 
 /// The processes in the cgroup of an instance's unit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -199,6 +60,18 @@ pub enum CgroupState {
     Populated,
     /// The cgroup contains the caller.
     ContainsCaller,
+}
+
+/// The processes that the fence has admitted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SliceState {
+    /// All have exited.
+    Empty,
+    /// All are frozen or have exited, since the last [`Action::Freeze`].
+    Frozen,
+    Running,
+    /// Their writes may not have reached shared storage. Freezing does not hold those back.
+    Unsynced,
 }
 
 /// What the fence process must do next.
@@ -218,6 +91,10 @@ pub enum Action {
     Wait,
     /// Kill all processes in the slice.
     Kill,
+    /// Start freezing all processes in the slice. They are thawed only after a [`FenceRequest::Renewed`] has succeeded.
+    Freeze,
+    /// Kill the instances that are not frozen yet.
+    KillUnfrozen,
     /// Nothing runs: generate a nonce and pass it to [`Fence::ready`].
     GenerateNonce,
     /// Nothing runs or will start: close the watchdog device and exit.
@@ -232,6 +109,7 @@ pub struct Fence {
     stopped: BTreeMap<InstanceId, Generation>,
     /// The terms of the last arming. The watchdogs still use them.
     terms: Option<LeaseTerms>,
+    last_suspension: Option<Suspension>,
     is_exiting: bool,
 }
 
@@ -250,13 +128,44 @@ struct Armed {
     since: BootTime,
     deadline: Option<BootTime>,
     allowed: BTreeMap<InstanceId, Generation>,
+    suspension_limit: Duration,
+    /// `Some` while the lease is expired.
+    freezing: Option<Freezing>,
+}
+
+/// The progress of a suspension.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Freezing {
+    Due,
+    Requested,
+    Confirmed,
 }
 
 impl Armed {
-    /// Returns the lease's expiry or, before the first renewal, the deadline for that renewal. The epoch cannot be
-    /// renewed after this time.
+    fn suspended_until(&self) -> BootTime {
+        self.expiry().after(self.suspension_limit)
+    }
+
+    /// Returns the lease's expiry or, before the first renewal, the deadline for that renewal.
     fn expiry(&self) -> BootTime {
         self.deadline.unwrap_or_else(|| self.since.after(self.terms.lease()))
+    }
+
+    /// Returns the next step of a suspension. `period` is the time of the next keepalive.
+    fn suspend(&mut self, now: BootTime, slice: SliceState, period: BootTime) -> FenceStep {
+        let is_in_time = now < self.expiry().after(self.terms.keepalive_window());
+        let poll = now.after(CLEARING_POLL_INTERVAL);
+        if self.freezing == Some(Freezing::Due) {
+            self.freezing = Some(Freezing::Requested);
+            return FenceStep { action: Action::Freeze, pet: is_in_time, wake: poll };
+        }
+        // Later processes in the slice were not admitted: they are refused starts and systemd's cleanups.
+        if self.freezing == Some(Freezing::Confirmed) || matches!(slice, SliceState::Frozen | SliceState::Empty) {
+            self.freezing = Some(Freezing::Confirmed);
+            return FenceStep { action: Action::Wait, pet: true, wake: period.min(self.suspended_until()) };
+        }
+        let action = if is_in_time { Action::Wait } else { Action::KillUnfrozen };
+        FenceStep { action, pet: is_in_time, wake: poll }
     }
 }
 
@@ -280,7 +189,10 @@ impl Fence {
         let done = match request {
             FenceRequest::Status => return FenceReply::Status(self.status()),
             FenceRequest::Level => return FenceReply::Level(Level::NEWEST),
+            FenceRequest::LastSuspension => return FenceReply::LastSuspension(self.last_suspension.clone()),
             FenceRequest::CanReset => Ok(()),
+            FenceRequest::LimitSuspension { epoch, seconds } => self.limit_suspension(*epoch, *seconds),
+            FenceRequest::Denied { epoch } => self.deny(now, *epoch),
             FenceRequest::Arm { nonce, epoch, terms } => self.arm(now, *nonce, *epoch, *terms),
             FenceRequest::Renewed { epoch, sent } => self.renew(now, *epoch, *sent),
             FenceRequest::Allow { epoch, instance, generation } => self.allow(*epoch, instance, *generation),
@@ -295,10 +207,12 @@ impl Fence {
     }
 
     /// Returns the next step. Call this after every request and at the previous step's `wake` time.
-    ///
-    /// `is_empty` is whether all admitted processes have exited, and none of their writes still waits for shared storage.
-    pub fn tick(&mut self, now: BootTime, is_empty: bool) -> FenceStep {
+    pub fn tick(&mut self, now: BootTime, slice: SliceState) -> FenceStep {
         self.expire(now);
+        if slice == SliceState::Unsynced && self.is_suspended() {
+            self.end_epoch(now, SuspensionOutcome::UnsyncedWrites);
+        }
+        let is_empty = slice == SliceState::Empty;
         let period = now.after(self.keepalive_interval());
         match &mut self.phase {
             Phase::Clearing { seen_empty, pet_until } => {
@@ -313,6 +227,7 @@ impl Fence {
                 FenceStep { action, pet, wake: now.after(CLEARING_POLL_INTERVAL) }
             }
             Phase::Unable(_) if is_empty => FenceStep { action: Action::GenerateNonce, pet: true, wake: period },
+            Phase::Armed(armed) if armed.freezing.is_some() => armed.suspend(now, slice, period),
             Phase::Armed(armed) => FenceStep { action: Action::Wait, pet: true, wake: period.min(armed.expiry()) },
             Phase::Unable(_) | Phase::Idle { .. } => FenceStep { action: Action::Wait, pet: true, wake: period },
         }
@@ -329,6 +244,13 @@ impl Fence {
         };
     }
 
+    /// Records what has become of the instances in the current suspension.
+    pub fn record_instances(&mut self, instances: &SuspendedInstances) {
+        if let Some(suspension) = self.current_suspension() {
+            suspension.instances.clone_from(instances);
+        }
+    }
+
     pub fn status(&self) -> FenceStatus {
         let allowed = match &self.phase {
             Phase::Armed(armed) => armed.allowed.clone(),
@@ -342,6 +264,9 @@ impl Fence {
             Phase::Clearing { .. } => Stage::Clearing,
             Phase::Unable(unable) => Stage::Unable(unable.clone()),
             Phase::Idle { nonce } => Stage::Idle { nonce: *nonce },
+            Phase::Armed(armed) if armed.freezing.is_some() => {
+                Stage::Suspended { epoch: armed.epoch, terms: armed.terms, until: armed.suspended_until() }
+            }
             Phase::Armed(Armed { epoch, terms, deadline, .. }) => {
                 Stage::Armed { epoch: *epoch, terms: *terms, deadline: *deadline }
             }
@@ -364,8 +289,15 @@ impl Fence {
     fn arm(&mut self, now: BootTime, nonce: Nonce, epoch: NodeEpoch, terms: LeaseTerms) -> Result<(), FenceRefusal> {
         match &self.phase {
             Phase::Idle { nonce: generated } if *generated == nonce => {
-                let allowed = BTreeMap::new();
-                self.phase = Phase::Armed(Armed { epoch, terms, since: now, deadline: None, allowed });
+                self.phase = Phase::Armed(Armed {
+                    epoch,
+                    terms,
+                    since: now,
+                    deadline: None,
+                    allowed: BTreeMap::new(),
+                    suspension_limit: Duration::ZERO,
+                    freezing: None,
+                });
                 self.terms = Some(terms);
                 Ok(())
             }
@@ -384,6 +316,27 @@ impl Fence {
             return Err(FenceRefusal::Late);
         }
         armed.deadline = armed.deadline.max(Some(deadline));
+        armed.freezing = None;
+        self.record_outcome(now, SuspensionOutcome::Resumed);
+        Ok(())
+    }
+
+    fn limit_suspension(&mut self, epoch: NodeEpoch, seconds: u32) -> Result<(), FenceRefusal> {
+        let armed = self.armed_with(epoch)?;
+        armed.suspension_limit = Duration::from_secs(seconds.into());
+        let until = armed.suspended_until();
+        if let Some(suspension) = self.current_suspension() {
+            suspension.until = until;
+        }
+        Ok(())
+    }
+
+    /// Instances that still have a lease keep it, because a leader may deny an epoch that it has yet to apply.
+    fn deny(&mut self, now: BootTime, epoch: NodeEpoch) -> Result<(), FenceRefusal> {
+        self.armed_with(epoch)?;
+        if self.is_suspended() {
+            self.end_epoch(now, SuspensionOutcome::EpochEnded);
+        }
         Ok(())
     }
 
@@ -457,24 +410,57 @@ impl Fence {
     fn end(&mut self, now: BootTime) {
         self.is_exiting = true;
         if !matches!(self.phase, Phase::Clearing { .. }) {
-            self.clear(now);
+            self.end_epoch(now, SuspensionOutcome::EpochEnded);
         }
     }
 
-    /// Ends the epoch if its lease has expired. The fence must then be armed with a new epoch.
+    /// Begins a suspension if the lease has expired, and ends the epoch if the instances may not stay suspended.
     fn expire(&mut self, now: BootTime) {
-        if let Phase::Armed(armed) = &self.phase
-            && armed.expiry() <= now
-        {
-            self.clear(armed.expiry());
+        let Phase::Armed(armed) = &mut self.phase else { return };
+        let since = armed.expiry();
+        if now < since {
+            return;
+        }
+        let until = armed.suspended_until();
+        if now >= until || armed.deadline.is_none() {
+            self.end_epoch(now, SuspensionOutcome::TimedOut);
+        } else if armed.freezing.is_none() {
+            armed.freezing = Some(Freezing::Due);
+            let id = SuspensionId { epoch: armed.epoch, since };
+            self.last_suspension =
+                Some(Suspension { id, instances: SuspendedInstances::default(), until, outcome: None });
         }
     }
 
-    /// Starts killing all instances. Watchdog keepalives continue for a short time after `since`, so the host is reset
-    /// in time if a process does not die.
-    fn clear(&mut self, since: BootTime) {
+    /// Starts killing all instances. The fence must then be armed with a new epoch.
+    ///
+    /// Watchdog keepalives continue for a short time, so the host is reset in time if a process does not die. That time
+    /// counts from the lease's expiry, unless nothing has executed since.
+    fn end_epoch(&mut self, now: BootTime, outcome: SuspensionOutcome) {
+        let is_harmless = outcome != SuspensionOutcome::UnsyncedWrites;
+        let since = match &self.phase {
+            Phase::Armed(armed) if armed.freezing == Some(Freezing::Confirmed) && is_harmless => now,
+            Phase::Armed(armed) => now.min(armed.expiry()),
+            Phase::Clearing { .. } | Phase::Unable(_) | Phase::Idle { .. } => now,
+        };
         let keepalive_window = self.terms.map_or(Duration::ZERO, LeaseTerms::keepalive_window);
         self.phase = Phase::Clearing { seen_empty: false, pet_until: since.after(keepalive_window) };
+        self.record_outcome(now, outcome);
+    }
+
+    fn is_suspended(&self) -> bool {
+        matches!(&self.phase, Phase::Armed(armed) if armed.freezing.is_some())
+    }
+
+    fn current_suspension(&mut self) -> Option<&mut Suspension> {
+        self.last_suspension.as_mut().filter(|suspension| suspension.outcome.is_none())
+    }
+
+    fn record_outcome(&mut self, now: BootTime, outcome: SuspensionOutcome) {
+        if let Some(suspension) = self.current_suspension() {
+            suspension.until = now;
+            suspension.outcome = Some(outcome);
+        }
     }
 
     /// Returns the keepalive interval: a third of the fence's watchdog timeout.

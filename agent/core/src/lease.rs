@@ -30,7 +30,8 @@
 //! Failover is **frozen** while more than a third of the nodes that are reachable or hold a lease are unreachable at
 //! once, because a network failure is then the more likely cause. It resumes when the nodes return or an operator
 //! resumes it. A node counts as unreachable after one lease duration without a renewal. So this check precedes the end
-//! of every epoch, however short the leases are.
+//! of every epoch, however short the leases are. When enough nodes have returned, the others get a few seconds to renew
+//! their leases, because their instances may be suspended.
 //!
 //! `core/tests/fencing` simulates the protocol with the real state, fences, leases, `reconcile` and `schedule`, under
 //! clock drift, pauses, restarts, leader changes and new cluster epochs. Each rule has a scenario and a mutation that
@@ -41,5 +42,5 @@ mod liveness;
 pub mod margin;
 pub mod renewal;
 
-pub use grants::{Grants, RenewalError, failover_wait, freeze_decision, is_frozen_without};
+pub use grants::{Grants, RenewalError, failover_wait, freeze_decision, is_frozen_without, uses_shared_storage};
 pub use liveness::Liveness;

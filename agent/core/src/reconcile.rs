@@ -28,7 +28,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
     let (mut stops, mut starts) = (Vec::new(), Vec::new());
     let may_start = |placement: &Placement| state.absent().is_empty() && is_in_armed_epoch(placement, observed);
     let stop = |change, reason| UnitAction { change, reason };
-    for (id, vm) in &observed.vms {
+    for (id, vm) in observed.vms.iter().filter(|(id, _)| !may_resume(node, state, id, observed)) {
         match migrations::verdict(node, state, id, observed) {
             Verdict::Unaffected => {}
             Verdict::Keep => continue,
@@ -59,7 +59,11 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
             stops.push(stop(UnitChange::StopTask(*id), Reason::TaskOver));
         }
     }
-    let is_blocked = |id| observed.disk_faults.contains_key(id) || migrations::is_held(state, id, observed);
+    let is_blocked = |id| {
+        observed.disk_faults.contains_key(id)
+            || observed.suspended.contains(id)
+            || migrations::is_held(state, id, observed)
+    };
     for (id, placement) in placements_here(node, state).filter(|(id, _)| !is_blocked(*id)) {
         let vm = observed.vms.get(id);
         let installed = vm.and_then(|vm| vm.installed.as_ref());
@@ -104,6 +108,12 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
     stops.append(&mut starts);
     stops.extend(migrations::receptions(node, state, observed));
     stops
+}
+
+/// Returns whether an instance is suspended and still placed here. A stop waits, so that its guest can shut down.
+fn may_resume(node: NodeId, state: &State, id: &InstanceId, observed: &Observed) -> bool {
+    let placement = state.instances().get(id).and_then(|instance| instance.placement.as_ref());
+    observed.suspended.contains(id) && placement.is_some_and(|placement| placement.node == node)
 }
 
 /// Returns whether the guest should switch to another runner's system by live update, and has not failed to do so.
@@ -238,6 +248,10 @@ pub fn report(
         let is_earlier = attempts.failed_generations.get(id).is_some_and(|failed| *failed != placement.unit.generation);
         let message = if is_earlier { String::new() } else { attempts.failure(&name) };
         if (placement.stopping && attempts.in_progress.contains(&name)) || observed.holds.contains_key(id) {
+            return None;
+        }
+        if observed.suspended.contains(id) {
+            // It has resumed or is gone by the time that a report could be committed.
             return None;
         }
         if placement.stopping && !is_in_armed_epoch(placement, observed) {

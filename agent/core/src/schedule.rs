@@ -41,6 +41,7 @@ pub mod reboots;
 mod relocation;
 mod reserve;
 mod rollouts;
+pub mod shutdown;
 mod spread;
 mod standbys;
 mod start_order;

@@ -13,6 +13,7 @@ use sessions::SessionLookup;
 use crate::command::{
     Command, CommandResponse, Entry, NewNode, NodeInfo, Reply, RunnersDigest, SavedFiles, User, VolumeDirectory,
 };
+use crate::fence::SuspensionId;
 use crate::format;
 use crate::manifest::{ClusterSettings, DeclaredNode, LiveMode, VmSpec};
 use crate::refusal::Refusal;
@@ -44,6 +45,7 @@ pub use cluster::downtime::{ACCEPTED_DOWNTIME_SINCE, Downtime};
 pub use cluster::epoch::{Absence, BeginEpochError, EpochOrigin, InitialNode};
 pub use cluster::lease::{Arming, EpochPhase, FailoverState, Lease, ManualFailoverReason};
 pub use cluster::reboots::RollingReboot;
+pub use cluster::shutdown::{Shutdown, ShutdownPhase, ShutdownStep};
 pub use cluster::tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
 pub use cluster::users::{CredentialHash, MAX_USERS};
 pub use events::{
@@ -57,6 +59,7 @@ pub use storage::shared::STORAGE_IDS_SINCE;
 pub use storage::volumes::{MAX_DIRECTORIES, MOVE_TO_COPY_SINCE, VolumeLocation, Volumes};
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
+pub use workload::fencing::FencingRecord;
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, TRANSIT_SINCE, Transit};
 pub use workload::manifest_contents::MANIFEST_PARTS_SINCE;
 pub use workload::manifests::{ManifestRecord, PendingManifest, StoredManifest};
@@ -143,6 +146,8 @@ pub struct Cluster {
     /// The identity of the shared storage on which the first VM that needed each mount point was placed.
     #[serde(default, with = "crate::format::since_8")]
     pub storage_ids: BTreeMap<String, Hash>,
+    #[serde(default, with = "crate::format::since_8")]
+    pub shutdown: Option<Shutdown>,
 }
 
 /// The last id allocated of each kind. Ids start at 1 and are never reused.
@@ -196,6 +201,9 @@ pub struct Node {
     /// Whether the node's current or next drain migrates guests live.
     #[serde(default, with = "format::since_7")]
     pub live_mode: LiveMode,
+    /// The last suspension that the node has reported.
+    #[serde(default, with = "format::since_8")]
+    pub last_suspension: Option<SuspensionId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -325,6 +333,7 @@ impl State {
             failover_state: FailoverState::Enabled,
             listed_servers,
             storage_ids: BTreeMap::new(),
+            shutdown: None,
         });
         self.dirty.cluster = true;
         self.admit(first, at)

@@ -250,6 +250,8 @@ pub struct Observed {
     pub crash_loops: BTreeMap<InstanceId, CrashLoop>,
     /// The instances whose guests are paused.
     pub paused: BTreeSet<InstanceId>,
+    /// The paused instances that the fence has suspended.
+    pub suspended: BTreeSet<InstanceId>,
     /// The paused guests that wait for their disks.
     pub disk_faults: BTreeMap<InstanceId, DiskFault>,
     /// The instances that were killed as no longer alive, each with the symptom, until they run again.

@@ -46,6 +46,7 @@ mod prefetch;
 mod routing;
 mod runners;
 mod service;
+mod shutdown;
 mod snapshots;
 mod status;
 mod task_output;
@@ -124,6 +125,7 @@ pub struct Service {
     stage: watch::Receiver<Stage>,
     instances: Arc<OnceLock<Box<dyn Instances>>>,
     ports: watch::Sender<PortStatus>,
+    suspension: watch::Sender<Option<proto::Suspension>>,
     forced_stops: ForcedStops,
     volume_reports: watch::Sender<VolumeReports>,
     volume_job_added: Arc<Notify>,
@@ -153,7 +155,8 @@ impl Service {
         };
         let inner = proto::api_server::ApiServer::new(api);
         let limiter = concurrency::RequestLimiter::default();
-        Self { stage, instances, ports, forced_stops, volume_reports, volume_job_added, limiter, inner }
+        let suspension = watch::Sender::default();
+        Self { stage, instances, ports, suspension, forced_stops, volume_reports, volume_job_added, limiter, inner }
     }
 
     /// Returns the forced stops that this API has accepted, for the reconciler.

@@ -141,7 +141,7 @@ pub struct Tasks {
     pub group: String,
 }
 
-/// Settings of the fence, which stops this host's automatic-failover VMs when its lease expires.
+/// Settings of the fence, which suspends or kills this host's automatic-failover VMs when its lease expires.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Fence {
@@ -150,6 +150,9 @@ pub struct Fence {
     pub watchdog: Option<PathBuf>,
     /// Whether to run automatic-failover VMs even if this host is a virtual machine, which can be paused undetectably.
     pub allow_virtual_hosts: bool,
+    /// How long automatic VMs stay suspended without a lease before they are killed. Zero kills them at once.
+    #[serde(deserialize_with = "suspension_limit")]
+    pub max_suspend_seconds: u32,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -289,7 +292,7 @@ impl Default for Vms {
 
 impl Default for Fence {
     fn default() -> Self {
-        Self { watchdog: Some(PathBuf::from("/dev/watchdog")), allow_virtual_hosts: false }
+        Self { watchdog: Some(PathBuf::from("/dev/watchdog")), allow_virtual_hosts: false, max_suspend_seconds: 300 }
     }
 }
 
@@ -308,6 +311,14 @@ fn absolute<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Er
 
 fn absolute_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
     absolute(deserializer).map(Some)
+}
+
+fn suspension_limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    const MAX_SECONDS: u32 = 86_400;
+    match u32::deserialize(deserializer)? {
+        seconds @ ..=MAX_SECONDS => Ok(seconds),
+        seconds => Err(D::Error::custom(format!("{seconds} is more than the maximum of {MAX_SECONDS} (one day)"))),
+    }
 }
 
 fn device<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {

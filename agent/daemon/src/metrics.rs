@@ -69,6 +69,7 @@ async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
     let mut output = Scrape::default();
     host::agent(&mut output, name, own.as_ref(), usage.is_some() && cluster.is_some());
     host::copies(&mut output, name, &scraped.api.relay_statuses(&scraped.host));
+    host::suspension(&mut output, name, scraped.api.suspension().borrow().as_ref());
     if let Some(usage) = usage {
         host::usage(&mut output, name, &usage);
     }

@@ -29,8 +29,10 @@ pub mod liveness;
 pub mod manifest_offer;
 pub mod relay;
 pub mod saved_files;
+pub mod shutdown;
 pub mod start_order;
 mod start_timeout;
+pub mod suspension;
 #[cfg(feature = "next-level")]
 pub mod upgrade_probe;
 

@@ -69,6 +69,7 @@ pub async fn run<U: Units>(
     let mut supervisor = Supervisor { units, jobs: jobs.clone(), starting: BTreeSet::new(), starts: BTreeMap::new() };
     let (mut starting, mut sent, mut sent_at) = (JoinSet::new(), proto::VolumeReport::default(), Instant::now());
     let mut recording = JoinSet::new();
+    let mut suspension = api.suspension().subscribe();
     loop {
         let faults = DiskFaults::read(&run_dir);
         let gathered = handle.read(|state, _| {
@@ -84,6 +85,7 @@ pub async fn run<U: Units>(
         let observed = jobs.all();
         let mut report = report(config.name().as_str(), &run_dir, &observed, &findings);
         report.booted_runners = booted_runners;
+        report.suspension.clone_from(&suspension.borrow_and_update());
         report.problems.splice(..0, disk_problems);
         report.problems.extend(other_problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
         report.problems.truncate(MAX_ENTRIES);
@@ -104,6 +106,7 @@ pub async fn run<U: Units>(
         tokio::select! {
             Some(Ok((id, started))) = starting.join_next() => supervisor.record_start(&id, started),
             () = api.volume_job_added() => {}
+            Ok(()) = suspension.changed() => {}
             (Ok(()), ..) = select_all(other_problems.iter_mut().map(|problems| Box::pin(problems.changed()))) => {}
             () = copies::changed(&run_dir, &sent.copies, if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL }) => {}
         }

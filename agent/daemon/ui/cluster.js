@@ -76,7 +76,7 @@ const TONES = {};
 for (const [tone, words] of Object.entries({
   good: "running started ready back joined rejoined armed uncordoned updated in-sync",
   busy: "starting stopping restarted draining rebooting leaving updating returning held syncing",
-  bad: "pending failed unknown unready ended lost silent fenced dead frozen halted out-of-sync move-failed",
+  bad: "pending failed unknown unready suspended ended lost silent fenced dead frozen halted out-of-sync move-failed",
 })) {
   for (const word of words.split(" ")) TONES[word] = tone;
 }

@@ -46,7 +46,7 @@ function loss(shown, { moved, stranded, waiting, ends_quorum, outages = [], unkn
     return panel(
       title,
       "bad",
-      "The cluster loses quorum. No VM starts elsewhere, and all VMs with automatic failover stop.",
+      "The cluster loses quorum. No VM starts elsewhere, and all VMs with automatic failover are suspended or killed.",
     );
   }
   if (moved.length + stranded.length + waiting.length === 0) return null;

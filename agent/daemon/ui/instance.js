@@ -25,6 +25,7 @@ const HEALTH = {
   running: "running, no failing checks",
   starting: "not ready yet",
   unready: "running, but the guest is not responding",
+  suspended: "suspended, because the host has no lease",
   unknown: "unknown, because the host is unreachable",
 };
 

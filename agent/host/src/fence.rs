@@ -1,10 +1,10 @@
-//! The fence: a process that stops every automatic-failover instance on this host when the node's lease expires. It
-//! does not depend on the agent, the network or PID 1. Its rules are in `blixard_core::fence`.
+//! The fence: a process that suspends or kills every automatic-failover instance on this host when the node's lease
+//! expires. It does not depend on the agent, the network or PID 1. Its rules are in `blixard_core::fence`.
 //!
 //! ```text
 //!   agent ── Arm, Renewed, Allow, Stop ─────▶ fence.sock ◀── Start ── launcher, in each instance's unit
 //!                                                 │
-//!   CLOCK_BOOTTIME ──────────────────────────▶  Fence  ──▶ cgroup.kill of blixard-fenced.slice
+//!   CLOCK_BOOTTIME ──────────────────────────▶  Fence  ──▶ cgroup.freeze and cgroup.kill in blixard-fenced.slice
 //!                                                 └──────▶ keep-alives: to the watchdog device and to PID 1
 //! ```
 //!
@@ -28,6 +28,7 @@
 //! virtual and the configuration does not allow that. The fence's status reports the reason. A NixOS switch never
 //! restarts the fence, so it may be older than the agent: request types may only be added.
 
+mod freezer;
 mod priority;
 mod process;
 mod slice;
@@ -43,6 +44,7 @@ use std::time::Duration;
 use blixard_core::fence::{FenceRefusal, FenceReply, FenceRequest, Unable};
 use blixard_core::types::{BootTime, Failover};
 use blixard_sys::boot_time::now;
+pub use freezer::{can_freeze_kvm, is_suspended, wait_while_suspended};
 use process::FenceProcess;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;

@@ -293,7 +293,7 @@ fn request_fence_permission(run_dir: &RunDir, id: &InstanceId, generation: Gener
     match send_request(&run_dir.fence(), &FenceRequest::Start { instance: id.clone(), generation }) {
         Ok(FenceReply::Done) => Ok(()),
         Ok(FenceReply::Refused(source)) => Err(RefusedStart::Fenced { name: name(), source }),
-        Ok(FenceReply::Status(_) | FenceReply::Level(_)) => {
+        Ok(FenceReply::Status(_) | FenceReply::Level(_) | FenceReply::LastSuspension(_)) => {
             Err(RefusedStart::Fenced { name: name(), source: fence::FenceRefusal::Unknown })
         }
         Err(source) => Err(RefusedStart::FenceUnreachable { name: name(), source }),

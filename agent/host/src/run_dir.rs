@@ -94,6 +94,10 @@ impl RunDir {
     pub fn fence(&self) -> PathBuf {
         crate::fence::socket_path(&self.0)
     }
+    /// Exists once the agent has requested this host's power-off for a shutdown of the cluster.
+    pub fn cluster_shutdown(&self) -> PathBuf {
+        self.0.join("cluster-shutdown")
+    }
     /// The console service's socket.
     pub fn consoles(&self) -> PathBuf {
         self.0.join("consoles.sock")

@@ -241,7 +241,10 @@ impl<N: NixStore> Systemd<N> {
                 Err(error) => return Err(error),
             }
         }
-        self.services.request_shutdown(&unit, instance, |phase| phase != UnitPhase::Inactive).await?;
+        // A suspended guest cannot shut down, and must not resume for that.
+        if !fence::is_suspended(instance) {
+            self.services.request_shutdown(&unit, instance, |phase| phase != UnitPhase::Inactive).await?;
+        }
         self.stop_unit_of(instance, &unit, stop).await
     }
 
@@ -489,6 +492,11 @@ impl<N: NixStore> Units for Systemd<N> {
     async fn reboot(&self) -> Result<(), UnitsError> {
         let result = self.services.bus.begin_job("StartUnit", &("reboot.target", "replace-irreversibly")).await;
         result.map(drop).map_err(|source| UnitsError::Reboot { source })
+    }
+
+    async fn power_off_host(&self) -> Result<(), UnitsError> {
+        let result = self.services.bus.begin_job("StartUnit", &("poweroff.target", "replace-irreversibly")).await;
+        result.map(drop).map_err(|source| UnitsError::PowerOffHost { source })
     }
 
     fn changes(&self) -> watch::Receiver<u64> {

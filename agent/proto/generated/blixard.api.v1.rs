@@ -33,6 +33,9 @@ pub struct StatusReply {
     /// Absent from agents of feature level 6 or lower.
     #[prost(message, optional, tag = "10")]
     pub survival: ::core::option::Option<Survival>,
+    /// The phase of the cluster's shutdown: stopping, powering-off or starting. Empty if there is none.
+    #[prost(string, tag = "11")]
+    pub shutdown: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -254,7 +257,7 @@ pub struct Instance {
     #[prost(uint32, tag = "3")]
     #[serde(skip)]
     pub replica: u32,
-    /// pending, starting, unready, running, paused, stopping, stopped, failed or unknown.
+    /// pending, starting, unready, running, paused, suspended, stopping, stopped, failed or unknown.
     #[prost(string, tag = "4")]
     pub state: ::prost::alloc::string::String,
     /// Name of the node. Empty while the instance is not placed.
@@ -325,6 +328,14 @@ pub struct Instance {
     /// The standby that `standby` is replacing. It stays in sync until `standby` is. Absent otherwise.
     #[prost(message, optional, tag = "26")]
     pub previous_standby: ::core::option::Option<Standby>,
+    /// How often the instance was suspended, and how often killed, because its host had lost its lease.
+    #[prost(uint32, tag = "27")]
+    pub suspensions: u32,
+    #[prost(uint32, tag = "28")]
+    pub fence_kills: u32,
+    /// When a suspended instance is killed unless its host's lease is renewed, as Unix time in milliseconds. Otherwise 0.
+    #[prost(uint64, tag = "29")]
+    pub suspended_until: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -817,6 +828,21 @@ pub struct ConfirmDeadReply {
     pub index: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShutDownClusterRequest {
+    /// The time after which the hosts power off even if instances are still running. From 1 to 86400.
+    #[prost(uint32, tag = "1")]
+    pub timeout_seconds: u32,
+    /// Cancels the shutdown in progress instead.
+    #[prost(bool, tag = "2")]
+    pub cancel: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShutDownClusterReply {
+    /// Log index of the change.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResumeTakeoverRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResumeTakeoverReply {
@@ -1067,6 +1093,19 @@ pub struct VolumeReport {
     pub set_aside: ::prost::alloc::vec::Vec<SetAsideCopy>,
     #[prost(message, repeated, tag = "6")]
     pub booted_runners: ::prost::alloc::vec::Vec<BootedRunner>,
+    /// Absent unless the host's fence has suspended instances.
+    #[prost(message, optional, tag = "7")]
+    pub suspension: ::core::option::Option<Suspension>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Suspension {
+    #[prost(string, repeated, tag = "1")]
+    pub instances: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// When the lease expired, and when the instances are killed, as Unix time in milliseconds on the host's clock.
+    #[prost(uint64, tag = "2")]
+    pub since: u64,
+    #[prost(uint64, tag = "3")]
+    pub until: u64,
 }
 /// The runner that an updated guest's hypervisor was started from. The cluster's state does not show a restart.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2837,6 +2876,31 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ResumeTakeover"));
             self.inner.unary(req, path, codec).await
         }
+        /// Stops all instances and powers all hosts off, or cancels that. The instances start again when the hosts boot.
+        pub async fn shut_down_cluster(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShutDownClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ShutDownClusterReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ShutDownCluster",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ShutDownCluster"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Creates a token with which one host can join.
         pub async fn create_token(
             &mut self,
@@ -3931,6 +3995,14 @@ pub mod api_server {
             request: tonic::Request<super::ResumeTakeoverRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ResumeTakeoverReply>,
+            tonic::Status,
+        >;
+        /// Stops all instances and powers all hosts off, or cancels that. The instances start again when the hosts boot.
+        async fn shut_down_cluster(
+            &self,
+            request: tonic::Request<super::ShutDownClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ShutDownClusterReply>,
             tonic::Status,
         >;
         /// Creates a token with which one host can join.
@@ -5239,6 +5311,51 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ResumeTakeoverSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ShutDownCluster" => {
+                    #[allow(non_camel_case_types)]
+                    struct ShutDownClusterSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::ShutDownClusterRequest>
+                    for ShutDownClusterSvc<T> {
+                        type Response = super::ShutDownClusterReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ShutDownClusterRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::shut_down_cluster(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ShutDownClusterSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

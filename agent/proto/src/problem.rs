@@ -57,6 +57,7 @@ problem_codes! {
     NoRedundancy = "no-redundancy", Notice;
     FailoverWithoutHost = "failover-without-host", Notice;
     FailoverFrozen = "failover-frozen", Error;
+    ClusterShutdown = "cluster-shutdown", Error;
     RejoinPending = "rejoin-pending", Error;
     ServerLagging = "server-lagging", Error;
     ServerDiverged = "server-diverged", Error;
@@ -89,6 +90,8 @@ problem_codes! {
     InstanceDown = "instance-down", Error;
     InstanceDisconnected = "instance-disconnected", Error;
     InstanceCrashLoop = "instance-crash-loop", Error;
+    InstancesSuspended = "instances-suspended", Error;
+    InstanceFencedRepeatedly = "instance-fenced-repeatedly", Error;
     PlacementRuleViolated = "placement-rule-violated", Error;
     LivenessSuppressed = "liveness-suppressed", Error;
     LivenessPaused = "liveness-paused", Notice;

@@ -112,6 +112,7 @@ impl Rpc {
             Self::Move => (Some(Operator), Server, Unsafe, ByCommand),
             Self::ConfirmDead => (Some(Admin), Server, Unsafe, ByCommand),
             Self::ResumeTakeover => (Some(Operator), AnyHost, Unsafe, ByCommand),
+            Self::ShutDownCluster => (Some(Admin), Server, Unsafe, ByCommand),
             Self::CreateToken => (Some(Admin), AnyHost, Unsafe, ByCommand),
             Self::ListTokens => (Some(Admin), Server, Safe, NotAudited),
             Self::RevokeToken => (Some(Admin), AnyHost, Unsafe, ByCommand),

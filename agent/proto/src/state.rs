@@ -80,6 +80,16 @@ states! {
 }
 
 states! {
+    /// The phase of a shutdown of the cluster.
+    ShutdownPhase {
+        Stopping => "stopping",
+        PoweringOff => "powering-off",
+        /// A host has booted, and the instances wait for the others.
+        Starting => "starting",
+    }
+}
+
+states! {
     /// A node's current role in the cluster, as opposed to the `NodeRole` that its configuration requests.
     MemberRole {
         Leader => "leader",

@@ -15,6 +15,7 @@ use tower::ServiceExt as _;
 
 use super::backup::{BackupArgs, RestoreArgs, backup, restore};
 use super::offline::{OfflineArgs, absent_hosts_warning, confirm, short_id};
+use super::shutdown::{ShutdownArgs, shutdown};
 use crate::client::lookup::get_status;
 use crate::client::{connect, connection};
 use crate::error::{CliError, CliResult};
@@ -35,12 +36,22 @@ Examples:
     },
     /// Resume failover after it was frozen because many hosts became unreachable
     ///
-    /// VMs on unreachable hosts fail over again. No VM runs twice, because an unreachable host stops its VMs when its
-    /// lease expires. The override lasts until fewer hosts are unreachable.
+    /// VMs on unreachable hosts fail over again. No VM runs twice, because an unreachable host suspends or kills its
+    /// VMs when its lease expires. The override lasts until fewer hosts are unreachable.
     #[command(after_long_help = "\
 Examples:
   blixard cluster resume")]
     Resume(WriteOptions),
+    /// Stop all guests, then power off all hosts
+    ///
+    /// Guests shut down in the reverse of their start order, and none is moved. When the hosts are powered on again, the
+    /// VMs start by themselves. The command requires a quorum, and exits with 1 if a guest has not stopped.
+    #[command(after_long_help = "\
+Examples:
+  blixard cluster shutdown --dry-run
+  blixard cluster shutdown --yes --timeout 3m
+  blixard cluster shutdown --cancel")]
+    Shutdown(ShutdownArgs),
     /// Print the cluster's CA fingerprint, for hosts that join with their own key
     ///
     /// Set `services.blixard.settings.cluster.authority` to this value on the joining host.
@@ -139,6 +150,7 @@ pub async fn run(command: &ClusterCommand) -> CliResult {
             }
             options.output.print_result(&authority, || serde_json::json!({ "authority": authority }))
         }
+        ClusterCommand::Shutdown(args) => shutdown(args).await,
         ClusterCommand::Resume(options) => {
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.resume_takeover(proto::ResumeTakeoverRequest {}).await.map_err(CliError::Rpc)?;

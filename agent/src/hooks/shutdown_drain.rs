@@ -44,6 +44,9 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
     }
     let begun = Instant::now();
     let config = Config::load(&args.config).map_err(CliError::Config)?;
+    if run_dir::RunDir::new(&config.node.run_dir).cluster_shutdown().exists() {
+        return print("the whole cluster is shutting down, so no VM can move\n");
+    }
     let socket = config.node.run_dir.join("api.sock");
     let drain = async |live| {
         loop {

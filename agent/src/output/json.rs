@@ -28,6 +28,8 @@ pub struct Status {
     updates: Vec<Update>,
     /// The rolling reboot; null if none is in progress.
     reboots: Option<Reboots>,
+    /// The phase of the cluster's shutdown: stopping, powering-off or starting; null if there is none.
+    shutdown: Option<String>,
     /// The backups, restores and snapshots that are queued or running.
     volume_jobs: Vec<serde_json::Value>,
     /// Whether the loss of any one host is survived; null if the agent does not know.
@@ -195,13 +197,18 @@ struct Vm {
     name: String,
     replica: u32,
     instance: String,
-    /// pending, starting, running, stopping, stopped, failed or unknown.
+    /// pending, starting, running, unready, paused, suspended, stopping, stopped, failed or unknown.
     state: String,
     /// Null while the instance is not placed.
     node: Option<String>,
     /// When the instance entered this state, in Unix milliseconds; null if it was never placed.
     since: Option<u64>,
     restarts: u32,
+    /// How often the instance was suspended, and how often killed, because its host had lost its lease.
+    suspensions: u32,
+    fence_kills: u32,
+    /// When a suspended instance is killed, in Unix milliseconds; otherwise null.
+    suspended_until: Option<u64>,
     /// Why the instance is not running, or has not moved yet; null otherwise.
     reason: Option<String>,
     /// Increases with each placement.
@@ -305,6 +312,7 @@ impl From<proto::StatusReply> for Status {
             held: reply.held.into_iter().map(PendingManifest::from).collect(),
             updates: reply.rollouts.into_iter().map(Update::from).collect(),
             reboots: reply.reboots.map(Reboots::from),
+            shutdown: some(reply.shutdown),
         }
     }
 }
@@ -350,6 +358,9 @@ impl From<proto::Instance> for Vm {
             node: some(instance.node),
             since: (instance.since != 0).then_some(instance.since),
             restarts: instance.restarts,
+            suspensions: instance.suspensions,
+            fence_kills: instance.fence_kills,
+            suspended_until: (instance.suspended_until != 0).then_some(instance.suspended_until),
             reason: some(instance.reason),
             generation: instance.generation,
             runner: instance.runner,

@@ -106,10 +106,10 @@ fn or_dash(text: &str) -> &str {
 }
 
 fn instance_colour(state: Option<InstanceState>) -> Colour {
-    use InstanceState::{Failed, Paused, Pending, Running, Starting, Stopped, Stopping, Unknown, Unready};
+    use InstanceState::{Failed, Paused, Pending, Running, Starting, Stopped, Stopping, Suspended, Unknown, Unready};
     match state {
         Some(Running) => Colour::Good,
-        Some(Failed | Unready | Unknown) => Colour::Bad,
+        Some(Failed | Unready | Suspended | Unknown) => Colour::Bad,
         Some(Stopped) => Colour::Faint,
         Some(Pending | Starting | Paused | Stopping) | None => Colour::Waiting,
     }

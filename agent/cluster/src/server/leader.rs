@@ -6,7 +6,7 @@ use blixard_core::command::{Command, CommandResponse, Entry, Reply};
 use blixard_core::driver::{Role, Status};
 use blixard_core::refusal::Refusal;
 use blixard_core::schedule::admission::{self, InFlight};
-use blixard_core::schedule::{self, Clock, ClockMonitor, Pass, SLICE_BUDGET, reboots};
+use blixard_core::schedule::{self, Clock, ClockMonitor, Pass, SLICE_BUDGET, reboots, shutdown};
 use blixard_core::types::{NodeId, RaftId, Term};
 use blixard_core::{membership, state};
 use blixard_sys::boot_time;
@@ -20,7 +20,7 @@ const LIVENESS_INTERVAL_TICKS: u64 = 50;
 /// Interval at which the leader checks whether the set of servers should change.
 const MEMBERSHIP_INTERVAL_TICKS: u64 = 10;
 
-/// Interval at which the leader checks rollouts and reboots. An instance can become ready just by running long enough.
+/// Interval at which the leader checks rollouts, reboots and a shutdown. An instance can become ready just by running long enough.
 const ROLLOUT_INTERVAL_TICKS: u64 = 100;
 const SWEEP_INTERVAL_TICKS: u64 = 500;
 
@@ -151,6 +151,7 @@ impl Server {
         if self.lead.pass.may_restart() && self.ticks >= self.lead.next_rollout_tick {
             self.lead.next_rollout_tick = self.ticks + ROLLOUT_INTERVAL_TICKS;
             self.reboot_next(clock);
+            self.advance_shutdown(clock);
             self.lead.dirty |= schedule::depends_on_time(&self.view.read().state, clock);
         }
         if self.lead.pass.is_finished() && self.ticks >= self.lead.next_sweep_tick {
@@ -232,6 +233,14 @@ impl Server {
         };
         if let Some(decision) = decision.filter(|decision| !self.lead.in_flight.delays(decision)) {
             tracing::info!(?decision, "advancing the rolling reboot");
+            self.propose_decision(decision);
+        }
+    }
+
+    fn advance_shutdown(&mut self, clock: Clock) {
+        let decision = shutdown::next(&self.view.read().state, clock);
+        if let Some(decision) = decision {
+            tracing::info!(?decision, "advancing the cluster's shutdown");
             self.propose_decision(decision);
         }
     }

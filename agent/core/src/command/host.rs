@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::RunnerInventory;
+use crate::fence::SuspensionPolicy;
 use crate::format;
 use crate::migration::HostCpu;
 use crate::types::{Address, Hash, Hypervisor, Labels, Level, Need, NodeName, NodeRole, Resources};
@@ -66,6 +67,8 @@ pub struct NodeInfo {
     /// Whether the file system of the volumes is full.
     #[serde(default, with = "format::since_8")]
     pub is_disk_full: bool,
+    #[serde(default, with = "format::since_8")]
+    pub suspension: SuspensionPolicy,
 }
 
 impl NodeInfo {
@@ -88,6 +91,7 @@ impl NodeInfo {
             storage_ids: BTreeMap::new(),
             runners: None,
             is_disk_full: false,
+            suspension: SuspensionPolicy::default(),
         }
     }
 

@@ -74,7 +74,11 @@ impl Command {
             | Self::ReportMigration { .. }
             | Self::DrainLive { .. } => migration::SINCE,
             Self::DecideScheduling { .. } => RULES_SINCE,
-            Self::ForgetChosenNode { .. } => Level(8),
+            Self::ForgetChosenNode { .. }
+            | Self::ReportSuspension { .. }
+            | Self::BeginShutdown { .. }
+            | Self::CancelShutdown
+            | Self::StepShutdown { .. } => Level(8),
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
@@ -92,6 +96,7 @@ impl Command {
             | Self::ReportVolumes { node, .. }
             | Self::ReportCopy { node, .. }
             | Self::ReportMigration { node, .. }
+            | Self::ReportSuspension { node, .. }
             | Self::SaveFiles { node, .. }
             | Self::StateHash { node, .. }
             | Self::ReturnNode { node }
@@ -134,6 +139,7 @@ impl Command {
                 | Self::DecideStandby { .. }
                 | Self::DecideMigration { .. }
                 | Self::DecideScheduling { .. }
+                | Self::StepShutdown { .. }
                 | Self::Bootstrap { .. }
         )
     }

@@ -1,6 +1,7 @@
 use super::*;
 
 mod model;
+mod suspension;
 
 const FIRST: Nonce = Nonce([1; 16]);
 const SECOND: Nonce = Nonce([2; 16]);
@@ -54,7 +55,7 @@ impl Host {
     }
 
     fn tick(&mut self, ms: u64, is_empty: bool) -> Action {
-        self.fence.tick(at(ms), is_empty).action
+        self.fence.tick(at(ms), if is_empty { SliceState::Empty } else { SliceState::Running }).action
     }
 
     fn call(&mut self, ms: u64, request: &FenceRequest) -> FenceReply {
@@ -228,7 +229,7 @@ fn a_fence_that_is_never_renewed_must_be_armed_again() {
     let mut host = Host::idle();
     assert_eq!(host.arm(1_000, FIRST, 1), FenceReply::Done);
     assert_eq!(host.tick(5_999, true), Action::Wait);
-    assert_eq!(host.fence.tick(at(5_900), true).wake, at(6_000));
+    assert_eq!(host.fence.tick(at(5_900), SliceState::Empty).wake, at(6_000));
     assert_eq!(host.renewed(6_000, 1, 5_900), refused(FenceRefusal::NotArmed));
     assert_eq!(host.stage(), Stage::Clearing);
     host.clear(6_000, SECOND);
@@ -355,16 +356,20 @@ fn a_stop_is_confirmed_without_a_lease_too() {
 fn at_the_deadline_everything_is_refused_and_killed() {
     let mut host = Host::placed();
     assert_eq!(host.tick(4_999, false), Action::Wait);
-    assert_eq!(host.fence.tick(at(4_900), false).wake, at(5_000), "the fence wakes at the deadline, not after");
+    assert_eq!(
+        host.fence.tick(at(4_900), SliceState::Running).wake,
+        at(5_000),
+        "the fence wakes at the deadline, not after"
+    );
     assert_eq!(host.start(5_000, 3), refused(FenceRefusal::NotArmed), "before anything was killed");
     assert_eq!(host.tick(5_000, false), Action::Kill);
-    assert_eq!(host.fence.tick(at(5_010), false).wake, at(5_020), "the fence polls again soon");
+    assert_eq!(host.fence.tick(at(5_010), SliceState::Running).wake, at(5_020), "the fence polls again soon");
 }
 
 #[test]
 fn a_host_that_was_suspended_past_the_deadline_starts_nothing_and_kills_first() {
     let mut host = Host::placed();
-    let turn = host.fence.tick(at(60_000), false);
+    let turn = host.fence.tick(at(60_000), SliceState::Running);
     assert_eq!((turn.action, turn.pet), (Action::Kill, false), "the grace period is over");
     let mut host = Host::placed();
     assert_eq!(host.renewed(60_000, 1, 59_900), refused(FenceRefusal::NotArmed));
@@ -375,8 +380,8 @@ fn a_host_that_was_suspended_past_the_deadline_starts_nothing_and_kills_first() 
 fn the_host_is_reset_in_time_if_something_does_not_die() {
     for terms in [LeaseTerms::FAST, LeaseTerms::DEFAULT, LeaseTerms::RELAXED] {
         let mut fence = Fence::default();
-        fence.tick(at(0), true);
-        fence.tick(at(0), true);
+        fence.tick(at(0), SliceState::Empty);
+        fence.tick(at(0), SliceState::Empty);
         fence.ready(Ok(FIRST));
         let epoch = NodeEpoch(1);
         fence.handle(at(0), &FenceRequest::Arm { nonce: FIRST, epoch, terms }, |_| CgroupState::Empty);
@@ -385,7 +390,7 @@ fn the_host_is_reset_in_time_if_something_does_not_die() {
         let mut now = deadline;
         let mut last_pet = None;
         while now < deadline.after(terms.kill()) {
-            let turn = fence.tick(now, false);
+            let turn = fence.tick(now, SliceState::Running);
             assert_eq!(turn.action, Action::Kill);
             last_pet = if turn.pet { Some(now) } else { last_pet };
             now = turn.wake;
@@ -393,28 +398,28 @@ fn the_host_is_reset_in_time_if_something_does_not_die() {
         let device = Duration::from_secs(terms.device_timeout_seconds().into());
         let reset = last_pet.expect("the fence has time to kill").after(device);
         assert!(reset < deadline.after(terms.kill()), "{terms}: {reset:?}");
-        assert!(!fence.tick(now, true).pet, "seen empty once is not enough");
-        assert!(fence.tick(now, true).pet);
+        assert!(!fence.tick(now, SliceState::Empty).pet, "seen empty once is not enough");
+        assert!(fence.tick(now, SliceState::Empty).pet);
     }
 }
 
 #[test]
 fn a_new_fence_sends_no_keepalive_until_its_slice_is_empty() {
     let mut host = Host { fence: Fence::default(), group: CgroupState::Empty };
-    assert!(!host.fence.tick(at(0), false).pet);
-    assert!(!host.fence.tick(at(10), true).pet);
-    assert!(host.fence.tick(at(20), true).pet);
+    assert!(!host.fence.tick(at(0), SliceState::Running).pet);
+    assert!(!host.fence.tick(at(10), SliceState::Empty).pet);
+    assert!(host.fence.tick(at(20), SliceState::Empty).pet);
 }
 
 #[test]
 fn keepalives_are_sent_three_times_per_watchdog_timeout() {
     let mut host = Host::idle();
-    assert_eq!(host.fence.tick(at(0), true).wake, at(200));
+    assert_eq!(host.fence.tick(at(0), SliceState::Empty).wake, at(200));
     host.arm(0, FIRST, 1);
-    assert_eq!(host.fence.tick(at(0), true).wake, at(0).after(FAST.fence_watchdog() / 3));
+    assert_eq!(host.fence.tick(at(0), SliceState::Empty).wake, at(0).after(FAST.fence_watchdog() / 3));
     host.renewed(0, 1, 0);
     host.clear(5_000, SECOND);
-    let wake = host.fence.tick(at(5_000), true).wake;
+    let wake = host.fence.tick(at(5_000), SliceState::Empty).wake;
     assert_eq!(wake, at(5_000).after(FAST.fence_watchdog() / 3), "the watchdogs still use the previous lease terms");
 }
 

@@ -10,12 +10,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::command::Command;
+use crate::fence::SUSPENSION_SINCE;
 use crate::state::{Arming, FailoverState, State};
 use crate::types::{BootTime, Failover, LeaseTerms, Need, NodeEpoch, NodeId};
 
 /// Maximum interval between two checks of all leases. It bounds the delay until a new lease is tracked, and until a
 /// decision is made or repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long after a freeze of failover no node is fenced. Nodes return from a network failure one after another.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The renewals that a leader has granted in its term.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +28,8 @@ pub struct Grants {
     since: BootTime,
     /// The time of the next check. No lease's wait ends before then, and later grants only postpone the ends.
     next_check: BootTime,
+    /// The last check at which failover was frozen.
+    frozen_at: Option<BootTime>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -87,6 +92,9 @@ impl Grants {
         if now < self.next_check {
             return Vec::new();
         }
+        if matches!(state.failover_state(), FailoverState::Frozen { .. }) {
+            self.frozen_at = Some(now);
+        }
         match freeze_decision(state, |node| is_unreachable(node) || self.has_expired(state, node, now)) {
             Some(freeze) => vec![freeze],
             None => self.expired(state, now),
@@ -109,6 +117,9 @@ impl Grants {
         if matches!(state.failover_state(), FailoverState::Frozen { .. }) {
             return decisions;
         }
+        let awaits_return = state.failover_state() == FailoverState::Enabled && state.level() >= Some(SUSPENSION_SINCE);
+        let not_before =
+            self.frozen_at.filter(|_| awaits_return).map(|at| at.after(RETURN_TIMEOUT)).unwrap_or_default();
         self.by_node.retain(|node, _| state.nodes().contains_key(node));
         for (node, epoch, arming) in open_epochs(state) {
             let fresh = Grant { epoch, at: now, marked: false };
@@ -116,7 +127,7 @@ impl Grants {
             if grant.epoch != epoch {
                 *grant = fresh;
             }
-            let earliest = grant.at.after(arming.terms.wait());
+            let earliest = grant.at.after(arming.terms.wait()).max(not_before);
             // This runs every second, so it reads only the placements of overdue nodes.
             let ends = if now < earliest { earliest } else { grant.at.after(failover_wait(state, node, arming.terms)) };
             grant.marked |= now >= ends;
@@ -169,12 +180,16 @@ impl Grants {
 /// Returns how long after its last grant a node that armed with `terms` can neither run automatic instances nor deliver
 /// their writes.
 pub fn failover_wait(state: &State, node: NodeId, terms: LeaseTerms) -> Duration {
-    let uses_shared_storage = state
+    if uses_shared_storage(state, node) { terms.wait_with_shared_storage() } else { terms.wait() }
+}
+
+/// Returns whether an automatic instance on `node` uses shared storage.
+pub fn uses_shared_storage(state: &State, node: NodeId) -> bool {
+    state
         .placed_on(node)
         .filter_map(|id| state.instances().get(id)?.placement.as_ref())
         .filter(|placement| placement.unit.failover == Failover::Automatic)
-        .any(|placement| Need::mount_point(&placement.constraints.needs).is_some());
-    if uses_shared_storage { terms.wait_with_shared_storage() } else { terms.wait() }
+        .any(|placement| Need::mount_point(&placement.constraints.needs).is_some())
 }
 
 /// Returns the decision to freeze or unfreeze failover, if due. Failover is frozen while more than a third of the nodes

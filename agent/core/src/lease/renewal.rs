@@ -26,6 +26,8 @@ pub fn next_step(lease: &Lease, fence: &FenceStatus) -> RenewalStep {
             RenewalStep::ArmFence { nonce: *nonce, epoch: lease.epoch, terms: arming.terms }
         }
         (Stage::Idle { nonce }, _) => RenewalStep::Arm { expected: lease.epoch, nonce: *nonce },
+        // Only the leader knows whether the epoch continues. The fence is told if it denies the renewal.
+        (Stage::Suspended { epoch, terms, .. }, _) => RenewalStep::Renew { epoch: *epoch, terms: *terms },
         (Stage::Armed { epoch, terms, .. }, arming) => {
             let has_ended = lease.epoch > *epoch || (lease.epoch == *epoch && arming.is_none());
             if has_ended { RenewalStep::Wait } else { RenewalStep::Renew { epoch: *epoch, terms: *terms } }

@@ -5,10 +5,10 @@ use super::{
     MANIFEST_PARTS, MESSAGE, NAME, PEM_FILE, REBOOT_HOSTS, REPORTED, SAVED_FILES, SEALED_KEYS, SYSTEM, TASK_ARGUMENTS,
     TASK_COMMAND, VMS, check_labels, check_manifest, check_vm,
 };
-use crate::command::{Command, Entry, ManifestOrigin, NodeInfo};
+use crate::command::{Command, Entry, ManifestOrigin, NodeInfo, TaskReport, TaskSpec, VmReport};
 use crate::migration::Report;
 use crate::replication::CopyReport;
-use crate::state::Downtime;
+use crate::state::{Downtime, ShutdownStep};
 use crate::types::{Labels, NodeId};
 
 /// Checks an entry that is about to be appended to the log.
@@ -56,21 +56,17 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         Command::ReportMigration { report: Report::Failed(failure), .. } => {
             MESSAGE.check("the error of a migration", failure.message().map_or(0, str::len))
         }
-        Command::Report { vms, tasks, .. } => {
-            REPORTED.check("the reported instances", vms.len())?;
-            REPORTED.check("the reported tasks", tasks.len())?;
-            let mut messages = vms.iter().map(|vm| &vm.message).chain(tasks.iter().map(|task| &task.message));
-            messages.try_for_each(|message| MESSAGE.check("a reported message", message.len()))
-        }
+        Command::Report { vms, tasks, .. } => check_report(vms, tasks),
         Command::ReportVolumes { directories, .. } => {
             REPORTED.check("the volume directories", directories.len())?;
             directories.iter().try_for_each(|found| MESSAGE.check("the name of a volume directory", found.name.len()))
         }
-        Command::RunTask(task) => {
-            TASK_ARGUMENTS.check("command", task.command.len())?;
-            TASK_COMMAND.check("command", task.command.iter().map(String::len).sum())?;
-            check_labels("requires", &task.terms.requires)
+        Command::ReportSuspension { suspension, .. } => REPORTED
+            .check("the suspended instances", suspension.instances.frozen.len() + suspension.instances.killed.len()),
+        Command::StepShutdown { step: ShutdownStep::Stop(instances), .. } => {
+            REPORTED.check("the instances to stop", instances.len())
         }
+        Command::RunTask(task) => check_task(task),
         Command::RotateAuthority { certificate, sealed_key } => {
             PEM_FILE.check("certificate", certificate.len()).and(PEM_FILE.check("key", sealed_key.len()))
         }
@@ -131,10 +127,26 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::ReportMigration { .. }
         | Command::DrainLive { .. }
         | Command::ForgetChosenNode { .. }
+        | Command::BeginShutdown { .. }
+        | Command::CancelShutdown
+        | Command::StepShutdown { .. }
         | Command::DecideScheduling { .. }
         | Command::OfferManifestHash { .. }
         | Command::RecordAction => Ok(()),
     }
+}
+
+fn check_report(vms: &[VmReport], tasks: &[TaskReport]) -> Result<(), Excess> {
+    REPORTED.check("the reported instances", vms.len())?;
+    REPORTED.check("the reported tasks", tasks.len())?;
+    let mut messages = vms.iter().map(|vm| &vm.message).chain(tasks.iter().map(|task| &task.message));
+    messages.try_for_each(|message| MESSAGE.check("a reported message", message.len()))
+}
+
+fn check_task(task: &TaskSpec) -> Result<(), Excess> {
+    TASK_ARGUMENTS.check("command", task.command.len())?;
+    TASK_COMMAND.check("command", task.command.iter().map(String::len).sum())?;
+    check_labels("requires", &task.terms.requires)
 }
 
 fn check_host(host: &NodeInfo) -> Result<(), Excess> {

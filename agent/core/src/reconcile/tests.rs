@@ -380,3 +380,25 @@ fn the_error_of_an_earlier_generation_is_not_reported_for_the_next() {
     assert_eq!(phases(1), [InstancePhase::Ended(Exit::NotStarted)]);
     assert_eq!(phases(0), []);
 }
+
+#[test]
+fn a_suspended_instance_is_left_alone_until_it_is_placed_elsewhere() {
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.declare(&[("web", vm("web", 1))]);
+    fixture.run();
+    let node = NodeId(fixture.node_of("web-0").unwrap());
+    let installed = fixture.placement("web-0").map(|placement| placement.unit);
+    let unit = ObservedVm { phase: UnitPhase::Running, installed, restarts: 0, last_exit: None };
+    let web = || [id("web-0")].into();
+    let suspended =
+        Observed { vms: [(id("web-0"), unit)].into(), paused: web(), suspended: web(), ..Observed::default() };
+    let changes = |fixture: &Fixture| {
+        let actions = reconcile(node, &fixture.state, &suspended, &KnownAttempts::default());
+        actions.into_iter().map(|action| action.change).collect::<Vec<_>>()
+    };
+    assert_eq!(report(node, &fixture.state, &suspended, &KnownAttempts::default()).0, [], "it is not paused by a user");
+    fixture.propose(Command::SetVmRunning { name: id("web-0").vm, running: false });
+    assert_eq!(changes(&fixture), [], "its guest can shut down once it has resumed");
+    fixture.arm(node.0);
+    assert_eq!(changes(&fixture), [UnitChange::StopVm(id("web-0"))]);
+}

@@ -116,10 +116,10 @@ impl Pass {
     }
 
     /// Returns the next decisions, examining about `budget` instances and nodes. Returns nothing while absent members
-    /// may be running instances, because a stopped instance could not be started elsewhere.
+    /// may be running instances, because a stopped instance could not be started elsewhere, and during a shutdown.
     #[must_use]
     pub fn decide(&mut self, state: &State, budget: usize) -> Vec<Command> {
-        if !state.absent().is_empty() {
+        if !state.absent().is_empty() || state.shutdown().is_some() {
             *self = Self::finished();
         }
         let mut decisions = Vec::new();

@@ -56,7 +56,7 @@ fn step(
     is_caught_up: impl Fn(NodeId) -> bool,
     clock: Clock,
 ) -> Option<Result<Command, RebootWait>> {
-    let reboots = state.rolling_reboot().filter(|reboots| reboots.halted.is_none())?;
+    let reboots = state.rolling_reboot().filter(|reboots| reboots.halted.is_none() && state.shutdown().is_none())?;
     let elapsed_ms = clock.elapsed_ms(reboots.since);
     if let Some(node) = reboots.current {
         return Some(follow(state, node, elapsed_ms));

@@ -13,6 +13,7 @@ pub(super) mod reboots;
 mod removal;
 mod roles;
 mod secret;
+pub(super) mod shutdown;
 pub(super) mod tokens;
 #[cfg(feature = "next-level")]
 pub(super) mod upgrade_probe;

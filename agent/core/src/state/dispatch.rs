@@ -57,8 +57,8 @@ impl State {
             Command::Move { instance, to, abandon_volumes, .. } => {
                 self.move_instance(instance, *to, *abandon_volumes, at)
             }
-            Command::Arm { node, expected, nonce, machine } => self.arm(*node, *expected, *nonce, *machine),
-            Command::Fence { node, epoch } => self.fence(*node, *epoch),
+            Command::Arm { node, expected, nonce, machine } => self.arm(*node, *expected, *nonce, *machine, at),
+            Command::Fence { node, epoch } => self.fence(*node, *epoch, at),
             Command::ConfirmDead { node, abandon_volumes } => self.confirm_dead(*node, *abandon_volumes, at),
             Command::SetFailoverFrozen { is_frozen } => Ok(self.set_failover_frozen(*is_frozen, at)),
             Command::ResumeFailover => self.resume_failover(),
@@ -100,6 +100,10 @@ impl State {
                 self.decide_scheduling(instance, decision, (attempt, at))
             }
             Command::ForgetChosenNode { instance } => Ok(self.forget_chosen_node(instance)),
+            Command::ReportSuspension { node, suspension } => self.report_suspension(*node, suspension, at),
+            Command::BeginShutdown { timeout_seconds } => Ok(self.begin_shutdown(*timeout_seconds, at)),
+            Command::CancelShutdown => Ok(self.cancel_shutdown()),
+            Command::StepShutdown { began, step } => Ok(self.step_shutdown(*began, step, at)),
             #[cfg(feature = "next-level")]
             Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
         }

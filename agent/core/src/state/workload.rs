@@ -1,6 +1,7 @@
 //! Workload state: manifests, VMs, instances, placements, rollouts and tasks.
 
 pub(super) mod addresses;
+pub(super) mod fencing;
 pub(super) mod instance;
 mod inventories;
 pub(super) mod manifest_contents;

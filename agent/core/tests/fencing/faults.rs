@@ -29,6 +29,7 @@ pub fn simulate(seed: u64, mutation: Mutation) -> World {
     declared.vm("db", 2, if has_copies(seed) { Failover::Automatic } else { Failover::Manual });
     declared.vm("cache", 1, Failover::Automatic);
     let mut world = World::new(seed, HOSTS, declared, mutation);
+    world.suspension_limit_seconds = world.random.one_of(&[0, 3, 300, 300]).expect("there are some");
     world.run_for(6 * SECOND);
     world.network.latency = world.random.between(MILLISECOND, 100 * MILLISECOND);
     let (mut backups, end) = (Vec::new(), world.now + FAULT_DURATION);

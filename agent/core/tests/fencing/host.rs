@@ -35,8 +35,10 @@ pub struct Host {
     /// The unit files in the run directory, which the launcher reads.
     pub installed: BTreeMap<InstanceId, VmUnit>,
     pub units: BTreeMap<UnitName, Unit>,
-    /// A process that is killed earlier does not exit before this time.
+    /// A process neither exits nor freezes before this time.
     pub stuck_until: Time,
+    /// Automatic instances write to shared storage, where their writes arrive even while they are frozen.
+    pub has_shared_storage: bool,
     pub watchdog: HardwareWatchdog,
     pub disk: Disk,
 }
@@ -112,6 +114,8 @@ pub struct FenceProcess {
     pub hangs_at: Time,
     /// The time of the fence's next wake-up. A later iteration may have changed it.
     pub wakes_at: Time,
+    /// The invocations that the current suspension freezes.
+    pub freezing: Option<Vec<(UnitName, u64)>>,
 }
 
 /// A systemd unit that is not inactive.
@@ -124,6 +128,7 @@ pub struct Unit {
     pub is_killed: bool,
     /// An operator wrongly confirmed that the unit is not running.
     pub is_denied: bool,
+    pub is_frozen: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -208,6 +213,7 @@ impl Host {
             installed: BTreeMap::new(),
             units: BTreeMap::new(),
             stuck_until: 0,
+            has_shared_storage: false,
             watchdog: HardwareWatchdog::default(),
             disk,
         }
@@ -224,10 +230,13 @@ impl Host {
         !serves && self.disk.last_raft_id == RaftId::default()
     }
 
-    /// Returns whether the unit may be running: its launcher was allowed to start it, and it has neither exited nor
-    /// been confirmed dead.
+    /// Returns whether the unit may be running: its launcher was allowed to start it, and it has neither exited,
+    /// nor frozen, nor been confirmed dead.
     pub fn may_be_running(&self, name: &UnitName) -> bool {
-        self.units.get(name).is_some_and(|unit| unit.phase != RunPhase::Launcher && !unit.is_denied)
+        let has_effects = |unit: &Unit| !unit.is_frozen || self.has_shared_storage;
+        self.units
+            .get(name)
+            .is_some_and(|unit| unit.phase != RunPhase::Launcher && !unit.is_denied && has_effects(unit))
     }
 
     /// Returns whether nothing runs in the slice that the fence kills.
@@ -249,6 +258,8 @@ impl Host {
         let stage = self.fence.as_ref().map(|process| process.fence.status().stage);
         let armed = stage.and_then(|stage| if let Stage::Armed { epoch, .. } = stage { Some(epoch) } else { None });
         let mut observed = Observed { armed, ..Observed::default() };
+        let frozen = self.units.iter().filter(|(_, unit)| unit.is_frozen);
+        observed.suspended = frozen.map(|((instance, _), _)| instance.clone()).collect();
         let names = self.installed.keys().chain(self.units.keys().map(|(instance, _)| instance));
         for instance in names {
             let phases = [Failover::Automatic, Failover::Manual]

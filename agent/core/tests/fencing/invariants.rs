@@ -31,6 +31,8 @@ pub struct Checker {
     pub stopped: u64,
     /// Servers that detected a lost log.
     pub lost_logs: u64,
+    /// Suspended instances that have resumed.
+    pub resumed: u64,
 }
 
 impl Checker {
@@ -57,6 +59,7 @@ impl Checker {
             emptied,
             stopped,
             lost_logs,
+            resumed,
         } = other;
         self.boots += boots;
         self.starts += starts;
@@ -73,6 +76,7 @@ impl Checker {
         self.emptied += emptied;
         self.stopped += stopped;
         self.lost_logs += lost_logs;
+        self.resumed += resumed;
     }
 
     /// Records an entry that was applied for the first time.

@@ -6,7 +6,7 @@ use blixard_core::format;
 use blixard_core::lease::renewal::RenewalStep;
 use blixard_core::reconcile::{UnitAction, UnitChange};
 use blixard_core::state::{Cluster, Instance, Lease, State, Table};
-use blixard_core::types::{Availability, Failover, InstanceId, NodeId, Term};
+use blixard_core::types::{Availability, Failover, InstanceId, Level, NodeId, Term};
 use blixard_core::unit::Observed;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -86,6 +86,24 @@ pub enum Mutation {
     KeepsUnplacedInstances,
     /// An agent treats a unit running as manual as satisfying an automatic placement, or vice versa.
     IgnoresUnitTemplate,
+    /// A fence thaws its instances for a renewal whose lease has already expired.
+    ResumesOnLateRenewal,
+    /// An instance is thawed before it is killed, as systemd does with the cgroups that it manages.
+    ThawsBeforeKilling,
+    /// A fence does not wait for the kernel to confirm a freeze.
+    TrustsTheFreezer,
+    /// A fence keeps sending keepalives although an instance neither freezes nor dies.
+    PetsWhileFreezing,
+    /// A fence takes frozen instances for gone, and so resumes them in its next epoch.
+    ArmsWhileSuspended,
+    /// A fence suspends instances whose writes have yet to reach shared storage.
+    SuspendsUnsyncedWrites,
+    /// An agent does not tell its fence that the leader has denied a renewal.
+    IgnoresDenials,
+    /// A suspension has no limit.
+    SuspendsForEver,
+    /// A leader fences the remaining hosts as soon as failover is no longer frozen.
+    FencesReturningHosts,
 }
 
 impl Mutation {
@@ -99,6 +117,12 @@ impl Mutation {
             Self::ForgetsTheAbsent => edited(&begun, Table::Cluster, |_, cluster: &mut Cluster| cluster.absent.clear()),
             _ => begun,
         }
+    }
+
+    /// Returns the state from which a leader decides about leases, if the mutation changes it.
+    pub fn lease_state(self, state: &State) -> Option<State> {
+        let downgrade = |_: &[u8], cluster: &mut Cluster| cluster.level = Level(7);
+        (self == Self::FencesReturningHosts).then(|| edited(state, Table::Cluster, downgrade))
     }
 
     /// Mutates an agent's unit actions.

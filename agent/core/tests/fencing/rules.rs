@@ -14,6 +14,7 @@ use super::world::{HostId, MILLISECOND, SECOND, Time, World};
 mod recovery;
 mod restart;
 mod stale;
+mod suspension;
 
 /// The worker that initially runs the instance, and the worker that it moves to.
 const HERE: HostId = HostId(4);

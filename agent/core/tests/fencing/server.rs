@@ -46,6 +46,10 @@ pub enum Response {
         to: HostId,
         request: u64,
     },
+    Denied {
+        to: HostId,
+        request: u64,
+    },
     /// The entries up to `index` include everything that was applied before the barrier.
     Index {
         to: HostId,
@@ -218,8 +222,12 @@ impl Server {
     /// Returns the leader's decisions about leases.
     fn lease_decisions(&mut self, now: BootTime) -> Vec<Command> {
         let Self { state, liveness, ticks, grants, .. } = self;
-        let mut decisions =
-            grants.decide(state, |node| liveness.is_unreachable_for(node, *ticks, UNREACHABLE_TIMEOUT_TICKS), now);
+        let mutated = self.mutation.lease_state(state);
+        let mut decisions = grants.decide(
+            mutated.as_ref().unwrap_or(state),
+            |node| liveness.is_unreachable_for(node, *ticks, UNREACHABLE_TIMEOUT_TICKS),
+            now,
+        );
         match self.mutation {
             Mutation::WaitsForTheLeaseOnly => {
                 let unended = state
@@ -320,7 +328,7 @@ impl Server {
         if self.mutation == Mutation::GrantsWhileFencing {
             granted = is_ready && Grants::default().grant(&self.state, node, epoch, now).is_ok();
         }
-        granted.then_some(Response::Granted { to, request })
+        is_ready.then_some(if granted { Response::Granted { to, request } } else { Response::Denied { to, request } })
     }
 
     /// Handles an agent's request for the index that it must reach before it acts.

@@ -16,6 +16,7 @@ use super::mutations::Mutation;
 use super::server::{EpochStart, Server, Wal};
 
 mod agent;
+mod freezer;
 mod network;
 mod power;
 mod recovery;
@@ -92,6 +93,10 @@ enum Event {
         name: UnitName,
         run: u64,
     },
+    Freezes {
+        name: UnitName,
+        run: u64,
+    },
     StartFence,
     StartAgent,
     Boot,
@@ -159,6 +164,8 @@ pub struct World {
     epoch_start: Rc<EpochStart>,
     pub network: Network,
     pub declared: Declared,
+    /// How long all fences may suspend.
+    pub suspension_limit_seconds: u32,
     /// The state as of the latest entry that any server has applied.
     pub truth: State,
     truth_at: u64,
@@ -189,6 +196,7 @@ impl World {
             truth: state,
             network: Network::default(),
             declared,
+            suspension_limit_seconds: 300,
             truth_at: 0,
             facts: Checker::new(seed),
             trace: Vec::new(),
@@ -342,6 +350,9 @@ impl World {
         };
         if paused_until > time {
             return self.schedule(paused_until - time, id, event);
+        }
+        if self.is_for_frozen_launcher(id, &event) {
+            return self.schedule(TICK, id, event);
         }
         match event {
             Event::Boot => self.boot(id),

@@ -1,12 +1,13 @@
 //! Golden encoding of level 8: the identities of shared storage, copies that stay in sync through maintenance, runner
-//! inventories, and the nodes of instances in transit.
+//! inventories, the nodes of instances in transit, suspensions and shutdowns.
 
 use blixard_core::command::{Command, Entry, RunnerInventory, RunnersDigest};
+use blixard_core::fence::{SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy};
 use blixard_core::format::level_of_entry;
 use blixard_core::manifest::VmSpec;
 use blixard_core::replication::CopyState;
-use blixard_core::state::State;
-use blixard_core::types::{Failover, Generation, Hash, Hypervisor, InstanceId, Level, NodeId};
+use blixard_core::state::{ShutdownStep, State};
+use blixard_core::types::{BootTime, Failover, Generation, Hash, Hypervisor, InstanceId, Level, NodeEpoch, NodeId};
 use blixard_testkit::samples::{TERM, continuity_samples, entry, samples};
 
 use super::assert_golden_encoding;
@@ -14,6 +15,7 @@ use super::assert_golden_encoding;
 const GOLDEN: &str = include_str!("golden/8.txt");
 const CONTINUITY: &str = include_str!("golden/8-continuity.txt");
 const PLACEMENT: &str = include_str!("golden/8-placement.txt");
+const OUTAGES: &str = include_str!("golden/8-outages.txt");
 
 fn registration(mount_points: &[&str]) -> Entry {
     let mut commands = samples().into_iter().map(|entry| entry.command);
@@ -91,4 +93,51 @@ fn placement_samples() -> Vec<Entry> {
 #[test]
 fn placement_encoding_is_stable() {
     assert_golden_encoding(PLACEMENT, Level(8), 0, &placement_samples());
+}
+
+/// Returns entries that leave an instance with a suspension, in a cluster that starts after a shutdown.
+fn outage_samples() -> Vec<Entry> {
+    let instance: InstanceId = "web-0".parse().unwrap();
+    let registered = |suspension, boot_name: &[u8]| {
+        let mut command = registration(&[]).command;
+        if let Command::RegisterNode { worker, boot, .. } = &mut command {
+            worker.suspension = suspension;
+            *boot = Hash::of(boot_name);
+        }
+        command
+    };
+    let report = |(since, outcome)| Command::ReportSuspension {
+        node: NodeId(1),
+        suspension: Suspension {
+            id: SuspensionId { epoch: NodeEpoch(1), since: BootTime(since) },
+            instances: SuspendedInstances {
+                frozen: [instance.clone()].into(),
+                killed: ["db-0".parse().unwrap()].into(),
+            },
+            until: BootTime(9_000_000_000),
+            outcome: Some(outcome),
+        },
+    };
+    let outcomes = [
+        SuspensionOutcome::Resumed,
+        SuspensionOutcome::TimedOut,
+        SuspensionOutcome::EpochEnded,
+        SuspensionOutcome::UnsyncedWrites,
+    ];
+    let request = Command::BeginShutdown { timeout_seconds: 300 };
+    let began = entry(request.clone()).at;
+    let steps = [ShutdownStep::Finish, ShutdownStep::Stop(vec![instance.clone()]), ShutdownStep::PowerOff];
+    let mut new: Vec<_> = (1..).zip(outcomes).map(report).collect();
+    new.extend([SuspensionPolicy::OldKernel, SuspensionPolicy::OldRelay].map(|policy| registered(policy, b"first")));
+    new.extend([request.clone(), Command::CancelShutdown, request]);
+    new.extend(steps.map(|step| Command::StepShutdown { began, step }));
+    new.push(registered(SuspensionPolicy::UpTo { seconds: 300 }, b"second"));
+    let mut placed = placement_samples();
+    placed.pop();
+    placed.into_iter().chain(new.into_iter().map(entry)).collect()
+}
+
+#[test]
+fn outage_encoding_is_stable() {
+    assert_golden_encoding(OUTAGES, Level(8), 0, &outage_samples());
 }

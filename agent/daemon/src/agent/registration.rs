@@ -7,6 +7,7 @@ use std::time::Duration;
 use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::Handle;
 use blixard_core::command::{Command, INVENTORY_SINCE, NodeInfo, RunnerInventory};
+use blixard_core::fence::{SUSPENSION_SINCE, SuspensionPolicy};
 use blixard_core::migration;
 use blixard_core::replication;
 use blixard_core::state::STORAGE_IDS_SINCE;
@@ -82,10 +83,11 @@ pub fn start_reconciler<U: Units, F>(
         api.clone(),
         [liveness.problems(), missing_runners],
     ));
+    tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
     let (checked, has_departed) = (readable.clone(), has_departed(config.name(), api));
     // Builds the registration from the host's state at the time of the call.
     let registration = move || {
-        let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
+        let HeldLease { no_fence, fence, policy, .. } = fences.borrow().clone();
         let understands = own.registered_level();
         let mut has = file_access::met(&own, &checked.borrow(), &run_dir, has_watchdog && fence >= FENCE_RESETS_SINCE);
         let storage_ids = identify_storage(&own, &run_dir, &mut has);
@@ -103,6 +105,7 @@ pub fn start_reconciler<U: Units, F>(
             relay,
             cpu,
             storage_ids,
+            suspension: if understands >= SUSPENSION_SINCE { policy } else { SuspensionPolicy::default() },
             runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
             ..offered.clone()
         };

@@ -37,6 +37,7 @@ use crate::enrollment::Enrollment;
 use crate::reconciler;
 use crate::reconciler::lease::{self, HeldLease};
 use crate::reconciler::manifest_offer::OfferTrigger;
+use crate::reconciler::suspension;
 
 /// The parts of an agent that persist across role changes.
 pub struct HostContext<U, F> {
@@ -282,7 +283,9 @@ where
     ) -> (watch::Receiver<HeldLease>, watch::Sender<bool>) {
         let (registered, is_registered) = watch::channel(false);
         let machine = self.options.machine.as_ref().map(|machine| Hash::of(machine.as_str().as_bytes()));
-        let held = lease::spawn_renewer(handle.clone(), &self.config.node.run_dir, machine, is_registered, tasks).await;
+        let held = lease::spawn_renewer(handle.clone(), &self.config, machine, is_registered, tasks).await;
+        tasks.spawn(suspension::show(held.clone(), self.api.clone()));
+        tasks.spawn(suspension::report(held.clone(), handle.clone()));
         (held, registered)
     }
 }

@@ -156,6 +156,8 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         Command::RemoveNode { node, dead, .. } => of_node(if *dead { "remove the dead host" } else { "remove" }, node),
         Command::ConfirmDead { node, .. } => of_node("confirm the death of", node),
         Command::ResumeFailover => cluster_action("resume failover"),
+        Command::BeginShutdown { .. } => cluster_action("shut down the cluster"),
+        Command::CancelShutdown => cluster_action("cancel the shutdown of the cluster"),
         Command::BeginReboots { nodes } if nodes.is_empty() => cluster_action("reboot all hosts"),
         Command::BeginReboots { nodes } => {
             cluster_action(format!("reboot {}", state.names_of(&Vec::from_iter(nodes.clone()))))
@@ -211,6 +213,8 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         | Command::ReportMigration { .. }
         | Command::DrainLive { .. }
         | Command::ForgetChosenNode { .. }
+        | Command::ReportSuspension { .. }
+        | Command::StepShutdown { .. }
         | Command::DecideScheduling { .. }
         | Command::RunTask(_) => return None,
         #[cfg(feature = "next-level")]
@@ -219,13 +223,17 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
     if abandons_volumes(command) {
         record.description.push_str(", and abandon its volumes");
     }
-    if matches!(
+    if is_forced(command) {
+        record.description.push_str(", regardless of minAvailable");
+    }
+    Some(record)
+}
+
+fn is_forced(command: &Command) -> bool {
+    matches!(
         command,
         Command::Move { force: true, .. }
             | Command::MoveVolumes { force: true, .. }
             | Command::Restart { force: true, .. }
-    ) {
-        record.description.push_str(", regardless of minAvailable");
-    }
-    Some(record)
+    )
 }

@@ -64,6 +64,11 @@ impl Service {
         self.stage.borrow().handle().ok()?.transport().identity()
     }
 
+    /// Returns the instances that this host's fence has suspended.
+    pub fn suspension(&self) -> &watch::Sender<Option<proto::Suspension>> {
+        &self.suspension
+    }
+
     pub fn ports(&self) -> &watch::Sender<PortStatus> {
         &self.ports
     }

@@ -89,7 +89,7 @@ impl ApiRouter {
                     self.local.handle_host_scoped(handle, request).await
                 }
                 (Stage::Worker(handle), _) if method(&request) == Rpc::Status.name() => {
-                    forward_to_server(handle, request).await.map_err(|error| self.local.with_waiting_writes(error))?
+                    forward_to_server(handle, request).await.map_err(|error| self.local.with_stalled_guests(error))?
                 }
                 (Stage::Worker(handle), Routing::Server | Routing::Leader) => {
                     forward_to_server(handle, request).await?

@@ -254,6 +254,14 @@ impl proto::api_server::Api for Api {
         Ok(Response::new(proto::ResumeTakeoverReply { index }))
     }
 
+    async fn shut_down_cluster(
+        &self,
+        request: Request<proto::ShutDownClusterRequest>,
+    ) -> Result<Response<proto::ShutDownClusterReply>, Status> {
+        let index = self.change_shutdown(request.into_inner()).await?;
+        Ok(Response::new(proto::ShutDownClusterReply { index }))
+    }
+
     type BackupStream = Pin<Box<dyn Stream<Item = Result<proto::BackupPiece, Status>> + Send>>;
 
     async fn backup(&self, request: Request<proto::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {

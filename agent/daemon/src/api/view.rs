@@ -25,10 +25,12 @@ mod redundancy;
 mod rollouts;
 pub mod rules;
 mod secret;
+mod shutdown;
 pub mod standbys;
 mod stuck_tasks;
 pub mod survival;
 pub mod surviving_copies;
+pub mod suspension;
 mod tasks;
 pub mod unknowns;
 pub mod upgrade;
@@ -56,6 +58,7 @@ pub fn overview(state: &State, raft_status: &RaftStatus) -> proto::StatusReply {
         held: manifests::pending(state),
         rollouts,
         reboots: maintenance::reboots(state, clock),
+        shutdown: shutdown::phase(state).map(|phase| phase.to_string()).unwrap_or_default(),
         ..proto::StatusReply::default()
     };
     reply.add_problems(problems.into_iter().chain(rollout_problems));
@@ -110,13 +113,16 @@ fn absent_names(state: &State) -> Option<String> {
 
 /// Returns whether a workload with these verdicts only waits for the leader's next scheduling decision.
 fn is_about_to_be_placed(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> bool {
-    state.absent().is_empty() && verdicts.iter().any(|(_, obstacle)| obstacle.is_none())
+    state.absent().is_empty() && state.shutdown().is_none() && verdicts.iter().any(|(_, obstacle)| obstacle.is_none())
 }
 
 /// Summarises why no node was chosen, with a short reason per node.
 fn pending_reason(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> String {
     if let Some(names) = absent_names(state) {
         return format!("VMs may still be running on {names}; see `blixard status` for what to do");
+    }
+    if let Some(reason) = shutdown::reason(state) {
+        return reason.to_owned();
     }
     if is_about_to_be_placed(state, verdicts) {
         return ABOUT_TO_BE_PLACED.to_owned();

@@ -17,6 +17,7 @@ use tonic::Status;
 
 use super::instance::forward_with_timeout;
 use super::view::standbys::Relays;
+use super::view::suspension;
 use super::{Api, Service, parse};
 
 /// The interval at which a host repeats an unchanged report.
@@ -35,6 +36,15 @@ pub(super) fn show(reports: &VolumeReports, now: Instant, reply: &mut proto::Sta
     for (_, report) in reports.values().filter(|(received, _)| now.saturating_duration_since(*received) < EXPIRY) {
         reply.volume_jobs.extend(report.jobs.iter().cloned());
         reply.add_problems(report.problems.iter().cloned());
+    }
+}
+
+/// Marks the instances of a complete status that their hosts report as suspended.
+pub(super) fn show_suspensions(reports: &VolumeReports, reply: &mut proto::StatusReply) {
+    for (_, report) in reports.values().filter(|(received, _)| received.elapsed() < EXPIRY) {
+        if let Some(suspended) = &report.suspension {
+            suspension::show(&report.host, suspended, reply);
+        }
     }
 }
 
@@ -91,8 +101,16 @@ pub fn is_empty(report: &proto::VolumeReport) -> bool {
     entry_counts(report).iter().all(|count| *count == 0)
 }
 
-fn entry_counts(report: &proto::VolumeReport) -> [usize; 5] {
-    [report.jobs.len(), report.problems.len(), report.copies.len(), report.set_aside.len(), report.booted_runners.len()]
+fn entry_counts(report: &proto::VolumeReport) -> [usize; 6] {
+    let suspended = report.suspension.as_ref().map_or(0, |suspension| suspension.instances.len());
+    [
+        suspended,
+        report.jobs.len(),
+        report.problems.len(),
+        report.copies.len(),
+        report.set_aside.len(),
+        report.booted_runners.len(),
+    ]
 }
 
 fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::VolumeReport) {
@@ -129,17 +147,17 @@ impl Service {
         self.volume_reports.borrow().get(host).map(|(_, report)| report.copies.clone()).unwrap_or_default()
     }
 
-    /// Adds a worker's waiting writes to the error of a status request that no server has answered.
-    pub(super) fn with_waiting_writes(&self, error: Status) -> Status {
+    /// Adds what the outage means for this worker's guests to the error of a status request that no server has answered.
+    pub(super) fn with_stalled_guests(&self, error: Status) -> Status {
         let reports = self.volume_reports.borrow();
         let own = reports.values().filter(|(received, _)| received.elapsed() < EXPIRY);
         let mut problems = own.flat_map(|(_, report)| &report.problems);
-        let Some(waiting) = problems.find(|problem| problem.code == ProblemCode::WritesWaiting.as_str()) else {
-            return error;
-        };
+        let waiting = problems.find(|problem| problem.code == ProblemCode::WritesWaiting.as_str()).cloned();
+        let suspended = self.suspension.borrow().as_ref().map(|suspended| suspension::problem("this host", suspended));
+        let Some(problem) = suspended.or(waiting) else { return error };
         Status::with_metadata(
             error.code(),
-            format!("{}; {}", error.message(), waiting.line()),
+            format!("{}; {}", error.message(), problem.line()),
             error.metadata().clone(),
         )
     }

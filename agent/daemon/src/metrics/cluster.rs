@@ -157,7 +157,13 @@ impl ClusterMetrics {
         scrape
             .rows(instances, |vm| instance_labels(&vm.name))
             .add("blixard_vm_down", "Whether the instance should be running but is not.", |vm| number(vm.is_down()))
-            .add("blixard_vm_restarts_total", "Restarts of the instance by systemd.", |vm| number(vm.restarts))
+            .add("blixard_vm_restarts_total", "Restarts of the instance on its current host.", |vm| number(vm.restarts))
+            .add("blixard_vm_suspensions_total", "Suspensions of the instance after its host's lease expired.", |vm| {
+                number(vm.suspensions)
+            })
+            .add("blixard_vm_fence_kills_total", "Kills of the instance after its host's lease expired.", |vm| {
+                number(vm.fence_kills)
+            })
             .add("blixard_vm_cpus", "vCPUs allocated to the instance.", |vm| number(vm.vcpus))
             .add("blixard_vm_memory_promised_bytes", "Memory allocated to the instance.", |vm| {
                 number(vm.memory_mib) * MIB

@@ -79,3 +79,13 @@ pub fn copies(scrape: &mut Scrape, host: &str, statuses: &[proto::RelayStatus]) 
         |copy| number(copy.writes_wait),
     );
 }
+
+/// Adds the instances that this host has suspended. There is usually no leader to report them.
+pub fn suspension(scrape: &mut Scrape, host: &str, suspension: Option<&proto::Suspension>) {
+    let instances = suspension.into_iter().flat_map(|suspension| &suspension.instances);
+    scrape.rows(instances, |instance| [instance_labels(instance), host_labels(host)].concat()).add(
+        "blixard_vm_suspended",
+        "Whether the instance is suspended, because its host has no lease.",
+        |_| 1.0,
+    );
+}

@@ -1,22 +1,27 @@
 //! Maintains this node's lease: the cluster advances the node's epoch to arm the fence, and the leader renews the lease
 //! that the fence enforces.
 //!
-//! A loop reads the cluster and fence state and performs the step that the core computes. It keeps no state between
-//! iterations, so a restarted agent resumes where the previous one stopped.
+//! A loop reads the cluster and fence state and performs the step that the core computes. The fence keeps
+//! all state that matters, so a restarted agent resumes where the previous one stopped.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
+use blixard_cluster::transport::LeaseError;
 use blixard_core::command::Command;
-use blixard_core::fence::{self, FenceRequest, FenceStatus, Stage};
+use blixard_core::fence::{self, FenceRequest, FenceStatus, SUSPENSION_SINCE, Stage, Suspension, SuspensionPolicy};
 use blixard_core::lease::renewal::{RenewalStep, next_step};
-use blixard_core::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
+use blixard_core::types::{BootTime, Hash, Level, NodeEpoch};
 use blixard_host::fence::FenceClientError;
+use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::call_fence;
 use blixard_sys::boot_time;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+
+use super::suspension;
+use crate::config::Config;
 
 /// Delay after a step that had no effect.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -32,6 +37,9 @@ pub struct HeldLease {
     pub epoch: Option<NodeEpoch>,
     /// The newest feature level that the running fence supports. A NixOS switch never restarts the fence.
     pub fence: Level,
+    pub policy: SuspensionPolicy,
+    /// The fence's current or last suspension.
+    pub suspension: Option<Suspension>,
 }
 
 /// Spawns lease renewal in `tasks` and returns a receiver for the lease state.
@@ -40,18 +48,23 @@ pub struct HeldLease {
 /// because registering a new boot ends the previous epoch.
 pub async fn spawn_renewer(
     handle: Handle,
-    run_dir: &Path,
+    config: &Config,
     machine: Option<Hash>,
     is_registered: watch::Receiver<bool>,
     tasks: &mut JoinSet<()>,
 ) -> watch::Receiver<HeldLease> {
-    let run_dir = run_dir.to_owned();
-    let fence = level(&run_dir).await.unwrap_or(Level::OLDEST);
-    let known = status(&run_dir).await;
-    let known =
-        known.map_or_else(|error| without_fence(&error, fence), |status| held(&status, fence, boot_time::now()));
+    let run_dir = config.node.run_dir.clone();
+    let limit_seconds = config.fence.max_suspend_seconds;
+    let mut known = HeldLease {
+        no_fence: None,
+        epoch: None,
+        fence: level(&run_dir).await.unwrap_or(Level::OLDEST),
+        policy: suspension::policy(limit_seconds, &RunDir::new(&run_dir)),
+        suspension: None,
+    };
+    known.update(status(&run_dir).await.as_ref(), boot_time::now());
     let (held, holds) = watch::channel(known);
-    tasks.spawn(LeaseRenewer { handle, run_dir, machine, is_registered, held }.run());
+    tasks.spawn(LeaseRenewer { handle, run_dir, machine, is_registered, held, limit_seconds, sent_limit: None }.run());
     holds
 }
 
@@ -62,10 +75,14 @@ struct LeaseRenewer {
     is_registered: watch::Receiver<bool>,
     /// Publishes the lease state to the components that start instances.
     held: watch::Sender<HeldLease>,
+    /// The configured limit of a suspension.
+    limit_seconds: u32,
+    /// The limit that the fence has accepted last.
+    sent_limit: Option<FenceRequest>,
 }
 
 impl LeaseRenewer {
-    async fn run(self) {
+    async fn run(mut self) {
         let mut throttle = LogThrottle::default();
         loop {
             let delay = match self.step().await {
@@ -93,20 +110,8 @@ impl LeaseRenewer {
     }
 
     /// Performs one step and returns the delay before the next.
-    async fn step(&self) -> Result<Duration, StepError> {
-        let mut fence = self.held.borrow().fence;
-        let status = match status(&self.run_dir).await {
-            Ok(status) => status,
-            Err(error) => {
-                self.publish(without_fence(&error, fence));
-                return Err(error);
-            }
-        };
-        if !matches!(status.stage, Stage::Armed { .. }) {
-            // The fence may have just started, possibly from a different release.
-            fence = level(&self.run_dir).await?;
-        }
-        self.publish(held(&status, fence, boot_time::now()));
+    async fn step(&mut self) -> Result<Duration, StepError> {
+        let status = self.examine_fence().await?;
         if let Stage::Unable(unable) = status.stage {
             return Err(StepError::Unable(unable));
         }
@@ -114,7 +119,7 @@ impl LeaseRenewer {
         let lease = self.handle.read(|state, _| state.nodes().get(&own).map(|node| node.lease));
         let lease = lease.map_err(|_| StepError::Stopped)?;
         // The epoch is unknown until this node has its own record. An armed fence stays armed.
-        if lease.is_none() && !matches!(status.stage, Stage::Armed { .. }) {
+        if lease.is_none() && !matches!(status.stage, Stage::Armed { .. } | Stage::Suspended { .. }) {
             return Ok(IDLE_INTERVAL);
         }
         match next_step(&lease.unwrap_or_default(), &status) {
@@ -139,23 +144,65 @@ impl LeaseRenewer {
                 Ok(Duration::ZERO)
             }
             RenewalStep::Renew { epoch, terms } => {
-                let renewed = self.renew(epoch, terms).await;
+                self.limit_suspension(epoch).await?;
+                let renewed = self.renew(epoch, &status.stage).await;
                 if let Stage::Armed { deadline: Some(deadline), .. } = status.stage {
                     self.handle.margins().send_modify(|margins| margins.record(boot_time::now(), deadline, terms));
                 }
-                renewed
+                renewed.map(|sent| terms.renew().saturating_sub(sent.until(boot_time::now())))
             }
         }
     }
 
-    async fn renew(&self, epoch: NodeEpoch, terms: LeaseTerms) -> Result<Duration, StepError> {
+    /// Reads and publishes the state of the fence.
+    async fn examine_fence(&self) -> Result<FenceStatus, StepError> {
+        let mut held = self.held.borrow().clone();
+        let status = status(&self.run_dir).await;
+        held.update(status.as_ref(), boot_time::now());
+        if let Ok(status) = &status {
+            if !matches!(status.stage, Stage::Armed { .. }) {
+                // The fence may have just started, possibly from a different release.
+                held.fence = level(&self.run_dir).await?;
+            }
+            if held.fence >= SUSPENSION_SINCE {
+                held.policy = suspension::policy(self.limit_seconds, &RunDir::new(&self.run_dir));
+                held.suspension = last_suspension(&self.run_dir).await?;
+            }
+        }
+        self.held.send_if_modified(|before| std::mem::replace(before, held.clone()) != held);
+        status
+    }
+
+    /// Lets the fence suspend, once no agent of an earlier release can take this one's place.
+    async fn limit_suspension(&mut self, epoch: NodeEpoch) -> Result<(), StepError> {
+        let cluster = self.handle.read(|state, _| state.level()).map_err(|_| StepError::Stopped)?;
+        let HeldLease { fence, policy, .. } = *self.held.borrow();
+        let request = FenceRequest::LimitSuspension { epoch, seconds: policy.limit_seconds() };
+        if cluster.min(Some(fence)) >= Some(SUSPENSION_SINCE) && self.sent_limit.as_ref() != Some(&request) {
+            // A refusal must not prevent the renewal.
+            call_fence(&self.run_dir, request.clone()).await.map_err(StepError::FenceRequest)?;
+            self.sent_limit = Some(request);
+        }
+        Ok(())
+    }
+
+    /// Renews the lease of a fence that was at `stage`, and returns when the request was sent.
+    async fn renew(&self, epoch: NodeEpoch, stage: &Stage) -> Result<BootTime, StepError> {
         // The lease counts from the send time, because the leader may have confirmed it at any later point.
         let sent = boot_time::now();
-        self.handle.renew_lease(epoch).await.map_err(|error| StepError::Renew(error.to_string()))?;
+        let is_suspended = matches!(stage, Stage::Suspended { .. });
+        if let Err(error) = self.handle.renew_lease(epoch).await {
+            if is_suspended && matches!(error, LeaseError::Denied(_)) {
+                tracing::warn!(%error, "killing this host's suspended VMs");
+                self.send_to_fence(FenceRequest::Denied { epoch }).await?;
+            }
+            return Err(StepError::Renew(error.to_string()));
+        }
+        if let Some(suspension) = self.held.borrow().suspension.as_ref().filter(|_| is_suspended) {
+            suspension::prepare_resume(suspension, &RunDir::new(&self.run_dir));
+        }
         self.send_to_fence(FenceRequest::Renewed { epoch, sent }).await?;
-        let fence = self.held.borrow().fence;
-        self.publish(HeldLease { no_fence: None, epoch: Some(epoch), fence });
-        Ok(terms.renew().saturating_sub(sent.until(boot_time::now())))
+        self.examine_fence().await.map(|_| sent)
     }
 
     async fn send_to_fence(&self, request: FenceRequest) -> Result<(), StepError> {
@@ -163,15 +210,6 @@ impl LeaseRenewer {
             fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
             _ => Ok(()),
         }
-    }
-
-    fn publish(&self, held: HeldLease) {
-        self.held.send_if_modified(|before| {
-            *before != held && {
-                *before = held;
-                true
-            }
-        });
     }
 }
 
@@ -213,7 +251,7 @@ async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
     match call_fence(run_dir, FenceRequest::Status).await.map_err(StepError::FenceRequest)? {
         fence::FenceReply::Status(status) => Ok(status),
         fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
-        fence::FenceReply::Done | fence::FenceReply::Level(_) => {
+        fence::FenceReply::Done | fence::FenceReply::Level(_) | fence::FenceReply::LastSuspension(_) => {
             unreachable!("a fence responds to a status request with its status or a refusal")
         }
     }
@@ -227,29 +265,41 @@ pub(crate) async fn level(run_dir: &Path) -> Result<Level, StepError> {
     }
 }
 
-/// Derives the published lease state. The lease counts as held while more than one renewal period remains; the next
-/// renewal is due well before that.
-fn held(status: &FenceStatus, fence: Level, now: BootTime) -> HeldLease {
-    let epoch = match &status.stage {
-        Stage::Armed { epoch, terms, deadline: Some(deadline) } if now.after(terms.renew()) < *deadline => Some(*epoch),
-        _ => None,
-    };
-    let no_fence = if let Stage::Unable(unable) = &status.stage { Some(unable.to_string()) } else { None };
-    HeldLease { no_fence, epoch, fence }
+async fn last_suspension(run_dir: &Path) -> Result<Option<Suspension>, StepError> {
+    match call_fence(run_dir, FenceRequest::LastSuspension).await.map_err(StepError::FenceRequest)? {
+        fence::FenceReply::LastSuspension(suspension) => Ok(suspension),
+        _ => Ok(None),
+    }
 }
 
-/// Returns the lease state of a host whose fence is unreachable.
-fn without_fence(error: &StepError, fence: Level) -> HeldLease {
-    let why = match error {
-        StepError::FenceRequest(source) => blixard_sys::error_chain(source),
-        error => blixard_sys::error_chain(error),
-    };
-    HeldLease { no_fence: Some(why), epoch: None, fence }
+impl HeldLease {
+    /// Takes the fence's status, or the reason why there is none.
+    fn update(&mut self, status: Result<&FenceStatus, &StepError>, now: BootTime) {
+        self.epoch = status.ok().and_then(|status| held_epoch(&status.stage, now));
+        self.no_fence = match status {
+            Ok(FenceStatus { stage: Stage::Unable(unable), .. }) => Some(unable.to_string()),
+            Ok(_) => None,
+            Err(StepError::FenceRequest(source)) => Some(blixard_sys::error_chain(source)),
+            Err(error) => Some(blixard_sys::error_chain(error)),
+        };
+        if status.is_err() {
+            // The instances of a fence that has died are killed.
+            self.suspension = None;
+        }
+    }
+}
+
+/// The lease counts as held while more than one renewal period remains; the next renewal is due well before that.
+fn held_epoch(stage: &Stage, now: BootTime) -> Option<NodeEpoch> {
+    match stage {
+        Stage::Armed { epoch, terms, deadline: Some(deadline) } if now.after(terms.renew()) < *deadline => Some(*epoch),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use blixard_core::types::LeaseTerms;
 
     use super::*;
 
@@ -260,9 +310,7 @@ mod tests {
         for terms in [shortest, longest_renewal, LeaseTerms::FAST, LeaseTerms::DEFAULT, LeaseTerms::RELAXED] {
             let sent = BootTime(9_000_000_000);
             let armed = |deadline| Stage::Armed { epoch: NodeEpoch(3), terms, deadline };
-            let epoch = |deadline, now| {
-                held(&FenceStatus { stage: armed(deadline), allowed: BTreeMap::new() }, Level::OLDEST, now).epoch
-            };
+            let epoch = |deadline, now| held_epoch(&armed(deadline), now);
             let (deadline, late) = (sent.after(terms.lease()), terms.lease().saturating_sub(terms.renew()));
             assert_eq!(
                 epoch(Some(deadline), sent.after(terms.renew() * 2)),

@@ -92,7 +92,7 @@ impl GuestMonitor {
         };
         // The PID may have been reused.
         let groups = fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).unwrap_or_default();
-        let killed = groups.lines().any(|group| Path::new(group).ends_with(&self.unit));
+        let killed = groups.lines().any(|group| Path::new(group).iter().any(|name| name == &*self.unit));
         self.record(ObservedExit { cause, killed });
         if killed && let Err(error) = pidfd_send_signal(&process, Signal::KILL) {
             eprintln!("blixard gate: cannot kill {} after its guest stopped ({cause}): {error}", self.unit);

@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use blixard_core::fence::{Action, Fence, FenceRefusal, FenceReply, FenceRequest, Unable};
+use blixard_core::fence::{Action, Fence, FenceRefusal, FenceReply, FenceRequest, SliceState, Unable};
 use blixard_core::types::{BootTime, LeaseTerms, Nonce};
 use rustix::process::Pid;
 use rustix::rand::{GetRandomFlags, getrandom};
 
+use super::freezer::Freezer;
 use super::slice::{self, Slice};
 use super::systemd::Notifier;
 use super::watchdog::Watchdog;
@@ -18,6 +19,8 @@ pub struct FenceProcess {
     slice: Slice,
     /// While the fence is clearing, the cgroups that have not been empty since its first kill.
     dying_units: Option<Vec<PathBuf>>,
+    /// The suspension in progress.
+    freezer: Option<Freezer>,
     /// The records of automatic instances whose writes may not have reached their shared storage.
     unsynced: PathBuf,
     watchdog: Box<dyn Watchdog>,
@@ -34,7 +37,7 @@ impl FenceProcess {
         systemd: Notifier,
         unable: Option<Unable>,
     ) -> Self {
-        Self { fence: Fence::default(), slice, dying_units: None, unsynced, watchdog, systemd, unable }
+        Self { fence: Fence::default(), slice, dying_units: None, freezer: None, unsynced, watchdog, systemd, unable }
     }
 
     /// Handles a request from the process `caller`.
@@ -50,6 +53,9 @@ impl FenceProcess {
                 }
             },
             FenceRequest::Renewed { .. } if reply == FenceReply::Done => {
+                if let Some(Err(error)) = self.freezer.take().map(Freezer::thaw) {
+                    self.systemd.warn(format!("cannot resume a VM, so it was killed: {error}"));
+                }
                 self.watchdog.adopt_hardware();
                 reply
             }
@@ -60,12 +66,19 @@ impl FenceProcess {
 
     /// Performs the next step. Returns the deadline for the following step, or `None` if the fence should exit.
     pub fn step(&mut self, now: BootTime) -> Option<BootTime> {
-        // The slice comes first, because only a process in it adds a record.
-        let is_empty = self.instances_have_exited() && unsynced::is_empty(&self.unsynced);
-        let step = self.fence.tick(now, is_empty);
+        let slice = self.examine_slice();
+        let step = self.fence.tick(now, slice);
         match step.action {
             Action::Wait => {}
+            Action::Freeze => self.freezer = Some(Freezer::new(&self.slice)),
+            Action::KillUnfrozen => {
+                let freezer = self.freezer.as_mut().expect("the fence freezes its slice first");
+                if let Err(error) = freezer.kill_unfrozen(&self.slice) {
+                    self.systemd.warn(format!("cannot kill the VMs that did not freeze: {error}"));
+                }
+            }
             Action::Kill => {
+                self.freezer = None;
                 if let Err(error) = self.slice.kill() {
                     self.systemd.warn(format!("cannot kill the processes in {}: {error}", self.slice));
                 }
@@ -75,6 +88,7 @@ impl FenceProcess {
             }
             Action::GenerateNonce => {
                 self.dying_units = None;
+                self.freezer = None;
                 let nonce = self.prepare_arming();
                 self.fence.ready(nonce);
                 self.systemd.ready();
@@ -96,7 +110,24 @@ impl FenceProcess {
             self.systemd.warn(format!("cannot prevent the watchdog device from resetting this host: {error}"));
         }
         self.systemd.keep_alive(now, self.fence.stage().to_string());
+        // This comes last, because a keepalive that is sent late would postpone the reset.
+        if let Some(freezer) = self.freezer.as_mut().filter(|freezer| !freezer.is_done()) {
+            freezer.advance();
+            self.fence.record_instances(&freezer.instances);
+        }
         Some(step.wake)
+    }
+
+    fn examine_slice(&mut self) -> SliceState {
+        // The processes come first, because only one that executes adds a record.
+        let processes = if self.instances_have_exited() {
+            SliceState::Empty
+        } else if self.freezer.as_ref().is_some_and(Freezer::is_done) {
+            SliceState::Frozen
+        } else {
+            SliceState::Running
+        };
+        if unsynced::is_empty(&self.unsynced) { processes } else { SliceState::Unsynced }
     }
 
     /// Returns whether every process that a fence has admitted is gone.

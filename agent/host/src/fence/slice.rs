@@ -7,10 +7,13 @@ use blixard_core::fence::{CgroupState, Unable};
 use blixard_core::types::InstanceId;
 use rustix::process::Pid;
 
+use super::freezer;
+
 /// Mount points of cgroup v2, in the unified and in the hybrid hierarchy.
 const ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 /// The slice that contains the `blixard-auto@` units.
 const SLICE: &str = "blixard.slice/blixard-fenced.slice";
+const UNIT_PREFIX: &str = "blixard-auto@";
 
 /// Returns this host's cgroup v2 root.
 pub fn cgroup_root() -> PathBuf {
@@ -65,11 +68,7 @@ impl Slice {
     /// # Errors
     /// Fails if the kernel refuses or is too old.
     pub fn kill(&self) -> io::Result<()> {
-        match fs::write(self.path().join("cgroup.kill"), "1") {
-            // The slice was removed with its last unit.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !self.path().exists() => Ok(()),
-            done => done,
-        }
+        kill(&self.path())
     }
 
     /// Returns whether an instance's unit has processes, and whether `caller` is one of them.
@@ -83,8 +82,8 @@ impl Slice {
         }
     }
 
-    fn unit(&self, instance: &InstanceId) -> PathBuf {
-        self.path().join(format!("blixard-auto@{instance}.service"))
+    pub(super) fn unit(&self, instance: &InstanceId) -> PathBuf {
+        self.path().join(format!("{UNIT_PREFIX}{instance}.service"))
     }
 
     fn path(&self) -> PathBuf {
@@ -96,6 +95,20 @@ impl fmt::Display for Slice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path().display().fmt(f)
     }
+}
+
+/// Kills all processes in a cgroup and its descendants. Frozen ones die without executing again.
+pub(super) fn kill(group: &Path) -> io::Result<()> {
+    match fs::write(group.join("cgroup.kill"), "1") {
+        // systemd removes a cgroup that is empty.
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !group.exists() => Ok(()),
+        done => done,
+    }
+}
+
+/// Returns the instance whose unit has this cgroup.
+pub(super) fn instance_of(unit: &Path) -> Option<InstanceId> {
+    unit.file_stem()?.to_str()?.strip_prefix(UNIT_PREFIX)?.parse().ok()
 }
 
 /// Returns whether a cgroup and its descendants have no processes. An unreadable cgroup counts as populated.
@@ -121,8 +134,10 @@ pub fn vms_slice(root: &Path) -> PathBuf {
     root.join("blixard.slice/blixard-vms.slice")
 }
 
-/// Returns the processes in a cgroup, or none if it is unreadable.
-fn processes(group: &Path) -> Vec<Pid> {
-    let processes = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
-    processes.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()
+/// Returns the processes in a unit's cgroup, or none if it is unreadable.
+fn processes(unit: &Path) -> Vec<Pid> {
+    // In this order, a process that the fence is moving is not missed.
+    let lists = [unit, &unit.join(freezer::CHILD)].map(|group| fs::read_to_string(group.join("cgroup.procs")));
+    let lines = lists.iter().flatten().flat_map(|list| list.lines());
+    lines.filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()
 }

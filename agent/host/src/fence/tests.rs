@@ -14,6 +14,7 @@ use super::*;
 
 mod clearing;
 mod shared_storage;
+mod suspension;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const EPOCH: NodeEpoch = NodeEpoch(1);

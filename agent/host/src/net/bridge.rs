@@ -17,6 +17,7 @@ use super::antispoof::AntispoofRules;
 use super::garp::GarpAnnouncer;
 use super::mdns::MdnsResponder;
 use super::tap::Taps;
+use crate::fence::is_suspended;
 use crate::migration::held_for;
 use crate::net::{firewall, host_addresses};
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
@@ -73,8 +74,8 @@ pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
                 "blixard gate: cannot apply the anti-spoofing rules, so VMs can use each other's addresses: {error}"
             );
         }
-        // A guest on hold may be running on another host.
-        units.retain(|unit| held_for(run_dir, &unit.instance).is_none());
+        // A guest that is on hold or suspended may be running on another host.
+        units.retain(|unit| held_for(run_dir, &unit.instance).is_none() && !is_suspended(&unit.instance));
         if let Err(error) = announcer.sync(&units) {
             eprintln!(
                 "blixard gate: cannot announce VM addresses, so peers may use stale entries for a few minutes: {error}"

@@ -31,7 +31,9 @@ impl SharedStorage {
         match send_request(&run_dir.fence(), &FenceRequest::CanReset) {
             Ok(FenceReply::Done) => Ok(()),
             Ok(FenceReply::Refused(refusal)) => Err(StorageError::NoReset(refusal.to_string())),
-            Ok(FenceReply::Status(_) | FenceReply::Level(_)) => Err(StorageError::NoReset("invalid reply".to_owned())),
+            Ok(FenceReply::Status(_) | FenceReply::Level(_) | FenceReply::LastSuspension(_)) => {
+                Err(StorageError::NoReset("invalid reply".to_owned()))
+            }
             Err(error) => Err(StorageError::NoReset(error.to_string())),
         }
     }

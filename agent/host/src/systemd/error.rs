@@ -71,6 +71,10 @@ pub enum UnitsError {
     StartFailed { unit: String, result: String },
     #[error("cannot reboot this host through systemd")]
     Reboot { source: BusError },
+    #[error("cannot power this host off through systemd")]
+    PowerOffHost { source: BusError },
+    #[error("{instance} is suspended, because its host has no lease\nhint: see `blixard status` on that host")]
+    Suspended { instance: InstanceId },
     #[error("cannot read the resource usage of {unit}")]
     Measure { unit: String, source: BusError },
     #[error(

@@ -235,6 +235,14 @@ pub trait Units: Send + Sync + 'static {
         async { Ok(()) }
     }
 
+    /// Powers this host off.
+    ///
+    /// # Errors
+    /// Fails if systemd cannot be reached or refuses.
+    fn power_off_host(&self) -> impl Future<Output = Result<(), UnitsError>> + Send {
+        async { Ok(()) }
+    }
+
     /// Returns a counter that increases when a unit may have changed on its own.
     fn changes(&self) -> watch::Receiver<u64>;
 }

@@ -100,7 +100,10 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
         if vm.phase == UnitPhase::Running && vm.last_exit.is_some_and(is_own) && exited_recently(&exit) {
             vm.phase = UnitPhase::Starting;
         }
-        if matches!(vm.phase, UnitPhase::Running | UnitPhase::Starting) {
+        if fence::is_suspended(instance) {
+            observed.paused.insert(instance.clone());
+            observed.suspended.insert(instance.clone());
+        } else if matches!(vm.phase, UnitPhase::Running | UnitPhase::Starting) {
             if run_dir.vm_paused(instance).exists() {
                 observed.paused.insert(instance.clone());
             } else if let Some(fault) = GuestFaults::read(run_dir, instance).pause() {

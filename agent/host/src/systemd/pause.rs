@@ -13,7 +13,7 @@ use crate::disk_watch::GuestFaults;
 use crate::guest::exec::{self, Connection, ExecError};
 use crate::guest::network;
 use crate::nix::NixStore;
-use crate::{disk_watch, run_dir};
+use crate::{disk_watch, fence, run_dir};
 
 /// Timeout for a command that sets the guest's clock.
 const CLOCK_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +25,9 @@ const SPACE_TIMEOUT: Duration = Duration::from_secs(6);
 impl<N: NixStore> Systemd<N> {
     pub(super) async fn set_paused(&self, vm: &VmUnit, paused: bool) -> Result<(), UnitsError> {
         let (instance, action) = (&vm.instance, if paused { "pause" } else { "resume" });
+        if fence::is_suspended(instance) {
+            return Err(UnitsError::Suspended { instance: instance.clone() });
+        }
         let unit = format!("blixard-{action}@{instance}.service");
         // A full run directory must not prevent a pause.
         let _pausing = paused.then(|| disk_watch::hold(&self.run_dir, instance).ok());
@@ -71,7 +74,7 @@ impl<N: NixStore> Systemd<N> {
         Ok(())
     }
 
-    /// Sets the clocks of the guests that have resumed after a full disk, possibly while the agent was down.
+    /// Sets the clocks of the guests that have resumed after a full disk or a suspension, possibly while the agent was down.
     pub(super) fn set_clocks_behind(&self, observed: &Observed) {
         for instance in observed.vms.keys().filter(|instance| !observed.paused.contains(*instance)) {
             if std::fs::remove_file(self.run_dir.vm_clock_behind(instance)).is_ok() {

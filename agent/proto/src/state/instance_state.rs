@@ -15,6 +15,8 @@ states! {
         Unready => "unready",
         Running => "running",
         Paused => "paused",
+        /// The fence has frozen the instance, because its host has no lease.
+        Suspended => "suspended",
         Stopping => "stopping",
         Stopped => "stopped",
         Failed => "failed",
@@ -27,7 +29,13 @@ impl InstanceState {
     /// Returns whether an instance in this state should be running but is not.
     pub fn is_down(self) -> bool {
         match self {
-            Self::Pending | Self::Starting | Self::Unready | Self::Stopping | Self::Failed | Self::Unknown => true,
+            Self::Pending
+            | Self::Starting
+            | Self::Unready
+            | Self::Suspended
+            | Self::Stopping
+            | Self::Failed
+            | Self::Unknown => true,
             Self::Running | Self::Paused | Self::Stopped => false,
         }
     }
@@ -41,6 +49,7 @@ impl InstanceState {
             | Self::Unready
             | Self::Running
             | Self::Paused
+            | Self::Suspended
             | Self::Stopping
             | Self::Unknown => false,
         }

@@ -151,7 +151,13 @@ pub(super) fn move_progress(name: &str, to: &str, generation: u64, status: &prot
         Some(InstanceState::Stopped | InstanceState::Failed) => {
             WaitState::Failed(format!("{name} is {state} on {to}{why}"))
         }
-        Some(InstanceState::Starting | InstanceState::Unready | InstanceState::Paused | InstanceState::Unknown)
+        Some(
+            InstanceState::Starting
+            | InstanceState::Unready
+            | InstanceState::Paused
+            | InstanceState::Suspended
+            | InstanceState::Unknown,
+        )
         | None => still,
     }
 }

@@ -132,6 +132,7 @@ fn start_progress(vm: &VmName, instances: &[&proto::Instance], restarts: &mut In
                 InstanceState::Pending
                 | InstanceState::Starting
                 | InstanceState::Unready
+                | InstanceState::Suspended
                 | InstanceState::Stopping
                 | InstanceState::Unknown,
             )
@@ -155,7 +156,8 @@ fn stop_progress(vm: &VmName, instances: &[&proto::Instance]) -> WaitState {
                 | InstanceState::Starting
                 | InstanceState::Unready
                 | InstanceState::Running
-                | InstanceState::Paused,
+                | InstanceState::Paused
+                | InstanceState::Suspended,
             ) => return WaitState::Failed(format!("{vm} was started again: {}", describe(instance))),
             _ if instance.node.is_empty() => {}
             Some(InstanceState::Stopping | InstanceState::Stopped | InstanceState::Failed | InstanceState::Unknown)

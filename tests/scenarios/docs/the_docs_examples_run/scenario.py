@@ -24,6 +24,7 @@ COVERED_ELSEWHERE = {
     "blixard console": ("a guest with a shell", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
     "blixard ssh": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
     "cluster resume": ("a fifth host", "tests/scenarios/failover/many_hosts_lost_at_once_wait_for_a_person/scenario.py"),
+    "cluster shutdown": ("hosts to spare", "tests/scenarios/maintenance/a_cluster_shuts_down_and_starts_again/scenario.py"),
     "manifest accept": ("a host with an older manifest", "tests/scenarios/cluster/an_old_manifest_is_held/scenario.py"),
     "node reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "node remove": ("a host to spare", "tests/scenarios/cluster/a_lost_quorum_is_recovered/scenario.py"),

@@ -23,7 +23,7 @@ for what, cut in CUTS.items():
             alpha.succeed("blixard vm move web-0 --to gamma", timeout=MAX_WAIT)
             wait_for_vm(hosts, "web-0")
         cut()
-        wait_for("web-0 to live elsewhere", lambda: observer.living("web-0"), lambda seen: seen and gamma.name not in seen)
+        wait_for("web-0 to run elsewhere", lambda: observer.executing("web-0"), lambda seen: seen and gamma.name not in seen)
         wait_for_vm(others, "web-0")
         assert process(gamma, "db-0") == manual
         network.heal()

@@ -20,6 +20,7 @@ with subtest("a copy elsewhere is an overlap"):
     runner = manifest(home)["vms"]["web"]["runners"][0]
     other.succeed(f"systemd-run --unit={COPY} --working-directory=/run {runner}/bin/microvm-run")
     wait_for_lives([home.name, other.name])
+    wait_for("an overlap", lambda: len(observer.overlaps()), bool)
     try:
         observer.check()
     except AssertionError as seen:

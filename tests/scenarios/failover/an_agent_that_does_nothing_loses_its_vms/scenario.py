@@ -43,9 +43,9 @@ for instance, break_it, mend_it in [
 ]:
     host = where[instance]
     others = [other for other in hosts if other is not host]
-    with subtest(f"{break_it.__name__}: {instance} is stopped there, and runs elsewhere"):
+    with subtest(f"{break_it.__name__}: {instance} is suspended there, and runs elsewhere"):
         break_it(host)
-        wait_for(f"{instance} to be stopped on {host.name}", lambda: is_active(host, instance), lambda active: not active)
+        wait_for(f"{instance} to be suspended on {host.name}", lambda: is_suspended(host, instance), bool)
         wait_for_vm(others, instance)
         mend_it(host)
         wait_for_cluster(hosts)

@@ -61,7 +61,7 @@ WEIGHTS = [len(MISFORTUNES) - 1, *[1] * (len(MISFORTUNES) - 1)]
 
 def lives():
     """Where each automatic VM lives."""
-    return {instance: observer.living(instance) for instance in instances}
+    return {instance: observer.executing(instance) for instance in instances}
 
 
 def choose_victims(choose):
@@ -124,7 +124,7 @@ for number in range(1, rounds + 1):
         for host, what in happened:
             MISFORTUNES[what].mend(host)
         wait_for_cluster(servers)
-        wait_for_health(alpha)
+        wait_for_recovery(alpha)
         observer.check()
 
 if began:

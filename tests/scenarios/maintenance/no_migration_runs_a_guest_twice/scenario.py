@@ -62,6 +62,7 @@ FAULTS = {
     "the target's QEMU is killed": Fault(kill(TARGET, *units(INSTANCE)), TARGET),
     "the source is cut off": Fault(isolate(SOURCE, 12), SOURCE),
     "the target is cut off": Fault(isolate(TARGET, 12), TARGET),
+    "all leases expire": Fault(interrupt(lambda _: network.partition(*[[host.name] for host in hosts]), 8), None),
     "the source's relay is killed": Fault(kill(SOURCE, "blixard-relay.service"), None),
     "the target's relay is killed": Fault(kill(TARGET, "blixard-relay.service"), None),
     # A lease that is not renewed in time ends a guest, with or without a migration.

@@ -44,7 +44,7 @@ proptest! {
                 Event::Pass(ms) => now += ms,
                 Event::Look(is_empty) => {
                     runs &= !is_empty;
-                    if fence.tick(at(now), !runs).action == Action::GenerateNonce {
+                    if fence.tick(at(now), if runs { SliceState::Running } else { SliceState::Empty }).action == Action::GenerateNonce {
                         prop_assert!(!runs, "a nonce implies that nothing runs");
                         fence.ready(Ok(Nonce([draws; 16])));
                         draws += 1;
@@ -84,7 +84,7 @@ proptest! {
                             prop_assert!(!runs);
                             buried = buried.max(generation);
                         }
-                        FenceRequest::Status | FenceRequest::Level | FenceRequest::CanReset | FenceRequest::End => {}
+                        _ => {}
                     }
                 }
             }

@@ -138,6 +138,7 @@ impl State {
         cluster.epoch_origin = Some((how, at));
         cluster.absent = absent;
         cluster.failover_state = FailoverState::Enabled;
+        cluster.shutdown = None;
         let epoch = cluster.epoch;
         self.invalidate_all_copies();
         self.forget_all_migrations();

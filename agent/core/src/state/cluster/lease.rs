@@ -56,7 +56,7 @@ pub enum EpochPhase {
     Unarmed,
     /// The node's fence stops its automatic instances when the lease expires.
     Armed(Arming),
-    /// The lease has expired, so no automatic instance runs on the node.
+    /// The lease has expired, so no automatic instance executes on the node, now or later.
     Fenced,
     /// An operator has confirmed that nothing runs on the node.
     ConfirmedDead,
@@ -159,6 +159,7 @@ impl State {
         expected: NodeEpoch,
         nonce: Nonce,
         machine: Option<Hash>,
+        at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let terms = self.settings().lease;
         let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
@@ -169,15 +170,19 @@ impl State {
         if expected != epoch {
             return Err(Refusal::StaleArm { node: member.name.clone(), epoch, expected });
         }
+        let has_lost_lease = member.lease.arming().is_some();
         member.lease = Lease { epoch: epoch.next(), phase: EpochPhase::Armed(Arming { nonce, machine, terms }) };
         self.dirty.leases.insert(node);
         self.record_node_event(node, NodeEvent::Armed { epoch: epoch.next() });
+        if has_lost_lease {
+            self.count_fenced_instances(node, at);
+        }
         self.release_placements(node, LostReason::Armed, |failover| failover == Failover::Automatic);
         Ok(Reply::Done)
     }
 
     /// Ends a node's epoch. The leader has waited until the fence must have stopped all automatic instances.
-    pub(in crate::state) fn fence(&mut self, node: NodeId, epoch: NodeEpoch) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn fence(&mut self, node: NodeId, epoch: NodeEpoch, at: Timestamp) -> Result<Reply, Refusal> {
         if let FailoverState::Frozen { .. } = self.failover_state() {
             return Err(Refusal::FailoverFrozen);
         }
@@ -185,9 +190,13 @@ impl State {
         if member.lease.epoch != epoch || member.lease.live_arming().is_none() {
             return Err(Refusal::StaleFence { node: member.name.clone(), epoch });
         }
+        let has_lost_lease = member.lease.arming().is_some();
         member.lease.phase = EpochPhase::Fenced;
         self.dirty.leases.insert(node);
         self.record_node_event(node, NodeEvent::Fenced { epoch });
+        if has_lost_lease {
+            self.count_fenced_instances(node, at);
+        }
         self.release_placements(node, LostReason::Fenced, |failover| failover == Failover::Automatic);
         Ok(Reply::Done)
     }

@@ -52,6 +52,7 @@ impl State {
                 accepted_downtime: Downtime::None,
                 moves_volumes: false,
                 live_mode: LiveMode::Auto,
+                last_suspension: None,
             },
         );
         self.node_liveness.insert(node, NodeLiveness { alive: true, since: at });

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::MigrationEvent;
 use super::{CopyEvent, Event};
 use crate::command::AuditAction;
+use crate::fence::SuspensionOutcome;
 use crate::state::{EpochOrigin, RelocationReason};
 use crate::types::{
     Availability, ClusterEpoch, Exit, ExitCause, Failover, Generation, Hash, InstanceId, Level, NodeEpoch, NodeName,
@@ -66,6 +67,13 @@ pub enum InstanceEvent {
     Relocating(NodeName, RelocationReason),
     /// The instance starts although this VM of its `after` list is not ready.
     StartOrderTimedOut(VmName),
+    /// A suspension by the fence has ended. From feature level 8 on, as is the following.
+    Suspended {
+        seconds: u32,
+        outcome: SuspensionOutcome,
+    },
+    /// The fence killed the instance, because it did not freeze in time.
+    NotSuspended,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -106,6 +114,8 @@ pub enum StopReason {
     FailoverChange,
     /// This instance has a higher priority and needs the capacity.
     Preempted(InstanceId),
+    /// From feature level 8 on.
+    ClusterShutdown,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -172,6 +182,11 @@ pub enum ClusterEvent {
         how: EpochOrigin,
         epoch: ClusterEpoch,
     },
+    /// From feature level 8 on, as are the following.
+    ShutdownStarted,
+    PoweringOff,
+    /// The hosts are back, or the shutdown was cancelled.
+    ShutdownEnded,
 }
 
 /// An event of a VM's rollout.
@@ -200,7 +215,8 @@ impl Event {
                 InstanceEvent::Exited(_) => "ended",
                 InstanceEvent::Stopping(_) => "stopping",
                 InstanceEvent::Stopped | InstanceEvent::StoppedAfter(_) => "stopped",
-                InstanceEvent::Killed(_) => "killed",
+                InstanceEvent::Killed(_) | InstanceEvent::NotSuspended => "killed",
+                InstanceEvent::Suspended { .. } => "suspended",
                 InstanceEvent::Lost(_) => "lost",
                 InstanceEvent::Unready => "unready",
                 InstanceEvent::Ready => "ready",
@@ -234,6 +250,9 @@ impl Event {
                 ClusterEvent::FailoverUnfrozen => "free",
                 ClusterEvent::LevelRaised(_) => "level",
                 ClusterEvent::EpochStarted { .. } => "renewed",
+                ClusterEvent::ShutdownStarted => "shutdown",
+                ClusterEvent::PoweringOff => "power-off",
+                ClusterEvent::ShutdownEnded => "startup",
             },
             EventKind::Rollout { what, .. } => match what {
                 RolloutEvent::Started => "updating",
@@ -313,6 +332,12 @@ impl InstanceEvent {
             Self::Relocating(to, reason) => format!("moving to {to}, which {reason}"),
             Self::StartOrderTimedOut(vm) => format!("starting although {vm} is not ready"),
             Self::Killed(cause) => cause.to_string(),
+            Self::Suspended { seconds, outcome } => {
+                format!("the host's lease expired; after {seconds} s the instance was {outcome}")
+            }
+            Self::NotSuspended => {
+                "the host's lease expired, and the instance could not be suspended in time".to_owned()
+            }
             Self::Stopping(because) => because.to_string(),
             Self::Lost(because) => because.to_string(),
             Self::Unready => "readiness check or live update failed".to_owned(),
@@ -348,6 +373,7 @@ impl fmt::Display for StopReason {
             Self::RolledBack => f.write_str("the previous configuration has no such replica"),
             Self::FailoverChange => f.write_str("volume replication changes the failover mode"),
             Self::Preempted(by) => write!(f, "preempted by {by}, which has a higher priority"),
+            Self::ClusterShutdown => f.write_str("the cluster is shutting down"),
         }
     }
 }
@@ -401,6 +427,9 @@ impl ClusterEvent {
             Self::FailoverFrozen => "too many hosts became unreachable at once; failover is frozen".to_owned(),
             Self::FailoverResumed => "failover resumed by an operator".to_owned(),
             Self::FailoverUnfrozen => "enough hosts are reachable again".to_owned(),
+            Self::ShutdownStarted => "the cluster is stopping all VMs".to_owned(),
+            Self::PoweringOff => "the hosts are powering off".to_owned(),
+            Self::ShutdownEnded => "the shutdown has ended, and the VMs start again".to_owned(),
             Self::LevelRaised(level) => format!("feature level raised to {level}"),
             Self::EpochStarted { how: EpochOrigin::Recovered, epoch } => format!("recovered: epoch {epoch} started"),
             Self::EpochStarted { how: EpochOrigin::Restored, epoch } => {

@@ -12,7 +12,7 @@ use crate::migration::Migrations;
 use crate::replication::Standby;
 use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::restarts::EarlierRestarts;
-use crate::state::{Placement, ReplicaPhase, SchedulingRecord, Volumes};
+use crate::state::{FencingRecord, Placement, ReplicaPhase, SchedulingRecord, Volumes};
 use crate::types::{Attempt, Exit, Generation, InstanceId, Level, NodeId, StorePath, Timestamp};
 
 /// One replica of a VM, which may be in the process of removal.
@@ -46,6 +46,7 @@ pub(in crate::state) struct InstanceExtras {
     pub migrations: Option<Box<Migrations>>,
     pub scheduling: SchedulingRecord,
     pub transit: Transit,
+    pub fencing: FencingRecord,
 }
 
 /// The feature level from which an instance's [`Transit`] is recorded.
@@ -248,6 +249,8 @@ struct InstanceRowRef<'a> {
     previous_standby: Option<Standby>,
     #[serde(with = "format::since_8")]
     transit: Transit,
+    #[serde(with = "format::since_8")]
+    fencing: FencingRecord,
 }
 
 impl Serialize for Instance {
@@ -274,6 +277,7 @@ impl Serialize for Instance {
             scheduling: self.scheduling(),
             previous_standby: self.previous_standby().copied(),
             transit: self.transit(),
+            fencing: self.fencing(),
         };
         row.serialize(serializer)
     }
@@ -311,6 +315,8 @@ impl<'de> Deserialize<'de> for Instance {
             previous_standby: Option<Box<Standby>>,
             #[serde(with = "format::since_8")]
             transit: Transit,
+            #[serde(with = "format::since_8")]
+            fencing: FencingRecord,
         }
         let InstanceRow {
             generation,
@@ -329,6 +335,7 @@ impl<'de> Deserialize<'de> for Instance {
             scheduling,
             previous_standby,
             transit,
+            fencing,
         } = InstanceRow::deserialize(deserializer)?;
         let mut instance = Self { generation, placement, extras: None };
         let history = history.unwrap_or_default();
@@ -348,6 +355,7 @@ impl<'de> Deserialize<'de> for Instance {
                 migrations,
                 scheduling,
                 transit,
+                fencing,
             }
         });
         Ok(instance)

@@ -107,13 +107,13 @@ impl State {
         let (standby, incoming_copy) =
             (copied.and_then(Instance::standby).copied(), copied.and_then(Instance::incoming_copy));
         let previous_standby = copied.and_then(Instance::previous_standby).copied().map(Box::new);
-        let migrations = self.instances[id].migrations().cloned().map(Box::new);
-        let scheduling = self.scheduling_record(id).after_placement(node);
-        let follows_failed_start = self.instances[id].transit().follows_failed_start;
+        let earlier = &self.instances[id];
         let mut instance = Instance::new(generation, Some(placement));
         instance.update_extras(|extras| {
-            extras.transit.follows_failed_start = follows_failed_start;
-            (extras.migrations, extras.scheduling) = (migrations, scheduling);
+            extras.fencing = earlier.fencing();
+            extras.transit.follows_failed_start = earlier.transit().follows_failed_start;
+            extras.migrations = earlier.migrations().cloned().map(Box::new);
+            extras.scheduling = self.scheduling_record(id).after_placement(node);
             (extras.replica_phase, extras.crash_loop, extras.addresses, extras.last_exit) =
                 (replica_phase, crash_loop, assigned, last_exit);
             (extras.earlier_restarts, extras.standby, extras.incoming_copy) =

@@ -155,6 +155,11 @@ impl World {
         }
         let may_arm = agent.proposes_at <= at && agent.is_registered;
         if is_due {
+            if let Some(epoch) = epoch {
+                let seconds =
+                    if self.mutation == Mutation::SuspendsForEver { u32::MAX } else { self.suspension_limit_seconds };
+                self.call_fence(id, Caller::Agent { boot }, FenceRequest::LimitSuspension { epoch, seconds });
+            }
             for to in self.servers_of(self.hosts[&id].epoch()) {
                 self.send(id, to, Message::Heartbeat { request, node, epoch });
             }
@@ -177,6 +182,15 @@ impl World {
         let (boot, Some((epoch, sent))) = (agent.boot, agent.renewals.remove(&request)) else { return };
         let sent = if self.mutation == Mutation::CountsFromReceipt { at } else { sent };
         self.call_fence(id, Caller::Agent { boot }, FenceRequest::Renewed { epoch, sent });
+    }
+
+    pub(super) fn denied(&mut self, id: HostId, request: u64) {
+        let Some(agent) = self.host(id).agent.as_mut() else { return };
+        let boot = agent.boot;
+        let Some((epoch, _)) = agent.renewals.remove(&request) else { return };
+        if self.mutation != Mutation::IgnoresDenials {
+            self.call_fence(id, Caller::Agent { boot }, FenceRequest::Denied { epoch });
+        }
     }
 
     fn reconcile_units(&mut self, id: HostId, boot: u64) {

@@ -30,6 +30,9 @@ pub enum Message {
     Granted {
         request: u64,
     },
+    Denied {
+        request: u64,
+    },
     Barrier {
         request: u64,
     },
@@ -138,6 +141,7 @@ impl World {
         for response in answers {
             match response {
                 Response::Granted { to, request } => self.send(id, to, Message::Granted { request }),
+                Response::Denied { to, request } => self.send(id, to, Message::Denied { request }),
                 Response::Index { to, request, index } => self.send(id, to, Message::Index { request, index }),
             }
         }
@@ -158,6 +162,7 @@ impl World {
             Message::Rejoined => return self.handle_rejoined(id, of),
             _ if of != epoch || self.hosts[&id].disk.rejoins => return,
             Message::Granted { request } => return self.granted(id, request),
+            Message::Denied { request } => return self.denied(id, request),
             Message::Index { request, index } => return self.barrier_is_known(id, request, index),
             Message::Assigned(bytes) => return self.assigned(id, &bytes),
             Message::Demoted(raft) => return self.demote(id, raft),

@@ -1,6 +1,6 @@
 //! The host components below the agent: systemd, the launcher, the fence and the hardware watchdog.
 
-use blixard_core::fence::{Action, FenceReply, FenceRequest};
+use blixard_core::fence::{Action, FenceReply, FenceRequest, SliceState, Stage};
 use blixard_core::types::{Failover, InstanceId, Nonce};
 
 use super::{Caller, Event, HostId, MILLISECOND, SECOND, Time, World};
@@ -9,7 +9,7 @@ use crate::mutations::Mutation;
 
 /// Maximum time for systemd to kill the units bound to a dead fence, and for a fence to kill its slice.
 pub(super) const BOUND_KILL: Time = 600 * MILLISECOND;
-const GROUP_KILL: Time = 200 * MILLISECOND;
+pub(super) const GROUP_KILL: Time = 200 * MILLISECOND;
 /// systemd's watchdog timeout for a fence that was never armed.
 const UNARMED_WATCHDOG_TIMEOUT: Time = 10 * SECOND;
 /// Timeout for the launcher's request to the fence.
@@ -60,6 +60,7 @@ impl World {
                     self.host(id).units.remove(&name);
                 }
             }
+            Event::Freezes { name, run } => self.unit_freezes(id, name, run),
             Event::Dies { name, run } => self.unit_dies(id, &name, run),
             _ => unreachable!("not a unit event"),
         }
@@ -77,6 +78,7 @@ impl World {
                 watchdog: UNARMED_WATCHDOG_TIMEOUT,
                 hangs_at: now,
                 wakes_at: 0,
+                freezing: None,
             };
             host.fence = Some(process);
             self.run_fence(id);
@@ -121,6 +123,10 @@ impl World {
             host.watchdog.timeout = Some(countdowns * u64::from(terms.device_timeout_seconds()) * SECOND);
         }
         host.fence = Some(process);
+        let is_accepted = reply == FenceReply::Done || mutation == Mutation::ResumesOnLateRenewal;
+        if matches!(request, FenceRequest::Renewed { .. }) && is_accepted {
+            self.thaw_slice(id);
+        }
         self.run_fence(id);
         let soon = self.random.below(2 * MILLISECOND);
         self.schedule(soon, id, Event::FenceResponse { asker: caller, request, reply });
@@ -134,13 +140,19 @@ impl World {
             let (now, mutation) = (self.now, self.mutation);
             let blind = matches!(mutation, Mutation::ArmsBeforeItIsEmpty | Mutation::LeavesProcessesRunning);
             let has_device = mutation != Mutation::LacksWatchdog;
+            let slice = if blind { SliceState::Empty } else { self.slice_state(id) };
             let host = self.host(id);
-            let (clock, is_empty) = (host.clock, host.is_slice_empty() || blind);
+            let clock = host.clock;
             let Some(process) = &mut host.fence else { return };
-            let step = process.fence.tick(clock.read(now), is_empty);
+            let step = process.fence.tick(clock.read(now), slice);
+            let is_suspended = matches!(process.fence.stage(), Stage::Suspended { .. });
+            let pets = step.pet || (is_suspended && mutation == Mutation::PetsWhileFreezing);
+            if matches!(step.action, Action::Kill | Action::GenerateNonce) && mutation != Mutation::ArmsWhileSuspended {
+                process.freezing = None;
+            }
             process.hangs_at = now + process.watchdog;
             let (hangs_at, life) = (process.hangs_at, process.life);
-            let timeout = host.watchdog.timeout.filter(|_| step.pet && has_device);
+            let timeout = host.watchdog.timeout.filter(|_| pets && has_device);
             if let Some(timeout) = timeout {
                 host.watchdog.fires_at = Some(now + timeout);
                 self.schedule(timeout, id, Event::WatchdogFires);
@@ -153,6 +165,8 @@ impl World {
                     continue;
                 }
                 Action::Kill => self.kill_slice(id, GROUP_KILL),
+                Action::Freeze => self.freeze_slice(id),
+                Action::KillUnfrozen => self.kill_unfrozen(id),
                 Action::Wait => {}
                 Action::Exit => return self.end_fence(id),
             }
@@ -175,6 +189,9 @@ impl World {
     }
 
     pub(super) fn kill_unit(&mut self, id: HostId, name: &UnitName, within: Time) {
+        if self.mutation == Mutation::ThawsBeforeKilling {
+            self.thaw_unit(id, name);
+        }
         let (soon, now) = (self.random.between(MILLISECOND, within), self.now);
         let host = self.host(id);
         let stuck = host.stuck_until.saturating_sub(now);
@@ -215,7 +232,7 @@ impl World {
         units.for_each(|(_, unit)| unit.is_denied = true);
     }
 
-    fn unit(&self, id: HostId, name: &UnitName, run: u64) -> Option<&Unit> {
+    pub(super) fn unit(&self, id: HostId, name: &UnitName, run: u64) -> Option<&Unit> {
         self.hosts[&id].units.get(name).filter(|unit| unit.run == run)
     }
 
@@ -228,7 +245,7 @@ impl World {
         let generation = host.installed.get(&name.0).map(|unit| unit.generation).unwrap_or_default();
         host.units.insert(
             name.clone(),
-            Unit { run, phase: RunPhase::Launcher, generation, is_killed: false, is_denied: false },
+            Unit { run, phase: RunPhase::Launcher, generation, is_killed: false, is_denied: false, is_frozen: false },
         );
         let most = if self.random.percent(5) { 1500 * MILLISECOND } else { 30 * MILLISECOND };
         let soon = self.random.below(most);

@@ -10,6 +10,7 @@ use blixard_proto::state::{LeaseState, copy_date};
 
 use super::standbys::accept_command;
 use super::surviving_copies::safe_step_on;
+use super::suspension;
 
 /// Returns the state of a node's lease.
 pub fn lease(member: &Node) -> LeaseState {
@@ -162,11 +163,19 @@ fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>,
                     later.unwrap_or_default()
                 );
             }
-            format!(
-                "automatic failover: if its host is unreachable for {lease} s, the instance is stopped there and \
-                 starts elsewhere after {wait} s{}",
-                later.unwrap_or_default()
-            )
+            let later = later.unwrap_or_default();
+            let start = format!("automatic failover: if its host is unreachable for {lease} s, the instance is");
+            let failover = format!("there and starts elsewhere after {wait} s{later}");
+            match placement.map(|placed| suspension::limit_seconds(state, placed.node)) {
+                Some(Ok(limit)) => format!(
+                    "{start} stopped {failover}. It is suspended first, and resumes with its memory if the host \
+                     returns within {limit} s and nothing has failed over, as after a loss of the quorum"
+                ),
+                Some(Err(why)) => {
+                    format!("{start} stopped {failover}. It is killed without being suspended first, because {why}")
+                }
+                None => format!("{start} stopped {failover}"),
+            }
         }
         Some(Failover::Manual) => {
             let why = match (placement, manual_cause) {
@@ -349,12 +358,11 @@ mod tests {
             "{told}"
         );
         cluster.running(spec(), 2);
-        assert_eq!(cluster.explained(), automatic);
+        let killed = "It is killed without being suspended first, because ";
+        assert!(cluster.explained().starts_with(&format!("{automatic}. {killed}")), "{}", cluster.explained());
         cluster.declare(manual());
-        assert_eq!(
-            cluster.explained(),
-            format!("{automatic}; failover becomes manual at its next placement, as declared")
-        );
+        let later = format!("{automatic}; failover becomes manual at its next placement, as declared. {killed}");
+        assert!(cluster.explained().starts_with(&later), "{}", cluster.explained());
         for (mut cluster, why) in [
             (
                 Cluster::of(1, true),

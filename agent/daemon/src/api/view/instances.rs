@@ -8,7 +8,7 @@ use blixard_core::command::InstancePhase;
 use blixard_core::command::RunnerPresence;
 use blixard_core::schedule::may_run_elsewhere;
 use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason, awaited_vm};
-use blixard_core::state::{CachedState, Instance, Owner, Placement, State, Vm};
+use blixard_core::state::{CachedState, Instance, Owner, Placement, State, StopReason, Vm};
 use blixard_core::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -18,7 +18,7 @@ use blixard_sys::ErrorText;
 use super::migrations;
 use super::rules::{self, Spares};
 use super::standbys::{self, Copies, Relays};
-use super::{addresses, failover, health, is_about_to_be_placed, maintenance, pending_reason};
+use super::{addresses, failover, health, is_about_to_be_placed, maintenance, pending_reason, suspension};
 use crate::api::runners::MAX_TRACKED_INSTANCES;
 
 /// A page of instances, ordered by name.
@@ -55,6 +55,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
         page.problems.extend(rules::problem(state, id));
+        page.problems.extend(suspension::repeated(id, inner, server::now()));
         page.problems.extend(network_problem(state, id, inner));
         page.problems.extend(storage_problem(state, id, inner));
         page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
@@ -167,6 +168,9 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         installing_copy: false,
         migration: None,
         last_migration: None,
+        suspensions: inner.fencing().suspensions,
+        fence_kills: inner.fencing().kills,
+        suspended_until: 0,
     }
 }
 
@@ -192,6 +196,9 @@ fn shown_state(
         return (InstanceState::Unknown, status.since, failover::unknown(state, id, placement));
     }
     let (shown, reason) = shown_phase(placement, vm);
+    if placement.stopping && state.shutdown().is_some() {
+        return (shown, placement.phase_since, StopReason::ClusterShutdown.to_string());
+    }
     if placement.stopping && inner.target_node() == Some(placement.node) {
         return (shown, placement.phase_since, "restarting on the same host".to_owned());
     }
@@ -297,7 +304,9 @@ fn problem_of(instance: &proto::Instance) -> Option<Problem> {
         Some(InstanceState::Unknown) => (ProblemCode::InstanceUnknown, "explain"),
         Some(InstanceState::Failed) => (ProblemCode::InstanceFailed, "logs"),
         Some(InstanceState::Unready) => (ProblemCode::InstanceUnready, "logs"),
-        Some(InstanceState::Starting | InstanceState::Stopping) | None => (ProblemCode::InstanceDown, "logs"),
+        Some(InstanceState::Starting | InstanceState::Suspended | InstanceState::Stopping) | None => {
+            (ProblemCode::InstanceDown, "logs")
+        }
     };
     let ErrorText { message: cause, hint } = ErrorText::parse(reason);
     let message = if cause.is_empty() { format!("{name} is {state}") } else { format!("{name} is {state}: {cause}") };

@@ -23,6 +23,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(nodes.iter().filter(|node| !node.alive).map(|node| unreachable_host(state, node)));
     problems.extend(redundancy::problem(servers(state, raft_status)));
     problems.extend(failover::frozen(state));
+    problems.extend(super::shutdown::problem(state));
     problems.extend(nodes.iter().flat_map(pending_transitions));
     problems.extend(failover::unfenced(state, nodes));
     problems.extend(port_faults(state, raft_status.node));

@@ -15,6 +15,7 @@ use super::drives::{self, Drive};
 use super::exported_disk::ExportedDisk;
 use super::nbd::{Allocation, Export};
 use super::qmp::{Monitor, MonitorError, connect};
+use crate::fence::wait_while_suspended;
 use crate::volumes::anonymous_file;
 
 /// Prefix of the QEMU jobs and block nodes that a backup creates.
@@ -171,6 +172,10 @@ impl Snapshot {
 
     /// Removes all of a backup's exports, jobs, block nodes and fd sets from QEMU.
     fn clear(&self) -> Result<(), SnapshotError> {
+        // A suspended QEMU does not respond, and would keep the snapshot after it has resumed.
+        if let Some(instance) = self.directory.file_name().and_then(|name| name.to_str()?.parse().ok()) {
+            wait_while_suspended(&instance);
+        }
         let mut monitor = self.monitor()?;
         // This fails if no server is running.
         _ = monitor.execute("nbd-server-stop", &json!({}));

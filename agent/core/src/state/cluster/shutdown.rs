@@ -1,0 +1,117 @@
+//! The shutdown of the whole cluster. The leader's steps are in `schedule::shutdown`.
+//!
+//! ```text
+//!   operator ──▶ Stopping ── all stopped, or timeout ──▶ PoweringOff
+//!                   │                                        │
+//!                   ╰──────────── any host boots ────────────┴──▶ Starting ── the hosts are back, or timeout ──▶ done
+//! ```
+//!
+//! 1. Nothing is placed or moved while there is a shutdown.
+//! 2. A host powers off only in the boot that the cluster knew before the shutdown ended.
+//! 3. Any boot means that the power is back, so a shutdown that a power cut has interrupted does not continue.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::Reply;
+use crate::state::{ClusterEvent, State, StopReason};
+use crate::types::{Hash, InstanceId, NodeId, Timestamp};
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Shutdown {
+    /// When it was requested. This identifies the shutdown.
+    pub began: Timestamp,
+    pub timeout_seconds: u32,
+    pub phase: ShutdownPhase,
+    /// The hosts that were ordered to power off, and have not booted since.
+    pub powered_off: BTreeSet<NodeId>,
+}
+
+/// Append new variants at the end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ShutdownPhase {
+    Stopping,
+    PoweringOff,
+    /// A host has booted. Instances wait for the other hosts, because the first ones would get all of them.
+    Starting {
+        since: Timestamp,
+    },
+}
+
+/// The leader's decision about a shutdown. Append new variants at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ShutdownStep {
+    Stop(Vec<InstanceId>),
+    PowerOff,
+    /// Lets the instances start.
+    Finish,
+}
+
+impl State {
+    pub fn shutdown(&self) -> Option<&Shutdown> {
+        self.cluster.as_ref()?.shutdown.as_ref()
+    }
+
+    /// Returns whether the host of `node` should power off. `boot` identifies its current boot.
+    pub fn should_power_off(&self, node: NodeId, boot: Hash) -> bool {
+        self.shutdown().is_some_and(|shutdown| shutdown.phase == ShutdownPhase::PoweringOff)
+            && self.nodes.get(&node).is_some_and(|member| member.boot == Some(boot))
+    }
+
+    /// Starts a shutdown, unless one is in progress. It cancels a rolling reboot.
+    pub(in crate::state) fn begin_shutdown(&mut self, timeout_seconds: u32, at: Timestamp) -> Reply {
+        if self.shutdown().is_none_or(|shutdown| matches!(shutdown.phase, ShutdownPhase::Starting { .. })) {
+            // This is refused if there is none.
+            let _ = self.halt_reboots(None);
+            let phase = ShutdownPhase::Stopping;
+            self.set_shutdown(Some(Shutdown { began: at, timeout_seconds, phase, powered_off: BTreeSet::new() }));
+            self.record_cluster_event(ClusterEvent::ShutdownStarted);
+        }
+        Reply::Done
+    }
+
+    pub(in crate::state) fn cancel_shutdown(&mut self) -> Reply {
+        if self.shutdown().is_some() {
+            self.set_shutdown(None);
+            self.record_cluster_event(ClusterEvent::ShutdownEnded);
+        }
+        Reply::Done
+    }
+
+    /// Applies a step. One that a boot or a cancellation has overtaken is ignored.
+    pub(in crate::state) fn step_shutdown(&mut self, began: Timestamp, step: &ShutdownStep, at: Timestamp) -> Reply {
+        let Some(shutdown) = self.shutdown().filter(|shutdown| shutdown.began == began).cloned() else {
+            return Reply::Done;
+        };
+        match (shutdown.phase, step) {
+            (ShutdownPhase::Stopping, ShutdownStep::Stop(instances)) => {
+                for id in instances {
+                    self.begin_stop(id, StopReason::ClusterShutdown, at);
+                }
+            }
+            (ShutdownPhase::Stopping, ShutdownStep::PowerOff) => {
+                let powered_off = self.alive_nodes().collect();
+                self.set_shutdown(Some(Shutdown { phase: ShutdownPhase::PoweringOff, powered_off, ..shutdown }));
+                self.record_cluster_event(ClusterEvent::PoweringOff);
+            }
+            (ShutdownPhase::Starting { .. }, ShutdownStep::Finish) => return self.cancel_shutdown(),
+            _ => {}
+        }
+        Reply::Done
+    }
+
+    pub(in crate::state) fn record_boot_in_shutdown(&mut self, node: NodeId, at: Timestamp) {
+        let Some(mut shutdown) = self.shutdown().cloned() else { return };
+        if !matches!(shutdown.phase, ShutdownPhase::Starting { .. }) {
+            shutdown.phase = ShutdownPhase::Starting { since: at };
+        }
+        shutdown.powered_off.remove(&node);
+        self.set_shutdown(Some(shutdown));
+    }
+
+    fn set_shutdown(&mut self, shutdown: Option<Shutdown>) {
+        self.cluster.as_mut().expect("commands are applied only after the bootstrap").shutdown = shutdown;
+        self.dirty.cluster = true;
+    }
+}

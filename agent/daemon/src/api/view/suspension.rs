@@ -1,0 +1,74 @@
+//! Describes suspensions: those in progress, whether an instance would be suspended, and repeated fencing.
+
+use std::collections::BTreeSet;
+
+use blixard_core::fence::{SUSPENSION_SINCE, SuspensionPolicy};
+use blixard_core::lease::uses_shared_storage;
+use blixard_core::state::{Instance, State};
+use blixard_core::types::{InstanceId, NodeId, Timestamp};
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_proto::state::{InstanceState, copy_date};
+
+/// Maximum number of instances that the problem names. The table of instances has all.
+const MAX_NAMED_INSTANCES: usize = 20;
+
+/// Returns the problem of a host whose instances are suspended.
+pub fn problem(host: &str, suspension: &proto::Suspension) -> Problem {
+    let instances = &suspension.instances;
+    let mut names = instances[..instances.len().min(MAX_NAMED_INSTANCES)].join(", ");
+    if instances.len() > MAX_NAMED_INSTANCES {
+        names = format!("{names} and {} more", instances.len() - MAX_NAMED_INSTANCES);
+    }
+    Problem::new(
+        ProblemCode::InstancesSuspended,
+        Subject::Host(host),
+        format!("{host} has no lease, and has suspended {names} until {} at most", copy_date(suspension.until)),
+        "restore the network or the quorum; the VMs then resume, unless they have failed over",
+    )
+}
+
+/// Shows the instances that `host` has suspended as such, unless the cluster has placed them elsewhere.
+pub fn show(host: &str, suspension: &proto::Suspension, reply: &mut proto::StatusReply) {
+    let suspended: BTreeSet<&String> = suspension.instances.iter().collect();
+    for instance in reply.instances.iter_mut().filter(|one| one.node == host && suspended.contains(&one.name)) {
+        instance.state = InstanceState::Suspended.to_string();
+        instance.since = suspension.since;
+        instance.suspended_until = suspension.until;
+        instance.reason =
+            format!("{host} has no lease; killed at {} unless it is renewed", copy_date(suspension.until));
+    }
+    reply.add_problems([problem(host, suspension)]);
+}
+
+/// Returns for how many seconds `node` suspends its automatic instances, or why it kills them at once.
+pub(super) fn limit_seconds(state: &State, node: NodeId) -> Result<u32, String> {
+    let host = state.name_of(node);
+    let info = state.nodes().get(&node).and_then(|member| member.info.as_ref());
+    if state.level() < Some(SUSPENSION_SINCE) {
+        return Err("not all hosts are upgraded yet".to_owned());
+    }
+    if info.is_none_or(|info| info.fence < SUSPENSION_SINCE) {
+        return Err(format!("the fence of {host} is from an earlier release until the host reboots"));
+    }
+    if uses_shared_storage(state, node) {
+        return Err(format!("a VM on {host} may have unsynced writes to shared storage"));
+    }
+    match info.map(|info| info.suspension).unwrap_or_default() {
+        SuspensionPolicy::UpTo { seconds } => Ok(seconds),
+        SuspensionPolicy::Disabled => Err(format!("fence.max_suspend_seconds is 0 on {host}")),
+        SuspensionPolicy::OldKernel => Err(format!("the kernel of {host} is older than 6.12, and cannot freeze KVM")),
+        SuspensionPolicy::OldRelay => Err(format!("blixard-relay.service on {host} is from an earlier release")),
+    }
+}
+
+/// Returns a problem if the hosts of an instance keep losing their leases.
+pub fn repeated(id: &InstanceId, instance: &Instance, now: Timestamp) -> Option<Problem> {
+    let times = instance.fencing().repeated_interruptions(now)?;
+    Some(Problem::new(
+        ProblemCode::InstanceFencedRepeatedly,
+        Subject::Instance(&id.to_string()),
+        format!("{id} was suspended or killed {times} times in a row, because its host had lost its lease"),
+        "see `blixard events` for the hosts, and run `blixard doctor` there; the problem clears after ten minutes",
+    ))
+}

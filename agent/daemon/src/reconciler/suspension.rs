@@ -1,0 +1,94 @@
+//! The agent's part in a suspension: whether the fence may suspend, what guests need afterwards, and the reports.
+
+use std::time::Duration;
+
+use blixard_cluster::server::{Handle, now};
+use blixard_core::command::Command;
+use blixard_core::fence::{Suspension, SuspensionPolicy};
+use blixard_core::state::State;
+use blixard_core::types::BootTime;
+use blixard_host::run_dir::{self, RunDir};
+use blixard_host::{fence, relay};
+use blixard_proto::api as proto;
+use blixard_sys::{boot_time, error_chain};
+use tokio::sync::watch;
+
+use super::lease::HeldLease;
+use crate::api::Service;
+use crate::api::volume_reports::MAX_ENTRIES;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Returns this host's policy. `limit_seconds` is from its configuration.
+pub(super) fn policy(limit_seconds: u32, run_dir: &RunDir) -> SuspensionPolicy {
+    if limit_seconds == 0 {
+        SuspensionPolicy::Disabled
+    } else if !fence::can_freeze_kvm() && std::path::Path::new("/dev/kvm").exists() {
+        SuspensionPolicy::OldKernel
+    } else if relay::statuses(run_dir).values().any(|status| !status.serves_successors) {
+        // That field is as old as suspensions. Such a relay outlives its fence only if the fence has crashed.
+        SuspensionPolicy::OldRelay
+    } else {
+        SuspensionPolicy::UpTo { seconds: limit_seconds }
+    }
+}
+
+/// Makes the reconciler set the clocks of guests that are about to resume, and forget their failed liveness checks.
+pub(super) fn prepare_resume(suspension: &Suspension, run_dir: &RunDir) {
+    for instance in &suspension.instances.frozen {
+        let prepared = run_dir::write(&run_dir.vm_clock_behind(instance), &())
+            .and_then(|()| run_dir::remove(&run_dir.vm_failing(instance)));
+        if let Err(error) = prepared {
+            tracing::warn!(%instance, error = error_chain(&error), "cannot schedule setting the clock of a guest");
+        }
+    }
+}
+
+/// Shows the current suspension in this host's API, which needs no quorum.
+pub async fn show(mut held: watch::Receiver<HeldLease>, api: Service) {
+    let mut shown = None;
+    loop {
+        let last = held.borrow_and_update().suspension.clone();
+        let current = last.filter(|suspension| suspension.outcome.is_none() && !suspension.instances.frozen.is_empty());
+        if current != shown {
+            api.suspension().send_replace(current.as_ref().map(to_message));
+            shown = current;
+        }
+        if held.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn to_message(suspension: &Suspension) -> proto::Suspension {
+    let to_millis = |time: BootTime| time.0 / 1_000_000;
+    let booted_at = now().0.saturating_sub(to_millis(boot_time::now()));
+    proto::Suspension {
+        instances: suspension.instances.frozen.iter().take(MAX_ENTRIES).map(ToString::to_string).collect(),
+        since: booted_at + to_millis(suspension.id.since),
+        until: booted_at + to_millis(suspension.until),
+    }
+}
+
+/// Reports each suspension to the cluster once it has ended. The fence keeps the last one for the next agent.
+pub async fn report(mut held: watch::Receiver<HeldLease>, handle: Handle) {
+    let node = handle.node();
+    loop {
+        let last = held.borrow_and_update().suspension.clone();
+        if let Some(suspension) = last.filter(|last| last.outcome.is_some() && !last.instances.is_empty()) {
+            let is_known = |state: &State| {
+                state.nodes().get(&node).is_some_and(|member| member.last_suspension == Some(suspension.id))
+            };
+            while !handle.read(|state, _| is_known(state)).unwrap_or(true) {
+                match handle.propose(Command::ReportSuspension { node, suspension: suspension.clone() }).await {
+                    Ok(_) => break,
+                    Err(error) => tracing::debug!(error = error_chain(&error), "cannot report a suspension; retrying"),
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+        if held.changed().await.is_err() {
+            return;
+        }
+    }
+}
