@@ -29,7 +29,7 @@ pub fn simulate(seed: u64, mutation: Mutation) -> World {
     declared.vm("db", 2, if has_copies(seed) { Failover::Automatic } else { Failover::Manual });
     declared.vm("cache", 1, Failover::Automatic);
     let mut world = World::new(seed, HOSTS, declared, mutation);
-    world.suspension_limit_seconds = world.random.one_of(&[0, 3, 300, 300]).expect("there are some");
+    world.suspension_limit_seconds = [300, 0, 300, 3][usize::try_from(seed / 8 % 4).expect("the index is in range")];
     world.run_for(6 * SECOND);
     world.network.latency = world.random.between(MILLISECOND, 100 * MILLISECOND);
     let (mut backups, end) = (Vec::new(), world.now + FAULT_DURATION);
@@ -125,6 +125,14 @@ fn inject_fault(world: &mut World) {
         92..94 if is_on => world.host(id).systemd_paused_until = now + time,
         94..96 => world.host(id).stuck_until = now + time,
         96..100 if has_copies(world.seed) => clone(world, id),
+        // An outage that ends around the expiry of the leases.
+        96..98 => {
+            let time = world.random.between(3 * SECOND, 8 * SECOND);
+            let running: Vec<HostId> = ids.into_iter().filter(|id| world.hosts[id].is_on).collect();
+            for id in running {
+                world.crash_agent(id, Some(time));
+            }
+        }
         _ => {}
     }
 }

@@ -167,6 +167,7 @@ fn new_leader_assumes_that_all_leases_were_just_renewed() {
         transfer(&mut world, second);
         world.run_for(10 * SECOND);
         world.isolate(HERE);
+        world.host(HERE).stuck_until = world.now + 60 * SECOND;
         transfer(&mut world, first);
         wait_for_failover(&mut world);
     };
@@ -338,6 +339,8 @@ fn nothing_starts_in_the_last_second_of_a_lease() {
 fn manual_start_without_a_lease_is_refused() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
+        world.suspension_limit_seconds = 0;
+        world.run_for(2 * SECOND);
         world.isolate(HERE);
         wait_for_failover(&mut world);
         assert!(world.hosts[&HERE].installed.contains_key(&web()), "the unit is still installed on the host");

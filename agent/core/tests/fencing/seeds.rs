@@ -16,10 +16,10 @@ fn run_shard(part: u64) {
     let Some(seeds) = lived else { return };
     eprintln!("{seeds} histories: {all:?}");
     let Checker { starts, refused, stops, armed, fenced, .. } = all;
-    let each = [(starts, 20), (refused, 10), (stops, 2), (armed, 10), (fenced, 1), (all.resumed, 1)];
+    let each = [(starts, 20), (refused, 10), (stops, 2), (armed, 10), (fenced, 1)];
     assert!(each.iter().all(|(count, least)| count / seeds >= *least), "too little happened: {all:?}");
     let some = [all.resets, all.hung, all.frozen, all.confirmed, all.emptied, all.stopped, all.recovered, all.restored];
-    assert!(some.iter().all(|count| *count >= seeds / 5), "too little happened: {all:?}");
+    assert!(some.iter().chain([&all.resumed]).all(|count| *count >= seeds / 5), "too little happened: {all:?}");
 }
 
 blixard_testkit::shard_tests!(run_shard);

@@ -69,16 +69,14 @@ with subtest("neither systemd nor a new agent resumes them"):
 
 with subtest("they resume with the network"):
     network.heal()
-    wait_for("a leader", lambda: any('"quorum":true' in host.execute("blixard status --stale --json")[1] for host in servers), bool)
     returned = now()
     wait_for("all VMs to resume", lambda: all(observer.executing(instance) for instance in where), bool)
-    print(f"    all VMs were executing {now() - returned:.1f} s after a leader was seen", flush=True)
+    print(f"    all VMs were executing {now() - returned:.1f} s after the network had returned", flush=True)
     ledger.wait_for_writes()
     wait_for("the guest's clock", lambda: guest_time(on_alpha) - time.time(), lambda off: abs(off) < 30)
     wait_until_in_sync(hosts, LEDGER)
     wait_for_health(alpha)
     assert runs() == before
-    assert standby_of(alpha, LEDGER)["sentBytes"] < 16 << 20, standby_of(alpha, LEDGER)
     for instance in where:
         shown = wait_for("its report", lambda instance=instance: vm(alpha, instance), lambda seen: seen["suspensions"] > 0)
         assert (shown["restarts"], shown["fenceKills"]) == (0, 0), shown

@@ -96,7 +96,7 @@ for number in range(1, rounds + 1):
 with subtest("the copy equals the volumes, and the next guest finds every record"):
     gamma.succeed(f"blixard volume verify {LEDGER} --standby", timeout=MAX_WAIT)
     last = ledger.runs[-1]
-    gamma.succeed(f"blixard vm restart {LEDGER} --yes", timeout=MAX_WAIT)
+    gamma.succeed(f"blixard vm restart {LEDGER}", timeout=MAX_WAIT)
     assert ledger.wait_for_writes() is not last
 
 counts["suspensions that the cluster has recorded"] = sum(vm["suspensions"] for vm in status(gamma)["vms"])

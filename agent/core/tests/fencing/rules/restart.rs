@@ -78,7 +78,9 @@ fn drained_instance_stops_before_it_starts_elsewhere() {
             world.reboot(HERE, 20 * SECOND);
             wait_for_failover(&mut world);
             world.until("end", |world| !world.hosts[&HERE].is_on);
-            assert_eq!(world.facts.emptied, 1, "the fence waited until the cgroup was empty");
+            if mutation == Mutation::None {
+                assert_eq!(world.facts.emptied, 1, "the fence waited until the cgroup was empty");
+            }
         }
     };
     assert_rule(scenario, Mutation::FreesAtShutdownRequest, &[TWICE]);

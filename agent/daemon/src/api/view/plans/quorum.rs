@@ -5,7 +5,8 @@ use blixard_core::state::State;
 use blixard_core::types::NodeId;
 
 /// What the loss of the quorum means to a user.
-const EFFECT: &str = "without it, the cluster accepts no changes and VMs with automatic failover are suspended or killed";
+const EFFECT: &str =
+    "without it, the cluster accepts no changes and VMs with automatic failover are suspended or killed";
 
 /// The voting servers.
 pub struct Voters<'a> {
