@@ -410,7 +410,7 @@ impl Fence {
     fn end(&mut self, now: BootTime) {
         self.is_exiting = true;
         if !matches!(self.phase, Phase::Clearing { .. }) {
-            self.end_epoch(now, SuspensionOutcome::EpochEnded);
+            self.end_epoch(now, SuspensionOutcome::FenceStopped);
         }
     }
 

@@ -81,6 +81,7 @@ pub enum SuspensionOutcome {
     TimedOut,
     EpochEnded,
     UnsyncedWrites,
+    FenceStopped,
 }
 
 impl fmt::Display for SuspensionOutcome {
@@ -90,6 +91,7 @@ impl fmt::Display for SuspensionOutcome {
             Self::TimedOut => "killed, because the suspension reached its limit",
             Self::EpochEnded => "killed, because the cluster had fenced the host",
             Self::UnsyncedWrites => "killed, because a VM on the host uses shared storage",
+            Self::FenceStopped => "killed, because the fence was stopped",
         })
     }
 }

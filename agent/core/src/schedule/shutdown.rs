@@ -1,15 +1,15 @@
 //! The steps of a cluster shutdown: instances stop in the reverse of their start order, and then the hosts power off.
 //!
-//! A VM stops after the VMs that list it in `after`, and otherwise after those with a lower priority. Instances on
-//! unreachable hosts are not waited for. A battery does not wait either, so the order is given up after half of the
-//! timeout, and the hosts power off at the timeout in any case.
+//! A VM stops after the VMs that list it in `after`, and otherwise after those with a lower priority. An unreachable
+//! host is waited for until it is fenced. A battery does not wait, so the order is given up after half of the timeout,
+//! and the hosts power off at the timeout in any case.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Clock;
 use crate::command::Command;
 use crate::state::{EpochPhase, Shutdown, ShutdownPhase, ShutdownStep, State};
-use crate::types::{InstanceId, Timestamp, VmName};
+use crate::types::{InstanceId, NodeId, Timestamp, VmName};
 
 /// How long after the first host's boot the instances wait for the other hosts.
 const BOOT_TIMEOUT_MS: u64 = 60 * 1000;
@@ -29,8 +29,10 @@ pub fn next(state: &State, clock: Clock) -> Option<Command> {
 }
 
 fn stop(state: &State, shutdown: &Shutdown, clock: Clock) -> Option<ShutdownStep> {
-    let remaining: Vec<&InstanceId> = state.alive_nodes().flat_map(|node| state.placed_on(node)).collect();
-    let elapsed_ms = clock.least_elapsed_ms(shutdown.began);
+    let armed = state.nodes().iter().filter(|(_, member)| member.lease.arming().is_some()).map(|(node, _)| *node);
+    let nodes: BTreeSet<NodeId> = state.alive_nodes().chain(armed).collect();
+    let remaining: Vec<&InstanceId> = nodes.into_iter().flat_map(|node| state.placed_on(node)).collect();
+    let elapsed_ms = clock.elapsed_ms(shutdown.began);
     let timeout_ms = u64::from(shutdown.timeout_seconds) * 1000;
     if remaining.is_empty() || elapsed_ms >= timeout_ms {
         return Some(ShutdownStep::PowerOff);
@@ -61,7 +63,7 @@ fn may_start(state: &State, shutdown: &Shutdown, since: Timestamp, clock: Clock)
         let has_fence = member.info.as_ref().is_some_and(|info| info.no_fence.is_none());
         has_fence && matches!(member.lease.phase, EpochPhase::Rebooted(_) | EpochPhase::Fenced)
     };
-    let are_back = shutdown.powered_off.is_empty() && !state.alive_nodes().any(is_arming);
+    let are_back = shutdown.hosts.is_empty() && !state.alive_nodes().any(is_arming);
     are_back || clock.elapsed_ms(since) >= BOOT_TIMEOUT_MS
 }
 

@@ -123,6 +123,7 @@ fn outage_samples() -> Vec<Entry> {
         SuspensionOutcome::TimedOut,
         SuspensionOutcome::EpochEnded,
         SuspensionOutcome::UnsyncedWrites,
+        SuspensionOutcome::FenceStopped,
     ];
     let request = Command::BeginShutdown { timeout_seconds: 300 };
     let began = entry(request.clone()).at;

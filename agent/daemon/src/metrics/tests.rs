@@ -10,6 +10,7 @@ fn the_docs_list_every_metric_and_rules_and_dashboard_use_no_other() {
     host::agent(&mut scrape, "alpha", None, true);
     host::usage(&mut scrape, "alpha", &proto::MeasureHostReply::default());
     host::copies(&mut scrape, "alpha", &[]);
+    host::suspension(&mut scrape, "alpha", None);
     cluster::ClusterMetrics::default().record(&mut scrape);
     let names: BTreeSet<_> = scrape.names().collect();
     let named_in = |path: &str| -> BTreeSet<String> {

@@ -74,7 +74,8 @@ pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
                 "blixard gate: cannot apply the anti-spoofing rules, so VMs can use each other's addresses: {error}"
             );
         }
-        // A guest that is on hold or suspended may be running on another host.
+        // A guest that is on hold or suspended may be running on another host. After a resume, the agent sets the
+        // guest's clock and removes a file in the run directory, which wakes this loop.
         units.retain(|unit| held_for(run_dir, &unit.instance).is_none() && !is_suspended(&unit.instance));
         if let Err(error) = announcer.sync(&units) {
             eprintln!(

@@ -3,7 +3,7 @@
 cluster {
   hosts = {
     alpha.services.blixard.metrics.enable = true;
-    beta = { };
+    beta.services.blixard.settings.resources.cpus = 3;
     gamma.services.blixard.settings = {
       resources.reserve.cpus = 2;
       fence.max_suspend_seconds = 0;

@@ -20,6 +20,10 @@ cluster {
   settings.lease = "fast";
   vms = {
     db.failover = "manual";
-    web.replicas = 6;
+    web = {
+      replicas = 6;
+      # A host that reboots with several replicas would otherwise drain for longer than the rig waits.
+      minHealthySeconds = 0;
+    };
   };
 }

@@ -36,3 +36,12 @@ with subtest("everything starts again with the hosts"):
     assert shown["shutdown"] is None and {node["availability"] for node in shown["nodes"]} == {"active"}, shown
     assert [(vm["lastExit"], vm["fenceKills"]) for vm in shown["vms"]] == [("shutdown", 0)] * 3, shown["vms"]
     assert "shut down the cluster" in alpha.succeed("blixard events")
+
+with subtest("the hosts power off although a guest hangs and the quorum is lost"):
+    stuck = wait_for_vm(hosts, "db-0")
+    stuck.succeed("systemctl kill --signal=STOP blixard-vm@db-0.service")
+    alpha.succeed("blixard cluster shutdown --yes --timeout 15s > /dev/null 2>&1 &")
+    wait_for("the stop", lambda: row(status(stuck)["vms"], "instance", "db-0")["state"], lambda seen: seen == "stopping")
+    network.partition(*[[host.name] for host in hosts])
+    for host in hosts:
+        host.wait_for_shutdown()

@@ -3,9 +3,10 @@ use serde_json::json;
 use super::*;
 use crate::command::{InstancePhase, Reply};
 use crate::manifest::VmSpec;
+use crate::schedule::ClockMonitor;
 use crate::state::InitialNode;
 use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, ruled, vm};
-use crate::types::{NodeId, Priority};
+use crate::types::{Hash, Priority};
 
 /// Returns a cluster whose shutdown has just begun, with a timeout of 1000 s.
 fn shutting_down() -> Fixture {
@@ -37,6 +38,10 @@ fn stopped_by(fixture: &mut Fixture, seconds: u64) -> Vec<String> {
     names
 }
 
+fn should_power_off(fixture: &Fixture, node: NodeId, boot: Hash) -> bool {
+    fixture.state.shutdown_of(node, boot).is_some_and(|shutdown| shutdown.phase == ShutdownPhase::PoweringOff)
+}
+
 fn placed(fixture: &Fixture) -> usize {
     fixture.state.instances().values().filter(|instance| instance.placement.is_some()).count()
 }
@@ -46,7 +51,7 @@ fn powering_off() -> Fixture {
     for tier in [&["web-0", "web-1"][..], &["app-0"], &["db-0"]] {
         assert_eq!(stopped_by(&mut fixture, 1), tier);
         assert_eq!(step(&mut fixture, 1), None, "the next VM waits until these have stopped");
-        assert!(!fixture.state.should_power_off(NodeId(1), BOOT));
+        assert!(!should_power_off(&fixture, NodeId(1), BOOT));
         for name in tier {
             fixture.report(name, InstancePhase::Stopped);
         }
@@ -59,11 +64,11 @@ fn powering_off() -> Fixture {
 #[test]
 fn instances_stop_in_reverse_order_and_start_once_all_hosts_are_back() {
     let mut fixture = powering_off();
-    assert!(fixture.state.should_power_off(NodeId(1), BOOT));
-    assert!(!fixture.state.should_power_off(NodeId(1), NEXT_BOOT), "the host has been off");
+    assert!(should_power_off(&fixture, NodeId(1), BOOT));
+    assert!(!should_power_off(&fixture, NodeId(1), NEXT_BOOT), "the host has been off");
     for node in 1..=3 {
         fixture.start_agent(node, NEXT_BOOT);
-        assert!(!fixture.state.should_power_off(NodeId(node), NEXT_BOOT));
+        assert!(!should_power_off(&fixture, NodeId(node), NEXT_BOOT));
         assert_eq!(step(&mut fixture, 1), None);
         fixture.arm(node);
         fixture.settle();
@@ -93,12 +98,34 @@ fn guests_that_do_not_stop_delay_neither_the_others_nor_the_power_off_beyond_the
 }
 
 #[test]
-fn unreachable_hosts_are_not_waited_for() {
+fn an_election_does_not_restart_the_timeout() {
+    let fixture = shutting_down();
+    let began = fixture.state.shutdown().unwrap().began;
+    let clock = ClockMonitor::default().read(Timestamp(began.0 + 1_000_000), 0);
+    assert_eq!(next(&fixture.state, clock), Some(Command::StepShutdown { began, step: ShutdownStep::PowerOff }));
+}
+
+#[test]
+fn an_unreachable_host_is_waited_for_until_it_is_fenced() {
     let mut fixture = shutting_down();
-    for node in 1..=3 {
-        fixture.decide(Command::SetNodeAlive { node: NodeId(node), alive: false });
+    for node in (1..=3).map(NodeId) {
+        fixture.decide(Command::SetNodeAlive { node, alive: false });
+    }
+    assert_eq!(stopped_by(&mut fixture, 1), ["web-0", "web-1"]);
+    for node in (1..=3).map(NodeId) {
+        fixture.decide(Command::Fence { node, epoch: fixture.state.nodes()[&node].lease.epoch });
     }
     assert_eq!(step(&mut fixture, 1), Some(ShutdownStep::PowerOff));
+}
+
+#[test]
+fn a_host_that_was_down_already_joins_the_shutdown() {
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.decide(Command::SetNodeAlive { node: NodeId(3), alive: false });
+    fixture.propose(Command::BeginShutdown { timeout_seconds: 1000 });
+    fixture.start_agent(3, NEXT_BOOT);
+    assert_eq!(step(&mut fixture, 1), Some(ShutdownStep::PowerOff));
+    assert!(should_power_off(&fixture, NodeId(3), NEXT_BOOT));
 }
 
 #[test]
@@ -114,7 +141,7 @@ fn a_shutdown_does_not_continue_after_a_power_cut_a_cancellation_or_a_recovery()
         let power_off = next(&fixture.state, overdue.into()).unwrap();
         interrupt(&mut fixture);
         fixture.decide(power_off);
-        assert!(!fixture.state.should_power_off(NodeId(1), BOOT));
+        assert!(!should_power_off(&fixture, NodeId(1), BOOT));
         assert_ne!(step(&mut fixture, 3600), Some(ShutdownStep::PowerOff));
         assert_eq!(fixture.state.shutdown(), None);
     }

@@ -3,12 +3,13 @@
 //! ```text
 //!   operator ──▶ Stopping ── all stopped, or timeout ──▶ PoweringOff
 //!                   │                                        │
-//!                   ╰──────────── any host boots ────────────┴──▶ Starting ── the hosts are back, or timeout ──▶ done
+//!                   ╰───────────── a host boots ─────────────┴──▶ Starting ── the hosts are back, or timeout ──▶ done
 //! ```
 //!
 //! 1. Nothing is placed or moved while there is a shutdown.
 //! 2. A host powers off only in the boot that the cluster knew before the shutdown ended.
-//! 3. Any boot means that the power is back, so a shutdown that a power cut has interrupted does not continue.
+//! 3. A boot means that the power is back, so a shutdown that a power cut has interrupted does not continue. The
+//!    exception is a host that was down or rebooting already, while guests are still stopping.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Reply;
 use crate::state::{ClusterEvent, State, StopReason};
-use crate::types::{Hash, InstanceId, NodeId, Timestamp};
+use crate::types::{Availability, Hash, InstanceId, NodeId, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Shutdown {
@@ -24,8 +25,8 @@ pub struct Shutdown {
     pub began: Timestamp,
     pub timeout_seconds: u32,
     pub phase: ShutdownPhase,
-    /// The hosts that were ordered to power off, and have not booted since.
-    pub powered_off: BTreeSet<NodeId>,
+    /// The hosts that are to power off, and have not booted since.
+    pub hosts: BTreeSet<NodeId>,
 }
 
 /// Append new variants at the end.
@@ -53,10 +54,10 @@ impl State {
         self.cluster.as_ref()?.shutdown.as_ref()
     }
 
-    /// Returns whether the host of `node` should power off. `boot` identifies its current boot.
-    pub fn should_power_off(&self, node: NodeId, boot: Hash) -> bool {
-        self.shutdown().is_some_and(|shutdown| shutdown.phase == ShutdownPhase::PoweringOff)
-            && self.nodes.get(&node).is_some_and(|member| member.boot == Some(boot))
+    /// Returns the shutdown in which the host of `node` is to power off. `boot` identifies its current boot.
+    pub fn shutdown_of(&self, node: NodeId, boot: Hash) -> Option<&Shutdown> {
+        let is_known_boot = self.nodes.get(&node).is_some_and(|member| member.boot == Some(boot));
+        self.shutdown().filter(|shutdown| is_known_boot && !matches!(shutdown.phase, ShutdownPhase::Starting { .. }))
     }
 
     /// Starts a shutdown, unless one is in progress. It cancels a rolling reboot.
@@ -64,8 +65,9 @@ impl State {
         if self.shutdown().is_none_or(|shutdown| matches!(shutdown.phase, ShutdownPhase::Starting { .. })) {
             // This is refused if there is none.
             let _ = self.halt_reboots(None);
-            let phase = ShutdownPhase::Stopping;
-            self.set_shutdown(Some(Shutdown { began: at, timeout_seconds, phase, powered_off: BTreeSet::new() }));
+            let stays_up = |node: &NodeId| self.nodes[node].availability != Availability::Rebooting;
+            let hosts = self.alive_nodes().filter(stays_up).collect();
+            self.set_shutdown(Some(Shutdown { began: at, timeout_seconds, phase: ShutdownPhase::Stopping, hosts }));
             self.record_cluster_event(ClusterEvent::ShutdownStarted);
         }
         Reply::Done
@@ -91,8 +93,8 @@ impl State {
                 }
             }
             (ShutdownPhase::Stopping, ShutdownStep::PowerOff) => {
-                let powered_off = self.alive_nodes().collect();
-                self.set_shutdown(Some(Shutdown { phase: ShutdownPhase::PoweringOff, powered_off, ..shutdown }));
+                let hosts = self.alive_nodes().chain(shutdown.hosts.iter().copied()).collect();
+                self.set_shutdown(Some(Shutdown { phase: ShutdownPhase::PoweringOff, hosts, ..shutdown }));
                 self.record_cluster_event(ClusterEvent::PoweringOff);
             }
             (ShutdownPhase::Starting { .. }, ShutdownStep::Finish) => return self.cancel_shutdown(),
@@ -103,10 +105,12 @@ impl State {
 
     pub(in crate::state) fn record_boot_in_shutdown(&mut self, node: NodeId, at: Timestamp) {
         let Some(mut shutdown) = self.shutdown().cloned() else { return };
-        if !matches!(shutdown.phase, ShutdownPhase::Starting { .. }) {
-            shutdown.phase = ShutdownPhase::Starting { since: at };
-        }
-        shutdown.powered_off.remove(&node);
+        let was_up = shutdown.hosts.remove(&node);
+        shutdown.phase = match shutdown.phase {
+            ShutdownPhase::Stopping if !was_up => ShutdownPhase::Stopping,
+            ShutdownPhase::Stopping | ShutdownPhase::PoweringOff => ShutdownPhase::Starting { since: at },
+            starting @ ShutdownPhase::Starting { .. } => starting,
+        };
         self.set_shutdown(Some(shutdown));
     }
 
