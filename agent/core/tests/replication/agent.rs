@@ -194,6 +194,9 @@ fn observe(host: &Host) -> Observed {
         (id.clone(), ObservedVm { phase, installed: Some(unit.clone()), restarts: 0, last_exit: None })
     });
     let mut observed = Observed { vms: vms.collect(), ..Observed::default() };
+    if host.is_suspended() && host.process.is_some() {
+        observed.suspended.insert(DB.clone());
+    }
     if let Some(hold) = &host.run.hold {
         observed.holds.insert(DB.clone(), hold.attempt());
         let unloaded = ObservedVm { phase: UnitPhase::Inactive, installed: None, restarts: 0, last_exit: None };

@@ -100,7 +100,8 @@ impl World {
     }
 
     pub fn run_process(&mut self, host: usize) {
-        let Some(process) = &self.hosts[host].process else { return };
+        let own = &self.hosts[host];
+        let Some(process) = own.process.as_ref().filter(|_| !own.is_suspended()) else { return };
         let volumes = process.volumes;
         let is_missing =
             self.hosts[host].directory.is_some_and(|found| found.is_missing && found.since == volumes.since);

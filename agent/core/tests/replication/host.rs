@@ -33,6 +33,8 @@ pub enum Part {
     Disk,
     /// The same disk, which hangs.
     DiskResponse,
+    /// The lease, without which an automatic instance is suspended. It resumes unless the host is fenced first.
+    Lease,
 }
 
 /// The run directory, which is lost at boot.
@@ -120,6 +122,10 @@ impl Host {
 
     pub fn reaches_cluster(&self) -> bool {
         self.has(Part::Agent) && self.has(Part::ClusterNetwork)
+    }
+
+    pub fn is_suspended(&self) -> bool {
+        !self.has(Part::Lease) && self.run.units.get(&DB).is_some_and(|unit| unit.failover == Failover::Automatic)
     }
 
     pub fn has_failed_disk(&self) -> bool {

@@ -216,7 +216,17 @@ impl World {
         if let Some(guest) = self.hosts[host].guest_mut().filter(|guest| guest.state != RunState::Running) {
             guest.state = RunState::Running;
             self.note(|| format!("node{} resumes the guest", host + 1));
-            self.execute(host);
+            // A suspended hypervisor reads the request when it resumes.
+            if !self.hosts[host].is_suspended() {
+                self.execute(host);
+            }
+        }
+    }
+
+    pub fn end_suspension(&mut self, host: usize) {
+        self.hosts[host].is_dirty = true;
+        if self.migrations.mutation == Mutation::ResumesAfterSuspension {
+            self.resume_guest(host);
         }
     }
 }

@@ -148,7 +148,13 @@ impl World {
     pub fn run_round(&mut self) {
         self.round += 1;
         let now = self.round;
-        self.hosts.iter_mut().for_each(|host| host.faults.retain(|(_, until)| *until > now));
+        for host in 0..self.hosts.len() {
+            let was_suspended = self.hosts[host].is_suspended();
+            self.hosts[host].faults.retain(|(_, until)| *until > now);
+            if was_suspended && !self.hosts[host].is_suspended() {
+                self.end_suspension(host);
+            }
+        }
         let actors = self.hosts.len() * 3 + 3;
         let first = self.random.index(actors);
         for actor in (first..actors).chain(0..first) {

@@ -1,6 +1,7 @@
 //! One history: migrations with faults at random steps, a recovery, and a last migration that must succeed.
 
 use std::num::NonZeroU16;
+use std::ops::Range;
 
 use blixard_core::command::Command;
 use blixard_core::forecast::DrainedVolumes;
@@ -143,7 +144,10 @@ impl World {
                 self.fail(host, Part::Agent, rounds);
                 self.hosts[host].forget_view();
             }
-            43..49 => self.fail(host, Part::ClusterNetwork, rounds),
+            43..49 => {
+                self.fail(host, Part::ClusterNetwork, rounds);
+                self.expire_leases(host..host + 1, rounds);
+            }
             49..56 => self.fail(host, Part::StorageNetwork, rounds),
             56..58 => self.fail(host, Part::Space, rounds),
             58..60 => self.break_connections(),
@@ -188,6 +192,14 @@ impl World {
     fn lose_quorum(&mut self, rounds: u64) {
         self.note(|| format!("the servers lose their quorum for {rounds} rounds"));
         self.stalled_until = self.round + rounds;
+        self.expire_leases(0..self.hosts.len(), rounds);
+    }
+
+    /// Suspends the instance on these hosts, unless their outage is short. The cluster continues before they resume.
+    fn expire_leases(&mut self, hosts: Range<usize>, outage_rounds: u64) {
+        for host in hosts.filter(|_| outage_rounds > 1) {
+            self.fail(host, Part::Lease, outage_rounds + 3);
+        }
     }
 
     /// Drops the uncommitted decisions and reports, as a change of the leader does.

@@ -29,6 +29,8 @@ pub enum Mutation {
     SkipsConfirmation,
     /// The source resumes a guest on hold when the target or the cluster does not respond.
     ResumesOnHold,
+    /// The end of a suspension also resumes a guest that the migration has paused.
+    ResumesAfterSuspension,
     /// A relay that has restarted takes the migration for failed, although the guest is on hold.
     RelayIgnoresHold,
     /// The launcher restarts a hypervisor that has exited on hold.
@@ -121,6 +123,11 @@ fn a_handover_without_a_confirmed_pause_is_detected() {
 fn a_source_that_resumes_the_guest_without_an_abort_is_detected() {
     let mutations = [Mutation::ResumesOnHold, Mutation::RelayIgnoresHold, Mutation::ReleasesAfterHandover];
     assert_detected(&mutations, Invariant::OneGuest);
+}
+
+#[test]
+fn a_suspension_that_ends_the_pause_of_a_migration_is_detected() {
+    assert_detected(&[Mutation::ResumesAfterSuspension], Invariant::OneGuest);
 }
 
 #[test]
