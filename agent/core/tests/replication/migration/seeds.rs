@@ -43,7 +43,7 @@ blixard_testkit::shard_tests!(run_shard);
 
 #[test]
 fn invariants_hold_for_seeds_that_once_failed() {
-    for seed in [8_403, 8_545] {
+    for seed in [2_985, 8_403, 8_545] {
         check(seed);
     }
 }
