@@ -177,7 +177,11 @@ let
           ''[ -n "''${BLIXARD_INCOMING-}" ] || set -- -incoming file:${snapshot}''
         else
           "";
-      observed = if migrates then "" else "-chardev socket,id=observer,path=${observer} -mon chardev=observer,mode=control";
+      observed =
+        if migrates then
+          ""
+        else
+          "-chardev socket,id=observer,path=${observer} -mon chardev=observer,mode=control";
       begins = if devices == "" then resumes else devices;
     in
     ''

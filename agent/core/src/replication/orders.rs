@@ -119,8 +119,8 @@ fn standby_order(node: NodeId, state: &State, instance: &Instance, base: Option<
     let is_primary_lost = state.node_liveness(primary).is_some_and(|liveness| !liveness.alive);
     // The previous primary leaves its volumes alone until the copy is installed, unless they have to take over again.
     // Once they have become a copy for that, it must keep its order, or the relay would set it aside.
-    let takes_over = standby.copy == CopyState::Sealed
-        || (standby.copy == CopyState::InSync && (is_primary_lost || base.is_none()));
+    let takes_over =
+        standby.copy == CopyState::Sealed || (standby.copy == CopyState::InSync && (is_primary_lost || base.is_none()));
     if instance.incoming_copy().is_some() && !takes_over {
         return None;
     }

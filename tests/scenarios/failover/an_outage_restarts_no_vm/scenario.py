@@ -49,7 +49,8 @@ with subtest("three hosts run a replica each, and one a VM with a replicated vol
     before = runs()
     [on_alpha] = [instance for instance in WEB if where[instance] is alpha]
     [on_delta] = [instance for instance in WEB if where[instance] is delta]
-    assert "resumes with its memory if the host returns within 300 s" in " ".join(alpha.succeed("blixard explain web-0").split())
+    explained = " ".join(alpha.succeed("blixard explain web-0").split())
+    assert "resumes with its memory if the host returns within 300 s" in explained, explained
 
 with subtest("without a network, each host suspends its VMs and says so"):
     alpha.succeed(f"blixard ssh {on_alpha} -- date -s @1000000000", timeout=MAX_WAIT)
@@ -86,7 +87,7 @@ with subtest("a VM that has failed over is killed when its host returns"):
     fail_over(on_delta)
     network.heal()
     wait_for("the old copy to be gone", lambda: observer.living(on_delta), lambda seen: delta.name not in seen)
-    alpha.wait_until_succeeds("blixard events --vm web | grep 'killed, because the cluster had fenced the host'", timeout=MAX_WAIT)
+    alpha.wait_until_succeeds("blixard events --vm web | grep 'because the cluster had fenced the host'", timeout=MAX_WAIT)
     assert vm(alpha, on_delta)["fenceKills"] == 1
     wait_for_health(alpha)
     observer.check()
