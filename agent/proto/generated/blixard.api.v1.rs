@@ -1093,7 +1093,7 @@ pub struct VolumeReport {
     pub set_aside: ::prost::alloc::vec::Vec<SetAsideCopy>,
     #[prost(message, repeated, tag = "6")]
     pub booted_runners: ::prost::alloc::vec::Vec<BootedRunner>,
-    /// Absent unless the host's fence has suspended instances.
+    /// Absent unless the host's fence has suspended or killed instances.
     #[prost(message, optional, tag = "7")]
     pub suspension: ::core::option::Option<Suspension>,
 }
@@ -1106,6 +1106,9 @@ pub struct Suspension {
     pub since: u64,
     #[prost(uint64, tag = "3")]
     pub until: u64,
+    /// The fence has killed all automatic instances instead, and the host has no new lease yet. The other fields are empty.
+    #[prost(bool, tag = "4")]
+    pub is_killed: bool,
 }
 /// The runner that an updated guest's hypervisor was started from. The cluster's state does not show a restart.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -45,7 +45,7 @@ Examples:
     /// Stop all guests, then power off all hosts
     ///
     /// Guests shut down in the reverse of their start order, and none is moved. When the hosts are powered on again, the
-    /// VMs start by themselves. The command requires a quorum, and exits with 1 if a guest has not stopped.
+    /// VMs start by themselves. The command requires a quorum, and exits with 1 if a guest or a host is left behind.
     #[command(after_long_help = "\
 Examples:
   blixard cluster shutdown --dry-run

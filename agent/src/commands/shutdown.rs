@@ -1,5 +1,6 @@
 //! `blixard cluster shutdown`.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ pub async fn shutdown(args: &ShutdownArgs) -> CliResult {
     }
     client.shut_down_cluster(request).await.map_err(CliError::Rpc)?;
     let done = |_: &proto::StatusReply| "all guests have stopped, and the hosts are powering off".to_owned();
-    watch(progress, client, options.path(), options.output, done).await
+    watch(|now| progress(&status, now), client, options.path(), options.output, done).await
 }
 
 fn plan(status: &proto::StatusReply) -> proto::OperationPlan {
@@ -75,19 +76,54 @@ fn plan(status: &proto::StatusReply) -> proto::OperationPlan {
     }
 }
 
-fn progress(status: &proto::StatusReply) -> WaitState {
-    let placed: Vec<_> = status.instances.iter().filter(|instance| !instance.node.is_empty()).collect();
+fn placed(status: &proto::StatusReply) -> impl Iterator<Item = &proto::Instance> {
+    status.instances.iter().filter(|instance| !instance.node.is_empty())
+}
+
+/// Returns what has gone wrong between the status `before` the shutdown and the one at the power-off.
+fn failures(before: &proto::StatusReply, status: &proto::StatusReply) -> Vec<String> {
+    let kills: BTreeMap<_, _> = placed(before).map(|instance| (&instance.name, instance.fence_kills)).collect();
+    let was_killed = |one: &&proto::Instance| kills.get(&one.name).is_some_and(|kills| one.fence_kills > *kills);
+    let was_alive = |node: &&proto::Node| before.nodes.iter().any(|known| known.name == node.name && known.alive);
+    let running = placed(status).map(|one| format!("{} on {} has not stopped", one.name, one.node));
+    let killed = status.instances.iter().filter(was_killed).map(|one| format!("{} was lost with its host", one.name));
+    let unreachable = status.nodes.iter().filter(|node| !node.alive).filter(was_alive);
+    running
+        .chain(killed)
+        .chain(unreachable.map(|node| format!("{} is unreachable and may stay on", node.name)))
+        .collect()
+}
+
+fn progress(before: &proto::StatusReply, status: &proto::StatusReply) -> WaitState {
     match ShutdownPhase::from_label(&status.shutdown) {
         Some(ShutdownPhase::Stopping) => {
-            WaitState::Pending(format!("{} left to stop", count(placed.len(), "instance")))
+            WaitState::Pending(format!("{} left to stop", count(placed(status).count(), "instance")))
         }
-        Some(ShutdownPhase::PoweringOff) if placed.is_empty() => WaitState::Done,
-        Some(ShutdownPhase::PoweringOff) => {
-            let names: Vec<_> = placed.iter().map(|one| format!("{} on {}", one.name, one.node)).collect();
-            WaitState::Failed(format!("the hosts are powering off, but these have not stopped: {}", names.join(", ")))
-        }
-        Some(ShutdownPhase::Starting) | None => {
-            WaitState::Failed("the shutdown has ended, because it was cancelled or a host has booted".to_owned())
-        }
+        Some(ShutdownPhase::PoweringOff) => match failures(before, status).as_slice() {
+            [] => WaitState::Done,
+            failures => WaitState::Failed(format!("the hosts are powering off, but {}", failures.join(", "))),
+        },
+        Some(ShutdownPhase::Starting) | None => WaitState::Failed(
+            "the shutdown has ended, because it was cancelled or the servers have rebooted".to_owned(),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_is_lost_during_the_shutdown_is_a_failure() {
+        let status = |node: &str, fence_kills, alive| proto::StatusReply {
+            instances: vec![proto::Instance { name: "db-0".into(), node: node.into(), fence_kills, ..<_>::default() }],
+            nodes: vec![proto::Node { name: "alpha".into(), alive, ..<_>::default() }],
+            ..<_>::default()
+        };
+        let before = status("alpha", 2, true);
+        assert_eq!(failures(&before, &status("", 2, true)), [""; 0]);
+        assert_eq!(failures(&before, &before), ["db-0 on alpha has not stopped"]);
+        let lost = ["db-0 was lost with its host", "alpha is unreachable and may stay on"];
+        assert_eq!(failures(&before, &status("", 3, false)), lost);
     }
 }

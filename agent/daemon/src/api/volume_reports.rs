@@ -102,7 +102,7 @@ pub fn is_empty(report: &proto::VolumeReport) -> bool {
 }
 
 fn entry_counts(report: &proto::VolumeReport) -> [usize; 6] {
-    let suspended = report.suspension.as_ref().map_or(0, |suspension| suspension.instances.len());
+    let suspended = report.suspension.as_ref().map_or(0, |suspension| suspension.instances.len().max(1));
     [
         suspended,
         report.jobs.len(),

@@ -40,6 +40,8 @@ pub struct HeldLease {
     pub policy: SuspensionPolicy,
     /// The fence's current or last suspension.
     pub suspension: Option<Suspension>,
+    /// Whether the fence waits to be armed, so that no automatic instance exists.
+    pub is_idle: bool,
 }
 
 /// Spawns lease renewal in `tasks` and returns a receiver for the lease state.
@@ -61,6 +63,7 @@ pub async fn spawn_renewer(
         fence: level(&run_dir).await.unwrap_or(Level::OLDEST),
         policy: suspension::policy(limit_seconds, &RunDir::new(&run_dir)),
         suspension: None,
+        is_idle: false,
     };
     known.update(status(&run_dir).await.as_ref(), boot_time::now());
     let (held, holds) = watch::channel(known);
@@ -276,6 +279,7 @@ impl HeldLease {
     /// Takes the fence's status, or the reason why there is none.
     fn update(&mut self, status: Result<&FenceStatus, &StepError>, now: BootTime) {
         self.epoch = status.ok().and_then(|status| held_epoch(&status.stage, now));
+        self.is_idle = status.is_ok_and(|status| matches!(status.stage, Stage::Idle { .. }));
         self.no_fence = match status {
             Ok(FenceStatus { stage: Stage::Unable(unable), .. }) => Some(unable.to_string()),
             Ok(_) => None,

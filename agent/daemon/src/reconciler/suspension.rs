@@ -44,15 +44,19 @@ pub(super) fn prepare_resume(suspension: &Suspension, run_dir: &RunDir) {
     }
 }
 
-/// Shows the current suspension in this host's API, which needs no quorum.
+/// Shows in this host's API, which needs no quorum, that the fence has suspended or killed the instances.
 pub async fn show(mut held: watch::Receiver<HeldLease>, api: Service) {
-    let mut shown = None;
+    let (mut shown, mut has_had_lease) = (None, false);
     loop {
-        let last = held.borrow_and_update().suspension.clone();
-        let current = last.filter(|suspension| suspension.outcome.is_none() && !suspension.instances.frozen.is_empty());
-        if current != shown {
-            api.suspension().send_replace(current.as_ref().map(to_message));
-            shown = current;
+        let HeldLease { epoch, suspension: last, is_idle, .. } = held.borrow_and_update().clone();
+        has_had_lease |= epoch.is_some() || last.is_some();
+        let suspended = last.filter(|last| last.outcome.is_none() && !last.instances.frozen.is_empty());
+        let current = (suspended, is_idle && has_had_lease);
+        if shown.as_ref() != Some(&current) {
+            let (suspended, is_killed) = &current;
+            let killed = is_killed.then(|| proto::Suspension { is_killed: true, ..<_>::default() });
+            api.suspension().send_replace(suspended.as_ref().map(to_message).or(killed));
+            shown = Some(current);
         }
         if held.changed().await.is_err() {
             return;
@@ -67,6 +71,7 @@ fn to_message(suspension: &Suspension) -> proto::Suspension {
         instances: suspension.instances.frozen.iter().take(MAX_ENTRIES).map(ToString::to_string).collect(),
         since: booted_at + to_millis(suspension.id.since),
         until: booted_at + to_millis(suspension.until),
+        is_killed: false,
     }
 }
 

@@ -17,6 +17,8 @@ use crate::{disk_watch, fence, run_dir};
 
 /// Timeout for a command that sets the guest's clock.
 const CLOCK_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a guest's clock is set while the duration of a login keeps changing.
+const MAX_CLOCK_STEPS: usize = 3;
 /// How long a resume waits for the clock to be set. A slower guest gets it in the background.
 const CLOCK_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a resume waits for the disk watch service to see the guest running.
@@ -97,12 +99,22 @@ impl<N: NixStore> Systemd<N> {
 
 /// Sets the guest's wall clock to the host's. A hypervisor's pause may stop it, and nothing in the guest notices.
 async fn set_clock(access: &GuestAccess) -> Result<(), ExecError> {
-    // The first login measures how late the second one's command will run.
+    // Each login measures how late the next one's command will run. A guest that has just resumed is slow at first.
+    let mut delay = time_command(access, "true").await?;
+    for _ in 0..MAX_CLOCK_STEPS {
+        let then = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + delay;
+        let step = step_command((then + Duration::from_millis(500)).as_secs());
+        let expected = std::mem::replace(&mut delay, time_command(access, &step).await?);
+        if delay.abs_diff(expected) < Duration::from_millis(500) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+async fn time_command(access: &GuestAccess, command: &str) -> Result<Duration, ExecError> {
     let began = Instant::now();
-    exec::run(access, "true", CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await?;
-    let then = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + began.elapsed();
-    let step = step_command((then + Duration::from_millis(500)).as_secs());
-    exec::run(access, &step, CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await
+    exec::run(access, command, CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await.map(|()| began.elapsed())
 }
 
 /// Returns a command that steps the clock to `seconds`, unless it is as close as this method can get.

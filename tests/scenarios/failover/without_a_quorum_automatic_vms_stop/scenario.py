@@ -27,3 +27,12 @@ with subtest("they come back, and everything runs, the last host's VMs as before
     wait_for_health(left)
     assert process(left, "db-0") == manual
     assert process(left, automatic) == suspended
+
+with subtest("a host without a quorum says that it has killed its automatic VM"):
+    network.partition([left.name], [host.name for host in hosts if host is not left])
+    wait_for(f"{automatic} to be suspended", lambda: is_suspended(left, automatic), bool)
+    left.succeed("systemctl kill --kill-whom=main --signal=KILL blixard-fence.service")
+    shown = wait_for("its state", lambda: status(left),
+                     lambda seen: row(seen["vms"], "instance", automatic)["state"] == "stopped")
+    assert row(shown["vms"], "instance", "db-0")["state"] == "running", shown
+    assert row(shown["nodes"], "name", left.name)["lease"] == "unarmed", shown

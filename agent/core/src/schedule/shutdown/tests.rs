@@ -119,9 +119,8 @@ fn an_unreachable_host_is_waited_for_until_it_is_fenced() {
 }
 
 #[test]
-fn a_host_that_was_down_already_joins_the_shutdown() {
+fn a_single_host_that_reboots_stays_in_the_shutdown() {
     let mut fixture = Fixture::of_nodes(3);
-    fixture.decide(Command::SetNodeAlive { node: NodeId(3), alive: false });
     fixture.propose(Command::BeginShutdown { timeout_seconds: 1000 });
     fixture.start_agent(3, NEXT_BOOT);
     assert_eq!(step(&mut fixture, 1), Some(ShutdownStep::PowerOff));
@@ -131,7 +130,7 @@ fn a_host_that_was_down_already_joins_the_shutdown() {
 #[test]
 fn a_shutdown_does_not_continue_after_a_power_cut_a_cancellation_or_a_recovery() {
     let interruptions: [fn(&mut Fixture); 3] = [
-        |fixture| fixture.start_agent(2, NEXT_BOOT),
+        |fixture| (2..=3).for_each(|node| fixture.start_agent(node, NEXT_BOOT)),
         |fixture| _ = fixture.propose(Command::CancelShutdown),
         |fixture| _ = fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap(),
     ];

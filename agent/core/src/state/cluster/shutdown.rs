@@ -3,13 +3,13 @@
 //! ```text
 //!   operator ──▶ Stopping ── all stopped, or timeout ──▶ PoweringOff
 //!                   │                                        │
-//!                   ╰───────────── a host boots ─────────────┴──▶ Starting ── the hosts are back, or timeout ──▶ done
+//!                   ╰────────── the power returns ───────────┴──▶ Starting ── the hosts are back, or timeout ──▶ done
 //! ```
 //!
 //! 1. Nothing is placed or moved while there is a shutdown.
 //! 2. A host powers off only in the boot that the cluster knew before the shutdown ended.
-//! 3. A boot means that the power is back, so a shutdown that a power cut has interrupted does not continue. The
-//!    exception is a host that was down or rebooting already, while guests are still stopping.
+//! 3. A shutdown that a power cut has interrupted does not continue. While guests are stopping, it takes the boots of
+//!    half of the servers to show that, because a single host may just have crashed. Afterwards, any boot does.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Reply;
 use crate::state::{ClusterEvent, State, StopReason};
-use crate::types::{Availability, Hash, InstanceId, NodeId, Timestamp};
+use crate::types::{Hash, InstanceId, NodeId, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Shutdown {
@@ -65,8 +65,7 @@ impl State {
         if self.shutdown().is_none_or(|shutdown| matches!(shutdown.phase, ShutdownPhase::Starting { .. })) {
             // This is refused if there is none.
             let _ = self.halt_reboots(None);
-            let stays_up = |node: &NodeId| self.nodes[node].availability != Availability::Rebooting;
-            let hosts = self.alive_nodes().filter(stays_up).collect();
+            let hosts = self.alive_nodes().collect();
             self.set_shutdown(Some(Shutdown { began: at, timeout_seconds, phase: ShutdownPhase::Stopping, hosts }));
             self.record_cluster_event(ClusterEvent::ShutdownStarted);
         }
@@ -93,7 +92,7 @@ impl State {
                 }
             }
             (ShutdownPhase::Stopping, ShutdownStep::PowerOff) => {
-                let hosts = self.alive_nodes().chain(shutdown.hosts.iter().copied()).collect();
+                let hosts = self.alive_nodes().collect();
                 self.set_shutdown(Some(Shutdown { phase: ShutdownPhase::PoweringOff, hosts, ..shutdown }));
                 self.record_cluster_event(ClusterEvent::PoweringOff);
             }
@@ -105,9 +104,10 @@ impl State {
 
     pub(in crate::state) fn record_boot_in_shutdown(&mut self, node: NodeId, at: Timestamp) {
         let Some(mut shutdown) = self.shutdown().cloned() else { return };
-        let was_up = shutdown.hosts.remove(&node);
+        shutdown.hosts.remove(&node);
+        let still_up = self.servers().filter(|(server, _)| shutdown.hosts.contains(server)).count();
         shutdown.phase = match shutdown.phase {
-            ShutdownPhase::Stopping if !was_up => ShutdownPhase::Stopping,
+            ShutdownPhase::Stopping if 2 * still_up > self.servers().count() => ShutdownPhase::Stopping,
             ShutdownPhase::Stopping | ShutdownPhase::PoweringOff => ShutdownPhase::Starting { since: at },
             starting @ ShutdownPhase::Starting { .. } => starting,
         };

@@ -87,6 +87,11 @@ impl State {
         let has_resumed = outcome == SuspensionOutcome::Resumed;
         let seconds = suspension.duration().as_millis().div_ceil(1000).try_into().unwrap_or(u32::MAX);
         for id in &suspension.instances.frozen {
+            let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
+            if has_resumed && placement.is_some_and(|placement| placement.node != node) {
+                // This was the second hypervisor of a live migration.
+                continue;
+            }
             self.record_instance_event(id, node, InstanceEvent::Suspended { seconds, outcome });
             self.update_fencing(id, |record| {
                 record.suspensions = record.suspensions.saturating_add(1);

@@ -8,13 +8,18 @@ use blixard_core::state::{Instance, State};
 use blixard_core::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
-use blixard_proto::state::{InstanceState, copy_date};
+use blixard_proto::state::{InstanceState, LeaseState, copy_date};
 
 /// Maximum number of instances that the problem names. The table of instances has all.
 const MAX_NAMED_INSTANCES: usize = 20;
 
-/// Returns the problem of a host whose instances are suspended.
+/// Returns the problem of a host whose instances are suspended or killed.
 pub fn problem(host: &str, suspension: &proto::Suspension) -> Problem {
+    if suspension.is_killed {
+        let message = format!("{host} has lost its lease, and has killed its VMs with automatic failover");
+        let hint = "restore the network or the quorum; the VMs then restart";
+        return Problem::new(ProblemCode::InstanceDown, Subject::Host(host), message, hint);
+    }
     let instances = &suspension.instances;
     let mut names = instances[..instances.len().min(MAX_NAMED_INSTANCES)].join(", ");
     if instances.len() > MAX_NAMED_INSTANCES {
@@ -30,6 +35,12 @@ pub fn problem(host: &str, suspension: &proto::Suspension) -> Problem {
 
 /// Shows the instances that `host` has suspended as such, unless the cluster has placed them elsewhere.
 pub fn show(host: &str, suspension: &proto::Suspension, reply: &mut proto::StatusReply) {
+    for node in reply.nodes.iter_mut().filter(|node| node.name == host && node.lease == LeaseState::Armed.to_string()) {
+        node.lease = LeaseState::Unarmed.to_string();
+    }
+    if suspension.is_killed {
+        return show_killed(host, suspension, reply);
+    }
     let suspended: BTreeSet<&String> = suspension.instances.iter().collect();
     for instance in reply.instances.iter_mut().filter(|one| one.node == host && suspended.contains(&one.name)) {
         instance.state = InstanceState::Suspended.to_string();
@@ -39,6 +50,19 @@ pub fn show(host: &str, suspension: &proto::Suspension, reply: &mut proto::Statu
             format!("{host} has no lease; killed at {} unless it is renewed", copy_date(suspension.until));
     }
     reply.add_problems([problem(host, suspension)]);
+}
+
+fn show_killed(host: &str, suspension: &proto::Suspension, reply: &mut proto::StatusReply) {
+    let mut has_killed = false;
+    for instance in reply.instances.iter_mut().filter(|one| one.node == host && one.failover == "automatic") {
+        if matches!(instance.state(), Some(InstanceState::Running | InstanceState::Unready | InstanceState::Paused)) {
+            instance.state = InstanceState::Stopped.to_string();
+            instance.since = 0;
+            instance.reason = format!("killed, because {host} has lost its lease");
+            has_killed = true;
+        }
+    }
+    reply.add_problems(has_killed.then(|| problem(host, suspension)));
 }
 
 /// Returns for how many seconds `node` suspends its automatic instances, or why it kills them at once.

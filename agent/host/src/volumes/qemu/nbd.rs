@@ -51,10 +51,10 @@ impl Export {
     pub fn read(&mut self, at: u64, chunk: &mut [u8]) -> io::Result<()> {
         send_request(&mut self.stream, READ, at, length_of(chunk)?)?;
         let mut reply = [0; 16];
-        self.stream.read_exact(&mut reply)?;
+        self.stream.read_exact(&mut reply).map_err(explain_timeout)?;
         match number(&reply, 4).cast_signed() {
             _ if number(&reply, 0) != REPLY => Err(io::ErrorKind::InvalidData.into()),
-            0 => self.stream.read_exact(chunk),
+            0 => self.stream.read_exact(chunk).map_err(explain_timeout),
             error => Err(io::Error::from_raw_os_error(error)),
         }
     }
@@ -96,7 +96,7 @@ impl Allocation {
         // The header ends with the cookie and the length of the rest, which is the context and one descriptor.
         let mut header = [0; 20];
         let mut payload = [0; 12];
-        self.stream.read_exact(&mut header)?;
+        self.stream.read_exact(&mut header).map_err(explain_timeout)?;
         if !header.starts_with(&STATUS_REPLY) || number(&header, 16) != length_of(&payload)? {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -163,6 +163,14 @@ fn length_of(data: &[u8]) -> io::Result<u32> {
 
 fn number(bytes: &[u8], at: usize) -> u32 {
     u32::from_be_bytes(*bytes[at..].first_chunk().expect("the field is in the message"))
+}
+
+fn explain_timeout(error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::WouldBlock {
+        io::Error::new(io::ErrorKind::TimedOut, "QEMU does not respond; the VM may have been suspended")
+    } else {
+        error
+    }
 }
 
 #[cfg(test)]

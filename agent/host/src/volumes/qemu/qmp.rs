@@ -24,7 +24,7 @@ const MAX_MESSAGE_BYTES: u64 = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
-    #[error("cannot reach QEMU at {path}\nhint: check whether the VM has exited")]
+    #[error("cannot reach QEMU at {path}\nhint: check whether the VM has exited, or was suspended")]
     Unreachable { path: PathBuf, source: io::Error },
     #[error("QEMU rejected {command}: {reason}")]
     Refused { command: String, reason: String },

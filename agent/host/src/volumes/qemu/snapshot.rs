@@ -41,7 +41,7 @@ pub enum SnapshotError {
     NotRaw,
     #[error("a block job of QEMU did not end within {} s", JOB_TIMEOUT.as_secs())]
     Timeout,
-    #[error("cannot read the disk from QEMU\nhint: check whether the VM has exited")]
+    #[error("cannot read the disk from QEMU\nhint: check whether the VM has exited, or was suspended")]
     Read(#[source] io::Error),
 }
 

@@ -46,6 +46,13 @@ fn kills_count_as_restarts_and_are_reported_when_they_repeat() {
 }
 
 #[test]
+fn the_other_end_of_a_migration_does_not_count() {
+    let (mut fixture, node) = running();
+    report(&mut fixture, node % 3 + 1, 10, SuspensionOutcome::Resumed);
+    assert_eq!(record(&fixture), FencingRecord::default());
+}
+
+#[test]
 fn a_reboot_is_no_kill() {
     let (mut fixture, node) = running();
     fixture.start_agent(node, NEXT_BOOT);
