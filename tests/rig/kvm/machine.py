@@ -27,6 +27,8 @@ BOOT_TIMEOUT = 120 * SLOWDOWN
 REPLY_TIMEOUT = 30 * SLOWDOWN
 KERNEL_PARAMETERS = ["console=ttyS0", "quiet", "rw", "net.ifnames=0", "mitigations=off", "nokaslr", "cryptomgr.notests",
                      "apparmor=0", "no_timer_check", "tsc=reliable", "systemd.unit=multi-user.target"]
+# The second cable would otherwise answer ARP requests for the host, and so end a long partition.
+OWN_ADDRESSES_ONLY = "sysctl.net.ipv4.conf.all.arp_ignore=1"
 
 
 class KvmMachine(BaseMachine):
@@ -43,7 +45,7 @@ class KvmMachine(BaseMachine):
         self.binds: list[tuple[Path, str]] = []  # files of this machine, and the paths of their copies on the host
         self.file_system = "ext4"  # of /var/lib/blixard
         self.devices: list[str] = []  # the chipset always has Intel's TCO watchdog
-        self.kernel_parameters = list(KERNEL_PARAMETERS)
+        self.kernel_parameters = [*KERNEL_PARAMETERS, OWN_ADDRESSES_ONLY]
         self.off_at: float | None = None  # on the observer's clock
         self._boot = boot
         self._process: subprocess.Popen[bytes] | None = None
