@@ -29,7 +29,9 @@ with subtest("they come back, and everything runs, the last host's VMs as before
     assert process(left, automatic) == suspended
 
 with subtest("a host without a quorum says that it has killed its automatic VM"):
-    network.partition([left.name], [host.name for host in hosts if host is not left])
+    for host in hosts:
+        if host is not left:
+            host.crash()
     wait_for(f"{automatic} to be suspended", lambda: is_suspended(left, automatic), bool)
     left.succeed("systemctl kill --kill-whom=main --signal=KILL blixard-fence.service")
     shown = wait_for("its state", lambda: status(left),
