@@ -3,7 +3,7 @@
 # Input for the guest's console, which drops the first keys while it opens.
 KEYS = r"printf '%64s\necho answer $((6 * 7))\nreboot -f\n' > share/microvm/keys"
 # A test runner whose guest has no tap and no observer.
-ALONE = r"""sed -i -e 's/-netdev tap[^ ]*/-netdev hubport,id=net0,hubid=0/' -e 's/-chardev socket[^ ]*//' \
+ALONE = r"""sed -i -e 's/-netdev tap[^ ]*/-netdev hubport,id=net0,hubid=0/' -e 's/-chardev socket[^ ]* -mon [^ ]*//' \
   -e 's| -incoming | < "${0%/*}/../share/microvm/keys" -incoming |' bin/microvm-run"""
 
 with subtest("the task prints the guest's console, and exits with the guest"):
