@@ -44,7 +44,7 @@ Examples:
     Resume(WriteOptions),
     /// Stop all guests, then power off all hosts
     ///
-    /// Guests shut down in the reverse of their start order, and none is moved. When the hosts are powered on again, the
+    /// Guests shut down in the reverse of their start order. No new move begins. When the hosts are powered on again, the
     /// VMs start by themselves. The command requires a quorum, and exits with 1 if a guest or a host is left behind.
     #[command(after_long_help = "\
 Examples:
