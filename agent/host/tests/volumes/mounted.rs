@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, thread};
 
 use blixard_core::types::{Generation, Timestamp};
 use blixard_host::volumes::backup::BackupOptions;
@@ -47,6 +48,21 @@ impl Drop for Mount {
     }
 }
 
+/// Runs the current test again in a process of its own, unless this is that process. Returns whether it is.
+///
+/// A child that another test is spawning holds copies of all open descriptors, and so the space of deleted files.
+fn is_alone_after_rerun() -> bool {
+    const ALONE: &str = "BLIXARD_TEST_ALONE";
+    if env::var_os(ALONE).is_some() {
+        return true;
+    }
+    let mut rerun = Command::new(env::current_exe().unwrap());
+    let output = rerun.args(["--exact", thread::current().name().unwrap()]).env(ALONE, "").output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && report.contains("1 passed"), "{report}");
+    false
+}
+
 fn fill(host: &Host, mib: usize) {
     host.write("data.img", "data");
     File::options().write(true).open(host.path("data.img")).unwrap().write_all_at(&vec![7; mib * MIB], 16_384).unwrap();
@@ -54,6 +70,9 @@ fn fill(host: &Host, mib: usize) {
 
 #[test]
 fn as_root_an_operation_without_room_is_refused_before_it_fills_the_disk() {
+    if !is_alone_after_rerun() {
+        return;
+    }
     let (_dir, host) = new_host();
     let disk = Mount::tmpfs(host.volumes.root(), 40);
     fill(&host, 14);
@@ -71,6 +90,9 @@ fn as_root_an_operation_without_room_is_refused_before_it_fills_the_disk() {
 
 #[test]
 fn as_root_a_target_with_room_for_one_more_backup_is_enough_after_a_kill_and_must_stay_mounted() {
+    if !is_alone_after_rerun() {
+        return;
+    }
     let (_dir, host) = new_host();
     let usb = Mount::tmpfs(&host.target(), 7);
     fill(&host, 2);
@@ -94,6 +116,9 @@ fn as_root_a_target_with_room_for_one_more_backup_is_enough_after_a_kill_and_mus
 
 #[test]
 fn as_root_snapshots_and_rollbacks_share_blocks_on_btrfs_and_xfs() {
+    if !is_alone_after_rerun() {
+        return;
+    }
     let supported = fs::read_to_string("/proc/filesystems").unwrap();
     for kind in ["btrfs", "xfs"] {
         let (dir, host) = new_host();
