@@ -283,11 +283,12 @@ impl MinLevel for Option<HealthCheck> {
 
 /// Returns the oldest level that can parse all of these needs.
 fn level_of_needs<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Level {
-    Level(if needs.into_iter().any(|need| matches!(need, Need::Link(_) | Need::Mount(_) | Need::Reset)) {
-        7
-    } else {
-        5
-    })
+    let level = |need: &Need| match need {
+        Need::Bridge(_) | Need::File(_) => 5,
+        Need::Link(_) | Need::Mount(_) | Need::Reset => 7,
+        Need::Directory(_) => 8,
+    };
+    Level(needs.into_iter().map(level).max().unwrap_or(5))
 }
 
 impl MinLevel for Vec<Need> {

@@ -96,7 +96,8 @@ pub enum InvalidValue {
     )]
     Check { text: String },
     #[error(
-        "{text:?} is not a host requirement: expected bridge:NAME, link:NAME, file:/PATH, mount:/PATH or fence:reset"
+        "{text:?} is not a host requirement: expected bridge:NAME, link:NAME, file:/PATH, directory:/PATH, \
+         mount:/PATH or fence:reset"
     )]
     Need { text: String },
     #[error("{text:?} is not a range of addresses in one network: expected a value such as 10.0.0.100-10.0.0.199/24")]

@@ -1,12 +1,14 @@
 //! Guest provisioning and access: credentials, saved files, shares, vsock, SSH and live updates.
 
 pub(crate) mod credentials;
+pub mod directory_shares;
 pub mod exec;
 pub mod live_update;
 pub mod login;
 pub mod login_key;
 pub(crate) mod network;
 pub mod saved_files;
+pub mod share_units;
 pub(crate) mod shares;
 pub mod store_share;
 pub mod vsock;

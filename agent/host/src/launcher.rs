@@ -55,7 +55,7 @@ use run::Terminal;
 use crate::console::service;
 use crate::disk_watch;
 use crate::fence::{processes_of, send_request};
-use crate::guest::{credentials, login, saved_files, shares, vsock};
+use crate::guest::{credentials, directory_shares, login, saved_files, shares, vsock};
 use crate::migration::boot_files::BootFiles;
 use crate::migration::script::QemuScript;
 use crate::net::bridge;
@@ -123,6 +123,8 @@ pub enum LauncherCommand {
     },
     /// Serve the agent's checks of which secrets the VM user can read
     Access,
+    /// Serve the read-only shares of a VM that is not pinned
+    Directories { runner: PathBuf },
     /// Delete everything except the volumes of a VM that has left this host
     Purge {
         #[arg(long, value_name = "DIR")]
@@ -184,6 +186,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         LauncherCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
         LauncherCommand::TaskOutput => crate::task_output::service::run().map_err(LauncherError::TaskOutput),
         LauncherCommand::Access => requirements::access::serve().map_err(LauncherError::Access),
+        LauncherCommand::Directories { runner } => directory_shares::serve(runner).map_err(LauncherError::Directories),
         LauncherCommand::Purge { data_dir, name } => {
             parse_instance(name).and_then(|id| workdir::purge(&run_dir, data_dir, &id).map_err(LauncherError::Purge))
         }
@@ -355,8 +358,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     ids.drop_privileges().map_err(|source| LauncherError::Account { name: name(), source })?;
     fd_link::remove_all(&installed.work_dir)
         .map_err(|source| LauncherError::WorkDir { path: installed.work_dir.clone(), source })?;
-    shares::check_served(runner, &installed.work_dir)
-        .map_err(|source| LauncherError::Shares { name: name(), source })?;
+    check_shares(installed, runner)?;
     vsock::grant_root_access(runner, &installed.work_dir);
     let credentials =
         credentials::read(runner, &installed.unit).and_then(|disk| credentials::install(&installed.work_dir, disk));
@@ -380,6 +382,18 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
         eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
     }
     Ok(reception.map_or(Start::Boot(mode), Start::Reception))
+}
+
+/// Checks the runner's shares as the VM user.
+fn check_shares(installed: &InstalledVm, runner: &Path) -> Result<(), LauncherError> {
+    for denied in directory_shares::check_access(runner).map_err(LauncherError::Directories)? {
+        eprintln!(
+            "blixard gate: the guest cannot read the shared file {}, because the VM user cannot",
+            declared::word(denied)
+        );
+    }
+    shares::check_served(runner, &installed.work_dir)
+        .map_err(|source| LauncherError::Shares { name: installed.unit.instance.to_string(), source })
 }
 
 /// Records what a migration needs to know about this start.

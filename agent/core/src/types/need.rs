@@ -12,7 +12,7 @@ const MAX_LINK: usize = 15;
 const MAX_PATH: usize = 1024;
 
 /// A host resource that a VM requires: `bridge:br-dmz`, `link:eno1`, `file:/run/secrets/db-password`,
-/// `mount:/mnt/vms` or `fence:reset`.
+/// `directory:/srv/www`, `mount:/mnt/vms` or `fence:reset`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Need {
@@ -26,6 +26,8 @@ pub enum Need {
     Mount(String),
     /// A fence that resets the host if writes to shared storage outlast its lease.
     Reset,
+    /// A directory that the VMs' system user can list and enter, for a read-only share.
+    Directory(String),
 }
 
 impl Need {
@@ -47,16 +49,19 @@ impl FromStr for Need {
             let known = |b: u8| b.is_ascii_graphic() && !b"/:".contains(&b);
             (1..=MAX_LINK).contains(&name.len()) && name.bytes().all(known) && *name != "." && *name != ".."
         };
-        let is_path = |path: &&str| {
-            path.starts_with('/') && path.len() <= MAX_PATH && !path.contains(|c: char| c.is_control() || c == ' ')
-        };
+        let is_directory =
+            |path: &&str| path.starts_with('/') && path.len() <= MAX_PATH && !path.contains(char::is_control);
+        let is_path = |path: &&str| is_directory(path) && !path.contains(' ');
         let bridge = text.strip_prefix("bridge:").filter(is_link).map(|name| Self::Bridge(name.to_owned()));
         let file = || text.strip_prefix("file:").filter(is_path).map(|path| Self::File(path.to_owned()));
         let link = || text.strip_prefix("link:").filter(is_link).map(|name| Self::Link(name.to_owned()));
         let mount = || text.strip_prefix("mount:").filter(is_path).map(|path| Self::Mount(path.to_owned()));
         let reset = || (text == "fence:reset").then_some(Self::Reset);
+        let directory =
+            || text.strip_prefix("directory:").filter(is_directory).map(|path| Self::Directory(path.to_owned()));
         bridge
             .or_else(file)
+            .or_else(directory)
             .or_else(link)
             .or_else(mount)
             .or_else(reset)
@@ -71,6 +76,7 @@ impl fmt::Display for Need {
             Self::File(path) => write!(f, "file:{path}"),
             Self::Link(name) => write!(f, "link:{name}"),
             Self::Mount(path) => write!(f, "mount:{path}"),
+            Self::Directory(path) => write!(f, "directory:{path}"),
             Self::Reset => f.write_str("fence:reset"),
         }
     }
@@ -84,8 +90,15 @@ mod tests {
 
     #[test]
     fn each_kind_of_need_is_parsed() {
-        for text in ["bridge:br-dmz", "bridge:br0.20", "link:eno1", "file:/run/secrets/db", "mount:/mnt", "fence:reset"]
-        {
+        for text in [
+            "bridge:br-dmz",
+            "bridge:br0.20",
+            "link:eno1",
+            "file:/run/secrets/db",
+            "mount:/mnt",
+            "fence:reset",
+            "directory:/srv/my films",
+        ] {
             assert_eq!(text.parse::<Need>().unwrap().to_string(), text);
         }
         for text in ["", "br-dmz", "bridge:", "bridge:..", "bridge:a/b", "bridge:a-name-of-16-char", "file:secrets/db"]
@@ -93,6 +106,10 @@ mod tests {
             let error = text.parse::<Need>().unwrap_err().to_string();
             assert!(error.contains("bridge:NAME"), "{text}: {error}");
         }
-        assert!(["file:/a\nb", "mount:mnt", "fence:off"].iter().all(|text| text.parse::<Need>().is_err()));
+        assert!(
+            ["file:/a\nb", "mount:mnt", "fence:off", "directory:srv", "directory:/a\nb"]
+                .iter()
+                .all(|text| text.parse::<Need>().is_err())
+        );
     }
 }

@@ -1,20 +1,21 @@
 //! Golden encoding of level 8: the identities of shared storage, copies that stay in sync through maintenance, runner
-//! inventories, the nodes of instances in transit, suspensions and shutdowns.
+//! inventories, the nodes of instances in transit, suspensions, shutdowns and shared directories.
 
 use blixard_core::command::{Command, Entry, RunnerInventory, RunnersDigest};
 use blixard_core::fence::{SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy};
 use blixard_core::format::level_of_entry;
-use blixard_core::manifest::VmSpec;
+use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::replication::CopyState;
 use blixard_core::state::{ShutdownStep, State};
 use blixard_core::types::{BootTime, Failover, Generation, Hash, Hypervisor, InstanceId, Level, NodeEpoch, NodeId};
-use blixard_testkit::samples::{TERM, continuity_samples, entry, samples};
+use blixard_testkit::samples::{MANIFEST, TERM, continuity_samples, entry, offer, samples};
 
 use super::assert_golden_encoding;
 
 const GOLDEN: &str = include_str!("golden/8.txt");
 const CONTINUITY: &str = include_str!("golden/8-continuity.txt");
 const PLACEMENT: &str = include_str!("golden/8-placement.txt");
+const DIRECTORIES: &str = include_str!("golden/8-directories.txt");
 const OUTAGES: &str = include_str!("golden/8-outages.txt");
 
 fn registration(mount_points: &[&str]) -> Entry {
@@ -36,6 +37,30 @@ fn storage_id_encoding_is_stable() {
 #[test]
 fn only_a_storage_id_requires_the_level() {
     assert_eq!([&[][..], &["/mnt"]].map(|paths| level_of_entry(&registration(paths).encode())), [1, 8].map(Level));
+}
+
+fn offering_directory() -> Entry {
+    let mut registered = registration(&[]);
+    if let Command::RegisterNode { worker, .. } = &mut registered.command {
+        worker.capabilities = ["directory:/srv/my films".parse().unwrap()].into();
+    }
+    registered
+}
+
+fn needing_directory() -> Entry {
+    let text = MANIFEST.replace(r#""restart": "always""#, r#""needs": ["directory:/srv/my films"]"#);
+    entry(offer(Manifest::parse(text.as_bytes()).unwrap()))
+}
+
+#[test]
+fn directory_encoding_is_stable() {
+    let new = [entry(Command::RaiseLevel { level: Level(8) }), offering_directory(), needing_directory()];
+    assert_golden_encoding(DIRECTORIES, Level(8), 0, &samples().into_iter().take(2).chain(new).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_directory_requires_the_level() {
+    assert_eq!([offering_directory(), needing_directory()].map(|entry| level_of_entry(&entry.encode())), [Level(8); 2]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tracks which of the files that VMs need are readable on this host.
+//! Tracks which of the files and directories that VMs need are readable on this host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The result of the last successful access check, by path.
-pub type Readable = BTreeMap<String, bool>;
+/// The result of the last successful access check, by need.
+pub type Readable = BTreeMap<Need, bool>;
 
 /// Returns the needs that this host meets.
 ///
@@ -23,8 +23,8 @@ pub type Readable = BTreeMap<String, bool>;
 pub fn met(handle: &Handle, readable: &Readable, run_dir: &RunDir, can_reset: bool) -> BTreeSet<Need> {
     let read = handle.read(|state, _| (state.needs().clone(), registered(state, handle.node())));
     let (all, registered) = read.unwrap_or_default();
-    let was_readable = |path: &str| registered.contains(&Need::File(path.to_owned()));
-    requirements::met(all, run_dir, can_reset, |path| readable.get(path).copied().unwrap_or_else(|| was_readable(path)))
+    let is_readable = |need: &Need| readable.get(need).copied().unwrap_or_else(|| registered.contains(need));
+    requirements::met(all, run_dir, can_reset, is_readable)
 }
 
 fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {
@@ -38,7 +38,7 @@ pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results
     while let Ok(paths) = handle.read(|state, _| needed_files(state)) {
         if !paths.is_empty() {
             let (run_dir, account, requested) = (run_dir.clone(), account.clone(), paths.clone());
-            let checked = tokio::task::spawn_blocking(move || access::readable(&run_dir, account, requested)).await;
+            let checked = tokio::task::spawn_blocking(move || access::readable(&run_dir, account, &requested)).await;
             let Ok(checked) = checked else { return };
             match &checked {
                 Ok(readable) => {
@@ -67,10 +67,6 @@ pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results
     }
 }
 
-fn needed_files(state: &State) -> BTreeSet<String> {
-    state
-        .needs()
-        .iter()
-        .filter_map(|need| if let Need::File(path) = need { Some(path.clone()) } else { None })
-        .collect()
+fn needed_files(state: &State) -> BTreeSet<Need> {
+    state.needs().iter().filter(|need| access::path_of(need).is_some()).cloned().collect()
 }

@@ -1,5 +1,5 @@
-//! Host directories that are shared with a guest over virtiofs. The host's own configuration defines a socket-activated
-//! daemon for each share: see `modules/host/pinned.nix`.
+//! Host directories that are shared with a guest over virtiofs. For a pinned VM, the host's own configuration defines a
+//! socket-activated daemon for each share: see `modules/host/pinned.nix`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,10 @@
-//! The host side of a VM's optional devices: macvtap interfaces and the store share.
+//! The host side of a VM's optional devices: macvtap interfaces, and the shares of a VM that is not pinned.
 
 use std::path::Path;
 
 use super::account::AccountIds;
-use crate::guest::store_share::{self, StoreShareError};
+use crate::guest::share_units::ShareUnitsError;
+use crate::guest::{directory_shares, store_share};
 use crate::net::macvtap::{self, MacvtapError};
 use crate::run_dir::{InstalledVm, RunDir};
 
@@ -12,20 +13,23 @@ use crate::run_dir::{InstalledVm, RunDir};
 pub enum DeviceError {
     #[error(transparent)]
     Macvtap(#[from] MacvtapError),
-    #[error("cannot start or stop the virtiofs share of the Nix store")]
-    StoreShare(#[from] StoreShareError),
+    #[error("cannot start or stop a virtiofs share")]
+    Share(#[from] ShareUnitsError),
 }
 
 /// Sets up the devices that the runner declares. Requires root. After a failure, [`tear_down`] cleans up.
 pub(super) fn set_up(run_dir: &RunDir, installed: &InstalledVm, owner: &AccountIds) -> Result<(), DeviceError> {
     let runner = Path::new(installed.unit.runner.as_str());
     macvtap::create(runner, owner)?;
-    Ok(store_share::start(run_dir, &installed.unit.instance, runner)?)
+    store_share::start(run_dir, &installed.unit.instance, runner)?;
+    Ok(directory_shares::start(run_dir, &installed.unit.instance, runner)?)
 }
 
 /// Removes the devices of a VM that has exited. Continues with the other devices after a failure.
 pub(super) fn tear_down(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), DeviceError> {
     let macvtaps = macvtap::delete(Path::new(installed.unit.runner.as_str()));
+    let directories = directory_shares::stop(run_dir, &installed.unit.instance);
     store_share::stop(run_dir, &installed.unit.instance)?;
+    directories?;
     Ok(macvtaps?)
 }

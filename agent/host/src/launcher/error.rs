@@ -86,6 +86,8 @@ pub enum LauncherError {
     Notify { name: String, source: io::Error },
     #[error("cannot relay the VM's boot notification")]
     Relay(#[source] io::Error),
+    #[error(transparent)]
+    Directories(crate::guest::directory_shares::DirectoryShareError),
     #[error("cannot serve access checks")]
     Access(#[source] io::Error),
     #[error("cannot clean up the VM's working directory")]

@@ -8,7 +8,7 @@ use blixard_core::manifest::VmSpec;
 use blixard_core::types::Need;
 use blixard_sys::input;
 
-use crate::guest::{shares, store_share};
+use crate::guest::{directory_shares, shares, store_share};
 use crate::net::macvtap;
 use crate::shared_storage::SharedStorage;
 
@@ -42,13 +42,15 @@ pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
     let is_served = |share: &shares::Share| {
         let is_store_share = share.source == Path::new("/nix/store") && store_share::is_requested(runner);
         let is_shared = Need::mount_point(&spec.needs).is_some_and(|mount| share.source.starts_with(mount));
+        let is_needed = |need: &Need| matches!(need, Need::Directory(path) if share.source.starts_with(path));
+        let is_directory = directory_shares::daemon_of(runner, share).is_some() && spec.needs.iter().any(is_needed);
         share.socket.starts_with(shares::SOCKET_DIR)
-            && (is_pinned || is_shared || (is_store_share && spec.shares_store))
+            && (is_pinned || is_shared || is_directory || (is_store_share && spec.shares_store))
     };
     if let Some(share) = shares::from_runner(runner).into_iter().find(|share| !is_served(share)) {
         return Some(format!(
             "no host serves the runner's virtiofs share of {}; declare the VM with `config`, and set `host` unless \
-             the VM shares only /nix/store",
+             its shares are read-only",
             share.source.display()
         ));
     }
@@ -127,6 +129,16 @@ mod tests {
         assert!(data.unsupported_reason(&with_store).contains("virtiofs share of /srv"));
         let of_microvm_nix = sharing("/nix/store\n", "web-virtiofs-a.sock\n", "bin/virtiofsd-run");
         assert!(of_microvm_nix.unsupported_reason(&pinned()).contains("declare the VM with `config`"));
+    }
+
+    #[test]
+    fn a_read_only_share_requires_its_directory() {
+        let needing = |need: &str| VmSpec { needs: vec![need.parse().unwrap()], ..portable() };
+        let www = sharing("/srv/www\n", "/run/blixard-shares/web-0/0\n", "bin/blixard-directory-share-0");
+        assert_eq!(www.unsupported_reason(&needing("directory:/srv/www")), "");
+        assert!(www.unsupported_reason(&needing("directory:/srv/w")).contains("virtiofs share of /srv/www"));
+        let without_daemon = sharing("/srv/www\n", "/run/blixard-shares/web-0/0\n", "bin/microvm-run");
+        assert!(without_daemon.unsupported_reason(&needing("directory:/srv/www")).contains("virtiofs share"));
     }
 
     #[test]

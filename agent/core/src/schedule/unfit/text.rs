@@ -32,6 +32,7 @@ impl fmt::Display for UnfitReason {
             Self::Lacks(Need::Bridge(name)) => write!(f, "has no bridge {name}"),
             Self::Lacks(Need::Link(name)) => write!(f, "has no network interface {name}"),
             Self::Lacks(Need::File(path)) => write!(f, "has no file {path} that VMs can read"),
+            Self::Lacks(Need::Directory(path)) => write!(f, "has no directory {path} that VMs can read"),
             Self::Lacks(Need::Mount(path)) => {
                 write!(f, "has no usable shared storage at {path}; see `journalctl -u 'blixard-mount-*'` there")
             }
@@ -81,6 +82,7 @@ impl UnfitReason {
             Self::Lacks(Need::Bridge(name) | Need::Link(name) | Need::File(name) | Need::Mount(name)) => {
                 format!("provide {name} on {host}")
             }
+            Self::Lacks(Need::Directory(path)) => format!("provide {path} on {host}, readable by the VM user"),
             Self::DiskFull => format!("free some disk space on {host}"),
             Self::NoRunner(runner) => format!(
                 "switch {host} to the current configuration, or run `nix-copy-closure --to {host} {runner}` on a host that has it"

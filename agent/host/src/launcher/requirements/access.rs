@@ -1,4 +1,4 @@
-//! The access check, which reports which files the VM user can read.
+//! The access check, which reports which files and directories the VM user can read.
 //!
 //! The agent has no capabilities, so it can neither switch to that user nor enter the user's directories. The check
 //! runs in `blixard-access.service`, which has the same sandbox as a VM's unit, and opens each file as the VM user. The
@@ -14,11 +14,13 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, thread};
 
+use blixard_core::types::Need;
 use rustix::fs::{Mode, OFlags};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::guest::directory_shares;
 use crate::launcher::account::{AccountIds, KVM_GROUP};
 use crate::run_dir::Account;
 
@@ -30,22 +32,33 @@ const MAX_MESSAGE_BYTES: u64 = 64 << 20;
 #[derive(Serialize, Deserialize)]
 struct Request {
     account: Account,
+    /// A path with a trailing slash must be a directory, and any other a regular file.
     paths: BTreeSet<String>,
 }
 
-/// Returns the `paths` that are regular files and that `account` can read from a VM's unit. Blocks.
+/// Returns the path that is checked for a need, if any.
+pub fn path_of(need: &Need) -> Option<String> {
+    match need {
+        Need::File(path) if !path.ends_with('/') => Some(path.clone()),
+        Need::Directory(path) => Some(format!("{path}/")),
+        _ => None,
+    }
+}
+
+/// Returns the files and directories among `needs` that `account` can read from a VM's unit. Blocks.
 ///
 /// # Errors
 /// The service is missing, or does not respond in time.
-pub fn readable(run_dir: &Path, account: Account, paths: BTreeSet<String>) -> io::Result<BTreeSet<String>> {
+pub fn readable(run_dir: &Path, account: Account, needs: &BTreeSet<Need>) -> io::Result<BTreeSet<Need>> {
     // A blocking connect would wait forever on the full backlog of a service that hangs on a network file system.
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(run_dir.join(SOCKET))?)?;
     let stream = UnixStream::from(socket);
     stream.set_nonblocking(false)?;
-    send(&stream, &Request { account, paths })?;
-    receive(&stream)
+    send(&stream, &Request { account, paths: needs.iter().filter_map(path_of).collect() })?;
+    let readable: BTreeSet<String> = receive(&stream)?;
+    Ok(needs.iter().filter(|need| path_of(need).is_some_and(|path| readable.contains(&path))).cloned().collect())
 }
 
 /// Serves requests on the listening socket that systemd passes as standard input.
@@ -68,9 +81,13 @@ fn check(request: &Request) -> io::Result<BTreeSet<String>> {
         AccountIds::lookup(&request.account, Some(KVM_GROUP))
             .and_then(|ids| ids.drop_privileges())
             .map_err(io::Error::other)?;
-        Ok(request.paths.iter().filter(|path| can_open(Path::new(path))).cloned().collect())
+        Ok(request.paths.iter().filter(|path| can_read(path)).cloned().collect())
     };
     thread::scope(|scope| scope.spawn(as_user).join().expect("the check does not panic"))
+}
+
+fn can_read(path: &str) -> bool {
+    if path.ends_with('/') { directory_shares::list(Path::new(path)).is_ok() } else { can_open(Path::new(path)) }
 }
 
 fn can_open(path: &Path) -> bool {
@@ -105,5 +122,20 @@ mod tests {
         rustix::fs::mknodat(rustix::fs::CWD, at("fifo"), rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
         let opened = ["file", "link", "dangling", "fifo", "."].map(|name| can_open(&at(name)));
         assert_eq!(opened, [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn a_directory_and_a_file_do_not_meet_each_others_needs() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("file"), "").unwrap();
+        let is_met = |(kind, name): (&str, &str)| {
+            let need = format!("{kind}:{}{name}", dir.path().display()).parse().unwrap();
+            path_of(&need).is_some_and(|path| can_read(&path))
+        };
+        assert_eq!([("directory", ""), ("directory", "/"), ("file", "/file")].map(is_met), [true; 3]);
+        assert_eq!(
+            [("directory", "/file"), ("directory", "/none"), ("file", ""), ("file", "/")].map(is_met),
+            [false; 4]
+        );
     }
 }

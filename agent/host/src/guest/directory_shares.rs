@@ -1,0 +1,135 @@
+//! Read-only virtiofs shares of host directories, which any host that has the directory serves to a VM.
+//!
+//! The runner brings a virtiofsd command for each share. `blixard-directories@INSTANCE.service` runs them as the VM
+//! user (see `modules/host/directory-shares.nix`), so a runner gains nothing that it could not already read. The guest
+//! must see less than that user does: virtiofsd resolves all names with `openat2` and `RESOLVE_IN_ROOT`.
+//!
+//! The service is separate from the VM's unit because virtiofsd's memory grows with the number of files that the guest
+//! has seen.
+
+use std::fs::{self, ReadDir};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use blixard_core::types::InstanceId;
+use rustix::fs::{Access, CWD, Mode, OFlags, ResolveFlags};
+use rustix::process::WaitOptions;
+
+use super::share_units::{ShareUnits, ShareUnitsError};
+use super::shares::{self, Share};
+use crate::run_dir::RunDir;
+use crate::volumes::declared::word;
+
+/// The start of the name of a share's command. The rest is the name of its socket.
+const DAEMON_PREFIX: &str = "blixard-directory-share-";
+/// The number of a directory's entries whose permissions are checked at each start.
+const MAX_CHECKED_ENTRIES: usize = 1000;
+
+const UNITS: ShareUnits = ShareUnits {
+    template: "blixard-directories",
+    kinds: &["service"],
+    environment_extension: "directory-shares",
+    variable: "RUNNER",
+};
+
+/// An error serving a directory.
+#[derive(Debug, thiserror::Error)]
+pub enum DirectoryShareError {
+    #[error(
+        "cannot share {}\nhint: check that the directory exists on this host and that the VM user can read it",
+        word(path)
+    )]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error("cannot confine guests to their shares without openat2\nhint: use Linux 5.6 or newer")]
+    Unconfined(#[source] io::Error),
+    #[error("cannot start virtiofsd for {}", word(path))]
+    Start { path: PathBuf, source: io::Error },
+    #[error("cannot wait for virtiofsd")]
+    Wait(#[source] io::Error),
+}
+
+/// Returns the runner's command for a share, if it has one.
+pub fn daemon_of(runner: &Path, share: &Share) -> Option<PathBuf> {
+    let daemon = runner.join("bin").join(format!("{DAEMON_PREFIX}{}", share.socket.file_name()?.to_str()?));
+    daemon.exists().then_some(daemon)
+}
+
+fn from_runner(runner: &Path) -> Vec<(Share, PathBuf)> {
+    let with_daemon = |share| daemon_of(runner, &share).map(|daemon| (share, daemon));
+    shares::from_runner(runner).into_iter().filter_map(with_daemon).collect()
+}
+
+/// Lists a directory that the calling thread may also enter.
+pub(crate) fn list(directory: &Path) -> io::Result<ReadDir> {
+    fs::read_dir(directory.join("."))
+}
+
+/// Starts the service, if the runner has such shares, and waits until their sockets exist.
+pub(crate) fn start(run_dir: &RunDir, id: &InstanceId, runner: &Path) -> Result<(), ShareUnitsError> {
+    if from_runner(runner).is_empty() { Ok(()) } else { UNITS.start(run_dir, id, runner) }
+}
+
+pub(crate) fn stop(run_dir: &RunDir, id: &InstanceId) -> Result<(), ShareUnitsError> {
+    UNITS.stop(run_dir, id)
+}
+
+/// Checks the shared directories as the VM user. Returns an entry of each in which the guest cannot read everything.
+pub(crate) fn check_access(runner: &Path) -> Result<Vec<PathBuf>, DirectoryShareError> {
+    let is_denied = |path: &PathBuf| {
+        let access = rustix::fs::accessat(CWD, path, Access::READ_OK, rustix::fs::AtFlags::EACCESS);
+        // The guest resolves links itself.
+        !path.is_symlink() && access == Err(rustix::io::Errno::ACCESS)
+    };
+    let mut denied = Vec::new();
+    for (share, _) in from_runner(runner) {
+        let unreadable = |source| DirectoryShareError::Unreadable { path: share.source.clone(), source };
+        let entries = list(&share.source).map_err(unreadable)?.take(MAX_CHECKED_ENTRIES).flatten();
+        denied.extend(entries.map(|entry| share.source.join(entry.file_name())).find(is_denied));
+    }
+    Ok(denied)
+}
+
+/// Runs the daemons of a runner's shares, each with its socket as standard input. Returns when the first one exits.
+///
+/// # Errors
+/// `Unconfined`, `Start`, `Wait`.
+pub fn serve(runner: &Path) -> Result<(), DirectoryShareError> {
+    // virtiofsd would silently fall back to `openat`.
+    rustix::fs::openat2(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty())
+        .map_err(|error| DirectoryShareError::Unconfined(error.into()))?;
+    for (share, daemon) in from_runner(runner) {
+        let spawn = |socket| Command::new(daemon).env_remove("NOTIFY_SOCKET").stdin(OwnedFd::from(socket)).spawn();
+        let started = UnixListener::bind(&share.socket).and_then(spawn);
+        started.map_err(|source| DirectoryShareError::Start { path: share.source, source })?;
+    }
+    sd_notify::notify(&[sd_notify::NotifyState::Ready]).map_err(DirectoryShareError::Wait)?;
+    // systemd then stops the other daemons, and kills the VM if it is still running.
+    rustix::process::wait(WaitOptions::empty()).map(drop).map_err(|error| DirectoryShareError::Wait(error.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_share_with_a_command_is_checked_and_the_error_names_its_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let runner = dir.path().join("runner");
+        let source = dir.path().join("www");
+        let share = runner.join("share/microvm/virtiofs/www");
+        fs::create_dir_all(&share).unwrap();
+        fs::write(share.join("source"), source.to_str().unwrap()).unwrap();
+        fs::write(share.join("socket"), "/run/blixard-shares/web-0/3\n").unwrap();
+        assert!(check_access(&runner).unwrap().is_empty());
+
+        fs::create_dir(runner.join("bin")).unwrap();
+        fs::write(runner.join("bin/blixard-directory-share-3"), "").unwrap();
+        let error = check_access(&runner).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("cannot share {}\n", source.display())), "{error}");
+        fs::create_dir(source).unwrap();
+        assert!(check_access(&runner).unwrap().is_empty());
+    }
+}

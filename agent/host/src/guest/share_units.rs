@@ -1,0 +1,69 @@
+//! Starts and stops the units that serve an instance's shares with commands from its runner.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use blixard_core::types::InstanceId;
+
+use crate::command::{self, CommandError};
+use crate::run_dir::{self, FileError, RunDir};
+
+/// An error starting or stopping the units of a share.
+#[derive(Debug, thiserror::Error)]
+pub enum ShareUnitsError {
+    #[error("cannot write {}", path.display())]
+    Write { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Remove(#[from] FileError),
+    #[error(transparent)]
+    Systemctl(#[from] CommandError),
+}
+
+/// The template units of one kind of share.
+pub(super) struct ShareUnits {
+    pub template: &'static str,
+    /// The types of the units. The first is the one to start.
+    pub kinds: &'static [&'static str],
+    /// The extension of the service's `EnvironmentFile=`.
+    pub environment_extension: &'static str,
+    /// The variable in that file that tells the service what to run.
+    pub variable: &'static str,
+}
+
+impl ShareUnits {
+    /// Starts the units, with a path in the runner as the value of the variable.
+    pub fn start(&self, run_dir: &RunDir, id: &InstanceId, value: &Path) -> Result<(), ShareUnitsError> {
+        let units = self.names(id);
+        // systemd refuses to start a socket while the previous run's daemon is still stopping.
+        systemctl(&["stop"], &units)?;
+        let path = self.environment_file(run_dir, id);
+        // A store path has no characters that need quoting.
+        let written = fs::write(&path, format!("{}={}\n", self.variable, value.display()));
+        written.map_err(|source| ShareUnitsError::Write { path, source })?;
+        Ok(systemctl(&["start"], &units[..1])?)
+    }
+
+    /// Stops the units, if the VM's last start has started them.
+    pub fn stop(&self, run_dir: &RunDir, id: &InstanceId) -> Result<(), ShareUnitsError> {
+        let path = self.environment_file(run_dir, id);
+        if !path.exists() {
+            return Ok(());
+        }
+        // The service is ordered to stop after the VM's unit, which is waiting for this process.
+        systemctl(&["stop", "--no-block"], &self.names(id))?;
+        Ok(run_dir::remove(&path)?)
+    }
+
+    fn environment_file(&self, run_dir: &RunDir, id: &InstanceId) -> PathBuf {
+        run_dir.vms().join(format!("{id}.{}", self.environment_extension))
+    }
+
+    fn names(&self, id: &InstanceId) -> Vec<String> {
+        self.kinds.iter().map(|kind| format!("{}@{id}.{kind}", self.template)).collect()
+    }
+}
+
+fn systemctl(arguments: &[&str], units: &[String]) -> Result<(), CommandError> {
+    let all: Vec<_> = arguments.iter().copied().chain(units.iter().map(String::as_str)).collect();
+    command::run("systemctl", &all)
+}
