@@ -1,6 +1,7 @@
 //! Hidden commands that systemd units and the NixOS activation script run.
 
 pub mod activation;
+pub mod adopted;
 pub mod fence;
 pub mod relay;
 pub mod scheduled_task;

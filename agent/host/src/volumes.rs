@@ -5,6 +5,7 @@
 //!   vms/db-0.given-up-1/data.img  volumes that were set aside, which only an operator deletes
 //!   vms/.volumes/db-0.json        the note: the generation that created them, their ids and their backups
 //!   vms/.gathered-db-0/           new volumes that are being restored or adopted
+//!   vms/.adopted/db               the name in the cluster of a VM that was adopted from microvm.nix
 //!   vms/.standby/db-0/            the copy of volumes whose primary is another host
 //!   vms/.snapshots/db-0/NAME/     a snapshot
 //! ```

@@ -1,6 +1,7 @@
 //! Adopts a VM from microvm.nix's host module on the same host.
 
 pub mod declaration;
+pub mod record;
 mod runner;
 mod shares;
 pub mod source;
@@ -52,6 +53,10 @@ pub enum AdoptError {
     Restarted(String),
     #[error("the copies were removed before they became volumes\nhint: run the command again")]
     StagingLost,
+    #[error(
+        "cannot access {path}, which records the adoption\nhint: check the disk; if the cluster does not have the VM, delete the file"
+    )]
+    Record { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Account(AccountError),
     #[error(transparent)]

@@ -9,6 +9,7 @@ use blixard_host::launcher::account::AccountIds;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::adopt::AdoptError;
 use blixard_host::volumes::adopt::declaration::declaration;
+use blixard_host::volumes::adopt::record::AdoptionRecord;
 use blixard_host::volumes::adopt::source::{Source, SourceName};
 use blixard_host::volumes::adopt::stage::Adoption;
 use blixard_host::volumes::adopt::unit::StoppedUnit;
@@ -128,6 +129,8 @@ async fn commit(
     config: &Config,
 ) -> Result<Source, CliError> {
     let own = config.name();
+    let record = AdoptionRecord::of(&VolumeDir::new(&config.node.data_dir), &source.name);
+    record.write(&instance.vm).map_err(CliError::Adopt)?;
     if source.volume_names().is_empty() {
         return Ok(source);
     }
