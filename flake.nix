@@ -53,16 +53,20 @@
         job = ./modules/job.nix;
       };
 
-      # { pkgs, modules } → the manifest of the VMs that the modules declare, evaluated once for all hosts.
+      # { pkgs, modules, specialArgs ? { } } → the manifest of the VMs that the modules declare, evaluated once for all hosts.
       lib.mkManifest =
-        { pkgs, modules }:
+        {
+          pkgs,
+          modules,
+          specialArgs ? { },
+        }:
         import ./modules/mk-manifest.nix
           {
             inherit lib;
             microvm = microvm.outPath;
           }
           {
-            inherit pkgs modules;
+            inherit pkgs modules specialArgs;
             package = self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
           };
 

@@ -20,6 +20,10 @@
         inherit (nixpkgs) lib;
         inherit blixard;
       };
+      # The systems of all hosts, as result/NAME. Building them together evaluates the VMs only once.
+      packages.x86_64-linux.hosts = nixpkgs.legacyPackages.x86_64-linux.linkFarm "hosts" (
+        nixpkgs.lib.mapAttrs (_: host: host.config.system.build.toplevel) self.nixosConfigurations
+      );
       checks.x86_64-linux.fit = import ./fit.nix {
         inherit blixard;
         pkgs = nixpkgs.legacyPackages.x86_64-linux;

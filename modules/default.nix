@@ -2,10 +2,12 @@
 {
   # Sorted by file name, not by directory. The order determines how list options are merged.
   imports = [
+    ./host/adopted.nix
     ./host/agent.nix
     ./cluster/assertions.nix
     ./host/backups.nix
     ./host/bridges.nix
+    ./host/directory-shares.nix
     ./host/disabled.nix
     ./host/firewall.nix
     ./host/interface-names.nix

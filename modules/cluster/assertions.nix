@@ -20,6 +20,9 @@ let
   hypervisors = import ../lib/hypervisors.nix;
   replica = import ../guest/replica.nix { inherit lib; };
 
+  shareRefusals = import ./share-refusals.nix { inherit lib; };
+  commonAddresses = import ../guest/common-addresses.nix { inherit lib; };
+
   vms = if cfg.vms == null then { } else cfg.vms;
   guests = filterAttrs (_: vm: vm.config != null) vms;
 
@@ -100,7 +103,7 @@ let
         '';
       }
     ]
-    ++ lib.optionals (given == 1 && vm.config != null) (ofGuest option vm)
+    ++ lib.optionals (given == 1 && vm.config != null) (ofGuest name vm)
     ++ [
       {
         assertion = vm.hostName == null || vm.replicas == 1;
@@ -126,12 +129,13 @@ let
     }) vm.credentials;
 
   ofGuest =
-    option: vm:
+    name: vm:
     let
+      option = "services.blixard.vms.${name}";
       inherit (vm.evaluated.config) microvm;
-      inherit (vm.pkgs.stdenv.hostPlatform) system;
+      system = vm.guestSystem;
       platform = vm.evaluated.options.nixpkgs.hostPlatform;
-      # The guest's own platform setting has no effect, because its package set is passed in.
+      # The guest's own platform setting has no effect if its package set is passed in.
       others = lib.filter (other: other != system) (
         [ vm.system ] ++ lib.optional platform.isDefined platform.value.system
       );
@@ -142,10 +146,6 @@ let
       badScratch = lib.subtractLists (map (volume: volume.image) (
         lib.filter (volume: volume.autoCreate && !hasPrefix "/dev/" volume.image) microvm.volumes
       )) vm.scratchVolumes;
-      # QEMU resolves a 9p source in the VM's working directory, where only volumes are kept.
-      relativeShares = lib.filter (
-        share: !hasPrefix "/" share.source && !(share.proto == "9p" && share.readOnly)
-      ) microvm.shares;
       badUnbridged = lib.subtractLists (map (interface: interface.id) (
         lib.filter (interface: interface.type == "tap") microvm.interfaces
       )) vm.unbridgedInterfaces;
@@ -153,10 +153,9 @@ let
       ofHost = lib.filter (used: !vm.isOnSharedStorage used) (
         uses.words ++ map (share: share.source) uses.shares
       );
-      # Static addresses that all replicas would share.
-      common = concatMap (network: lib.optionals (!(network.matchConfig ? Host)) network.address) (
-        lib.attrValues vm.evaluated.config.systemd.network.networks
-      );
+      shareSources = map (share: share.source) microvm.shares;
+      devices = lib.subtractLists shareSources ofHost;
+      common = lib.optionals (vm.replicas > 1 && badMacs == [ ]) (commonAddresses name vm);
       badBridges = lib.filter (
         interface:
         interface.bridge or null != null && builtins.match "[^/: [:cntrl:]]{1,15}" interface.bridge == null
@@ -165,7 +164,11 @@ let
         interface: builtins.match "([0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}" interface.mac == null
       ) microvm.interfaces;
     in
-    [
+    map (text: {
+      assertion = false;
+      message = "${option}: ${text}";
+    }) (shareRefusals name vm)
+    ++ [
       {
         assertion = !(vm.stated.vcpus || vm.stated.hypervisor);
         message = ''
@@ -177,7 +180,7 @@ let
         assertion = others == [ ];
         message = ''
           ${option}: the guest is built for ${system}, not for ${head others}.
-          Set ${option}.pkgs to the packages for ${head others}. Do not set system, or nixpkgs.hostPlatform in the VM's config.
+          Set ${option}.pkgs to the packages for ${head others}. Alternatively, set it to null, and nixpkgs.hostPlatform in the VM's config. Do not set system.
         '';
       }
       {
@@ -202,7 +205,7 @@ let
         '';
       }
       {
-        assertion = vm.replicas == 1 || common == [ ];
+        assertion = common == [ ];
         message = ''
           ${option}: each of its ${toString vm.replicas} replicas would have the address ${head common}.
           Give every replica its own network in systemd.network.networks, selected by matchConfig.Host.
@@ -216,14 +219,14 @@ let
         '';
       }
       {
-        assertion = vm.host != null || ofHost == [ ];
+        assertion = vm.host != null || devices == [ ];
         message = ''
-          ${option}: the VM uses ${head ofHost} on its host, but is not pinned to a host.
-          Set ${option}.host to the name of that host. A VM can run on any host if its volumes have plain file names, it shares only ${builtins.storeDir}, and it has no passthrough devices. For a path that several hosts mount, set ${option}.sharedStorage.mountPoint.
+          ${option}: the VM uses ${head devices} on its host, but is not pinned to a host.
+          Set ${option}.host to the name of that host. A VM can run on any host if its volumes have plain file names and it has no passthrough devices. For a path that several hosts mount, set ${option}.sharedStorage.mountPoint.
         '';
       }
       {
-        assertion = vm.replicas == 1 || ofHost == [ ];
+        assertion = vm.replicas == 1 || vm.host == null || ofHost == [ ];
         message = ''
           ${option}: each of its ${toString vm.replicas} replicas would use ${head ofHost}.
           Declare a separate VM for each replica, or remove that host resource.
@@ -247,13 +250,6 @@ let
         message = ''
           ${option}: the volume "${(head unmade).image}" is in a host directory, where the VM cannot create it.
           Create the image and its file system, and set autoCreate = false for the volume. Alternatively, use a plain file name.
-        '';
-      }
-      {
-        assertion = relativeShares == [ ];
-        message = ''
-          ${option}: the share "${(head relativeShares).tag}" has the relative source "${(head relativeShares).source}", but a VM has no directory against which to resolve it.
-          Use an absolute path and set ${option}.host, or keep the data in a volume. Under microvm.nix the directory was /var/lib/microvms/NAME/${(head relativeShares).source}.
         '';
       }
       {

@@ -238,6 +238,18 @@ in
       description = "The host and the host resources of each pinned VM, by VM name.";
     };
 
+    rendered.needs = mkOption {
+      type = types.listOf types.str;
+      internal = true;
+      readOnly = true;
+      default =
+        if cfg.vms == null then
+          cfg.manifestFile.needs or [ ]
+        else
+          lib.concatMap (vm: vm.needs) (lib.attrValues cfg.vms);
+      description = "What the VMs require of a host.";
+    };
+
     rendered.renamedInterfaces = mkOption {
       type = types.listOf types.attrs;
       internal = true;

@@ -9,6 +9,17 @@ let
     ;
   guest = config.evaluated.config;
   fromGuest = config.config != null;
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isHidden isInStore;
+
+  sharesOfUnpinned = lib.optionals (fromGuest && config.host == null) guest.microvm.shares;
+  isDirectoryShare =
+    share:
+    share.proto == "virtiofs"
+    && (share.readOnly || isInStore share.source)
+    && share.tag != config.storeShare.tag or null
+    && lib.hasPrefix "/" share.source
+    && !isHidden (toString (/. + builtins.unsafeDiscardStringContext share.source))
+    && !config.isOnSharedStorage share.source;
 
   # The disks by which Blixard's guest modules exchange data with the host.
   internalImages = [
@@ -83,8 +94,15 @@ in
       readOnly = true;
       default = lib.findFirst (
         share: share.proto == "virtiofs" && share.source == builtins.storeDir
-      ) null (lib.optionals (fromGuest && config.host == null) guest.microvm.shares);
+      ) null sharesOfUnpinned;
       description = "The virtiofs share of the Nix store that any host serves to this VM, or null.";
+    };
+    directoryShares = mkOption {
+      type = types.listOf types.raw;
+      internal = true;
+      readOnly = true;
+      default = lib.filter isDirectoryShare sharesOfUnpinned;
+      description = "The read-only virtiofs shares that any host with the directory serves to this VM.";
     };
     persistentVolumes = mkOption {
       type = types.listOf types.raw;

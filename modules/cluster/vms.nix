@@ -20,8 +20,9 @@ let
   check = types.strMatching "(tcp|http)://[^[:space:]]+|exec:.+";
   replica = import ../guest/replica.nix { inherit lib; };
   microvmHostOptions = import ../lib/microvm-host-options.nix;
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
   isStated = import ../lib/is-stated.nix { inherit lib; };
-  inherit (import ../guest/guests.nix { inherit cfg lib; }) buildRunners evaluate networksOf;
+  inherit (import ../guest/guests.nix { inherit cfg lib pkgs; }) buildRunners evaluate networksOf;
 
   vmModule =
     {
@@ -39,6 +40,9 @@ let
       # A volume that microvm.nix does not create may have no size, but still counts.
       sizeOf = volume: lib.max 1 (if (builtins.tryEval volume.size).success then volume.size else 0);
       macvtaps = lib.filter (interface: interface.type == "macvtap") guest.microvm.interfaces;
+      # A directory in the store arrives with the runner, so the host needs only to serve such shares.
+      directoryNeed =
+        share: "directory:${if isInStore share.source then builtins.storeDir else share.source}";
     in
     {
       imports = [
@@ -80,13 +84,14 @@ let
           '';
         };
         pkgs = mkOption {
-          type = types.pkgs;
+          type = types.nullOr types.pkgs;
           default = pkgs;
           defaultText = literalExpression "pkgs";
           example = literalExpression "inputs.nixpkgs.legacyPackages.aarch64-linux";
           description = ''
             Package set that {option}`config` is built with. In a cluster with hosts of several architectures, it
-            determines the VM's architecture.
+            determines the VM's architecture. If null, the guest imports the host's nixpkgs itself, so that its own
+            `nixpkgs.config` and `nixpkgs.hostPlatform` apply. That makes its evaluation slower.
           '';
         };
         specialArgs = mkOption {
@@ -133,7 +138,7 @@ let
         };
         system = mkOption {
           type = types.str;
-          default = config.pkgs.stdenv.hostPlatform.system;
+          default = config.guestSystem;
           defaultText = literalExpression "config.pkgs.stdenv.hostPlatform.system";
           description = ''
             System that the runners are built for. The VM is placed only on hosts of this system. Set it when using
@@ -228,7 +233,7 @@ let
           example = "alpha";
           description = ''
             Host that the VM is pinned to ({option}`services.blixard.settings.node.name`). A pinned VM can use that
-            host's directories, disks, interfaces and devices: shares other than the Nix store, volumes whose image is a
+            host's directories, disks, interfaces and devices: writable shares, volumes whose image is a
             path such as {file}`/dev/zvol/tank/web`, macvtaps in `passthru` mode, and `microvm.devices`. The VM waits
             while the host is drained or lost.
           '';
@@ -242,8 +247,9 @@ let
           };
           description = ''
             Secrets for the guest. Each is a file on the host that the user `blixard-vm` can read. A guest service loads
-            a secret with `serviceConfig.LoadCredential = "db-password";`. The files must exist on every host that may
-            run the VM. A changed file takes effect when the VM next starts.
+            a secret with `serviceConfig.LoadCredential = "db-password";`. It is also in {file}`/run/credstore` before
+            activation, for sops-nix and agenix. The VM runs only on hosts that have the files. A changed file takes effect
+            when the VM next starts.
           '';
         };
         savedFiles = mkOption {
@@ -255,7 +261,7 @@ let
           ];
           description = ''
             Guest files and directories, such as host keys and certificates, that are restored wherever the VM next
-            starts, without a volume. Each replica has its own copy. They are saved every minute and when the guest
+            starts, before activation and without a volume. Each replica has its own copy. They are saved every minute and when the guest
             stops, and are limited to 28 KiB in total after compression. The cluster's servers store them, readable by
             root.
           '';
@@ -396,9 +402,15 @@ let
           internal = true;
           readOnly = true;
           default =
-            lib.genAttrs [ "runners" "vcpus" "memoryMiB" "hypervisor" "clusterAddresses" ] (
-              option: isStated options.${option}
-            )
+            lib.genAttrs [
+              "runners"
+              "vcpus"
+              "memoryMiB"
+              "hypervisor"
+              "clusterAddresses"
+              "failover"
+              "notifies"
+            ] (option: isStated options.${option})
             // lib.mapAttrs (option: _: options.${option}.isDefined) microvmHostOptions;
           description = "Which of the options that config fills in were set by the user.";
         };
@@ -425,9 +437,19 @@ let
               map (interface: "link:${interface.macvtap.link}") macvtaps
             )
             ++ map (path: "file:${path}") (lib.attrValues config.credentials)
+            ++ map directoryNeed config.directoryShares
             ++ config.storageNeeds
           );
-          description = "The bridges, links, files and mounts that a host must have to run the VM.";
+          description = "The bridges, links, files, directories and mounts that a host must have to run the VM.";
+        };
+        guestSystem = mkOption {
+          type = types.str;
+          internal = true;
+          readOnly = true;
+          default =
+            (lib.defaultTo (if fromGuest then config.evaluated.pkgs else pkgs) config.pkgs)
+            .stdenv.hostPlatform.system;
+          description = "The system of the guest's packages.";
         };
         addresses = mkOption {
           type = types.listOf types.str;

@@ -12,7 +12,8 @@ let
     ;
   cfg = config.services.blixard;
   isStated = import ../lib/is-stated.nix { inherit lib; };
-  isInStore = path: hasPrefix "${builtins.storeDir}/" "${path}/";
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
+  ofState = import ./state-warnings.nix { inherit lib; };
 
   ofIdentity =
     name: vm:
@@ -171,17 +172,23 @@ let
     lib.optionals runsAnywhere (
       map (share: ''
         the VM reads ${share.source} from whichever host it runs on, and nothing checks that a host has that directory.
-        Set the VM's option host, or its option requires to a label of the hosts that have the directory.
+        Set proto = "virtiofs" in the share, which places the VM only on hosts that have it. Alternatively, set the VM's option host or requires.
       '') directories
       ++ lib.mapAttrsToList (credential: path: ''
         microvm.credentialFiles.${credential} is not considered in placement, so the VM may be placed on a host without ${path}, where it fails to start.
         Use the VM's option credentials.${credential} = "${path}" instead, which places it only on hosts that have the file.
       '') (lib.filterAttrs isUnchecked microvm.credentialFiles)
     )
-    ++ optional (vm.storeShare != null && microvm.virtiofsd.inodeFileHandles == "mandatory") ''
-      microvm.virtiofsd.inodeFileHandles = "mandatory" is ignored: the store share's daemon runs without privileges.
-      Remove it, or set the VM's option host.
-    '';
+    ++
+      optional
+        (
+          (vm.storeShare != null || vm.directoryShares != [ ])
+          && microvm.virtiofsd.inodeFileHandles == "mandatory"
+        )
+        ''
+          microvm.virtiofsd.inodeFileHandles = "mandatory" is ignored: the daemons of an unpinned VM's shares run without privileges.
+          Remove it, or set the VM's option host.
+        '';
 
   ofVolumes =
     vm:
@@ -279,6 +286,37 @@ let
       Share the host's store, and import blixard.nixosModules.guest in its config.
     '';
 
+  # The default is "automatic" too, and then means "where possible".
+  ofFailover =
+    vm:
+    let
+      cannot = reason: fix: [
+        ''
+          failover = "automatic" has no effect, because ${reason}.
+          ${fix}, or remove failover.
+        ''
+      ];
+    in
+    lib.optionals (vm.stated.failover && vm.failover == "automatic") (
+      if vm.host != null then
+        cannot "the VM is pinned to ${vm.host}" "Remove the VM's option host"
+      else if vm.diskMiB > 0 && vm.volumes.replicas == 1 then
+        cannot "only one host has the VM's volumes" "Set the VM's option volumes.replicas = 2"
+      else if vm.sharedStorage.mountPoint != null && vm.sharedStorage.fencing == "none" then
+        cannot "an unreachable host could still write to the shared storage" ''Set the VM's option sharedStorage.fencing = "reset"''
+      else
+        [ ]
+    );
+
+  ofNotification =
+    vm:
+    optional
+      (vm.stated.notifies && vm.notifies && !((lib.head vm.runners).supportsNotifySocket or true))
+      ''
+        notifies is set, but this ${vm.hypervisor} runner sends no boot notification, so the VM is killed at its start timeout unless it passes a health check.
+        Remove notifies, and set the VM's option ready. Only cloud-hypervisor with microvm.vsock.cid sends the notification.
+      '';
+
   ofChecks =
     vm:
     lib.concatMap (
@@ -293,9 +331,15 @@ let
     name: vm:
     map (text: "services.blixard.vms.${name}: ${text}") (
       lib.optionals (vm.config != null) (
-        ofIdentity name vm ++ ofNetwork vm ++ ofHostModule vm ++ ofHostFiles vm ++ ofVolumes vm
+        ofIdentity name vm
+        ++ ofNetwork vm
+        ++ ofHostModule vm
+        ++ ofHostFiles vm
+        ++ ofVolumes vm
+        ++ ofState vm
       )
-      ++ lib.optionals (vm.config != null || vm.runners != [ ]) (ofHypervisor vm)
+      ++ lib.optionals (vm.config != null || vm.runners != [ ]) (ofHypervisor vm ++ ofNotification vm)
+      ++ ofFailover vm
       ++ ofUpdates vm
       ++ ofChecks vm
     );

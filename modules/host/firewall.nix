@@ -18,7 +18,7 @@ let
   forEachBridge = rule: lib.concatLines (map rule bridges);
   backend =
     firewall.backend or (if config.networking.nftables.enable then "nftables" else "iptables");
-  needs = lib.concatMap (vm: vm.needs) (lib.attrValues (lib.defaultTo { } cfg.vms));
+  inherit (cfg.rendered) needs;
   loadsBrNetfilter =
     lib.elem "br_netfilter" (config.boot.kernelModules ++ config.boot.initrd.kernelModules)
     || config.virtualisation.docker.enable
@@ -54,8 +54,8 @@ in
       example = [ "br-dmz" ];
       description = ''
         Bridges for {option}`services.blixard.firewall.allowBridged`. The module adds
-        {option}`services.blixard.settings.vms.bridge`, {option}`services.blixard.bridges` and the bridges that VMs in
-        {option}`services.blixard.vms` name.
+        {option}`services.blixard.settings.vms.bridge`, {option}`services.blixard.bridges` and the bridges that the declared
+        VMs name.
       '';
     };
   };

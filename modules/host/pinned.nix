@@ -20,7 +20,8 @@ let
   cfg = config.services.blixard;
   inherit (cfg.settings) node vms;
   virtiofsd = import ./virtiofsd-units.nix { inherit config lib pkgs; };
-  inherit (virtiofsd) isAtHome shell;
+  inherit (virtiofsd) shell;
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isAtHome;
 
   none = {
     shares = [ ];

@@ -1,5 +1,4 @@
-# What the units of all virtiofs shares have in common. The hypervisor connects to a socket, systemd then starts the daemon, and
-# the daemon exits when the hypervisor disconnects.
+# What the units of all virtiofs shares have in common. A daemon exits when the hypervisor disconnects from its socket.
 {
   config,
   lib,
@@ -15,14 +14,7 @@ let
   privileged = instance: script: "+${shell script} - ${instance} /run/blixard-shares/%n.pid";
   hypervisorPid = ''systemctl show --value --property=MainPID "blixard-auto@$1" "blixard-vm@$1" | sort -n | tail -n 1'';
   path = import ../lib/unit-path.nix { inherit lib; };
-  # The paths that ProtectHome= hides.
-  isAtHome =
-    path:
-    lib.any (home: lib.hasPrefix "/${home}/" "${path}/") [
-      "home"
-      "root"
-      "run/user"
-    ];
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isAtHome;
 
   socketConfig = {
     SocketUser = config.services.blixard.settings.vms.user;
@@ -100,7 +92,6 @@ in
 {
   inherit
     directory
-    isAtHome
     service
     shell
     socketConfig

@@ -11,10 +11,13 @@
   package,
   # Modules that set services.blixard.vms.
   modules,
+  # Extra arguments for these modules.
+  specialArgs ? { },
 }:
 let
   inherit
     (lib.evalModules {
+      inherit specialArgs;
       modules = modules ++ [
         (pkgs.path + "/nixos/modules/misc/assertions.nix")
         ../cluster/assertions.nix
@@ -47,6 +50,7 @@ if failed == [ ] then
     // {
       inherit (config) warnings;
       inherit (config.services.blixard.rendered)
+        needs
         renamedInterfaces
         runners
         sharedInstances

@@ -6,8 +6,9 @@
   hosts,
 }:
 let
+  members = lib.filterAttrs (_: host: host.config.services.blixard.enable or false) hosts;
   carried = lib.filterAttrs (_: file: file != null) (
-    lib.mapAttrs (_: host: host.config.services.blixard.manifestFile) hosts
+    lib.mapAttrs (_: host: host.config.services.blixard.manifestFile) members
   );
   byManifest = lib.groupBy (name: builtins.unsafeDiscardStringContext "${carried.${name}}") (
     lib.attrNames carried

@@ -4,13 +4,14 @@
 let
   inherit (lib) filter hasPrefix unique;
   virtiofsd = import ./virtiofsd.nix { inherit lib; };
-  isInStore = path: hasPrefix "${builtins.storeDir}/" "${path}/";
+  inherit (import ./host-paths.nix { inherit lib; }) isInStore;
 in
 vm: microvm:
 let
   # A relative source must not reach the host's units, which would resolve it against the host's root.
   shares = proto: filter (share: share.proto == proto && hasPrefix "/" share.source) microvm.shares;
-  isPortable = share: vm.storeShare != null && share.tag == vm.storeShare.tag;
+  portable = lib.optional (vm.storeShare != null) vm.storeShare ++ vm.directoryShares;
+  isPortable = share: lib.any (other: other.tag == share.tag) portable;
   # Any host that has the link can create a macvtap, except in the mode that takes the link away from it.
   interfaces = filter (
     interface: interface.type == "macvtap" && (vm.host != null || interface.macvtap.mode == "passthru")

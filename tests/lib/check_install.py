@@ -1,7 +1,7 @@
 """Follows the installation steps of the README and the tutorials from a local Git URL, with Nix and Git but no network.
 
 Each resulting flake must lock its input `blixard` to that repository. With NIX_PATH=nixpkgs=DIR:microvm=DIR, it must also
-evaluate to a host system.
+evaluate to a host system, and the template must evaluate each guest once for all hosts.
 """
 
 import json
@@ -32,6 +32,7 @@ OWN_FLAKE = """{
   };
 }
 """
+TRACED_GUEST = '{ config, ... }: { system.stateVersion = builtins.trace "guest evaluated" "26.05"; }'
 
 
 def shell(script: str, directory: Path) -> str:
@@ -101,16 +102,40 @@ def lock(flake: Path, clone: Path, overrides: str) -> None:
         sys.exit(f"{flake.name}: the input blixard is not locked to the clone's commit")
 
 
-def main(scratch: Path) -> None:
+def add_guests(flake: Path, count: int) -> None:
+    """Adds VMs to a flake made from the template. Each prints a trace whenever its guest is evaluated."""
+    guests = "".join(f"  services.blixard.vms.extra{n}.config = {TRACED_GUEST};\n" for n in range(count))
+    vms = flake / "vms.nix"
+    vms.write_text(vms.read_text().rstrip().removesuffix("}") + guests + "}\n")
+
+
+def check_shared_evaluation(flake: Path, overrides: str) -> None:
+    """Checks that building all hosts of the template evaluates a guest once."""
+    add_guests(flake, 1)
+    evaluations = shell(f"nix eval --raw {overrides} .#hosts.drvPath 2>&1", flake).count("trace: guest evaluated")
+    if evaluations != 1:
+        sys.exit(f"{flake.name}: three hosts evaluate a guest {evaluations} times")
+
+
+def find_sources() -> list[str]:
+    """Returns the sources of nixpkgs and microvm.nix, or nothing unless NIX_PATH has both."""
     found = shell("nix-instantiate --find-file nixpkgs microvm || true", ROOT).splitlines()
-    can_evaluate = len(found) == 2
+    return found if len(found) == 2 else []
+
+
+def override_inputs(nixpkgs: str, microvm: str) -> str:
+    """Returns the options with which a flake uses these sources."""
+    inputs = {"nixpkgs": nixpkgs, "blixard/nixpkgs": nixpkgs, "blixard/microvm": microvm}
+    return " ".join(f"--override-input {name} 'path:{path}'" for name, path in inputs.items())
+
+
+def main(scratch: Path) -> None:
+    sources = find_sources()
     isolate(scratch)
     empty = scratch / "empty"
     empty.mkdir()
     (empty / "flake.nix").write_text("{ outputs = _: { }; }")
-    nixpkgs, microvm = found if can_evaluate else [str(empty)] * 2
-    inputs = {"nixpkgs": nixpkgs, "blixard/nixpkgs": nixpkgs, "blixard/microvm": microvm}
-    overrides = " ".join(f"--override-input {name} 'path:{path}'" for name, path in inputs.items())
+    overrides = override_inputs(*(sources or [str(empty)] * 2))
 
     clone = scratch / "clone"
     commit_work_tree(clone)
@@ -123,7 +148,9 @@ def main(scratch: Path) -> None:
     for flake in sorted(flakes.iterdir()):
         lock(flake, clone, overrides)
         evaluate = f"nix eval --raw {overrides} .#nixosConfigurations.alpha.config.system.build.toplevel.drvPath"
-        print(f"{flake.name}:", shell(evaluate, flake) if can_evaluate else "locked; evaluation requires NIX_PATH")
+        print(f"{flake.name}:", shell(evaluate, flake) if sources else "locked; evaluation requires NIX_PATH")
+    if sources:
+        check_shared_evaluation(flakes / "getting-started", overrides)
 
 
 if __name__ == "__main__":

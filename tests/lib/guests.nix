@@ -11,11 +11,14 @@ let
   inherit (import ./guests/parts.nix) routedTap tap;
   cases = lib.mergeAttrsList (
     map (file: import file { inherit lib pkgs; }) [
+      ./guests/directories.nix
       ./guests/machine.nix
       ./guests/migration.nix
       ./guests/network.nix
+      ./guests/replicas.nix
       ./guests/replication.nix
       ./guests/shared-storage.nix
+      ./guests/state.nix
       ./guests/storage.nix
     ]
   );
@@ -87,12 +90,21 @@ let
   manifestFile = import ../../modules/mk-manifest.nix { inherit lib microvm; } {
     inherit pkgs;
     package = pkgs.hello;
+    specialArgs.inputs.mail.networking.hostName = "mx1";
     modules = [
+      ({ inputs, ... }: declaration { config = inputs.mail; })
       (declaration {
         volumes.moveOnDrain = true;
         diskMiB = 64;
-        config.networking.hostName = "mx1";
-        config.microvm.interfaces = [ (tap "tap7") ];
+        config.microvm.interfaces = [
+          (
+            tap "tap7"
+            // {
+              type = "bridge";
+              bridge = "br-dmz";
+            }
+          )
+        ];
       })
     ];
   };
@@ -100,6 +112,20 @@ let
     routedTap
     { services.blixard = { inherit manifestFile; }; }
   ];
+
+  agree =
+    hosts:
+    (builtins.tryEval (
+      pkgs.callPackage ../../modules/one-manifest.nix {
+        hosts = lib.mapAttrs (_: services: { config = { inherit services; }; }) hosts;
+      }
+    )).success;
+  member = manifestFile: {
+    blixard = {
+      inherit manifestFile;
+      enable = true;
+    };
+  };
 
   failures =
     lib.concatLists (lib.mapAttrsToList check cases)
@@ -109,6 +135,23 @@ let
     ) "a host that uses lib.mkManifest's result misses a renamed tap"
     ++ lib.optional (
       carrier.services.blixard.rendered.sharedInstances != [ ]
-    ) "lib.mkManifest drops the instances on shared storage";
+    ) "lib.mkManifest drops the instances on shared storage"
+    ++ lib.optional (
+      !lib.elem "br-dmz" carrier.services.blixard.firewall.bridges
+    ) "lib.mkManifest hides bridges from the firewall"
+    ++ lib.optional (agree {
+      alpha = member "/a";
+      beta = member "/b";
+    }) "lib.oneManifest accepts two manifests"
+    ++ lib.optional (
+      !agree {
+        alpha = member "/a";
+        laptop = { };
+        spare.blixard = {
+          enable = false;
+          manifestFile = "/b";
+        };
+      }
+    ) "lib.oneManifest rejects a machine without Blixard";
 in
 if failures == [ ] then runCommand "guests" { } "touch $out" else throw (lib.concatLines failures)

@@ -468,7 +468,11 @@ let
     (evaluated (withModule {
       services.ngnix.enable = true;
     })).services.blixard.vms.web.evaluated;
+  withFailingImport =
+    (evaluated (withModule (_: throw "the guest's own error"))).services.blixard.vms.web.evaluated;
 in
+assert lib.assertMsg (builtins.tryEval withFailingImport).success
+  "A guest's own error is blamed on microvm.nix's version";
 assert lib.assertMsg (builtins.tryEval withTypo).success
   "A mistyped option is blamed on microvm.nix's version";
 assert lib.assertMsg isNamed "A guest's warnings and assertions do not name its VM";

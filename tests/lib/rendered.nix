@@ -94,9 +94,14 @@ let
     };
   };
 
+  # NixOS creates these links without naming them in the unit.
+  requiredBy =
+    unit:
+    lib.optionalString (unit.requiredBy != [ ]) "\n[Install]\nRequiredBy=${toString unit.requiredBy}\n";
+
   units =
     host:
-    lib.mapAttrs (_: unit: unit.text) (
+    lib.mapAttrs (_: unit: unit.text + requiredBy unit) (
       lib.filterAttrs (name: _: lib.hasPrefix "blixard" name) (nixos host).systemd.units
     );
 

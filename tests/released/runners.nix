@@ -89,13 +89,14 @@ let
     let
       cfg = (hostWith (released + "/guest")).services.blixard;
       guests = import (released + "/guest/guests.nix") { inherit cfg lib; };
-      # The one change that docs/upgrading.md announces.
+      # The changes that docs/upgrading.md announces.
       withAnnouncedChange =
         vm:
         vm
         // {
           config.imports = [
             vm.config
+            ../../modules/guest/early-files.nix
             ../../modules/guest/store-disk.nix
           ];
         };

@@ -115,6 +115,10 @@ def install(machine: BaseMachine, claim: str, agent: Path, runners: dict[str, st
                 wanted = units / f"{target}.target.wants" / name
                 wanted.parent.mkdir(exist_ok=True)
                 wanted.symlink_to(f"/etc/systemd/system/{name}")
+            for template in re.findall(r"^RequiredBy=(.+)$", text, re.MULTILINE):
+                for requirer in template.split():
+                    (units / f"{requirer}.requires").mkdir(exist_ok=True)
+                    (units / f"{requirer}.requires" / name).symlink_to(f"/etc/systemd/system/{name}")
             credential = re.search(r"^LoadCredential=cluster-secret:(\S+)$", text, re.MULTILINE)
             secret = credential[1] if credential else secret
     if secret is None:

@@ -4,6 +4,7 @@ let
   inherit (import ./parts.nix) volume;
 
   isX86 = pkgs.stdenv.hostPlatform.isx86_64;
+  otherSystem = if isX86 then "aarch64-linux" else "x86_64-linux";
 
   identity = {
     "a host name" = {
@@ -43,6 +44,35 @@ let
     "registerWithMachined" = {
       vm.config.microvm.registerWithMachined = true;
       warned = "systemd-machined";
+    };
+    "a guest that imports nixpkgs itself" = {
+      vm = {
+        pkgs = null;
+        config.nixpkgs.hostPlatform = otherSystem;
+      };
+      holds = { entry, ... }: entry.system == otherSystem;
+    };
+    "a notification that never comes" = {
+      vm = {
+        notifies = true;
+        config = { };
+      };
+      warned = "sends no boot notification";
+    };
+    "automatic failover with one copy" = {
+      vm = {
+        failover = "automatic";
+        config.microvm.volumes = [ (volume "a.img") ];
+      };
+      warned = "volumes.replicas = 2";
+    };
+    "automatic failover of a pinned VM" = {
+      vm = {
+        failover = "automatic";
+        host = "alpha";
+        config = { };
+      };
+      warned = "pinned to alpha";
     };
     "a custom runner" = {
       vm.config.microvm.declaredRunner = pkgs.hello;

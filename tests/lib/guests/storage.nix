@@ -54,7 +54,7 @@ let
           !(entry ? sharesStore)
           && hasInfix "--readonly" units.blixard-share-web-0-data.serviceConfig.ExecStart;
       };
-      "another virtiofs share pins" = {
+      "a writable virtiofs share pins" = {
         vm.config.microvm.shares = [
           store
           (

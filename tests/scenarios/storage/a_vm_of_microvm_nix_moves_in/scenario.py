@@ -74,3 +74,15 @@ with subtest("the VM continues in the cluster, and its directory is unchanged"):
     assert wait_for_vm([alpha, beta], "disks-0") is beta
     assert wait_for("the guest to begin", lambda: asked("began"), lambda number: number >= 0) == last
     assert int(beta.succeed(f"head -n 1 {before}/disk0.img")) == last
+
+with subtest("microvm.nix cannot start the VM while the cluster has it, as it tries to after a rollback"):
+    beta.fail("systemctl start microvm@Old_disks", timeout=MAX_WAIT)
+    assert "the cluster has this VM as disks" in beta.succeed("journalctl -u blixard-adopted@Old_disks")
+    beta.fail("systemctl is-active microvm@Old_disks")
+
+with subtest("the old VM starts once the cluster has removed its instance, and then no longer depends on the cluster"):
+    alpha.succeed("blixard vm rm disks --yes", timeout=MAX_WAIT)
+    beta.succeed("systemctl start microvm@Old_disks", timeout=MAX_WAIT)
+    assert not is_active(beta, "disks-0")
+    assert wait_for("the old guest to begin", lambda: asked("began"), lambda number: number >= 0) == last
+    beta.succeed("systemctl stop blixard", "systemctl restart microvm@Old_disks")

@@ -1,0 +1,130 @@
+# Cases for ../guests.nix: keys for secrets, and user ids.
+{ lib, ... }:
+let
+  inherit (lib) hasInfix;
+  inherit (import ./parts.nix) share volume;
+
+  # The parts of sops-nix and agenix that Blixard depends on. Their scripts have no dependency on Blixard's.
+  decrypting = settings: {
+    imports = [ settings ];
+    options = lib.genAttrs [ "age" "sops" ] (
+      _:
+      lib.mkOption {
+        type = lib.types.anything;
+        default = { };
+      }
+    );
+    config.system.activationScripts.agenixInstall = "decrypt-secrets";
+  };
+  sops =
+    keyFile:
+    decrypting {
+      sops = {
+        secrets.token.mode = "0400";
+        age = { inherit keyFile; };
+      };
+    };
+  agenix =
+    key:
+    decrypting {
+      age = {
+        secrets.token.mode = "0400";
+        identityPaths = [ key ];
+      };
+    };
+  hostKey = "/etc/ssh/ssh_host_ed25519_key";
+  beforeDecryption =
+    guest: lib.head (lib.splitString "decrypt-secrets" guest.system.activationScripts.script);
+  mounted = mountPoint: volume "${baseNameOf mountPoint}.img" // { inherit mountPoint; };
+
+  secrets = {
+    "a credential precedes all activation scripts" = {
+      vm = {
+        credentials.age-key = "/run/secrets/key";
+        config = sops "/run/credstore/age-key";
+      };
+      holds =
+        { guest, ... }:
+        hasInfix "> \"/run/credstore/$name\"" (beforeDecryption guest)
+        && lib.elem "sops-install-secrets.service" guest.systemd.services.blixard-credentials.before;
+    };
+    "so does a saved file" = {
+      vm = {
+        savedFiles = [ "/etc/ssh/" ];
+        config = agenix hostKey;
+      };
+      holds = { guest, ... }: hasInfix "saved-files.sh restore" (beforeDecryption guest);
+    };
+    "a key that no credential provides" = {
+      vm = {
+        credentials.key = "/run/secrets/key";
+        config = sops "/run/credstore/age-key";
+      };
+      warned = "sops-nix cannot decrypt";
+    };
+    "a host key that is generated at every start" = {
+      vm.config = agenix hostKey;
+      warned = ''age.identityPaths = [ "/run/credstore/age-key" ];'';
+    };
+    "a key on a volume that is mounted after activation" = {
+      vm.config.imports = [
+        (agenix hostKey)
+        { microvm.volumes = [ (mounted "/etc/ssh") ]; }
+      ];
+      warned = ''fileSystems."/etc/ssh".neededForBoot = true;'';
+    };
+    "a key on a volume that the initrd mounts" = {
+      vm.config.imports = [
+        (sops "/var/lib/key")
+        { microvm.volumes = [ (mounted "/var") ]; }
+      ];
+    };
+  };
+
+  withUser = user: module: {
+    config.imports = [
+      module
+      {
+        services.openssh.enable = true;
+        users.users.app = {
+          isSystemUser = true;
+          group = "nogroup";
+        }
+        // user;
+      }
+    ];
+  };
+  volumes = mountPoints: { microvm.volumes = map mounted mountPoints; };
+
+  userIds = {
+    "an allocated id with a volume" = {
+      vm = withUser { } (volumes [ "/data" ]);
+      warned = "that the guest has now: users.users.app.uid.";
+    };
+    "an allocated id with a writable share" = {
+      vm = withUser { } { microvm.shares = [ (share "virtiofs" "/srv/app") ]; } // {
+        host = "alpha";
+      };
+      warned = "files in /mnt can belong to another user";
+    };
+    "allocations on a scratch volume" = {
+      vm =
+        withUser { } (volumes [
+          "/data"
+          "/var"
+        ])
+        // {
+          scratchVolumes = [ "var.img" ];
+        };
+      warned = ''mountPoint = "/var/lib/nixos"'';
+    };
+    "allocations on a volume of their own".vm = withUser { } (volumes [
+      "/data"
+      "/var/lib/nixos"
+    ]);
+    "allocations on a volume with the data".vm = withUser { } (volumes [ "/var/lib" ]);
+    "a fixed id".vm = withUser { uid = 900; } (volumes [ "/data" ]);
+    "an allocated id without data".vm = withUser { } { };
+  };
+in
+secrets // userIds
