@@ -45,6 +45,8 @@ pub(crate) struct Shared {
     pub settings: Settings,
     /// The agents' connections, which get a byte whenever a status changes.
     watchers: Mutex<Vec<Arc<UnixStream>>>,
+    /// Open while other hosts need to connect to this one.
+    listener: Mutex<Option<Arc<TcpListener>>>,
     /// Why the relay is not listening for other hosts.
     pub listen_error: Mutex<Option<String>>,
     /// Each large resync that is running has a clone.
@@ -78,6 +80,7 @@ impl Relay {
         Ok(Self(Arc::new(Shared {
             settings,
             watchers: Mutex::default(),
+            listener: Mutex::default(),
             listen_error: Mutex::default(),
             resync_turns: Mutex::default(),
             comparison_turn: Mutex::default(),
@@ -103,17 +106,18 @@ impl Relay {
     pub fn run(&self, control: &UnixListener) -> io::Result<()> {
         let shared = &self.0;
         control.set_nonblocking(true)?;
-        let (mut listener, mut busy_at, mut loaded_at) = (None, Instant::now(), None::<Instant>);
-        let mut is_receiver = false;
+        let mut busy_at = Instant::now();
+        let mut loaded_at = None::<Instant>;
         while !shared.mailbox.lock().is_stopping {
             if loaded_at.is_none_or(|at| at.elapsed() >= TICK) {
-                (is_receiver, loaded_at) = (shared.load_orders(), Some(Instant::now()));
+                shared.load_orders();
+                loaded_at = Some(Instant::now());
             }
-            listener = is_receiver.then(|| listener.or_else(|| shared.listen())).flatten();
+            let listener = lock(&shared.listener).clone();
             while let Ok((client, _)) = control.accept() {
                 shared.spawn(|shared| &shared.clients, move |shared| shared.serve_client(client));
             }
-            while let Some((socket, _)) = listener.as_ref().and_then(|listener: &TcpListener| listener.accept().ok()) {
+            while let Some((socket, _)) = listener.as_ref().and_then(|listener| listener.accept().ok()) {
                 if shared.handshakes.load(Ordering::Relaxed) < MAX_HANDSHAKES {
                     shared.spawn(|shared| &shared.handshakes, move |shared| shared.serve_peer(socket));
                 }
@@ -124,7 +128,7 @@ impl Relay {
             } else if busy_at.elapsed() >= shared.idle_timeout() {
                 break;
             }
-            let sockets = [Some(control.as_fd()), listener.as_ref().map(TcpListener::as_fd)].into_iter().flatten();
+            let sockets = [Some(control.as_fd()), listener.as_deref().map(TcpListener::as_fd)].into_iter().flatten();
             if shared.mailbox.wait(sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)), TICK) {
                 loaded_at = None;
             }
@@ -132,6 +136,7 @@ impl Relay {
         self.stop();
         let workers = std::mem::take(&mut *lock(&shared.workers));
         let migrators = std::mem::take(&mut *lock(&shared.migrators));
+        shared.set_listening(false);
         for (mailbox, _) in migrators.values() {
             mailbox.deliver(|inbox| inbox.is_stopping = true);
         }
@@ -164,6 +169,11 @@ impl Shared {
         });
     }
 
+    fn set_listening(&self, is_wanted: bool) {
+        let mut listener = lock(&self.listener);
+        *listener = is_wanted.then(|| listener.take().or_else(|| self.listen().map(Arc::new))).flatten();
+    }
+
     fn listen(&self) -> Option<TcpListener> {
         let address = self.settings.listen;
         let bound = TcpListener::bind(address).and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
@@ -173,20 +183,25 @@ impl Shared {
         bound.ok()
     }
 
-    /// Passes the orders to the instances' threads. Returns whether other hosts need to connect to this one.
-    fn load_orders(self: &Arc<Self>) -> bool {
+    /// Passes the orders to the instances' threads, and opens or closes the port for other hosts.
+    fn load_orders(self: &Arc<Self>) {
         // The lock keeps older orders from being delivered after newer ones.
         let mut workers = lock(&self.workers);
         let Settings { run_dir, volumes, .. } = &self.settings;
         let OrdersFile { boot, orders, migrations } = match run_dir::read(&run_dir.relay_orders()) {
             Ok(Some(file)) if !self.mailbox.lock().is_stopping => file,
             // Without orders nothing is known, so nothing may be removed.
-            Ok(_) => return false,
+            Ok(_) => return self.set_listening(false),
             Err(error) => {
                 tracing::error!(error = error_chain(&error), "cannot read the orders; keeping the previous ones");
-                return !workers.is_empty();
+                return self.set_listening(!workers.is_empty());
             }
         };
+        // A source connects as soon as the target's thread has reported that it is ready.
+        self.set_listening(
+            orders.values().any(|order| matches!(order, Order::Standby(_)))
+                || migrations.values().any(|order| matches!(order.step, Step::Receive { .. })),
+        );
         self.order_migrations(&migrations);
         let known = orders.keys().chain(workers.keys()).cloned();
         let all: BTreeSet<_> = known.chain(run_dir.relay_primaries()).chain(volumes.standby_copies()).collect();
@@ -204,8 +219,6 @@ impl Shared {
                 },
             }
         }
-        orders.values().any(|order| matches!(order, Order::Standby(_)))
-            || migrations.values().any(|order| matches!(order.step, Step::Receive { .. }))
     }
 
     fn order_migrations(self: &Arc<Self>, orders: &Orders) {
