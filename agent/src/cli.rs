@@ -366,7 +366,7 @@ Examples:
     /// Warn if a switch will not apply its manifest (internal, used by NixOS activation)
     #[command(hide = true)]
     Switching(activation::ActivationArgs),
-    /// Wait until the cluster no longer has an adopted VM (internal, used before microvm.nix starts it)
+    /// Wait until an adopted VM is not in the cluster (internal, used before microvm.nix starts it)
     #[command(hide = true)]
     CheckAdopted(adopted::AdoptedArgs),
     /// Generate the man pages and shell completions (internal, used for packaging)

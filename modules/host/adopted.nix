@@ -1,4 +1,4 @@
-# Keeps microvm.nix from starting an adopted VM while the cluster has it, as it would after a rollback of this host.
+# Keeps microvm.nix from starting an adopted VM while it is in the cluster, as it would after a rollback of this host.
 #
 # This is a unit of its own, because a change to microvm.nix's units would restart all of its VMs.
 { config, lib, ... }:
@@ -6,7 +6,6 @@ let
   cfg = config.services.blixard;
   # `blixard vm adopt` writes this file.
   record = "${cfg.settings.node.data_dir}/vms/.adopted/%i";
-  path = import ../lib/unit-path.nix { inherit lib; };
   # The others would take the taps and devices of the cluster's instance.
   units = map (name: "${name}@") [
     "microvm"
@@ -18,7 +17,7 @@ in
 {
   config = lib.mkIf cfg.enable {
     systemd.services."blixard-adopted@" = {
-      description = "Check that the Blixard cluster no longer has the microvm.nix VM %i";
+      description = "Check that the microvm.nix VM %i is not in the Blixard cluster";
       requiredBy = map (unit: "${unit}.service") units;
       before = map (unit: "${unit}%i.service") units;
       restartIfChanged = false;
@@ -26,7 +25,6 @@ in
       serviceConfig = import ../lib/confined.nix // {
         Type = "oneshot";
         ExecStart = "${lib.getExe cfg.package} check-adopted --config /etc/blixard/config.toml -- %i";
-        ReadWritePaths = [ (path (dirOf record)) ];
         CapabilityBoundingSet = "";
         PrivateDevices = true;
         PrivateNetwork = true;

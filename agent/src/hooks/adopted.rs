@@ -1,4 +1,4 @@
-//! Lets microvm.nix start an adopted VM only once the cluster no longer has it.
+//! Lets microvm.nix start an adopted VM only while it is not in the cluster.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -14,6 +14,7 @@ use clap::Args;
 
 use crate::client::connect;
 use crate::error::{CliError, CliResult};
+use crate::manifest_file::read_manifest;
 
 /// How long the switch that starts this check may take to remove the VM from the manifest.
 const MANIFEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,7 +35,7 @@ pub struct AdoptedArgs {
 #[derive(Debug, thiserror::Error)]
 pub enum StillAdopted {
     #[error(
-        "cannot start {unit}: the cluster has this VM as {vm}\n\
+        "cannot start {unit}: the VM is declared in the cluster as {vm}\n\
          hint: to return it to microvm.nix, remove it from services.blixard.vms and switch; if it is the last VM, set \
          `vms = {{ }}`. Then run `systemctl start {unit}`"
     )]
@@ -52,16 +53,23 @@ pub enum StillAdopted {
     Unknown { unit: String, vm: VmName, record: PathBuf, source: Box<CliError> },
 }
 
-/// Waits until the cluster has no instance of the VM, and then forgets the adoption.
+/// Waits until the cluster has no instance of the VM.
 pub async fn run(args: &AdoptedArgs) -> CliResult {
     let config = Config::load(&args.config).map_err(CliError::Config)?;
     let record = AdoptionRecord::of(&VolumeDir::new(&config.node.data_dir), &args.name);
     let vm = record.read().map_err(CliError::Adopt)?;
+    let unit = format!("microvm@{}", args.name.as_str());
+    // The agent may not have submitted this host's manifest yet.
+    if let Some(own) = &config.manifest
+        && read_manifest(&own.path)?.1.vms.contains_key(&vm)
+    {
+        return Err(CliError::StillAdopted(StillAdopted::Declared { unit, vm }));
+    }
     let started = Instant::now();
     loop {
-        let unit = format!("microvm@{}", args.name.as_str());
+        let unit = unit.clone();
         let vm = vm.clone();
-        let (obstacle, timeout) = match instances_of(&config, &vm).await {
+        let (reason, timeout) = match instances_of(&config, &vm).await {
             Ok(instances) if instances.is_empty() => break,
             Ok(instances) if instances.iter().any(|instance| !instance.owner.is_empty()) => {
                 (StillAdopted::Declared { unit, vm }, MANIFEST_TIMEOUT)
@@ -72,12 +80,15 @@ pub async fn run(args: &AdoptedArgs) -> CliResult {
             }
         };
         if started.elapsed() > timeout {
-            return Err(CliError::StillAdopted(obstacle));
+            return Err(CliError::StillAdopted(reason));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    record.remove().map_err(CliError::Adopt)?;
-    eprintln!("the cluster does not have {vm}; before you declare it there, run `blixard vm adopt` again");
+    eprintln!(
+        "{vm} is not in the cluster, so {unit} may start, which outdates the adopted volumes\n\
+         hint: run `blixard vm adopt` again before you declare {vm}; to keep it under microvm.nix, delete {}",
+        record.path.display()
+    );
     Ok(ExitCode::SUCCESS)
 }
 

@@ -54,7 +54,7 @@ pub enum AdoptError {
     #[error("the copies were removed before they became volumes\nhint: run the command again")]
     StagingLost,
     #[error(
-        "cannot access {path}, which records the adoption\nhint: check the disk; if the cluster does not have the VM, delete the file"
+        "cannot access {path}, which records the adoption\nhint: check the disk; if the VM is not in the cluster, delete the file"
     )]
     Record { path: PathBuf, source: io::Error },
     #[error(transparent)]

@@ -75,6 +75,9 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
         Ok(copied) => commit(copied, options, &instance, &config).await,
         Err(error) => Err(CliError::Adopt(error)),
     };
+    // The record comes last: with it, restarting the old VM after a failure would require a quorum.
+    let record = AdoptionRecord::of(&VolumeDir::new(&config.node.data_dir), old);
+    let committed = committed.and_then(|source| record.write(&vm).map(|()| source).map_err(CliError::Adopt));
     let source = match committed {
         Ok(source) => source,
         Err(error) => {
@@ -129,8 +132,6 @@ async fn commit(
     config: &Config,
 ) -> Result<Source, CliError> {
     let own = config.name();
-    let record = AdoptionRecord::of(&VolumeDir::new(&config.node.data_dir), &source.name);
-    record.write(&instance.vm).map_err(CliError::Adopt)?;
     if source.volume_names().is_empty() {
         return Ok(source);
     }

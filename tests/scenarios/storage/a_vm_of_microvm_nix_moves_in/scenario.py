@@ -75,14 +75,24 @@ with subtest("the VM continues in the cluster, and its directory is unchanged"):
     assert wait_for("the guest to begin", lambda: asked("began"), lambda number: number >= 0) == last
     assert int(beta.succeed(f"head -n 1 {before}/disk0.img")) == last
 
-with subtest("microvm.nix cannot start the VM while the cluster has it, as it tries to after a rollback"):
+with subtest("microvm.nix cannot start the VM while it is in the cluster, as it tries to after a rollback"):
     beta.fail("systemctl start microvm@Old_disks", timeout=MAX_WAIT)
-    assert "the cluster has this VM as disks" in beta.succeed("journalctl -u blixard-adopted@Old_disks")
+    assert "the VM is declared in the cluster as disks" in beta.succeed("journalctl -u blixard-adopted@Old_disks")
     beta.fail("systemctl is-active microvm@Old_disks")
 
-with subtest("the old VM starts once the cluster has removed its instance, and then no longer depends on the cluster"):
+with subtest("the old VM starts once the cluster has removed its instance"):
     alpha.succeed("blixard vm rm disks --yes", timeout=MAX_WAIT)
     beta.succeed("systemctl start microvm@Old_disks", timeout=MAX_WAIT)
     assert not is_active(beta, "disks-0")
     assert wait_for("the old guest to begin", lambda: asked("began"), lambda number: number >= 0) == last
-    beta.succeed("systemctl stop blixard", "systemctl restart microvm@Old_disks")
+
+with subtest("it does not start beside a manifest of its host that has yet to be submitted"):
+    spec = {"runners": [runner], "system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 96}
+    declared = json.dumps(manifest(beta) | {"vms": {"disks": spec}})
+    beta.succeed("systemctl stop blixard", f"echo '{declared}' > /etc/blixard/manifest.json")
+    beta.succeed("systemctl stop microvm@Old_disks", timeout=MAX_WAIT)
+    beta.fail("systemctl start microvm@Old_disks")
+    assert beta.succeed("journalctl -u blixard-adopted@Old_disks").count("is declared in the cluster") == 2
+
+with subtest("without the record, it does not depend on the cluster"):
+    beta.succeed("rm /var/lib/blixard/vms/.adopted/Old_disks", "systemctl start microvm@Old_disks")

@@ -1,7 +1,7 @@
 //! Records which VM of the cluster an adopted VM has become, so that microvm.nix does not start it a second time.
 //!
-//! The record is in the data directory, because it must survive a rollback of the host. `modules/host/adopted.nix`
-//! names the same path.
+//! The record is in the data directory, because it must survive a rollback of the host. Only an operator deletes
+//! it, because a VM that the cluster lacks may not be declared yet. `modules/host/adopted.nix` names the same path.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -50,12 +50,6 @@ impl AdoptionRecord {
     pub fn read(&self) -> Result<VmName, AdoptError> {
         let text = input::read_text(&self.path, limits::RUNNER_FILE).map_err(|source| self.error(source))?;
         text.trim().parse().map_err(|invalid| self.error(io::Error::other(invalid)))
-    }
-
-    /// # Errors
-    /// `Record`.
-    pub fn remove(&self) -> Result<(), AdoptError> {
-        fs::remove_file(&self.path).map_err(|source| self.error(source))
     }
 
     fn error(&self, source: io::Error) -> AdoptError {
