@@ -46,7 +46,7 @@ pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results
                     results.send_if_modified(|known| std::mem::replace(known, latest) != *known);
                 }
                 Err(error) if !is_failing => {
-                    tracing::warn!(%error, "cannot check access to secrets; see blixard-access.service");
+                    tracing::warn!(%error, "cannot check access to secrets and directories; see blixard-access.service");
                 }
                 Err(_) => {}
             }

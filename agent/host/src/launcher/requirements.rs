@@ -1,6 +1,7 @@
 //! Checks which VM requirements (bridges, links, files, directories, mounts and the fence) this host meets.
 
 pub mod access;
+mod directory_checks;
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -11,7 +11,7 @@ use std::net::Shutdown;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use blixard_core::types::Need;
@@ -20,6 +20,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::directory_checks::DirectoryChecks;
 use crate::guest::directory_shares;
 use crate::launcher::account::{AccountIds, KVM_GROUP};
 use crate::run_dir::Account;
@@ -67,27 +68,31 @@ pub fn readable(run_dir: &Path, account: Account, needs: &BTreeSet<Need>) -> io:
 /// Standard input is not a listening socket.
 pub fn serve() -> io::Result<()> {
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut directories = DirectoryChecks::default();
     loop {
         let (stream, _) = listener.accept()?;
-        if let Err(error) = receive(&stream).and_then(|request| send(&stream, &check(&request)?)) {
+        if let Err(error) = receive(&stream).and_then(|request| send(&stream, &check(&request, &mut directories)?)) {
             eprintln!("blixard gate: cannot check access to secrets: {}", blixard_sys::error_chain(&error));
         }
     }
 }
 
 /// Runs the check in a separate thread, because Linux keeps credentials per thread and the switch cannot be undone.
-fn check(request: &Request) -> io::Result<BTreeSet<String>> {
+fn check(request: &Request, directories: &mut DirectoryChecks) -> io::Result<BTreeSet<String>> {
     let as_user = || {
         AccountIds::lookup(&request.account, Some(KVM_GROUP))
             .and_then(|ids| ids.drop_privileges())
             .map_err(io::Error::other)?;
-        Ok(request.paths.iter().filter(|path| can_read(path)).cloned().collect())
+        Ok(readable_paths(&request.paths, directories))
     };
     thread::scope(|scope| scope.spawn(as_user).join().expect("the check does not panic"))
 }
 
-fn can_read(path: &str) -> bool {
-    if path.ends_with('/') { directory_shares::list(Path::new(path)).is_ok() } else { can_open(Path::new(path)) }
+fn readable_paths(paths: &BTreeSet<String>, checks: &mut DirectoryChecks) -> BTreeSet<String> {
+    let (directories, files): (BTreeSet<_>, BTreeSet<_>) = paths.iter().cloned().partition(|path| path.ends_with('/'));
+    let mut readable = checks.run(directories, Instant::now(), |path| directory_shares::list(Path::new(path)).is_ok());
+    readable.extend(files.into_iter().filter(|path| can_open(Path::new(path))));
+    readable
 }
 
 fn can_open(path: &Path) -> bool {
@@ -130,7 +135,7 @@ mod tests {
         fs::write(dir.path().join("file"), "").unwrap();
         let is_met = |(kind, name): (&str, &str)| {
             let need = format!("{kind}:{}{name}", dir.path().display()).parse().unwrap();
-            path_of(&need).is_some_and(|path| can_read(&path))
+            !readable_paths(&path_of(&need).into_iter().collect(), &mut DirectoryChecks::default()).is_empty()
         };
         assert_eq!([("directory", ""), ("directory", "/"), ("file", "/file")].map(is_met), [true; 3]);
         assert_eq!(
