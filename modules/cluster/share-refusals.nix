@@ -3,7 +3,7 @@
 let
   inherit (lib) hasPrefix;
   inherit (lib.strings) escapeNixString;
-  inherit (import ../lib/host-paths.nix { inherit lib; }) isHidden isInStore;
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isHidden isInStore isOfSecrets;
 in
 name: vm:
 let
@@ -54,8 +54,9 @@ let
       state = ''
         * If it holds state, replace the share with a volume, here of 1 GiB. With the VM's option volumes.replicas = 2, it fails over.
             ${volume}
-          Stop whatever writes to the directory, and copy it on its host before the switch:
-            blixard volume import ${name} ${lib.escapeShellArg directory} --image ${image} --size 1G'';
+          Before the VM first runs in the cluster, stop whatever writes to the directory, and copy it on its host:
+            blixard volume import ${name} ${lib.escapeShellArg directory} --image ${image} --size 1G
+          For a VM of microvm.nix's host module, use `blixard vm adopt --convert-share` instead.'';
       scratch = ''
         * Replace the share with a volume that is empty at every start, here of 1 GiB:
             ${volume}
@@ -69,6 +70,8 @@ let
       replacements =
         if isOverlay then
           [ scratch ]
+        else if isOfSecrets share.source then
+          [ secrets ]
         else
           [ readOnly ]
           ++ lib.optionals (!isInStore share.source) [

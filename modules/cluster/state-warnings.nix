@@ -5,7 +5,6 @@ let
   inherit (lib)
     any
     attrNames
-    attrValues
     elem
     filter
     head
@@ -15,28 +14,18 @@ let
   guest = vm.evaluated.config;
   inherit (guest) microvm;
 
-  # The innermost file system that contains a path.
-  fileSystemOf =
-    path:
-    lib.last (
-      lib.sortOn (fs: lib.stringLength fs.mountPoint) (
-        filter (fs: isWithin fs.mountPoint path) (attrValues guest.fileSystems)
-      )
-    );
-  scratch = map (volume: volume.mountPoint) (
-    filter (volume: elem volume.image vm.scratchVolumes) microvm.volumes
-  );
-  isLasting = fs: fs.fsType != "tmpfs" && !elem fs.mountPoint scratch;
-  # The impermanence and preservation modules mount without `fileSystems`.
-  isMountedByUnit =
-    path:
-    any (mount: isWithin mount.where path) (guest.systemd.mounts ++ guest.boot.initrd.systemd.mounts);
-  persists = path: isLasting (fileSystemOf path) || isMountedByUnit path;
+  inherit (import ../guest/persistence.nix { inherit lib; } guest)
+    allocatedIds
+    fileSystemOf
+    isMountedByUnit
+    isPersistent
+    persists
+    usesSysusers
+    usesUserborn
+    ;
 
   userIds =
     let
-      usesUserborn = guest.services.userborn.enable or false;
-      usesSysusers = guest.systemd.sysusers.enable or false;
       allocations =
         if usesUserborn then
           guest.services.userborn.passwordFilesLocation
@@ -44,27 +33,6 @@ let
           "/etc"
         else
           "/var/lib/nixos";
-      # NixOS creates these for itself, and they own no data.
-      isStateless =
-        name:
-        lib.hasPrefix "systemd-" name
-        || elem name [
-          "dhcpcd"
-          "nscd"
-          "polkituser"
-          "resolvconf"
-          "sshd"
-        ];
-      allocated =
-        kind: id:
-        map (name: "users.${kind}.${lib.strings.escapeNixIdentifier name}.${id}") (
-          attrNames (
-            lib.filterAttrs (
-              name: account: account.enable or true && account.${id} == null && !isStateless name
-            ) guest.users.${kind}
-          )
-        );
-      unfixed = allocated "users" "uid" ++ allocated "groups" "gid";
       holdsData =
         disk: !disk.readOnly && disk.mountPoint != null && disk.mountPoint != microvm.writableStoreOverlay;
       disks = filter holdsData (
@@ -73,15 +41,15 @@ let
       # Unsynced, a new file could be empty after a power cut, and activation would then create no users.
       keep = lib.optionalString (!usesSysusers) ''
         Add this to its config, in a deployment that changes no users:
-          microvm.volumes = [ { image = "user-ids.img"; mountPoint = "/var/lib/nixos"; size = 16; } ];
+          microvm.volumes = [ { image = "user-ids.img"; mountPoint = "/var/lib/nixos"; size = 32; } ];
           fileSystems."/var/lib/nixos".options = [ "sync" ];${lib.optionalString usesUserborn "\n  services.userborn.passwordFilesLocation = \"/var/lib/nixos\";"}
       '';
     in
-    optional (disks != [ ] && unfixed != [ ] && !persists allocations) ''
-      the guest allocates user ids again at every start, because ${allocations} does not persist. Once its users change, files in ${toString (head disks).mountPoint} can belong to another user.
+    optional (disks != [ ] && allocatedIds != [ ] && !persists allocations) ''
+      the guest allocates user ids again at every start, because ${allocations} is not on a volume. Once its users change, files in ${toString (head disks).mountPoint} can belong to another user.
       ${keep}${
         if usesSysusers then "Set" else "Alternatively, set"
-      } these to the ids that the guest has now: ${lib.concatStringsSep ", " unfixed}.
+      } these to the ids that the guest has now: ${lib.concatStringsSep ", " allocatedIds}.
     '';
 
   # The modules that decrypt at boot: the paths of their keys, and the setting that uses a credential.
@@ -118,7 +86,7 @@ let
         || isWithin "/run/credentials" key
         || guest.environment.etc ? ${lib.removePrefix "/etc/" key}
         || isMountedByUnit key;
-      # NixOS mounts these in the initrd without being asked.
+      # NixOS mounts these in the initrd automatically.
       isEarly =
         fs:
         decrypter.waitsForMounts
@@ -132,13 +100,13 @@ let
           "/var/lib"
           "/var/lib/nixos"
         ];
-      lasting = filter isLasting (map fileSystemOf keys);
+      persistent = filter isPersistent (map fileSystemOf keys);
     in
-    optional (keys != [ ] && !any isProvided keys && !any isEarly lasting) (
-      if lasting != [ ] then
+    optional (keys != [ ] && !any isProvided keys && !any isEarly persistent) (
+      if persistent != [ ] then
         ''
-          ${decrypter.name} decrypts before ${(head lasting).mountPoint} is mounted, which holds its key.
-          Set fileSystems."${(head lasting).mountPoint}".neededForBoot = true; in its config.
+          ${decrypter.name} decrypts before ${(head persistent).mountPoint} is mounted, which holds its key.
+          Set fileSystems."${(head persistent).mountPoint}".neededForBoot = true; in its config.
         ''
       else
         ''

@@ -139,7 +139,7 @@ let
         system = mkOption {
           type = types.str;
           default = config.guestSystem;
-          defaultText = literalExpression "config.pkgs.stdenv.hostPlatform.system";
+          defaultText = literalMD "the system of the VM's packages";
           description = ''
             System that the runners are built for. The VM is placed only on hosts of this system. Set it when using
             {option}`runners`. With {option}`config`, set {option}`pkgs` instead.

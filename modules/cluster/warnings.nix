@@ -12,7 +12,7 @@ let
     ;
   cfg = config.services.blixard;
   isStated = import ../lib/is-stated.nix { inherit lib; };
-  inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore isOfSecrets;
   ofState = import ./state-warnings.nix { inherit lib; };
 
   ofIdentity =
@@ -179,6 +179,10 @@ let
         Use the VM's option credentials.${credential} = "${path}" instead, which places it only on hosts that have the file.
       '') (lib.filterAttrs isUnchecked microvm.credentialFiles)
     )
+    ++ map (share: ''
+      sops-nix and agenix replace ${share.source} at every switch of the host, and the share "${share.tag}" is then empty until the VM restarts.
+      Replace the share with the VM's option credentials."FILE" = "${lib.removeSuffix "/" share.source}/FILE" for each FILE, which the guest reads from /run/credstore/FILE.
+    '') (filter (share: isOfSecrets share.source) vm.directoryShares)
     ++
       optional
         (

@@ -6,7 +6,7 @@ let
   guest = vm.evaluated.config;
   replicas = lib.genList (import ./identity.nix { inherit lib; } name vm) vm.replicas;
 
-  # Whether a [Match] key lets a replica with these values through. A negated key is not examined, and so matches none.
+  # Whether a [Match] key matches a replica with these values. A negated key is not examined, and so matches none.
   allows =
     network: key: values:
     let
@@ -22,9 +22,21 @@ let
     && allows network "MACAddress" macs
     && allows network "PermanentMACAddress" macs
     && !(network.matchConfig ? KernelCommandLine || network.matchConfig ? Credential);
-  # The same address on a loopback or on a bridge within the guest is harmless.
+  # networkd uses the first network that matches, in the order of their names.
+  isOverridden =
+    name: replica:
+    lib.any (
+      earlier:
+      let
+        network = networks.${earlier};
+      in
+      earlier < name && appliesTo network replica && !lib.all (appliesTo network) replicas
+    ) (lib.attrNames networks);
+  # The same address on the loopback is harmless.
   isCommon =
-    network: network.matchConfig.Name or null != "lo" && lib.count (appliesTo network) replicas > 1;
+    name: network:
+    network.matchConfig.Name or null != "lo"
+    && lib.count (replica: appliesTo network replica && !isOverridden name replica) replicas > 1;
 
   ofNetwork =
     network:
@@ -41,12 +53,12 @@ let
   );
   # networkd picks an address for these.
   isStatic = address: !lib.hasPrefix "0.0.0.0/" address && !lib.hasPrefix "::/" address;
-  networks = lib.attrValues ((import ./guest-networks.nix { inherit lib; }).own guest);
+  networks = (import ./guest-networks.nix { inherit lib; }).own guest;
   # With user networking, each replica has a network of its own.
   interfaces = guest.microvm.interfaces;
   isIsolated = interfaces != [ ] && lib.all (interface: interface.type == "user") interfaces;
 in
 lib.optionals (!isIsolated) (
-  lib.filter isStatic (lib.concatMap ofNetwork (lib.filter isCommon networks))
+  lib.filter isStatic (lib.concatMap ofNetwork (lib.attrValues (lib.filterAttrs isCommon networks)))
   ++ map (entry: "${entry.address}/${toString entry.prefixLength}") scripted
 )

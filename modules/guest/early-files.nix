@@ -32,7 +32,7 @@ let
     pkgs.gnutar
     pkgs.gzip
   ];
-  # Without the working directory, the service starts afresh, and nothing is saved until its own restore has succeeded.
+  # Without the working directory, the service starts with no state, and nothing is saved until its own restore has succeeded.
   restoreSavedFiles = ''
     PATH=${archivers}:$PATH ${pkgs.runtimeShell} ${./saved-files.sh} restore ${lib.escapeShellArgs savedFiles}
     rm -rf /run/blixard-files
@@ -63,7 +63,8 @@ in
       ];
     })
     (lib.mkIf (savedFiles != [ ]) {
-      systemd.services.blixard-saved-files.before = decryptingServices;
+      # This service waits for all mounts, so they use the files of the first restore.
+      systemd.services.blixard-saved-files.after = decryptingServices;
     })
   ];
 }

@@ -140,6 +140,7 @@ let
         ./grow-volumes.nix
         ./saved-files.nix
         ./store-disk.nix
+        ./user-ids.nix
         {
           blixard = {
             inherit (vm) credentials savedFiles scratchVolumes;

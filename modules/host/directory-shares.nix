@@ -29,6 +29,7 @@ in
         ExecStart = "${lib.getExe cfg.package} gate directories \${RUNNER}";
         User = vms.user;
         Group = vms.group;
+        SupplementaryGroups = [ "kvm" ];
         RuntimeDirectory = "blixard-shares/%i";
         RuntimeDirectoryMode = "0700";
         InaccessiblePaths = [

@@ -14,11 +14,17 @@ in
   isInStore = isWithin builtins.storeDir;
   # Whether ProtectHome= hides the path.
   isAtHome = isWithinAny homes;
-  # Whether the sandbox hides the path from a VM that is not pinned.
+  # Whether sops-nix or agenix deletes the directory, and creates a new one, at every switch of the host.
+  isOfSecrets = isWithinAny [
+    "/run/agenix"
+    "/run/secrets"
+  ];
+  # Whether a VM that is not pinned must not see the path.
   isHidden = isWithinAny (
     homes
     ++ [
       "/dev"
+      "/proc"
       "/run/blixard"
       "/tmp"
       "/var/lib/blixard"

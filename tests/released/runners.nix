@@ -98,6 +98,7 @@ let
             vm.config
             ../../modules/guest/early-files.nix
             ../../modules/guest/store-disk.nix
+            ../../modules/guest/user-ids.nix
           ];
         };
       build =

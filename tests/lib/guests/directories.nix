@@ -57,6 +57,10 @@ in
     };
     holds = { entry, units, ... }: !(entry ? needs) && units ? blixard-share-web-0-www;
   };
+  "a read-only directory of secrets" = {
+    vm = sharing [ (readOnly "keys" "/run/secrets/web") ];
+    warned = ''credentials."FILE" = "/run/secrets/web/FILE"'';
+  };
   "a read-only directory that the sandbox hides" = {
     vm = sharing [ (readOnly "www" "/srv/../home/joe") ];
     refused = "because VMs cannot see /srv/../home/joe";

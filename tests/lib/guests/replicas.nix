@@ -36,6 +36,18 @@ let
   accepted = {
     "one host name" = matching { Host = "web-1"; };
     "one MAC address" = matching { MACAddress = (tap "vm-web").mac; };
+    "a fallback for the only replica without a network of its own" = replicated {
+      systemd.network.networks = {
+        "10-first" = {
+          matchConfig.Host = "web-0";
+          address = [ "10.0.0.49/24" ];
+        };
+        "20-other" = {
+          matchConfig.Type = "ether";
+          address = [ address ];
+        };
+      };
+    };
     "the loopback" = matching { Name = "lo"; };
     "a WireGuard interface" = matching { Name = "wg0"; };
   };

@@ -96,6 +96,12 @@ let
   };
   volumes = mountPoints: { microvm.volumes = map mounted mountPoints; };
 
+  reservesIds =
+    { guest, ... }:
+    hasInfix "reserve-ids.pl" (
+      lib.head (lib.splitString "update-users-groups.pl" guest.system.activationScripts.script)
+    );
+
   userIds = {
     "an allocated id with a volume" = {
       vm = withUser { } (volumes [ "/data" ]);
@@ -118,11 +124,25 @@ let
         };
       warned = ''mountPoint = "/var/lib/nixos"'';
     };
-    "allocations on a volume of their own".vm = withUser { } (volumes [
-      "/data"
-      "/var/lib/nixos"
-    ]);
-    "allocations on a volume with the data".vm = withUser { } (volumes [ "/var/lib" ]);
+    "allocations on a volume of their own" = {
+      vm = withUser { } (volumes [
+        "/data"
+        "/var/lib/nixos"
+      ]);
+      holds = reservesIds;
+    };
+    "allocations on a volume with the data" = {
+      vm = withUser { } (volumes [ "/var/lib" ]);
+      holds = reservesIds;
+    };
+    "a guest without allocated ids keeps its runner" = {
+      vm = withUser { uid = 900; } (volumes [ "/var/lib" ]);
+      holds = facts: !reservesIds facts;
+    };
+    "a volume that is too small to grow" = {
+      vm.config.microvm.volumes = [ (mounted "/data" // { size = 16; }) ];
+      holds = { guest, ... }: !guest.fileSystems."/data".autoResize;
+    };
     "a fixed id".vm = withUser { uid = 900; } (volumes [ "/data" ]);
     "an allocated id without data".vm = withUser { } { };
   };

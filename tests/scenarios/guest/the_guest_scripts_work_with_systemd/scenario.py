@@ -116,3 +116,20 @@ with subtest("the state of a service with DynamicUser is saved, though its direc
         alpha.succeed("rm -r /var/lib/app /var/lib/private /run/blixard-files")
         saved_files("restore")
         assert alpha.succeed(f"{service} cat /var/lib/app/key") == "hunter2\n", paths
+
+with subtest("new accounts get ids that no account has had, so that NixOS allocates none"):
+    alpha.copy_from_host(str(ROOT / "modules/guest/reserve-ids.pl"), "/root/reserve-ids.pl")
+
+    def account(name, fixed=None, is_system=True):
+        return {"name": name, "id": fixed, "isSystem": is_system}
+
+    users = [account("aaron", is_system=False), account("app"), account("db"), account("displaced"), account("fixed", 997)]
+    users += [account("maria", is_system=False), account("promoted", is_system=False)]
+    alpha.succeed(f"mkdir /root/ids && echo '{json.dumps({'uid': users, 'gid': [account('app')]})}' > /root/accounts")
+    reserve = "perl /root/reserve-ids.pl /root/ids /root/accounts"
+    assert alpha.succeed(f"{reserve} && ls /root/ids") == "", "the first boot is left to NixOS"
+    before = {"db": 999, "removed": 998, "displaced": 997, "promoted": 996, "maria": 1000}
+    alpha.succeed(f"echo '{json.dumps(before)}' > /root/ids/uid-map", """echo '{"db":999}' > /root/ids/gid-map""", reserve)
+    uids, gids = (json.loads(alpha.succeed(f"cat /root/ids/{kind}-map")) for kind in ["uid", "gid"])
+    assert uids == before | {"aaron": 1001, "app": 995, "displaced": 994, "promoted": 1002}, uids
+    assert gids == {"db": 999, "app": 998}, gids
