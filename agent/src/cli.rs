@@ -15,7 +15,7 @@ use crate::commands::{
     status, task, token, top, user, vm, volume, web, what_if,
 };
 use crate::confirm::ConfirmOptions;
-use crate::hooks::{activation, adopted, fence, relay, scheduled_task, shutdown_drain, volume_job};
+use crate::hooks::{activation, fence, relay, scheduled_task, shutdown_drain, volume_job};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::error::ErrorReport;
 use crate::output::format::{self, Layout};
@@ -366,9 +366,6 @@ Examples:
     /// Warn if a switch will not apply its manifest (internal, used by NixOS activation)
     #[command(hide = true)]
     Switching(activation::ActivationArgs),
-    /// Wait until an adopted VM is not in the cluster (internal, used before microvm.nix starts it)
-    #[command(hide = true)]
-    CheckAdopted(adopted::AdoptedArgs),
     /// Generate the man pages and shell completions (internal, used for packaging)
     #[command(hide = true)]
     Manual {
@@ -434,7 +431,6 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         Command::Node(subcommand) => node::run(subcommand).await,
         Command::GoingDown(args) => shutdown_drain::run(&args).await,
         Command::Switching(args) => activation::run(&args).await,
-        Command::CheckAdopted(args) => adopted::run(&args).await,
         Command::Token(subcommand) => token::run(subcommand).await,
         Command::Cluster(subcommand) => cluster::run(&subcommand).await,
         Command::Vm(subcommand) => vm::run(subcommand).await,

@@ -63,8 +63,6 @@ pub enum CliError {
     #[error(transparent)]
     Adopt(AdoptError),
     #[error(transparent)]
-    StillAdopted(crate::hooks::adopted::StillAdopted),
-    #[error(transparent)]
     Import(ImportError),
     #[error(transparent)]
     NotLocal(NotLocal),

@@ -1,7 +1,6 @@
 //! Hidden commands that systemd units and the NixOS activation script run.
 
 pub mod activation;
-pub mod adopted;
 pub mod fence;
 pub mod relay;
 pub mod scheduled_task;

@@ -1,35 +1,41 @@
-# Keeps microvm.nix from starting an adopted VM while it is in the cluster, as it would after a rollback of this host.
+# Keeps microvm.nix from starting an adopted VM, as it would after a reboot before the switch, or after a rollback of this host.
 #
 # This is a unit of its own, because a change to microvm.nix's units would restart all of its VMs.
-{ config, lib, ... }:
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
 let
   cfg = config.services.blixard;
-  # `blixard vm adopt` writes this file.
-  record = "${cfg.settings.node.data_dir}/vms/.adopted/%i";
   # The others would take the taps and devices of the cluster's instance.
-  units = map (name: "${name}@") [
-    "microvm"
-    "microvm-macvtap-interfaces"
-    "microvm-pci-devices"
-    "microvm-tap-interfaces"
+  units = [
+    "microvm@"
+    "microvm-macvtap-interfaces@"
+    "microvm-pci-devices@"
+    "microvm-tap-interfaces@"
+    "microvm-virtiofsd@"
   ];
+  message = "cannot start microvm@%i: Blixard has adopted it; to return it to microvm.nix, run: blixard vm adopt %i --undo";
 in
 {
   config = lib.mkIf cfg.enable {
     systemd.services."blixard-adopted@" = {
-      description = "Check that the microvm.nix VM %i is not in the Blixard cluster";
+      description = "Check that Blixard has not adopted the microvm.nix VM %i";
       requiredBy = map (unit: "${unit}.service") units;
       before = map (unit: "${unit}%i.service") units;
       restartIfChanged = false;
-      unitConfig.ConditionPathExists = record;
+      startLimitIntervalSec = 0;
+      # `blixard vm adopt` writes this file.
+      unitConfig.ConditionPathExists = "${cfg.settings.node.data_dir}/vms/.adopted/%i";
       serviceConfig = import ../lib/confined.nix // {
         Type = "oneshot";
-        ExecStart = "${lib.getExe cfg.package} check-adopted --config /etc/blixard/config.toml -- %i";
-        CapabilityBoundingSet = "";
-        PrivateDevices = true;
-        PrivateNetwork = true;
-        RestrictAddressFamilies = [ "AF_UNIX" ];
-        SystemCallFilter = [ "@system-service" ];
+        DynamicUser = true;
+        ExecStart = [
+          "${pkgs.coreutils}/bin/echo \"${message}\""
+          "${pkgs.coreutils}/bin/false"
+        ];
       };
     };
   };

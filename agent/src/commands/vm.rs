@@ -92,11 +92,12 @@ Examples:
     /// Adopt a VM and its volumes from the microvm.nix host module
     ///
     /// Run this command on the VM's host. Without --yes, it only prints the plan. The VM's original directory is never
-    /// modified.
+    /// modified. Afterwards, microvm.nix cannot start the VM until you undo the adoption.
     #[command(after_long_help = "\
 Examples:
   blixard vm adopt web          # print the plan and the VM's new configuration
-  blixard vm adopt web --yes")]
+  blixard vm adopt web --yes
+  blixard vm adopt web --undo")]
     Adopt(AdoptArgs),
     /// Create a VM without a manifest
     ///

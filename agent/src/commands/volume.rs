@@ -11,6 +11,7 @@ mod restore;
 mod set_aside;
 pub mod snapshot;
 mod standby;
+mod undo_adoption;
 
 use std::time::{Duration, Instant};
 

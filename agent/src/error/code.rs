@@ -98,7 +98,7 @@ impl CliError {
             Self::NotConfirmed { .. } | Self::Declined { .. } => ErrorCode::NotConfirmed,
             Self::NotDrained { .. } => ErrorCode::Timeout,
             Self::Diverge { .. } => ErrorCode::Unavailable,
-            Self::Aborted(_) | Self::StillAdopted(_) => ErrorCode::Aborted,
+            Self::Aborted(_) => ErrorCode::Aborted,
             Self::ReadManifest { .. }
             | Self::Fit(FitError::Read { .. })
             | Self::ReadAuthority { .. }

@@ -11,7 +11,7 @@ pub mod unit;
 use std::io;
 use std::path::PathBuf;
 
-use blixard_core::types::MAX_VM_NAME;
+use blixard_core::types::{MAX_VM_NAME, VmName};
 
 use super::VolumesError;
 use super::import::SourceError;
@@ -57,6 +57,25 @@ pub enum AdoptError {
         "cannot access {path}, which records the adoption\nhint: check the disk; if the VM is not in the cluster, delete the file"
     )]
     Record { path: PathBuf, source: io::Error },
+    #[error("{name} has already been adopted as {vm}\nhint: run `blixard vm adopt {name} --undo` first")]
+    AdoptedAs { name: String, vm: VmName },
+    #[error("{0} has not been adopted on this host\nhint: use its name under microvm.nix")]
+    NotAdopted(String),
+    #[error(
+        "cannot undo the adoption: {0} is declared in the cluster\n\
+         hint: remove it from services.blixard.vms and switch all hosts; if it is the last VM, set `vms = {{ }}`. Remove a \
+         VM of `blixard vm create` with `blixard vm rm {0}`"
+    )]
+    StillDeclared(VmName),
+    #[error(
+        "cannot undo the adoption: the cluster has not confirmed that {0} has stopped\n\
+         hint: wait until `blixard status` no longer lists it"
+    )]
+    StillStopping(VmName),
+    #[error(
+        "cannot undo the adoption: without a quorum, {0} may be running on another host\nhint: see `blixard status`"
+    )]
+    NoQuorum(VmName),
     #[error(transparent)]
     Account(AccountError),
     #[error(transparent)]

@@ -40,8 +40,8 @@ pub enum ImportError {
     Image(String),
     #[error(
         "cannot import a disk: {instance} has already run, or has volumes on {node}\n\
-         hint: import disks before declaring the VM; to start over, remove the VM from the configuration, and remove \
-         vms/{instance} from the agent's data directory on {node}"
+         hint: import disks before declaring the VM; to start over, remove the VM from the configuration, and move \
+         vms/{instance}, which has all its volumes, out of the agent's data directory on {node}"
     )]
     Taken { instance: String, node: String },
     #[error(

@@ -36,6 +36,9 @@ pub struct AdoptArgs {
     /// Adopt the VM instead of only printing the plan
     #[arg(long)]
     yes: bool,
+    /// Let microvm.nix start the VM again, once it is not in the cluster
+    #[arg(long, conflicts_with_all = ["name", "convert_share"])]
+    undo: bool,
     /// Turn the writable share of this directory into a volume; may be repeated
     #[arg(long, value_name = "DIR")]
     convert_share: Vec<PathBuf>,
@@ -52,11 +55,18 @@ pub struct AdoptArgs {
 pub async fn adopt(args: &AdoptArgs) -> CliResult {
     let AdoptArgs { vm: old, name, yes, config, options, .. } = args;
     let config = Config::load(config).map_err(CliError::Config)?;
+    if args.undo {
+        return super::undo_adoption::undo(old, &config, options).await;
+    }
     let source = read_source(args).map_err(CliError::Adopt)?;
     let vm = name.clone().map_or_else(|| old.in_cluster(), Ok).map_err(CliError::Adopt)?;
     let instance = InstanceId { vm: vm.clone(), replica: 0 };
     ensure_unused(options, &instance, config.name().as_str()).await?;
     let volumes = VolumeDir::new(&config.node.data_dir);
+    let record = AdoptionRecord::of(&volumes, old);
+    if let Some(other) = record.read().map_err(CliError::Adopt)?.filter(|adopted| *adopted != vm) {
+        return Err(CliError::Adopt(AdoptError::AdoptedAs { name: old.as_str().to_owned(), vm: other }));
+    }
     if !yes {
         let to = volumes.path(&instance.to_string());
         return options.output.print_message(&plan(args, &source, &to, &declaration(&source, &vm, config.name())));
@@ -75,8 +85,7 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
         Ok(copied) => commit(copied, options, &instance, &config).await,
         Err(error) => Err(CliError::Adopt(error)),
     };
-    // The record comes last: with it, restarting the old VM after a failure would require a quorum.
-    let record = AdoptionRecord::of(&VolumeDir::new(&config.node.data_dir), old);
+    // The record comes last, because it keeps the old VM from restarting after a failure.
     let committed = committed.and_then(|source| record.write(&vm).map(|()| source).map_err(CliError::Adopt));
     let source = match committed {
         Ok(source) => source,
@@ -166,7 +175,7 @@ fn plan(args: &AdoptArgs, source: &Source, to: &Path, declaration: &str) -> Stri
     format!(
         "`blixard vm adopt {old}{flags} --yes` will:\n  stop {unit}\n{steps}{}\n\
          Then declare the VM as follows, and run `nixos-rebuild switch`:\n\n{declaration}\n\
-         {} is not modified. To revert before the switch, run `systemctl start {unit}`.",
+         {} is not modified. To revert before the switch, run `blixard vm adopt {old} --undo` and `systemctl start {unit}`.",
         not_copied(source),
         shell_word(&source.directory)
     )

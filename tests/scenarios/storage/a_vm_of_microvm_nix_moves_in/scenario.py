@@ -68,6 +68,9 @@ with subtest("an interrupted adoption restarts the old VM, and a rerun converts 
 with subtest("the VM continues in the cluster, and its directory is unchanged"):
     beta.succeed("blixard vm adopt Old_disks --name disks --yes", timeout=MAX_WAIT)
     assert beta.execute("systemctl is-active microvm@Old_disks")[0] != 0
+    # A reboot before the switch would otherwise outdate the copies.
+    beta.fail("systemctl start microvm@Old_disks")
+    assert "already been adopted as disks" in beta.fail("blixard vm adopt Old_disks --name other --yes 2>&1")
     last = int(beta.succeed(f"head -n 1 {before}/disk0.img"))
     size = "--vcpus 1 --memory 96M --memory-overhead 256M --disk 16M --no-kvm"
     alpha.succeed(f"blixard vm create disks --runner {runner} {size}")
@@ -75,24 +78,24 @@ with subtest("the VM continues in the cluster, and its directory is unchanged"):
     assert wait_for("the guest to begin", lambda: asked("began"), lambda number: number >= 0) == last
     assert int(beta.succeed(f"head -n 1 {before}/disk0.img")) == last
 
+undo = "blixard vm adopt Old_disks --undo"
+
 with subtest("microvm.nix cannot start the VM while it is in the cluster, as it tries to after a rollback"):
-    beta.fail("systemctl start microvm@Old_disks", timeout=MAX_WAIT)
-    assert "the VM is declared in the cluster as disks" in beta.succeed("journalctl -u blixard-adopted@Old_disks")
-    beta.fail("systemctl is-active microvm@Old_disks")
-
-with subtest("the old VM starts once the cluster has removed its instance"):
-    alpha.succeed("blixard vm rm disks --yes", timeout=MAX_WAIT)
-    beta.succeed("systemctl start microvm@Old_disks", timeout=MAX_WAIT)
-    assert not is_active(beta, "disks-0")
-    assert wait_for("the old guest to begin", lambda: asked("began"), lambda number: number >= 0) == last
-
-with subtest("it does not start beside a manifest of its host that has yet to be submitted"):
-    spec = {"runners": [runner], "system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 96}
-    declared = json.dumps(manifest(beta) | {"vms": {"disks": spec}})
-    beta.succeed("systemctl stop blixard", f"echo '{declared}' > /etc/blixard/manifest.json")
-    beta.succeed("systemctl stop microvm@Old_disks", timeout=MAX_WAIT)
     beta.fail("systemctl start microvm@Old_disks")
-    assert beta.succeed("journalctl -u blixard-adopted@Old_disks").count("is declared in the cluster") == 2
+    wait_for("the hint", lambda: beta.succeed("journalctl -u blixard-adopted@Old_disks"), lambda text: undo in text)
+    assert "disks is declared in the cluster" in beta.fail(f"{undo} 2>&1")
 
-with subtest("without the record, it does not depend on the cluster"):
-    beta.succeed("rm /var/lib/blixard/vms/.adopted/Old_disks", "systemctl start microvm@Old_disks")
+with subtest("a manifest of its host counts before it is submitted"):
+    alpha.succeed("blixard vm rm disks --yes", timeout=MAX_WAIT)
+    wait_until_gone([alpha, beta], "disks-0", [])
+    spec = {"runners": [runner], "system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 96}
+    beta.succeed(
+        f"echo '{json.dumps(manifest(beta) | {'vms': {'disks': spec}})}' > /run/next.json",
+        "sed s,/etc/blixard/manifest.json,/run/next.json, /etc/blixard/config.toml > /run/next.toml",
+    )
+    assert "disks is declared in the cluster" in beta.fail(f"{undo} --config /run/next.toml 2>&1")
+
+with subtest("the old VM starts once the adoption is undone"):
+    beta.succeed(undo, "systemctl start microvm@Old_disks")
+    assert wait_for("the old guest to begin", lambda: asked("began"), lambda number: number >= 0) == last
+    assert "has not been adopted" in beta.fail(f"{undo} 2>&1")

@@ -1,7 +1,7 @@
 //! Records which VM of the cluster an adopted VM has become, so that microvm.nix does not start it a second time.
 //!
-//! The record is in the data directory, because it must survive a rollback of the host. Only an operator deletes
-//! it, because a VM that the cluster lacks may not be declared yet. `modules/host/adopted.nix` names the same path.
+//! The record is in the data directory, because it must survive a rollback of the host. microvm.nix's units do not
+//! start while it exists: see `modules/host/adopted.nix`.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -19,7 +19,7 @@ const DIRECTORY: &str = ".adopted";
 
 /// The record of one VM of microvm.nix.
 pub struct AdoptionRecord {
-    pub path: PathBuf,
+    path: PathBuf,
 }
 
 impl AdoptionRecord {
@@ -40,16 +40,26 @@ impl AdoptionRecord {
             file.sync_all()?;
             directory.ancestors().take(2).try_for_each(|directory| File::open(directory)?.sync_all())
         };
-        attempt().map_err(|source| self.error(source))
+        // A partial record would keep the old VM from restarting.
+        attempt().inspect_err(|_| drop(fs::remove_file(&self.path))).map_err(|source| self.error(source))
     }
 
-    /// Returns the VM's name in the cluster.
+    /// Returns the VM's name in the cluster, or `None` if it has not been adopted.
     ///
     /// # Errors
-    /// `Record`, also if there is no record.
-    pub fn read(&self) -> Result<VmName, AdoptError> {
-        let text = input::read_text(&self.path, limits::RUNNER_FILE).map_err(|source| self.error(source))?;
-        text.trim().parse().map_err(|invalid| self.error(io::Error::other(invalid)))
+    /// `Record`.
+    pub fn read(&self) -> Result<Option<VmName>, AdoptError> {
+        match input::read_text(&self.path, limits::RUNNER_FILE) {
+            Ok(text) => text.trim().parse().map(Some).map_err(|invalid| self.error(io::Error::other(invalid))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(self.error(error)),
+        }
+    }
+
+    /// # Errors
+    /// `Record`.
+    pub fn remove(&self) -> Result<(), AdoptError> {
+        fs::remove_file(&self.path).map_err(|source| self.error(source))
     }
 
     fn error(&self, source: io::Error) -> AdoptError {
