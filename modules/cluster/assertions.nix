@@ -184,6 +184,13 @@ let
         '';
       }
       {
+        assertion = vm.pkgs == null || vm.evaluated.config.nixpkgs.config == { };
+        message = ''
+          ${option}: the guest sets nixpkgs.config, but is built with the packages in ${option}.pkgs.
+          Set ${option}.pkgs = null, so that the guest imports nixpkgs itself.
+        '';
+      }
+      {
         assertion = vm.memoryMiB >= microvm.mem;
         message = ''
           ${option}: memoryMiB (${toString vm.memoryMiB}) is less than the guest's memory (${toString microvm.mem}).

@@ -56,7 +56,8 @@ let
             ${volume}
           Before the VM first runs in the cluster, stop whatever writes to the directory, and copy it on its host:
             blixard volume import ${name} ${lib.escapeShellArg directory} --image ${image} --size 1G
-          For a VM of microvm.nix's host module, use `blixard vm adopt --convert-share` instead.'';
+          For a VM of microvm.nix's host module, use `blixard vm adopt --convert-share` instead. If the VM already runs in the cluster,
+          first mount the volume beside the share, and copy the files in the guest.'';
       scratch = ''
         * Replace the share with a volume that is empty at every start, here of 1 GiB:
             ${volume}
@@ -65,6 +66,8 @@ let
       pin =
         if isRelative share then
           "* To keep the share, set source = ${escapeNixString directory}; and the VM's option host."
+        else if vm.replicas > 1 then
+          "* To keep the share, put it on a file system that several hosts mount, and set the VM's option sharedStorage.mountPoint."
         else
           "* To keep the share, set the VM's option host to the name of that host. If several hosts mount the path, set sharedStorage.mountPoint instead.";
       replacements =

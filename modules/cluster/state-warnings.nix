@@ -40,8 +40,9 @@ let
       );
       # Unsynced, a new file could be empty after a power cut, and activation would then create no users.
       keep = lib.optionalString (!usesSysusers) ''
-        Add this to its config, in a deployment that changes no users:
-          microvm.volumes = [ { image = "user-ids.img"; mountPoint = "/var/lib/nixos"; size = 32; } ];
+        In a deployment that changes no users, add this element to its microvm.volumes:
+          { image = "user-ids.img"; mountPoint = "/var/lib/nixos"; size = 32; }
+        Also add this to its config:
           fileSystems."/var/lib/nixos".options = [ "sync" ];${lib.optionalString usesUserborn "\n  services.userborn.passwordFilesLocation = \"/var/lib/nixos\";"}
       '';
     in

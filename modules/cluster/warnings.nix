@@ -12,7 +12,7 @@ let
     ;
   cfg = config.services.blixard;
   isStated = import ../lib/is-stated.nix { inherit lib; };
-  inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore isOfSecrets;
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isHidden isInStore isOfSecrets;
   ofState = import ./state-warnings.nix { inherit lib; };
 
   ofIdentity =
@@ -172,7 +172,12 @@ let
     lib.optionals runsAnywhere (
       map (share: ''
         the VM reads ${share.source} from whichever host it runs on, and nothing checks that a host has that directory.
-        Set proto = "virtiofs" in the share, which places the VM only on hosts that have it. Alternatively, set the VM's option host or requires.
+        ${
+          if isHidden share.source then
+            "VMs cannot see that directory unless they are pinned. Move it to a directory such as /srv, or set the VM's option host."
+          else
+            "Set proto = \"virtiofs\" in the share, which places the VM only on hosts that have it. Alternatively, set the VM's option host or requires."
+        }
       '') directories
       ++ lib.mapAttrsToList (credential: path: ''
         microvm.credentialFiles.${credential} is not considered in placement, so the VM may be placed on a host without ${path}, where it fails to start.

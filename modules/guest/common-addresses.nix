@@ -53,7 +53,24 @@ let
   );
   # networkd picks an address for these.
   isStatic = address: !lib.hasPrefix "0.0.0.0/" address && !lib.hasPrefix "::/" address;
-  networks = (import ./guest-networks.nix { inherit lib; }).own guest;
+  ofNics = (import ./guest-networks.nix { inherit lib; }).own guest;
+  # The bridges, bonds and VLANs that a NIC connects to the outside.
+  stacked = lib.concatMap (
+    network:
+    network.bridge
+    ++ network.bond
+    ++ network.vlan
+    ++ lib.concatMap (key: lib.toList (network.networkConfig.${key} or [ ])) [
+      "Bridge"
+      "Bond"
+      "VLAN"
+    ]
+  ) (lib.attrValues ofNics);
+  isStacked =
+    _: network:
+    network.enable
+    && lib.any (device: lib.elem device stacked) (patternsOf (network.matchConfig.Name or [ ]));
+  networks = ofNics // lib.filterAttrs isStacked guest.systemd.network.networks;
   # With user networking, each replica has a network of its own.
   interfaces = guest.microvm.interfaces;
   isIsolated = interfaces != [ ] && lib.all (interface: interface.type == "user") interfaces;

@@ -136,9 +136,9 @@ let
         ./addresses.nix
         (import ./cpu-model.nix cfg.cpuModel)
         ./credentials.nix
-        ./early-files.nix
         ./grow-volumes.nix
         ./saved-files.nix
+        ./early-files.nix
         ./store-disk.nix
         ./user-ids.nix
         {

@@ -100,6 +100,7 @@ problem_codes! {
     DiskHanging = "disk-hanging", Error;
     SharedStorageUnavailable = "shared-storage-unavailable", Error;
     SharedStorageMismatch = "shared-storage-mismatch", Error;
+    ShareUnavailable = "share-unavailable", Error;
     AddressConflict = "address-conflict", Error;
     BackupOverdue = "backup-overdue", Error;
     BackupFailed = "backup-failed", Notice;

@@ -52,6 +52,10 @@ let
       };
       holds = { entry, ... }: entry.system == otherSystem;
     };
+    "nixpkgs.config with the host's packages" = {
+      vm.config.nixpkgs.config.allowUnfree = true;
+      refused = "web.pkgs = null";
+    };
     "a notification that never comes" = {
       vm = {
         notifies = true;

@@ -28,6 +28,22 @@ let
     "networkConfig.Address" = matching { Type = "ether"; };
     "a list of addresses" = network { addresses = [ { Address = address; } ]; };
     "a pattern that matches both host names" = matching { Host = "web-*"; };
+    "a bridge that contains the NIC" = replicated {
+      systemd.network.netdevs.lan.netdevConfig = {
+        Name = "lan";
+        Kind = "bridge";
+      };
+      systemd.network.networks = {
+        "10-nic" = {
+          matchConfig.Name = "eth0";
+          networkConfig.Bridge = "lan";
+        };
+        "20-lan" = {
+          matchConfig.Name = "lan";
+          address = [ address ];
+        };
+      };
+    };
     "scripted networking" = replicated {
       networking.useNetworkd = false;
       networking.interfaces.eth0 = { inherit ipv4; };

@@ -67,6 +67,11 @@ pub(crate) fn list(directory: &Path) -> io::Result<ReadDir> {
     fs::read_dir(directory.join("."))
 }
 
+/// Returns the name of the service that serves an instance's directories.
+pub(crate) fn unit(id: &InstanceId) -> String {
+    format!("{}@{id}.service", UNITS.template)
+}
+
 /// Starts the service, if the runner has such shares, and waits until their sockets exist.
 pub(crate) fn start(run_dir: &RunDir, id: &InstanceId, runner: &Path) -> Result<(), ShareUnitsError> {
     if from_runner(runner).is_empty() { Ok(()) } else { UNITS.start(run_dir, id, runner) }

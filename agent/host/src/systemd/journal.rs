@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
+use crate::guest::directory_shares;
 use crate::systemd::{task_unit, vm_unit};
 
 /// Number of lines buffered for the consumer.
@@ -43,7 +44,9 @@ impl LogSource {
     /// Returns the possible unit names. An instance's unit depends on its failover policy at the time.
     fn units(&self) -> Vec<String> {
         match self {
-            Self::Instance(id) => [Failover::Manual, Failover::Automatic].map(|kind| vm_unit(id, kind)).to_vec(),
+            Self::Instance(id) => {
+                vec![vm_unit(id, Failover::Manual), vm_unit(id, Failover::Automatic), directory_shares::unit(id)]
+            }
             Self::Task(id) => vec![task_unit(*id)],
         }
     }

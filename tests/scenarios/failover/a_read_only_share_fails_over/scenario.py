@@ -67,6 +67,15 @@ with subtest("a daemon that exits restarts the VM"):
     gamma.succeed(f"kill -TERM {daemon}")
     wait_for("the VM to be killed", lambda: gamma.execute(f"test -e /proc/{before}")[0], lambda code: code != 0)
     wait_for_share(gamma)
+    assert "virtiofsd exited while files-0 was running" in gamma.succeed("blixard logs files")
+
+with subtest("a directory that becomes unreadable is reported"):
+    def is_reported():
+        return any(problem["code"] == "share-unavailable" for problem in status(alpha)["problemDetails"])
+
+    assert not is_reported()
+    gamma.succeed("chmod 700 /srv/files")
+    wait_for("the problem", is_reported, bool)
 
 with subtest("the VM fails over to the other host that has the directory"):
     beta.succeed("chmod 755 /srv/files")

@@ -58,6 +58,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         page.problems.extend(suspension::repeated(id, inner, server::now()));
         page.problems.extend(network_problem(state, id, inner));
         page.problems.extend(storage_problem(state, id, inner));
+        page.problems.extend(share_problem(state, id, inner));
         page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
         page.instances.push(shown);
         if !has_budget(page.instances.len()) {
@@ -363,6 +364,23 @@ fn storage_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<P
             format!("restore the mount; see `journalctl -u 'blixard-mount-*'` on {host}"),
         )
     })
+}
+
+/// Returns a problem if the host of an instance can no longer read a directory that it shares with the guest.
+fn share_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<Problem> {
+    let placement = inner.placement.as_ref().filter(|placement| !placement.stopping)?;
+    let offered = &state.nodes().get(&placement.node)?.info.as_ref()?.capabilities;
+    let directory = placement.constraints.needs.iter().find_map(|need| match need {
+        Need::Directory(path) if !offered.contains(need) => Some(path),
+        _ => None,
+    })?;
+    let host = state.name_of(placement.node);
+    Some(Problem::new(
+        ProblemCode::ShareUnavailable,
+        Subject::Instance(&id.to_string()),
+        format!("the shared directory {directory} of {id} is missing, unreadable or does not respond on {host}"),
+        format!("make it readable for the VM user on {host}, and run `blixard vm restart {id}` if it was replaced"),
+    ))
 }
 
 /// Returns a problem if an instance is running but disconnected from the network.
