@@ -32,6 +32,10 @@ impl AdoptionRecord {
     /// # Errors
     /// `Record`.
     pub fn write(&self, vm: &VmName) -> Result<(), AdoptError> {
+        // A failure of a repeated adoption must not remove the record of the first.
+        if self.read()?.as_ref() == Some(vm) {
+            return Ok(());
+        }
         let attempt = || {
             let directory = self.path.parent().expect("the record is in a directory");
             fs::create_dir_all(directory)?;
@@ -64,5 +68,27 @@ impl AdoptionRecord {
 
     fn error(&self, source: io::Error) -> AdoptError {
         AdoptError::Record { path: self.path.clone(), source }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use super::*;
+
+    #[test]
+    fn a_repeated_adoption_leaves_the_record_untouched_and_a_damaged_one_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let record = AdoptionRecord::of(&VolumeDir::new(dir.path()), &"Old_web".parse().unwrap());
+        let vm: VmName = "web".parse().unwrap();
+        assert_eq!(record.read().unwrap(), None);
+        record.write(&vm).unwrap();
+        File::open(&record.path).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        record.write(&vm).unwrap();
+        assert_eq!(fs::metadata(&record.path).unwrap().modified().unwrap(), UNIX_EPOCH);
+        assert_eq!(record.read().unwrap(), Some(vm));
+        fs::write(&record.path, "").unwrap();
+        assert!(matches!(record.read(), Err(AdoptError::Record { .. })));
     }
 }
