@@ -1,4 +1,4 @@
-# Entry point for configurations without flakes; see docs/existing-flake.md. microvm.nix is pinned to the version in
+# Entry point for configurations without flakes; see docs/tutorials/existing-flake.md. microvm.nix is pinned to the version in
 # flake.lock.
 let
   locked = (builtins.fromJSON (builtins.readFile ./flake.lock)).nodes.microvm.locked;

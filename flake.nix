@@ -101,7 +101,7 @@
           4. `git add .`, because a flake contains only files that Git tracks. Keep the cluster secret out of this directory.
           5. Copy the same secret to each host, and run `nixos-rebuild switch` for each.
 
-          Full instructions: `docs/getting-started.md` in Blixard's repository.
+          Full instructions: `docs/tutorials/getting-started.md` in Blixard's repository.
         '';
       };
 

@@ -21,7 +21,7 @@ pub struct Socket {
 /// The output format.
 #[derive(Args, Debug, Clone, Copy)]
 pub struct OutputFormat {
-    /// Print JSON (stable format; see docs/formats.md)
+    /// Print JSON (stable format; see docs/reference/formats.md)
     #[arg(long)]
     pub json: bool,
 }

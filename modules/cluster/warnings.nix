@@ -226,7 +226,7 @@ let
       Set the VM's option scratchVolumes = [ "${(lib.head local).image}" ], or failover = "manual" to keep the overlay's contents.
     '';
 
-  # Hypervisor limitations; see docs/hypervisors.md.
+  # Hypervisor limitations; see docs/reference/hypervisors.md.
   ofHypervisor =
     vm:
     let

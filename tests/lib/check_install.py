@@ -83,7 +83,7 @@ def extend_own_flake(page: str, clone: Path, flake: Path) -> None:
 
 def use_template(clone: Path, flake: Path, query: str) -> None:
     """Follows Getting started up to the deployment. The query is appended to the URL."""
-    page = "docs/getting-started.md"
+    page = "docs/tutorials/getting-started.md"
     locate, create, add_hardware = blocks(page, "sh")[:3]
     flake.mkdir()
     shell(f"{locate}BLIXARD_FLAKE+='{query}'\ncd {flake}\n{create}", clone)
@@ -142,7 +142,7 @@ def main(scratch: Path) -> None:
     flakes = scratch / "flakes"
     flakes.mkdir()
     extend_own_flake("README.md", clone, flakes / "quick-start")
-    extend_own_flake("docs/existing-flake.md", clone, flakes / "existing-flake")
+    extend_own_flake("docs/tutorials/existing-flake.md", clone, flakes / "existing-flake")
     use_template(clone, flakes / "getting-started", query="")
     use_template(clone, flakes / "getting-started-on-a-branch", query="&ref=main")
     for flake in sorted(flakes.iterdir()):

@@ -9,12 +9,12 @@
 let
   pages = [
     ../../README.md
-    ../../docs/backups.md
-    ../../docs/existing-flake.md
-    ../../docs/moving-in.md
-    ../../docs/networks.md
-    ../../docs/vms.md
-    ../../docs/volumes.md
+    ../../docs/how-to/back-up-volumes.md
+    ../../docs/tutorials/existing-flake.md
+    ../../docs/tutorials/migrate-existing-vms.md
+    ../../docs/how-to/connect-vms.md
+    ../../docs/how-to/run-vms.md
+    ../../docs/how-to/use-volumes.md
   ];
   blocks =
     page:

@@ -1,4 +1,4 @@
-# { lib, pkgs } → the text of docs/options.md: every option of services.blixard as the module declares it.
+# { lib, pkgs } → the text of docs/reference/options.md: every option of services.blixard as the module declares it.
 {
   lib,
   pkgs,

@@ -50,7 +50,7 @@ def shared_checksums(root: Path, rendered: Path, options: Path) -> str:
         name = path.relative_to(rendered)
         if path.is_file() and name != Path(SHARED) and name.parts[0] != "scenarios":
             files[f"tests/rendered/{name}"] = path
-    files["docs/options.md"] = options
+    files["docs/reference/options.md"] = options
     return "".join(f"{_sha256(path.read_bytes())}  {name}\n" for name, path in sorted(files.items()) if path.is_file())
 
 
@@ -58,7 +58,7 @@ def changed(root: Path) -> list[str]:
     """Returns the shared files and the scenarios that were changed, added or removed after the last render."""
     rendered = root / "tests/rendered"
     recorded = (rendered / SHARED).read_text() if (rendered / SHARED).is_file() else ""
-    current = shared_checksums(root, rendered, root / "docs/options.md")
+    current = shared_checksums(root, rendered, root / "docs/reference/options.md")
     found = sorted({line.split("  ", 1)[-1] for line in set(recorded.splitlines()) ^ set(current.splitlines())})
     nodes, outputs = nodes_files(root), {path.stem: path for path in rendered.glob("scenarios/*")}
     for name in sorted(nodes.keys() | outputs.keys()):

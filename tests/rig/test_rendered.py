@@ -11,6 +11,8 @@ from staleness import SHARED, changed, nodes_files, scenario_checksum, shared_ch
 def host(name: str, manifest: Table | None, **labels: str) -> Table:
     return {"config": {"node": {"name": name, "role": "auto", "labels": labels}}, "manifest": manifest, "units": {}}
 
+OPTIONS = "docs/reference/options.md"
+
 
 class Packing(unittest.TestCase):
     def test_equal_values_are_stored_once(self) -> None:
@@ -32,13 +34,13 @@ class Staleness(unittest.TestCase):
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory())).resolve()
         self.write("tests/scenarios/guest/one/nodes.nix", "[ ../../../lib/tick.nix ../../../../modules/guest.nix ]")
         self.write("tests/scenarios/guest/two/nodes.nix", "{ }")
-        for file in ("modules/guest.nix", "tests/lib/tick.nix", "tests/rendered/units/a.service", "docs/options.md"):
+        for file in ("modules/guest.nix", "tests/lib/tick.nix", "tests/rendered/units/a.service", OPTIONS):
             self.write(file, "original")
         for name, nodes in nodes_files(self.root).items():
             packed = pack({"a": host("a", None)})
             packed["sha256"] = scenario_checksum(self.root, nodes, packed)
             self.write(f"tests/rendered/scenarios/{name}.json", json_text(packed))
-        checksums = shared_checksums(self.root, self.root / "tests/rendered", self.root / "docs/options.md")
+        checksums = shared_checksums(self.root, self.root / "tests/rendered", self.root / OPTIONS)
         self.write(f"tests/rendered/{SHARED}", checksums)
         self.assertEqual(changed(self.root), [])
 
@@ -47,7 +49,7 @@ class Staleness(unittest.TestCase):
         (self.root / file).write_text(text)
 
     def test_a_changed_shared_file_affects_no_scenario(self) -> None:
-        files = ["docs/options.md", "modules/guest.nix", "modules/host/new.nix", "tests/rendered/units/a.service"]
+        files = [OPTIONS, "modules/guest.nix", "modules/host/new.nix", "tests/rendered/units/a.service"]
         for file in files:
             self.write(file, "changed")
         self.assertEqual(changed(self.root), files)

@@ -1,4 +1,4 @@
-//! The limits on all input. docs/limits.md lists them, and a test compares the two.
+//! The limits on all input. docs/reference/limits.md lists them, and a test compares the two.
 //!
 //! Limits are checked before a command enters the log, and never in `apply` or when stored data is decoded. They can
 //! therefore change without a feature level, and data that exceeds them still loads.
@@ -24,7 +24,7 @@ pub struct Limit {
     pub max: usize,
     /// What is counted, in the plural.
     pub unit: &'static str,
-    /// The input, as docs/limits.md names it.
+    /// The input, as docs/reference/limits.md names it.
     pub item: &'static str,
 }
 
@@ -32,7 +32,7 @@ macro_rules! limits {
     ($($name:ident = $max:expr, $unit:literal, $item:literal;)*) => {
         $(#[doc = concat!("Limits: ", $item, ".")]
         pub const $name: Limit = Limit { max: $max, unit: $unit, item: $item };)*
-        /// Every limit, in the order of docs/limits.md.
+        /// Every limit, in the order of docs/reference/limits.md.
         pub const ALL: &[Limit] = &[$($name),*];
     };
 }
@@ -118,7 +118,9 @@ impl Excess {
     pub fn reason(&self) -> String {
         let Limit { max, unit, .. } = self.limit;
         let found = self.found.map_or_else(|| "too large".to_owned(), |found| format!("{found} {unit}"));
-        format!("{found}, but the limit is {max} {unit}\nhint: reduce the input; docs/limits.md lists all limits")
+        format!(
+            "{found}, but the limit is {max} {unit}\nhint: reduce the input; docs/reference/limits.md lists all limits"
+        )
     }
 }
 

@@ -82,7 +82,7 @@ pub struct Manifest {
     pub networks: Networks,
 }
 
-/// One declared VM. Its fields are documented in docs/formats.md.
+/// One declared VM. Its fields are documented in docs/reference/formats.md.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct VmSpec {

@@ -40,7 +40,7 @@ pub struct StatusReply {
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Problem {
-    /// A stable code, such as host-unreachable. docs/failures.md lists them.
+    /// A stable code, such as host-unreachable. docs/reference/troubleshooting.md lists them.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,
     /// error or notice. Only errors make the cluster unhealthy.
@@ -673,7 +673,7 @@ pub struct Event {
     /// Unix time in milliseconds, by the leader's clock.
     #[prost(uint64, tag = "3")]
     pub at: u64,
-    /// One word; see docs/formats.md.
+    /// One word; see docs/reference/formats.md.
     #[prost(string, tag = "4")]
     pub kind: ::prost::alloc::string::String,
     /// The instance, such as web-0. Empty if the event is not about an instance.
@@ -1126,7 +1126,7 @@ pub struct SetAsideCopy {
     /// When a standby's copy was last current, or when a primary's volumes were set aside, as Unix time in milliseconds.
     #[prost(uint64, tag = "2")]
     pub at: u64,
-    /// Such as abandoned, former-standby or copies-differed. docs/volumes.md lists all.
+    /// Such as abandoned, former-standby or copies-differed. docs/how-to/use-volumes.md lists all.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
     /// Whether a power loss or a disk error may have cost the copy some of its last writes.

@@ -23,7 +23,7 @@ impl Severity {
 
 macro_rules! problem_codes {
     ($($variant:ident = $code:literal, $severity:ident;)*) => {
-        /// The kind of a problem. A released code is never renamed or reused. `docs/failures.md` explains each.
+        /// The kind of a problem. A released code is never renamed or reused. `docs/reference/troubleshooting.md` explains each.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum ProblemCode {
             $($variant,)*

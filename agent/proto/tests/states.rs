@@ -1,4 +1,4 @@
-//! Keeps the lists of states in `api.proto`, `docs/formats.md` and the web UI in step with the enums.
+//! Keeps the lists of states in `api.proto`, `docs/reference/formats.md` and the web UI in step with the enums.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -55,7 +55,7 @@ fn the_comments_in_api_proto_list_every_state() {
 
 #[test]
 fn the_json_reference_lists_every_state() {
-    let page = read("../../docs/formats.md");
+    let page = read("../../docs/reference/formats.md");
     for (field, expected) in [
         ("vms[].state", labels::<InstanceState>()),
         ("nodes[].role", labels::<MemberRole>()),

@@ -112,7 +112,7 @@ Examples:
     ///
     /// Stop the agent first. This host becomes the only server, using its local state. Changes that were not replicated
     /// to this host are lost. VMs on this host keep running. The command describes its effects and prompts for
-    /// confirmation. See docs/recovery.md for the full procedure.
+    /// confirmation. See docs/how-to/recover-a-cluster.md for the full procedure.
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard

@@ -26,7 +26,7 @@ pub struct TopArgs {
     /// Print one sample and exit; implied if standard output is not a terminal
     #[arg(long)]
     once: bool,
-    /// Print one sample as JSON, in the stable format described in docs/formats.md
+    /// Print one sample as JSON, in the stable format described in docs/reference/formats.md
     #[arg(long)]
     json: bool,
     #[command(flatten)]

@@ -226,7 +226,7 @@ Examples:
     },
 }
 
-/// The fields of a VM in a manifest; see docs/formats.md.
+/// The fields of a VM in a manifest; see docs/reference/formats.md.
 #[derive(Args, Debug)]
 #[command(override_usage = "blixard vm create <NAME> --runner <PATH>... --vcpus <N> --memory <SIZE> [OPTIONS]")]
 pub struct CreateArgs {

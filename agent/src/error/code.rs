@@ -9,7 +9,7 @@ use crate::commands::fit::FitError;
 
 macro_rules! error_codes {
     ($($variant:ident = $code:literal,)*) => {
-        /// The kind of a CLI error. A released code is never renamed or reused. `docs/formats.md` explains each.
+        /// The kind of a CLI error. A released code is never renamed or reused. `docs/reference/formats.md` explains each.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum ErrorCode {
             $($variant,)*
@@ -155,7 +155,8 @@ mod tests {
 
     #[test]
     fn the_docs_list_exactly_the_error_codes() {
-        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/formats.md")).unwrap();
+        let page =
+            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/formats.md")).unwrap();
         let (_, table) = page.split_once("| error code | meaning |\n| --- | --- |\n").unwrap();
         let rows = table.lines().map_while(|line| line.strip_prefix("| `")?.split('`').next());
         assert_eq!(rows.collect::<Vec<_>>(), ErrorCode::ALL.iter().map(|code| code.as_str()).collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! Generates and checks the CLI reference: everything below the marker in `docs/command-line.md`.
+//! Generates and checks the CLI reference: everything below the marker in `docs/reference/command-line.md`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ const COMMON_OPTION_THRESHOLD: usize = 10;
 
 #[test]
 fn the_cli_reference_is_up_to_date() {
-    let path: PathBuf = [env!("CARGO_MANIFEST_DIR"), "../docs/command-line.md"].iter().collect();
+    let path: PathBuf = [env!("CARGO_MANIFEST_DIR"), "../docs/reference/command-line.md"].iter().collect();
     let page = std::fs::read_to_string(&path).expect("the page exists");
     let (head, written) = page.split_once(MARKER).expect("the page contains the marker");
     let generated = reference();
@@ -23,7 +23,7 @@ fn the_cli_reference_is_up_to_date() {
         return;
     }
     let differs = generated.lines().zip(written.lines()).find(|(generated, written)| generated != written);
-    let text = "docs/command-line.md is out of date: regenerate it with `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`";
+    let text = "docs/reference/command-line.md is out of date: regenerate it with `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`";
     assert!(generated == written, "{text}\n{differs:#?}");
 }
 
@@ -106,8 +106,8 @@ fn paragraphs(command: &Command) -> String {
 
 /// Converts the paths of other docs pages in help text to Markdown links.
 fn linked(text: &str) -> String {
-    let link = |text: String, page| text.replace(&format!("docs/{page}.md"), &format!("[{page}]({page}.md)"));
-    ["formats", "recovery"].into_iter().fold(text.to_owned(), link)
+    text.replace("docs/reference/formats.md", "[Formats](formats.md)")
+        .replace("docs/how-to/recover-a-cluster.md", "[Recover a cluster](../how-to/recover-a-cluster.md)")
 }
 
 /// Returns the long form of an option, such as `--follow`, or the value name of a positional argument.

@@ -5,10 +5,10 @@ use serde_json::Value;
 use super::source::{Source, numbered};
 
 const SUMMARY: &str = "docs/SUMMARY.md";
-const FORMATS: &str = "docs/formats.md";
-const FAILURES: &str = "docs/failures.md";
+const FORMATS: &str = "docs/reference/formats.md";
+const FAILURES: &str = "docs/reference/troubleshooting.md";
 
-/// Lists of the fields that a format has, and the section of `docs/formats.md` about it; in the first, each line begins with the
+/// Lists of the fields that a format has, and the section of `docs/reference/formats.md` about it; in the first, each line begins with the
 /// command that prints the field. A file is identified by the end of its path.
 const FIELDS: &[(&str, &str)] =
     &[("released/json.txt", ""), ("released/config.txt", "config.toml"), ("released/manifest.txt", "manifest.json")];
@@ -54,7 +54,7 @@ pub fn unlisted_pages(sources: &[Source]) -> Vec<String> {
     unlisted.map(|page| page.at(1, format_args!("{SUMMARY} doesn't list this page"))).collect()
 }
 
-/// A field of a format that no table in its section of `docs/formats.md` explains.
+/// A field of a format that no table in its section of `docs/reference/formats.md` explains.
 pub fn unexplained_fields(sources: &[Source]) -> Vec<String> {
     let Some(page) = sources.iter().find(|source| source.path == FORMATS) else { return missing(FORMATS) };
     let mut lists = FIELDS.iter().chain([&STATUS]);
@@ -83,7 +83,7 @@ pub fn unexplained_fields(sources: &[Source]) -> Vec<String> {
     found.into_iter().map(|(section, field)| format!("{FORMATS}: {section}: {field} isn't explained")).collect()
 }
 
-/// A message in the tables of `docs/failures.md` that no program says any more.
+/// A message in the tables of `docs/reference/troubleshooting.md` that no program says any more.
 pub fn unsaid_messages(sources: &[Source]) -> Vec<String> {
     let has_messages = |page: &&Source| page.text.lines().flat_map(first_cell).next().is_some();
     let Some(page) = sources.iter().find(|source| source.path == FAILURES).filter(has_messages) else {

@@ -36,7 +36,7 @@ pub struct ClusterSettings {
     pub scheduling: SchedulingPolicy,
 }
 
-/// The `cluster.scheduling` field of a manifest. Its fields are documented in docs/formats.md.
+/// The `cluster.scheduling` field of a manifest. Its fields are documented in docs/reference/formats.md.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct SchedulingPolicy {

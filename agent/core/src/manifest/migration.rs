@@ -26,7 +26,7 @@ impl LiveMode {
     }
 }
 
-/// The `migration` field of a VM. Its fields are documented in docs/formats.md.
+/// The `migration` field of a VM. Its fields are documented in docs/reference/formats.md.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct MigrationPolicy {

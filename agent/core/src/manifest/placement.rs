@@ -17,7 +17,7 @@ const MAX_AFFINITY_DEPTH: usize = 8;
 /// Maximum number of VMs that an error lists for a cycle.
 const MAX_LISTED_VMS: usize = 10;
 
-/// The `placement` field of a VM. Its fields are documented in docs/formats.md.
+/// The `placement` field of a VM. Its fields are documented in docs/reference/formats.md.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct PlacementRules {

@@ -10,7 +10,7 @@ use crate::types::Hypervisor;
 
 const DEFAULT_STANDBY_TIMEOUT_SECONDS: u16 = 300;
 
-/// The `volumes` field of a VM. Its fields are documented in docs/formats.md.
+/// The `volumes` field of a VM. Its fields are documented in docs/reference/formats.md.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct VolumePolicy {

@@ -7,7 +7,7 @@ mod refusals;
 
 use blixard_core::limits::{ALL, Limit};
 
-/// Formats a limit as docs/limits.md does.
+/// Formats a limit as docs/reference/limits.md does.
 fn documented(Limit { max, unit, .. }: Limit) -> String {
     match (unit, max) {
         ("bytes", _) if max % (1 << 20) == 0 => format!("{} MiB", max >> 20),
@@ -19,7 +19,7 @@ fn documented(Limit { max, unit, .. }: Limit) -> String {
 
 #[test]
 fn the_documented_limits_equal_the_constants() {
-    let rows = include_str!("../../../../docs/limits.md").lines().filter(|line| line.starts_with("| "));
+    let rows = include_str!("../../../../docs/reference/limits.md").lines().filter(|line| line.starts_with("| "));
     let rows: Vec<_> = rows.filter(|row| !["| item | limit |", "| --- | --- |"].contains(row)).collect();
     let expected: Vec<_> = ALL.iter().map(|limit| format!("| {} | {} |", limit.item, documented(*limit))).collect();
     assert_eq!(rows, expected);

@@ -18,7 +18,7 @@ fn the_docs_list_every_metric_and_rules_and_dashboard_use_no_other() {
         let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
         words.filter(|word| word.starts_with("blixard_")).map(str::to_owned).collect()
     };
-    assert_eq!(named_in("docs/monitoring.md"), names);
+    assert_eq!(named_in("docs/reference/metrics.md"), names);
     for path in ["modules/monitoring/alerts.yml", "modules/monitoring/dashboard.json"] {
         assert_eq!(named_in(path).difference(&names).next(), None, "{path}");
     }

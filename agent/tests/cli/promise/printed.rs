@@ -44,7 +44,7 @@ const JSON: &[(&str, &[&str])] = &[
     ("vm stop", &["web"]),
     ("vm volumes", &[]),
 ];
-/// The commands in `json.txt`: the tidy test checks that docs/formats.md has a row for each of their fields.
+/// The commands in `json.txt`: the tidy test checks that docs/reference/formats.md has a row for each of their fields.
 const BY_FIELD: [&str; 4] = ["events", "status", "task ls", "vm show"];
 /// Commands that print JSON only if the agent's response is not empty.
 const JSON_IF_NONEMPTY: &[(&str, &[&str])] = &[("cluster authority", &[]), ("top", &[])];

@@ -1,4 +1,4 @@
-# The hosts and VMs of the template in hosts/, filled in as docs/getting-started.md does it.
+# The hosts and VMs of the template in hosts/, filled in as docs/tutorials/getting-started.md does it.
 { cluster }:
 let
   site = import ./site.nix;

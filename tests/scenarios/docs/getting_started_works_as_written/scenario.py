@@ -1,4 +1,4 @@
-"""Runs the commands of docs/getting-started.md verbatim, on a workstation and three hosts, and checks their output.
+"""Runs the commands of docs/tutorials/getting-started.md verbatim, on a workstation and three hosts, and checks their output.
 
 `nixos-rebuild` is a stand-in: it installs on a host the files that the module rendered from the template.
 tests/lib/check_install.py follows the first steps with the real Nix and Git.
@@ -14,7 +14,7 @@ from install import TESTS
 HERE = TESTS / "scenarios/docs/getting_started_works_as_written"
 TEMPLATE = TESTS.parent / "hosts"
 # The rig's subnet differs from the one in the docs.
-PAGE = (TESTS.parent / "docs/getting-started.md").read_text().replace("10.0.0.", "192.168.1.")
+PAGE = (TESTS.parent / "docs/tutorials/getting-started.md").read_text().replace("10.0.0.", "192.168.1.")
 
 # Files that a switch to the flake's system installs, relative to a host's root.
 BROUGHT = ["etc/blixard", "etc/systemd/system/blixard*", "etc/systemd/system/*.wants/blixard*", "usr/local/bin/blixard*"]

@@ -16,7 +16,7 @@ REPOSITORY = TESTS.parent
 HERE = TESTS / "scenarios/docs/the_docs_examples_run"
 HOME = "/root/examples"
 SECRET = "/var/lib/secrets/blixard"  # as in the template
-OWN_SCENARIO = "docs/getting-started.md"  # getting_started_works_as_written
+OWN_SCENARIO = "docs/tutorials/getting-started.md"  # getting_started_works_as_written
 # A command → what this cluster lacks for it, and the test that runs the command instead.
 COVERED_ELSEWHERE = {
     "api.blixard.invalid": ("a gRPC client", "tests/scenarios/security/a_stock_grpc_client_calls_the_api/scenario.py"),
@@ -60,7 +60,7 @@ class Block(NamedTuple):
 def find_blocks():
     """Returns the shell blocks that have a `blixard` command, each text once. A usage line is no example."""
     blocks = {}
-    for page in [REPOSITORY / "README.md", *sorted(REPOSITORY.glob("docs/*.md"))]:
+    for page in [REPOSITORY / "README.md", *sorted(REPOSITORY.glob("docs/*/*.md"))]:
         name, content = str(page.relative_to(REPOSITORY)), page.read_text()
         for found in re.finditer(r"^ *```(\w*)\n(.*?)^ *```$", content, re.MULTILINE | re.DOTALL):
             text, line = textwrap.dedent(found[2]), content.count("\n", 0, found.start(2)) + 1

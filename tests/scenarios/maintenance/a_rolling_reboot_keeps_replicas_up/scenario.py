@@ -1,4 +1,4 @@
-"""Three hosts are rebooted in turn, as docs/updating-hosts.md says, while a client sees all replicas but one answer all the time."""
+"""Three hosts are rebooted in turn, as docs/how-to/update-hosts.md says, while a client sees all replicas but one answer all the time."""
 
 hosts = [alpha, beta, gamma]
 instances = ["web-0", "web-1", "web-2"]
