@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, ProposeError, now};
-use blixard_core::command::{Command, InstancePhase, TraceParent, VmReport, VolumeDirectory};
+use blixard_core::command::{Command, InstancePhase, TraceParent, VmReport};
 use blixard_core::reconcile::{self, UnitChange};
 use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
 use blixard_core::types::{Hash, InstanceId, NodeId};
 use blixard_core::unit::{CrashLoop, Observed, UnitPhase};
 use blixard_host::health::HealthChecks;
-use blixard_host::systemd::{Units, UnitsError};
+use blixard_host::systemd::Units;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -35,6 +35,7 @@ mod start_timeout;
 pub mod suspension;
 #[cfg(feature = "next-level")]
 pub mod upgrade_probe;
+mod volume_scan;
 
 use attempts::{Attempt, Attempts, Outcome};
 use cleanup::{Cleanup, HasDeparted};
@@ -44,8 +45,7 @@ use liveness::LivenessRestarts;
 use relay::RelayLink;
 use start_order::StartOrder;
 use start_timeout::StartTimers;
-
-use crate::disk_task::DiskTask;
+use volume_scan::VolumeScanner;
 
 /// Interval between full resyncs. It is long because notifications are reliable and observing hundreds of VMs is slow.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
@@ -54,10 +54,6 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 const TRANSITION_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Resync interval while a crash loop is reported, because nothing notifies of its end.
 const CRASH_LOOP_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum interval between scans of the volume directories.
-const VOLUME_SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the reconciler waits for a scan, after which it continues with the previous one.
-const VOLUME_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed operation.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -118,14 +114,12 @@ pub async fn run<U: Units>(
         changes: handle.assignments(),
         unit_changes: units.changes(),
         cleanup: Cleanup::new(Arc::clone(&units), has_departed),
+        volumes: VolumeScanner::new(Arc::clone(&units)),
         order,
         lease: held,
         handle,
         units,
         attempts: Attempts::default(),
-        volumes: None,
-        next_volume_scan: Instant::now(),
-        volume_scan: DiskTask::new(VOLUME_SCAN_TIMEOUT),
         storage_ids: None,
         health_changes: checks.changes(),
         checks,
@@ -193,14 +187,6 @@ fn spawn_attempts<U: Units>(
     }
 }
 
-/// Returns once volume directories have been added or removed, for example by an operator.
-async fn volume_directories_changed<U: Units>(units: &U) {
-    let before = units.directories_changed_at();
-    while units.directories_changed_at() == before {
-        tokio::time::sleep(VOLUME_SCAN_INTERVAL).await;
-    }
-}
-
 /// Returns when to observe a crash loop again.
 fn crash_loop_resync(crash_loop: &CrashLoop) -> Option<Duration> {
     match crash_loop.backoff_seconds {
@@ -221,11 +207,7 @@ struct Reconciler<U> {
     attempts: Attempts,
     order: StartOrder,
     cleanup: Cleanup<U>,
-    /// The volume directories from the last successful scan; `None` before the first.
-    volumes: Option<Vec<VolumeDirectory>>,
-    /// The time of the next volume scan.
-    next_volume_scan: Instant,
-    volume_scan: DiskTask<Result<Vec<VolumeDirectory>, UnitsError>>,
+    volumes: VolumeScanner<U>,
     /// The identities of the shared storage, as the launcher knows them.
     storage_ids: Option<BTreeMap<String, Hash>>,
     /// The health checks of the guests that declare them.
@@ -250,7 +232,7 @@ impl<U: Units> Reconciler<U> {
             self.unit_changes.mark_unchanged();
             let armed = self.lease.borrow_and_update().epoch;
             let began = Instant::now();
-            let has_scanned = self.scan_volumes().await;
+            let has_scanned = self.volumes.scan_if_due().await;
             let again = match self.units.observe().await.map(|observed| Observed { armed, ..observed }) {
                 Ok(mut observed) => {
                     self.health_changes.mark_unchanged();
@@ -297,9 +279,9 @@ impl<U: Units> Reconciler<U> {
             let wake =
                 self.attempts.next_retry().into_iter().chain(self.order.next_deadline(began)).fold(resync, Ord::min);
             // Rescan after any event, because a VM that has just started creates its volumes.
-            let is_requested = self.next_volume_scan <= Instant::now();
+            let is_requested = self.volumes.next_scan() <= Instant::now();
             is_scan_due = (is_scan_due && !has_scanned) || is_requested || had_event || self.awaits_new_volumes();
-            let wake = if is_scan_due { wake.min(self.next_volume_scan) } else { wake };
+            let wake = if is_scan_due { wake.min(self.volumes.next_scan()) } else { wake };
             had_event = true;
             tokio::select! {
                 Some(tried) = changing.join_next() => self.attempts.record(tried.expect("changes do not panic")),
@@ -309,7 +291,7 @@ impl<U: Units> Reconciler<U> {
                 changed = self.unit_changes.changed() => if changed.is_err() { return },
                 changed = self.lease.changed() => if changed.is_err() { return },
                 Ok(()) = self.health_changes.changed() => {}
-                () = volume_directories_changed(self.units.as_ref()) => self.next_volume_scan = Instant::now(),
+                () = self.volumes.outdated() => self.volumes.request(),
                 () = tokio::time::sleep_until(wake.into()) => had_event = false,
             }
         }
@@ -335,24 +317,6 @@ impl<U: Units> Reconciler<U> {
     fn awaits_new_volumes(&self) -> bool {
         let awaits = |state: &State| reconcile::awaits_new_volumes(self.handle.node(), state, now());
         self.handle.read(|state, _| awaits(state)).unwrap_or(false)
-    }
-
-    /// Returns whether a scan was due.
-    async fn scan_volumes(&mut self) -> bool {
-        let now = Instant::now();
-        if now < self.next_volume_scan {
-            return false;
-        }
-        self.next_volume_scan = now + VOLUME_SCAN_INTERVAL;
-        let units = Arc::clone(&self.units);
-        match self.volume_scan.run(|| tokio::spawn(async move { units.directories().await })).await {
-            Some(Ok(found)) => self.volumes = Some(found),
-            Some(Err(error)) => {
-                tracing::warn!(error = blixard_sys::error_chain(&error), "cannot list this host's volumes");
-            }
-            None => tracing::warn!("cannot list this host's volumes, because their disk does not respond"),
-        }
-        true
     }
 
     /// Tells the launcher which shared storage the cluster expects. Returns whether it knows that.
@@ -409,7 +373,7 @@ impl<U: Units> Reconciler<U> {
     ) {
         let node = self.handle.node();
         let known = self.attempts.known();
-        let volumes = self.volumes.as_deref();
+        let volumes = self.volumes.directories();
         let read = self.handle.read(|state, _| {
             self.forced_stops.remove_completed(node, state);
             let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
@@ -426,7 +390,7 @@ impl<U: Units> Reconciler<U> {
             self.reboot();
         }
         if actions.iter().any(|action| matches!(action.change, UnitChange::SetAside(..))) {
-            self.next_volume_scan = Instant::now();
+            self.volumes.request();
         }
         if self.relay.write_orders().is_err() {
             // Without current orders, the launcher cannot know that a copy is in sync. The link logs the error.
@@ -460,7 +424,7 @@ impl<U: Units> Reconciler<U> {
             Some(Command::Report { node, vms, tasks })
         } else if matches!(other, Some(Command::ReportVolumes { .. })) && !has_scanned {
             // An earlier scan may lack volumes that the cluster has marked since, and the report would remove the mark.
-            self.next_volume_scan = Instant::now();
+            self.volumes.request();
             None
         } else {
             other

@@ -1,6 +1,7 @@
 //! In-memory units that record the requested changes and simulate what runs on a host.
 
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::SystemTime;
 
 use blixard_core::command::VolumeDirectory;
 use blixard_core::reconcile::UnitChange;
@@ -41,6 +42,8 @@ pub struct FakeUnitsState {
     pub power_off_calls: usize,
     /// The volume directories that the host reports.
     pub directories: Vec<VolumeDirectory>,
+    /// When a volume directory was last added or removed.
+    pub directories_changed_at: Option<SystemTime>,
     /// The ids of the volume jobs whose units were started. They stay queued until a test runs them.
     pub volume_jobs: Vec<String>,
 }
@@ -164,6 +167,10 @@ impl Units for FakeUnits {
 
     async fn directories(&self) -> Result<Vec<VolumeDirectory>, UnitsError> {
         Ok(self.state().directories.clone())
+    }
+
+    fn directories_changed_at(&self) -> Option<SystemTime> {
+        self.state().directories_changed_at
     }
 
     async fn start_volume_job(&self, id: &str, _: Option<TargetKind>) -> Result<(), UnitsError> {

@@ -1,0 +1,95 @@
+//! Keeps the reconciler's list of this host's volume directories current, without scanning the disk on every pass.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use blixard_core::command::VolumeDirectory;
+use blixard_host::systemd::{Units, UnitsError};
+
+use crate::disk_task::DiskTask;
+
+/// Minimum interval between scans, unless one is requested.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the reconciler waits for a scan, after which it continues with the previous one.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct VolumeScanner<U> {
+    units: Arc<U>,
+    /// The result of the last successful scan; `None` before the first.
+    directories: Option<Vec<VolumeDirectory>>,
+    /// When the directories had last changed as the last scan began.
+    scanned_change: Option<SystemTime>,
+    next_scan: Instant,
+    task: DiskTask<Result<Vec<VolumeDirectory>, UnitsError>>,
+}
+
+impl<U: Units> VolumeScanner<U> {
+    pub fn new(units: Arc<U>) -> Self {
+        Self {
+            units,
+            directories: None,
+            scanned_change: None,
+            next_scan: Instant::now(),
+            task: DiskTask::new(SCAN_TIMEOUT),
+        }
+    }
+
+    pub fn directories(&self) -> Option<&[VolumeDirectory]> {
+        self.directories.as_deref()
+    }
+
+    pub const fn next_scan(&self) -> Instant {
+        self.next_scan
+    }
+
+    /// Makes the next scan due at once.
+    pub fn request(&mut self) {
+        self.next_scan = Instant::now();
+    }
+
+    /// Scans if that is due, and returns whether it was.
+    pub async fn scan_if_due(&mut self) -> bool {
+        let now = Instant::now();
+        if now < self.next_scan {
+            return false;
+        }
+        self.next_scan = now + SCAN_INTERVAL;
+        // Read before the scan, which may miss a directory that is added while it runs.
+        self.scanned_change = self.units.directories_changed_at();
+        let units = Arc::clone(&self.units);
+        match self.task.run(|| tokio::spawn(async move { units.directories().await })).await {
+            Some(Ok(found)) => self.directories = Some(found),
+            Some(Err(error)) => {
+                tracing::warn!(error = blixard_sys::error_chain(&error), "cannot list this host's volumes");
+            }
+            None => tracing::warn!("cannot list this host's volumes, because their disk does not respond"),
+        }
+        true
+    }
+
+    /// Returns once a directory has been added or removed since the last scan began, for example by an operator.
+    pub async fn outdated(&self) {
+        loop {
+            tokio::time::sleep(SCAN_INTERVAL).await;
+            if self.units.directories_changed_at() != self.scanned_change {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_testkit::fake_units::FakeUnits;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_change_between_a_scan_and_the_wait_is_noticed() {
+        let units = FakeUnits::default();
+        let mut scanner = VolumeScanner::new(Arc::new(units.clone()));
+        assert!(scanner.scan_if_due().await);
+        units.state().directories_changed_at = Some(SystemTime::now());
+        tokio::time::timeout(Duration::from_secs(60), scanner.outdated()).await.expect("the change is noticed");
+    }
+}
