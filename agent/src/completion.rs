@@ -83,7 +83,8 @@ fn look_up(request: &Request) -> Option<String> {
 /// Undoes bash's splitting of words at `=`, `:` and `@`.
 fn rejoin(words: &[String]) -> Vec<String> {
     let is_separator = |word: &str| !word.is_empty() && word.chars().all(|character| "=:@".contains(character));
-    let (mut joined, mut follows_separator) = (Vec::<String>::new(), false);
+    let mut joined = Vec::<String>::new();
+    let mut follows_separator = false;
     for word in words {
         match joined.last_mut() {
             Some(last) if follows_separator || is_separator(word) => last.push_str(word),
@@ -97,8 +98,11 @@ fn rejoin(words: &[String]) -> Vec<String> {
 /// Finds the argument to which the last word belongs. clap's parser cannot, because the command line is incomplete.
 fn parse(root: &Command, words: &[String]) -> Option<Request> {
     let (current, before) = words.split_last()?;
-    let (mut command, mut path, mut position) = (root, Vec::new(), 0);
-    let (mut socket, mut global_options) = (PathBuf::from(SOCKET), Vec::new());
+    let mut command = root;
+    let mut path = Vec::new();
+    let mut position = 0;
+    let mut socket = PathBuf::from(SOCKET);
+    let mut global_options = Vec::new();
     // The option whose value is the current word.
     let mut open_option = None;
     let mut before = before.iter();

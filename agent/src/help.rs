@@ -22,7 +22,8 @@ const GROUPS: [(&str, &[&str]); 5] = [
 
 /// Adds the grouped overview to the root command. clap cannot group commands, so this uses a custom template.
 pub fn with_overview(command: Command) -> Command {
-    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let header = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let mut help = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (purpose, names) in GROUPS {
         let _ = writeln!(help, "\n{header}{purpose}:{header:#}");

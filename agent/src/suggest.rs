@@ -174,7 +174,9 @@ mod tests {
     /// Returns `word` with each single deletion, duplication, substitution and transposition.
     fn typos(word: &str) -> Vec<String> {
         let typos = (0..word.len()).flat_map(|at| {
-            let (head, letter, tail) = (&word[..at], &word[at..=at], &word[at + 1..]);
+            let head = &word[..at];
+            let letter = &word[at..=at];
+            let tail = &word[at + 1..];
             let (next, rest) = tail.split_at(tail.len().min(1));
             [[head, "", "", tail], [head, letter, letter, tail], [head, "r", "", tail], [head, next, letter, rest]]
         });

@@ -25,7 +25,8 @@ pub async fn run(name: &str, command: impl AsyncFnOnce(Option<TraceParent>) -> C
 
 fn start() -> Result<(), String> {
     let Some(endpoint) = std::env::var(VARIABLE).ok().filter(|endpoint| !endpoint.is_empty()) else { return Ok(()) };
-    let (collector, system) = (Collector::try_from(endpoint)?, rustix::system::uname());
+    let collector = Collector::try_from(endpoint)?;
+    let system = rustix::system::uname();
     traces::start(collector.as_str(), "blixard", &system.nodename().to_string_lossy())
         .map_err(|error| error_chain(&error))
 }

@@ -128,7 +128,8 @@ pub async fn run_recorded(
 /// Converts the progress of an operation for the API.
 pub fn progress_of(report: ProgressReport) -> proto::VolumeJobProgress {
     let ProgressReport { step, done_bytes, total_bytes, bytes_per_second, seconds_left, detail } = report;
-    let (step, seconds_left) = (step.as_str().to_owned(), seconds_left.unwrap_or_default());
+    let step = step.as_str().to_owned();
+    let seconds_left = seconds_left.unwrap_or_default();
     proto::VolumeJobProgress { step, done_bytes, total_bytes, bytes_per_second, seconds_left, detail }
 }
 

@@ -53,7 +53,8 @@ impl Cluster for Blixard {
     /// Finds the leader by trying a write, because a status would list all VMs, of which there may be many.
     async fn leader(&self) -> usize {
         let mut clients: Vec<_> = (0..self.members.len()).map(|member| self.client(member)).collect();
-        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let started = Instant::now();
+        let mut polls = tokio::time::interval(POLL);
         loop {
             polls.tick().await;
             let mut refusals = Vec::new();
@@ -73,7 +74,8 @@ impl Cluster for Blixard {
     }
 
     fn clients(&self, member: usize, clients: usize, connections: usize) -> Vec<Client> {
-        let (member, tls) = (&self.members[member], credentials(&self.identity));
+        let member = &self.members[member];
+        let tls = credentials(&self.identity);
         let channels: Vec<_> = (0..connections).map(|_| connect(member.address, tls.clone())).collect();
         let client = |number: usize| Client {
             channel: channels[number % connections].clone(),

@@ -133,7 +133,8 @@ impl Part for Growth {
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
-        let (mut samples, (few, many)) = (Samples::default(), self.numbers());
+        let mut samples = Samples::default();
+        let (few, many) = self.numbers();
         for (what, vms, marks) in [(Self::FEW, 0..few, MARKS), (Self::MANY, few..many, 2 * MARKS)] {
             cluster.fill(vms).await;
             for took in restarts(cluster, self.kills, marks).await {

@@ -75,7 +75,8 @@ pub trait Cluster: Sized {
 
     /// Waits until `member` has the VM with this key locally.
     async fn wait_for_key(&self, member: usize, key: u32) {
-        let (started, mut client) = (Instant::now(), self.client(member));
+        let started = Instant::now();
+        let mut client = self.client(member);
         loop {
             let seen = tokio::time::timeout(REQUEST_TIMEOUT, client.read(key)).await;
             if matches!(seen, Ok(Ok(true))) {

@@ -45,7 +45,8 @@ impl Part for Elections {
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
         let mut clients = RetryingClients::start(cluster, WRITE_TIMEOUT);
-        let (before, hogs) = (cluster.term().await, Hogs::start());
+        let before = cluster.term().await;
+        let hogs = Hogs::start();
         clients.count();
         pause(self.duration).await;
         let writes = clients.count();

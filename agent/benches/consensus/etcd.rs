@@ -58,10 +58,12 @@ impl Etcd {
 
     /// Waits until a majority responds and agrees on a leader among them. Returns the leader and their statuses.
     async fn agreed(&self) -> (usize, Vec<StatusResponse>) {
-        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let started = Instant::now();
+        let mut polls = tokio::time::interval(POLL);
         loop {
             polls.tick().await;
-            let (mut statuses, mut leader) = (Vec::new(), None);
+            let mut statuses = Vec::new();
+            let mut leader = None;
             for member in 0..self.hosts.len() {
                 let Ok(status) = self.status(member).await else { continue };
                 if status.header.as_ref().is_some_and(|header| header.member == status.leader) {
@@ -86,7 +88,8 @@ impl Cluster for Etcd {
         let tls = Arc::new(Credentials::write(dir, hosts[0].client.ip()).client());
         let mut cluster = Self { dir: dir.to_owned(), setup, hosts, tls };
         (0..FIRST).for_each(|member| cluster.start_member(member));
-        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let started = Instant::now();
+        let mut polls = tokio::time::interval(POLL);
         while cluster.agreed().await.1.len() < FIRST {
             assert!(started.elapsed() < MAX_WAIT, "an etcd member did not start");
             polls.tick().await;
@@ -139,7 +142,8 @@ impl Cluster for Etcd {
         let host = &self.hosts[number];
         let leader = self.client(self.leader().await);
         let request = MemberAddRequest { peers: vec![format!("https://{}", host.peer)] };
-        let (requested, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let requested = Instant::now();
+        let mut polls = tokio::time::interval(POLL);
         let add = || call::<_, MemberAddResponse>(&leader.channel, "/etcdserverpb.Cluster/MemberAdd", request.clone());
         // etcd refuses until the members have been connected for a while.
         while let Err(refusal) = add().await {

@@ -48,7 +48,8 @@ impl Part for Kills {
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
-        let (mut samples, mut clients) = (Samples::default(), RetryingClients::start(cluster, REQUEST_TIMEOUT));
+        let mut samples = Samples::default();
+        let mut clients = RetryingClients::start(cluster, REQUEST_TIMEOUT);
         for kill in (0..).take(self.kills) {
             pause(SETTLE).await;
             let leader = cluster.leader().await;
@@ -79,7 +80,8 @@ impl Part for Stops {
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
-        let (mut samples, mut clients) = (Samples::default(), RetryingClients::start(cluster, REQUEST_TIMEOUT));
+        let mut samples = Samples::default();
+        let mut clients = RetryingClients::start(cluster, REQUEST_TIMEOUT);
         for stop in (0..).take(self.stops) {
             pause(SETTLE).await;
             let leader = cluster.leader().await;
@@ -113,7 +115,8 @@ impl Part for Crashes {
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
         cluster.fill(0..self.vms).await;
-        let (mut samples, mut clients) = (Samples::default(), RetryingClients::start(cluster, REQUEST_TIMEOUT));
+        let mut samples = Samples::default();
+        let mut clients = RetryingClients::start(cluster, REQUEST_TIMEOUT);
         for _ in 0..self.kills {
             clients.first_after(Instant::now()).await;
             pause(SETTLE).await;

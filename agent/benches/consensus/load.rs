@@ -60,9 +60,11 @@ pub struct Load {
 
 impl Load {
     pub fn start<C: Client>(clients: Vec<C>) -> Self {
-        let (next, stop) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicBool::new(false)));
+        let next = Arc::new(AtomicU32::new(0));
+        let stop = Arc::new(AtomicBool::new(false));
         let clients = clients.into_iter().map(|mut client| {
-            let (next, stop) = (next.clone(), stop.clone());
+            let next = next.clone();
+            let stop = stop.clone();
             async move {
                 let mut completed = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
@@ -95,9 +97,11 @@ pub async fn run<C: Client>(clients: Vec<C>, duration: Duration) -> (Sample, usi
 
 /// Writes each key once, stopping at the first failure. All keys below the returned one are written.
 pub async fn fill<C: Client>(clients: Vec<C>, keys: Range<u32>) -> u32 {
-    let (next, unwritten) = (Arc::new(AtomicU32::new(keys.start)), Arc::new(AtomicU32::new(keys.end)));
+    let next = Arc::new(AtomicU32::new(keys.start));
+    let unwritten = Arc::new(AtomicU32::new(keys.end));
     let clients = clients.into_iter().map(|mut client| {
-        let (next, unwritten) = (next.clone(), unwritten.clone());
+        let next = next.clone();
+        let unwritten = unwritten.clone();
         async move {
             loop {
                 let key = next.fetch_add(1, Ordering::Relaxed);
@@ -140,7 +144,8 @@ impl RetryingClients {
     pub fn start<C: Cluster>(cluster: &mut C, timeout: Duration) -> Self {
         let (sender, completions) = mpsc::unbounded_channel();
         let clients = (0..cluster.processes().count()).zip(0..).map(|(member, key)| {
-            let (sender, mut client) = (sender.clone(), cluster.client(member));
+            let sender = sender.clone();
+            let mut client = cluster.client(member);
             async move {
                 loop {
                     let started = Instant::now();
@@ -166,10 +171,13 @@ impl RetryingClients {
 
     /// Returns the longest time without a completed write, from `event` until `longer` from now.
     pub async fn longest_gap(&mut self, event: Instant, longer: Duration) -> Duration {
-        let (end, mut last, mut longest) = (Instant::now() + longer, event, Duration::ZERO);
+        let end = Instant::now() + longer;
+        let mut last = event;
+        let mut longest = Duration::ZERO;
         while last < end {
             let Completion { at, .. } = self.next().await;
-            (longest, last) = (longest.max(at.saturating_duration_since(last)), last.max(at));
+            longest = longest.max(at.saturating_duration_since(last));
+            last = last.max(at);
         }
         longest
     }

@@ -57,7 +57,8 @@ impl SlowSync {
     fn supervise(self) {
         let listener = Arc::new(receive(&self.socket));
         for _ in 0..THREADS {
-            let (listener, delay) = (listener.clone(), self.delay);
+            let listener = listener.clone();
+            let delay = self.delay;
             std::thread::spawn(move || delay_syncs(&listener, delay));
         }
     }
@@ -76,7 +77,9 @@ fn install() -> OwnedFd {
         let code = u16::try_from(code).expect("codes have 16 bits");
         libc::sock_filter { code, jt: 0, jf, k }
     };
-    let (load, jump, end) = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, libc::BPF_JMP | libc::BPF_JEQ, libc::BPF_RET);
+    let load = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
+    let jump = libc::BPF_JMP | libc::BPF_JEQ;
+    let end = libc::BPF_RET;
     // The syscall number is the first field of `seccomp_data`.
     let mut filter = vec![statement(load, 0, 0)];
     for call in SYNCS {
@@ -86,7 +89,8 @@ fn install() -> OwnedFd {
     filter.push(statement(end | libc::BPF_K, 0, libc::SECCOMP_RET_ALLOW));
     let len = u16::try_from(filter.len()).expect("the filter is short");
     let program = libc::sock_fprog { len, filter: filter.as_mut_ptr() };
-    let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER);
+    let mode = libc::SECCOMP_SET_MODE_FILTER;
+    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
     // SAFETY: the program and its filter live until the call returns, which copies them.
     let listener = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) };
     assert!(listener >= 0, "seccomp rejected the filter: {}", std::io::Error::last_os_error());
@@ -147,6 +151,7 @@ const RECEIVE: libc::Ioctl = request::<libc::seccomp_notif>(0);
 const SEND: libc::Ioctl = request::<libc::seccomp_notif_resp>(1);
 
 const fn request<T>(number: libc::Ioctl) -> libc::Ioctl {
-    let (read_and_write, seccomp) = (3, b'!' as libc::Ioctl);
+    let read_and_write = 3;
+    let seccomp = b'!' as libc::Ioctl;
     read_and_write << 30 | (size_of::<T>() as libc::Ioctl) << 16 | seccomp << 8 | number
 }

@@ -63,7 +63,8 @@ impl Part for Heartbeats {
         let leader = &servers.members[servers.leader().await];
         let Calls { granted, failed } = &*workers.calls;
         let counts = || [granted, failed].map(|count| count.load(Ordering::Relaxed));
-        let (before, last) = (counts(), applied(leader).await);
+        let before = counts();
+        let last = applied(leader).await;
         let busy = self.cpu(&servers).await;
         let [granted, failed] = [0, 1].map(|at| (counts()[at] - before[at]) as f64);
         let due = f64::from(self.hosts) * self.duration.as_secs_f64() / LeaseTerms::FAST.renew().as_secs_f64();

@@ -56,7 +56,8 @@ impl Host {
     /// Configures a worker of `servers` with capacity for `vms` single-CPU VMs. Does not start it.
     pub fn new(dir: &Path, name: &str, servers: &Servers, vms: u32) -> Self {
         let dir = dir.join(name);
-        let (at, address) = (dir.display(), free_address());
+        let at = dir.display();
+        let address = free_address();
         let secret = servers.members[0].dir.join("secret");
         let secret = secret.display();
         let listed: Vec<_> =
@@ -140,7 +141,8 @@ struct FakeUnits {
 
 impl FakeUnits {
     async fn allow(&self, vm: &VmUnit, epoch: NodeEpoch) {
-        let (instance, generation) = (vm.instance.clone(), vm.generation);
+        let instance = vm.instance.clone();
+        let generation = vm.generation;
         let allowed = call_fence(&self.dir.join("run"), FenceRequest::Allow { epoch, instance, generation }).await;
         assert!(
             matches!(allowed, Ok(FenceReply::Done)),

@@ -60,7 +60,8 @@ impl Part for Large {
         let workers = Workers::start(&servers, self.hosts, LeaseTerms::DEFAULT.renew()).await;
         pause(SETTLE).await;
         let leader = &servers.members[servers.leader().await];
-        let (before, failed) = (term(leader).await, workers.calls.failed.load(Ordering::Relaxed));
+        let before = term(leader).await;
+        let failed = workers.calls.failed.load(Ordering::Relaxed);
         let logged = servers.members.each_ref().map(|member| log(member).len());
         let manifest = self.manifest(0);
         let begun = Instant::now();
@@ -71,7 +72,8 @@ impl Part for Large {
             pause(Duration::from_secs(1)).await;
         }
         samples.add(Self::ALL, begun.elapsed().as_secs_f64() * 1e3);
-        let (manifest, begun) = (self.manifest(1), Instant::now());
+        let manifest = self.manifest(1);
+        let begun = Instant::now();
         servers.plan(&manifest).await;
         samples.add(Self::PLANNED, begun.elapsed().as_secs_f64() * 1e3);
         let begun = Instant::now();

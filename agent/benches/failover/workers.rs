@@ -80,7 +80,9 @@ impl Workers {
         let tls = credentials(&servers.identity);
         let own = servers.members.iter().map(|member| connect(member.address, tls.clone())).collect();
         let own = Link { servers: own, at: servers.leader().await };
-        let (calls, applied, mut running) = (Arc::new(Calls::default()), AtomicU64::new(0), JoinSet::new());
+        let calls = Arc::new(Calls::default());
+        let applied = AtomicU64::new(0);
+        let mut running = JoinSet::new();
         let joining = stream::iter(0..count).map(|number| Worker::join(servers, own.clone(), &applied, number));
         let mut joining = joining.buffer_unordered(JOINING);
         let mut followed = Vec::new();
@@ -137,7 +139,8 @@ impl Worker {
     async fn renew(mut self, calls: Arc<Calls>, period: Duration) {
         let mut due = interval(period);
         due.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut renewals, mut misses) = (None, 0);
+        let mut renewals = None;
+        let mut misses = 0;
         loop {
             due.tick().await;
             let response = tokio::time::timeout(RENEWAL_TIMEOUT, self.renew_once(renewals.take())).await;
@@ -197,7 +200,8 @@ async fn follow(server: Channel) -> Streaming<FollowReply> {
 
 async fn open_follow_stream(server: &Channel) -> Result<Streaming<FollowReply>, String> {
     let mut client = ready(server).await?;
-    let (path, codec) = (PathAndQuery::from_static("/blixard.peer.v1.Peer/Follow"), tonic_prost::ProstCodec::default());
+    let path = PathAndQuery::from_static("/blixard.peer.v1.Peer/Follow");
+    let codec = tonic_prost::ProstCodec::default();
     let assignments = client.server_streaming(tonic::Request::new(FollowRequest {}), path, codec).await;
     assignments.map(tonic::Response::into_inner).map_err(|status| status.to_string())
 }
@@ -219,10 +223,12 @@ impl Commands<'_> {
     /// Retries until the leader accepts the command, because the leader may not know yet that the sender is a member.
     async fn forward(&mut self, link: &mut Link, command: Command) -> Reply {
         self.sequence += 1;
-        let (client, sequence) = (self.client, self.sequence);
+        let client = self.client;
+        let sequence = self.sequence;
         let until = self.applied.load(Ordering::Relaxed) + SESSION_WINDOW;
         let request = Request::new(client, sequence, sequence, until);
-        let (started, command) = (Instant::now(), encode(request, command));
+        let started = Instant::now();
+        let command = encode(request, command);
         loop {
             match forward(link.current(), command.clone()).await {
                 Ok(Err(why)) => panic!("a host was rejected: {why}"),
@@ -256,7 +262,8 @@ fn register(node: NodeId, address: Address) -> Command {
     let resources = Resources { cpus: 256, memory_mib: 512 << 10, disk_mib: 0 };
     let worker = Offered { kvm: true, hypervisors: vec![Hypervisor::Qemu], ..Offered::new(resources, "x86_64-linux") };
     let boot = Hash::of(&random::<16>());
-    let (role, understands) = (NodeRole::Worker, Level::NEWEST);
+    let role = NodeRole::Worker;
+    let understands = Level::NEWEST;
     Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot }
 }
 

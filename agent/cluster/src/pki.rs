@@ -244,9 +244,11 @@ mod tests {
 
     #[test]
     fn a_certificate_for_another_key_node_epoch_or_cluster_is_refused() {
-        let (cluster, epoch) = (generate_cluster_id(), ClusterEpoch::FIRST.next(7));
+        let cluster = generate_cluster_id();
+        let epoch = ClusterEpoch::FIRST.next(7);
         let authority = Authority::create(cluster).unwrap();
-        let (mine, other) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
+        let mine = NodeKey::generate().unwrap();
+        let other = NodeKey::generate().unwrap();
         let issued = authority.issue_with_own_ca(&other.request().unwrap(), epoch, NodeId(1)).unwrap();
         let made = mine.identify(cluster, epoch, NodeId(1), issued.clone());
         assert!(matches!(made, Err(IdentityError::ForeignKey)), "{made:?}");
@@ -276,7 +278,8 @@ mod tests {
         let by = |authority: &Authority, own: &NodeIdentity| {
             authority.issue(&own.request().unwrap(), ClusterEpoch::FIRST, own.node).unwrap()
         };
-        let (first, clock) = (old.identify(NodeId(1)).unwrap(), Clock::default());
+        let first = old.identify(NodeId(1)).unwrap();
+        let clock = Clock::default();
         let reissued = |own: &NodeIdentity, authorities, certificate| {
             own.reissued(Issued { authorities, certificate }, clock).map_err(|_| "refused")
         };

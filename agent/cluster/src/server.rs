@@ -105,7 +105,8 @@ pub struct CommonParts {
 #[cfg(test)]
 impl CommonParts {
     pub(crate) fn of(node: NodeId, on: &crate::transport::tests::rig::Node) -> Self {
-        let (transport, directory) = (on.transport.clone(), on.directory.clone());
+        let transport = on.transport.clone();
+        let directory = on.directory.clone();
         Self { node, client: ClientId(1), supported_level: Level::NEWEST, transport, directory }
     }
 }
@@ -159,7 +160,8 @@ pub fn directory_of(state: &State) -> Directory {
         raft: node.raft,
     };
     let mut directory = Directory::of(state.nodes().iter().map(|(id, node)| (*id, member(node))));
-    (directory.newest, directory.newest_raft) = (state.newest_node(), state.newest_raft_id());
+    directory.newest = state.newest_node();
+    directory.newest_raft = state.newest_raft_id();
     directory
 }
 
@@ -355,7 +357,8 @@ impl Server {
             if let RefusedMessage::LostLog(lost) = error {
                 return Err(NodeError::LostLog(lost));
             }
-            let (late, error) = (error.may_be_stale(), blixard_sys::error_chain(&error));
+            let late = error.may_be_stale();
+            let error = blixard_sys::error_chain(&error);
             if late {
                 tracing::debug!(peer = %from, error, "ignored a stale Raft message");
             } else {
@@ -454,7 +457,8 @@ impl Server {
 
     /// Publishes the current leader and term to the local view.
     fn publish_leader(&mut self) {
-        let (leader, term) = (self.driver.soft_state().leader, Term(self.driver.term()));
+        let leader = self.driver.soft_state().leader;
+        let term = Term(self.driver.term());
         let published = {
             let status = &self.view.read().status;
             (status.leader, status.term)

@@ -420,7 +420,8 @@ impl<H: StoreDir> Store<H> {
     }
 
     fn check_order(checkpoint: &Checkpoint, commit: CommitOnDisk) -> Result<(), StoreError> {
-        let (applied, commit) = (checkpoint.position.index, commit.index());
+        let applied = checkpoint.position.index;
+        let commit = commit.index();
         if commit < applied { Err(StoreError::AheadOfLog { applied, commit }) } else { Ok(()) }
     }
 

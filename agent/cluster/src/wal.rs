@@ -269,7 +269,8 @@ impl<D: Disk> LogStore for Wal<D> {
 
     fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), WalError> {
         self.attempt(|wal| {
-            (wal.last, wal.hard_state) = (base, hard_state.clone());
+            wal.last = base;
+            wal.hard_state = hard_state.clone();
             wal.roll()?;
             let forgotten = wal.closed.len();
             wal.remove(forgotten)

@@ -170,7 +170,9 @@ impl Worker {
     /// Sends heartbeats and learns the leader from the responses. Prefers the server that relays lease renewals, then
     /// the followed server. If that server knows no leader, tries the others in turn.
     async fn send_heartbeats(&self) {
-        let (mut attempt, mut unanswered, mut has_leader) = (0, 0, true);
+        let mut attempt = 0;
+        let mut unanswered = 0;
+        let mut has_leader = true;
         loop {
             let RenewalHistory { leader, last_relay: helped, .. } = *self.notifications.renewals.borrow();
             let near = leader.and(helped).or(*self.notifications.followed.borrow());
@@ -252,7 +254,8 @@ impl Worker {
 
     /// Handles inputs from the [`Handle`], as a server's loop would.
     async fn serve(&self, inputs: &mut Receiver<Input>) -> Result<LoopExit, NodeError> {
-        let (mut has_assignment, mut waiting) = (self.has_assignment.subscribe(), Vec::<Waiter<()>>::new());
+        let mut has_assignment = self.has_assignment.subscribe();
+        let mut waiting = Vec::<Waiter<()>>::new();
         let mut deadline_checks = tokio::time::interval(DEADLINE_CHECK_INTERVAL);
         loop {
             let input = tokio::select! {
@@ -317,13 +320,15 @@ mod tests {
     use crate::transport::tests::rig::{Cluster, node, wait_for};
 
     fn host(name: &str, role: NodeRole) -> NewNode {
-        let (name, address) = (name.parse().unwrap(), "127.0.0.1:1".parse().unwrap());
+        let name = name.parse().unwrap();
+        let address = "127.0.0.1:1".parse().unwrap();
         NewNode { key: Hash::of(b"its key"), understands: Level::NEWEST, name, address, role }
     }
 
     /// Returns the assignment of node 2 in a cluster with one server.
     fn assignment() -> Vec<u8> {
-        let (cluster, first) = (ClusterId::from_bytes([7; 16]), host("alpha", NodeRole::Auto));
+        let cluster = ClusterId::from_bytes([7; 16]);
+        let first = host("alpha", NodeRole::Auto);
         let bootstrap =
             Command::Bootstrap { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
         let mut state = State::default();
@@ -336,7 +341,8 @@ mod tests {
 
     #[tokio::test]
     async fn renewals_suppress_heartbeats_and_a_failed_renewal_starts_a_leader_search() {
-        let (renewed, leaders) = (watch::Sender::new(RenewalHistory::default()), watch::Sender::new(None));
+        let renewed = watch::Sender::new(RenewalHistory::default());
+        let leaders = watch::Sender::new(None);
         let meet = |leader| _ = leaders.send_replace(leader);
         let mut resting = Box::pin(wait_for_heartbeat_due(renewed.subscribe(), Duration::from_secs(3600), meet));
         let mut rests = |leader| {

@@ -101,7 +101,8 @@ impl Driver {
     /// Fails if the WAL and the store are inconsistent. Raft itself would panic in most of these cases.
     pub fn new(settings: Settings, recovered: Recovered) -> Result<Self, StartError> {
         recovered.check(&settings)?;
-        let (written, commit_on_disk) = (recovered.hard_state.clone(), recovered.commit());
+        let written = recovered.hard_state.clone();
+        let commit_on_disk = recovered.commit();
         let acknowledged = lost_log::Acknowledged::recovered(&written);
         let config = settings.raft_config(recovered.applied);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -178,7 +179,8 @@ impl Driver {
         if command.is_empty() {
             return Err(ProposeError::Empty);
         }
-        let (bytes, max) = (command.len(), self.settings.max_command_bytes);
+        let bytes = command.len();
+        let max = self.settings.max_command_bytes;
         if bytes > max {
             return Err(ProposeError::TooLong { bytes, max });
         }

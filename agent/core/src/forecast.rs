@@ -138,7 +138,8 @@ impl Forecast {
     /// # Errors
     /// The host would be refused.
     pub fn add(&mut self, name: &NodeName, role: NodeRole, worker: NodeInfo) -> Result<(), ForecastError> {
-        let (key, understands) = (Hash::of(name.as_str().as_bytes()), self.state.level().unwrap_or(Level::NEWEST));
+        let key = Hash::of(name.as_str().as_bytes());
+        let understands = self.state.level().unwrap_or(Level::NEWEST);
         let address = format!("{name}.invalid:1").parse().expect("a host name is a DNS label");
         let host = NewNode { name: name.clone(), address, key, understands, role };
         let address = host.address.clone();
@@ -258,7 +259,8 @@ impl Forecast {
         };
         let ids: BTreeSet<_> = before.instances().keys().chain(self.state.instances().keys()).collect();
         let change = |id: &InstanceId| {
-            let (was, is) = (running(before, id), running(&self.state, id));
+            let was = running(before, id);
+            let is = running(&self.state, id);
             let was_moving =
                 before.instances().get(id).is_some_and(|one| one.placement.is_some() && one.next_node().is_some());
             let is_stranded = self.state.is_queued(id) && (was_moving || !before.is_desired(id));
@@ -269,7 +271,8 @@ impl Forecast {
     }
 
     fn execute(&mut self, command: Command) -> Reply {
-        (self.index, self.now) = (self.index + 1, Timestamp(self.now.0 + 1));
+        self.index += 1;
+        self.now = Timestamp(self.now.0 + 1);
         let entry = Entry { at: self.now, decided_in: command.is_decision().then_some(TERM), request: None, command };
         let outcome = self.state.apply(self.index, TERM, &entry);
         self.affected.extend(outcome.nodes);

@@ -269,7 +269,8 @@ impl Manifest {
     }
 
     pub(crate) fn without_vms(&self) -> Self {
-        let (nodes, networks) = (self.nodes.clone(), self.networks.clone());
+        let nodes = self.nodes.clone();
+        let networks = self.networks.clone();
         Self { version: self.version, cluster: self.cluster, vms: BTreeMap::new(), nodes, networks }
     }
 

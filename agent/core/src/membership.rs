@@ -122,7 +122,8 @@ pub fn next_step(
     let rafts = |nodes: &BTreeSet<NodeId>| -> BTreeSet<RaftId> {
         nodes.iter().filter_map(|id| state.nodes().get(id)?.raft).collect()
     };
-    let (selected, voting) = (rafts(&wanted.servers), rafts(&wanted.voting));
+    let selected = rafts(&wanted.servers);
+    let voting = rafts(&wanted.voting);
     let is_in = |raft: &RaftId| servers.voters.contains(raft) || servers.learners.contains(raft);
 
     if let Some(learner) = servers.learners.difference(&selected).next() {

@@ -151,7 +151,8 @@ fn volume_declarations(
 
 /// Returns the current and the next runner of an instance whose host will attempt a live update.
 fn live_runners(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId) -> Option<(StorePath, StorePath)> {
-    let (spec, placement) = (manifest.vms.get(&id.vm)?, state.instances().get(id)?.placement.as_ref()?);
+    let spec = manifest.vms.get(&id.vm)?;
+    let placement = state.instances().get(id)?.placement.as_ref()?;
     let is_live = spec.update_policy.unwrap_or(manifest.cluster.update_policy) == UpdatePolicy::Live;
     let next = spec.runners.get(usize::from(id.replica))?;
     (is_live && is_active(placement) && keeps_addresses(state, manifest, id, spec))

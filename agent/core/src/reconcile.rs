@@ -25,7 +25,8 @@ pub use starts::starting;
 /// node has a unit, a file or a GC root.
 #[must_use]
 pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &KnownAttempts) -> Vec<UnitAction> {
-    let (mut stops, mut starts) = (Vec::new(), Vec::new());
+    let mut stops = Vec::new();
+    let mut starts = Vec::new();
     let may_start = |placement: &Placement| state.absent().is_empty() && is_in_armed_epoch(placement, observed);
     let stop = |change, reason| UnitAction { change, reason };
     for (id, vm) in observed.vms.iter().filter(|(id, _)| !may_resume(node, state, id, observed)) {
@@ -166,7 +167,8 @@ const SIZES_SINCE: Level = Level(7);
 #[must_use]
 pub fn report_volumes(node: NodeId, state: &State, found: &[VolumeDirectory]) -> Option<Command> {
     // The cluster stores at most `MAX_DIRECTORIES`. Without this limit, the report would be repeated forever.
-    let (known, found) = (state.directories_on(node), &found[..found.len().min(MAX_DIRECTORIES)]);
+    let known = state.directories_on(node);
+    let found = &found[..found.len().min(MAX_DIRECTORIES)];
     let knows_backups = state.level() >= Some(BACKUPS_SINCE);
     let size_mib = |found: &VolumeDirectory| if state.level() >= Some(SIZES_SINCE) { found.size_mib } else { 0 };
     // `abandoned` and `fate` are set by the cluster, so they are not compared.

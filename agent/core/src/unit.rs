@@ -88,7 +88,9 @@ impl VmUnit {
 
     /// Returns whether both units have the same runner, resources and options, although their placements may differ.
     pub fn is_same_release(&self, other: &Self) -> bool {
-        let (generation, failover, addresses) = (other.generation, other.failover, other.addresses.clone());
+        let generation = other.generation;
+        let failover = other.failover;
+        let addresses = other.addresses.clone();
         Self { generation, failover, addresses, ..self.clone() } == *other
     }
 

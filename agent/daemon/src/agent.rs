@@ -212,7 +212,8 @@ where
         Ok(control) => control,
         Err(error) => return log_fatal(&AgentError::Signals(error)),
     };
-    let (run_dir, raft_dir) = (config.node.run_dir.clone(), config.raft_dir());
+    let run_dir = config.node.run_dir.clone();
+    let raft_dir = config.raft_dir();
     let traced = config
         .traces
         .as_ref()
@@ -244,7 +245,8 @@ fn secrets(config: &Config) -> Result<Option<Secrets>, SecretError> {
 
 /// Translates Unix signals into control messages. The channel closes after [`Control::Stop`].
 fn signals() -> Result<mpsc::Receiver<Control>, std::io::Error> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     let (sender, control) = mpsc::channel(8);
     tokio::spawn(async move {
@@ -349,7 +351,8 @@ where
 /// Offers the manifest. Aborts any earlier offer, so that an old manifest is never proposed after a new one.
 fn offer(config: &Config, handle: &Handle, occasion: OfferTrigger, offering: &mut tokio::task::JoinSet<()>) {
     let Some(file) = config.manifest.clone() else { return };
-    let (handle, marker) = (handle.clone(), config.last_offer());
+    let handle = handle.clone();
+    let marker = config.last_offer();
     offering.abort_all();
     offering.spawn(async move { reconciler::manifest_offer::offer(&handle, &file, &marker, occasion).await });
 }

@@ -136,11 +136,13 @@ pub struct Service {
 impl Service {
     /// Must be called within a tokio runtime, which is used for slow work.
     pub fn new(stage: watch::Receiver<Stage>, secrets: Option<Secrets>) -> Self {
-        let (instances, runtime) = (Arc::<OnceLock<_>>::default(), tokio::runtime::Handle::current());
+        let instances = Arc::<OnceLock<_>>::default();
+        let runtime = tokio::runtime::Handle::current();
         let examining = Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS));
         let ports = watch::Sender::default();
         let forced_stops = ForcedStops::default();
-        let (volume_reports, volume_job_added) = (watch::Sender::default(), Arc::<Notify>::default());
+        let volume_reports = watch::Sender::default();
+        let volume_job_added = Arc::<Notify>::default();
         let api = Api {
             stage: stage.clone(),
             secrets,

@@ -207,10 +207,8 @@ fn tenths(thousandths: u64) -> String {
 
 /// Checks clock skew. Leases do not depend on wall clocks, but certificates, schedules and log ordering do.
 fn clock(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
-    let (ahead, behind) = (
-        host.clock_offset_ms.0.saturating_sub(cluster.clock_offset_ms.1),
-        cluster.clock_offset_ms.0.saturating_sub(host.clock_offset_ms.1),
-    );
+    let ahead = host.clock_offset_ms.0.saturating_sub(cluster.clock_offset_ms.1);
+    let behind = cluster.clock_offset_ms.0.saturating_sub(host.clock_offset_ms.1);
     let skew = u64::try_from(ahead.max(behind)).unwrap_or_default();
     let found = match (skew, ahead > 0) {
         (..100, _) => "the clock is in sync with the other hosts".to_owned(),
@@ -311,7 +309,8 @@ fn fsync(host: &Host, _: &Cluster) -> Vec<Verdict> {
             "see `df` and `journalctl -k` on the host",
         )];
     }
-    let (usual, worst) = (median(fsync_us.clone()), fsync_us.iter().max().copied().unwrap_or_default());
+    let usual = median(fsync_us.clone());
+    let worst = fsync_us.iter().max().copied().unwrap_or_default();
     let found = format!("disk write latency is {} ms (median), {} ms (maximum)", tenths(usual), tenths(worst));
     let fix = "move the data directory to a faster disk, or set services.blixard.settings.node.role to \"worker\"";
     graded(if host.node.role() == Some(MemberRole::Worker) { 0 } else { usual }, FSYNC_US, found, fix)

@@ -290,7 +290,10 @@ impl Enrollment {
     fn bootstrap(config: &Config, secrets: &Secrets, join_request: &JoinParams) -> Result<Self, EnrollmentError> {
         let JoinParams { own, key, supported_level: understands, role, .. } = join_request;
         let authority = Authority::create(pki::generate_cluster_id()).map_err(EnrollmentError::Bootstrap)?;
-        let (cluster, epoch, node, raft) = (authority.cluster(), ClusterEpoch::FIRST, NodeId(1), BOOTSTRAP_RAFT_ID);
+        let cluster = authority.cluster();
+        let epoch = ClusterEpoch::FIRST;
+        let node = NodeId(1);
+        let raft = BOOTSTRAP_RAFT_ID;
         let request = key.request().map_err(EnrollmentError::Identity)?;
         let issued = authority.issue_with_own_ca(&request, epoch, node).map_err(EnrollmentError::Bootstrap)?;
         let identity = key.identify(cluster, epoch, node, issued);

@@ -40,7 +40,8 @@ pub async fn accept<F>(listener: TcpListener, serve: impl Fn(TcpStream) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let (mut connections, mut origins) = (JoinSet::new(), HashMap::<_, IpAddr>::new());
+    let mut connections = JoinSet::new();
+    let mut origins = HashMap::<_, IpAddr>::new();
     loop {
         let accepted = listener.accept().await;
         while let Some(ended) = connections.try_join_next_with_id() {
@@ -68,7 +69,8 @@ pub async fn serve_connection(
     let is_authenticated = Arc::new(AtomicBool::new(false));
     let service = service_fn(|mut request: http::Request<Incoming>| {
         request.extensions_mut().extend(extensions.clone());
-        let (response, is_authenticated) = (routes.clone().oneshot(request), is_authenticated.clone());
+        let response = routes.clone().oneshot(request);
+        let is_authenticated = is_authenticated.clone();
         async move {
             response.await.inspect(|response| {
                 is_authenticated.fetch_or(response.extensions().get::<Authenticated>().is_some(), Ordering::Relaxed);

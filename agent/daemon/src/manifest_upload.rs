@@ -103,7 +103,8 @@ impl<'a> Submission<'a> {
             return Err(UploadError::Incomplete);
         }
         self.uploads += 1;
-        let (hash, manifest) = (self.manifest.hash, self.manifest.clone());
+        let hash = self.manifest.hash;
+        let manifest = self.manifest.clone();
         let parts = tokio::task::spawn_blocking(move || manifest.parts()).await.expect("splitting does not panic");
         let listed = parts.iter().map(|(part, _)| *part).collect();
         let list = Command::ListManifestParts { hash, parts: listed, level: self.manifest.level() };
@@ -142,7 +143,8 @@ mod tests {
             let vms = numbers.map(|number| (format!("vm{number}").parse().unwrap(), spec(&number.to_string())));
             EncodedManifest::new(&Manifest::new(vms.collect()).unwrap())
         };
-        let (before, after) = (encode(&mut (0..8000).filter(|number| *number != 2000)), encode(&mut (0..8000)));
+        let before = encode(&mut (0..8000).filter(|number| *number != 2000));
+        let after = encode(&mut (0..8000));
         let known: BTreeSet<_> = before.parts().into_iter().map(|(part, _)| part).collect();
         let parts = after.parts();
         let joined: Vec<u8> = parts.iter().flat_map(|(_, range)| after.bytes[range.clone()].to_vec()).collect();

@@ -57,7 +57,8 @@ pub fn health(api: Service) -> Router {
 
 async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
     let _turn = scraped.permit.acquire().await;
-    let (own, name) = (scraped.api.member_status().ok(), scraped.host.as_str());
+    let own = scraped.api.member_status().ok();
+    let name = scraped.host.as_str();
     let client = || ApiClient::new(ApiRouter::new(scraped.api.clone())).max_decoding_message_size(MAX_REPLY_BYTES);
     let leads = own.as_ref().is_some_and(|own| own.is_leader);
     let (usage, cluster) = tokio::join!(

@@ -134,7 +134,8 @@ pub async fn run<U: Units>(
 
 /// Stops all units on a host that was removed from the cluster.
 pub async fn stop_all<U: Units>(own: NodeId, units: &Arc<U>) {
-    let (mut attempts, mut update) = (Attempts::default(), units.changes());
+    let mut attempts = Attempts::default();
+    let mut update = units.changes();
     loop {
         update.mark_unchanged();
         let mut wait = RETRY_DELAY;
@@ -173,7 +174,8 @@ fn spawn_attempts<U: Units>(
     changing: &mut JoinSet<(String, Outcome)>,
 ) {
     for attempt in chosen {
-        let (units, trace) = (Arc::clone(units), attempt.instance().and_then(|id| trace_of(&id)));
+        let units = Arc::clone(units);
+        let trace = attempt.instance().and_then(|id| trace_of(&id));
         let forced = attempt.instance().and_then(|id| forced_stops.get(&id));
         changing.spawn(async move {
             if let Some(unit) = forced
@@ -226,7 +228,9 @@ impl<U: Units> Reconciler<U> {
     async fn run(&mut self) {
         let mut changing = JoinSet::new();
         let mut reporting: JoinSet<()> = JoinSet::new();
-        let (mut is_first, mut had_event, mut is_scan_due) = (true, true, true);
+        let mut is_first = true;
+        let mut had_event = true;
+        let mut is_scan_due = true;
         loop {
             self.changes.mark_unchanged();
             self.unit_changes.mark_unchanged();

@@ -82,7 +82,9 @@ pub struct JobRecord {
 
 impl JobRecord {
     pub fn new(host: &str, id: &JobId, spec: proto::VolumeJobSpec, state: JobState) -> Self {
-        let (host, id, started_at) = (host.to_owned(), id.0.clone(), wall_clock::now());
+        let host = host.to_owned();
+        let id = id.0.clone();
+        let started_at = wall_clock::now();
         let job =
             proto::VolumeJob { host, id, spec: Some(spec), state: state.to_string(), started_at, ..<_>::default() };
         Self { job, created_ns: boot_time::now().0, needs_event: true, ..Self::default() }
@@ -90,8 +92,10 @@ impl JobRecord {
 
     /// Ends the job without success, in the state `Failed` or `Cancelled`.
     pub fn fail(&mut self, state: JobState, ErrorText { message, hint }: ErrorText) {
-        (self.job.state, self.job.progress) = (state.to_string(), None);
-        (self.job.message, self.job.hint) = (message, hint.unwrap_or_default());
+        self.job.state = state.to_string();
+        self.job.progress = None;
+        self.job.message = message;
+        self.job.hint = hint.unwrap_or_default();
     }
 }
 

@@ -55,19 +55,24 @@ pub async fn run<U: Units>(
     api: Service,
     mut other_problems: [watch::Receiver<Vec<proto::Problem>>; 2],
 ) {
-    let (run_dir, volumes) = (RunDir::new(&config.node.run_dir), VolumeDir::new(&config.node.data_dir));
+    let run_dir = RunDir::new(&config.node.run_dir);
+    let volumes = VolumeDir::new(&config.node.data_dir);
     let jobs = JobDir::new(&run_dir);
     let mut disk = DiskTask::new(DISK_TIMEOUT);
     let mut findings = Findings::default();
     let adopt = {
-        let (jobs, volumes, host) = (jobs.clone(), volumes.clone(), config.name().clone());
+        let jobs = jobs.clone();
+        let volumes = volumes.clone();
+        let host = config.name().clone();
         move || adopt_leftovers(&jobs, &volumes, &host)
     };
     if let Ok(Ok(Err(error))) = tokio::time::timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(adopt)).await {
         tracing::warn!(error = error_chain(&error), "cannot schedule the cleanup of an interrupted volume operation");
     }
     let mut supervisor = Supervisor { units, jobs: jobs.clone(), starting: BTreeSet::new(), starts: BTreeMap::new() };
-    let (mut starting, mut sent, mut sent_at) = (JoinSet::new(), proto::VolumeReport::default(), Instant::now());
+    let mut starting = JoinSet::new();
+    let mut sent = proto::VolumeReport::default();
+    let mut sent_at = Instant::now();
     let mut recording = JoinSet::new();
     let mut suspension = api.suspension().subscribe();
     loop {
@@ -100,7 +105,8 @@ pub async fn run<U: Units>(
         let has_changed = report != sent && !(is_empty && volume_reports::is_empty(&sent));
         if has_changed || !is_empty && sent_at.elapsed() >= REFRESH_INTERVAL {
             api.publish_volume_report(&handle, &report).await;
-            (sent, sent_at) = (report, Instant::now());
+            sent = report;
+            sent_at = Instant::now();
         }
         let is_busy = observed.iter().any(|job| !job.record.job.is_finished());
         tokio::select! {
@@ -128,7 +134,8 @@ fn adopt_leftovers(jobs: &JobDir, volumes: &VolumeDir, host: &NodeName) -> Resul
     for (operation, instance) in
         staged.chain(snapshots).filter(|(_, instance)| is_unknown(instance) && volumes.claim(instance).is_ok())
     {
-        let (id, spec) = (JobId::random(), proto::VolumeJobSpec::new(operation, &instance));
+        let id = JobId::random();
+        let spec = proto::VolumeJobSpec::new(operation, &instance);
         jobs.lock(&id)?.write(&JobRecord::new(host.as_str(), &id, spec, JobState::Running))?;
     }
     Ok(())
@@ -220,7 +227,8 @@ impl<U: Units> Supervisor<U> {
             // A cleanup must not depend on a target, which may be the reason for it.
             let spec = record.job.spec.as_ref().filter(|_| is_queued(job));
             let target = spec.and_then(|spec| TargetKind::from_name(&spec.target));
-            let (id, units) = (id.clone(), Arc::clone(&self.units));
+            let id = id.clone();
+            let units = Arc::clone(&self.units);
             self.starting.insert(id.clone());
             starting.spawn(async move {
                 let started = units.start_volume_job(id.as_str(), target).await;

@@ -267,7 +267,8 @@ impl Recorder {
 
 fn now() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
-    let (seconds, nanos) = (u64::try_from(now.tv_sec), u64::try_from(now.tv_nsec));
+    let seconds = u64::try_from(now.tv_sec);
+    let nanos = u64::try_from(now.tv_nsec);
     seconds.expect("the monotonic clock is not negative") * 1_000_000_000
         + nanos.expect("the nanoseconds are not negative")
 }

@@ -193,7 +193,8 @@ mod tests {
     #[test]
     fn a_guest_is_held_from_the_start_of_a_pause_until_it_is_stopped() {
         let dir = tempfile::tempdir().unwrap();
-        let (run_dir, db) = (RunDir::new(dir.path()), "db-0".parse::<InstanceId>().unwrap());
+        let run_dir = RunDir::new(dir.path());
+        let db = "db-0".parse::<InstanceId>().unwrap();
         run_dir::write(&run_dir.vm_disk_full(&db), &DiskFull { image: "/a".into(), required_bytes: 1 }).unwrap();
         let look = || (is_held(&run_dir, &db), waiting(&run_dir).contains_key(&db));
         assert_eq!(look(), (false, true));

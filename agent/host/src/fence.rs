@@ -147,7 +147,8 @@ fn step(process: &mut FenceProcess) -> Option<BootTime> {
 /// Runs the event loop until shutdown is requested.
 fn serve(mut process: FenceProcess, listener: &Listener) -> io::Result<()> {
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-    let (mut clients, mut shutdown_clients) = (Vec::<Client>::new(), Vec::new());
+    let mut clients = Vec::<Client>::new();
+    let mut shutdown_clients = Vec::new();
     while let Some(wake) = step(&mut process) {
         let wake = clients.iter().map(|client| client.deadline).fold(wake, BootTime::min);
         wait(&timer, wake, listener, &clients)?;

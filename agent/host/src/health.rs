@@ -134,7 +134,8 @@ impl HealthChecks {
 
     fn spawn(&self, id: &InstanceId, target: CheckTarget, unready: Option<Unready>) -> Probe<Option<Unready>> {
         let (failure_tx, status) = watch::channel(unready.clone());
-        let (find, readiness) = (guest_locator(&self.find, id), Readiness::new(&target.check, target.timing, unready));
+        let find = guest_locator(&self.find, id);
+        let readiness = Readiness::new(&target.check, target.timing, unready);
         let task = tokio::spawn(watch_readiness(target.clone(), find, readiness, failure_tx, self.changes.clone()));
         Probe { target, status, task: task.abort_handle() }
     }
@@ -156,7 +157,9 @@ impl HealthChecks {
 /// no entries. The last known addresses are tried then, also by the next agent, and the guest's response
 /// restores the entry.
 fn guest_locator(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestAccess + Send + 'static {
-    let (find, id, last) = (Arc::clone(find), id.clone(), Mutex::new(Vec::new()));
+    let find = Arc::clone(find);
+    let id = id.clone();
+    let last = Mutex::new(Vec::new());
     move || {
         let mut ways = find(&id);
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);

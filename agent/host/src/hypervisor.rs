@@ -145,7 +145,8 @@ impl ControlSocket {
         match head.first().and_then(|status| status.split(' ').nth(1)) {
             Some(status) if status.starts_with('2') => Ok(body),
             status => {
-                let (status, body) = (status.unwrap_or("no response"), String::from_utf8_lossy(&body));
+                let status = status.unwrap_or("no response");
+                let body = String::from_utf8_lossy(&body);
                 Err(io::Error::other(format!("{request} failed: {status} {body:.200}")))
             }
         }
@@ -182,7 +183,8 @@ mod tests {
     /// Serves one response for each connection, without closing it. Returns the result and the requests.
     fn set_paused(hypervisor: &str, paused: bool, responses: &[(u16, &'static str)]) -> (io::Result<()>, Vec<String>) {
         let dir = tempfile::tempdir().unwrap();
-        let (listener, responses) = (UnixListener::bind(dir.path().join("api")).unwrap(), responses.to_vec());
+        let listener = UnixListener::bind(dir.path().join("api")).unwrap();
+        let responses = responses.to_vec();
         let serve = move |(status, body): (u16, &str)| {
             let (mut stream, _) = listener.accept().unwrap();
             write!(stream, "HTTP/1.1 {status} \r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();

@@ -452,7 +452,8 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
         return taps;
     }
     let state = run_dir::read::<RestartBackoff>(&run_dir.vm_backoff(id)).map_err(file_error(&id))?;
-    let (now, is_refusal) = (backoff::now(), exit == Exit::Exited(exit::REFUSED.into()));
+    let now = backoff::now();
+    let is_refusal = exit == Exit::Exited(exit::REFUSED.into());
     if is_refusal && state.is_some_and(|state| !state.remaining(now).is_zero()) {
         // The launcher refused the start because of the backoff.
         return taps;

@@ -159,7 +159,8 @@ impl NixStore for NixCommand {
     }
 
     async fn add_root(&self, root: &str, path: &StorePath) -> Result<(), NixError> {
-        let (path, root) = (Path::new(path.as_str()), self.roots.join(root));
+        let path = Path::new(path.as_str());
+        let root = self.roots.join(root);
         if fs::read_link(&root).is_ok_and(|before| before != path) {
             roots::retain_as_earlier(&root);
         }
@@ -371,8 +372,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_runner_comes_from_the_first_host_that_sends_all_of_it() {
-        let (short, long, whole) =
-            (("short", &["1234"][..]), ("long", &["123456789"][..]), ("whole", &["123", "45678"][..]));
+        let short = ("short", &["1234"][..]);
+        let long = ("long", &["123456789"][..]);
+        let whole = ("whole", &["123", "45678"][..]);
         let taken = "StoreDir: /nix/store\n1234567812345678";
         for hosts in [[short, long, whole], [long, whole, short], [whole, short, long]] {
             assert_eq!(copy_from(&hosts).await, (String::new(), taken.to_owned()));

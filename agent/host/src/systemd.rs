@@ -119,7 +119,9 @@ impl<N: NixStore> Systemd<N> {
             .map_err(|source| UnitsError::Connect { source })?;
         let services = Services { bus, control_dir: settings.control_dir.clone() };
         let volumes = VolumeDir::new(&settings.data_dir);
-        let (run_dir, stopped, pruner) = (RunDir::new(&settings.run_dir), RecentExits::default(), Pruner::default());
+        let run_dir = RunDir::new(&settings.run_dir);
+        let stopped = RecentExits::default();
+        let pruner = Pruner::default();
         let mobility = MobilityCache::default();
         Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped, pruner, mobility })
     }
@@ -167,7 +169,8 @@ impl<N: NixStore> Systemd<N> {
     pub(crate) async fn install_vm(&self, vm: &VmUnit, epoch: NodeEpoch) -> Result<(), UnitsError> {
         let unit = vm_unit(&vm.instance, vm.failover);
         if vm.failover == Failover::Automatic {
-            let (instance, generation) = (vm.instance.clone(), vm.generation);
+            let instance = vm.instance.clone();
+            let generation = vm.generation;
             // Get the fence's permission before writing the file, because the launcher may start any installed unit.
             self.call_fence(&unit, FenceRequest::Allow { epoch, instance, generation }).await?;
         }
@@ -339,7 +342,8 @@ impl<N: NixStore> Units for Systemd<N> {
             UnitChange::StopVm(instance) => self.stop_vm(instance).await,
             UnitChange::StartVm(vm, epoch, volumes) => self.start_vm(vm, *epoch, *volumes).await,
             UnitChange::SetAside(instance, since) => {
-                let (instance, since) = (instance.clone(), *since);
+                let instance = instance.clone();
+                let since = *since;
                 self.with_volumes(move |volumes| volumes.set_aside(&instance, since)).await
             }
             UnitChange::UpdateVm(vm, epoch) => self.update_vm(vm, *epoch).await,

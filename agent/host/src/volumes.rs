@@ -201,7 +201,8 @@ impl VolumeDir {
             }
             self.resume_switch(&name)?;
             let Some(note) = self.scan(&name, changed_at(directory), schedule, now)? else { continue };
-            let (Note { since, written, backed_up, .. }, backup_due) = (&note, note.next_backup_due(schedule, now));
+            let Note { since, written, backed_up, .. } = &note;
+            let backup_due = note.next_backup_due(schedule, now);
             found.push(VolumeDirectory {
                 size_mib: self.size_mib(&name, &note),
                 name,
@@ -434,7 +435,8 @@ mod tests {
     #[test]
     fn holes_do_not_count_as_disk_usage() {
         let dir = tempfile::tempdir().unwrap();
-        let (volumes, web) = (VolumeDir::new(dir.path()), "web-0".parse().unwrap());
+        let volumes = VolumeDir::new(dir.path());
+        let web = "web-0".parse().unwrap();
         assert_eq!(volumes.disk_usage(&web), None);
         fs::create_dir_all(volumes.path("web-0")).unwrap();
         let image = fs::File::create(volumes.path("web-0").join("data.img")).unwrap();

@@ -32,7 +32,8 @@ fn existing_and_unknown_rpcs_keep_their_role_routing_and_retry_safety() {
     let roles = [(VIEWER, UserRole::Viewer), (OPERATOR, UserRole::Operator), (ADMIN, UserRole::Admin)];
     let existing = [VIEWER, OPERATOR, ADMIN, HOSTS_ONLY].join(" ");
     for name in existing.split(' ').chain(["Later", "status", ""]) {
-        let (rpc, Policy { role, routing, retry, .. }) = (Rpc::from_name(name), Policy::of(name));
+        let rpc = Rpc::from_name(name);
+        let Policy { role, routing, retry, .. } = Policy::of(name);
         assert_eq!(rpc.is_some(), has(&existing, name), "{name}");
         assert_eq!(role, roles.iter().find(|(list, _)| has(list, name)).map(|(_, role)| *role), "{name}");
         assert_eq!(routing == Routing::AnyHost, has(PROPOSAL, name), "{name}");

@@ -152,7 +152,8 @@ impl Channel {
                 _ = self.tls.write_tls(&mut self.socket);
                 io::Error::new(io::ErrorKind::InvalidData, error)
             })?;
-            let (mut reader, end) = (self.tls.reader(), self.input.len() + state.plaintext_bytes_to_read());
+            let mut reader = self.tls.reader();
+            let end = self.input.len() + state.plaintext_bytes_to_read();
             while self.input.len() < end {
                 let plaintext = reader.fill_buf()?;
                 let bytes = plaintext.len();

@@ -46,7 +46,8 @@ impl Chunks {
         {
             self.ranges.remove(&other_start);
             self.count -= other_end - other_start;
-            (start, end) = (start.min(other_start), end.max(other_end));
+            start = start.min(other_start);
+            end = end.max(other_end);
         }
         self.ranges.insert(start, end);
         self.count += end - start;
@@ -107,7 +108,8 @@ mod tests {
         for seed in 0..200 {
             let mut random = fastrand::Rng::with_seed(seed);
             let [(one, one_model), (other, other_model)] = [(); 2].map(|()| {
-                let (mut chunks, mut model) = (Chunks::default(), BTreeSet::new());
+                let mut chunks = Chunks::default();
+                let mut model = BTreeSet::new();
                 for _ in 0..20 {
                     let start = random.u64(0..100);
                     let range = start..start + random.u64(0..6);
@@ -125,7 +127,8 @@ mod tests {
     #[test]
     fn a_full_set_stays_small_and_forgets_nothing() {
         let mut random = fastrand::Rng::with_seed(1);
-        let (mut chunks, mut model) = (Chunks::default(), BTreeSet::new());
+        let mut chunks = Chunks::default();
+        let mut model = BTreeSet::new();
         for _ in 0..2 * MAX_RANGES {
             let chunk = random.u64(0..1 << 19);
             model.insert(chunk);

@@ -75,7 +75,8 @@ pub fn digest(chunk: &[u8]) -> Option<Digest> {
 pub fn zero(file: &File, offset: u64, bytes: u64) -> io::Result<()> {
     match fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes) {
         Err(Errno::OPNOTSUPP) => {
-            let (zeros, end) = (vec![0; size(bytes.min(CHUNK_BYTES))], offset + bytes);
+            let zeros = vec![0; size(bytes.min(CHUNK_BYTES))];
+            let end = offset + bytes;
             (offset..end)
                 .step_by(size(CHUNK_BYTES))
                 .try_for_each(|at| file.write_all_at(&zeros[..size(CHUNK_BYTES.min(end - at))], at))
@@ -91,7 +92,8 @@ pub fn write_sparse(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut pages = data[start..].chunks(PAGE_BYTES).map(is_zero);
         let is_hole = pages.next() == Some(true);
         let end = data.len().min(start + (1 + pages.take_while(|page| *page == is_hole).count()) * PAGE_BYTES);
-        let (at, bytes) = (offset + start as u64, (end - start) as u64);
+        let at = offset + start as u64;
+        let bytes = (end - start) as u64;
         if !is_hole {
             file.write_all_at(&data[start..end], at)?;
         } else if next_data(file, at) < at + bytes {

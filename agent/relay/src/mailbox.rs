@@ -77,7 +77,8 @@ impl<I: Default + Send + 'static> Mailbox<I> {
 
     /// Runs blocking work on another thread, and wakes this mailbox's thread once the result can be received.
     pub fn spawn<T: Send + 'static>(self: &Arc<Self>, work: impl FnOnce() -> T + Send + 'static) -> mpsc::Receiver<T> {
-        let ((sender, receiver), mailbox) = (mpsc::sync_channel(1), Arc::clone(self));
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let mailbox = Arc::clone(self);
         thread::spawn(move || {
             // The receiver is gone if the result is no longer needed.
             _ = sender.send(work());

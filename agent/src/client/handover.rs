@@ -42,7 +42,9 @@ impl Handover<'_> {
 
     async fn follow(&self, options: &WriteOptions) -> CliResult {
         let Self { name, to, .. } = self;
-        let (has_contact, is_dropped, mut last_contact) = (Cell::new(false), Cell::new(false), Instant::now());
+        let has_contact = Cell::new(false);
+        let is_dropped = Cell::new(false);
+        let mut last_contact = Instant::now();
         let progress = |status: &proto::StatusReply| {
             has_contact.set(true);
             self.progress(status).unwrap_or_else(|| {
@@ -148,7 +150,8 @@ impl Handover<'_> {
 
     /// Returns the reason of the move's failure, if it has failed and the events can be read.
     async fn failure(&self, options: &WriteOptions) -> Option<String> {
-        let (vm, node) = (self.name.to_owned(), self.to.to_owned());
+        let vm = self.name.to_owned();
+        let node = self.to.to_owned();
         let request = proto::EventsRequest { after: self.begun.last_event, vm, node, ..<_>::default() };
         let mut replies = connect(options.path()).await.ok()?.events(request).await.ok()?.into_inner();
         loop {

@@ -83,9 +83,12 @@ impl Remote {
     pub async fn channel(&self) -> Result<Channel, RemoteError> {
         let tls = TlsConnector::from(Arc::new(user::client(&self.identity).map_err(RemoteError::Identity)?));
         // Make the first connection here, because tonic hides the cause of a failure.
-        let (mut first, remote) = (Some(self.open(&tls).await?), self.clone());
+        let mut first = Some(self.open(&tls).await?);
+        let remote = self.clone();
         let connector = tower::service_fn(move |_| {
-            let (first, remote, tls) = (first.take(), remote.clone(), tls.clone());
+            let first = first.take();
+            let remote = remote.clone();
+            let tls = tls.clone();
             async move {
                 match first {
                     Some(stream) => Ok(TokioIo::new(stream)),

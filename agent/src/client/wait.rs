@@ -43,7 +43,8 @@ pub async fn watch_with_meter(
 ) -> CliResult {
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
     let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
-    let (mut last_message, mut meter) = (String::new(), Meter::default());
+    let mut last_message = String::new();
+    let mut meter = Meter::default();
     let mut gone = std::pin::pin!(stdout_closed());
     while let Some(reply) =
         tokio::select! { biased; reply = replies.next() => reply, () = &mut gone => return Ok(ExitCode::SUCCESS) }

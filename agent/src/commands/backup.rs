@@ -104,7 +104,8 @@ pub fn restore(args: &RestoreArgs) -> CliResult {
     let config = args.offline.config()?;
     let restorable = recovery::load_backup(&args.file, config, Level::NEWEST).map_err(CliError::Recovery)?;
     if let Some((_, member)) = restorable.state().node_named(restorable.name()).filter(|_| !args.replace) {
-        let (name, address) = (member.name.clone(), member.address.clone());
+        let name = member.name.clone();
+        let address = member.address.clone();
         return Err(CliError::Recovery(RecoveryError::Begin(BeginEpochError::NameTaken { name, address })));
     }
     let cluster = restorable.cluster();
@@ -112,14 +113,17 @@ pub fn restore(args: &RestoreArgs) -> CliResult {
     output.print_progress(&warning(&restorable))?;
     confirm(cluster, args.confirm.as_deref(), output)?;
     let epoch = restorable.restore(args.replace).map_err(CliError::Recovery)?;
-    let (cluster, epoch) = (short_id(cluster), epoch.number);
+    let cluster = short_id(cluster);
+    let epoch = epoch.number;
     output.print_message(&format!(
         "cluster {cluster} is in epoch {epoch}; start the agent with `systemctl start blixard`"
     ))
 }
 
 fn warning(restorable: &Restorable) -> String {
-    let (state, head, name) = (restorable.state(), restorable.head(), restorable.name());
+    let state = restorable.state();
+    let head = restorable.head();
+    let name = restorable.name();
     let mut text = format!(
         "This restores cluster {} with {name} as its only server.\n\
          The backup was created by {} {} ago (up to log entry {}, {}).\n\

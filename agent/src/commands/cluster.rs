@@ -234,7 +234,8 @@ fn rejoin(offline: &OfflineArgs) -> CliResult {
 }
 
 fn warning(survivor: &Survivor) -> String {
-    let (state, node) = (survivor.state(), survivor.node());
+    let state = survivor.state();
+    let node = survivor.node();
     let name = state.nodes().get(&node).map_or_else(String::new, |member| member.name.to_string());
     let (last, uncommitted) = survivor.entries();
     let mut text = format!(

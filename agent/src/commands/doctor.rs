@@ -60,7 +60,8 @@ pub async fn doctor(DoctorArgs { hosts, options }: &DoctorArgs) -> CliResult {
 }
 
 async fn examine(mut client: Client, node: proto::Node) -> Result<Host, (proto::Node, Status)> {
-    let (request, requested_at) = (proto::ExamineRequest { host: node.name.clone() }, now());
+    let request = proto::ExamineRequest { host: node.name.clone() };
+    let requested_at = now();
     let response = async { client.examine(request).await?.into_inner().message().await };
     match tokio::time::timeout(EXAMINE_TIMEOUT, response).await {
         Ok(Ok(Some(facts))) => Ok(Host::new(node, facts, requested_at, now())),

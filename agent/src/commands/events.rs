@@ -117,7 +117,8 @@ async fn read(args: &EventsArgs, since: u64, after: &mut u64, last_contact: &mut
         let Some(reply) = reply.map_err(CliError::Rpc)? else { break };
         let recent = reply.events.iter().filter(|event| event.at >= since);
         let lines: String = recent.map(|event| line(event, args.options.output.json, wants_colour())).collect();
-        (*after, is_any) = (reply.until, is_any || !reply.events.is_empty());
+        *after = reply.until;
+        is_any = is_any || !reply.events.is_empty();
         if write_out(&lines)?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
@@ -132,7 +133,10 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
     let proto::Event { number, index, at, kind, instance, node, reason, vm, person } = event;
     if as_json {
         let some = |text| Some(text).filter(|text: &&str| !text.is_empty());
-        let (instance, vm, node, reason) = (some(instance), some(vm), some(node), some(reason));
+        let instance = some(instance);
+        let vm = some(vm);
+        let node = some(node);
+        let reason = some(reason);
         let event =
             Event { number: *number, index: *index, at: *at, kind, instance, vm, node, reason, person: some(person) };
         return serde_json::to_string(&event).expect("strings and numbers always serialize") + "\n";
@@ -161,7 +165,8 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
 pub fn format_time(at: u64) -> String {
     let time = i64::try_from(at / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
     let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let ((year, month, day), (hour, minute, second)) = (time.to_calendar_date(), time.to_hms());
+    let (year, month, day) = time.to_calendar_date();
+    let (hour, minute, second) = time.to_hms();
     format!("{year}-{:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z", u8::from(month))
 }
 

@@ -107,7 +107,8 @@ fn host(machine: &Machine, config: &Config, manifest: &Manifest) -> (NodeName, N
 fn check(hosts: Vec<(NodeName, NodeRole, NodeInfo)>, manifest: Manifest) -> Result<Vec<String>, FitError> {
     let mut future = Forecast::of_hosts(hosts).map_err(FitError::Forecast)?;
     future.apply(manifest).and_then(|_| future.settle()).map_err(FitError::Forecast)?;
-    let (state, steps) = (future.state(), forecast::plan(&State::default(), &future).steps);
+    let state = future.state();
+    let steps = forecast::plan(&State::default(), &future).steps;
     let down = steps.into_iter().filter(|step| step.action == PlanStep::DOWN);
     let mut faults: Vec<_> = down.map(|step| format!("{}: {}", step.instance, step.why)).collect();
     let lacks_standby = state.instances().keys().filter(|id| {

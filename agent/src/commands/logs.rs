@@ -211,7 +211,8 @@ async fn read_once(
     let mut replies = client.logs(request.clone()).await?.into_inner();
     while let Some(reply) = replies.message().await? {
         let Some(last) = reply.lines.last() else { continue };
-        (request.since, request.newest) = (last.at + 1, None);
+        request.since = last.at + 1;
+        request.newest = None;
         let host = &request.host;
         let written = |line: proto::LogLine| {
             let proto::LogLine { at, instance, text, .. } = line;
@@ -228,7 +229,8 @@ async fn read_once(
 async fn print_all(reader: LogReader, mut receiver: mpsc::Receiver<LogUpdate>, args: &LogsArgs) -> CliResult {
     let LogReader { newest, updates, mut tasks, .. } = reader;
     drop(updates);
-    let (mut lines, mut missing) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut missing = Vec::new();
     while let Some(updates) = receiver.recv().await {
         match updates {
             LogUpdate::Lines(more) => lines.extend(more),
@@ -256,7 +258,8 @@ async fn follow(
     last: u64,
 ) -> CliResult {
     reader.tasks.spawn(watch_placements(reader.client.clone(), args.vm.clone(), last, reader.updates.clone()));
-    let (mut waiting, mut due) = (Vec::new(), tokio::time::interval(SORT_WINDOW));
+    let mut waiting = Vec::new();
+    let mut due = tokio::time::interval(SORT_WINDOW);
     let mut surplus = reader.newest;
     let mut removed = std::pin::pin!(wait_for_removal(reader.client.clone(), &args.vm, true));
     // Set once the VM is removed: the time at which the last lines arrived.
@@ -296,7 +299,8 @@ async fn follow(
 async fn watch_placements(mut client: Client, vm: String, mut after: u64, updates: mpsc::Sender<LogUpdate>) {
     let freshness = proto::Freshness::Stale.into();
     loop {
-        let (vm, node) = (vm.clone(), String::new());
+        let vm = vm.clone();
+        let node = String::new();
         let request = proto::EventsRequest { after, follow: true, vm, node, freshness, newest: 0 };
         if let Ok(replies) = client.events(request).await {
             let mut replies = replies.into_inner();

@@ -232,7 +232,9 @@ async fn set_availability(
     live: proto::Live,
 ) -> Result<Client, CliError> {
     let mut client = connect(socket).await.map_err(CliError::Connect)?;
-    let (name, availability, live) = (name.to_string(), availability.into(), live.into());
+    let name = name.to_string();
+    let availability = availability.into();
+    let live = live.into();
     let request =
         proto::SetAvailabilityRequest { name, availability, live, ..proto::SetAvailabilityRequest::default() };
     client.set_availability(request).await.map_err(CliError::Rpc)?;
@@ -243,7 +245,8 @@ async fn confirm_dead(args: &ConfirmDeadArgs) -> CliResult {
     let ConfirmDeadArgs { name, abandon_volumes, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ConfirmDeadRequest { name: name.to_string(), abandon_volumes: *abandon_volumes };
-    let (what, operation) = (format!("confirm that {name} is dead"), Operation::ConfirmDead(request.clone()));
+    let what = format!("confirm that {name} is dead");
+    let operation = Operation::ConfirmDead(request.clone());
     if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
         return Ok(ExitCode::SUCCESS);
     }
@@ -267,7 +270,8 @@ async fn begin_removal(
 ) -> Result<Option<u64>, CliError> {
     let mut request =
         proto::RemoveNodeRequest { name: name.to_string(), dead, abandon_volumes, accepted_downtime: None };
-    let (what, operation) = (format!("remove the host {name}"), Operation::RemoveNode(request.clone()));
+    let what = format!("remove the host {name}");
+    let operation = Operation::RemoveNode(request.clone());
     let Some(plan) = confirm.confirm(client, &what, operation, output).await? else { return Ok(None) };
     request.accepted_downtime = plan.accepted_downtime();
     Ok(Some(client.remove_node(request).await.map_err(CliError::Rpc)?.into_inner().node))

@@ -33,7 +33,8 @@ impl OfflineArgs {
     pub fn config(&self) -> Result<Config, CliError> {
         let mut config = Config::load(&self.config).map_err(CliError::Config)?;
         if let Some(file) = &self.secret_file {
-            (config.cluster.secret_file, config.cluster.next_secret_file) = (Some(file.clone()), None);
+            config.cluster.secret_file = Some(file.clone());
+            config.cluster.next_secret_file = None;
         }
         Ok(config)
     }

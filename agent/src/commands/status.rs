@@ -26,7 +26,8 @@ pub async fn status(options: &ReadOptions, watch: bool, layout: Layout) -> CliRe
         return Ok(code);
     }
     let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
-    let (mut gone, mut code) = (std::pin::pin!(stdout_closed()), ExitCode::SUCCESS);
+    let mut gone = std::pin::pin!(stdout_closed());
+    let mut code = ExitCode::SUCCESS;
     while let Some(reply) = tokio::select! { reply = replies.next() => reply, () = &mut gone => return Ok(code) } {
         let reply = reply.map_err(CliError::Rpc)?;
         code = exit_code(&reply);

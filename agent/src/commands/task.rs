@@ -202,7 +202,8 @@ pub async fn run(command: TaskCommand) -> CliResult {
 
 /// Renders a task's row of `task ls`, followed by its resources.
 fn details(task: proto::Task) -> String {
-    let (cpus, memory_mib) = (task.cpus, task.memory_mib);
+    let cpus = task.cpus;
+    let memory_mib = task.memory_mib;
     let mut reply = proto::ListTasksReply::default();
     reply.tasks.push(task);
     format!("{}\ncpus    {cpus}\nmemory  {memory_mib} MiB\n", text::tasks(&reply, current_style()))

@@ -114,7 +114,8 @@ async fn sample(client: &mut Client) -> Result<Sample, CliError> {
 
 /// Returns the usage of hosts and of instances between two samples, busiest first.
 fn usage_between(before: &Sample, now: &Sample) -> (Vec<UsageRow>, Vec<UsageRow>) {
-    let (mut hosts, mut vms) = (Vec::new(), Vec::new());
+    let mut hosts = Vec::new();
+    let mut vms = Vec::new();
     for (node, reply) in now {
         let name = node.clone();
         let reply = match reply {

@@ -131,7 +131,8 @@ async fn add(AddArgs { name, role, ttl, out, options }: AddArgs) -> CliResult {
 async fn list(options: &ReadOptions) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ListUsersRequest { freshness: options.freshness().into() };
-    let (users, style) = (client.list_users(request).await.map_err(CliError::Rpc)?.into_inner().users, current_style());
+    let users = client.list_users(request).await.map_err(CliError::Rpc)?.into_inner().users;
+    let style = current_style();
     let row = |user: &proto::User| {
         let left =
             user.expires.checked_sub(style.now).map_or(Cell::new("expired", Colour::Bad), |left| age(left).into());

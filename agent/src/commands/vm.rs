@@ -437,7 +437,8 @@ async fn update_or_roll_back(options: &WriteOptions, vm: &VmName, back: bool) ->
 async fn remove(options: &WriteOptions, confirm: ConfirmOptions, name: &VmName) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::RemoveVmRequest { name: name.to_string() };
-    let (what, operation) = (format!("remove the VM {name}"), Operation::RemoveVm(request.clone()));
+    let what = format!("remove the VM {name}");
+    let operation = Operation::RemoveVm(request.clone());
     if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
         return Ok(ExitCode::SUCCESS);
     }

@@ -245,7 +245,8 @@ async fn list_volumes(options: &WriteOptions, freshness: proto::Freshness) -> Re
 
 /// Returns the cluster's records of an instance's volumes.
 async fn volumes_of(options: &WriteOptions, instance: &InstanceId) -> Result<Vec<proto::Volumes>, CliError> {
-    let (mut known, name) = (list_volumes(options, proto::Freshness::Linearizable).await?, instance.to_string());
+    let mut known = list_volumes(options, proto::Freshness::Linearizable).await?;
+    let name = instance.to_string();
     known.retain(|volumes| volumes.instance == name);
     Ok(known)
 }

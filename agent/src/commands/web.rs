@@ -63,7 +63,8 @@ pub async fn web(WebArgs { port, options }: &WebArgs) -> CliResult {
         bound => bound,
     };
     let listener = listener.map_err(CliError::Listen)?;
-    let (address, link_key) = (listener.local_addr().map_err(CliError::Listen)?, generate_password());
+    let address = listener.local_addr().map_err(CliError::Listen)?;
+    let link_key = generate_password();
     let link = format!("http://{address}/#link={link_key}");
     options.output.print_result(&link, || serde_json::json!({ "link": link }))?;
     eprintln!(
@@ -129,7 +130,8 @@ mod tests {
 
     #[test]
     fn a_link_admits_one_browser_before_it_expires() {
-        let (link, now) = (password_hash("link"), Instant::now());
+        let link = password_hash("link");
+        let now = Instant::now();
         let mut key = Key::Link { hash: link, until: now + LINK_TTL };
         let [first, second] = ["first", "second"].map(password_hash);
         assert!(!key.admits(link, None, now) && !key.admits(first, Some(first), now));

@@ -50,7 +50,8 @@ fn serve(config: &Config, path: &Path) -> io::Result<ExitCode> {
     })?;
     let control = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let (mut terminate, stopped) = (runtime.block_on(async { signal(SignalKind::terminate()) })?, relay.clone());
+    let mut terminate = runtime.block_on(async { signal(SignalKind::terminate()) })?;
+    let stopped = relay.clone();
     std::thread::spawn(move || {
         runtime.block_on(terminate.recv());
         stopped.stop();
@@ -64,7 +65,10 @@ fn serve(config: &Config, path: &Path) -> io::Result<ExitCode> {
 /// Stops the relay once its own settings have changed, because a switch leaves it running.
 fn restart_on_new_settings(relay: &Relay, config: &Config, path: &Path) -> mpsc::Receiver<()> {
     let settings = |config: &Config| (config.relay_listen(), config.relay.clone());
-    let (relay, path, current, (sender, changed)) = (relay.clone(), path.to_owned(), settings(config), mpsc::channel());
+    let relay = relay.clone();
+    let path = path.to_owned();
+    let current = settings(config);
+    let (sender, changed) = mpsc::channel();
     std::thread::spawn(move || {
         while !Config::load(&path).is_ok_and(|config| settings(&config) != current) {
             std::thread::sleep(CONFIG_INTERVAL);

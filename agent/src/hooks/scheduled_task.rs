@@ -57,7 +57,8 @@ struct TimerStart {
 pub async fn submit(args: &ScheduledTaskArgs) -> CliResult {
     let ScheduledTaskArgs { name, calendar, waits, task, socket } = args;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let (timer, hash) = (timer_start(name), Hash::of(calendar.as_bytes()));
+    let timer = timer_start(name);
+    let hash = Hash::of(calendar.as_bytes());
     let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
     let last = last_run(&mut client, name).await?;
     let next = |after| next(calendar, after);
@@ -111,7 +112,8 @@ fn latest(
     now: Duration,
 ) -> Result<Option<Duration>, CliError> {
     let passed = |after| Ok::<_, CliError>(next(after)?.filter(|next| after < *next && *next <= now));
-    let (mut found, mut upper) = (None, now);
+    let mut found = None;
+    let mut upper = now;
     while let Some(occurrence) = passed(found.unwrap_or(horizon))? {
         let is_first = found.replace(occurrence).is_none();
         if !is_first {
@@ -142,7 +144,8 @@ fn timer_start(name: &TaskName) -> Option<TimerStart> {
     };
     let started = "--property=ActiveState,ActiveEnterTimestampMonotonic";
     let timer = show(&[started, "--property=LastTriggerUSecMonotonic", &format!("blixard-due-{name}.timer")])?;
-    let (target, manager) = (show(&[started, "timers.target"])?, show(&["--property=UnitsLoadTimestampMonotonic"])?);
+    let target = show(&[started, "timers.target"])?;
+    let manager = show(&["--property=UnitsLoadTimestampMonotonic"])?;
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).try_into().ok()?;
     parse_timer_start([&timer, &target, &manager], now)
 }
@@ -218,11 +221,13 @@ fn parse_next_elapse(output: &str) -> Option<Duration> {
     let text = line("(in UTC):").or_else(|| line("Next elapse:"))?.trim();
     // "Mon 2026-12-21 03:00:00 UTC", perhaps with a fraction of the second.
     let mut words = text.split(' ').skip(1);
-    let (date, time) = (words.next()?, words.next()?);
+    let date = words.next()?;
+    let time = words.next()?;
     let numbers = |text: &str, by: char| -> Option<Vec<i32>> { text.split(by).map(|word| word.parse().ok()).collect() };
-    let (date, time) = (numbers(date, '-')?, numbers(time.split('.').next()?, ':')?);
-    let ([year, month, day], [hour, minute, second]) =
-        (<[i32; 3]>::try_from(date).ok()?, <[i32; 3]>::try_from(time).ok()?);
+    let date = numbers(date, '-')?;
+    let time = numbers(time.split('.').next()?, ':')?;
+    let [year, month, day] = <[i32; 3]>::try_from(date).ok()?;
+    let [hour, minute, second] = <[i32; 3]>::try_from(time).ok()?;
     let month = time::Month::try_from(u8::try_from(month).ok()?).ok()?;
     let date = time::Date::from_calendar_date(year, month, u8::try_from(day).ok()?).ok()?;
     let seconds = date.midnight().assume_utc().unix_timestamp() + i64::from(hour * 3600 + minute * 60 + second);
@@ -249,7 +254,9 @@ mod tests {
 
     #[test]
     fn a_changed_schedule_catches_up_on_nothing_from_before_its_timer_started() {
-        let (seconds, hash, other) = (Duration::from_secs, Hash::of(b"daily"), Hash::of(b"hourly"));
+        let seconds = Duration::from_secs;
+        let hash = Hash::of(b"daily");
+        let other = Hash::of(b"hourly");
         let last = |at, calendar| Some(LastRun { at: seconds(at), calendar });
         let [boot, reload, switch] = [(false, None), (true, None), (true, Some(seconds(5)))]
             .map(|(is_after_boot, restart_age)| Some(TimerStart { age: seconds(5), is_after_boot, restart_age }));
@@ -313,15 +320,18 @@ mod tests {
     #[test]
     fn a_local_time_that_occurs_twice_runs_once_even_if_the_first_run_is_late() {
         // 02:30 in Berlin is at 00:30 and at 01:30 UTC on 2026-10-25.
-        let (first, minutes) = (Duration::from_secs(1_792_888_200), |count: u64| Duration::from_secs(60 * count));
+        let first = Duration::from_secs(1_792_888_200);
+        let minutes = |count: u64| Duration::from_secs(60 * count);
         // A POSIX rule, because a Nix builder has no time zone database.
         let berlin = "CET-1CEST,M3.5.0,M10.5.0/3";
         let next = |after| next_with(Command::new("systemd-analyze").env("TZ", berlin), "*-*-* 02:30", after);
         for late in [0, 40] {
-            let (mut last, mut runs) = (first.saturating_sub(minutes(24 * 60)), 0);
+            let mut last = first.saturating_sub(minutes(24 * 60));
+            let mut runs = 0;
             for now in [late, 60, 61, 120].map(|after| first + minutes(after)) {
                 if let Some(at) = latest(next, last, now).unwrap() {
-                    (last, runs) = (at, runs + 1);
+                    last = at;
+                    runs += 1;
                 }
             }
             assert_eq!(runs, 1, "{late} minutes late");

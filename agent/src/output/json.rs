@@ -280,7 +280,8 @@ struct PendingManifest {
 
 impl From<proto::StatusReply> for Status {
     fn from(reply: proto::StatusReply) -> Self {
-        let (healthy, problem_details) = (reply.is_healthy(), reply.all_problems());
+        let healthy = reply.is_healthy();
+        let problem_details = reply.all_problems();
         let cluster = reply.cluster.unwrap_or_default();
         Self {
             healthy,
@@ -494,7 +495,8 @@ pub fn manifests(reply: proto::ListManifestsReply) -> String {
 pub fn tokens(tokens: Vec<proto::Token>) -> String {
     let of = |token: proto::Token| {
         let proto::Token { id, state, node, created, expires, role } = token;
-        let (node, role) = (some(node), some(role));
+        let node = some(node);
+        let role = some(role);
         serde_json::json!({ "id": id, "state": state, "node": node, "created": created, "expires": expires, "role": role })
     };
     line_of(&serde_json::json!({ "tokens": tokens.into_iter().map(of).collect::<Vec<_>>() }))

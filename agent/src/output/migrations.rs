@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 pub fn line(instance: &proto::Instance) -> Option<String> {
     let proto::Migration { host, phase, progress } = instance.migration.as_ref()?;
     let progress = progress.map(|progress| {
-        let (sent, remaining) = (progress.sent_bytes >> 20, progress.remaining_bytes >> 20);
+        let sent = progress.sent_bytes >> 20;
+        let remaining = progress.remaining_bytes >> 20;
         let throttle = match progress.throttle_percent {
             0 => String::new(),
             percent => format!(", CPUs throttled by {percent} %"),

@@ -99,7 +99,8 @@ fn instances(instances: &[proto::Instance], style: Style, width: usize) -> Strin
 }
 
 fn problems(reply: &proto::StatusReply, style: Style, width: usize) -> String {
-    let (problems, mut text) = (reply.all_problems(), String::new());
+    let problems = reply.all_problems();
+    let mut text = String::new();
     if !problems.is_empty() {
         let (title, colour) = if reply.is_healthy() { ("notices", Colour::Waiting) } else { ("problems", Colour::Bad) };
         let _ = writeln!(text, "\n{}", paint(title, colour, style.coloured));

@@ -132,7 +132,8 @@ pub fn node(node: &proto::Node, instances: &[proto::Instance], style: Style) -> 
     labels.sort();
     let _ = writeln!(text, "\nid          {}", node.id);
     let _ = writeln!(text, "system      {}", worker.system);
-    let (cpus, vcpus) = (worker.cpus_before_overcommit(), worker.cpus.unwrap_or_default().total);
+    let cpus = worker.cpus_before_overcommit();
+    let vcpus = worker.cpus.unwrap_or_default().total;
     let overcommit = if vcpus > cpus { format!(", overcommitted to {vcpus} vCPUs") } else { String::new() };
     let _ = writeln!(text, "cpus        {cpus}{overcommit}");
     let _ = writeln!(text, "kvm         {}", if worker.kvm { "yes" } else { "no" });
@@ -244,7 +245,8 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
 
 /// Lists the other hosts, each as `eligible` or with its reasons. An older agent sends one reason and no remedy.
 fn verdicts(explained: &proto::Explained, eligible: &str) -> String {
-    let (mut text, mut reasons) = (String::new(), explained.ineligible.iter().peekable());
+    let mut text = String::new();
+    let mut reasons = explained.ineligible.iter().peekable();
     for proto::Verdict { node, obstacle } in &explained.verdicts {
         if reasons.peek().is_none_or(|next| next.node != *node) {
             let _ = writeln!(text, "  {node}: {}", escape(if obstacle.is_empty() { eligible } else { obstacle }));

@@ -62,7 +62,8 @@ pub fn standby(standby: &proto::Standby) -> String {
     };
     let mut text = format!("{purpose} {}: {state}", standby.host);
     if let Some(proto::CopyProgress { remaining_bytes, total_bytes }) = standby.progress {
-        let (done, sent) = (size(total_bytes.saturating_sub(remaining_bytes)), size(standby.sent_bytes));
+        let done = size(total_bytes.saturating_sub(remaining_bytes));
+        let sent = size(standby.sent_bytes);
         let _ = write!(text, ", {done} of {}, {sent} sent", size(total_bytes));
     }
     if standby.complete_at > 0 {

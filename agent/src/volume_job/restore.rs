@@ -179,7 +179,8 @@ impl Job {
 
     /// Checks that the instance may get new volumes on this host, and returns what they are to it.
     pub(super) fn role(&self) -> Result<Role, JobError> {
-        let (instance, own) = (self.instance.clone(), self.config.name());
+        let instance = self.instance.clone();
+        let own = self.config.name();
         if !self.spec.restore_as.is_empty() {
             match self.cluster.ensure_unused(&instance, own) {
                 Err(CliError::Import(ImportError::Taken { .. })) => return Err(JobError::Taken(instance)),
@@ -234,7 +235,8 @@ impl Job {
 
     /// Waits until the cluster knows of the volumes, so that the instance does not start on another host.
     fn wait_until_reported(&self) -> Result<(), JobError> {
-        let (began, own) = (Instant::now(), self.config.name().as_str());
+        let began = Instant::now();
+        let own = self.config.name().as_str();
         while !self.cluster.volumes(&self.instance).is_ok_and(|all| all.iter().any(|found| found.node == own)) {
             if began.elapsed() > REPORT_TIMEOUT {
                 return Err(JobError::NotReported(self.instance.clone()));

@@ -13,7 +13,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     blixard_daemon::telemetry::start();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     for line in std::io::stdin().lines() {
-        let (config, units) = (Config::load(Path::new(&line?))?, FakeUnits::default());
+        let config = Config::load(Path::new(&line?))?;
+        let units = FakeUnits::default();
         runtime.spawn(async move {
             let (_tell, mut told) = mpsc::channel(1);
             // Use a long election timeout, because the servers share their CPUs with all other hosts.

@@ -189,7 +189,8 @@ impl Servers {
 }
 
 async fn send_heartbeats(channels: Vec<Channel>, nodes: watch::Receiver<Vec<NodeId>>) {
-    let (mut servers, mut ticks) = (Servers { channels, leader: 0 }, every(HEARTBEAT_INTERVAL));
+    let mut servers = Servers { channels, leader: 0 };
+    let mut ticks = every(HEARTBEAT_INTERVAL);
     let agent = Some(proto::Agent { understands: Level::NEWEST.0, awaits: 0 });
     loop {
         ticks.tick().await;
@@ -207,7 +208,8 @@ fn report(instance: &Instance) -> Option<VmReport> {
         InstanceState::Stopping => InstancePhase::Stopped,
         _ => return None,
     };
-    let (generation, instance) = (Generation(instance.generation), instance.name.parse().ok()?);
+    let generation = Generation(instance.generation);
+    let instance = instance.name.parse().ok()?;
     Some(VmReport {
         instance,
         generation,

@@ -135,7 +135,9 @@ impl Host {
 
     pub fn start(&self) -> Agent {
         let (tell, mut told) = mpsc::channel(4);
-        let (config, traits, units) = (self.config(), self.traits.clone(), self.units.clone());
+        let config = self.config();
+        let traits = self.traits.clone();
+        let units = self.units.clone();
         let connect = move |_| std::future::ready(Ok(units.clone()));
         let running =
             tokio::spawn(async move { blixard_daemon::agent::serve(config, traits, connect, &mut told).await });
@@ -248,7 +250,8 @@ pub fn manifest(vms: &[(&str, &str)]) -> Vec<u8> {
 /// Like [`manifest`], with cluster settings.
 pub fn manifest_of(cluster: &str, vms: &[(&str, &str)]) -> Vec<u8> {
     let vm = |(name, more): &(&str, &str)| {
-        let (system, runner) = (blixard_host::inventory::system(), runner(&format!("{name}-0")));
+        let system = blixard_host::inventory::system();
+        let runner = runner(&format!("{name}-0"));
         format!(
             r#""{name}": {{ "runners": ["{runner}"], "system": "{system}", "hypervisor": "qemu", "vcpus": 1,
                 "memoryMiB": 100, "kvm": false{more} }}"#

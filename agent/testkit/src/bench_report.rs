@@ -59,7 +59,8 @@ pub fn print_conditions<'a>(all: impl Iterator<Item = &'a Conditions> + Clone) {
 pub fn median(values: &[f64]) -> f64 {
     let mut values = values.to_vec();
     values.sort_by(f64::total_cmp);
-    let (low, high) = (values[(values.len() - 1) / 2], values[values.len() / 2]);
+    let low = values[(values.len() - 1) / 2];
+    let high = values[values.len() / 2];
     f64::midpoint(low, high)
 }
 

@@ -95,7 +95,8 @@ impl Units for FakeUnits {
             }
         }
         let mut state = self.state();
-        let (operation, broken) = (change.operation(), state.broken.clone());
+        let operation = change.operation();
+        let broken = state.broken.clone();
         let name = match change {
             UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) | UnitChange::DiscardVm(instance, _) => {
                 instance.to_string()
@@ -118,7 +119,8 @@ impl Units for FakeUnits {
                 holds.remove(&instance);
             }
             UnitChange::ReceiveVm(unit, _, incoming) => {
-                let (instance, phase) = (unit.instance.clone(), UnitPhase::Running);
+                let instance = unit.instance.clone();
+                let phase = UnitPhase::Running;
                 holds.insert(instance.clone(), incoming.attempt);
                 vms.insert(instance, ObservedVm { phase, installed: Some(unit), restarts: 0, last_exit: None });
             }

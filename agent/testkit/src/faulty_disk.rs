@@ -148,7 +148,8 @@ fn survivor(content: &Content, random: &mut Random) -> Content {
         1 => random.index(unsynced.len() + 1),
         _ => unsynced.len(),
     };
-    let (begin, end) = (bytes.len(), bytes.len() + kept);
+    let begin = bytes.len();
+    let end = bytes.len() + kept;
     bytes.extend(&unsynced[..kept]);
     let lossy = random.index(2) == 0;
     for sector in begin / SECTOR..end.div_ceil(SECTOR) {

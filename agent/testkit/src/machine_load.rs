@@ -35,7 +35,8 @@ impl LoadMonitor {
 
     /// Finishes monitoring. All processes started by the benchmark must have exited.
     pub fn end(self) -> Conditions {
-        let (foreign, took) = (foreign_cpu().saturating_sub(self.foreign), self.begun.elapsed());
+        let foreign = foreign_cpu().saturating_sub(self.foreign);
+        let took = self.begun.elapsed();
         Conditions {
             fdatasync: self.fdatasync.min(fdatasync(&std::env::temp_dir())),
             foreign: foreign.as_secs_f64() / took.as_secs_f64(),
@@ -64,7 +65,8 @@ fn foreign_cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/stat").expect("this is Linux");
     let line = stat.lines().next().expect("the first line has the totals of all CPUs");
     let ticks: Vec<u64> = line.split_whitespace().skip(1).map(|ticks| ticks.parse().expect("ticks")).collect();
-    let (idle, waiting) = (3, 4);
+    let idle = 3;
+    let waiting = 4;
     // Skip the guest fields, which are already included in user time.
     let busy: u64 = ticks
         .iter()

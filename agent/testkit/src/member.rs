@@ -103,7 +103,8 @@ impl Member {
     /// Creates the member's directory with a configuration that lists `servers`.
     pub fn write_config(&self, servers: &[Self]) {
         let servers: Vec<_> = servers.iter().map(|server| format!("{}@{}", server.name, server.address)).collect();
-        let (Self { name, address, dir, .. }, at) = (self, self.dir.display());
+        let Self { name, address, dir, .. } = self;
+        let at = self.dir.display();
         let config = format!(
             "[node]\nname = \"{name}\"\ndata_dir = \"{at}/data\"\nrun_dir = \"{at}/run\"\nlisten = \"{address}\"\n\
              role = \"server\"\n\
@@ -156,7 +157,8 @@ impl Member {
 
     /// Waits until the server's status satisfies `wanted`, and returns that status.
     pub async fn wait_for_status(&self, what: &str, wanted: impl Fn(&StatusReply) -> bool) -> StatusReply {
-        let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let begun = Instant::now();
+        let mut polls = tokio::time::interval(POLL);
         loop {
             polls.tick().await;
             match self.status().await {

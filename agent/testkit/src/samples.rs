@@ -94,7 +94,8 @@ fn of_failover() -> Vec<Command> {
 /// Returns a user's change to a host's manifest, then the host's repeated offer, which becomes a pending manifest.
 fn of_two_manifests() -> Vec<Command> {
     let parse = |json: &str| Manifest::parse(json.as_bytes()).expect("the manifest is valid");
-    let (changed, from) = (MANIFEST.replace("\"vcpus\": 1", "\"vcpus\": 3"), ManifestOrigin::User("me".to_owned()));
+    let changed = MANIFEST.replace("\"vcpus\": 1", "\"vcpus\": 3");
+    let from = ManifestOrigin::User("me".to_owned());
     vec![Command::OfferManifest { manifest: parse(&changed), from }, offer(parse(MANIFEST))]
 }
 
@@ -107,11 +108,13 @@ pub fn samples() -> Vec<Entry> {
     let manifest = Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid");
     let spec = manifest.vms.values().next().expect("the manifest declares two VMs").clone();
     let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
-    let (kvm, no_fence) = (true, Some("it has none".to_owned()));
+    let kvm = true;
+    let no_fence = Some("it has none".to_owned());
     let worker =
         NodeInfo { kvm, no_fence, hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") };
     let report = |phase| {
-        let (instance, message) = (instance(), "so".to_owned());
+        let instance = instance();
+        let message = "so".to_owned();
         VmReport { instance, generation, phase, restarts: 1, message, ends: 0, last_exit: None, mobility: None }
     };
     let task = TaskId(1);

@@ -14,7 +14,8 @@ fn every_recommended_command_parses() {
     for folder in ["src", "core/src", "cluster/src", "daemon/src", "daemon/ui", "host/src", "../modules"] {
         add_files(&agent.join(folder), &mut files);
     }
-    let (mut parsed, mut failures) = (0, Vec::new());
+    let mut parsed = 0;
+    let mut failures = Vec::new();
     for file in files {
         for result in parse_source(&String::from_utf8_lossy(&std::fs::read(&file).unwrap())) {
             parsed += 1;

@@ -46,7 +46,8 @@ async fn list_and_task_show_print_vms_and_one_task() {
         assert!(fixture.ok(&[list]).contains("web-0"));
     }
     let submit = |name| fixture.ok(&["task", "run", "--name", name, "--memory", "64M", "--", "true"]);
-    let (id, other) = (submit("report"), submit("other"));
+    let id = submit("report");
+    let other = submit("other");
     let text = fixture.ok(&["task", "show", "report"]);
     assert_eq!((row(&text, id.trim())[1], row(&text, "memory")[1]), ("report", "64"));
     assert!(!text.contains(other.trim()), "{text}");

@@ -55,7 +55,8 @@ fn a_connection_error_has_the_same_message_and_hint_as_text_and_as_json() {
     let socket = dir.path().join("api.sock").display().to_string();
     let error = json_error(&["vm", "ls", "--json", "--socket", &socket], 2);
     assert_eq!(error["code"], "agent-unreachable");
-    let (message, hint) = (error["message"].as_str().unwrap(), error["hint"].as_str().unwrap());
+    let message = error["message"].as_str().unwrap();
+    let hint = error["hint"].as_str().unwrap();
     assert!(message.ends_with("(os error 2)"), "the cause precedes the hint: {message}");
     assert_eq!(expect_error(&["vm", "ls", "--socket", &socket], 2), format!("error: {message}\nhint: {hint}\n"));
 }

@@ -23,7 +23,8 @@ const HALF_DONE: Option<Progress> = Some(Progress { remaining_bytes: 4 << 20, to
 async fn accept(listener: &UnixListener, wanted: &Request) -> BufReader<UnixStream> {
     wait_for("a request to the relay", async || {
         let accepted = futures_util::FutureExt::now_or_never(listener.accept()).ok_or("no connection")?;
-        let (mut socket, mut line) = (BufReader::new(accepted.unwrap().0), String::new());
+        let mut socket = BufReader::new(accepted.unwrap().0);
+        let mut line = String::new();
         socket.read_line(&mut line).await.unwrap();
         if serde_json::from_str::<Request>(&line).unwrap() == *wanted { Ok(socket) } else { Err(line) }
     })
@@ -146,7 +147,9 @@ async fn the_timeout_of_a_drain_counts_from_the_last_progress_of_a_copy() {
     let cluster = Cluster::start(1).await;
     let mut draining = cluster.spawn("node drain alpha --with-volumes --timeout 4s");
     cluster.primary_order(ALPHA, CopyState::OutOfSync).await;
-    let (began, mut ticks, total_bytes) = (Instant::now(), tokio::time::interval(TIMEOUT / 40), 8 << 20);
+    let began = Instant::now();
+    let mut ticks = tokio::time::interval(TIMEOUT / 40);
+    let total_bytes = 8 << 20;
     let report = |remaining_bytes| {
         let progress = Some(Progress { remaining_bytes, total_bytes });
         cluster.set_status(ALPHA, &Status { progress, ..Status::default() });
@@ -182,7 +185,8 @@ async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirme
     let listener = UnixListener::bind(cluster.run_dir(ALPHA).relay_socket()).unwrap();
     for (differing_bytes, code, outcome) in [(0, 0, "4096 bytes were not compared"), (1, 1, "data.img on beta differs")]
     {
-        let (verifying, host) = (cluster.spawn("volume verify db --standby"), &cluster.hosts[ALPHA]);
+        let verifying = cluster.spawn("volume verify db --standby");
+        let host = &cluster.hosts[ALPHA];
         let id = wait_for("the job", async || host.units.state().volume_jobs.pop().ok_or_else(String::new)).await;
         let mut job = crate::blixard();
         job.args(["volume-job", "--config"]).arg(host.dir.path().join("config.toml")).args(["run", &id]);

@@ -25,7 +25,8 @@ fn every_command_in_the_docs_parses() {
     let folders = ["", "docs/tutorials", "docs/how-to", "docs/concepts", "docs/reference"];
     let files = folders.into_iter().flat_map(|folder| root.join(folder).read_dir().unwrap());
     let pages = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"));
-    let (mut parsed, mut failures) = (0, Vec::new());
+    let mut parsed = 0;
+    let mut failures = Vec::new();
     for page in pages {
         let name = page.strip_prefix(root).unwrap().display();
         for (line, result) in parse_page(&std::fs::read_to_string(&page).unwrap()) {
@@ -117,8 +118,10 @@ fn fill_in(word: &str) -> String {
 
 /// Returns the lines of a page's shell blocks, the prompted lines of its other blocks, and its inline code.
 fn examples(page: &str) -> Vec<Example> {
-    let (mut found, mut language) = (Vec::new(), None);
-    let (mut command, mut span) = (String::new(), None::<String>);
+    let mut found = Vec::new();
+    let mut language = None;
+    let mut command = String::new();
+    let mut span = None::<String>;
     for (line, text) in (1..).zip(page.lines().map(str::trim)) {
         if let Some(fence) = text.strip_prefix("```") {
             language = language.xor(Some(fence));
@@ -171,7 +174,8 @@ fn blixard_commands(line: &str) -> Vec<Vec<String>> {
 /// Splits a shell line into simple commands, each a list of words. A redirection target counts as a command.
 fn split(line: &str) -> Vec<Vec<String>> {
     let mut commands = vec![Vec::new()];
-    let (mut word, mut closing) = (None::<String>, None);
+    let mut word = None::<String>;
+    let mut closing = None;
     for c in line.chars().chain([' ']) {
         match (c, closing) {
             ('\'' | '"', _) if closing == Some(c) => closing = None,

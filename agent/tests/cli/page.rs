@@ -99,7 +99,8 @@ fn summary(command: &Command) -> String {
 }
 
 fn paragraphs(command: &Command) -> String {
-    let (summary, long) = (summary(command), command.get_long_about().map(ToString::to_string));
+    let summary = summary(command);
+    let long = command.get_long_about().map(ToString::to_string);
     let rest = long.as_ref().and_then(|long| long.split_once("\n\n"));
     linked(&rest.map_or_else(|| format!("{summary}."), |(_, rest)| format!("{summary}.\n\n{rest}")))
 }

@@ -95,7 +95,8 @@ async fn status_and_what_if_predict_outages_and_change_nothing() {
     let cluster = Cluster::start().await;
     assert_eq!(cluster.json("status")["survival"], json!({ "survives": true, "losses": [], "unknown": [] }));
     let status = cluster.apply(&[large("a"), large("b")]).await;
-    let (first, second) = (host_of(&status, "a"), host_of(&status, "b"));
+    let first = host_of(&status, "a");
+    let second = host_of(&status, "b");
     assert_eq!(status["survival"]["losses"][0]["down"][0]["code"], "manual-failover");
     assert_says(&cluster.run("status"), 0, &["host failure losing", &format!("losing {first}: a ")]);
     assert_says(&cluster.run(&format!("what-if lose {first}")), 1, &["a-0", "it has manual failover"]);
@@ -199,12 +200,14 @@ fn check_fit_fails_unless_the_loss_of_any_host_is_survived() {
     let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let machines = hosts.each_ref().map(|host| {
         host.config();
-        let (config, system) = (host.dir.path().join("config.toml"), blixard_host::inventory::system());
+        let config = host.dir.path().join("config.toml");
+        let system = blixard_host::inventory::system();
         json!({ "config": config, "system": system, "cpus": 4, "memoryMiB": 4096, "diskMiB": 2048 })
     });
     let dir = hosts[0].dir.path();
     let check = |vms: &[(&str, u64, Value)], machines: &Value| {
-        let (manifest, hosts) = (write(dir, "fit.json", declare(vms)), write(dir, "hosts.json", machines.to_string()));
+        let manifest = write(dir, "fit.json", declare(vms));
+        let hosts = write(dir, "hosts.json", machines.to_string());
         let (code, out, err) = run(&["check-fit", &manifest, &hosts]);
         (code, out + &err)
     };

@@ -27,7 +27,8 @@ fn endless_files_are_refused_at_their_limit() {
 
 #[test]
 fn errors_about_a_config_or_an_argument_are_short_and_harmless() {
-    let (dir, long) = (tempfile::tempdir().unwrap(), "x".repeat(100_000));
+    let dir = tempfile::tempdir().unwrap();
+    let long = "x".repeat(100_000);
     let labels: Vec<_> = (0..257).map(|number| format!("k{number} = 'v'")).collect();
     for (line, expected) in [
         (format!("labels = {{ {} }}", labels.join(", ")), "node.labels: 257 labels"),

@@ -137,7 +137,8 @@ async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
         host.servers.truncate(1);
     }
     let [alpha, beta] = start(hosts).await;
-    let (viewer, operator) = (beta.add_user("viewer"), alpha.add_user("operator"));
+    let viewer = beta.add_user("viewer");
+    let operator = alpha.add_user("operator");
     assert_eq!(beta.run_as(&viewer, "status").0, 0);
     beta.assert_fails(
         &viewer,
@@ -223,9 +224,11 @@ async fn a_host_without_the_secret_serves_stock_clients_and_released_command_lin
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
     let request = proto::CreateTokenRequest { ttl_ms: 3_600_000, role: String::new() };
     let token = alpha.agent.client().await.create_token(request).await.unwrap().into_inner().token;
-    let ([mut beta], port) = (Host::uninitialised(["beta"]), free_address());
+    let [mut beta] = Host::uninitialised(["beta"]);
+    let port = free_address();
     beta.servers.insert(0, alpha.host.servers[0].clone());
-    (beta.token, beta.tables) = (Some(token), format!("[web]\nlisten = \"{port}\"\n"));
+    beta.token = Some(token);
+    beta.tables = format!("[web]\nlisten = \"{port}\"\n");
     let agent = beta.start();
     agent.wait_for_status("both hosts", |status| status.nodes.len() == 2).await;
 
@@ -309,7 +312,8 @@ async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_user_raises_the_feature_level_but_an_audited_action_does_not() {
     let [mut host] = Host::uninitialised(["alpha"]);
-    (host.traits.max_level, host.level_after) = (Level(5), 3600);
+    host.traits.max_level = Level(5);
+    host.level_after = 3600;
     let [UserPortHost { mut host, agent, .. }] = start([host]).await;
     agent.stop().await;
     host.traits.max_level = Level::NEWEST;
@@ -347,9 +351,10 @@ async fn a_request_completed_after_its_users_removal_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_limit_on_open_calls_is_per_user() {
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
-    let (viewer, operator) = (alpha.add_user("viewer"), alpha.add_user("operator"));
-    let (mut client, mut open) =
-        (ApiClient::new(channel(alpha.port, user::client(Path::new(&viewer)).unwrap())), Vec::new());
+    let viewer = alpha.add_user("viewer");
+    let operator = alpha.add_user("operator");
+    let mut client = ApiClient::new(channel(alpha.port, user::client(Path::new(&viewer)).unwrap()));
+    let mut open = Vec::new();
     for _ in 0..32 {
         open.push(client.watch_status(proto::StatusRequest::default()).await.unwrap());
     }
@@ -357,7 +362,8 @@ async fn the_limit_on_open_calls_is_per_user() {
     assert_eq!(alpha.run_as(&operator, "status").0, 0);
     open.pop();
     assert_eq!(alpha.run_as(&viewer, "status").0, 0);
-    let (host, instances) = ("alpha".to_owned(), vec!["web-0".to_owned()]);
+    let host = "alpha".to_owned();
+    let instances = vec!["web-0".to_owned()];
     let refused = client
         .logs(proto::LogsRequest { host, instances, newest: Some(10_001), ..proto::LogsRequest::default() })
         .await;

@@ -51,7 +51,8 @@ async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner()
 #[tokio::test(flavor = "multi_thread")]
 async fn every_flag_of_create_reaches_the_unit() {
     let fixture = Fixture::start().await;
-    let (first, second) = (runner("wide-0"), runner("wide-1"));
+    let first = runner("wide-0");
+    let second = runner("wide-1");
     let more = [
         &second,
         "--memory-overhead",
@@ -90,12 +91,14 @@ async fn every_flag_of_create_reaches_the_unit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn vm_show_prints_resource_usage_or_why_it_is_unknown() {
     let [mut alpha, mut beta] = Host::uninitialised(["alpha", "beta"]);
-    (beta.role, beta.zone) = ("worker", "b");
+    beta.role = "worker";
+    beta.zone = "b";
     beta.units.state().usage =
         Usage { memory_bytes: Some(300 << 20), cpu_ns: Some(61_000_000_000), ..Usage::default() };
     alpha.servers.truncate(1);
     beta.servers.truncate(1);
-    let (agent, other) = (alpha.start(), beta.start());
+    let agent = alpha.start();
+    let other = beta.start();
     agent.wait_for_status("two hosts", |status| status.nodes.len() == 2 && status.problems.is_empty()).await;
     let socket = alpha.dir.path().join("run/api.sock").display().to_string();
     let ok = |arguments: &[&str]| {

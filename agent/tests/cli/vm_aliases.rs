@@ -41,7 +41,8 @@ async fn vm_exec_and_vm_logs_behave_like_ssh_and_logs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_ls_of_the_volume_commands_works_remotely() {
-    let ([mut host], port) = (Host::uninitialised(["alpha"]), free_address().to_string());
+    let [mut host] = Host::uninitialised(["alpha"]);
+    let port = free_address().to_string();
     host.tables = format!("[web]\nlisten = \"{port}\"\n");
     let agent = host.start();
     agent.wait_until_healthy().await;

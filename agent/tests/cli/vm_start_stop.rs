@@ -117,11 +117,13 @@ async fn force_ends_a_hanging_stop_and_kills_only_the_stopped_generation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn force_reaches_a_worker_or_says_that_the_ordinary_stop_remains() {
     let [mut alpha, mut beta] = Host::uninitialised(["alpha", "beta"]);
-    (beta.role, beta.zone) = ("worker", "b");
+    beta.role = "worker";
+    beta.zone = "b";
     alpha.servers.truncate(1);
     beta.servers.truncate(1);
     beta.units.state().ignores_shutdown = true;
-    let (server, worker) = (alpha.start(), beta.start());
+    let server = alpha.start();
+    let worker = beta.start();
     server.wait_for_status("two hosts", |status| status.nodes.len() == 2 && status.problems.is_empty()).await;
     let socket = alpha.dir.path().join("run/api.sock").display().to_string();
     let cli = |arguments: &[&str], expected| {
@@ -215,7 +217,8 @@ async fn force_can_be_repeated_and_reports_no_stop_before_the_host_confirms_it()
 async fn force_completes_if_the_leader_changes_before_and_after_the_kill() {
     let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     hosts[0].zone = "b";
-    let (agents, alpha) = (hosts.each_ref().map(Host::start), &hosts[0]);
+    let agents = hosts.each_ref().map(Host::start);
+    let alpha = &hosts[0];
     alpha.units.change(|state| (state.ignores_shutdown, state.blocked_operation) = (true, Some("stop")));
     agents[0].wait_for_status("three hosts", |status| status.nodes.len() == 3 && status.problems.is_empty()).await;
     let socket = alpha.dir.path().join("run/api.sock").display().to_string();

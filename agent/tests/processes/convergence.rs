@@ -10,7 +10,8 @@ use crate::writer::names;
 
 /// Waits until all servers report the same healthy status and returns it. Asserts that its VMs are `expected`.
 pub async fn wait_for_convergence(members: &[Member], expected: &BTreeSet<String>) -> StatusReply {
-    let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+    let started = Instant::now();
+    let mut polls = tokio::time::interval(POLL);
     loop {
         polls.tick().await;
         let mut shown = Vec::new();

@@ -52,7 +52,8 @@ fn newest_segment(member: &Member) -> PathBuf {
 
 /// Waits until the agent is degraded and returns the error from its status RPC.
 async fn wait_until_degraded(member: &Member) -> String {
-    let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+    let started = Instant::now();
+    let mut polls = tokio::time::interval(POLL);
     loop {
         polls.tick().await;
         match member.status().await {
@@ -91,7 +92,8 @@ async fn wait_for_disk_error(member: &Member, why: &str) -> String {
 
 /// Waits until the agent exits on its own, well before `DEGRADED_TIMEOUT`.
 async fn wait_for_exit(member: &mut Member) {
-    let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+    let started = Instant::now();
+    let mut polls = tokio::time::interval(POLL);
     let pid = member.process.as_ref().expect("the degraded agent is still running").pid();
     let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     while waitid(WaitId::Pid(pid), look).expect("a child can be polled").is_none() {

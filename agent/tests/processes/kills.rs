@@ -84,7 +84,8 @@ impl Cluster {
 
 /// Waits until the server's API socket accepts connections, which means that it has opened its WAL and store.
 async fn wait_until_opened(member: &Member) {
-    let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+    let started = Instant::now();
+    let mut polls = tokio::time::interval(POLL);
     while let Err(seen) = client::connect(&member.dir.join("run/api.sock")).await {
         assert!(started.elapsed() < MAX_WAIT, "{} has not opened its data; last seen: {seen}", member.name);
         polls.tick().await;

@@ -18,7 +18,8 @@ async fn the_leader_refuses_an_oversized_command_from_a_peer() {
     let requires = (0..1000).map(|number| (format!("k{number}"), String::new())).collect();
     let spec = VmSpec { requires, ..vm::spec("web") };
     let put = Command::PutVm { name: "web".parse().unwrap(), spec, running: false, must: None };
-    let (entry, mut servers) = (encode(Request::new(ClientId(1), 1, 1, 1000), put), channels.iter().cycle());
+    let entry = encode(Request::new(ClientId(1), 1, 1, 1000), put);
+    let mut servers = channels.iter().cycle();
     let outcome = wait_for("the leader", async || forward(servers.next().unwrap(), entry.clone()).await).await;
     let refusal = outcome.unwrap_err();
     assert!(refusal.contains("vms.web.requires: 1000 labels, but the limit is 256"), "{refusal}");

@@ -37,7 +37,8 @@ async fn stall(members: &[&Member]) {
         Process::start(strace, &trace(member))
     };
     let tracers: Vec<_> = members.iter().map(attach).collect();
-    let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+    let started = Instant::now();
+    let mut polls = tokio::time::interval(POLL);
     for member in members {
         let output = || std::fs::read_to_string(trace(member)).unwrap();
         while !output().contains("(DELAYED)") {

@@ -144,7 +144,8 @@ impl Writer {
 
     /// Sends the same request to each server in turn until one responds.
     async fn write(&mut self, command: &Command) -> CommandResponse {
-        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let started = Instant::now();
+        let mut polls = tokio::time::interval(POLL);
         loop {
             let seen = match forward(&self.channels[self.server], encode(self.request.clone(), command.clone())).await {
                 // These clients send only valid requests.
@@ -173,7 +174,8 @@ impl Writer {
 
     /// Performs a linearizable read on any available server and asserts that it matches the acknowledged writes.
     async fn read(&mut self) {
-        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let started = Instant::now();
+        let mut polls = tokio::time::interval(POLL);
         let status = loop {
             let seen = match linearizable_status(&self.sockets[self.server]).await {
                 Ok(status) => break status,

@@ -174,7 +174,8 @@ fn explained(page: &Source) -> Vec<(String, String)> {
 
 /// The fields of the JSON examples, each with its section.
 fn examples(page: &Source) -> Vec<(String, String)> {
-    let (mut section, mut json) = (String::new(), None::<String>);
+    let mut section = String::new();
+    let mut json = None::<String>;
     let mut fields = Vec::new();
     for line in page.text.lines() {
         match (&mut json, line) {

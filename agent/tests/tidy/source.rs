@@ -17,7 +17,8 @@ pub struct Source {
 
 impl Source {
     pub fn new(path: impl Into<String>, text: impl Into<String>) -> Self {
-        let (path, text) = (path.into(), text.into());
+        let path = path.into();
+        let text = text.into();
         let (code, comments) = match path.rsplit_once('.') {
             Some((_, "rs")) => split_rust(&text),
             Some((_, "py" | "nix")) => (text.clone(), text.lines().map(hash_comment).collect::<Vec<_>>().join("\n")),
@@ -76,7 +77,9 @@ impl Source {
 
     /// Returns the plain string literals of a Rust file as written, each with its line and the text before it.
     pub fn literals(&self) -> Vec<(usize, &str, &str)> {
-        let (mut literals, mut at, mut line) = (Vec::new(), 0, 1);
+        let mut literals = Vec::new();
+        let mut at = 0;
+        let mut line = 1;
         while at < self.text.len() {
             let (before, rest) = self.text.split_at(at);
             let piece = &rest[..lexeme(rest, before.chars().next_back().unwrap_or(' ')).0];
@@ -96,7 +99,8 @@ pub fn numbered(text: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// Code with blanks for comments and what is in quotes; plain comments with blanks for all else.
 fn split_rust(text: &str) -> (String, String) {
-    let (mut code, mut comments) = (String::with_capacity(text.len()), String::with_capacity(text.len()));
+    let mut code = String::with_capacity(text.len());
+    let mut comments = String::with_capacity(text.len());
     let mut rest = text;
     while !rest.is_empty() {
         let before = code.chars().next_back().unwrap_or(' ');

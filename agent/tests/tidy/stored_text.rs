@@ -91,7 +91,8 @@ fn items_of_apply(sources: &[Source]) -> Vec<Item<'_>> {
             let text = code[line - 1..][..length].join("\n");
             let (signature, body) = text.split_once('{').expect("an item has a body");
             if !source.is_test(line) {
-                let (signature, body) = (signature.to_owned(), body.to_owned());
+                let signature = signature.to_owned();
+                let body = body.to_owned();
                 all.push(Item { source, name, lines: line..line + length, signature, body });
             }
         }
@@ -109,7 +110,8 @@ fn items<'a>(source: &'a Source, keyword: &str) -> Vec<(usize, &'a str, usize)> 
     let tokens = if source.has_extension("rs") { source.tokens() } else { Vec::new() };
     let mut items = Vec::new();
     for (at, (line, _)) in tokens.iter().enumerate().filter(|(_, (_, token))| *token == keyword) {
-        let (mut depth, mut aside) = (0_usize, 0_usize);
+        let mut depth = 0_usize;
+        let mut aside = 0_usize;
         for (last, token) in &tokens[at..] {
             match *token {
                 "(" | "[" => aside += 1,

@@ -311,7 +311,8 @@ mod tests {
     #[test]
     fn a_resealed_ca_opens_only_with_the_next_secret() {
         let made = Authority::create(generate_cluster_id()).unwrap();
-        let (old, new) = (secrets(1), secrets(2));
+        let old = secrets(1);
+        let new = secrets(2);
         let sealed = Authority::reseal(&made.seal(old.current()), old.current(), new.current()).unwrap();
         assert_eq!(Authority::unseal(&sealed, &new).unwrap().certificate(), made.certificate());
         assert!(matches!(Authority::unseal(&sealed, &old), Err(AuthorityError::Unseal(SecretError::Other { .. }))));

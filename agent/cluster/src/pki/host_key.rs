@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn a_signature_is_bound_to_its_label_parts_and_key() {
-        let (key, other) = (read(PEM.as_bytes()).unwrap().public(), PublicKey::from_bytes([7; 32]));
+        let key = read(PEM.as_bytes()).unwrap().public();
+        let other = PublicKey::from_bytes([7; 32]);
         let signature = read(PEM.as_bytes()).unwrap().sign("join", &[b"ab", b"c"]);
         assert!(verify_signature(&key, "join", &[b"ab", b"c"], &signature));
         assert!(!verify_signature(&other, "join", &[b"ab", b"c"], &signature));

@@ -31,10 +31,12 @@ impl fmt::Display for InvisibleDifference {
 pub(super) fn lookalikes(own: &[u8]) -> Vec<(Vec<u8>, InvisibleDifference)> {
     let decoded = from_utf16(own);
     let unmarked = decoded.as_deref().or_else(|| own.strip_prefix(BOM));
-    let (has_bom, text) = (unmarked.is_some(), unmarked.unwrap_or(own));
+    let has_bom = unmarked.is_some();
+    let text = unmarked.unwrap_or(own);
     let trimmed = text.trim_ascii();
     let without = |is_dropped: fn(&u8) -> bool| trimmed.iter().copied().filter(|byte| !is_dropped(byte)).collect();
-    let (one_line, unix_lines): (Vec<u8>, Vec<u8>) = (without(u8::is_ascii_whitespace), without(|byte| *byte == b'\r'));
+    let one_line: Vec<u8> = without(u8::is_ascii_whitespace);
+    let unix_lines: Vec<u8> = without(|byte| *byte == b'\r');
     let dos_lines = unix_lines.split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]);
     let padded = BLANKS.iter().flat_map(|before| BLANKS.iter().map(move |after| [*before, trimmed, *after].concat()));
     let mut found = Vec::new();

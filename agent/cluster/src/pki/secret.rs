@@ -195,7 +195,9 @@ pub(super) mod tests {
 
     #[test]
     fn a_byte_order_mark_or_blanks_stay_part_of_the_secret_and_are_named_as_the_cause() {
-        let (line, bom, blanks) = ("a".repeat(32), "only by a byte-order mark", "only by blanks");
+        let line = "a".repeat(32);
+        let bom = "only by a byte-order mark";
+        let blanks = "only by blanks";
         let text = format!("{line}\n{line}");
         let plain = secret(text.as_bytes()).unwrap();
         for (edited, cause) in [
@@ -227,7 +229,8 @@ pub(super) mod tests {
 
     #[test]
     fn a_proof_is_bound_to_its_label_parts_and_secret() {
-        let (one, other) = (secret(&[1; 32]).unwrap(), secret(&[2; 32]).unwrap());
+        let one = secret(&[1; 32]).unwrap();
+        let other = secret(&[2; 32]).unwrap();
         let proof = one.prove("server", &[b"ab", b"c"]);
         assert!(one.verify("server", &[b"ab", b"c"], &proof));
         assert!(!one.verify("server", &[b"a", b"bc"], &proof));
@@ -239,7 +242,8 @@ pub(super) mod tests {
 
     #[test]
     fn sealed_data_opens_only_unmodified_and_with_the_same_secret() {
-        let (one, other) = (secret(&[1; 32]).unwrap(), secret(&[2; 32]).unwrap());
+        let one = secret(&[1; 32]).unwrap();
+        let other = secret(&[2; 32]).unwrap();
         let sealed = one.seal("a key", b"plain");
         assert_eq!(one.open("a key", &sealed).unwrap(), b"plain");
         assert_ne!(sealed, one.seal("a key", b"plain"), "each encryption uses a new nonce");

@@ -208,7 +208,9 @@ pub(super) fn node_uri(cluster: ClusterId, epoch: ClusterEpoch, node: NodeId) ->
 fn parse_node_uri(uri: &str) -> Option<(ClusterId, ClusterEpoch, NodeId)> {
     let (cluster, rest) = uri.strip_prefix("blixard://")?.split_once("/epoch/")?;
     let (epoch, node) = rest.split_once("/node/")?;
-    let (cluster, epoch, node) = (cluster.parse().ok()?, epoch.parse().ok()?, NodeId(node.parse().ok()?));
+    let cluster = cluster.parse().ok()?;
+    let epoch = epoch.parse().ok()?;
+    let node = NodeId(node.parse().ok()?);
     (node_uri(cluster, epoch, node) == uri).then_some((cluster, epoch, node))
 }
 
@@ -251,7 +253,8 @@ pub(super) fn check_own(identity: &NodeIdentity, clock: Clock) -> Result<(), Pee
 
 /// Returns whether one of `authorities` issued `certificate`, regardless of the current time.
 pub(super) fn is_issued_by(authorities: impl IntoIterator<Item = impl AsRef<[u8]>>, certificate: &[u8]) -> bool {
-    let (Ok(roots), Ok((from, _))) = (roots(authorities), validity(certificate)) else { return false };
+    let Ok(roots) = roots(authorities) else { return false };
+    let Ok((from, _)) = validity(certificate) else { return false };
     let certificate = CertificateDer::from(certificate);
     check_chain(&certificate, &[], &roots, UnixTime::since_unix_epoch(from)).is_ok()
 }
@@ -343,7 +346,8 @@ mod tests {
     #[test]
     fn members_accept_each_other_and_nobody_else() {
         let authority = Authority::create(generate_cluster_id()).unwrap();
-        let (one, two) = (authority.identify(NodeId(1)).unwrap(), authority.identify(NodeId(2)).unwrap());
+        let one = authority.identify(NodeId(1)).unwrap();
+        let two = authority.identify(NodeId(2)).unwrap();
         let foreign = Authority::create(generate_cluster_id()).unwrap().identify(NodeId(2)).unwrap();
         // A forged name: the same cluster id from another CA.
         let forged = Authority::create(authority.cluster()).unwrap().identify(NodeId(2)).unwrap();
@@ -374,7 +378,8 @@ mod tests {
     fn a_certificate_needs_renewal_after_60_days_and_both_sides_refuse_it_after_90() {
         let day = |days: u64| Clock { ahead: Duration::from_secs(days * 24 * 3600) };
         let authority = Authority::create(generate_cluster_id()).unwrap();
-        let (one, two) = (authority.identify(NodeId(1)).unwrap(), authority.identify(NodeId(2)).unwrap());
+        let one = authority.identify(NodeId(1)).unwrap();
+        let two = authority.identify(NodeId(2)).unwrap();
         let request = one.request().unwrap();
         assert!(!one.needs_renewal(day(0)) && !one.needs_renewal(day(58)) && one.needs_renewal(day(61)));
         let meet = |client: &NodeIdentity, server: &NodeIdentity, clock: Clock| {
@@ -421,7 +426,9 @@ mod tests {
     fn a_certificate_of_another_cluster_or_epoch_names_no_peer() {
         let authority = Authority::create(generate_cluster_id()).unwrap();
         let identity = authority.identify(NodeId(7)).unwrap();
-        let (found, first, second) = (authority.cluster(), ClusterEpoch::FIRST, ClusterEpoch::FIRST.next(7));
+        let found = authority.cluster();
+        let first = ClusterEpoch::FIRST;
+        let second = ClusterEpoch::FIRST.next(7);
         assert_eq!(peer_of(&identity.issued.certificate, found, first), Ok(NodeId(7)));
         let own = generate_cluster_id();
         assert_eq!(peer_of(&identity.issued.certificate, own, first), Err(PeerError::OtherCluster { found, own }));
@@ -435,16 +442,19 @@ mod tests {
     fn members_of_different_epochs_refuse_each_other() {
         let authority = Authority::create(generate_cluster_id()).unwrap();
         let of = |epoch, node| {
-            let (key, node) = (NodeKey::generate().unwrap(), NodeId(node));
+            let key = NodeKey::generate().unwrap();
+            let node = NodeId(node);
             let issued = authority.issue_with_own_ca(&key.request().unwrap(), epoch, node).unwrap();
             key.identify(authority.cluster(), epoch, node, issued).unwrap()
         };
         let first = ClusterEpoch::FIRST;
-        let (second, another) = (first.next(7), first.next(8));
+        let second = first.next(7);
+        let another = first.next(8);
         let server = member_server(&of(second, 2)).unwrap();
         handshake(member_client(&of(second, 1), ExpectedPeer::AnyMember).unwrap(), server).unwrap();
         for (own, found) in [(first, second), (second, first), (second, another)] {
-            let (own, found) = (of(own, 1), of(found, 2));
+            let own = of(own, 1);
+            let found = of(found, 2);
             let client = member_client(&own, ExpectedPeer::AnyMember).unwrap();
             let error = handshake(client, member_server(&found).unwrap()).unwrap_err();
             let expected = PeerError::OtherEpoch { found: found.epoch, own: own.epoch };
@@ -459,7 +469,8 @@ mod tests {
 
     #[test]
     fn only_the_canonical_node_uri_is_parsed() {
-        let (cluster, epoch) = (generate_cluster_id(), ClusterEpoch { number: 34, tag: 7 });
+        let cluster = generate_cluster_id();
+        let epoch = ClusterEpoch { number: 34, tag: 7 };
         let good = node_uri(cluster, epoch, NodeId(12));
         assert_eq!(parse_node_uri(&good), Some((cluster, epoch, NodeId(12))));
         for bad in [

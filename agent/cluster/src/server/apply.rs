@@ -169,7 +169,8 @@ impl Server {
         }
         let view = self.view.clone();
         let mut view = view.write();
-        let (mut changed, mut expensive) = (BatchEffects::default(), None);
+        let mut changed = BatchEffects::default();
+        let mut expensive = None;
         let servers = self.driver.membership();
         while expensive.is_none()
             && let Some(entry) = self.apply_queue.next()
@@ -313,7 +314,8 @@ impl Server {
 
     /// Cuts a checkpoint of everything applied so far.
     pub(super) fn cut_checkpoint(&mut self, state: &State) {
-        (self.checkpointed_at, self.applied_bytes) = (Some(self.ticks), 0);
+        self.checkpointed_at = Some(self.ticks);
+        self.applied_bytes = 0;
         self.checkpointer.add(vec![state.sessions_row()]);
         self.checkpointer.cut(Checkpoint { position: self.position(), membership: self.driver.membership() });
     }
@@ -357,7 +359,8 @@ impl Server {
     }
 
     pub(super) fn set_applied(&mut self, position: Position) {
-        (self.applied, self.applied_term) = (position.index, Term(position.term));
+        self.applied = position.index;
+        self.applied_term = Term(position.term);
         self.shared_applied.store(position.index, Ordering::Relaxed);
     }
 

@@ -64,7 +64,8 @@ impl Handle {
         // Subscribe before reading the state, so that no change is missed.
         let changes = serving.watchers.watch(node);
         self.barrier().await?;
-        let (handle, last) = (self.clone(), None);
+        let handle = self.clone();
+        let last = None;
         let assignments = stream::unfold((handle, changes, last), move |(handle, mut changes, last)| async move {
             loop {
                 changes.mark_unchanged();
@@ -143,7 +144,8 @@ mod tests {
     #[tokio::test]
     async fn a_server_is_leaderless_only_after_the_timeout() {
         let leaders = watch::Sender::new(Some(RaftId(1)));
-        let (short, long) = (Duration::from_millis(1), Duration::from_secs(3600));
+        let short = Duration::from_millis(1);
+        let long = Duration::from_secs(3600);
         let mut patient = Box::pin(wait_leaderless(leaders.subscribe(), long));
         let mut impatient = Box::pin(wait_leaderless(leaders.subscribe(), short));
         let mut is_patient = || (&mut patient).now_or_never().is_none();

@@ -111,8 +111,9 @@ impl Server {
             return;
         }
         self.apply_queue.is_blocked = true;
-        let (view, inbox, readers) =
-            (self.view.clone(), self.inbox.clone(), std::mem::take(&mut self.apply_queue.readers));
+        let view = self.view.clone();
+        let inbox = self.inbox.clone();
+        let readers = std::mem::take(&mut self.apply_queue.readers);
         tokio::task::spawn_blocking(move || {
             let locked = view.read();
             let copy = Arc::new((locked.state.clone(), locked.status.clone()));
@@ -128,13 +129,16 @@ impl Server {
     /// Starts applying an entry to a copy of the state. Nothing else changes the state until that finishes.
     pub(super) fn start_background_apply(&mut self, entry: Committed) {
         self.apply_queue.is_blocked = true;
-        let (view, inbox, own) = (self.view.clone(), self.inbox.clone(), self.node_id);
+        let view = self.view.clone();
+        let inbox = self.inbox.clone();
+        let own = self.node_id;
         tokio::task::spawn_blocking(move || {
             let Content::Command(bytes) = &entry.content else {
                 unreachable!("only commands are applied in the background")
             };
             let result = decode(entry.position, bytes).map(|command| {
-                let (mut state, mut changed) = (view.read().state.clone(), BatchEffects::default());
+                let mut state = view.read().state.clone();
+                let mut changed = BatchEffects::default();
                 let outcome = apply_entry(&mut state, entry.position, &command);
                 let answer = changed.add_outcome(outcome, own);
                 let rows = by_key(std::mem::take(&mut changed.rows)).collect();
@@ -200,9 +204,13 @@ mod tests {
 
     fn bootstrap_command() -> Command {
         let address: Address = "127.0.0.1:1".parse().unwrap();
-        let (name, key, role) = ("alpha".parse().unwrap(), Hash::of(b"its key"), NodeRole::Auto);
+        let name = "alpha".parse().unwrap();
+        let key = Hash::of(b"its key");
+        let role = NodeRole::Auto;
         let first = NewNode { name, address, key, understands: Level::NEWEST, role };
-        let (cluster, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2]);
+        let cluster = ClusterId::from_bytes([7; 16]);
+        let ca_certificate = vec![1];
+        let sealed_ca_key = vec![2];
         Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
     }
 
@@ -210,7 +218,8 @@ mod tests {
     fn with_blocked_background(test: impl AsyncFnOnce(Handle, std::sync::mpsc::Sender<()>)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build();
         runtime.unwrap().block_on(async {
-            let (dir, Cluster { nodes, .. }) = (tempfile::tempdir().unwrap(), Cluster::start(1).await);
+            let dir = tempfile::tempdir().unwrap();
+            let Cluster { nodes, .. } = Cluster::start(1).await;
             let (handle, _ended) = start(ServerParts {
                 common: CommonParts::of(crate::transport::tests::rig::node(0), &nodes[0]),
                 raft: RaftId(1),
@@ -258,11 +267,13 @@ mod tests {
     #[test]
     fn a_server_renews_leases_while_applying_a_large_manifest_and_preserves_order() {
         with_blocked_background(async |handle, release| {
-            let (large, next) = (propose(&handle, offer(2000)), propose(&handle, offer(1)));
+            let large = propose(&handle, offer(2000));
+            let next = propose(&handle, offer(1));
             renew_lease(&handle).await;
             assert!(!large.is_finished() && !next.is_finished() && instances(&handle) == 0);
             drop(release);
-            let (large, next) = (large.await.unwrap(), next.await.unwrap());
+            let large = large.await.unwrap();
+            let next = next.await.unwrap();
             assert!(large.index < next.index && matches!(next.reply, Reply::Manifest { .. }), "{next:?}");
             assert_eq!(instances(&handle), 1);
         });

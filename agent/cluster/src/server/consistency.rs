@@ -37,7 +37,9 @@ impl Server {
         if at != self.hash_index {
             return;
         }
-        let (reader, handle, node) = (reader.clone(), self.handle.clone(), self.node_id);
+        let reader = reader.clone();
+        let handle = self.handle.clone();
+        let node = self.node_id;
         tokio::spawn(async move {
             let result = match blocking(move || reader.hash()).await {
                 Ok(hash) => {

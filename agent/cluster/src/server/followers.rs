@@ -30,7 +30,8 @@ impl Server {
             return;
         }
         self.followers.next_check_tick = self.ticks + CHECK_INTERVAL_TICKS;
-        let (now, peers) = (self.ticks, self.driver.status().peers);
+        let now = self.ticks;
+        let peers = self.driver.status().peers;
         let heard = &mut self.followers.heard;
         heard.retain(|raft, _| peers.iter().any(|peer| peer.id == *raft));
         // A new leader gives every follower a full timeout to respond.

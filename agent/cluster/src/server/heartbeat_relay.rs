@@ -56,7 +56,8 @@ impl WorkerService {
 
 /// Relays queued heartbeats and reports this node's own agent until the future is dropped.
 pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<QueuedHeartbeat>) {
-    let (mut batch, mut report_at) = (Vec::new(), Instant::now());
+    let mut batch = Vec::new();
+    let mut report_at = Instant::now();
     loop {
         tokio::select! {
             received = waiting.recv_many(&mut batch, MAX_BATCH) => if received == 0 { return },

@@ -84,7 +84,9 @@ impl LeaderState {
     /// Returns the state of a newly elected leader. It rechecks everything, because its predecessor may not have.
     pub fn new(check_at: u64) -> Self {
         let pass = Pass::finished();
-        let (listen_at, look_at, roll_at) = (0, 0, 0);
+        let listen_at = 0;
+        let look_at = 0;
+        let roll_at = 0;
         Self {
             dirty: true,
             pass,
@@ -163,7 +165,8 @@ impl Server {
             self.lead.pass.restart(clock);
         }
         self.lead.pass.set_clock(clock);
-        let (started, mut decisions) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut decisions = Vec::new();
         while decisions.is_empty() && !self.lead.pass.is_finished() && started.elapsed() < SCHEDULE_TIME_SLICE {
             decisions = self.lead.pass.decide(&self.view.read().state, SLICE_BUDGET);
         }

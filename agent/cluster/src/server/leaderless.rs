@@ -87,7 +87,8 @@ mod tests {
             understands: Level::NEWEST,
             role: NodeRole::Auto,
         };
-        let (cluster, first) = (ClusterId::from_bytes([7; 16]), host("alpha"));
+        let cluster = ClusterId::from_bytes([7; 16]);
+        let first = host("alpha");
         let bootstrap =
             Command::Bootstrap { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
         let mut state = State::default();

@@ -96,7 +96,9 @@ impl Handle {
                 .await
                 .map(drop);
         }
-        let (last, followed, mut servers) = (*self.renewals.borrow(), *self.followed.borrow(), self.servers());
+        let last = *self.renewals.borrow();
+        let followed = *self.followed.borrow();
+        let mut servers = self.servers();
         // Different nodes start with different servers.
         let own = usize::try_from(self.node().0).unwrap_or_default();
         let first = own.checked_rem(servers.len()).unwrap_or_default();
@@ -148,7 +150,8 @@ impl Server {
         if !self.may_decide() {
             return waiting.fail(AttemptError::NotLeader(self.driver.soft_state().leader));
         }
-        let (view, now) = (self.view.read(), boot_time::now());
+        let view = self.view.read();
+        let now = boot_time::now();
         let denial = |Heartbeat { node, epoch, agent }| {
             self.liveness.record_contact(node, self.ticks);
             self.levels.record_agent(node, agent);
@@ -190,7 +193,8 @@ mod tests {
 
     #[test]
     fn renewals_move_off_a_stable_leader_while_other_servers_can_relay_them() {
-        let (leads, servers) = (NodeId(1), [1, 2, 3].map(NodeId));
+        let leads = NodeId(1);
+        let servers = [1, 2, 3].map(NodeId);
         for (own, turns_at, to) in [(240, 120, 2), (241, 121, 2), (359, 239, 3)] {
             let next = |last: RenewalHistory| last.choose_server(NodeId(own), Some(leads), &servers).unwrap();
             let renew = |last: RenewalHistory, by| last.after(next(last), &Ok(by));

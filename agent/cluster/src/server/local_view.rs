@@ -31,25 +31,30 @@ impl RaftStatus {
     pub(crate) fn of(node: NodeId, raft: RaftId, driver: &Driver) -> Self {
         let status = driver.status();
         let Membership { voters, learners } = status.membership;
-        let (leader, term) = (status.soft.leader, Term(status.term));
+        let leader = status.soft.leader;
+        let term = Term(status.term);
         let leaderless_since = leader.is_none().then(Instant::now);
         Self { node, raft: Some(raft), leader, leaderless_since, term, voters, learners, applied: status.applied }
     }
 
     /// Returns the initial status of a worker.
     pub(crate) fn for_worker(node: NodeId) -> Self {
-        let (voters, learners, leaderless_since) = (BTreeSet::new(), BTreeSet::new(), Some(Instant::now()));
+        let voters = BTreeSet::new();
+        let learners = BTreeSet::new();
+        let leaderless_since = Some(Instant::now());
         Self { node, raft: None, leader: None, leaderless_since, term: Term(0), voters, learners, applied: 0 }
     }
 
     pub(crate) fn set_leader(&mut self, leader: Option<RaftId>, term: Term) {
         let since = self.leaderless_since.unwrap_or_else(Instant::now);
-        (self.leader, self.term) = (leader, term);
+        self.leader = leader;
+        self.term = term;
         self.leaderless_since = leader.is_none().then_some(since);
     }
 
     pub(crate) fn set_servers(&mut self, servers: Membership) {
-        (self.voters, self.learners) = (servers.voters, servers.learners);
+        self.voters = servers.voters;
+        self.learners = servers.learners;
     }
 
     /// Returns whether a leader is known. A leader steps down without a quorum; followers forget an unreachable one.

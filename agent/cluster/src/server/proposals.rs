@@ -84,7 +84,8 @@ impl Handle {
         let started = Instant::now();
         let mut deadline = started + PROPOSAL_TIMEOUT;
         let mut guard = self.client.begin_request(self.applied.load(Ordering::Relaxed));
-        (guard.request.action, guard.request.trace) = (action.map(Box::new), trace);
+        guard.request.action = action.map(Box::new);
+        guard.request.trace = trace;
         let encoded = encode(&command, guard.request.clone());
         if encoded.len() > command::MAX_BYTES {
             return Err(ProposeError::TooLarge { bytes: encoded.len() });
@@ -92,7 +93,8 @@ impl Handle {
         let mut leaders = self.leaders.clone();
         let mut may_be_done = false;
         loop {
-            let (leader, seconds) = (*leaders.borrow_and_update(), (deadline - started).as_secs());
+            let leader = *leaders.borrow_and_update();
+            let seconds = (deadline - started).as_secs();
             let attempt = match self.propose_here(command.clone(), Some(guard.request.clone()), deadline).await {
                 Ok(Err(AttemptError::NotLeader(Some(leader)))) => self.forward(leader, &encoded, deadline).await,
                 Ok(attempt) => attempt,
@@ -178,7 +180,8 @@ impl Handle {
                 Ok(Err(AttemptError::NotLeader(leader)))
             };
         }
-        let (encoded, command) = (entry.encode(), Arc::new(entry.command));
+        let encoded = entry.encode();
+        let command = Arc::new(entry.command);
         self.send(Input::Propose(Box::new(Proposal { command: command.clone(), entry: encoded, waiting })))?;
         // The loop responds by the deadline. If it has exited, the outcome is unknown.
         let answer = answered.await.unwrap_or(Err(AttemptError::Unknown));

@@ -168,7 +168,8 @@ mod tests {
 
     #[test]
     fn heartbeats_are_served_only_by_a_round_that_started_after_they_arrived() {
-        let (mut reads, mut driver) = (Reads::default(), 0);
+        let mut reads = Reads::default();
+        let mut driver = 0;
         reads.heartbeats(heartbeats(1));
         reads.tick(1);
         assert!(ask(&mut reads, 1, &mut driver).is_none(), "reads are batched");
@@ -188,7 +189,8 @@ mod tests {
 
     #[test]
     fn a_lost_round_is_retried_for_all_waiting_reads() {
-        let (mut reads, mut driver) = (Reads::default(), 0);
+        let mut reads = Reads::default();
+        let mut driver = 0;
         reads.heartbeats(heartbeats(1));
         reads.tick(2);
         let lost = ask(&mut reads, 0, &mut driver).expect("a round");

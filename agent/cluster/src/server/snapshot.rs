@@ -146,7 +146,8 @@ impl Server {
         self.snapshots.fetched = None;
         // Create the file here rather than in the task, so that an aborted fetch cannot take over its successor's file.
         let incoming = IncomingSnapshot::begin(self.store_dir.clone(), checkpoint).map_err(NodeError::SpoolSnapshot)?;
-        let (transport, inbox) = (self.transport.clone(), self.inbox.clone());
+        let transport = self.transport.clone();
+        let inbox = self.inbox.clone();
         let fetch = tokio::spawn(async move {
             let incoming = fetch(incoming, &transport, from, position).await;
             // The loop may have exited.
@@ -352,7 +353,8 @@ mod tests {
 
         let directory = tempfile::tempdir().unwrap();
         let create = |name| Store::create(&directory.path().join(name)).unwrap();
-        let (mut source, target) = (create("source"), create("target"));
+        let mut source = create("source");
+        let target = create("target");
         let position = Position { index: 1, term: 1 };
         let checkpoint = Checkpoint { position, membership: Membership::bootstrapped_by(RaftId(1)) };
         let hard_state = HardState { term: 1, vote: 1, commit: 1 };

@@ -95,7 +95,8 @@ mod tests {
     #[tokio::test]
     async fn ticks_advance_under_continuous_input() {
         let (sender, mut inputs) = channel(4);
-        let (mut ticker, started) = (Ticker::start(6), Instant::now());
+        let mut ticker = Ticker::start(6);
+        let started = Instant::now();
         let mut ticks = 0;
         while ticks < 3 {
             sender.try_send(()).unwrap();
@@ -109,7 +110,8 @@ mod tests {
     #[tokio::test]
     async fn an_idle_ticker_wakes_only_when_there_is_work() {
         let (_sender, mut inputs) = channel::<()>(1);
-        let (mut ticker, started) = (Ticker::start(6), Instant::now());
+        let mut ticker = Ticker::start(6);
+        let started = Instant::now();
         for ahead in [1, 5] {
             let (input, due) = ticker.next(&mut inputs, false, ahead).await;
             assert!(input.is_none() && (due.idle + due.others) as usize >= ahead, "{due:?}");
@@ -119,7 +121,8 @@ mod tests {
 
     #[tokio::test]
     async fn catch_up_after_a_stall_is_bounded() {
-        let (mut ticker, started) = (Ticker::start(6), Instant::now());
+        let mut ticker = Ticker::start(6);
+        let started = Instant::now();
         ticker.last = started;
         let mut due = |ticks, ahead| {
             let DueTicks { idle, others } = ticker.due(started + ticks * TICK + TICK / 2, ahead);

@@ -153,7 +153,8 @@ impl CheckpointReader {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn hash(&self) -> Result<Hash, StoreError> {
-        let (mut hashes, mut after) = (String::new(), Vec::new());
+        let mut hashes = String::new();
+        let mut after = Vec::new();
         loop {
             let (chunk, next) = self.chunk(&after, HASHED_BYTES)?;
             hashes += &Hash::of(&chunk).to_string();
@@ -165,7 +166,8 @@ impl CheckpointReader {
     }
 
     fn read(&self, after: Option<&RowPosition>, bytes: usize) -> Result<(Vec<u8>, Option<Vec<u8>>), redb::Error> {
-        let (mut chunk, mut total) = (ChunkBuilder::default(), 0);
+        let mut chunk = ChunkBuilder::default();
+        let mut total = 0;
         for (number, table) in (0_u8..).zip(Table::ALL) {
             // An older agent with the same format may not have created this table.
             let opened = match self.transaction.open_table(rows(table)) {

@@ -115,7 +115,8 @@ impl<H: StoreDir> Spool<H> {
 
     /// Passes every chunk to `take`, in order.
     pub fn read(&self, mut take: impl FnMut(Chunk) -> Result<(), StoreError>) -> Result<(), StoreError> {
-        let (mut rows, mut total) = (0, None);
+        let mut rows = 0;
+        let mut total = None;
         for record in Records::open(&self.dir)?.ok_or_else(|| damaged(&self.dir))?.skip(1) {
             let record = record?;
             let chunk = Chunk::read(&record).map_err(|_| unreadable(&self.dir))?;

@@ -224,7 +224,8 @@ impl Join for JoinService {
             (proved.map(|secret| Credential::Secret(secret.id())), what)
         };
         let Some(credential) = credential.filter(|_| name == transcript.joiner.as_str()) else {
-            let (remote, name) = (caller.remote, &transcript.joiner);
+            let remote = caller.remote;
+            let name = &transcript.joiner;
             self.shared.log_throttle.warn(format_args!("{name} at {remote} did not prove {what}"));
             return Err(Status::permission_denied(format!("{name} did not prove {what}")));
         };
@@ -234,7 +235,8 @@ impl Join for JoinService {
             self.refund_attempt(&caller);
         }
         let previous_epoch = previous_epoch.map(|epoch| epoch.parse()).transpose().map_err(|error| invalid(&error))?;
-        let (name, supported_level) = (transcript.joiner, Level(supported_level));
+        let name = transcript.joiner;
+        let supported_level = Level(supported_level);
         let candidate = Candidate { name, address, request, supported_level, role, previous_epoch, credential };
         let reply = self.decide(candidate).await;
         if is_unverified && matches!(reply, Reply::Admitted(_)) {

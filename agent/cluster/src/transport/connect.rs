@@ -154,7 +154,9 @@ mod tests {
     #[tokio::test]
     async fn a_stale_connect_failure_is_retried() {
         const STALE_AFTER: Duration = Duration::from_millis(1);
-        let (attempts, started, is_over) = (Cell::new(0), Instant::now(), Notify::new());
+        let attempts = Cell::new(0);
+        let started = Instant::now();
+        let is_over = Notify::new();
         let connect = || async {
             attempts.set(attempts.get() + 1);
             if attempts.get() > 1 {

@@ -36,7 +36,8 @@ impl Member {
     }
 
     pub(super) fn decode(member: &proto::Member) -> Result<(NodeId, Self), InvalidValue> {
-        let (name, address) = (member.name.parse()?, member.address.parse()?);
+        let name = member.name.parse()?;
+        let address = member.address.parse()?;
         Ok((NodeId(member.node), Self { name, address, raft: raft(member.raft) }))
     }
 }

@@ -113,7 +113,8 @@ impl NodeIncarnations {
     fn supersede_with(&mut self, incarnation: u64) {
         self.superseded.truncate(MAX_SUPERSEDED - 1);
         self.superseded.push_front(self.current);
-        (self.current, self.token) = (incarnation, random_nonzero());
+        self.current = incarnation;
+        self.token = random_nonzero();
     }
 }
 

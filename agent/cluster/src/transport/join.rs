@@ -208,7 +208,8 @@ impl Joined {
         };
         let values = |source| JoinError::InvalidResponse { server: server(), source };
         let members = directory_of(&admitted).map_err(values)?;
-        let (node, epoch) = (NodeId(admitted.node), admitted.epoch.parse().map_err(values)?);
+        let node = NodeId(admitted.node);
+        let epoch = admitted.epoch.parse().map_err(values)?;
         let issued = admitted.issued.unwrap_or_default().into();
         let identity = key.identify(cluster, epoch, node, issued);
         let identity = identity.map_err(|source| JoinError::Identity { server: server(), source })?;

@@ -218,7 +218,9 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
     let fault = Fault(Arc::new(Mutex::new(Some("not connected yet".to_owned()))));
     let (alive, mut gone) = watch::channel(());
     let reached = {
-        let (name, connected, fault) = (member.name.clone(), connected.clone(), fault.clone());
+        let name = member.name.clone();
+        let connected = connected.clone();
+        let fault = fault.clone();
         move |address: &Address| {
             fault.set(None);
             if !connected.swap(true, Ordering::Relaxed) {
@@ -269,11 +271,15 @@ pub fn lazy_channel(
     gone: watch::Receiver<()>,
 ) -> LazyChannel {
     let endpoint = connect::endpoint(LinkTasks { tasks: shared.tasks.clone(), gone });
-    let (member, candidates) = (member.clone(), shared.address_candidates.clone());
-    let (own, clock) = (shared.identity.subscribe(), shared.clock);
+    let member = member.clone();
+    let candidates = shared.address_candidates.clone();
+    let own = shared.identity.subscribe();
+    let clock = shared.clock;
     let connector = tower::service_fn(move |_| {
-        let (member, candidates) = (member.clone(), candidates.clone());
-        let (own, reached) = (own.borrow().clone(), reached.clone());
+        let member = member.clone();
+        let candidates = candidates.clone();
+        let own = own.borrow().clone();
+        let reached = reached.clone();
         async move {
             let own = own.expect("only a member opens a link");
             let mut config = member_client(&own, ExpectedPeer::Node(node)).map_err(connect::ConnectError::Own)?;

@@ -188,7 +188,9 @@ impl Listener {
         } else {
             (UNAUTHENTICATED_WINDOW_BYTES, MAX_UNAUTHENTICATED_STREAMS)
         };
-        let (peer, join, shared) = (self.peer.clone(), self.join.clone(), self.shared.clone());
+        let peer = self.peer.clone();
+        let join = self.join.clone();
+        let shared = self.shared.clone();
         let calls = AtomicU32::new(0);
         let service = service_fn(move |mut request: http::Request<hyper::body::Incoming>| -> ResponseFuture {
             if !is_member && calls.fetch_add(1, Ordering::Relaxed) >= MAX_UNAUTHENTICATED_CALLS {

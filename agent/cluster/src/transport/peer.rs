@@ -133,7 +133,8 @@ impl Peer for PeerService {
         let mut frames = request.into_inner();
         let removal = self.shared.wait_for_removal(peer);
         tokio::pin!(removal);
-        let (mut claimed, mut hello) = (None, None);
+        let mut claimed = None;
+        let mut hello = None;
         let refuse = |reason: &str| self.shared.log_throttle.warn(format_args!("stream from host {peer}: {reason}"));
         loop {
             let next = tokio::select! {

@@ -228,7 +228,8 @@ mod tests {
 
     #[tokio::test]
     async fn handshakes_are_limited_per_address_and_globally() {
-        let (limiter, now) = (Arc::new(RateLimiter::default()), Instant::now());
+        let limiter = Arc::new(RateLimiter::default());
+        let now = Instant::now();
         let mut all = Vec::new();
         for number in 0..4 {
             let (permits, error) = fill(&limiter, number, now);
@@ -246,7 +247,8 @@ mod tests {
 
     #[tokio::test]
     async fn unauthenticated_connections_are_limited_and_do_not_block_handshakes() {
-        let (limiter, now) = (Arc::new(RateLimiter::default()), Instant::now());
+        let limiter = Arc::new(RateLimiter::default());
+        let now = Instant::now();
         let connect = |number| limiter.connect(address(number), now).unwrap();
         let mut staying: Vec<ConnectionPermit> =
             (0..4).flat_map(|number| [number; 16]).map(|n| connect(n).into_unauthenticated().unwrap()).collect();
@@ -268,7 +270,8 @@ mod tests {
 
     #[tokio::test]
     async fn connections_per_minute_are_limited_per_address() {
-        let (limiter, now) = (Arc::new(RateLimiter::default()), Instant::now());
+        let limiter = Arc::new(RateLimiter::default());
+        let now = Instant::now();
         for _ in 0..MAX_CONNECTIONS {
             drop(limiter.connect(address(1), now).unwrap());
         }
@@ -279,7 +282,8 @@ mod tests {
 
     #[tokio::test]
     async fn failed_join_attempts_are_limited_per_address_and_globally() {
-        let (limiter, now) = (RateLimiter::default(), Instant::now());
+        let limiter = RateLimiter::default();
+        let now = Instant::now();
         for _ in 0..100 {
             assert_eq!(limiter.count_attempt(address(0), now), Ok(()));
             limiter.refund_attempt(address(0), now);
@@ -296,7 +300,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_number_of_tracked_addresses_is_bounded() {
-        let (limiter, now) = (Arc::new(RateLimiter::default()), Instant::now());
+        let limiter = Arc::new(RateLimiter::default());
+        let now = Instant::now();
         for number in 0..17_000 {
             drop(limiter.connect(address(number), now));
         }

@@ -82,7 +82,8 @@ pub fn serve(
             };
             // The caller may have disconnected.
             let taken = out.blocking_send(chunk.map(|(rows, _)| SnapshotChunk { rows }));
-            let (Ok(()), Some(next)) = (taken, next) else { return };
+            let Ok(()) = taken else { return };
+            let Some(next) = next else { return };
             after = next;
             if let Some(pause) = throttle.pause(Instant::now(), bytes) {
                 std::thread::sleep(pause);
@@ -116,9 +117,11 @@ mod tests {
     #[test]
     fn a_snapshot_transfer_stays_within_the_rate_limit() {
         let begun = Instant::now();
-        let (mut now, mut throttle) = (begun, Throttle { due: begun });
+        let mut now = begun;
+        let mut throttle = Throttle { due: begun };
         let rate = usize::try_from(BYTES_PER_SECOND).unwrap();
-        let (mut sent, mut pauses) = (0, 0);
+        let mut sent = 0;
+        let mut pauses = 0;
         while now < begun + SECOND && sent < 2 * rate {
             sent += CHUNK;
             let pause = throttle.pause(now, CHUNK);

@@ -150,7 +150,8 @@ impl FaultyStoreFile {
                     let end = offset + data.len();
                     bytes.resize(bytes.len().max(end), 0);
                     for sector in offset / SECTOR..end.div_ceil(SECTOR) {
-                        let (from, to) = ((sector * SECTOR).max(*offset), ((sector + 1) * SECTOR).min(end));
+                        let from = (sector * SECTOR).max(*offset);
+                        let to = ((sector + 1) * SECTOR).min(end);
                         if keeps == 3 || random.index(2) == 0 {
                             bytes[from..to].copy_from_slice(&data[from - offset..to - offset]);
                         }

@@ -168,8 +168,8 @@ fn a_checkpoint_ahead_of_the_log_is_refused_and_writes_nothing() {
 /// Transfers `from` to an incoming snapshot at `path`, in chunks of `bytes`. Also returns the transferred rows.
 fn copied(from: &Store, path: &Path, bytes: usize) -> (IncomingSnapshot, Rows) {
     let reader = from.reader().unwrap().unwrap();
-    let (mut incoming, mut passed) =
-        (IncomingSnapshot::begin(FsStoreDir::new(path), reader.checkpoint().clone()).unwrap(), Rows::default());
+    let mut incoming = IncomingSnapshot::begin(FsStoreDir::new(path), reader.checkpoint().clone()).unwrap();
+    let mut passed = Rows::default();
     loop {
         let (chunk, next) = reader.chunk(&incoming.resume_token(), bytes).unwrap();
         let is_last = incoming.put(&chunk).unwrap();
@@ -183,7 +183,8 @@ fn copied(from: &Store, path: &Path, bytes: usize) -> (IncomingSnapshot, Rows) {
 
 #[test]
 fn a_snapshot_replaces_the_store_atomically_and_keeps_the_identity() {
-    let (from, to) = (TestDir::new(), TestDir::new());
+    let from = TestDir::new();
+    let to = TestDir::new();
     let expected = from.fill();
     let source = Store::open(&from.path()).unwrap().unwrap();
     for bytes in [1, 1_000, 1 << 20] {
@@ -199,7 +200,8 @@ fn a_snapshot_replaces_the_store_atomically_and_keeps_the_identity() {
         assert_eq!(to.killed().load().unwrap(), installed, "the snapshot is on disk");
         assert!(store.reader().unwrap().is_none(), "the snapshot's rows are not in the tables yet");
         store.commit(&[put(Table::Held, 254, 3)], &at(51), committed(51)).unwrap();
-        (installed.installed, installed.checkpoint) = (false, at(51));
+        installed.installed = false;
+        installed.checkpoint = at(51);
         installed.rows.0.insert(row(Table::Held, 254));
         assert_eq!(to.killed().load().unwrap(), installed, "the log has been reset");
         assert_eq!(copied(&store, &to.path(), bytes).1, installed.rows, "the rows can be served to peers");
@@ -211,7 +213,8 @@ fn a_snapshot_replaces_the_store_atomically_and_keeps_the_identity() {
 
 #[test]
 fn a_reader_is_isolated_from_later_commits() {
-    let (from, to) = (TestDir::new(), TestDir::new());
+    let from = TestDir::new();
+    let to = TestDir::new();
     let expected = from.fill();
     let mut source = Store::open(&from.path()).unwrap().unwrap();
     let mut store = to.create();
@@ -241,7 +244,8 @@ fn the_row_hash_is_stable_across_releases() {
 
 #[test]
 fn an_incomplete_or_undecodable_snapshot_is_rejected() {
-    let (from, to) = (TestDir::new(), TestDir::new());
+    let from = TestDir::new();
+    let to = TestDir::new();
     from.fill();
     let source = Store::open(&from.path()).unwrap().unwrap();
     let reader = source.reader().unwrap().unwrap();
@@ -361,7 +365,8 @@ fn process_ready(driver: &mut Driver, log: &mut Wal) -> Vec<RowChange> {
 #[test]
 fn a_repeatedly_killed_server_keeps_all_acknowledged_entries() {
     let directory = tempfile::tempdir().unwrap();
-    let (logs, path) = (directory.path().join("log"), directory.path().join("state.redb"));
+    let logs = directory.path().join("log");
+    let path = directory.path().join("state.redb");
     drop(Store::create(&path).unwrap());
     let mut expected = 0_u32;
     for boot in 0..10 {

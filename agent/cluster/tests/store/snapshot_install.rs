@@ -18,7 +18,8 @@ use super::{Loaded, Rows, TestDir, at, committed, copied, put, record, row, seed
 
 /// Returns a closed store with an installed snapshot, and its expected contents.
 fn overtaken() -> (TestDir, Loaded) {
-    let (from, to) = (TestDir::new(), TestDir::new());
+    let from = TestDir::new();
+    let to = TestDir::new();
     let expected = Loaded { installed: true, identity: Some(b"beta".to_vec()), ..from.fill() };
     let source = Store::open(&from.path()).unwrap().unwrap();
     let mut store = to.create();
@@ -336,7 +337,8 @@ fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failu
 }
 
 fn no_failure_loses_a_snapshot(fault: fn(usize) -> Fault) {
-    let (mut found, mut failures_of_starts) = ([0; 4], 0);
+    let mut found = [0; 4];
+    let mut failures_of_starts = 0;
     let seeds = seeds(2);
     for seed in 0..seeds {
         every_write(fault, seed.into(), &mut found, &mut failures_of_starts);
@@ -357,7 +359,8 @@ fn no_disk_error_loses_a_snapshot_or_later_acknowledged_entries() {
 
 #[test]
 fn a_store_found_at_startup_survives_a_power_cut() {
-    let (mut failing, mut created) = (0, false);
+    let mut failing = 0;
+    let mut created = false;
     while !created {
         let power = FaultyDisk::default();
         let home = Home::new(&power);

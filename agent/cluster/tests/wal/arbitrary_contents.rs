@@ -127,7 +127,8 @@ fn item(random: &mut Random, last: &mut u64) -> Vec<u8> {
             1
         }
         11..=14 => {
-            let (term, commit) = (number(random, 3), number(random, *last));
+            let term = number(random, 3);
+            let commit = number(random, *last);
             wire::encode_hard_state(&HardState { term, vote: 1, commit }, &mut bytes);
             2
         }
@@ -143,7 +144,8 @@ fn item(random: &mut Random, last: &mut u64) -> Vec<u8> {
 
 #[test]
 fn arbitrary_contents_with_valid_checksums_never_panic() {
-    let (mut opens, mut starts) = (0, 0);
+    let mut opens = 0;
+    let mut starts = 0;
     for case in 0..CASES {
         let mut random = Random::new(case);
         let disk = FaultyDisk::default();

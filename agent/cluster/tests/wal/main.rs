@@ -325,7 +325,8 @@ fn work(log: &mut Wal<FaultyDisk>, model: &mut Model, random: &mut Random, steps
 
 #[test]
 fn no_power_cut_loses_what_was_acknowledged() {
-    let (mut cuts, mut half_done) = (0, 0);
+    let mut cuts = 0;
+    let mut half_done = 0;
     for seed in 0..4 {
         let power = FaultyDisk::default();
         let (mut log, _) = Wal::open_on(power.clone(), 1_500).unwrap();

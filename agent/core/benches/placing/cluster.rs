@@ -47,12 +47,17 @@ impl Cluster {
 
     pub fn add(&mut self, host: Host) {
         let node = NodeId(self.state.nodes().len() as u64 + 1);
-        let (name, address) = (format!("node{node}"), format!("10.0.0.1:{node}").parse().expect("an address"));
-        let (key, understands, role) = (Hash::of(name.as_bytes()), Level::NEWEST, NodeRole::Auto);
+        let name = format!("node{node}");
+        let address = format!("10.0.0.1:{node}").parse().expect("an address");
+        let key = Hash::of(name.as_bytes());
+        let understands = Level::NEWEST;
+        let role = NodeRole::Auto;
         let first = NewNode { name: name.parse().expect("a name"), address, key, understands, role };
         let address = first.address.clone();
         self.apply(if node.0 == 1 {
-            let (cluster, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2]);
+            let cluster = ClusterId::from_bytes([7; 16]);
+            let ca_certificate = vec![1];
+            let sealed_ca_key = vec![2];
             Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 3 }
         } else {
             Command::Admit(first)
@@ -109,12 +114,14 @@ impl Cluster {
             let decisions = pass.decide(&self.state, SLICE_BUDGET);
             let decided = begun.elapsed();
             timing.placed += decisions.iter().filter(|decision| matches!(decision, Command::Place { .. })).count();
-            (timing.deciding, timing.longest) = (timing.deciding + decided, timing.longest.max(decided));
+            timing.deciding += decided;
+            timing.longest = timing.longest.max(decided);
             for decision in decisions {
                 let begun = Instant::now();
                 self.apply(decision);
                 let applied = begun.elapsed();
-                (timing.applying, timing.longest) = (timing.applying + applied, timing.longest.max(applied));
+                timing.applying += applied;
+                timing.longest = timing.longest.max(applied);
             }
         }
     }
@@ -125,7 +132,8 @@ impl Cluster {
 
     /// Returns the number of pending instances that some host could run.
     pub fn wrongly_rejected(&self) -> usize {
-        let (state, capacity) = (&self.state, Capacity::new(&self.state));
+        let state = &self.state;
+        let capacity = Capacity::new(&self.state);
         let fits =
             |id| capacity.explain_if_infeasible(state, id, &state.desired_spec(id).expect("it is pending")).is_none();
         state.unplaced_instances(None).filter(|(_, id)| fits(id)).count()

@@ -55,7 +55,8 @@ fn rate() -> bool {
         let begun = Instant::now();
         let sampled = black_box(reference::sample(&hosts, &vms));
         let sampling = begun.elapsed();
-        let (mut cluster, mut timing) = (Cluster::new(hosts, &vms, SchedulingPolicy::default()), Timing::default());
+        let mut cluster = Cluster::new(hosts, &vms, SchedulingPolicy::default());
+        let mut timing = Timing::default();
         cluster.pass(&mut timing);
         let per_second = |time: std::time::Duration| INSTANCES as f64 / time.as_secs_f64();
         println!(
@@ -77,9 +78,11 @@ fn rate() -> bool {
 fn packing() -> bool {
     let policy = SchedulingPolicy { strategy: Strategy::Pack, ..SchedulingPolicy::default() };
     for types in [1, 3] {
-        let (mut ratios, mut timing) = (Vec::new(), Timing::default());
+        let mut ratios = Vec::new();
+        let mut timing = Timing::default();
         for seed in 0..PACKING_SEEDS {
-            let (mut series, vms) = (hosts(seed, types, 0), vms(seed, INSTANCES, 0));
+            let mut series = hosts(seed, types, 0);
+            let vms = vms(seed, INSTANCES, 0);
             let least = lower_bound(hosts(seed, types, 0), &vms);
             let mut cluster = Cluster::new(series.by_ref().take(least), &vms, policy);
             cluster.pass(&mut timing);
@@ -125,8 +128,8 @@ fn survival() -> bool {
 /// Fills 200 hosts while capacity is reserved for failover. It has no threshold.
 fn reserve() -> bool {
     let policy = SchedulingPolicy { reserve_failover_capacity: true, ..SchedulingPolicy::default() };
-    let (mut cluster, mut timing) =
-        (Cluster::new(hosts(0, 3, 0).take(200), &vms(0, 3600, 10), policy), Timing::default());
+    let mut cluster = Cluster::new(hosts(0, 3, 0).take(200), &vms(0, 3600, 10), policy);
+    let mut timing = Timing::default();
     while cluster.pending() > 0 {
         let before = timing.placed;
         cluster.pass(&mut timing);

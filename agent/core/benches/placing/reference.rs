@@ -18,7 +18,10 @@ fn is_feasible(host: &Host, free: Resources, vm: &Vm) -> bool {
 /// the number of replicas placed.
 pub fn sample(hosts: &[Host], vms: &[Vm]) -> usize {
     let mut free: Vec<_> = hosts.iter().map(|host| host.resources).collect();
-    let (size, mut start, mut placed, mut taken) = (hosts.len() / 10, 0, 0, Vec::<usize>::new());
+    let size = hosts.len() / 10;
+    let mut start = 0;
+    let mut placed = 0;
+    let mut taken = Vec::<usize>::new();
     for vm in vms {
         taken.clear();
         for _ in 0..vm.replicas {
@@ -38,7 +41,8 @@ pub fn sample(hosts: &[Host], vms: &[Vm]) -> usize {
 
 /// Returns the hosts that best fit needs for single-replica VMs. It starts with `first` hosts, and adds one after another.
 pub fn best_fit(series: impl Iterator<Item = Host>, first: usize, vms: &[Vm]) -> usize {
-    let (mut hosts, mut pending) = (Vec::new(), vms.to_vec());
+    let mut hosts = Vec::new();
+    let mut pending = vms.to_vec();
     for host in series {
         hosts.push((host, host.resources));
         if hosts.len() < first {

@@ -41,7 +41,9 @@ pub fn hosts(seed: u64, types: usize, cordoned_percent: u64) -> impl Iterator<It
 /// Returns VMs with at least `instances` replicas, of 1 to 16 vCPUs and 1 to 8 GiB per vCPU. `replicated_percent` of the
 /// VMs have three replicas.
 pub fn vms(seed: u64, instances: usize, replicated_percent: u64) -> Vec<Vm> {
-    let (mut random, mut vms, mut count) = (Random::new(!seed), Vec::new(), 0);
+    let mut random = Random::new(!seed);
+    let mut vms = Vec::new();
+    let mut count = 0;
     while count < instances {
         let cpus: u32 = if random.percent(2) { 16 } else { [1, 1, 1, 1, 2, 2, 2, 4, 4, 8][random.index(10)] };
         let memory_mib = u64::from(cpus) * [1024, 2048, 4096, 4096, 8192][random.index(5)];

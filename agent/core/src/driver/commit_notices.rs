@@ -20,7 +20,8 @@ pub(super) struct CommitNotices {
 
 impl CommitNotices {
     pub(super) fn tick(&mut self, raw: &mut RawNode<EntryCache>) {
-        let (committed, is_leader) = (raw.raft.raft_log.committed, raw.raft.state == StateRole::Leader);
+        let committed = raw.raft.raft_log.committed;
+        let is_leader = raw.raft.state == StateRole::Leader;
         let progress = committed - std::mem::replace(&mut self.committed, committed);
         if self.are_deferred && is_leader && progress > 0 {
             raw.raft.bcast_append();

@@ -54,7 +54,8 @@ impl EntryCache {
     /// Drops all entries. The log then continues after `base`.
     pub(super) fn restart(&mut self, base: Position) {
         self.entries.clear();
-        (self.base, self.bytes) = (base, 0);
+        self.base = base;
+        self.bytes = 0;
     }
 
     /// Records the store's latest durable checkpoint.

@@ -73,7 +73,8 @@ type CheckResult = Result<(), &'static str>;
 
 /// Checks that raft can safely process the message.
 pub(super) fn check_message<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
-    let (from, kind) = (message.from, kind(message)?);
+    let from = message.from;
+    let kind = kind(message)?;
     check_format(kind, message).map_err(|reason| RefusedMessage::Malformed { from, kind, reason })?;
     let fetched = check(kind != MessageType::MsgSnapshot, "the snapshot was not fetched");
     let fits = fetched.and_then(|()| check_consistency(kind, message, raft));
@@ -86,7 +87,8 @@ pub(super) fn check_message<S: Storage>(message: &Message, raft: &Raft<S>) -> Re
 
 /// Checks that raft can safely process a snapshot announcement.
 pub(super) fn validate_snapshot<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
-    let (from, kind) = (message.from, kind(message)?);
+    let from = message.from;
+    let kind = kind(message)?;
     let announces = check(kind == MessageType::MsgSnapshot, "the message is not a snapshot announcement");
     let shaped = announces.and_then(|()| check_format(kind, message));
     shaped.map_err(|reason| RefusedMessage::Malformed { from, kind, reason })?;

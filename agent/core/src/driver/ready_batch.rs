@@ -99,12 +99,18 @@ impl Write {
     /// # Errors
     /// Returns the WAL's error. None of these writes may then be acknowledged, and the driver must not be used again.
     pub fn write_all<L: LogStore>(writes: Vec<Self>, log: &mut L) -> Result<Option<Durable>, L::Error> {
-        let (Some(first), Some(last)) = (writes.first(), writes.last()) else { return Ok(None) };
-        let (first, last, ready, commit) = (first.sequence, last.sequence, last.ready, last.commit);
-        let (mut deferred_messages, mut restarted) = (Vec::new(), None);
+        let Some(first) = writes.first() else { return Ok(None) };
+        let Some(last) = writes.last() else { return Ok(None) };
+        let first = first.sequence;
+        let ready = last.ready;
+        let commit = last.commit;
+        let last = last.sequence;
+        let mut deferred_messages = Vec::new();
+        let mut restarted = None;
         let mut writes = writes.into_iter().peekable();
         while writes.peek().is_some() {
-            let (mut entries, mut hard_state) = (Vec::new(), None);
+            let mut entries = Vec::new();
+            let mut hard_state = None;
             if let Some((base, own)) =
                 writes.peek().and_then(|write| Some((write.restart?, write.hard_state.as_ref()?)))
             {
@@ -244,7 +250,8 @@ impl Driver {
         let number = ready.number();
         let hard_state = self.raw.raft.hard_state();
         let term_or_vote_changed = (hard_state.term, hard_state.vote) != (self.written.term, self.written.vote);
-        let (leading, persisted) = (ready.take_messages(), ready.take_persisted_messages());
+        let leading = ready.take_messages();
+        let persisted = ready.take_persisted_messages();
         self.acknowledged.record(&persisted);
         let must_sync = ready.must_sync();
         if term_or_vote_changed {
@@ -253,7 +260,8 @@ impl Driver {
         }
         // A leader may send appends before its own disk has them, but only in a term that is on disk. A sole voter with
         // learners has requested no votes, so after a crash it could otherwise reuse the same term number.
-        let (mut send, mut deferred_messages) = (leading, persisted);
+        let mut send = leading;
+        let mut deferred_messages = persisted;
         if self.last_term_or_vote_change > self.persisted {
             deferred_messages.append(&mut send);
         } else {

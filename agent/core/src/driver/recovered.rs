@@ -128,7 +128,9 @@ impl Recovered {
 
     pub(super) fn check(&self, settings: &Settings) -> Result<(), StartError> {
         let id = settings.id;
-        let (base, commit, applied) = (self.base.index, self.hard_state.commit, self.applied);
+        let base = self.base.index;
+        let commit = self.hard_state.commit;
+        let applied = self.applied;
         if self.membership.voters.is_empty() {
             return Err(StartError::NoMembership { id });
         }

@@ -72,7 +72,8 @@ impl Host {
     }
 
     fn allow(&mut self, ms: u64, epoch: u64, generation: u64) -> FenceReply {
-        let (epoch, generation) = (NodeEpoch(epoch), Generation(generation));
+        let epoch = NodeEpoch(epoch);
+        let generation = Generation(generation);
         self.call(ms, &FenceRequest::Allow { epoch, instance: web(), generation })
     }
 
@@ -484,7 +485,8 @@ fn a_status_with_the_maximum_of_instances_fits_in_a_packet() {
 #[test]
 fn the_encoding_of_requests_and_replies_is_stable() {
     let epoch = NodeEpoch(2);
-    let (instance, generation) = (web(), Generation(3));
+    let instance = web();
+    let generation = Generation(3);
     let bytes = |request: &FenceRequest| postcard::to_stdvec(request).unwrap();
     assert_eq!(bytes(&FenceRequest::Status), [0]);
     let arm = bytes(&FenceRequest::Arm { nonce: FIRST, epoch, terms: FAST });

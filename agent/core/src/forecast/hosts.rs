@@ -47,7 +47,8 @@ fn unit_report(state: &State, mobility: &BTreeMap<StorePath, Mobility>, id: &Ins
 fn new_volumes(state: &State, node: NodeId) -> Option<Command> {
     let known = state.directories_on(node);
     let created = state.placed_on(node).filter_map(|id| {
-        let (name, since) = (id.to_string(), state.volumes_of(id).filter(|volumes| !volumes.exist)?.since);
+        let name = id.to_string();
+        let since = state.volumes_of(id).filter(|volumes| !volumes.exist)?.since;
         let is_known = known.iter().any(|directory| (&directory.name, directory.since) == (&name, since));
         (!is_known).then(|| VolumeDirectory { name, since, ..VolumeDirectory::default() })
     });

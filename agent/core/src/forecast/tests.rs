@@ -77,7 +77,8 @@ fn check_predictions(seed: u64) -> usize {
         let lacking = elsewhere.filter(|(host, _)| *host != node.0 && random.percent(15)).map(|(_, runner)| runner);
         fixture.lack_runners(node.0, &lacking.collect::<Vec<_>>());
     }
-    let (mut estimator, mut outages) = (LossEstimator::new(&fixture.state, fixture.now().into()), 0);
+    let mut estimator = LossEstimator::new(&fixture.state, fixture.now().into());
+    let mut outages = 0;
     for node in nodes {
         let mut real = fixture.clone();
         real.lose_node(node.0);

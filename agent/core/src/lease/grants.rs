@@ -104,7 +104,8 @@ impl Grants {
     /// Returns whether a node's lease has expired, according to this leader's clock and records.
     fn has_expired(&self, state: &State, node: NodeId, now: BootTime) -> bool {
         let lease = state.nodes().get(&node).map(|member| member.lease);
-        let (Some(lease), Some(grant)) = (lease, self.by_node.get(&node)) else { return false };
+        let Some(lease) = lease else { return false };
+        let Some(grant) = self.by_node.get(&node) else { return false };
         let is_over = |arming: &Arming| now >= grant.at.after(arming.terms.lease());
         grant.epoch == lease.epoch && lease.live_arming().is_some_and(is_over)
     }
@@ -151,7 +152,9 @@ impl Grants {
             _ => return None,
         };
         let member = state.nodes().get(&node)?;
-        let (name, epoch, arming) = (&member.name, member.lease.epoch, member.lease.live_arming()?);
+        let name = &member.name;
+        let epoch = member.lease.epoch;
+        let arming = member.lease.live_arming()?;
         if let Some((expected, nonce, machine)) = presented {
             if member.lease.is_armed_by(expected, nonce) {
                 return None;
@@ -238,7 +241,8 @@ mod tests {
     /// Returns the command that arms node 1 again on `machine`.
     fn arm(expected: u64, machine: Option<&str>) -> Command {
         let machine = machine.map(|machine| Hash::of(machine.as_bytes()));
-        let (node, nonce) = (NodeId(1), Nonce(u128::from(expected).to_be_bytes()));
+        let node = NodeId(1);
+        let nonce = Nonce(u128::from(expected).to_be_bytes());
         Command::Arm { node, expected: NodeEpoch(expected), nonce, machine }
     }
 
@@ -248,7 +252,8 @@ mod tests {
 
     /// Returns `count` nodes armed at epoch 1, and a leader whose term started at 10 s.
     fn armed_nodes(count: u64) -> (Fixture, Grants) {
-        let (fixture, mut grants) = (Fixture::of_nodes(count), Grants::default());
+        let fixture = Fixture::of_nodes(count);
+        let mut grants = Grants::default();
         grants.restart(at(10));
         (fixture, grants)
     }
@@ -263,7 +268,8 @@ mod tests {
         assert_eq!(grant(&mut grants, &fixture, 2, 11), Ok(()));
         assert_eq!(grant(&mut grants, &fixture, 3, 11), Err(RenewalError::NotAMember(NodeId(3))));
         fixture.arm(2);
-        let (node, epoch) = (NodeId(2), NodeEpoch(1));
+        let node = NodeId(2);
+        let epoch = NodeEpoch(1);
         assert_eq!(
             grant(&mut grants, &fixture, 2, 12),
             Err(RenewalError::OtherEpoch { node, epoch, current: NodeEpoch(2) }),
@@ -432,7 +438,8 @@ mod tests {
         fixture.declare(&[("web", vm("web", 5))]);
         fixture.run();
         let decided = |fixture: &Fixture| freeze_decision(&fixture.state, |node| node.0 <= 2);
-        let (node, abandon_volumes) = (NodeId(1), false);
+        let node = NodeId(1);
+        let abandon_volumes = false;
         fixture.propose(Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes });
         fixture.run();
         assert!(decided(&fixture).is_some(), "the draining node is not empty yet");

@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn a_node_is_unreachable_after_the_timeout_and_alive_after_contact() {
-        let (mut fixture, mut liveness) = (Fixture::of_nodes(2), Liveness::default());
+        let mut fixture = Fixture::of_nodes(2);
+        let mut liveness = Liveness::default();
         liveness.record_contact(NodeId(2), 10);
         assert_eq!(decided(&mut liveness, &fixture, 309), []);
         assert_eq!(decided(&mut liveness, &fixture, 310), [set(2, false)]);
@@ -89,7 +90,8 @@ mod tests {
 
     #[test]
     fn a_new_leader_gives_reachable_nodes_the_full_timeout() {
-        let (fixture, mut liveness) = (Fixture::of_nodes(2), Liveness::default());
+        let fixture = Fixture::of_nodes(2);
+        let mut liveness = Liveness::default();
         liveness.record_contact(NodeId(2), 10);
         liveness.restart(1000);
         assert_eq!(decided(&mut liveness, &fixture, 1000), []);
@@ -111,7 +113,8 @@ mod tests {
 
     #[test]
     fn a_new_leader_keeps_a_node_unreachable_until_it_makes_contact() {
-        let (mut fixture, mut liveness) = (Fixture::of_nodes(3), Liveness::default());
+        let mut fixture = Fixture::of_nodes(3);
+        let mut liveness = Liveness::default();
         fixture.decide(set(3, false));
         liveness.restart(1000);
         assert_eq!(decided(&mut liveness, &fixture, 1000), []);

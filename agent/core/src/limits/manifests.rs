@@ -26,7 +26,10 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), Excess> {
         NETWORK_NAME.check("a key of networks", name.len())?;
         RANGES.check(format_args!("networks.{name}"), ranges.len())?;
     }
-    let (mut instances, mut addressed, mut interfaces, mut copies) = (0, 0, 0, 0);
+    let mut instances = 0;
+    let mut addressed = 0;
+    let mut interfaces = 0;
+    let mut copies = 0;
     for (name, spec) in vms {
         check_vm(name, spec)?;
         let replicas = spec.runners.len();

@@ -34,7 +34,8 @@ impl VmSpec {
             Ok(Value::Object(fields)) => fields,
             _ => unreachable!("a spec is a struct of strings and numbers"),
         };
-        let (mut own, defaults) = (fields(self), fields(&Self::new(Vec::new(), "", self.hypervisor, 0, 0)));
+        let mut own = fields(self);
+        let defaults = fields(&Self::new(Vec::new(), "", self.hypervisor, 0, 0));
         own.retain(|name, value| {
             ["hypervisor", "vcpus", "memoryMiB"].contains(&name.as_str()) || defaults.get(name) != Some(&*value)
         });

@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn differences_have_one_line_per_host() {
-        let (before, after) = (of(&[("a", KEY), ("b", OTHER)]), of(&[("b", KEY), ("c", OTHER)]));
+        let before = of(&[("a", KEY), ("b", OTHER)]);
+        let after = of(&[("b", KEY), ("c", OTHER)]);
         let lines = ["add the key of c", "remove the key of a", "change the key of b"];
         assert_eq!(differences(&before, &after).iter().map(ToString::to_string).collect::<Vec<_>>(), lines);
         assert!(differences(&before, &before).is_empty());

@@ -194,7 +194,8 @@ fn longest_chains<'a>(
     edges: fn(&PlacementRules) -> &BTreeSet<VmName>,
 ) -> Result<BTreeMap<&'a VmName, usize>, InvalidField> {
     let next = |vm: &VmName| vms[vm].placement.as_deref().into_iter().flat_map(edges);
-    let (mut lengths, mut entered) = (BTreeMap::new(), BTreeSet::new());
+    let mut lengths = BTreeMap::new();
+    let mut entered = BTreeSet::new();
     for start in vms.iter().filter(|(_, spec)| spec.placement.is_some()).map(|(vm, _)| vm) {
         let mut path = if entered.insert(start) { vec![start] } else { Vec::new() };
         while let Some(&vm) = path.last() {

@@ -236,14 +236,16 @@ fn a_leaving_node_votes_until_it_is_empty_or_replaced() {
 
 #[test]
 fn a_voter_is_removed_only_if_the_remaining_reachable_voters_are_a_quorum() {
-    let (state, all) = (without(3), status(&[1, 2, 3], &[], &[]));
+    let state = without(3);
+    let all = status(&[1, 2, 3], &[], &[]);
     assert!(next(&state, &silent(all.clone(), &[3])).is_some(), "the quorum does not need the removed voter");
     assert_eq!(next(&state, &silent(all, &[2])), None);
 }
 
 #[test]
 fn a_leaving_leader_transfers_leadership_to_a_remaining_voter() {
-    let (state, all) = (without(1), status(&[1, 2, 3], &[], &[]));
+    let state = without(1);
+    let all = status(&[1, 2, 3], &[], &[]);
     assert_eq!(next(&state, &silent(all.clone(), &[2])), Some(MembershipStep::TransferLeadership(RaftId(3))));
     assert_eq!(next(&state, &silent(all, &[2, 3])), None);
 }

@@ -65,7 +65,8 @@ pub fn orders(node: NodeId, state: &State) -> Orders {
 }
 
 fn order(node: NodeId, state: &State, id: &InstanceId) -> Option<Order> {
-    let (instance, migration) = (state.instances().get(id)?, state.migration(id)?);
+    let instance = state.instances().get(id)?;
+    let migration = state.migration(id)?;
     let step = match (migration.phase, node == migration.from) {
         (Phase::Checking, true) => Step::Check,
         (Phase::Copying, true) => Step::Send {

@@ -29,7 +29,8 @@ pub fn readiness_checks(
         let was_disk_full = placement.phase == InstancePhase::Paused && !placement.message.is_empty();
         let is_unreported_run = vm.restarts > placement.restarts;
         let phase = if was_disk_full || is_unreported_run { InstancePhase::Starting } else { placement.phase };
-        let (check, timing) = (placement.unit.ready.clone()?, placement.unit.checks.ready);
+        let check = placement.unit.ready.clone()?;
+        let timing = placement.unit.checks.ready;
         Some((id.clone(), (CheckTarget { check, timing, run: vm.restarts }, phase)))
     };
     running_here(node, state, observed).filter_map(check).chain(starts::checks(node, state, observed)).collect()
@@ -39,7 +40,8 @@ pub fn readiness_checks(
 #[must_use]
 pub fn liveness_checks(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, CheckTarget> {
     let check = |(id, placement, vm): (&InstanceId, &Placement, &ObservedVm)| {
-        let (check, timing) = (placement.unit.live.clone()?, placement.unit.checks.live);
+        let check = placement.unit.live.clone()?;
+        let timing = placement.unit.checks.live;
         Some((id.clone(), CheckTarget { check, timing, run: vm.restarts }))
     };
     // A migration may throttle the guest until it appears hung.
@@ -55,7 +57,8 @@ fn running_here<'a>(
 ) -> impl Iterator<Item = (&'a InstanceId, &'a Placement, &'a ObservedVm)> {
     placements_here(node, state).filter_map(|(id, placement)| {
         let vm = observed.vms.get(id).filter(|vm| vm.phase == UnitPhase::Running && !observed.paused.contains(id))?;
-        let (installed, placed) = (vm.installed.as_ref()?, &placement.unit);
+        let installed = vm.installed.as_ref()?;
+        let placed = &placement.unit;
         (installed.runner == placed.runner && installed.failover == placed.failover).then_some((id, placement, vm))
     })
 }

@@ -52,7 +52,8 @@ pub(super) fn receptions(node: NodeId, state: &State, observed: &Observed) -> Ve
         let migration = state.migration(id).filter(|one| one.to == node && one.phase == Phase::Preparing)?;
         let unit = VmUnit { generation: migration.generation, ..state.running_placement(id)?.unit.clone() };
         let has_lease = unit.failover == Failover::Manual || observed.armed == Some(migration.epoch);
-        let (attempt, has_copy) = (migration.attempt, migration.copy.is_some());
+        let attempt = migration.attempt;
+        let has_copy = migration.copy.is_some();
         let incoming = Incoming { attempt, booted: migration.booted.clone()?, has_copy };
         let change = UnitChange::ReceiveVm(unit, migration.epoch, incoming);
         (has_lease && observed.holds.get(id) != Some(&attempt))
@@ -66,7 +67,8 @@ pub(super) fn receptions(node: NodeId, state: &State, observed: &Observed) -> Ve
 pub fn report_reception(node: NodeId, state: &State, observed: &Observed, attempts: &KnownAttempts) -> Option<Command> {
     state.migrations_on(node).find_map(|id| {
         let migration = state.migration(id).filter(|migration| is_receiver(node, migration))?;
-        let (name, vm) = (id.to_string(), observed.vms.get(id));
+        let name = id.to_string();
+        let vm = observed.vms.get(id);
         let is_started = observed.holds.get(id) == Some(&migration.attempt);
         let exit = vm.and_then(|vm| vm.last_exit).filter(|exit| exit.generation == migration.generation);
         let is_gone = exit.is_some() || vm.is_none_or(|vm| vm.phase == UnitPhase::Inactive);

@@ -51,7 +51,8 @@ fn an_automatic_instance_is_started_or_reported_stopped_only_in_the_fences_epoch
     let placement = fixture.placement("web-0").unwrap();
     assert_eq!((placement.node, placement.unit.failover), (HERE, Failover::Automatic));
     let armed = |armed| Observed { armed, ..Observed::default() };
-    let (own, others) = (Some(placement.epoch), [None, Some(placement.epoch.next())]);
+    let own = Some(placement.epoch);
+    let others = [None, Some(placement.epoch.next())];
     assert_eq!(changes(&fixture, &armed(own)), [UnitChange::StartVm(placement.unit, placement.epoch, None)]);
     assert_eq!(others.map(|other| changes(&fixture, &armed(other))), [[], []]);
     fixture.declare(&[]);

@@ -4,7 +4,6 @@ use super::Refusal;
 
 impl Refusal {
     /// Returns a stable name for scripts. A released code never changes.
-    #[expect(clippy::too_many_lines, reason = "one arm for each variant")]
     pub const fn code(&self) -> &'static str {
         match self {
             Self::StaleDecision { .. } => "stale-decision",

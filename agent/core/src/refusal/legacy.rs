@@ -12,7 +12,6 @@ const REPLACE_NODE: &str = "move raft/ in the data directory away, start the age
                             with `blixard node replace NAME` on another host: it joins as a new node";
 
 impl Refusal {
-    #[expect(clippy::too_many_lines, reason = "one arm for each variant")]
     pub(super) fn legacy_text(&self) -> String {
         match self {
             Self::StaleDecision { decided, committed } => {

@@ -15,7 +15,6 @@ pub fn vm_not_found(name: &str) -> String {
 
 impl Refusal {
     /// Returns what was refused and why.
-    #[expect(clippy::too_many_lines, reason = "one arm for each variant")]
     pub fn message(&self) -> String {
         match self {
             Self::StaleDecision { decided, committed } => format!(

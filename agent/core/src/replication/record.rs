@@ -96,12 +96,16 @@ impl CopyRecord {
 
     /// Begins a resync. Whatever complete copy there was has been synced.
     pub fn begin(&mut self, attempt: Attempt, boot: Hash) {
-        (self.attempt, self.content, self.unsynced_in) = (attempt, Content::Partial, Some(boot));
+        self.attempt = attempt;
+        self.content = Content::Partial;
+        self.unsynced_in = Some(boot);
     }
 
     /// Ends a resync after a sync, or resumes. `unsynced_in` is this boot, unless every write will be synced.
     pub fn complete(&mut self, unsynced_in: Option<Hash>, now: Timestamp) {
-        (self.content, self.unsynced_in, self.complete_at) = (Content::Complete, unsynced_in, Some(now));
+        self.content = Content::Complete;
+        self.unsynced_in = unsynced_in;
+        self.complete_at = Some(now);
         self.unclean_at = None;
     }
 
@@ -114,7 +118,9 @@ impl CopyRecord {
     }
 
     pub fn seal(&mut self, attempt: Attempt) {
-        (self.attempt, self.content, self.unsynced_in) = (attempt, Content::Sealed, None);
+        self.attempt = attempt;
+        self.content = Content::Sealed;
+        self.unsynced_in = None;
     }
 
     /// Makes a complete or sealed copy that of the `attempt` that continues it.

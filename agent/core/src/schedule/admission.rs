@@ -98,12 +98,15 @@ pub fn check_request(state: &State, command: &Command, clock: Clock) -> Result<(
     if state.level() < Some(BUDGETED_REQUESTS_SINCE) {
         return Ok(());
     }
-    let (instance, is_restart) = (instance.clone(), matches!(command, Command::Restart { .. }));
+    let instance = instance.clone();
+    let is_restart = matches!(command, Command::Restart { .. });
     if would_stay_down(state, &instance, is_restart) {
         return Err(Refusal::WouldStayDown { instance });
     }
     Budget::new(state, clock).check(&instance).map_err(|shortfall| {
-        let (ready, min_available, awaited) = (shortfall.ready, shortfall.min_available, shortfall.awaited);
+        let ready = shortfall.ready;
+        let min_available = shortfall.min_available;
+        let awaited = shortfall.awaited;
         if shortfall.is_temporary {
             Refusal::ReplicaWarmingUp { instance, awaited }
         } else {
@@ -115,7 +118,8 @@ pub fn check_request(state: &State, command: &Command, clock: Clock) -> Result<(
 /// Returns whether an instance could not start again, because its spec or its host has changed since it was placed.
 fn would_stay_down(state: &State, id: &InstanceId, is_restart: bool) -> bool {
     let placement = state.instances().get(id).and_then(|instance| instance.placement.as_deref());
-    let (Some(placement), Some(spec)) = (placement, state.desired_spec(id)) else { return false };
+    let Some(placement) = placement else { return false };
+    let Some(spec) = state.desired_spec(id) else { return false };
     let capacity = Capacity::new(state);
     let fits_here = match capacity.change(state, id, placement, &spec) {
         // `apply` refuses a restart on a drained node.

@@ -42,7 +42,8 @@ impl<'a> Candidates<'a> {
         let members = Vec::with_capacity(capacity.rooms.len());
         let strategy = state.settings().scheduling.strategy;
         let mut candidates = Self { state, strategy, members, order: VecDeque::new(), classes: Vec::new() };
-        let (mut alive, mut order) = (state.alive_nodes().peekable(), Vec::with_capacity(capacity.rooms.len()));
+        let mut alive = state.alive_nodes().peekable();
+        let mut order = Vec::with_capacity(capacity.rooms.len());
         let registered = state.nodes().values().filter(|member| member.info.is_some());
         for (slot, (member, room)) in registered.zip(&capacity.rooms).enumerate() {
             candidates.members.push(member);
@@ -118,9 +119,11 @@ impl<'a> Candidates<'a> {
                 &mut for_task
             }
         };
-        let (mut seen, mut checked) = (0, 0);
+        let mut seen = 0;
+        let mut checked = 0;
         for &(_, slot) in &self.order {
-            let (slot, room) = (slot as usize, &capacity.rooms[slot as usize]);
+            let room = &capacity.rooms[slot as usize];
+            let slot = slot as usize;
             seen += 1;
             if suits[slot] == Some(false) || !request.fits_in(room.available()) {
                 continue;

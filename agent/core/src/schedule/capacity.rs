@@ -58,7 +58,8 @@ impl Room {
 
     /// Returns the utilisation of the scarcest resource, in thousandths.
     pub fn utilisation(&self) -> u32 {
-        let (free, total) = (self.available(), self.total);
+        let free = self.available();
+        let total = self.total;
         taken(free.cpus.into(), total.cpus.into())
             .max(taken(free.memory_mib, total.memory_mib))
             .max(taken(free.disk_mib, total.disk_mib))
@@ -128,7 +129,8 @@ impl Capacity {
             return None;
         }
         let unit = spec.unit(id, placement.unit.generation, placement.unit.failover, placement.sizing_level)?;
-        let (request, constraints) = (spec.request(placement.sizing_level), spec.constraints());
+        let request = spec.request(placement.sizing_level);
+        let constraints = spec.constraints();
         let worker = node.info.as_ref()?;
         let existing = Resources { disk_mib: state.existing_volumes_mib(id, placement.node), ..Resources::default() };
         let growth = request.saturating_sub(placement.reserved.max(existing));

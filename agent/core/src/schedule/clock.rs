@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn a_jump_neither_shortens_a_wait_nor_postpones_a_timeout() {
-        let (mut monitor, then) = (ClockMonitor::default(), Timestamp(1_000_000));
+        let mut monitor = ClockMonitor::default();
+        let then = Timestamp(1_000_000);
         let mut ages = |now, monotonic_ms| {
             let clock = monitor.read(Timestamp(now), monotonic_ms);
             (clock.least_elapsed_ms(then), clock.elapsed_ms(then))

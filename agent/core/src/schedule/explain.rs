@@ -62,7 +62,8 @@ impl Capacity {
         let request = Request::of(state, id, spec);
         let neighbours = Neighbours::of(state, &Tentative::default(), id);
         let home = state.volumes_on(id).and_then(|home| state.nodes().get_key_value(&home));
-        let (standby, required) = (state.standby(id).filter(|_| home.is_some()), state.required_node(id, spec));
+        let standby = state.standby(id).filter(|_| home.is_some());
+        let required = state.required_node(id, spec);
         let network = state.addresses_for(id, spec).err();
         let everywhere = [
             network.map(|network| UnfitReason::NoAddress { network: network.to_owned() }),

@@ -82,7 +82,8 @@ impl<'a> Search<'a> {
 
     /// Selects a node for a task and reserves its capacity.
     pub fn for_task(&mut self, spec: &TaskSpec) -> Option<NodeId> {
-        let (request, requires) = (spec.request, &spec.terms.requires);
+        let request = spec.request;
+        let requires = &spec.terms.requires;
         if self.infeasible_tasks.iter().any(|(other, least)| least.fits_in(request) && other == requires) {
             return None;
         }
@@ -112,7 +113,8 @@ impl<'a> Search<'a> {
     /// Selects a node for an instance of `spec` that abandons its volumes, and reserves its capacity.
     pub fn for_new_volumes(&mut self, id: &InstanceId, spec: &VmSpec) -> Option<NodeId> {
         self.reserve_for_moves();
-        let (request, ranking) = (Request::of(self.state, id, spec), self.ranking(id, Role::Free, None));
+        let request = Request::of(self.state, id, spec);
+        let ranking = self.ranking(id, Role::Free, None);
         let (_, node) = self.best(&request, (&ranking, &self.spread(&id.vm)), |_| true)?;
         self.select(id, node, request.resources);
         Some(node)
@@ -129,7 +131,8 @@ impl<'a> Search<'a> {
 
     /// Returns the node that would become an instance's standby.
     pub fn standby_candidate(&mut self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> Option<NodeId> {
-        let (state, ranking) = (self.state, self.ranking(id, Role::Standby, None));
+        let state = self.state;
+        let ranking = self.ranking(id, Role::Standby, None);
         let lacks_copy =
             |room: &Room| room.node != primary && state.standby(id).is_none_or(|copy| copy.node != room.node);
         let spread = self.spread(&id.vm).around(primary);
@@ -171,7 +174,8 @@ impl<'a> Search<'a> {
         let node = if placement.request.disk_mib > 0 {
             state.standby(id).map(|standby| standby.node).filter(|node| self.fits_for_migration(id, placement, *node))
         } else {
-            let (request, ranking) = (Request::to_continue(placement), self.ranking(id, Role::Free, None));
+            let request = Request::to_continue(placement);
+            let ranking = self.ranking(id, Role::Free, None);
             let spread = self.spread(&id.vm);
             let compatible = self.best(&request, (&ranking, &spread), |room| reason(room.node).is_none());
             // An incompatible node supplies the reason.
@@ -234,7 +238,8 @@ impl<'a> Search<'a> {
     /// Selects a node for an instance that is unplaced or will be, and reserves its capacity.
     pub fn for_instance(&mut self, id: &InstanceId) -> Option<NodeId> {
         let state = self.state;
-        let (instance, is_behind) = (state.instances().get(id)?, state.uses_previous_spec(id));
+        let instance = state.instances().get(id)?;
+        let is_behind = state.uses_previous_spec(id);
         if is_interchangeable(instance) && self.infeasible.vms.contains(&(id.vm.clone(), is_behind)) {
             return None;
         }
@@ -329,7 +334,9 @@ impl<'a> Search<'a> {
         accepts: impl Fn(&Room) -> bool,
     ) -> Option<(Rank, NodeId)> {
         let floor = Rank { crowding: spread.floor, ..Rank::default() };
-        let (mut best, mut ties, choices) = (None::<(Rank, Room)>, 0, self.candidates.choices());
+        let mut best = None::<(Rank, Room)>;
+        let mut ties = 0;
+        let choices = self.candidates.choices();
         self.visit_suitable(request, request.resources, |room, member| {
             if accepts(room) && ranking.neighbours.allows(room.node, ranking.role) {
                 let rank =

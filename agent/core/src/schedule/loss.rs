@@ -135,12 +135,14 @@ type Queue = BTreeSet<(QueueOrder, InstanceId)>;
 /// Estimates the loss of `gone` once failover proceeds, including the instances for which `search` has selected it.
 pub(super) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> LossEstimate {
     search.try_out(|search| {
-        let (state, mut loss) = (search.state, LossEstimate::default());
+        let state = search.state;
+        let mut loss = LossEstimate::default();
         search.close(gone);
         search.tentative.failed = Some(gone);
         let mut queue = displace(search, gone, &mut loss);
         let mut budget = Budget::new(state, clock);
-        let (mut preempted, mut victims) = (Vec::new(), BTreeSet::new());
+        let mut preempted = Vec::new();
+        let mut victims = BTreeSet::new();
         if state.settings().scheduling.preemption {
             state.placed_on(gone).for_each(|id| budget.count_as_lost(id));
         }
@@ -225,7 +227,8 @@ fn select_batch(search: &mut Search<'_>, displaced: &Queue) -> Vec<(InstanceId, 
 
 /// Returns the instances of `gone` that the scheduler would try to place, and records why the others would wait.
 fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Queue {
-    let (state, mut queue) = (search.state, Queue::new());
+    let state = search.state;
+    let mut queue = Queue::new();
     let arriving = search.tentative.nodes.iter().filter(|(_, node)| **node == gone).map(|(id, _)| id.clone());
     let arriving: BTreeSet<_> = arriving.collect();
     search.tentative.nodes.retain(|_, node| *node != gone);
@@ -256,12 +259,14 @@ fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Q
 fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detailed: bool) -> Outage {
     let state = search.state;
     let Some(spec) = state.desired_spec(id) else { return Outage::NoEligibleHost(None) };
-    let (request, standby) = (Request::of(state, id, &spec), state.failover_standby(id).map(|standby| standby.node));
+    let request = Request::of(state, id, &spec);
+    let standby = state.failover_standby(id).map(|standby| standby.node);
     if let Some(node) = standby.filter(|node| state.nodes()[node].info.as_ref().is_some_and(|info| info.is_disk_full)) {
         return Outage::NoEligibleHost(Some((node, UnfitReason::DiskFull)));
     }
     let ranking = search.ranking(id, if standby.is_some() { Role::Bound } else { Role::Free }, None);
-    let (mut roomiest, mut excluded): (Option<Room>, _) = (None, None);
+    let mut roomiest: Option<Room> = None;
+    let mut excluded = None;
     search.visit_suitable(&request, Resources::default(), |room, _| {
         if standby.is_some_and(|standby| standby != room.node) {
             return ControlFlow::Continue(());
@@ -274,7 +279,8 @@ fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detai
         if roomiest.is_some() && !is_detailed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     if let Some(room) = roomiest {
-        let (worker, needs) = (state.nodes()[&room.node].info.as_ref(), request.resources);
+        let worker = state.nodes()[&room.node].info.as_ref();
+        let needs = request.resources;
         let growth = needs.saturating_sub(state.kept_for(id, room.node));
         let reason =
             worker.and_then(|worker| check_capacity(worker, needs.cpus, (growth, room.available()), &mut Err).err());

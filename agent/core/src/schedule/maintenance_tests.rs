@@ -51,7 +51,9 @@ fn wait(fixture: &Fixture) -> Option<RolloutWait> {
 
 fn report_exit(fixture: &mut Fixture, instance: &str, exit: Exit) {
     let placement = fixture.placement(instance).unwrap();
-    let (generation, phase, last_exit) = (placement.unit.generation, InstancePhase::Running, Some(exit));
+    let generation = placement.unit.generation;
+    let phase = InstancePhase::Running;
+    let last_exit = Some(exit);
     let report = VmReport {
         instance: id(instance),
         generation,

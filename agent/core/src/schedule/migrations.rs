@@ -174,7 +174,8 @@ pub(super) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> 
     if let Some(migration) = state.migration(id) {
         return migration.phase.is_undecided().then(|| failure(state, id, migration, clock))?.map(abort);
     }
-    let (to, placement) = (state.migration_request(id)?.to, state.running_placement(id)?);
+    let to = state.migration_request(id)?.to;
+    let placement = state.running_placement(id)?;
     if let Some(reason) = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, to)) {
         return Some(abort(Failure::Blocked(reason)));
     }

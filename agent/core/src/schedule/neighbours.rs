@@ -212,7 +212,8 @@ impl<'a> Neighbours<'a> {
 
     /// Returns a rule of the instance's own VM that does not hold while it runs on `node`.
     pub fn violation(&self, node: NodeId) -> Option<UnfitReason> {
-        let (state, vm) = (self.state, &self.id.vm);
+        let state = self.state;
+        let vm = &self.id.vm;
         let rules = state.rules(vm)?;
         let role = if state.instances().get(&self.id)?.volumes_on().is_some() { Role::Bound } else { Role::Free };
         let mut only_own = |reason| match &reason {

@@ -21,7 +21,8 @@ fn sized(name: &str, replicas: usize, vcpus: u32) -> (&str, VmSpec) {
 }
 
 fn reasons(fixture: &Fixture, id: &str) -> Vec<String> {
-    let (state, id) = (&fixture.state, id.parse().unwrap());
+    let state = &fixture.state;
+    let id = id.parse().unwrap();
     let verdicts = Capacity::new(state).explain(state, &id, &state.desired_spec(&id).unwrap());
     verdicts.into_iter().filter_map(|(_, obstacle)| Some(obstacle?.to_string())).collect()
 }
@@ -62,7 +63,8 @@ fn a_vm_neither_grows_nor_moves_beyond_the_cpus_of_a_host() {
     fixture.declare(&[sized("web", 1, 2)]);
     fixture.settle();
     fixture.report("web-0", InstancePhase::Running);
-    let (id, (_, grown)) = ("web-0".parse().unwrap(), sized("web", 1, 3));
+    let id = "web-0".parse().unwrap();
+    let (_, grown) = sized("web", 1, 3);
     let change =
         Capacity::new(&fixture.state).change(&fixture.state, &id, &fixture.placement("web-0").unwrap(), &grown);
     assert_eq!(change, Some(PlacementChange::Move(UnfitReason::TooManyVcpus { needs: 3, cpus: 2 })));

@@ -162,7 +162,8 @@ impl Pass {
         if *cursor == Cursor::Done {
             return Vec::new();
         }
-        let (rollouts, stops) = (Rollouts::new(state, self.clock), Stops::new(state, self.clock));
+        let rollouts = Rollouts::new(state, self.clock);
+        let stops = Stops::new(state, self.clock);
         let mut slice =
             Slice { search: search(state, &self.nominated), rollouts, stops, decisions: Vec::new(), is_over: false };
         slice.search.infeasible = std::mem::take(&mut self.infeasible);
@@ -180,7 +181,8 @@ impl Pass {
 
     /// Examines the item after `cursor`, and returns the next position.
     fn step(&mut self, slice: &mut Slice<'_>, cursor: &Cursor) -> Cursor {
-        let (state, clock) = (slice.search.state, self.clock);
+        let state = slice.search.state;
+        let clock = self.clock;
         let Slice { search, rollouts, stops, decisions, is_over } = slice;
         match cursor {
             Cursor::Rollouts(after) => {

@@ -32,7 +32,8 @@ pub(super) fn select_group(
         return Some(Vec::new());
     }
     let preempting = next.filter(|_| state.settings().scheduling.preemption);
-    let (mut group, mut visited) = (vec![(id.clone(), node)], 0);
+    let mut group = vec![(id.clone(), node)];
+    let mut visited = 0;
     while let Some(vms) = group.get(visited).map(|(anchor, _)| dependents(state, &anchor.vm)) {
         visited += 1;
         for vm in vms {

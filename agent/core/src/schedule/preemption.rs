@@ -42,7 +42,8 @@ pub(super) fn select<'a>(
     let state = search.state;
     // A standby has its capacity reserved.
     let spec = state.desired_spec(id).filter(|spec| state.standby(id).is_none() && search.is_startable(id, spec))?;
-    let (request, home) = (Request::of(state, id, &spec), state.required_node(id, &spec));
+    let request = Request::of(state, id, &spec);
+    let home = state.required_node(id, &spec);
     let ranking = search.ranking(id, if home.is_some() { Role::Bound } else { Role::Free }, None);
     let is_victim = |other: &InstanceId| {
         state.placed_priority(other) < spec.priority

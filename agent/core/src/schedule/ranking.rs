@@ -135,7 +135,8 @@ pub(super) struct Ranking<'a> {
 
 impl<'a> Ranking<'a> {
     pub fn new(state: &'a State, tentative: &Tentative, id: &InstanceId, role: Role, avoided: Option<NodeId>) -> Self {
-        let (neighbours, rules) = (Neighbours::of(state, tentative, id), state.rules(&id.vm));
+        let neighbours = Neighbours::of(state, tentative, id);
+        let rules = state.rules(&id.vm);
         let mut ranking = Self {
             neighbours,
             role,

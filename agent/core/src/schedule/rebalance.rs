@@ -25,7 +25,9 @@ pub fn rebalance(
     max_moves: usize,
     clock: Clock,
 ) -> Vec<Relocation> {
-    let (mut search, mut budget, mut moves) = (Search::new(state), Budget::new(state, clock), Vec::new());
+    let mut search = Search::new(state);
+    let mut budget = Budget::new(state, clock);
+    let mut moves = Vec::new();
     search.reserve_for_moves();
     let pending = state.unplaced_instances(None).map(|(_, id)| id).filter(|id| !state.is_spare(id));
     for id in pending.take(MAX_PENDING) {

@@ -83,7 +83,8 @@ pub(super) fn find(
     placement: &Placement,
     goal: Goal<'_>,
 ) -> Option<Relocation> {
-    let (state, from) = (search.state, placement.node);
+    let state = search.state;
+    let from = placement.node;
     search.examined += state.scheduling_surcharge(&id.vm);
     // An instance with a postponed update would get it by a restart elsewhere.
     let spec = state.desired_spec(id).filter(|spec| matches!(goal, Goal::Rule) || placement.matches_spec(id, spec))?;
@@ -92,9 +93,11 @@ pub(super) fn find(
         return None;
     }
     let avoided = state.instances()[id].avoided_node(spec.runners.get(usize::from(id.replica)));
-    let (ranking, mut spread) = (search.ranking(id, Role::Free, avoided), search.spread(&id.vm));
+    let ranking = search.ranking(id, Role::Free, avoided);
+    let mut spread = search.spread(&id.vm);
     spread.remove(from);
-    let (request, source) = (Request::of(state, id, &spec), search.capacity.room(from)?);
+    let request = Request::of(state, id, &spec);
+    let source = search.capacity.room(from)?;
     let rank_on = |room: Room| ranking.rank(&spread, (room.node, &state.nodes()[&room.node]), room.available());
     let own = Rank { is_avoided: false, ..rank_on(source) };
     let standby = ready_standby(search, id).map(|room| (rank_on(room), room));
@@ -142,8 +145,8 @@ fn even_out(
     loads: &Loads,
     mut equal: impl FnMut(&dyn Fn(&Room) -> bool) -> Option<NodeId>,
 ) -> Option<(NodeId, RelocationReason)> {
-    let (load, source_load) =
-        (loads.instances.get(id).copied().unwrap_or_default(), loads.level(state, source.node, 0));
+    let load = loads.instances.get(id).copied().unwrap_or_default();
+    let source_load = loads.level(state, source.node, 0);
     let load_after = |room: &Room| loads.level(state, room.node, load);
     let relieves = load * 10 >= loads.nodes.get(&source.node).copied().unwrap_or_default();
     if source_load >= BUSY

@@ -37,13 +37,15 @@ impl Reserve {
 
     /// Returns the next decisions. Placing a batch finishes the stage, so that the next pass handles failures first.
     pub fn decide(&mut self, search: &mut Search<'_>, clock: Clock, budget: usize) -> Vec<Command> {
-        let (state, mut decisions) = (search.state, Vec::new());
+        let state = search.state;
+        let mut decisions = Vec::new();
         search.reserve_for_moves();
         let budget = search.examined.saturating_add(budget);
         while !self.is_finished && search.examined < budget {
             let (batch, last) = search.try_out(|search| self.batch(search, clock, budget));
             let Some((first, _)) = batch.first() else {
-                (self.is_finished, self.after) = (last.is_none(), last);
+                self.is_finished = last.is_none();
+                self.after = last;
                 continue;
             };
             match self.endangered_node(search, &batch, clock, budget) {
@@ -63,7 +65,8 @@ impl Reserve {
                         let decision = SchedulingDecision::Defer(node);
                         decisions.push(Command::DecideScheduling { instance: first.clone(), decision });
                     }
-                    (self.after, self.batch_size) = (last, MAX_BATCH);
+                    self.after = last;
+                    self.batch_size = MAX_BATCH;
                 }
             }
         }
@@ -77,7 +80,9 @@ impl Reserve {
         clock: Clock,
         budget: usize,
     ) -> (Vec<(InstanceId, NodeId)>, Option<QueuePosition>) {
-        let (state, mut batch, mut last) = (search.state, Vec::new(), None);
+        let state = search.state;
+        let mut batch = Vec::new();
+        let mut last = None;
         // The search expects these VMs on nodes where they are not yet, so nothing may follow them there.
         let moving = search.tentative.nodes.keys().filter(|id| state.instances()[*id].placement.is_some());
         let moving: BTreeSet<_> = moving.map(|id| id.vm.clone()).collect();

@@ -102,7 +102,8 @@ impl<'a> Rollouts<'a> {
         let mut budget = Budget::new(state, self.clock);
         let mut remaining = Remaining { is_proven: rollout.phase == RolloutPhase::RollingBack, ..Remaining::default() };
         for (id, instance) in declared() {
-            let (target, placement) = (rollout.target_of(&vm.spec, id.replica), instance.placement.as_deref());
+            let target = rollout.target_of(&vm.spec, id.replica);
+            let placement = instance.placement.as_deref();
             if state.is_withheld(id) {
                 let Some(placement) = placement.filter(|placement| !placement.stopping) else { continue };
                 match budget.check(id) {
@@ -198,7 +199,8 @@ impl<'a> Rollouts<'a> {
 
     /// Takes one of the node's concurrent update slots. Returns whether one was free.
     fn take_slot(&mut self, node: NodeId) -> bool {
-        let (state, clock) = (self.state, self.clock);
+        let state = self.state;
+        let clock = self.clock;
         let taken = self.nodes.entry(node).or_insert_with(|| {
             let starts = state.placed_on(node).filter_map(|id| state.update_start(id));
             starts.filter(|start| clock.elapsed_ms(start.at) < SLOT_TIMEOUT_MS).count()

@@ -12,7 +12,8 @@ use crate::state::{Downtime, RelocationReason, SchedulingDecision};
 use crate::types::{Availability, Labels};
 
 fn reasons(fixture: &Fixture, instance: &str) -> Vec<Vec<String>> {
-    let (state, id) = (&fixture.state, id(instance));
+    let state = &fixture.state;
+    let id = id(instance);
     let verdicts = Capacity::new(state).explain_fully(state, &id, &state.desired_spec(&id).unwrap());
     verdicts.into_iter().map(|(_, reasons)| reasons.iter().map(ToString::to_string).collect()).collect()
 }

@@ -18,7 +18,8 @@ pub(super) fn decide(
 ) -> Option<Command> {
     let state = search.state;
     let instance = state.instances().get(id).filter(|one| one.volumes().exist && one.incoming_copy().is_none())?;
-    let (primary, declared) = (state.volumes_on(id)?, state.declaring_vm(id)?.spec);
+    let primary = state.volumes_on(id)?;
+    let declared = state.declaring_vm(id)?.spec;
     search.examined += state.scheduling_surcharge(&id.vm);
     let decision = |decision| Some(Command::DecideStandby { instance: id.clone(), decision });
     if state.migrates_to_standby(id) {

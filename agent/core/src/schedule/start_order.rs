@@ -28,7 +28,8 @@ pub(super) fn unready_vm<'a>(state: &'a State, id: &InstanceId, node: NodeId, cl
 
 /// Returns the decision that lets a held instance start, once it need not or may not wait any longer.
 pub(super) fn decide(state: &State, id: &InstanceId, clock: Clock) -> Option<Command> {
-    let (placement, unready) = (state.running_placement(id)?, awaited_vm(state, id, clock).cloned());
+    let placement = state.running_placement(id)?;
+    let unready = awaited_vm(state, id, clock).cloned();
     // Neither a jump of the clock nor the time during which the host is down counts.
     let since = state.node_liveness(placement.node).filter(|liveness| liveness.alive)?.since;
     let waited_ms = clock.least_elapsed_ms(placement.phase_since).min(clock.least_elapsed_ms(since));

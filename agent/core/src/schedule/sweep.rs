@@ -174,7 +174,8 @@ fn replace_standby(
         Some((Tenancy::Standby, other)) => other,
         _ => state.standby(id).filter(|standby| is_blocked(standby.node)).map(|_| id)?,
     };
-    let (primary, spec) = (relocation::settled_placement(state, owner)?.node, state.desired_spec(owner)?);
+    let primary = relocation::settled_placement(state, owner)?.node;
+    let spec = state.desired_spec(owner)?;
     let node = spec.volumes.is_replicated().then(|| search.for_standby(owner, &spec, primary))??;
     Some(Command::DecideStandby { instance: owner.clone(), decision: StandbyDecision::Assign(node) })
 }

@@ -344,7 +344,8 @@ fn a_sliced_pass_gives_the_same_result_as_a_full_pass() {
         };
         fixture.declare(&[of("a", 100), of("b", 900), ("large", VmSpec { vcpus: 9, ..vm("large", 2) }), of("c", 500)]);
     };
-    let (mut whole, mut sliced) = (Fixture::of_nodes(3), Fixture::of_nodes(3));
+    let mut whole = Fixture::of_nodes(3);
+    let mut sliced = Fixture::of_nodes(3);
     [&mut whole, &mut sliced].into_iter().for_each(declared);
     whole.settle();
     let mut pass = Pass::at(Timestamp(0));

@@ -253,7 +253,9 @@ pub(super) fn check_capacity(
         report(UnfitReason::Memory { needs: needs.memory_mib, free: free.memory_mib, total: total.memory_mib })?;
     }
     if needs.cpus > free.cpus {
-        let (needs, free, total) = (needs.cpus, free.cpus, total.cpus);
+        let needs = needs.cpus;
+        let free = free.cpus;
+        let total = total.cpus;
         report(match worker.max_vcpus {
             Some(cpus) => UnfitReason::OvercommittedCpus { needs, free, total, cpus },
             None => UnfitReason::Cpus { needs, free, total },

@@ -121,7 +121,8 @@ impl State {
     /// Records an event for an instance on its current or former node.
     pub(super) fn record_instance_event(&mut self, id: &InstanceId, node: NodeId, what: InstanceEvent) {
         let Some(member) = self.nodes.get(&node) else { return };
-        let (instance, node) = (id.clone(), member.name.clone());
+        let instance = id.clone();
+        let node = member.name.clone();
         self.dirty.new_events.push(EventKind::Instance { instance, node, what });
     }
 

@@ -86,7 +86,8 @@ impl<K: Ord + Clone> ResourceLedger<K> {
         let account = |(node, account): (NodeId, NodeAccount<K>)| {
             (node, NodeAccount { holders: account.holders.into_iter().collect(), ..account })
         };
-        let (holders, nodes) = (self.holders.into_iter(), self.nodes.into_iter());
+        let holders = self.holders.into_iter();
+        let nodes = self.nodes.into_iter();
         Self { holders: holders.collect(), nodes: nodes.map(account).collect() }
     }
 

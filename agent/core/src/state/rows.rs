@@ -261,7 +261,8 @@ impl StateLoader {
             Table::WorkerStatus => put(&mut self.node_liveness, node_key(key), value)?,
             Table::Held => put(&mut self.pending_manifests, node_key(key), value)?,
             Table::Vms => {
-                let (name, vm): (VmName, Packed<Vm>) = (text_key(key)?, Packed::from_row(value)?);
+                let name: VmName = text_key(key)?;
+                let vm: Packed<Vm> = Packed::from_row(value)?;
                 self.runners.extend(vm.header::<VmHeader>().runner_keys(&name));
                 self.vms.push((name, vm));
             }
@@ -325,7 +326,8 @@ impl StateLoader {
 /// Returns all instances: those with rows and those implied by their VMs. Instances share their VM's name allocation.
 fn all_instances(mut rows: Vec<(InstanceId, Instance)>, state: &State) -> BTreeMap<InstanceId, Instance> {
     rows.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-    let (mut rows, mut all) = (rows.into_iter().peekable(), Vec::new());
+    let mut rows = rows.into_iter().peekable();
+    let mut all = Vec::new();
     for (name, vm) in &state.vms {
         let id = |replica| InstanceId { vm: name.clone(), replica };
         all.extend(std::iter::from_fn(|| rows.next_if(|(id, _)| id.vm < *name)));

@@ -198,7 +198,8 @@ fn with_most_hosts_adoption_a_new_manifest_waits_for_a_majority_or_an_operator()
 #[test]
 fn a_previously_applied_manifest_stays_pending_and_a_new_one_is_applied() {
     let mut fixture = Fixture::of_nodes(1);
-    let (old, new) = ([("web", vm("web", 1))], [("web", vm("web", 2))]);
+    let old = [("web", vm("web", 1))];
+    let new = [("web", vm("web", 2))];
     assert_eq!(offer(&mut fixture, &old, true, false), Some(ManifestReply::Applied));
     assert_eq!(offer(&mut fixture, &old, true, false), Some(ManifestReply::Equal));
     assert_eq!(offer(&mut fixture, &new, false, false), Some(ManifestReply::Applied));
@@ -214,7 +215,8 @@ fn a_previously_applied_manifest_stays_pending_and_a_new_one_is_applied() {
 #[test]
 fn a_pending_manifest_is_cleared_when_the_host_offers_the_current_one() {
     let mut fixture = Fixture::of_nodes(1);
-    let (old, new) = ([("web", vm("web", 1))], [("web", vm("web", 2))]);
+    let old = [("web", vm("web", 1))];
+    let new = [("web", vm("web", 2))];
     offer(&mut fixture, &old, true, false);
     offer(&mut fixture, &new, true, false);
     offer(&mut fixture, &old, true, false);

@@ -111,7 +111,8 @@ mod tests {
     fn the_trace_of_a_drain_reaches_the_old_host_and_the_new_one_and_ends_with_the_start() {
         let mut fixture = running();
         let from = fixture.node_of("web-0").unwrap();
-        let (node, availability) = (NodeId(from), Availability::Draining);
+        let node = NodeId(from);
+        let availability = Availability::Draining;
         let kinds =
             apply_user_action(&mut fixture, Command::SetAvailability { node, availability, abandon_volumes: false });
         assert_eq!(kinds, ["asked", "draining"]);

@@ -302,7 +302,8 @@ impl<'de> Visitor<'de> for ProfileOrTimes {
 
 /// W ≥ (1 + ρ) · (L / (1 − ρ) + K): the worst case of a slow node clock and a fast leader clock.
 fn min_wait_ms(lease: u32, kill: u32) -> u32 {
-    let (fast, slow) = (1000 + CLOCK_ERROR_PER_MILLE, 1000 - CLOCK_ERROR_PER_MILLE);
+    let fast = 1000 + CLOCK_ERROR_PER_MILLE;
+    let slow = 1000 - CLOCK_ERROR_PER_MILLE;
     let min = (fast * u64::from(lease)).div_ceil(slow) + (fast * u64::from(kill)).div_ceil(1000);
     u32::try_from(min).expect("both durations are less than an hour")
 }

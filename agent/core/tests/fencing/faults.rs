@@ -32,7 +32,8 @@ pub fn simulate(seed: u64, mutation: Mutation) -> World {
     world.suspension_limit_seconds = [300, 0, 300, 3][usize::try_from(seed / 8 % 4).expect("the index is in range")];
     world.run_for(6 * SECOND);
     world.network.latency = world.random.between(MILLISECOND, 100 * MILLISECOND);
-    let (mut backups, end) = (Vec::new(), world.now + FAULT_DURATION);
+    let mut backups = Vec::new();
+    let end = world.now + FAULT_DURATION;
     while world.now < end {
         let pause = world.random.between(10 * MILLISECOND, 1200 * MILLISECOND);
         world.run_for(pause);
@@ -85,7 +86,8 @@ fn inject_fault(world: &mut World) {
     let leader = world.leader().filter(|_| world.random.percent(25));
     let any = leader.or_else(|| world.random.one_of(&ids)).expect("there are hosts");
     let id = if targets_one_host(world.seed) { victim(world, &ids) } else { any };
-    let (now, is_on) = (world.now, world.hosts[&id].is_on);
+    let now = world.now;
+    let is_on = world.hosts[&id].is_on;
     let short = world.random.between(10 * MILLISECOND, 4 * SECOND);
     let long = world.random.between(SECOND, 15 * SECOND);
     let time = if world.random.percent(60) { short } else { long };
@@ -143,7 +145,8 @@ fn clone(world: &mut World, of: HostId) {
     if let Some(copy) = copies.into_iter().find(|id| !world.hosts[id].is_retired) {
         world.retire(copy);
     } else if world.hosts[&of].is_worker() && of.0 <= 100 && !world.hosts[&of].is_retired {
-        let (id, node) = (HostId(100 + world.number()), world.hosts[&of].node);
+        let id = HostId(100 + world.number());
+        let node = world.hosts[&of].node;
         let disk = world.hosts[&of].disk.clone();
         world.install(id, node, disk);
     }
@@ -233,7 +236,8 @@ fn confirmed(world: &mut World) -> Option<NodeId> {
 fn declare(world: &mut World) {
     let names: Vec<&str> = world.declared.vms.keys().copied().collect();
     let name = world.random.one_of(&names).unwrap_or("web");
-    let (version, replicas) = (world.random.below(3), world.random.between(1, 3));
+    let version = world.random.below(3);
+    let replicas = world.random.between(1, 3);
     match world.random.below(5) {
         0 | 1 if !has_copies(world.seed) => {
             if let Some(vm) = world.declared.vms.get_mut(name) {
@@ -272,7 +276,8 @@ fn recovery_action(world: &mut World, backups: &mut Vec<Backup>) {
         }
         3..5 if !backups.is_empty() => {
             let pick = usize::try_from(world.random.below(backups.len() as u64)).expect("the index is in range");
-            let (backup, id) = (&backups[pick], HostId(backups[pick].newcomer().0));
+            let backup = &backups[pick];
+            let id = HostId(backups[pick].newcomer().0);
             if world.hosts.contains_key(&id) {
                 world.retire(id);
             }

@@ -123,7 +123,8 @@ impl Checker {
     /// Checks that an agent does not stop a unit whose current generation is placed on its host.
     pub fn stops(&mut self, truth: &State, host: &Host, name: &UnitName) {
         self.stops += 1;
-        let (Some(installed), Some(unit)) = (host.installed.get(&name.0), host.units.get(name)) else { return };
+        let Some(installed) = host.installed.get(&name.0) else { return };
+        let Some(unit) = host.units.get(name) else { return };
         let placement = truth.instances().get(&name.0).and_then(|instance| instance.placement.as_ref());
         let is_placed = placement.is_some_and(|placement| {
             placement.node == host.node && !placement.stopping && placement.unit == *installed

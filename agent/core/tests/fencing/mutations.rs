@@ -198,7 +198,9 @@ impl Mutation {
             }
             (Command::Arm { node, nonce, machine, .. }, Self::IgnoresExpectedEpoch) => {
                 if let Some(member) = state.nodes().get(node) {
-                    let (node, nonce, machine) = (*node, *nonce, *machine);
+                    let node = *node;
+                    let nonce = *nonce;
+                    let machine = *machine;
                     let command = Command::Arm { node, expected: member.lease.epoch, nonce, machine };
                     return vec![Entry { command, ..entry }];
                 }

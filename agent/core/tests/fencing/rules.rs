@@ -74,7 +74,8 @@ fn submit(world: &mut World, command: Command) {
 }
 
 fn move_to(world: &mut World, id: HostId) {
-    let (to, end) = (world.hosts[&id].node, world.now + 90 * SECOND);
+    let to = world.hosts[&id].node;
+    let end = world.now + 90 * SECOND;
     while world.alive(&web()) != [id] {
         assert!(world.now < end, "the VM did not move to {id:?}: {}", world.describe());
         submit(world, Command::Move { instance: web(), to, abandon_volumes: false, force: false });
@@ -99,12 +100,14 @@ fn delay_messages(world: &mut World, time: Time) {
 }
 
 fn cordon(world: &mut World, id: HostId) {
-    let (node, availability) = (world.hosts[&id].node, Availability::Cordoned);
+    let node = world.hosts[&id].node;
+    let availability = Availability::Cordoned;
     submit(world, Command::SetAvailability { node, availability, abandon_volumes: false });
 }
 
 fn uncordon(world: &mut World, id: HostId) {
-    let (node, availability) = (world.hosts[&id].node, Availability::Active);
+    let node = world.hosts[&id].node;
+    let availability = Availability::Active;
     submit(world, Command::SetAvailability { node, availability, abandon_volumes: false });
 }
 
@@ -125,7 +128,8 @@ fn transfer(world: &mut World, to: HostId) {
 /// The instance is placed there, in an epoch that is not renewed.
 fn armed_and_paused(seed: u64, mutation: Mutation, time: Time) -> World {
     let mut world = running(seed, Failover::Automatic, mutation);
-    let (node, elsewhere) = (NodeId(HERE.0), NodeId(THERE.0));
+    let node = NodeId(HERE.0);
+    let elsewhere = NodeId(THERE.0);
     let epoch = world.truth.nodes()[&node].lease.epoch;
     cordon(&mut world, THERE);
     world.kill_fence(HERE);
@@ -162,7 +166,8 @@ fn a_deadline_counts_from_when_the_renewal_was_sent() {
 fn new_leader_assumes_that_all_leases_were_just_renewed() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
-        let (first, [second, _]) = (world.leader().expect("somebody leads"), followers(&world));
+        let first = world.leader().expect("somebody leads");
+        let [second, _] = followers(&world);
         world.run_for(2 * SECOND);
         transfer(&mut world, second);
         world.run_for(10 * SECOND);
@@ -191,7 +196,8 @@ fn leader_waits_until_the_fence_has_stopped_an_unkillable_instance() {
 fn leader_grants_no_renewal_without_a_quorum() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
-        let (first, others) = (world.leader().expect("somebody leads"), followers(&world));
+        let first = world.leader().expect("somebody leads");
+        let others = followers(&world);
         for other in others {
             world.network.cut.extend([(first, other), (other, first), (HERE, other), (other, HERE)]);
         }
@@ -259,7 +265,8 @@ fn delayed_arm_command_ends_no_epoch() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let lease = world.truth.nodes()[&NodeId(HERE.0)].lease;
-        let (node, arming) = (NodeId(HERE.0), lease.arming().expect("the lease is armed"));
+        let node = NodeId(HERE.0);
+        let arming = lease.arming().expect("the lease is armed");
         let expected = NodeEpoch(lease.epoch.0 - 1);
         world.propose(HERE, Command::Arm { node, expected, nonce: arming.nonce, machine: arming.machine });
         world.run_for(3 * SECOND);
@@ -288,7 +295,8 @@ fn cloned_disk_waits_until_the_original_is_fenced() {
 fn leader_decisions_expire_with_their_term() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
-        let (first, [other, _]) = (world.leader().expect("somebody leads"), followers(&world));
+        let first = world.leader().expect("somebody leads");
+        let [other, _] = followers(&world);
         uncordon(&mut world, other);
         // Without this the leader would wait, because it has not renewed any lease for a long time.
         (5..=7).for_each(|host| world.isolate(HostId(host)));
@@ -465,7 +473,8 @@ fn failover_freezes_when_many_hosts_become_unreachable_even_with_short_leases() 
         (1..=7).for_each(|host| world.kill_fence(HostId(host)));
         world.run_for(3 * SECOND);
         world.until("leases", World::all_are_armed);
-        let (fenced, frozen) = (world.facts.fenced, world.facts.frozen);
+        let fenced = world.facts.fenced;
+        let frozen = world.facts.frozen;
         (4..=6).for_each(|host| world.isolate(HostId(host)));
         world.run_for(20 * SECOND);
         assert_eq!((world.facts.fenced, world.facts.frozen), (fenced, frozen + 1), "seed {seed}");

@@ -105,7 +105,8 @@ impl Wal {
 
     /// Returns the data that the server starts from. All entries are replayed, because the log is never compacted.
     pub fn recovered(&self, epoch_start: &EpochStart) -> Recovered {
-        let (entries, hard_state) = (self.entries.clone(), self.hard_state.clone());
+        let entries = self.entries.clone();
+        let hard_state = self.hard_state.clone();
         Recovered { entries, hard_state, ..epoch_start.start.clone() }
     }
 }
@@ -202,7 +203,8 @@ impl Server {
         }
         let Self { state, liveness, ticks, node, driver, .. } = self;
         let mut decisions = liveness.decide(state, *node, *ticks, UNREACHABLE_TIMEOUT_TICKS);
-        let (status, own) = (driver.status(), self.id);
+        let status = driver.status();
+        let own = self.id;
         match membership::next_step(state, own, &status, |_| false) {
             // The change is refused while another is pending, and is retried later.
             Some(MembershipStep::Change(change)) => drop(driver.propose_membership(change, Vec::new())),

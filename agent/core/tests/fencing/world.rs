@@ -272,7 +272,8 @@ impl World {
     }
 
     fn start_server(&mut self, id: HostId, raft: RaftId, log: Wal) {
-        let (seed, mutation) = (self.seed ^ (self.number() << 32), self.mutation);
+        let seed = self.seed ^ (self.number() << 32);
+        let mutation = self.mutation;
         let host = &self.hosts[&id];
         let server = Server::start((raft, host.node), (seed, mutation), log, &host.disk.epoch_start);
         self.rafts.insert((host.epoch().tag, raft), id);

@@ -11,7 +11,8 @@ const SECOND: &str = include_str!("golden/2.txt");
 
 /// One VM has volumes, which its host reports. Another has exited permanently and is removed from its host.
 fn log() -> Vec<Entry> {
-    let (node, generation) = (NodeId(1), Generation(1));
+    let node = NodeId(1);
+    let generation = Generation(1);
     let changed = MANIFEST
         .replace(r#""version": 1,"#, r#""version": 1, "cluster": { "adopt": "most-hosts" },"#)
         .replace(r#""restart": "always""#, r#""restart": "never", "kvm": false"#)

@@ -27,7 +27,8 @@ fn log() -> Vec<Entry> {
     let place =
         |replica, generation| Command::Place { instance: web(replica), node, generation: Generation(generation) };
     let report = |generation, phase| {
-        let (generation, message) = (Generation(generation), String::new());
+        let generation = Generation(generation);
+        let message = String::new();
         let report = VmReport {
             instance: web(0),
             generation,

@@ -22,7 +22,8 @@ fn log() -> Vec<Entry> {
     let manifest = offer(Manifest::parse(json.as_bytes()).expect("the manifest is valid"));
     let web = || "web-0".parse().expect("an instance");
     let report = |phase, ends| {
-        let (generation, message) = (Generation(1), String::new());
+        let generation = Generation(1);
+        let message = String::new();
         let report = VmReport {
             instance: web(),
             generation,

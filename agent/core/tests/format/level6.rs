@@ -11,7 +11,8 @@ const SIXTH: &str = include_str!("golden/6.txt");
 
 fn log() -> Vec<Entry> {
     let add = |role: UserRole| {
-        let (certificate, password) = (Hash::of(role.as_str().as_bytes()), Hash::of(&[role as u8]));
+        let certificate = Hash::of(role.as_str().as_bytes());
+        let password = Hash::of(&[role as u8]);
         let user = User { role, certificate, password, expires: Timestamp(9) };
         Command::AddUser { name: role.as_str().parse().expect("a name"), user }
     };
@@ -28,7 +29,8 @@ fn log() -> Vec<Entry> {
         Entry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid"))) };
     let mut faulty = samples().swap_remove(1);
     let Command::RegisterNode { understands, worker, .. } = &mut faulty.command else { panic!("{faulty:?}") };
-    (*understands, worker.port_faults) = (Level(6), vec!["it is taken".to_owned()]);
+    *understands = Level(6);
+    worker.port_faults = vec!["it is taken".to_owned()];
     let new = [
         Command::RaiseLevel { level: Level(6) },
         add(UserRole::Viewer),

@@ -11,14 +11,16 @@ const GOLDEN: &str = include_str!("golden/7-exits.txt");
 
 fn log() -> Vec<Entry> {
     use ExitCause as Cause;
-    let (node, generation) = (NodeId(1), Generation(1));
+    let node = NodeId(1);
+    let generation = Generation(1);
     let web = || "web-0".parse().expect("an instance");
     let manifest = |more: &str| {
         let json = MANIFEST.replace(r#""restart": "always""#, &format!(r#""kvm": false{more}"#));
         offer(Manifest::parse(json.as_bytes()).expect("the manifest is valid"))
     };
     let report = |phase, restarts, cause| {
-        let (message, last_exit) = (String::new(), Some(Exit::Cause(cause)));
+        let message = String::new();
+        let last_exit = Some(Exit::Cause(cause));
         let report =
             VmReport { instance: web(), generation, phase, restarts, message, ends: 0, last_exit, mobility: None };
         Command::Report { node, vms: vec![report], tasks: vec![] }

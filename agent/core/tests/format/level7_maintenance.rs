@@ -26,7 +26,8 @@ fn declare(release: &str) -> Entry {
 
 #[test]
 fn accepted_downtime_and_probation_encoding_is_stable() {
-    let (node, update) = (NodeId(1), declare("new"));
+    let node = NodeId(1);
+    let update = declare("new");
     let decide = |command| Entry { decided_in: Some(TERM), ..entry(command) };
     let place = |generation| decide(Command::Place { instance: web(), node, generation: Generation(generation) });
     let began = update.at;

@@ -35,7 +35,8 @@ fn log() -> Vec<Entry> {
 
 /// Returns the commands that upload a manifest in two parts, after an offer has found it unknown.
 fn upload(manifest: &Manifest) -> [Command; 3] {
-    let (hash, encoded) = (manifest.hash(), format::encode_row(manifest));
+    let hash = manifest.hash();
+    let encoded = format::encode_row(manifest);
     let parts = <[&[u8]; 2]>::from(encoded.split_at(100));
     let [first, second] = parts.map(|bytes| Command::PutManifestPart { hash, bytes: bytes.to_vec() });
     [
@@ -76,7 +77,8 @@ fn an_offer_by_hash_has_the_effect_of_the_full_offer() {
         state.all_rows().into_iter().filter(|row| !is_manifest(row.table)).collect::<Vec<_>>()
     };
     for (index, (variant, from, result)) in (100..).zip(offers) {
-        let (manifest, hash) = (manifest(variant), manifest(variant).hash());
+        let hash = manifest(variant).hash();
+        let manifest = manifest(variant);
         let mut apply = |command| by_hash.apply(index, TERM, &entry(command)).answer.reply;
         let offer = Command::OfferManifestHash { hash, from: from.clone() };
         let mut reply = apply(offer.clone());

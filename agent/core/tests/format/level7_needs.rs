@@ -19,7 +19,8 @@ fn manifest(field: &str) -> Manifest {
 fn registration(need: &str) -> Entry {
     let mut registration = samples().swap_remove(1);
     let Command::RegisterNode { understands, worker, .. } = &mut registration.command else { unreachable!() };
-    (*understands, worker.capabilities) = (Level(7), [need.parse().expect("a need")].into());
+    *understands = Level(7);
+    worker.capabilities = [need.parse().expect("a need")].into();
     registration
 }
 

@@ -21,7 +21,6 @@ pub fn parse<T: FromStr<Err: Debug>>(text: &str) -> T {
 }
 
 /// Returns one refusal of each variant, in the order of the variants. Fields of the same type have different values.
-#[expect(clippy::too_many_lines, reason = "one line for each variant")]
 fn samples() -> Vec<Refusal> {
     let beta = || NodeRef { id: NodeId(2), name: Some(parse("beta")) };
     let instances = || InstanceList { first: vec![parse("web-0"), parse("db-1")], more: 5 };

@@ -17,7 +17,8 @@ fn scheduling_encoding_is_stable() {
 #[test]
 fn only_a_manifest_with_rules_or_a_policy_requires_the_level() {
     let plain = Manifest::parse(MANIFEST.as_bytes()).unwrap();
-    let (mut with_rules, mut with_policy) = (plain.clone(), plain.clone());
+    let mut with_rules = plain.clone();
+    let mut with_policy = plain.clone();
     with_rules.vms.values_mut().for_each(|spec| spec.placement = Some(Box::default()));
     with_policy.cluster.scheduling.preemption = true;
     assert_eq!([plain, with_rules, with_policy].each_ref().map(level_of), [1, 7, 7].map(Level));

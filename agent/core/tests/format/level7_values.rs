@@ -109,10 +109,12 @@ fn copy_lines() -> Vec<String> {
     use CopyRefusal::{Current, Installing, MayBeRunning, NoCompleteCopy, NoVolumes, OtherDate, Stale};
     use CopyState::{InSync, OutOfSync, Precopied, Restoring, Sealed};
     let beta = || NodeRef { id: NodeId(2), name: Some(parse("beta")) };
-    let (unreachable, not_promoted) = (CopyRefusal::PrimaryUnreachable(beta()), CopyRefusal::NotPromoted(beta()));
+    let unreachable = CopyRefusal::PrimaryUnreachable(beta());
+    let not_promoted = CopyRefusal::NotPromoted(beta());
     let refusals =
         [Stale, NoVolumes, Installing, unreachable, MayBeRunning, Current, NoCompleteCopy, OtherDate, not_promoted];
-    let (promoted, failed) = (Promoted(parse("beta")), MoveFailed("a".to_owned()));
+    let promoted = Promoted(parse("beta"));
+    let failed = MoveFailed("a".to_owned());
     let events =
         [Assigned, CopyEvent::InSync, CopyEvent::OutOfSync, Dropped, promoted, failed, OlderCopyAccepted, NewerVolumes];
     let mut events = lines("copy-event", &events);
@@ -165,7 +167,8 @@ fn migration_lines() -> Vec<String> {
         Failure::Unsupported("a".to_owned()),
         Failure::Error("a".to_owned()),
     ];
-    let (pause_ms, total_ms) = (Some(40), 2_500);
+    let pause_ms = Some(40);
+    let total_ms = 2_500;
     let events = [
         MigrationEvent::Started { to: parse("beta") },
         MigrationEvent::HandedOver { from: parse("beta") },

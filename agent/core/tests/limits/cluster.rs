@@ -42,8 +42,11 @@ pub fn host(labels: Labels) -> NodeInfo {
 }
 
 pub fn register(node: u64, worker: NodeInfo) -> Command {
-    let (address, boot) = (format!("192.0.2.{node}:1").parse().unwrap(), Hash::of(b"a boot"));
-    let (node, understands, role) = (NodeId(node), Level::NEWEST, NodeRole::Auto);
+    let address = format!("192.0.2.{node}:1").parse().unwrap();
+    let boot = Hash::of(b"a boot");
+    let node = NodeId(node);
+    let understands = Level::NEWEST;
+    let role = NodeRole::Auto;
     Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot }
 }
 
@@ -51,11 +54,14 @@ impl Cluster {
     pub fn new(info: &NodeInfo) -> Self {
         let mut cluster = Self::default();
         for id in 1..=HOSTS {
-            let (name, address) = (format!("host{id}").parse().unwrap(), format!("192.0.2.{id}:1").parse().unwrap());
+            let name = format!("host{id}").parse().unwrap();
+            let address = format!("192.0.2.{id}:1").parse().unwrap();
             let key = Hash::of(&id.to_be_bytes());
             let first = NewNode { name, address, key, understands: Level::NEWEST, role: NodeRole::Auto };
             cluster.apply(if id == 1 {
-                let (cluster, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2]);
+                let cluster = ClusterId::from_bytes([7; 16]);
+                let ca_certificate = vec![1];
+                let sealed_ca_key = vec![2];
                 Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
             } else {
                 Command::Admit(first)
@@ -96,7 +102,8 @@ impl Cluster {
         for placement in self.state.instances().values().filter_map(|instance| instance.placement.as_ref()) {
             let phase = if placement.stopping { InstancePhase::Stopped } else { InstancePhase::Running };
             if phase != placement.phase {
-                let (instance, generation) = (placement.unit.instance.clone(), placement.unit.generation);
+                let instance = placement.unit.instance.clone();
+                let generation = placement.unit.generation;
                 let message = String::new();
                 let report = VmReport {
                     instance,

@@ -111,7 +111,8 @@ fn no_step_is_expensive_with_as_many_vms_as_the_state_holds() {
     let vms = (0..limits::VMS.max).map(|number| (name(number), vm(&number.to_string(), 1)));
     let manifest = Manifest::new(vms.collect()).unwrap();
     limits::check_manifest(&manifest).unwrap();
-    let (hash, encoded) = (manifest.hash(), format::encode_row(&manifest));
+    let hash = manifest.hash();
+    let encoded = format::encode_row(&manifest);
     let offer = Command::OfferManifestHash { hash, from: ManifestOrigin::User(String::new()) };
     let parts = encoded.chunks(limits::MANIFEST_PART.max);
     cluster.apply(offer.clone());
@@ -131,7 +132,8 @@ fn no_step_is_expensive_with_as_many_vms_as_the_state_holds() {
 
 #[test]
 fn changing_every_replica_of_the_largest_vm_in_place_is_not_expensive() {
-    let (mut cluster, spec) = (Cluster::new(&host(labels(0, 0))), vm("web", limits::REPLICAS.max));
+    let mut cluster = Cluster::new(&host(labels(0, 0)));
+    let spec = vm("web", limits::REPLICAS.max);
     let put = |spec| Command::PutVm { name: name(0), spec, running: true, must: None };
     cluster.apply(put(spec.clone()));
     cluster.schedule(limits::REPLICAS.max, usize::MAX);

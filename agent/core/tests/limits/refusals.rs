@@ -24,7 +24,8 @@ fn error(count: usize, spec: &VmSpec) -> String {
 
 #[test]
 fn a_manifest_above_a_limit_gets_a_short_error_that_names_the_field() {
-    let (long, one) = ("x".repeat(100_000), vm("web", 1));
+    let long = "x".repeat(100_000);
+    let one = vm("web", 1);
     for (count, spec, expected) in [
         (1, VmSpec { requires: labels(257, 1), ..one.clone() }, "vms.vm0.requires: 257 labels, but the limit is 256"),
         (1, VmSpec { requires: labels(1, 1025), ..one.clone() }, "vms.vm0.requires.k0: 1025 bytes"),
@@ -65,9 +66,11 @@ fn ordinary_commands_pass_and_oversized_ones_do_not() {
         let terms = TaskOptions { requires, ..TaskOptions::default() };
         Command::RunTask(TaskSpec { command, request: Resources::default(), terms })
     };
-    let (instance, report) = ("db-0".parse().unwrap(), CopyReport::Failed("x".repeat(1 << 20)));
+    let instance = "db-0".parse().unwrap();
+    let report = CopyReport::Failed("x".repeat(1 << 20));
     let failed = Report::Failed(Failure::Error("x".repeat(1 << 20)));
-    let (node, attempt) = (NodeId(1), Attempt(1));
+    let node = NodeId(1);
+    let attempt = Attempt(1);
     let migration = Command::ReportMigration { node, instance: "db-0".parse().unwrap(), attempt, report: failed };
     for (command, field) in [
         (migration, "the error of a migration"),
@@ -90,7 +93,8 @@ fn a_host_can_register_again_with_oversized_labels_that_are_already_stored() {
 
 #[test]
 fn a_stored_vm_above_the_limits_is_decoded_placed_and_replaced() {
-    let (name, requires): (VmName, _) = ("web".parse().unwrap(), labels(20_000, 1));
+    let name: VmName = "web".parse().unwrap();
+    let requires = labels(20_000, 1);
     let declare = |spec| offer(Manifest::new([(name.clone(), spec)].into()).unwrap());
     let stored = entry(declare(VmSpec { requires: requires.clone(), ..vm("web", 1) }));
     assert!(check_command(&stored.command).is_err());

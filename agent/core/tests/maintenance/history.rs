@@ -81,7 +81,8 @@ pub fn simulate_plans(seed: u64, mutation: Mutation, traces: bool) -> World {
 /// Returns a cluster that has come to rest after some operations and faults.
 fn disturbed(random: &mut Random, (mutation, traces): (Mutation, bool), has_rules: bool) -> World {
     let mut world = STARTS[random.index(STARTS.len())].clone();
-    (world.mutation, world.trace) = (mutation, traces.then(|| format!("{:?}\n", world.declared)));
+    world.mutation = mutation;
+    world.trace = traces.then(|| format!("{:?}\n", world.declared));
     world.checker.ignores_retries = mutation == Mutation::RetriesAfterAnyChange;
     world.slice_budget = if random.percent(30) { 2 } else { usize::MAX };
     for step in 0..random.between(2, 8) {
@@ -143,7 +144,8 @@ impl World {
         }
         self.come_to_rest(random);
         for (declared, runners) in self.declared.iter_mut().zip([16, 17]) {
-            (declared.release, declared.policy) = (Release::new(runners), UpdatePolicy::Rolling);
+            declared.release = Release::new(runners);
+            declared.policy = UpdatePolicy::Rolling;
             declared.restart = RestartPolicy::Always;
         }
         self.declare();

@@ -58,20 +58,25 @@ impl Guest {
             Behaviour::NeverReady => None,
             _ => Some(BOOT_MS),
         };
-        (self.stage, self.until) = (Stage::Booting, takes.map(|ms| now + ms));
+        self.stage = Stage::Booting;
+        self.until = takes.map(|ms| now + ms);
         self.up_since = self.unit.ready.is_none().then_some(now);
     }
 
     pub fn crash(&mut self, now: u64) {
         self.last_exit = Some(ExitRecord { generation: self.unit.generation, exit: Exit::Exited(1) });
         if self.unit.restart == RestartPolicy::Never {
-            (self.stage, self.until, self.up_since) = (Stage::Exited, None, None);
+            self.stage = Stage::Exited;
+            self.until = None;
+            self.up_since = None;
             return;
         }
         self.restarts += 1;
         let is_broken = matches!(Behaviour::of(&self.unit.runner), Behaviour::CrashesAtBoot | Behaviour::CrashesLater);
         let retries = !is_broken || self.restarts < MAX_RESTARTS;
-        (self.stage, self.until, self.up_since) = (Stage::Backoff, retries.then_some(now + 1_000), None);
+        self.stage = Stage::Backoff;
+        self.until = retries.then_some(now + 1_000);
+        self.up_since = None;
     }
 
     /// Ends the current stage. Returns whether the guest still exists.
@@ -82,11 +87,13 @@ impl Guest {
             (Stage::Booting, Behaviour::CrashesAtBoot) | (Stage::Serving, Behaviour::CrashesLater) => self.crash(now),
             (Stage::Booting, behaviour) => {
                 let fails = matches!(behaviour, Behaviour::CrashesLater | Behaviour::TurnsUnready);
-                (self.stage, self.until) = (Stage::Serving, fails.then_some(now + LIFETIME_MS));
+                self.stage = Stage::Serving;
+                self.until = fails.then_some(now + LIFETIME_MS);
                 self.up_since.get_or_insert(now);
             }
             (Stage::Serving | Stage::Unready, _) => {
-                (self.stage, self.until) = (Stage::Unready, None);
+                self.stage = Stage::Unready;
+                self.until = None;
                 self.up_since = self.up_since.filter(|_| self.unit.ready.is_none());
             }
         }
@@ -161,13 +168,16 @@ impl Host {
 
     pub fn power_off(&mut self, until: u64) {
         self.guests.clear();
-        (self.down_until, self.agent_down_until, self.boots) = (Some(until), None, self.boots + 1);
+        self.down_until = Some(until);
+        self.agent_down_until = None;
+        self.boots += 1;
         self.lose_lease();
     }
 
     pub fn lose_lease(&mut self) {
         self.guests.retain(|_, guest| guest.unit.failover == Failover::Manual);
-        (self.nonce, self.is_dirty) = (self.nonce + 1, true);
+        self.nonce += 1;
+        self.is_dirty = true;
     }
 
     pub fn next_timer(&self) -> Option<u64> {
@@ -184,12 +194,16 @@ impl Host {
     /// Runs one pass of the agent. `checks_quorum` is false only for a mutation.
     pub fn run_agent(&mut self, state: &State, now: u64, checks_quorum: bool) -> AgentStep {
         self.is_dirty = false;
-        let (node, Some(member)) = (self.id, state.nodes().get(&self.id)) else { return AgentStep::Idle };
-        let (boot, nonce) = (Hash::from_bytes([self.boots; 32]), Nonce([self.nonce; 16]));
+        let node = self.id;
+        let Some(member) = state.nodes().get(&self.id) else { return AgentStep::Idle };
+        let boot = Hash::from_bytes([self.boots; 32]);
+        let nonce = Nonce([self.nonce; 16]);
         let has_changed = self.gaps.is_some() && member.info.as_ref() != Some(&self.info(state));
         if member.boot != Some(boot) || !state.is_alive(node) || has_changed {
             let worker = self.info(state);
-            let (address, understands, role) = (member.address.clone(), Level::NEWEST, Self::role(node));
+            let address = member.address.clone();
+            let understands = Level::NEWEST;
+            let role = Self::role(node);
             return AgentStep::Propose(Command::RegisterNode {
                 node,
                 address,
@@ -268,7 +282,9 @@ impl Host {
             }
             UnitChange::StopVm(id) => {
                 if let Some(guest) = self.guests.get_mut(&id).filter(|guest| guest.stage != Stage::Stopping) {
-                    (guest.stage, guest.until, guest.up_since) = (Stage::Stopping, Some(now + STOP_MS), None);
+                    guest.stage = Stage::Stopping;
+                    guest.until = Some(now + STOP_MS);
+                    guest.up_since = None;
                 }
             }
             UnitChange::StartVm(unit, ..)
@@ -299,7 +315,9 @@ impl Host {
                 let unready = Unready { why: "no response".to_owned(), was_ready: guest.stage == Stage::Unready };
                 observed.unready.insert(id.clone(), unready);
             }
-            let (installed, restarts, last_exit) = (Some(guest.unit.clone()), guest.restarts, guest.last_exit);
+            let installed = Some(guest.unit.clone());
+            let restarts = guest.restarts;
+            let last_exit = guest.last_exit;
             observed.vms.insert(id.clone(), ObservedVm { phase, installed, restarts, last_exit });
         }
         observed

@@ -293,7 +293,8 @@ impl Checker {
     }
 
     fn check_stop(&mut self, state: &State, id: &InstanceId, node: NodeId, appended: &Appended) {
-        let (command, knowledge) = (&appended.entry.command, &appended.knowledge);
+        let command = &appended.entry.command;
+        let knowledge = &appended.knowledge;
         let is_evicted = matches!(command, Command::Unplace { .. }) && state.is_evacuating(node);
         let is_announced = self.announced.contains(&(node, id.vm.clone()));
         if is_evicted && !state.is_withheld(id) && !state.runs_everywhere(&id.vm) {

@@ -18,8 +18,10 @@ impl World {
     /// Starts one random operation, or injects one fault.
     pub fn disturb(&mut self, random: &mut Random) {
         self.checker.counts.operations += 1;
-        let (vm, host) = (random.index(NAMES.len()), random.index(self.hosts.len()));
-        let (name, node) = (NAMES[vm].clone(), self.hosts[host].id);
+        let vm = random.index(NAMES.len());
+        let host = random.index(self.hosts.len());
+        let name = NAMES[vm].clone();
+        let node = self.hosts[host].id;
         let replica = random.index(self.declared[vm].replicas).try_into().unwrap();
         let instance = InstanceId { vm: name.clone(), replica };
         match random.below(100) {
@@ -57,7 +59,8 @@ impl World {
 
     /// Declares another release. It may use runners that the other VM, or other replicas, still run.
     fn update(&mut self, vm: usize, random: &mut Random) {
-        let (own, other) = (self.declared[vm].release, self.declared[1 - vm].release);
+        let own = self.declared[vm].release;
+        let other = self.declared[1 - vm].release;
         let unused =
             (1..RELEASES).map(|step| (other.runners + step) % RELEASES).nth(random.index(RELEASES - 1)).unwrap();
         self.declared[vm].release = Release::new(unused);

@@ -31,7 +31,8 @@ pub fn fits_nowhere(state: &State, id: &InstanceId) -> bool {
 impl World {
     /// Checks that every operation has finished, or waits for a cause that it names and that exists.
     pub fn check_waits(&mut self) {
-        let (clock, state) = (self.clock(), &self.state);
+        let clock = self.clock();
+        let state = &self.state;
         for name in NAMES.iter() {
             let Some(rollout) = state.rollout(name).filter(|rollout| !rollout.is_idle()) else { continue };
             let wait = rollout_wait(state, &Capacity::new(state), name, clock);

@@ -122,7 +122,9 @@ impl World {
 
     /// Checks the decisions of one slice against the state that they were made in.
     pub fn check_decisions(&mut self, decisions: &[Command]) {
-        let (state, checker, mut pending) = (&self.state, &mut self.checker, Vec::new());
+        let state = &self.state;
+        let checker = &mut self.checker;
+        let mut pending = Vec::new();
         for decision in decisions {
             match decision {
                 Command::Place { instance, node, .. } if placement(state, instance).is_none() => {
@@ -163,7 +165,8 @@ impl World {
 
     /// Checks that, at rest, every instance is where its rules want it, unless something keeps it from moving.
     pub fn check_rules(&mut self) {
-        let (state, web) = (&self.state, &NAMES[1]);
+        let state = &self.state;
+        let web = &NAMES[1];
         let replicas: Vec<_> = state.instances_of(web).map(|(id, _)| id).filter(|id| !state.is_spare(id)).collect();
         let can_move =
             |id: &&InstanceId| is_running(state, id) && !state.is_outdated(id) && state.volumes_on(id).is_none();
@@ -202,8 +205,10 @@ impl World {
     pub fn check_prediction(&mut self, random: &mut Random) {
         // A replica that becomes ready during the failover changes which others may be preempted.
         self.run_for(30_000, random);
-        let (host, clock) = (random.index(self.hosts.len()), self.clock());
-        let (state, node) = (&self.state, self.hosts[host].id);
+        let host = random.index(self.hosts.len());
+        let clock = self.clock();
+        let state = &self.state;
+        let node = self.hosts[host].id;
         let is_changing = state.has_active_rollout() || state.outdated_instances(None).next().is_some();
         if is_changing || state.rolling_reboot().is_some() || self.checker.violation.is_some() {
             return;

@@ -105,7 +105,9 @@ impl World {
             understands: Level::NEWEST,
             role: Host::role(NodeId(id)),
         };
-        let (cluster, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2; 9]);
+        let cluster = ClusterId::from_bytes([7; 16]);
+        let ca_certificate = vec![1];
+        let sealed_ca_key = vec![2; 9];
         world.append(Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first: node(1), listed_servers: 3 });
         (2..=hosts).for_each(|id| world.append(Command::Admit(node(id))));
         while !world.log.is_empty() {
@@ -169,7 +171,8 @@ impl World {
         let entry = self.mutation.change_entry(&self.state, &appended.entry);
         let outcome = self.state.apply(self.applied, entry.decided_in.unwrap_or(self.term), &entry);
         self.leader.in_flight.settle(self.applied);
-        let (refusal, declared) = (outcome.answer.reply.refusal(), appended.declared);
+        let refusal = outcome.answer.reply.refusal();
+        let declared = appended.declared;
         self.note(|| match (declared, refusal) {
             (Some(declared), _) => format!("declare {declared:?}"),
             (_, Some(why)) => format!("{:?}: refused: {why}", appended.entry.command),
@@ -185,7 +188,9 @@ impl World {
             host.is_dirty |= concerns_all || sender == Some(host.id) || outcome.nodes.contains(&host.id);
             host.is_waiting &= sender != Some(host.id);
         }
-        (self.leader.is_idle, self.leader.is_dirty, self.last_change) = (false, true, self.now);
+        self.leader.is_idle = false;
+        self.leader.is_dirty = true;
+        self.last_change = self.now;
     }
 
     /// Elects another leader. Of the unapplied entries, only the first `kept` survive.
@@ -194,7 +199,8 @@ impl World {
         self.log.truncate(kept);
         let inherited = self.applied + self.log.len() as u64;
         self.leader = Leader { awaited: inherited, inherited, ..Leader::default() };
-        (self.term, self.last_change) = (Term(self.term.0 + 1), self.now);
+        self.term = Term(self.term.0 + 1);
+        self.last_change = self.now;
         for host in &mut self.hosts {
             host.is_waiting = self.log.iter().any(|appended| appended.entry.command.required_sender() == Some(host.id));
             host.is_dirty = true;
@@ -204,7 +210,8 @@ impl World {
     pub fn jump_clock(&mut self, by_ms: i64) {
         self.note(|| format!("the clock jumps by {by_ms} ms"));
         self.wall_offset = self.wall_offset.checked_add_signed(by_ms).unwrap();
-        (self.leader.is_idle, self.last_change) = (false, self.now);
+        self.leader.is_idle = false;
+        self.last_change = self.now;
         self.checker.forget_probations();
     }
 

@@ -62,11 +62,14 @@ impl World {
         }
         self.write_migration_order(host, &view);
         let host = &mut self.hosts[host];
-        (host.run.order, host.view, host.is_dirty) = (order, Some(Rc::new(view)), true);
+        host.run.order = order;
+        host.view = Some(Rc::new(view));
+        host.is_dirty = true;
     }
 
     fn send_reports(&mut self, host: usize) {
-        let (node, run) = (self.hosts[host].id, &self.hosts[host].run);
+        let node = self.hosts[host].id;
+        let run = &self.hosts[host].run;
         let copy = run.report.clone().filter(|(_, report)| *report != CopyReport::Sealed || run.migration.is_none());
         let copy = copy.map(|(attempt, report)| Command::ReportCopy { node, instance: DB.clone(), attempt, report });
         let migration = run.migration_report.clone().and_then(|(attempt, report)| {
@@ -83,7 +86,9 @@ impl World {
     /// Returns the command that registers the host or arms its fence, if either is due.
     fn registration(&mut self, host: usize) -> Option<Command> {
         let host = &mut self.hosts[host];
-        let (node, boot, nonce) = (host.id, host.boot(), Nonce([host.nonce; 16]));
+        let node = host.id;
+        let boot = host.boot();
+        let nonce = Nonce([host.nonce; 16]);
         let member = &self.state.nodes()[&node];
         if member.boot != Some(boot) || !self.state.is_alive(node) {
             let resources = Resources { cpus: host.cpus, memory_mib: 4096, disk_mib: 4096 };
@@ -93,7 +98,9 @@ impl World {
                 relay: Some(format!("10.0.1.{node}:7424").parse().unwrap()),
                 ..NodeInfo::new(resources, "x86_64-linux")
             };
-            let (address, understands, role) = (member.address.clone(), Level::NEWEST, role(node));
+            let address = member.address.clone();
+            let understands = Level::NEWEST;
+            let role = role(node);
             return Some(Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot });
         }
         member.lease.arming().is_none_or(|arming| arming.nonce != nonce).then(|| {
@@ -112,7 +119,8 @@ impl World {
     }
 
     fn reconcile(&mut self, host: usize, view: &State) {
-        let (node, attempts) = (self.hosts[host].id, KnownAttempts::default());
+        let node = self.hosts[host].id;
+        let attempts = KnownAttempts::default();
         let is_examined = self.migrations.is_enabled && self.hosts[host].run.units.contains_key(&DB);
         let observed = Observed {
             armed: Some(self.state.nodes()[&node].lease.epoch),
@@ -149,8 +157,8 @@ impl World {
             UnitChange::StopVm(instance) | UnitChange::DiscardVm(instance, _) => {
                 if instance == *DB {
                     let fenced = host.run.units.get(&DB).filter(|unit| unit.failover == Failover::Automatic);
-                    (host.run.stopped, host.run.hold) =
-                        (host.run.stopped.max(fenced.map(|unit| unit.generation)), None);
+                    host.run.stopped = host.run.stopped.max(fenced.map(|unit| unit.generation));
+                    host.run.hold = None;
                 }
                 host.stop_unit(&instance);
             }

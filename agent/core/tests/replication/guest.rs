@@ -150,7 +150,8 @@ impl World {
 
     /// Ends a process, and leaves its unit installed.
     pub fn exit(&mut self, host: usize) {
-        (self.hosts[host].process, self.hosts[host].is_dirty) = (None, true);
+        self.hosts[host].process = None;
+        self.hosts[host].is_dirty = true;
     }
 
     pub fn set_stage(&mut self, host: usize, stage: Stage) {
@@ -222,15 +223,18 @@ impl World {
     }
 
     pub fn boot_guest(&mut self, host: usize, expected: Expected) {
-        let (memory, booted) = (self.record_boot(host), self.hosts[host].run.units[&DB].runner.clone());
-        let (state, writes) = (RunState::Running, Vec::new());
+        let memory = self.record_boot(host);
+        let booted = self.hosts[host].run.units[&DB].runner.clone();
+        let state = RunState::Running;
+        let writes = Vec::new();
         self.set_stage(host, Stage::Running(Guest { memory, booted, state, expected, writes, is_mirrored: false }));
         self.hosts[host].is_dirty = true;
     }
 
     /// Replaces all blocks of a stopped instance, unless it has moved away.
     fn restore(&mut self, host: usize) {
-        let (number, node) = (self.next_serial(), self.hosts[host].id);
+        let number = self.next_serial();
+        let node = self.hosts[host].id;
         let own = &mut self.hosts[host];
         own.process = None;
         let is_kept = own.view.as_ref().is_some_and(|view| {
@@ -252,7 +256,8 @@ impl World {
     }
 
     fn issue_write(&mut self, host: usize) {
-        let (block, number) = (self.random.index(BLOCKS), self.next_serial());
+        let block = self.random.index(BLOCKS);
+        let number = self.next_serial();
         let own = &mut self.hosts[host];
         let open = own.relay.primaries.iter().filter_map(|primary| primary.open_connection(self.mutation));
         let connections: Vec<_> = open.collect();
@@ -272,7 +277,8 @@ impl World {
     }
 
     fn acknowledge_write(&mut self, host: usize) {
-        let (index, ignores_guard) = (self.random.index(MAX_WRITES_IN_FLIGHT), self.mutation == Mutation::IgnoresGuard);
+        let index = self.random.index(MAX_WRITES_IN_FLIGHT);
+        let ignores_guard = self.mutation == Mutation::IgnoresGuard;
         let own = &mut self.hosts[host];
         let Some(guest) = own.guest() else { return };
         let Some(write) = guest.writes.get(index) else { return };
@@ -290,7 +296,8 @@ impl World {
         if guest.is_mirrored && !is_done {
             return;
         }
-        let (block, number) = (write.block, write.number);
+        let block = write.block;
+        let number = write.number;
         let Some((guest, image)) = own.guest_and_image() else { return };
         image.disk[block] = number;
         guest.writes.remove(index);

@@ -25,9 +25,11 @@ pub const QUIET_ROUNDS: u64 = 10;
 /// Returns a cluster in which the VM runs, with any copy in sync.
 pub fn healthy_world(seed: u64, mutation: Mutation, is_traced: bool) -> World {
     let mut random = Random::new(seed);
-    let (layout, spec) = (random.one_of(&LAYOUTS).unwrap(), declaration(&mut random));
+    let layout = random.one_of(&LAYOUTS).unwrap();
+    let spec = declaration(&mut random);
     let mut world = World::new(layout, spec, random);
-    (world.mutation, world.trace) = (mutation, is_traced.then(String::new));
+    world.mutation = mutation;
+    world.trace = is_traced.then(String::new);
     (0..10).for_each(|_| world.run_round());
     world.declare();
     world.settle(None);
@@ -127,7 +129,8 @@ impl World {
 
     /// Runs until the guest writes on another host than `left`, and nothing else is left to do.
     pub fn settle(&mut self, left: Option<NodeId>) {
-        let (deadline, mut writes) = (self.round + SETTLE_ROUNDS, self.checker.counts.writes);
+        let deadline = self.round + SETTLE_ROUNDS;
+        let mut writes = self.checker.counts.writes;
         while self.round < deadline && self.checker.violation.is_none() {
             self.run_round();
             if self.round < self.last_change + QUIET_ROUNDS {

@@ -183,7 +183,9 @@ impl Host {
         self.lose_guest();
         self.directory.iter_mut().for_each(|directory| directory.image.lose_power(random));
         self.copy.iter_mut().for_each(|copy| copy.image.lose_power(random));
-        (self.run, self.relay, self.process) = (RunDir::default(), Relay::default(), None);
+        self.run = RunDir::default();
+        self.relay = Relay::default();
+        self.process = None;
         self.boots += 1;
         self.forget_view();
         self.lose_lease();
@@ -204,7 +206,8 @@ impl Host {
             self.stop_unit(&id);
         }
         self.run.stopped = None;
-        (self.nonce, self.is_dirty) = (self.nonce.wrapping_add(1), true);
+        self.nonce = self.nonce.wrapping_add(1);
+        self.is_dirty = true;
     }
 
     pub fn stop_unit(&mut self, id: &InstanceId) {

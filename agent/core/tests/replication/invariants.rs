@@ -89,7 +89,8 @@ impl World {
         let instance = self.state.instances().get(&DB);
         let own = instance.and_then(|instance| Some((instance.volumes_on()?, instance.volumes().since)));
         let retained = self.state.retained_volumes(&DB).map(|location| (location.node, location.volumes.since));
-        let (incoming, standby) = (instance.and_then(Instance::incoming_copy), self.state.standby(&DB).copied());
+        let incoming = instance.and_then(Instance::incoming_copy);
+        let standby = self.state.standby(&DB).copied();
         let previous = instance.and_then(Instance::previous_standby).copied();
         CopyLocations { place: own.or(retained), incoming, standby, previous }
     }
@@ -236,10 +237,13 @@ impl World {
 
     pub fn describe(&self) -> String {
         let hosts = self.hosts.iter().map(|host| {
-            let (id, relay, run) = (host.id, &host.relay, &host.run);
-            let (disk, memory) =
-                ((host.directory, host.copy, &host.set_aside), (&host.process, &relay.primaries, relay.session));
-            let (directories, migration) = (self.state.directories_on(id), (&run.hold, &relay.migrator));
+            let id = host.id;
+            let relay = &host.relay;
+            let run = &host.run;
+            let disk = (host.directory, host.copy, &host.set_aside);
+            let memory = (&host.process, &relay.primaries, relay.session);
+            let directories = self.state.directories_on(id);
+            let migration = (&run.hold, &relay.migrator);
             format!("node{id}: {disk:?}\n  {memory:?}\n  {:?} {directories:?}\n  {migration:?}", run.order)
         });
         let placed =

@@ -119,7 +119,8 @@ impl World {
             return;
         };
         migrator.steps += 1;
-        let (order, position) = (migrator.order.clone(), migrator.position);
+        let order = migrator.order.clone();
+        let position = migrator.position;
         let result = match order.step {
             Step::Check => self.check(host).map(|booted| self.finish(host, Report::Checked(booted))),
             Step::Send { to, .. } => self.send(host, position, (order.attempt, to)),
@@ -141,7 +142,8 @@ impl World {
 
     /// Ends the current step if the order is for another.
     fn follow_order(&mut self, host: usize) {
-        let (order, migrator) = (self.hosts[host].run.migration.clone(), self.hosts[host].relay.migrator.as_mut());
+        let order = self.hosts[host].run.migration.clone();
+        let migrator = self.hosts[host].relay.migrator.as_mut();
         let kind = |order: &Order| (order.attempt, discriminant(&order.step));
         match (migrator, &order) {
             (Some(migrator), Some(order)) if kind(&migrator.order) == kind(order) => {
@@ -169,7 +171,8 @@ impl World {
     fn advance(&mut self, host: usize, position: Position) {
         self.note(|| format!("node{} is at {position:?}", host + 1));
         let migrator = self.migrator(host);
-        (migrator.position, migrator.steps) = (position, 0);
+        migrator.position = position;
+        migrator.steps = 0;
     }
 
     fn publish(&mut self, host: usize, report: Report) {
@@ -183,7 +186,8 @@ impl World {
     }
 
     fn set_hold(&mut self, host: usize, hold: Option<Hold>) {
-        (self.hosts[host].run.hold, self.hosts[host].is_dirty) = (hold, true);
+        self.hosts[host].run.hold = hold;
+        self.hosts[host].is_dirty = true;
     }
 
     fn stream(&mut self, host: usize) -> &mut Stream {
@@ -199,7 +203,8 @@ impl World {
 
     /// Fails if the relay has waited for too long, or can see that its peer has closed the stream.
     fn check_stream(&mut self, host: usize) -> Result<(), Failure> {
-        let (Migrator { stream, steps, .. }, is_connected) = (self.migrator(host).clone(), self.is_connected(host));
+        let Migrator { stream, steps, .. } = self.migrator(host).clone();
+        let is_connected = self.is_connected(host);
         let ends =
             self.hosts.iter().filter(|host| host.relay.migrator.as_ref().is_some_and(|one| one.stream == stream));
         let is_closed = ends.count() < 2 && is_connected && self.stream(host).is_accepted;

@@ -88,7 +88,8 @@ impl Mutation {
             match self {
                 Self::IgnoresAttempt if *report == CopyReport::InSync => *attempt = standby.attempt,
                 Self::PromotesWithoutSeal if standby.copy == CopyState::InSync && *report == CopyReport::InSync => {
-                    (*node, *report) = (standby.node, CopyReport::Sealed);
+                    *node = standby.node;
+                    *report = CopyReport::Sealed;
                 }
                 _ => {}
             }

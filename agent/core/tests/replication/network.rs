@@ -47,7 +47,8 @@ pub struct Network {
 
 impl Network {
     pub fn connect(&mut self, primary: NodeId, standby: NodeId, hello: Request) -> u32 {
-        let (requests, responses) = ([hello].into(), VecDeque::new());
+        let requests = [hello].into();
+        let responses = VecDeque::new();
         self.opened += 1;
         self.connections.insert(self.opened, Connection { primary, standby, requests, responses, is_accepted: false });
         self.opened

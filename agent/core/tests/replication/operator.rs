@@ -32,7 +32,8 @@ impl World {
         let previous = self.state.previous_standby(&DB).map(|previous| previous.node);
         let any = self.hosts[self.random.index(self.hosts.len())].id;
         let node = self.random.one_of(&[primary, primary, standby, standby, previous]).flatten().unwrap_or(any);
-        let (host, rounds) = (index_of(node), self.random.one_of(&[1, 4, 15, 40, 90]).unwrap());
+        let host = index_of(node);
+        let rounds = self.random.one_of(&[1, 4, 15, 40, 90]).unwrap();
         match self.random.below(100) {
             0..12 => self.fail(host, Part::Power, rounds),
             12..15 => [primary, standby].into_iter().flatten().for_each(|node| {
@@ -59,7 +60,8 @@ impl World {
     }
 
     fn operate(&mut self, node: NodeId, any: NodeId) {
-        let (name, instance) = (DB.vm.clone(), DB.clone());
+        let name = DB.vm.clone();
+        let instance = DB.clone();
         let command = match self.random.below(100) {
             0..18 => Command::SetVmRunning { name, running: self.random.percent(60) },
             18..24 => Command::Restart { instance, force: false },
@@ -110,7 +112,8 @@ impl World {
     }
 
     pub fn uncordon_all(&mut self) {
-        let (availability, abandon_volumes) = (Availability::Active, false);
+        let availability = Availability::Active;
+        let abandon_volumes = false;
         let closed = self.state.nodes().iter().filter(|(_, member)| member.availability != availability);
         self.log.extend(closed.map(|(node, _)| Command::SetAvailability {
             node: *node,
@@ -217,11 +220,13 @@ impl World {
             return self.backup = Some((self.state.clone(), self.applied));
         };
         self.note(|| format!("the cluster is restored on node{survivor} from entry {applied}"));
-        let (tag, now) = (self.next_serial(), self.now());
+        let tag = self.next_serial();
+        let now = self.now();
         state.begin_epoch(EpochOrigin::Restored, InitialNode::Survivor(survivor), tag, now).expect("it is a member");
         state.adopt_initial_volumes(survivor, self.found_on(index_of(survivor)).as_slice(), now);
         let before = self.copy_locations();
-        (self.state, self.applied) = (state, applied);
+        self.state = state;
+        self.applied = applied;
         self.check_entry(&Command::RecordAction, before);
         self.checker.counts.recoveries += 1;
         // Requests of the earlier epoch are no longer authenticated.

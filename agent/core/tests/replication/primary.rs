@@ -166,7 +166,8 @@ impl World {
     fn give_up(&mut self, feed: Feed) {
         self.change_guard(feed, Guard::invalidate);
         let primary = self.primary(feed);
-        (primary.link, primary.silent_steps) = (None, 0);
+        primary.link = None;
+        primary.silent_steps = 0;
     }
 
     /// Takes one step for each standby, and returns the report to publish.
@@ -187,7 +188,8 @@ impl World {
 
     fn run_feed(&mut self, feed: Feed, order: &PrimaryOrder) -> Option<(Attempt, CopyReport)> {
         let host = feed.host;
-        let (process, guard) = (self.hosts[host].process.as_ref().map(|process| process.id), self.primary(feed).guard);
+        let process = self.hosts[host].process.as_ref().map(|process| process.id);
+        let guard = self.primary(feed).guard;
         let link = self.primary(feed).link;
         match link {
             Some(link) if matches!(guard, Guard::Prepared(_)) => {
@@ -219,11 +221,13 @@ impl World {
 
     fn connect(&mut self, feed: Feed, order: &PrimaryOrder) {
         let host = feed.host;
-        let (can_mirror, guard) = (self.can_mirror(), self.primary(feed).guard);
+        let can_mirror = self.can_mirror();
+        let guard = self.primary(feed).guard;
         let is_precopied = self.primary(feed).outcome == Some(CopyReport::Precopied);
         let is_behind = order.copy.is_behind();
         let own = &mut self.hosts[host];
-        let (process, resumes) = (own.process.as_ref().map(|process| process.id), matches!(guard, Guard::Held(_)));
+        let process = own.process.as_ref().map(|process| process.id);
+        let resumes = matches!(guard, Guard::Held(_));
         match own.process.as_mut().map(Process::guest) {
             // A launcher or a restore job is about to change the volumes.
             Some(None) => return,
@@ -300,7 +304,8 @@ impl World {
             self.primary(feed).link = None;
         } else if link.process.is_some() && !self.can_mirror() {
             let primary = self.primary(feed);
-            (primary.link, primary.outcome) = (None, Some(CopyReport::Precopied));
+            primary.link = None;
+            primary.outcome = Some(CopyReport::Precopied);
         } else {
             self.network.send(link.connection, Request::Complete);
             self.set_phase(feed, Phase::Completing);

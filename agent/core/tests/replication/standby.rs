@@ -26,7 +26,8 @@ impl World {
         if !self.hosts[host].has(Part::Relay) || !self.hosts[host].can_use_disk() {
             return;
         }
-        let (boot, ignores_boot) = (self.hosts[host].boot(), self.mutation == Mutation::IgnoresBoot);
+        let boot = self.hosts[host].boot();
+        let ignores_boot = self.mutation == Mutation::IgnoresBoot;
         let now = self.now();
         if let Some(copy) =
             self.hosts[host].copy.as_mut().filter(|copy| !ignores_boot && copy.record.has_lost_writes(boot))
@@ -188,7 +189,8 @@ impl World {
         let connection = self.network.connections.get_mut(&number).expect("the connection exists");
         let Some(request) = connection.requests.pop_front() else { return };
         connection.is_accepted = true;
-        let (now, boot) = (self.now(), self.hosts[host].boot());
+        let now = self.now();
+        let boot = self.hosts[host].boot();
         let session = self.hosts[host].relay.session.as_mut().filter(|session| session.connection == number);
         let fork = session.as_ref().map_or(0, |session| session.fork);
         let syncs_writes = session.map(|session| {
@@ -241,7 +243,9 @@ impl World {
         let order = order.ok_or(Denial::Unexpected)?;
         self.copy(host).record.admit(order, from, attempt, resumes)?;
         self.end_session(host);
-        let (now, boot, syncs_writes) = (self.now(), self.hosts[host].boot(), order.mode == CopyMode::SyncedReplica);
+        let now = self.now();
+        let boot = self.hosts[host].boot();
+        let syncs_writes = order.mode == CopyMode::SyncedReplica;
         if !resumes && self.copy(host).fork != fork && self.copy(host).is_worth_keeping() {
             self.hosts[host].set_copy_aside();
         }

@@ -102,7 +102,9 @@ impl World {
             serial: 0,
             is_dirty: true,
         };
-        let (cluster, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2; 9]);
+        let cluster = ClusterId::from_bytes([7; 16]);
+        let ca_certificate = vec![1];
+        let sealed_ca_key = vec![2; 9];
         let first = new_node(NodeId(1));
         world.log.push_back(Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 3 });
         world.log.extend(world.hosts[1..].iter().map(|host| Command::Admit(new_node(host.id))));
@@ -199,10 +201,12 @@ impl World {
         let command = self.mutation.change_command(&self.state, command);
         let command = self.migrations.mutation.change_command(&self.state, command);
         let entry = Entry { at: self.now(), decided_in: command.is_decision().then_some(TERM), request: None, command };
-        let (before, phase) = (self.copy_locations(), self.migration_phase());
+        let before = self.copy_locations();
+        let phase = self.migration_phase();
         self.applied += 1;
         let outcome = self.state.apply(self.applied, TERM, &entry);
-        let (refusal, index) = (outcome.answer.reply.refusal(), self.applied);
+        let refusal = outcome.answer.reply.refusal();
+        let index = self.applied;
         self.note(|| {
             let command = match &entry.command {
                 Command::PutVm { name, spec, .. } => format!("PutVm {name} {:?} {:?}", spec.volumes, spec.runners),
@@ -221,7 +225,8 @@ impl World {
                 host.assignments.push_back(self.state.assignment(host.id, self.applied));
             }
         }
-        (self.is_dirty, self.last_change) = (true, self.round);
+        self.is_dirty = true;
+        self.last_change = self.round;
     }
 
     /// Appends the leader's decisions, once its earlier ones are applied.

@@ -12,7 +12,8 @@ use super::world::{FOUNDER, MILLISECOND, SECOND, World};
 fn with_a_learner(golden: &str) -> (World, RaftId) {
     let mut world = World::bootstrapped(6);
     applied_everywhere(&mut world, FOUNDER);
-    let (from, learner) = (world.trace.len(), RaftId(2));
+    let from = world.trace.len();
+    let learner = RaftId(2);
     world.change(FOUNDER, MembershipChange::AddLearner(learner)).unwrap();
     world.install(learner);
     let keeps_up = |world: &World| world.status(FOUNDER).peers.iter().all(|peer| peer.caught_up);
@@ -45,7 +46,8 @@ fn leader_is_removed_by_its_transfer_target() {
     let mut world = three(10);
     let old = world.elect();
     world.run_for(SECOND);
-    let (from, new) = (world.trace.len(), other_than(&world, &[old]));
+    let from = world.trace.len();
+    let new = other_than(&world, &[old]);
     world.with(old, |server| server.driver().transfer_leader(new)).unwrap();
     world.until("an entry of its term", |world| world.leader() == Some(new) && world.status(new).commit > 1);
     world.change(new, MembershipChange::Remove(old)).unwrap();
@@ -109,7 +111,8 @@ fn unreplicated_change_is_superseded_and_does_not_block_the_next() {
     let (mut world, old, from) = with_a_pending_change(false);
     world.heal();
     world.until("a successor", |world| world.leader().is_some());
-    let (new, at) = (world.elect(), world.servers[&old].log.durable.last());
+    let new = world.elect();
+    let at = world.servers[&old].log.durable.last();
     world.until("another entry in its place", |world| world.running().iter().all(|id| world.status(*id).applied >= at));
     assert_golden_trace(&world, from, include_str!("traces/change_superseded.txt"));
     world.start(old);

@@ -154,7 +154,8 @@ pub fn lead(server: &mut Server, dead: &BTreeSet<NodeId>) -> Option<Removal> {
     if server.mutation == Mutation::RemovesWithoutQuorum {
         status.peers.iter_mut().for_each(|peer| peer.recently_active = true);
     }
-    let (own, member) = (server.id, server.member);
+    let own = server.id;
+    let member = server.member;
     let (cluster, watch) = server.watched();
     let mut decisions = watch.decide(cluster, member, dead);
     let step = membership::next_step(cluster, own, &status, |node| node != member && watch.is_lost(node));

@@ -135,7 +135,8 @@ impl StoreDisk {
     /// Installs a snapshot. It is durable immediately unless `forgets` is set.
     pub fn install(&mut self, checkpoint: Checkpoint, state: State, forgets: bool) -> Result<(), Failed> {
         spend(&mut self.writes_left, Failed::Install)?;
-        let (writes_left, before) = (self.writes_left, std::mem::take(self));
+        let writes_left = self.writes_left;
+        let before = std::mem::take(self);
         *self = Self { checkpoint, state, installed: true, writes_left, before: forgets.then(|| Box::new(before)) };
         Ok(())
     }

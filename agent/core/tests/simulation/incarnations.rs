@@ -40,7 +40,8 @@ impl Incarnations {
             Verdict::Refused
         } else {
             incarnation.superseded.insert(incarnation.boot);
-            (incarnation.boot, incarnation.since) = (boot, now);
+            incarnation.boot = boot;
+            incarnation.since = now;
             Verdict::Accepted
         }
     }

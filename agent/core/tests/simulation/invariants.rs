@@ -130,7 +130,8 @@ impl Checker {
     }
 
     fn at_most_one_server_leads_a_term(&mut self, server: &Server) {
-        let (status, image) = (server.status(), &server.log.durable);
+        let status = server.status();
+        let image = &server.log.durable;
         // A single voter leads before its term is on disk. No other server has seen that term, and a crash reverts it.
         if status.soft.role == Role::Leader && image.hard_state.term >= status.term {
             let (leader, _) = self.leaders.entry(status.term).or_insert_with(|| {
@@ -143,7 +144,9 @@ impl Checker {
     }
 
     fn terms_and_commits_never_go_back(&mut self, server: &Server) {
-        let (seed, id, status) = (self.seed, server.id, server.status());
+        let seed = self.seed;
+        let id = server.id;
+        let status = server.status();
         let term = self.terms.entry(server.disk).or_default();
         // No other server has seen a term that this server has not written.
         let written = server.log.durable.hard_state.term;
@@ -166,12 +169,14 @@ impl Checker {
         let image = &server.log.live;
         let gap = (image.base.index + 1..).zip(&image.entries).find(|(index, entry)| entry.index != *index);
         assert!(gap.is_none(), "seed {}: the log of server {} has a gap: {gap:?}", self.seed, server.id);
-        let (base, held) = (image.base.index, server.store.checkpoint.position.index);
+        let base = image.base.index;
+        let held = server.store.checkpoint.position.index;
         assert!(base <= held, "seed {}: server {} lacks the entries between {held} and {base}", self.seed, server.id);
     }
 
     fn no_store_is_ahead_of_its_log(&self, server: &Server) {
-        let (held, commit) = (server.store.checkpoint.position.index, server.log.durable.hard_state.commit);
+        let held = server.store.checkpoint.position.index;
+        let commit = server.log.durable.hard_state.commit;
         let fits = held <= commit || server.store.installed;
         assert!(fits, "seed {}: the store of server {} is at {held}, its log at {commit}", self.seed, server.id);
     }
@@ -271,7 +276,8 @@ impl Checker {
     fn messages_wait_for_their_writes(&self, server: &Server, messages: &[Message]) {
         let image = &server.log.durable;
         for message in messages {
-            let (term, vote) = (image.hard_state.term, image.hard_state.vote);
+            let term = image.hard_state.term;
+            let vote = image.hard_state.vote;
             let is_written = match message.msg_type() {
                 MessageType::MsgRequestVote => term > message.term || (term == message.term && vote == message.from),
                 MessageType::MsgRequestVoteResponse if !message.reject => {
@@ -295,7 +301,8 @@ impl Checker {
     /// was in the in-memory log at each of this server's votes since. A leader elected without the entry proves that no
     /// quorum acknowledged it.
     fn is_acknowledgement_durable(&self, server: &Server, response: &Message) -> bool {
-        let (image, term) = (&server.log.durable, response.term);
+        let image = &server.log.durable;
+        let term = response.term;
         if server.store.checkpoint.position.index >= response.index {
             return true;
         }

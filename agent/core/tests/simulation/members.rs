@@ -255,7 +255,8 @@ fn is_from_another_term(image: &Image, leader: &Server) -> bool {
 /// Returns whether no membership change is pending in any log or about to be proposed.
 fn is_settled(world: &World, leader: RaftId) -> bool {
     let server = &world.servers[&leader];
-    let (status, written) = (server.status(), server.log.live.last());
+    let status = server.status();
+    let written = server.log.live.last();
     let is_old = |entry: &Entry| entry.entry_type() == EntryType::EntryNormal || entry.index <= status.applied;
     let is_done = |server: &Server| server.log.live.entries.iter().all(is_old);
     let step = membership::next_step(server.cluster(), leader, &status, |_| false);

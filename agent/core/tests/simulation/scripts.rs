@@ -291,7 +291,8 @@ fn leader_keeps_followers_whose_disks_are_slower_than_the_election_timeout() {
 fn heartbeat_response_waits_for_its_term_but_not_for_other_writes() {
     let membership = Membership { voters: [1, 2, 3].map(RaftId).into(), ..Membership::default() };
     let recovered = Recovered { membership, ..Recovered::uninitialised(FOUNDER) };
-    let (mut driver, mut log) = (Driver::new(Settings::new(FOUNDER, 0), recovered).unwrap(), LogDisk::default());
+    let mut driver = Driver::new(Settings::new(FOUNDER, 0), recovered).unwrap();
+    let mut log = LogDisk::default();
     let from_leader =
         |kind: MessageType| Message { msg_type: kind.into(), from: 2, to: 1, term: 1, ..Message::default() };
     let kinds = |messages: &[Message]| messages.iter().map(Message::msg_type).collect::<Vec<_>>();
@@ -318,7 +319,8 @@ fn rolled_back_disk_is_detected_despite_a_longer_log_and_earlier_appends() {
     let entries = (1..10).map(|index| entry(index, 1)).collect();
     let hard_state = HardState { term: 1, ..HardState::default() };
     let recovered = Recovered { membership, entries, hard_state, ..Recovered::uninitialised(FOUNDER) };
-    let (mut driver, mut log) = (Driver::new(Settings::new(FOUNDER, 0), recovered).unwrap(), LogDisk::default());
+    let mut driver = Driver::new(Settings::new(FOUNDER, 0), recovered).unwrap();
+    let mut log = LogDisk::default();
     let mut receive = |kind: MessageType, at: (u64, u64), entries, commit| {
         let (index, log_term) = at;
         let from_leader = Message { msg_type: kind.into(), from: 2, to: 1, term: 2, ..Message::default() };

@@ -409,7 +409,8 @@ impl Node {
 
     fn apply(&mut self, committed: Vec<Committed>, mutation: Mutation) {
         for entry in committed {
-            let (index, mut is_recorded) = (entry.position.index, false);
+            let index = entry.position.index;
+            let mut is_recorded = false;
             assert_eq!(index, self.applied.index + 1, "an entry was skipped or came twice");
             match &entry.content {
                 Content::Membership { change, .. } => {

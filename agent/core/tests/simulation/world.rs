@@ -179,7 +179,8 @@ impl World {
 
     pub fn start(&mut self, id: RaftId) {
         self.boots += 1;
-        let (seed, boot) = (self.seed, self.boots);
+        let seed = self.seed;
+        let boot = self.boots;
         self.servers.get_mut(&id).expect("the server is installed").start(seed, boot);
         self.begin(id, boot);
     }
@@ -199,7 +200,8 @@ impl World {
         self.boots += 1;
         let boot = self.boots;
         twin.start(self.seed, boot);
-        (self.twin, self.cloned) = (Some(twin), Some(id));
+        self.twin = Some(twin);
+        self.cloned = Some(id);
         self.begin(id, boot);
     }
 
@@ -269,8 +271,11 @@ impl World {
     pub fn heal(&mut self) {
         self.network = Network { latency: 2 * MILLISECOND, ..Network::default() };
         for server in self.servers.values_mut() {
-            (server.log.writes_left, server.store.writes_left) = (None, None);
-            (server.sync_time, server.clock_percent, server.paused_until) = (0, 100, 0);
+            server.log.writes_left = None;
+            server.store.writes_left = None;
+            server.sync_time = 0;
+            server.clock_percent = 100;
+            server.paused_until = 0;
         }
     }
 
@@ -413,7 +418,8 @@ impl World {
             let pause = server.paused_until - time;
             return self.schedule(pause, event);
         }
-        let (boot, clock_percent) = (server.boot, server.clock_percent);
+        let boot = server.boot;
+        let clock_percent = server.clock_percent;
         match event {
             Event::Tick { due, .. } => {
                 self.tick_of(id, boot, time - due);

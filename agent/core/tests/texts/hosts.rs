@@ -36,7 +36,8 @@ pub fn joining(cluster: &mut Cluster) {
     let delta = cluster.host("delta");
     cluster.refusal("join with a taken name", Command::Admit(NewNode { name: parse("beta"), ..delta.clone() }));
 
-    let (declared, other) = (PublicKey::from_bytes([3; 32]), PublicKey::from_bytes([4; 32]));
+    let declared = PublicKey::from_bytes([3; 32]);
+    let other = PublicKey::from_bytes([4; 32]);
     let with_key = |key| Command::AdmitDeclared { key, host: delta.clone(), was_in: None };
     cluster.refusal("join with an undeclared key", with_key(declared));
     cluster.apply(offer(json!({ "nodes": { "delta": { "publicKey": declared } } })));
@@ -55,8 +56,10 @@ pub fn joining(cluster: &mut Cluster) {
 }
 
 pub fn tokens(cluster: &mut Cluster) {
-    let (secret, expires) = (Hash::of(b"secret"), Timestamp(cluster.now.0 + HOUR_MS));
-    let (delta, epsilon) = (cluster.host("delta"), cluster.host("epsilon"));
+    let secret = Hash::of(b"secret");
+    let expires = Timestamp(cluster.now.0 + HOUR_MS);
+    let delta = cluster.host("delta");
+    let epsilon = cluster.host("epsilon");
     let create = |id, ttl_ms| Command::CreateToken { token: TokenId(id), secret, ttl_ms, role: None };
     let revoke = |id| Command::RevokeToken { token: TokenId(id) };
     let redeem = |id, secret, host: &NewNode| Command::RedeemToken {
@@ -88,7 +91,8 @@ pub fn tokens(cluster: &mut Cluster) {
 pub fn recovery(cluster: &mut Cluster) {
     cluster.apply(put("web", json!({})));
     cluster.recover();
-    let (beta, delta) = (cluster.host("beta"), cluster.host("delta"));
+    let beta = cluster.host("beta");
+    let delta = cluster.host("delta");
     let rejoin = |host: &NewNode, was_in| Command::Rejoin { host: host.clone(), was_in };
     let epoch = cluster.state.cluster().expect("the cluster is bootstrapped").epoch;
     cluster.refusal("rejoin as a non-member", rejoin(&delta, ClusterEpoch::FIRST));
@@ -159,7 +163,8 @@ pub fn authority(cluster: &mut Cluster) {
 
 pub fn users(cluster: &mut Cluster) {
     let add = |name: &str, secret: &[u8]| {
-        let (certificate, password) = (Hash::of(secret), Hash::of(secret));
+        let certificate = Hash::of(secret);
+        let password = Hash::of(secret);
         let user = User { role: UserRole::Viewer, certificate, password, expires: Timestamp(u64::MAX) };
         Command::AddUser { name: parse(name), user }
     };

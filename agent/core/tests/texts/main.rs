@@ -92,7 +92,8 @@ fn missing_from(others: &Texts, texts: &Texts, prefix: &str) -> Vec<String> {
 #[test]
 fn apply_stores_the_golden_text_of_each_feature_level() {
     for level in (FIRST.0..=Level::NEWEST.0).map(Level) {
-        let (held, stored) = (golden(level), stored(level));
+        let held = golden(level);
+        let stored = stored(level);
         let lines = [missing_from(&stored, &held, "was"), missing_from(&held, &stored, "now")].concat();
         assert!(lines.is_empty(), "stored text differs from golden/{level}.txt:\n\n{}\n\n{FROZEN}\n", lines.join("\n"));
     }

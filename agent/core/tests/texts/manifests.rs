@@ -95,7 +95,8 @@ pub fn changed_settings(cluster: &mut Cluster) {
     difference(cluster, "settings", json!({}), all.clone());
     difference(cluster, "default settings", all, json!({}));
     let times = json!({ "leaseMs": 20_000, "renewMs": 2000, "killMs": 5000, "waitMs": 30_000 });
-    let (relaxed, custom) = (json!({ "cluster": { "lease": "relaxed" } }), json!({ "cluster": { "lease": times } }));
+    let relaxed = json!({ "cluster": { "lease": "relaxed" } });
+    let custom = json!({ "cluster": { "lease": times } });
     difference(cluster, "lease", relaxed, custom);
     for policy in ["onRestart", "live"] {
         difference(cluster, policy, json!({}), json!({ "cluster": { "updatePolicy": policy } }));

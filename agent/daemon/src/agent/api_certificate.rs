@@ -31,7 +31,8 @@ pub struct ApiCertificate {
 impl ApiCertificate {
     /// Keeps the certificate current until the future is dropped.
     pub async fn run(self) {
-        let (mut certificate, mut delay) = (std::fs::read(self.dir.join(FILE)).unwrap_or_default(), RETRY_DELAY.0);
+        let mut certificate = std::fs::read(self.dir.join(FILE)).unwrap_or_default();
+        let mut delay = RETRY_DELAY.0;
         while let Some(node) = self.transport.identity() {
             let current = node.for_api(certificate.clone(), self.clock).ok();
             let is_due = current.as_ref().is_none_or(|current| current.needs_renewal(self.clock));
@@ -42,7 +43,8 @@ impl ApiCertificate {
             }
             match self.obtain(&node).await {
                 Ok(next) => {
-                    (certificate, delay) = (next.issued.certificate.clone(), RETRY_DELAY.0);
+                    certificate = next.issued.certificate.clone();
+                    delay = RETRY_DELAY.0;
                     self.publish(Some(next));
                     if let Err(error) = data::write_atomic(&self.dir, FILE, &certificate) {
                         tracing::warn!(%error, "cannot store the API certificate");

@@ -66,7 +66,8 @@ struct RequiredCas {
 impl Renewer {
     /// Keeps the certificate current until the future is dropped or the node stops.
     pub async fn run(self, mut identity: NodeIdentity) {
-        let (mut changes, mut reported) = (self.handle.assignments(), String::new());
+        let mut changes = self.handle.assignments();
+        let mut reported = String::new();
         // The identity on disk. After a failed write it differs from the identity in use.
         let mut stored = identity.clone();
         self.share_with_relay(&identity);

@@ -41,7 +41,8 @@ impl Data {
     /// # Errors
     /// Fails if any part is unreadable; nothing is skipped.
     pub fn open(dir: PathBuf) -> Result<Self, AgentError> {
-        let (path, log) = (dir.join(STORE), dir.join(WAL));
+        let path = dir.join(STORE);
+        let log = dir.join(WAL);
         let unfinished = || Store::remove_unfinished(&FsStoreDir::new(&path)).map_err(AgentError::OpenStore);
         // Lock before touching anything, because another agent may have the files open. A worker has only a store,
         // which has its own lock.
@@ -151,7 +152,8 @@ impl Data {
 /// # Errors
 /// Fails on a disk error.
 pub fn write_atomic(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let (path, unfinished) = (dir.join(name), dir.join(format!("{name}.unfinished")));
+    let path = dir.join(name);
+    let unfinished = dir.join(format!("{name}.unfinished"));
     let mut file = File::create(&unfinished)?;
     file.write_all(bytes)?;
     file.sync_all()?;

@@ -33,7 +33,8 @@ pub async fn run(run_dir: &Path, dir: &Path, reason: String, control: &mut mpsc:
     let _fed = watchdog::start();
     let (stage, stages) = watch::channel(Stage::Failed(reason.clone()));
     let naming_guests = async {
-        let (run_dir, mut samples) = (RunDir::new(run_dir), tokio::time::interval(GUEST_POLL_INTERVAL));
+        let run_dir = RunDir::new(run_dir);
+        let mut samples = tokio::time::interval(GUEST_POLL_INTERVAL);
         loop {
             samples.tick().await;
             let paused: Vec<_> = disk_watch::waiting(&run_dir).keys().map(ToString::to_string).collect();
@@ -81,7 +82,8 @@ fn with_paused_guests(reason: &str, paused: &[String]) -> String {
 
 /// Returns once the disk of `dir` has free space after having been full.
 async fn wait_for_space(dir: &Path) {
-    let (mut tracker, mut samples) = (SpaceTracker::default(), tokio::time::interval(SPACE_POLL_INTERVAL));
+    let mut tracker = SpaceTracker::default();
+    let mut samples = tokio::time::interval(SPACE_POLL_INTERVAL);
     loop {
         samples.tick().await;
         if tracker.has_recovered(inventory::free_bytes(dir).ok()) {

@@ -34,10 +34,13 @@ fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {
 
 /// Checks the files periodically and whenever the set of needed files changes. Returns when the node stops.
 pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results: watch::Sender<Readable>) {
-    let (mut changes, mut is_failing) = (handle.changes(), false);
+    let mut changes = handle.changes();
+    let mut is_failing = false;
     while let Ok(paths) = handle.read(|state, _| needed_files(state)) {
         if !paths.is_empty() {
-            let (run_dir, account, requested) = (run_dir.clone(), account.clone(), paths.clone());
+            let run_dir = run_dir.clone();
+            let account = account.clone();
+            let requested = paths.clone();
             let checked = tokio::task::spawn_blocking(move || access::readable(&run_dir, account, &requested)).await;
             let Ok(checked) = checked else { return };
             match &checked {

@@ -241,7 +241,8 @@ impl Inbound for InboundHandler {
         if command.len() <= BACKGROUND_APPLY_BYTES {
             return propose(handle, from, &command, deadline).await;
         }
-        let (to, handle) = (handle.node(), handle.clone());
+        let to = handle.node();
+        let handle = handle.clone();
         let proposed = self.runtime.spawn(async move { propose(&handle, from, &command, deadline).await });
         // The task fails if the runtime is shutting down.
         proposed.await.unwrap_or(Err(ForwardError::OutcomeUnknown { to }))

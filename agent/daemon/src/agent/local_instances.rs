@@ -138,9 +138,12 @@ fn examine_storage(config: &Config) -> proto::HostStorage {
 
 /// Collects this machine's diagnostics, blocking while it times disk writes. Missing `needed` bridges are omitted.
 fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examination, String> {
-    let (classes, own) = (Path::new(devices::CLASSES), config.vms.bridge.clone());
-    let (sysctls, run_dir) = (Path::new(devices::SYSCTLS), RunDir::new(&config.node.run_dir));
-    let (mut taps, listing) = (firewall::antispoof_taps(&run_dir), firewall::ruleset(&run_dir));
+    let classes = Path::new(devices::CLASSES);
+    let own = config.vms.bridge.clone();
+    let sysctls = Path::new(devices::SYSCTLS);
+    let run_dir = RunDir::new(&config.node.run_dir);
+    let mut taps = firewall::antispoof_taps(&run_dir);
+    let listing = firewall::ruleset(&run_dir);
     let rules = Ruleset::parse(listing.as_deref().unwrap_or_default());
     taps.retain(|tap| !rules.has_antispoof_rules(tap));
     let network = proto::HostNetwork {
@@ -150,7 +153,8 @@ fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examinatio
     };
     let bridge = |name: String| {
         let found = devices::bridge(classes, &name);
-        let (exists, Bridge { up, mtu, uplinks, taps }) = (found.is_some(), found.unwrap_or_default());
+        let exists = found.is_some();
+        let Bridge { up, mtu, uplinks, taps } = found.unwrap_or_default();
         let calls = |tables| exists && devices::calls_netfilter(classes, sysctls, &name, tables);
         let families = Families { ipv4: calls("iptables"), ipv6: calls("ip6tables") };
         proto::Bridge {

@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn data_is_usable_only_on_the_machine_that_created_it() {
         let dir = tempfile::tempdir().unwrap();
-        let (own, other) = (machine('7'), machine('8'));
+        let own = machine('7');
+        let other = machine('8');
         for _ in 0..2 {
             check(dir.path(), Some(&own)).unwrap();
         }

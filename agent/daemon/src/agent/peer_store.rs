@@ -33,7 +33,8 @@ impl PeerStore {
 impl RunnerFetcher for PeerStore {
     fn fetch(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, bool> {
         let request = BringRunnerRequest { host: host.to_string(), runner: runner.to_string() };
-        let (host, mut api) = (host.clone(), self.api.clone());
+        let host = host.clone();
+        let mut api = self.api.clone();
         async move {
             let fetched = async { api.bring_runner(request).await?.into_inner().message().await };
             let Err(error) = fetched.await else { return true };
@@ -46,7 +47,8 @@ impl RunnerFetcher for PeerStore {
 
 impl nix::StorePeers for PeerStore {
     fn names(&self) -> PeerFuture<Vec<String>> {
-        let (own, mut api) = (self.own.clone(), self.api.clone());
+        let own = self.own.clone();
+        let mut api = self.api.clone();
         async move {
             let status = api
                 .status(StatusRequest { freshness: Freshness::Stale.into() })
@@ -73,7 +75,9 @@ impl nix::StorePeers for PeerStore {
 pub fn has_departed(own: &NodeName, api: &Service) -> HasDeparted {
     let PeerStore { own, api } = PeerStore::new(own, api);
     Arc::new(move |id: &InstanceId| {
-        let (own, mut api, name) = (own.clone(), api.clone(), id.to_string());
+        let own = own.clone();
+        let mut api = api.clone();
+        let name = id.to_string();
         async move {
             match api.explain(ExplainRequest { vm: name.clone(), freshness: Freshness::Linearizable.into() }).await {
                 Ok(reply) => {

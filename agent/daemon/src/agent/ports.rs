@@ -43,7 +43,8 @@ pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
         if let Some(files) = web.certificate_file.zip(web.key_file) {
             tasks.spawn(ports.clone().reload_certificate(files));
         }
-        let (ports, routes) = (ports.clone(), for_users.clone().merge(metrics::health(api.clone())));
+        let ports = ports.clone();
+        let routes = for_users.clone().merge(metrics::health(api.clone()));
         tasks.spawn(async move {
             let listener = ports.listen("web.listen", web.listen.into_inner()).await;
             http_listener::accept(listener, |tcp| ports.clone().serve_user(tcp, routes.clone())).await;
@@ -104,7 +105,8 @@ impl PortServer {
     }
 
     async fn serve_user(self, tcp: TcpStream, routes: Router) {
-        let (deadline, mut first) = (Instant::now() + HANDSHAKE_TIMEOUT, [0]);
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        let mut first = [0];
         let Ok(Ok(1)) = timeout_at(deadline, tcp.peek(&mut first)).await else { return };
         // HTTP starts with a method name, TLS with byte 22. Browsers try plain HTTP when `HOST:PORT` is typed.
         if first[0].is_ascii_uppercase() {

@@ -202,7 +202,8 @@ pub fn load_backup(file: &Path, config: Config, understands: Level) -> Result<Re
         return Err(RecoveryError::AlreadyInitialised { path: data.dir });
     }
     let failed = |source| RecoveryError::Backup { path: file.to_owned(), source };
-    let (mut loading, mut level) = (StateLoader::default(), Level(0));
+    let mut loading = StateLoader::default();
+    let mut level = Level(0);
     let read = read_backup(open_backup(file)?, |head| level = head.level, |row| loading.extend([row]));
     if level > understands {
         return Err(RecoveryError::Unfit(NodeError::TooOld { level, understands }));

@@ -56,18 +56,24 @@ pub fn start_reconciler<U: Units, F>(
         labels: config.node.labels.clone(),
         ..NodeInfo::new(config.allocatable(machine.resources), &machine.system)
     };
-    let (own, address, role, secrets) =
-        (handle.clone(), config.advertised().address, config.role(), secrets.as_ref().map(Secrets::ids));
+    let own = handle.clone();
+    let address = config.advertised().address;
+    let role = config.role();
+    let secrets = secrets.as_ref().map(Secrets::ids);
     let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
-    let (relay_address, cpu) = (config.relay_address(), inventory::cpu());
+    let relay_address = config.relay_address();
+    let cpu = inventory::cpu();
     let relay =
         RelayLink::new(handle.clone(), RunDir::new(&config.node.run_dir), VolumeDir::new(&config.node.data_dir), boot);
     let ports = api.ports().subscribe();
-    let (node, fences, served) = (handle.node(), held.clone(), ports.clone());
+    let node = handle.node();
+    let fences = held.clone();
+    let served = ports.clone();
     let account = config.vm_account();
     let has_watchdog = config.fence.watchdog.is_some();
     let overcommit = config.resources.overcommit();
-    let (run_dir, watched) = (RunDir::new(&config.node.run_dir), RunDir::new(&config.node.run_dir));
+    let run_dir = RunDir::new(&config.node.run_dir);
+    let watched = RunDir::new(&config.node.run_dir);
     let (results, readable) = watch::channel(Readable::new());
     tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
     let liveness = reconciler::liveness::LivenessRestarts::new(config.name().clone());
@@ -84,7 +90,8 @@ pub fn start_reconciler<U: Units, F>(
         [liveness.problems(), missing_runners],
     ));
     tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
-    let (checked, has_departed) = (readable.clone(), has_departed(config.name(), api));
+    let checked = readable.clone();
+    let has_departed = has_departed(config.name(), api);
     // Builds the registration from the host's state at the time of the call.
     let registration = move || {
         let HeldLease { no_fence, fence, policy, .. } = fences.borrow().clone();
@@ -117,7 +124,9 @@ pub fn start_reconciler<U: Units, F>(
         let worker = overcommit.apply(understands, worker);
         Command::RegisterNode { node, address: address.clone(), understands, role, worker, secrets, boot }
     };
-    let (own, holds, forced_stops) = (handle.clone(), held.clone(), api.forced_stops().clone());
+    let own = handle.clone();
+    let holds = held.clone();
+    let forced_stops = api.forced_stops().clone();
     let failed_disks = reconciler::failed_disks::run(
         handle.clone(),
         Arc::clone(&units),

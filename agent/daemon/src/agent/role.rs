@@ -124,7 +124,8 @@ where
         };
         let identity = certificate_renewal::load_identity(&data.dir, &enrollment.identity);
         transport.become_member(&identity, enrollment.raft).map_err(AgentError::Transport)?;
-        let (dir, clock) = (data.dir.clone(), options.clock);
+        let dir = data.dir.clone();
+        let clock = options.clock;
         directory.send_replace(Arc::new(enrollment.members.clone()));
         let common = CommonParts {
             node: enrollment.identity.node,
@@ -149,7 +150,10 @@ where
 
         let mut renewing = JoinSet::new();
         if self.config.web.is_some() {
-            let (dir, api, inbound, transport) = (dir.clone(), self.api.clone(), inbound.clone(), transport.clone());
+            let dir = dir.clone();
+            let api = self.api.clone();
+            let inbound = inbound.clone();
+            let transport = transport.clone();
             renewing.spawn(ApiCertificate { dir, clock, api, inbound, transport }.run());
         }
         let relay_file = blixard_host::run_dir::RunDir::new(&self.config.node.run_dir).relay_identity();
@@ -208,15 +212,19 @@ where
         if store.is_some() {
             self.stage.send_replace(Stage::Worker(handle.clone()));
         }
-        let (mut tasks, mut offering) = (JoinSet::new(), JoinSet::new());
-        let (config, connect) = (self.config.clone(), &self.connect);
+        let mut tasks = JoinSet::new();
+        let mut offering = JoinSet::new();
+        let config = self.config.clone();
+        let connect = &self.connect;
         let lease = self.start_lease_renewal(&handle, &mut tasks).await;
-        let (founded, connected) =
-            (handle.wait_for_cluster(), connect_units(self.units.clone(), connect, &config, &self.api));
+        let founded = handle.wait_for_cluster();
+        let connected = connect_units(self.units.clone(), connect, &config, &self.api);
         let current = enrollment.clone();
         let same_cluster = current.check_cluster(&config, self.secrets.as_ref());
         tokio::pin!(same_cluster, founded, connected);
-        let (mut checked, mut is_member, mut is_reconciling) = (false, false, false);
+        let mut checked = false;
+        let mut is_member = false;
+        let mut is_reconciling = false;
         let result = loop {
             tokio::select! {
                 result = &mut ended => break result.expect("the event loop reports its exit").map_err(AgentError::Node),

@@ -24,8 +24,10 @@ impl Api {
     pub(super) async fn propose(&self, command: Command) -> Result<CommandResponse, Status> {
         // The leader checks this too, unless it runs an earlier release.
         limits::check_command(&command).map_err(|excess| to_status(&ProposeError::Limit(excess)))?;
-        let (handle, caller) = (self.handle()?, Caller::current());
-        let (mut record, mut trace) = (None, None);
+        let handle = self.handle()?;
+        let caller = Caller::current();
+        let mut record = None;
+        let mut trace = None;
         if let Some(caller) = caller {
             authorise_command(&caller, &command)?;
             // An audit record alone must not raise the feature level, which would prevent downgrades.
@@ -45,7 +47,8 @@ impl Api {
     /// Records a caller's action that has no command. Runs in the background, because a console must open even without
     /// a quorum.
     pub(super) fn record_action(&self, action: AuditAction) {
-        let (Some(Caller { person, .. }), Ok(handle)) = (Caller::current(), self.handle()) else { return };
+        let Some(Caller { person, .. }) = Caller::current() else { return };
+        let Ok(handle) = self.handle() else { return };
         self.runtime.spawn(record(handle, AuditAction { user: person, ..action }));
     }
 }

@@ -140,7 +140,8 @@ impl AuthenticatedApi {
     ///
     /// A separate task reads and drops the body, so that a client that stops reading holds no resources.
     fn until_revoked(&self, mut body: Body, end: fn(Status) -> FrameResult) -> Body {
-        let (api, (frames, read)) = (self.clone(), mpsc::channel(1));
+        let api = self.clone();
+        let (frames, read) = mpsc::channel(1);
         tokio::spawn(async move {
             let to = frames.clone();
             let passing = async move {

@@ -43,7 +43,8 @@ impl Api {
     ) -> Result<proto::CreateTokenReply, Status> {
         let anchor = self.read(|state, _| state.cluster().and_then(anchor_of))?;
         let anchor = anchor.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;
-        let (id, secret) = (TokenId(u64::from_be_bytes(pki::random())), TokenSecret::generate());
+        let id = TokenId(u64::from_be_bytes(pki::random()));
+        let secret = TokenSecret::generate();
         let proto::CreateTokenRequest { ttl_ms, role } = request;
         let role = Some(role).filter(|role| !role.is_empty()).map(|role| role.parse::<NodeRole>());
         let role = role.transpose().map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -78,7 +79,8 @@ impl Api {
             Some(proto::GivenAuthority { certificate, key }) => Authority::from_pem(cluster, &certificate, &key),
         };
         let authority = authority.map_err(|error| Status::invalid_argument(blixard_sys::error_chain(&error)))?;
-        let (certificate, sealed_key) = (authority.certificate().to_vec(), authority.seal(secret));
+        let certificate = authority.certificate().to_vec();
+        let sealed_key = authority.seal(secret);
         let index = self.change(Command::RotateAuthority { certificate, sealed_key }).await?;
         Ok(proto::RotateAuthorityReply { index })
     }

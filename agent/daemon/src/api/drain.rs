@@ -20,7 +20,8 @@ impl Api {
     ) -> Result<proto::SetAvailabilityReply, Status> {
         let availability = availability(&request);
         let node = self.find_node(&request.name).await?;
-        let (abandon_volumes, volumes) = (request.abandon_volumes, volumes(&request)?);
+        let abandon_volumes = request.abandon_volumes;
+        let volumes = volumes(&request)?;
         let shown = request.accepted_downtime.as_ref();
         let mode = live::mode(request.live());
         let drain = Drain { kind: DrainKind::Drain(node), volumes, live: mode };

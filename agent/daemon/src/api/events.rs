@@ -66,7 +66,9 @@ impl Reader {
     async fn next(mut self) -> Option<(Result<proto::EventsReply, Status>, Option<Self>)> {
         loop {
             // Spawn, because a stream for another host is otherwise polled on the consensus thread.
-            let (handle, after, filter) = (self.handle.clone(), self.after, self.filter.clone());
+            let handle = self.handle.clone();
+            let after = self.after;
+            let filter = self.filter.clone();
             let page = self.runtime.spawn(async move { handle.read(|state, _| page(state, after, &filter)) });
             let page = page.await.unwrap_or(Err(ProposeError::Stopped));
             match page.unwrap_or_else(|error| Err(to_status(&error))) {
@@ -146,7 +148,8 @@ mod tests {
         let turns = [false, true].map(|alive| Command::SetNodeAlive { node: NodeId(1), alive });
         let mut state = State::default();
         for (index, command) in (1..=events).zip(std::iter::once(&found).chain(turns.iter().cycle())) {
-            let (term, command) = (Term(1), command.clone());
+            let term = Term(1);
+            let command = command.clone();
             state.apply(index, term, &Entry { at: Timestamp(index), decided_in: Some(term), request: None, command });
         }
         state
@@ -155,7 +158,8 @@ mod tests {
     #[test]
     fn pages_follow_each_other_without_a_gap() {
         let state = after(1200);
-        let (mut numbers, mut until) = (Vec::new(), 0);
+        let mut numbers = Vec::new();
+        let mut until = 0;
         while let Some(page) = Some(page(&state, until, &ALL).unwrap()).filter(|page| page.until > until) {
             assert!(page.events.len() <= PAGE_SIZE);
             numbers.extend(page.events.iter().map(|event| event.number));

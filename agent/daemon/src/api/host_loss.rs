@@ -125,7 +125,8 @@ async fn estimate(
     let mut from = Some(NodeId(0));
     while let Some(first) = from {
         let slice = handle.read(|state, _| {
-            let (until, mut estimator) = (Instant::now() + MAX_READ_TIME, None);
+            let until = Instant::now() + MAX_READ_TIME;
+            let mut estimator = None;
             for node in state.nodes().range(first..).map(|(node, _)| *node).filter(|node| is_selected(state, *node)) {
                 if estimator.is_some() && Instant::now() >= until {
                     return Some(node);

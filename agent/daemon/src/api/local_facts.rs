@@ -77,9 +77,12 @@ impl Service {
 impl Api {
     /// Examines this host. The result is a stream, because it may take longer than the timeout for a response to start.
     pub(super) fn examination(&self) -> Result<impl Stream<Item = Result<proto::Examination, Status>> + use<>, Status> {
-        let (asked_at, handle, ports) = (now().0, self.handle()?, self.ports.borrow().clone());
+        let asked_at = now().0;
+        let handle = self.handle()?;
+        let ports = self.ports.borrow().clone();
         let (bridges, placed) = self.read(|state, raft_status| (bridges(state), placed_here(state, raft_status)))?;
-        let (machine, live) = (self.instances()?.examine(bridges), self.instances()?.active());
+        let machine = self.instances()?.examine(bridges);
+        let live = self.instances()?.active();
         let permit = self.examining.clone().try_acquire_owned();
         let permit = permit.map_err(|_| {
             Status::resource_exhausted("earlier checks of this host are still running; its disk may be unresponsive")

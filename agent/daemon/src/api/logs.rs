@@ -41,7 +41,8 @@ impl Api {
 
 /// Batches `lines` into one message, followed by the error that ended the stream, if any.
 fn replies(lines: Vec<Result<Line, JournalError>>) -> Vec<Result<proto::LogsReply, Status>> {
-    let (mut read, mut error) = (Vec::new(), None);
+    let mut read = Vec::new();
+    let mut error = None;
     for line in lines {
         match line {
             Ok(Line { at, source, text, by_systemd }) => {

@@ -69,7 +69,8 @@ impl Api {
     async fn begin_move(&self, id: &InstanceId, command: Command) -> Result<proto::MoveReply, Status> {
         let (generation, last_event) =
             self.read(|state, _| (state.instances().get(id).map(|known| known.generation), state.newest_event()))?;
-        let (generation, live) = (generation.unwrap_or_default().0, matches!(command, Command::Migrate { .. }));
+        let generation = generation.unwrap_or_default().0;
+        let live = matches!(command, Command::Migrate { .. });
         let with_volumes = match command {
             Command::Move { .. } => false,
             Command::Migrate { .. } => self.read(|state, _| state.volumes_on(id).is_some())?,
@@ -168,7 +169,8 @@ fn refuse_copy(id: &InstanceId, why: CopyRefusal) -> Status {
 }
 
 fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) -> Result<(), Status> {
-    let (instance, target) = (state.instances().get(id).ok_or_else(|| unknown(id))?, state.name_of(to));
+    let instance = state.instances().get(id).ok_or_else(|| unknown(id))?;
+    let target = state.name_of(to);
     let obstacle = if with_volumes {
         // The command would cancel the move instead.
         if state.volumes_on(id) == Some(to) && instance.standby().is_some_and(|standby| standby.handover.is_some()) {

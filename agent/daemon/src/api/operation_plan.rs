@@ -52,9 +52,11 @@ impl Api {
                 self.plan_of_stored_manifest(Command::RollBackManifest { from: request.from }).await
             }
             Operation::SetAvailability(request) => {
-                let (node, availability) = (self.find_node(&request.name).await?, drain::availability(&request));
+                let node = self.find_node(&request.name).await?;
+                let availability = drain::availability(&request);
                 let command = Command::SetAvailability { node, availability, abandon_volumes: request.abandon_volumes };
-                let (volumes, live) = (drain::volumes(&request)?, live::mode(request.live()));
+                let volumes = drain::volumes(&request)?;
+                let live = live::mode(request.live());
                 self.plan_with(
                     command,
                     Drains { moves_volumes: volumes == DrainedVolumes::Move, live, requested: live },

@@ -16,7 +16,8 @@ use super::{Caller, audit, parse, to_status};
 pub async fn admit(handle: &Handle, request: &ReplayRequest) -> Result<(), Status> {
     let decoded = BringRunnerRequest::decode(request.body().message());
     let BringRunnerRequest { host, runner } = decoded.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let (node, runner): (_, StorePath) = (parse(&host)?, parse(&runner)?);
+    let node = parse(&host)?;
+    let runner: StorePath = parse(&runner)?;
     let find = || handle.read(|state, _| state.vm_of_runner(&runner).cloned()).map_err(|error| to_status(&error));
     let mut vm = find()?;
     if vm.is_none() {

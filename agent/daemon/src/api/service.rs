@@ -34,10 +34,15 @@ impl proto::api_server::Api for Api {
         let applied = WatchStream::from_changes(handle.changes()).map(|_| Some(())).chain(tokio_stream::once(None));
         let changes = applied.merge(reported).map_while(|change| change);
         let first = self.read_status(request.into_inner().freshness()).await?;
-        let (runtime, ports, reports) = (self.runtime.clone(), self.ports.clone(), self.volume_reports.clone());
+        let runtime = self.runtime.clone();
+        let ports = self.ports.clone();
+        let reports = self.volume_reports.clone();
         let survival = self.survival.clone();
         let replies = changes.then(move |()| {
-            let (handle, ports, reports, survival) = (handle.clone(), ports.clone(), reports.clone(), survival.clone());
+            let handle = handle.clone();
+            let ports = ports.clone();
+            let reports = reports.clone();
+            let survival = survival.clone();
             let replied = runtime.spawn(async move { status(&handle, &ports, &reports, &survival).await });
             async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent is stopping"))) }
         });
@@ -86,7 +91,8 @@ impl proto::api_server::Api for Api {
         self.await_fresh(request.freshness()).await?;
         let name = request.vm;
         check_size(limits::NAME, "vm", name.len())?;
-        let (mut instances, relays) = (Vec::new(), volume_reports::relays(&self.volume_reports.borrow()));
+        let mut instances = Vec::new();
+        let relays = volume_reports::relays(&self.volume_reports.borrow());
         // Explaining an instance scans every node, so yield between batches to let entries be applied.
         while self.read(|state, _| view::explain(state, &relays, &name, &mut instances))? {
             tokio::task::yield_now().await;

@@ -30,8 +30,10 @@ impl Api {
         &self,
         request: &proto::ReadTaskOutputRequest,
     ) -> Result<proto::ReadTaskOutputReply, Status> {
-        let (task, offset): (TaskId, _) = (parse(&request.task)?, request.offset);
-        let (files, started) = (self.instances()?.task_files(), Instant::now());
+        let task: TaskId = parse(&request.task)?;
+        let offset = request.offset;
+        let files = self.instances()?.task_files();
+        let started = Instant::now();
         loop {
             let is_active = self.read(|state, own| state.tasks_on(own.node).any(|placed| placed == task))?;
             let files = files.clone();
@@ -51,7 +53,8 @@ impl Api {
 /// Reads from a task's recording. `is_active` is whether the cluster expects the task to run on this host.
 fn read(files: &TaskFiles, task: TaskId, offset: u64, is_active: bool) -> io::Result<proto::ReadTaskOutputReply> {
     // These are checked first: if nothing can write any more, the read below sees everything.
-    let (is_installed, has_exited) = (files.run_dir.task(task).exists(), files.run_dir.task_exit(task).exists());
+    let is_installed = files.run_dir.task(task).exists();
+    let has_exited = files.run_dir.task_exit(task).exists();
     let may_grow = (is_active || is_installed) && !has_exited;
     if is_active && !is_installed && offset == 0 {
         // The task may not have started, and the file may be that of an earlier cluster's task with the same ID.
@@ -91,7 +94,8 @@ mod tests {
     #[test]
     fn a_recording_without_an_end_is_open_only_while_its_task_can_write() {
         use TaskOutputEnd::{Interrupted, Missing, Open};
-        let (dir, task) = (tempfile::tempdir().unwrap(), TaskId(1));
+        let dir = tempfile::tempdir().unwrap();
+        let task = TaskId(1);
         let files = TaskFiles { run_dir: RunDir::new(dir.path()), tasks_dir: dir.path().to_owned() };
         let seen = |offset, is_active| {
             let reply = read(&files, task, offset, is_active).unwrap();

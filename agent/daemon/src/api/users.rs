@@ -12,7 +12,8 @@ use super::{Api, parse};
 impl Api {
     pub(super) async fn create_user(&self, request: proto::AddUserRequest) -> Result<proto::AddUserReply, Status> {
         let proto::User { name, role, expires } = request.user.unwrap_or_default();
-        let (certificate, password) = (parse(&request.certificate)?, parse(&request.password)?);
+        let certificate = parse(&request.certificate)?;
+        let password = parse(&request.password)?;
         let user = User { role: parse(&role)?, certificate, password, expires: Timestamp(expires) };
         self.change(Command::AddUser { name: parse(&name)?, user }).await?;
         Ok(proto::AddUserReply {})

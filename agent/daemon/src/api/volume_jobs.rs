@@ -70,7 +70,8 @@ impl Api {
     }
 
     pub(super) fn cancel_job(&self, id: &str) -> Result<(), Status> {
-        let (id, (jobs, _)) = (parse_id(id)?, self.instances()?.volume_jobs());
+        let id = parse_id(id)?;
+        let (jobs, _) = self.instances()?.volume_jobs();
         let job = find(&jobs, &id)?;
         if job.is_finished() {
             return Err(Status::failed_precondition(format!("job {} has already finished: {}", job.id, job.state)));

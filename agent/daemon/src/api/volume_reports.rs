@@ -189,7 +189,8 @@ mod tests {
 
     #[test]
     fn a_report_is_shown_until_it_is_withdrawn_or_expires() {
-        let (reports, host) = (watch::Sender::<VolumeReports>::default(), "beta".parse::<NodeName>().unwrap());
+        let reports = watch::Sender::<VolumeReports>::default();
+        let host = "beta".parse::<NodeName>().unwrap();
         let shown = |after: Duration| {
             let mut reply = proto::StatusReply::default();
             show(&reports.borrow(), Instant::now() + after, &mut reply);

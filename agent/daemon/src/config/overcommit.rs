@@ -24,7 +24,8 @@ impl Overcommit {
         let cpus = worker.resources.cpus;
         let vcpus = u32::try_from(u64::from(cpus) * u64::from(self.percent) / 100).unwrap_or(u32::MAX);
         if cluster >= Level(7) && vcpus > cpus {
-            (worker.resources.cpus, worker.max_vcpus) = (vcpus, Some(cpus));
+            worker.resources.cpus = vcpus;
+            worker.max_vcpus = Some(cpus);
         }
         worker
     }

@@ -20,7 +20,8 @@ impl Config {
 
     /// Checks the rules that types cannot express.
     pub(super) fn validate(&self) -> Result<(), Fault> {
-        let (servers, span) = (self.servers(), self.cluster.servers.span().start);
+        let servers = self.servers();
+        let span = self.cluster.servers.span().start;
         for (position, server) in servers.iter().enumerate() {
             let earlier = &servers[..position];
             if earlier.iter().any(|other| other.name == server.name) {

@@ -60,8 +60,8 @@ impl ClusterMetrics {
 
     fn record_hosts(&self, scrape: &mut Scrape) {
         let amount = |node: &proto::Node, of: fn(&Worker) -> Option<Amount>| node.worker.as_ref().and_then(of);
-        let (cpus, memory) =
-            (|node| amount(node, |worker| worker.cpus), |node| amount(node, |worker| worker.memory_mib));
+        let cpus = |node| amount(node, |worker| worker.cpus);
+        let memory = |node| amount(node, |worker| worker.memory_mib);
         scrape
             .rows(&self.status.nodes, |node| host_labels(&node.name))
             .add("blixard_host_up", "Whether the host is reachable.", |node| number(node.alive))

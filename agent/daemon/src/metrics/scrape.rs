@@ -32,7 +32,8 @@ impl Scrape {
     }
 
     pub fn encode(self) -> String {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         text::encode(&mut text, &registry).expect("writing to a String cannot fail");
         text

@@ -346,7 +346,8 @@ mod tests {
 
     #[test]
     fn stops_are_issued_before_starts() {
-        let (mut there, mut attempts) = (start("there"), Attempts::default());
+        let mut there = start("there");
+        let mut attempts = Attempts::default();
         if let UnitChange::StartVm(unit, ..) = &mut there.change {
             unit.instance = "a-0".parse().unwrap();
         }
@@ -454,7 +455,8 @@ mod tests {
     #[test]
     fn a_required_restart_is_tracked_until_it_completes() {
         let mut attempts = Attempts::default();
-        let (id, why) = ("web-0".parse::<InstanceId>().unwrap(), "another kernel".to_owned());
+        let id = "web-0".parse::<InstanceId>().unwrap();
+        let why = "another kernel".to_owned();
         attempts.record(("web-0".to_owned(), Outcome::RestartRequired(id.clone(), Generation(1), why)));
         let UnitChange::StartVm(unit, ..) = start("new").change else { unreachable!() };
         let mut seen = |phase, actions| {

@@ -315,7 +315,8 @@ mod tests {
             let sent = BootTime(9_000_000_000);
             let armed = |deadline| Stage::Armed { epoch: NodeEpoch(3), terms, deadline };
             let epoch = |deadline, now| held_epoch(&armed(deadline), now);
-            let (deadline, late) = (sent.after(terms.lease()), terms.lease().saturating_sub(terms.renew()));
+            let deadline = sent.after(terms.lease());
+            let late = terms.lease().saturating_sub(terms.renew());
             assert_eq!(
                 epoch(Some(deadline), sent.after(terms.renew() * 2)),
                 Some(NodeEpoch(3)),

@@ -103,7 +103,8 @@ async fn propose(
     declared: &DeclaredManifest,
 ) -> Result<CommandResponse, Box<dyn Error + Send + Sync>> {
     let DeclaredManifest { manifest, activated, previous_hash: before, current_index } = declared;
-    let (mut authority, mut current_index) = (file.authority.unwrap_or_default(), *current_index);
+    let mut authority = file.authority.unwrap_or_default();
+    let mut current_index = *current_index;
     let known = before.as_deref().filter(|_| file.authority.is_none() && *activated && !is_auto_upgrading());
     match known {
         None => current_index = 0,
@@ -111,7 +112,8 @@ async fn propose(
         // becomes current between this read and the offer, the offer replaces it.
         Some(before) if handle.read(|state, _| state.level())? <= Some(Level::OLDEST) => {
             handle.barrier().await?;
-            (authority, current_index) = (current_manifest_index(handle, before)?.is_some(), 0);
+            authority = current_manifest_index(handle, before)?.is_some();
+            current_index = 0;
         }
         // An operator may have made it current again since the last offer. Only servers know that.
         Some(before) => current_index = current_manifest_index(handle, before)?.unwrap_or(current_index),

@@ -100,7 +100,9 @@ impl RelayLink {
 
     /// A connection starts the relay, which exits once it has neither orders nor clients.
     async fn exchange(&self) {
-        let (mut changes, mut socket, mut announced) = (self.handle.assignments(), None, None);
+        let mut changes = self.handle.assignments();
+        let mut socket = None;
+        let mut announced = None;
         // Copies and migrations may have lost their orders while the agent was down.
         let mut has_leftovers =
             !self.volumes.standby_copies().is_empty() || !blixard_host::migration::statuses(&self.run_dir).is_empty();
@@ -154,7 +156,8 @@ impl RelayLink {
         let has_continuity = self.handle.read(|state, _| state.level() >= Some(CONTINUITY_SINCE)).unwrap_or_default();
         let statuses = (!migrations.is_empty()).then(|| blixard_host::migration::statuses(&self.run_dir));
         let of_migrations = statuses.into_iter().flatten().filter_map(|(instance, status)| {
-            let (node, (attempt, report)) = (self.handle.node(), status.report?);
+            let node = self.handle.node();
+            let (attempt, report) = status.report?;
             let is_swap = report == migration::Report::Received && status.is_mirrored && has_continuity;
             let report = if is_swap { migration::Report::ReceivedMirrored } else { report };
             let is_awaited = migrations.get(&instance)?.awaits(attempt, &report);

@@ -111,7 +111,9 @@ mod tests {
 
     #[test]
     fn each_priority_waits_for_the_launch_of_all_higher_ones() {
-        let (mut order, none, now) = (StartOrder::default(), KnownAttempts::default(), Instant::now());
+        let mut order = StartOrder::default();
+        let none = KnownAttempts::default();
+        let now = Instant::now();
         assert_eq!(released(&mut order, &["app-0", "db-5", "dns-9", "router-9"], &none, now), ["dns-9", "router-9"]);
         assert_eq!(released(&mut order, &["app-0", "db-5", "router-9"], &none, now), ["router-9"]);
         assert_eq!(released(&mut order, &["app-0", "db-5"], &none, now), ["db-5"]);
@@ -122,7 +124,8 @@ mod tests {
 
     #[test]
     fn a_manual_vm_waits_for_an_automatic_one_that_is_placed_again() {
-        let (none, now) = (KnownAttempts::default(), Instant::now());
+        let none = KnownAttempts::default();
+        let now = Instant::now();
         let expected = BTreeMap::from([("router-9".parse().unwrap(), "9".parse().unwrap())]);
         let [mut returns, mut moved] =
             [(); 2].map(|()| StartOrder { expected: expected.clone(), ..StartOrder::default() });
@@ -138,7 +141,9 @@ mod tests {
 
     #[test]
     fn a_vm_that_cannot_start_does_not_block_others() {
-        let (wanted, none, now) = (["app-0", "router-9"], KnownAttempts::default(), Instant::now());
+        let wanted = ["app-0", "router-9"];
+        let none = KnownAttempts::default();
+        let now = Instant::now();
         let failed = KnownAttempts { failures: [("router-9".to_owned(), String::new())].into(), ..none.clone() };
         let downloading = KnownAttempts { fetching: ["router-9".to_owned()].into(), ..none.clone() };
         for attempts in [failed, downloading] {

@@ -60,7 +60,8 @@ impl StartTimers {
         observed: &Observed,
         now: Instant,
     ) -> Vec<VmUnit> {
-        let (mut before, mut overdue) = (std::mem::take(&mut self.0), Vec::new());
+        let mut before = std::mem::take(&mut self.0);
+        let mut overdue = Vec::new();
         for (id, timeout) in starting {
             let Some(vm) = observed.vms.get(&id) else { continue };
             let known = before.remove(&id).filter(|start| start.restarts == vm.restarts);
@@ -95,7 +96,8 @@ mod tests {
     #[test]
     fn a_start_is_slow_after_five_minutes_and_killed_after_its_timeout() {
         let runner = format!("/nix/store/{}-web-0", "a".repeat(32)).parse().unwrap();
-        let (unit, began) = (VmUnit::new("web-0".parse().unwrap(), runner), Instant::now());
+        let unit = VmUnit::new("web-0".parse().unwrap(), runner);
+        let began = Instant::now();
         let mut starts = StartTimers::default();
         // Returns whether the start is slow, whether it is killed, and the seconds until the next deadline.
         let mut look = |second, restarts, timeout: Option<u64>| {

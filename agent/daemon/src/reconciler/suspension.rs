@@ -46,7 +46,8 @@ pub(super) fn prepare_resume(suspension: &Suspension, run_dir: &RunDir) {
 
 /// Shows in this host's API, which needs no quorum, that the fence has suspended or killed the instances.
 pub async fn show(mut held: watch::Receiver<HeldLease>, api: Service) {
-    let (mut shown, mut has_had_lease) = (None, false);
+    let mut shown = None;
+    let mut has_had_lease = false;
     loop {
         let HeldLease { epoch, suspension: last, is_idle, .. } = held.borrow_and_update().clone();
         has_had_lease |= epoch.is_some() || last.is_some();

@@ -98,7 +98,8 @@ pub fn header(parent: TraceParent) -> String {
 }
 
 fn context(TraceParent { trace, span }: TraceParent) -> Context {
-    let (trace, span) = (TraceId::from_bytes(trace), SpanId::from_bytes(span));
+    let trace = TraceId::from_bytes(trace);
+    let span = SpanId::from_bytes(span);
     Context::new().with_remote_span_context(SpanContext::new(trace, span, TraceFlags::SAMPLED, true, TraceState::NONE))
 }
 

@@ -19,7 +19,8 @@ const MAX_ERROR_CHARS: usize = 1000;
 
 /// Returns the relay's statuses. If there are too many, those of idle copies are left out first.
 pub fn statuses(run_dir: &RunDir) -> Vec<RelayStatus> {
-    let (mut statuses, migrations) = (relay::statuses(run_dir), migration::statuses(run_dir));
+    let migrations = migration::statuses(run_dir);
+    let mut statuses = relay::statuses(run_dir);
     for id in migrations.keys() {
         statuses.entry(id.clone()).or_default();
     }

@@ -21,7 +21,8 @@ pub fn problems(context: &Context) -> impl Iterator<Item = Problem> {
 
 fn of_instance(volumes: &VolumeDir, host: &str, instance: &StartedInstance) -> Vec<Problem> {
     let name = instance.id.to_string();
-    let (directory, Ok(Some(images))) = (volumes.path(&name), volumes.images(&name)) else { return Vec::new() };
+    let directory = volumes.path(&name);
+    let Ok(Some(images)) = volumes.images(&name) else { return Vec::new() };
     // The restart that grows a shortened image would give up its standby's intact copy.
     if volumes.read_note(&name).is_some_and(|note| note.watch.is_damaged()) {
         return Vec::new();
@@ -65,7 +66,8 @@ impl Images<'_> {
         let Self { name, host, .. } = self;
         let declared_mib = volume.size_mib.filter(|mib| *mib > 0 && volume.is_raw() && !volume.read_only)?;
         let file = fs::metadata(self.directory.join(&volume.image)).ok().filter(Metadata::is_file)?;
-        let (mib, image) = (file.len().div_ceil(MIB), word(&volume.image));
+        let mib = file.len().div_ceil(MIB);
+        let image = word(&volume.image);
         let (code, hint) = if mib > declared_mib {
             let hint =
                 format!("images are never shrunk: set its size to {mib}, or copy its data to a new, smaller volume");
@@ -98,10 +100,13 @@ impl Images<'_> {
         let total_mib = bytes.div_ceil(MIB);
         // Each image's size may have been rounded either way.
         let matches = disk_mib > 0 && bytes.abs_diff(disk_mib.saturating_mul(MIB)) < used.len() as u64 * MIB;
-        let (mut is_explained, mut has_outgrown) = (false, false);
+        let mut is_explained = false;
+        let mut has_outgrown = false;
         for volume in script.created() {
-            let (Some(file), Some(wanted_mib)) = (self.files.get(&volume.image), volume.size_mib) else { continue };
-            let (mib, image) = (file.len().div_ceil(MIB), word(&volume.image));
+            let Some(file) = self.files.get(&volume.image) else { continue };
+            let Some(wanted_mib) = volume.size_mib else { continue };
+            let mib = file.len().div_ceil(MIB);
+            let image = word(&volume.image);
             has_outgrown |= mib > wanted_mib;
             if mib < wanted_mib && total_mib < disk_mib {
                 is_explained = true;
@@ -178,7 +183,8 @@ mod tests {
     /// Returns the codes of the problems of a runner with one `file`, for images with sizes in KiB.
     fn codes(file: &str, text: &str, disk_mib: u64, images: &[(&str, u64)]) -> Vec<String> {
         let dir = tempfile::tempdir().unwrap();
-        let (volumes, runner) = (VolumeDir::new(dir.path()), dir.path().join("runner"));
+        let volumes = VolumeDir::new(dir.path());
+        let runner = dir.path().join("runner");
         for directory in [volumes.path("db-0"), runner.join("bin")] {
             fs::create_dir_all(directory).unwrap();
         }

@@ -96,7 +96,8 @@ async fn next(
         let _ = tokio::time::timeout(IDLE_INTERVAL, happened.notified()).await;
     }
     let request = proto::StatusRequest { freshness: Freshness::Stale.into() };
-    let (before, mut status) = (before.unwrap_or_default(), api.client().status(request).await?.into_inner());
+    let before = before.unwrap_or_default();
+    let mut status = api.client().status(request).await?.into_inner();
     let mut problems = status.all_problems();
     problems.truncate(MAX_PROBLEMS);
     for problem in &mut problems {
@@ -150,7 +151,8 @@ mod tests {
 
     #[test]
     fn only_rows_that_are_new_changed_or_gone_are_sent() {
-        let (before, now) = ([("a", 1), ("b", 1), ("c", 1)], [("b", 2), ("c", 1), ("d", 1)]);
+        let before = [("a", 1), ("b", 1), ("c", 1)];
+        let now = [("b", 2), ("c", 1), ("d", 1)];
         assert_eq!(
             difference(&before, &now, |row| row.0),
             Difference { changed: vec![&now[0], &now[2]], gone: vec!["a"] }

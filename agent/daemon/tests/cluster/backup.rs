@@ -50,7 +50,8 @@ async fn a_backup_from_any_server_has_all_acknowledged_writes_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let written = Arc::new(AtomicUsize::new(0));
     let writing = {
-        let (mut client, written) = (agents[0].client().await, written.clone());
+        let mut client = agents[0].client().await;
+        let written = written.clone();
         tokio::spawn(async move {
             loop {
                 let count = written.load(Ordering::SeqCst);
@@ -100,7 +101,8 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
     let refused = restore(&new[0], &file, false).unwrap_err();
     assert!(refused.contains("alpha is taken by a member") && refused.contains("--replace"), "{refused}");
     assert_eq!(restore(&new[0], &file, true).unwrap(), 2);
-    let (alpha, delta) = (new[0].start(), new[1].start());
+    let alpha = new[0].start();
+    let delta = new[1].start();
     let is_back = |status: &proto::StatusReply| cluster(status).renewal == "restored" && status.nodes.len() == 3;
     let status = delta.wait_for_status("the cluster", is_back).await;
     assert_eq!((node(&status, "alpha").id, &*node(&status, "beta").role), (3, "absent"));

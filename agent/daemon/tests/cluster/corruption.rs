@@ -37,7 +37,8 @@ pub fn wal_segment(host: &Host) -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_store_or_wal_is_reported_with_the_fix_and_left_unchanged() {
     let alpha = host_with_data().await;
-    let (store, log) = (store(&alpha), wal_segment(&alpha));
+    let store = store(&alpha);
+    let log = wal_segment(&alpha);
     let flipped = |bytes: &[u8]| {
         let mut bytes = bytes.to_vec();
         let middle = bytes.len() / 2;

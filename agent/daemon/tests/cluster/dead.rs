@@ -19,7 +19,8 @@ async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_
     apply(agents[0].as_ref().unwrap(), manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
     let status = wait_for_running(agents[0].as_ref().unwrap(), 3).await;
     let at = leader(&status, &hosts);
-    let (lost, name) = ((at + 1) % 3, hosts[(at + 1) % 3].name);
+    let lost = (at + 1) % 3;
+    let name = hosts[(at + 1) % 3].name;
     let api = agents[at].take().unwrap();
     let alive_error = confirm_dead(&api, name).await.unwrap_err();
     assert!(

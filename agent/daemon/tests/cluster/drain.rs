@@ -7,7 +7,8 @@ use blixard_testkit::agents::{Api, Host, manifest, runner};
 use super::{apply, assert_no_vm_runs_twice, instance, node, start, wait_for_running};
 
 async fn set_availability(agent: &Api, name: &str, availability: proto::Availability) -> Result<(), tonic::Status> {
-    let (name, availability) = (name.to_owned(), availability.into());
+    let name = name.to_owned();
+    let availability = availability.into();
     let request = proto::SetAvailabilityRequest { name, availability, ..<_>::default() };
     agent.client().await.set_availability(request).await.map(|_| ())
 }

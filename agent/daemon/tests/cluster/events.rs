@@ -44,7 +44,8 @@ async fn every_host_serves_the_same_history_and_a_worker_resumes_it_from_another
     let request = proto::EventsRequest { after, follow: true, vm: "more".to_owned(), ..Default::default() };
     let mut followed = delta.client().await.events(request).await.unwrap().into_inner();
     apply(&delta, manifest(&[("web", ""), ("more", "")])).await.unwrap();
-    let (mut events, mut until) = (Vec::new(), after);
+    let mut events = Vec::new();
+    let mut until = after;
     while instance_events(&events, "more-0").len() < 2 {
         let reply = followed.message().await.unwrap().expect("the stream continues");
         assert!(reply.until > until, "the reply advances the cursor");

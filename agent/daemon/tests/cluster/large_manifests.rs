@@ -39,7 +39,8 @@ fn uploaded_bytes(log: &Path) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_that_declare_a_large_manifest_at_once_send_it_once_and_then_only_its_changes() {
-    let (hosts, first) = (Host::uninitialised(["alpha", "beta", "gamma"]), large(6, "first"));
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
+    let first = large(6, "first");
     let size = format::encode_row(&Manifest::parse(&first).unwrap()).len();
     assert!(size > command::MAX_BYTES);
     for host in &hosts {
@@ -48,7 +49,8 @@ async fn hosts_that_declare_a_large_manifest_at_once_send_it_once_and_then_only_
     let agents = start(&hosts).await;
     // The manifest fills the first segment, which the server then deletes.
     let log = hosts[0].dir.path().join("data/raft/log");
-    let (first_segment, kept) = (log.join("0000000000000001.log"), hosts[0].dir.path().join("kept"));
+    let first_segment = log.join("0000000000000001.log");
+    let kept = hosts[0].dir.path().join("kept");
     std::fs::hard_link(&first_segment, &kept).unwrap();
     for (name, json) in [("first", first), ("second", large(6, "second"))] {
         for (host, agent) in hosts.iter().zip(&agents) {
@@ -72,7 +74,8 @@ async fn hosts_that_declare_a_large_manifest_at_once_send_it_once_and_then_only_
 async fn a_large_manifest_is_applied_and_audited_once_while_the_leader_changes() {
     let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
-    let (json, mut client) = (large(6, "web"), agents[0].client().await);
+    let json = large(6, "web");
+    let mut client = agents[0].client().await;
     let plan = client.plan(proto::ManifestRequest { json: json.clone(), from: String::new() }).await.unwrap();
     assert_eq!(plan.into_inner().planned.len(), 97);
     let before = cluster(&agents[0].wait_until_healthy().await).clone();

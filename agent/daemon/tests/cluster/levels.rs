@@ -53,7 +53,8 @@ async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit()
     hosts[1].traits = newer();
     let beta = hosts[1].start();
     gamma.stop().await;
-    (hosts[2].traits, hosts[2].zone) = (newer(), "b");
+    hosts[2].traits = newer();
+    hosts[2].zone = "b";
     let gamma = hosts[2].start();
     // One registration reports both the label and the supported level.
     let is_registered = |node: &Node| node.worker.as_ref().is_some_and(|worker| worker.labels["zone"] == "b");
@@ -176,7 +177,8 @@ async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart()
     let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     for host in &mut hosts {
         // Appended to the `[resources]` table.
-        (host.traits, host.tables) = (newer(), "cpu_overcommit = 4\n".to_owned());
+        host.traits = newer();
+        host.tables = "cpu_overcommit = 4\n".to_owned();
     }
     hosts[0].traits.max_level = Level(6);
     hosts[2].role = "worker";

@@ -11,7 +11,8 @@ use super::{apply, start, wait_for_join_error, wait_for_running, wait_for_server
 async fn an_oversized_field_of_a_request_is_named_and_not_quoted() {
     let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
-    let (mut client, long) = (agent.client().await, || "x".repeat(1 << 20));
+    let mut client = agent.client().await;
+    let long = || "x".repeat(1 << 20);
     let spec = format!(
         r#"{{ "runners": ["{}"], "system": "{}", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 1 }}"#,
         runner("web-0"),
@@ -45,7 +46,8 @@ async fn only_runners_of_vms_are_fetched_and_each_fetch_is_audited() {
     for host in &mut hosts {
         host.servers.truncate(1);
     }
-    (hosts[1].role, hosts[1].zone) = ("worker", "b");
+    hosts[1].role = "worker";
+    hosts[1].zone = "b";
     let [server, worker] = hosts.each_ref().map(Host::start);
     wait_for_servers(&worker, 1, 2).await;
     // The worker does not know this VM, because it runs on the server.

@@ -40,7 +40,9 @@ async fn a_host_with_a_port_conflict_registers_at_an_older_level_and_reports_it_
     let [mut alpha, mut beta, gamma] = Host::uninitialised(["alpha", "beta", "gamma"]);
     alpha.traits.max_level = Level(5);
     let _taken = occupy_metrics_port(&mut beta);
-    let (older, newer, _third) = (alpha.start(), beta.start(), gamma.start());
+    let older = alpha.start();
+    let newer = beta.start();
+    let _third = gamma.start();
     assert_eq!(cluster(&wait_for_all_servers(&older, 3).await).feature_level, 5);
     newer.wait_for_status("its own fault", reports_beta_conflict).await;
     older.stop().await;

@@ -47,7 +47,8 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
     assert!(!cluster(&status).confirmed, "no quorum confirmed the status");
 
     // Stale reads are still served from this node's local state.
-    let (mut client, freshness) = (alpha.client().await, proto::Freshness::Stale.into());
+    let mut client = alpha.client().await;
+    let freshness = proto::Freshness::Stale.into();
     let explain = proto::ExplainRequest { vm: "web".to_owned(), freshness };
     assert_eq!(client.explain(explain).await.unwrap_err().code(), Code::NotFound);
     assert_eq!(
@@ -138,7 +139,8 @@ async fn a_leader_transfers_leadership_before_shutting_down() {
     let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let status = wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await;
-    let (at, term) = (leader(&status, &hosts), cluster(&status).term);
+    let at = leader(&status, &hosts);
+    let term = cluster(&status).term;
     let follower = (at + 1) % 3;
     agents[at].take().unwrap().stop().await;
     // The transfer has already started an election, without waiting for an election timeout.
@@ -170,7 +172,9 @@ async fn leadership_is_transferred_to_the_named_server_from_any_host() {
         assert_eq!(transfer(agent, hosts[leader_index].name).await.unwrap(), hosts[leader_index].name);
         agent.wait_for_status("the new leader", |status| cluster(status).leader == hosts[leader_index].name).await;
     }
-    let (leader_index, stays, stops) = ((at + 1) % 3, at, (at + 2) % 3);
+    let leader_index = (at + 1) % 3;
+    let stays = at;
+    let stops = (at + 2) % 3;
     let agent = agents[leader_index].as_ref().unwrap();
     let refused = transfer(agent, hosts[leader_index].name).await.unwrap_err();
     assert!(refused.message().contains("is already the leader"), "{refused}");

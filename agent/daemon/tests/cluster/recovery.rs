@@ -119,7 +119,8 @@ async fn a_node_of_an_earlier_epoch_rejoins_after_each_recovery() {
                 "{kept:?}"
             );
         }
-        let (beta, gamma) = (hosts[1].start(), hosts[2].start());
+        let beta = hosts[1].start();
+        let gamma = hosts[2].start();
         for agent in [&alpha, &beta, &gamma] {
             assert_eq!(cluster(&wait_for_all_servers(agent, 3).await).epoch, epoch);
             wait_for_running(agent, 3).await;
@@ -130,7 +131,9 @@ async fn a_node_of_an_earlier_epoch_rejoins_after_each_recovery() {
     }
     // A host that discards data of the current epoch cannot rejoin, because it may have voted in that epoch.
     recovery::rejoin(&hosts[2].config()).unwrap();
-    let (_alpha, _beta, gamma) = (hosts[0].start(), hosts[1].start(), hosts[2].start());
+    let _alpha = hosts[0].start();
+    let _beta = hosts[1].start();
+    let gamma = hosts[2].start();
     let mut client = gamma.client().await;
     wait_for("the reason", async || {
         let report = client.status(blixard_proto::api::StatusRequest::default()).await.unwrap_err();

@@ -29,7 +29,8 @@ async fn a_reinstalled_host_is_refused_its_old_name_and_does_not_bootstrap() {
 async fn a_host_with_data_of_another_cluster_is_refused_with_both_named() {
     let [one] = Host::uninitialised(["alpha"]);
     let [mut other] = Host::uninitialised(["beta"]);
-    let (alpha, beta) = (one.start(), other.start());
+    let alpha = one.start();
+    let beta = other.start();
     let ids =
         [cluster(&alpha.wait_until_healthy().await).id.clone(), cluster(&beta.wait_until_healthy().await).id.clone()];
     assert_ne!(ids[0], ids[1]);
@@ -96,7 +97,8 @@ async fn a_secret_file_that_is_missing_or_too_short_is_named() {
 async fn a_mismatched_server_list_is_reported() {
     let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     hosts[1].servers.swap(0, 1);
-    let (alpha, beta) = (hosts[0].start(), hosts[1].start());
+    let alpha = hosts[0].start();
+    let beta = hosts[1].start();
     for agent in [&alpha, &beta] {
         wait_for_join_error(agent, &["has a different server list", "same order"]).await;
     }

@@ -107,7 +107,8 @@ fn released(release: &Path) -> [(&'static str, Rows, Position); 3] {
         let Loaded { rows, checkpoint, .. } = open_store(&host(release, name)).load().unwrap();
         (name, rows, checkpoint.position)
     });
-    let (file, mut rows) = (std::fs::File::open(release.join("beta.backup")).unwrap(), Rows::default());
+    let file = std::fs::File::open(release.join("beta.backup")).unwrap();
+    let mut rows = Rows::default();
     let head = read_backup(file, |_| (), |row| rows.extend([row])).unwrap();
     [beta, gamma, ("the backup", rows, head.position)]
 }
@@ -234,7 +235,8 @@ fn recover(release: &Path, assert_state: fn(&State)) {
 
 #[test]
 fn the_files_of_a_host_of_level_6_are_read() {
-    let (dir, db) = (tempfile::tempdir().unwrap(), "db-0".parse().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let db = "db-0".parse().unwrap();
     let copy = |name: &str, to: PathBuf| {
         std::fs::create_dir_all(to.parent().unwrap()).unwrap();
         std::fs::copy(level_6_release().join("host").join(name), to).unwrap();
@@ -286,7 +288,8 @@ impl Server {
         let id = Enrollment::decode_unchecked(&identity.unwrap())
             .and_then(|enrollment| enrollment.raft)
             .expect("the host was a server");
-        let (membership, applied) = (checkpoint.membership, checkpoint.position.index);
+        let membership = checkpoint.membership;
+        let applied = checkpoint.position.index;
         let recovered = Recovered { base, entries, hard_state, membership, applied };
         let driver = Driver::new(Settings::new(id, 7), recovered).unwrap();
         Self { _host: host, id, driver, log, state: rows.finish().unwrap() }

@@ -44,7 +44,8 @@ async fn a_host_that_lags_behind_the_compacted_log_gets_a_snapshot() {
     let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     gamma.stop().await;
-    let (mut client, mut tasks) = (alpha.client().await, 0);
+    let mut client = alpha.client().await;
+    let mut tasks = 0;
     while has_its_first_segment(&hosts[0]) || has_its_first_segment(&hosts[1]) {
         client.run_task(large_task()).await.unwrap();
         tasks += 1;
@@ -63,7 +64,8 @@ async fn a_host_that_lags_behind_the_compacted_log_gets_a_snapshot() {
     beta.stop().await;
     apply(&gamma, manifest(&[("web", ""), ("db", "")])).await.unwrap();
     gamma.stop().await;
-    let (_beta, gamma) = (hosts[1].start(), hosts[2].start());
+    let _beta = hosts[1].start();
+    let gamma = hosts[2].start();
     wait_for_running(&gamma, 2).await;
     assert_no_vm_runs_twice(&hosts);
 }
@@ -92,7 +94,8 @@ async fn a_restarted_server_rejoins_without_an_election() {
     let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let status = wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await;
-    let (at, term) = (leader(&status, &hosts), cluster(&status).term);
+    let at = leader(&status, &hosts);
+    let term = cluster(&status).term;
     for back in [(at + 1) % 3, (at + 2) % 3] {
         agents[back].take().unwrap().stop().await;
         let name = format!("vm{back}");

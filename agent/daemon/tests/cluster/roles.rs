@@ -95,7 +95,8 @@ async fn a_worker_replaces_a_lost_server_which_returns_as_a_worker() {
     let (hosts, mut agents) = three_servers_and_worker(r#""replaceServersAfterSeconds": 10"#).await;
     agents[2].take().unwrap().stop().await;
     let [alpha, _, _, delta] = agents.each_ref().map(Option::as_ref);
-    let (alpha, delta) = (alpha.unwrap(), delta.unwrap());
+    let alpha = alpha.unwrap();
+    let delta = delta.unwrap();
     wait_for_role(alpha, "delta", "follower").await;
     let replaced = |status: &StatusReply| cluster(status).servers == 3 && node(status, "gamma").role == "worker";
     let status = alpha.wait_for_status("gamma to be demoted", replaced).await;
@@ -131,7 +132,8 @@ async fn no_write_is_lost_while_scaling_from_one_host_to_five_servers_and_back()
     let alpha = hosts[0].start();
     wait_for_all_servers(&alpha, 1).await;
     // Limit and pace the writes during each change, because at most 1000 tasks may be pending.
-    let (written, permits) = (AtomicU32::new(0), Semaphore::new(0));
+    let written = AtomicU32::new(0);
+    let permits = Semaphore::new(0);
     let begin_change = || permits.add_permits(60);
     let writes = async {
         let mut client = alpha.client().await;
@@ -245,10 +247,12 @@ async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_reconnects_through_configured_servers_when_all_known_servers_are_gone() {
     let [bootstrap_host, mut other, mut worker] = Host::uninitialised(["alpha", "beta", "gamma"]);
-    (other.servers, worker.servers) = (bootstrap_host.servers[..2].to_vec(), bootstrap_host.servers[..1].to_vec());
+    other.servers = bootstrap_host.servers[..2].to_vec();
+    worker.servers = bootstrap_host.servers[..1].to_vec();
     worker.role = "worker";
     let [bootstrap_host] = [Host { servers: bootstrap_host.servers[..1].to_vec(), ..bootstrap_host }];
-    let (alpha, gamma) = (bootstrap_host.start(), worker.start());
+    let alpha = bootstrap_host.start();
+    let gamma = worker.start();
     wait_for_servers(&gamma, 1, 2).await;
     gamma.stop().await;
     let beta = other.start();

@@ -36,7 +36,8 @@ async fn wait_for_problems<const N: usize>(agent: &Api, problems: [&[&str]; N]) 
 fn joiner(name: &'static str, secret: &'static str, servers: &[Host]) -> Host {
     let [mut host] = Host::uninitialised([name]);
     host.servers.clone_from(&servers[0].servers);
-    (host.secret, host.role) = (secret, "worker");
+    host.secret = secret;
+    host.role = "worker";
     host
 }
 
@@ -72,7 +73,8 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
 
     // A host can join with either secret. epsilon cannot sign yet, and delta cannot sign after the rotation.
     let alpha = || agents[0].as_ref().unwrap();
-    let (mut delta, epsilon) = (joiner("delta", old, &hosts), joiner("epsilon", NEW, &hosts));
+    let mut delta = joiner("delta", old, &hosts);
+    let epsilon = joiner("epsilon", NEW, &hosts);
     let mut workers = [Some(delta.start()), Some(epsilon.start()), None];
     wait_for_problems(
         alpha(),
@@ -102,7 +104,8 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
     refused.stop().await;
     late.secret = NEW;
     for at in 0..3 {
-        (hosts[at].secret, hosts[at].next_secret) = (NEW, None);
+        hosts[at].secret = NEW;
+        hosts[at].next_secret = None;
         switch(&hosts[at], &mut agents[at]).await;
         let agent = agents[at].as_ref().unwrap();
         match at {
@@ -151,7 +154,8 @@ async fn recovery_and_restore_require_the_secret_that_sealed_the_data() {
     beta.secret = NEW;
     let refused = restore(&beta, &file, false).unwrap_err();
     assert!(refused.contains("encrypted with a different cluster secret"), "{refused}");
-    (beta.secret, beta.next_secret) = (old, Some(NEW));
+    beta.secret = old;
+    beta.next_secret = Some(NEW);
     restore(&beta, &file, false).unwrap();
     let agent = beta.start();
     wait_for_problems(&agent, [&["host alpha is unreachable"], &["may still run on alpha"], &["can be rotated"]]).await;

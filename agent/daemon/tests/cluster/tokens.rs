@@ -71,7 +71,8 @@ async fn a_token_admits_one_of_two_hosts_and_the_error_names_that_host() {
 async fn an_invalid_token_is_refused_with_the_reason() {
     let [bootstrap_host] = Host::uninitialised(["alpha"]);
     let [other] = Host::uninitialised(["omega"]);
-    let (alpha, omega) = (bootstrap_host.start(), other.start());
+    let alpha = bootstrap_host.start();
+    let omega = other.start();
     let id = cluster(&alpha.wait_until_healthy().await).id.clone();
     omega.wait_until_healthy().await;
     let revoked = create_token(&alpha).await;

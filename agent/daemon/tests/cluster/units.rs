@@ -67,7 +67,8 @@ async fn systemd_restarts_are_counted_and_a_restarting_vm_is_shown_as_starting()
     let shown = |phase, restarts| {
         hosts[0].units.change(|held| {
             let vm = held.observed.vms.values_mut().next().unwrap();
-            (vm.phase, vm.restarts) = (phase, restarts);
+            vm.phase = phase;
+            vm.restarts = restarts;
         });
     };
     let sees = async |state, restarts| {
@@ -121,7 +122,8 @@ async fn a_task_runs_once_and_its_exit_status_is_kept() {
     let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
     let units = &hosts[0].units;
-    let (good, bad) = (run_task(&agent, "true", 1).await, run_task(&agent, "false", 1).await);
+    let good = run_task(&agent, "true", 1).await;
+    let bad = run_task(&agent, "false", 1).await;
     for (name, exit, state, status) in
         [(&good, Exit::Exited(0), "done", Some(0)), (&bad, Exit::Exited(7), "failed", Some(7))]
     {

@@ -87,7 +87,8 @@ impl Times {
         let responses = responses.filter_map(|(at, operation)| Some((operation.returned?, true, at)));
         let mut events: Vec<_> = calls.chain(responses).collect();
         events.sort_unstable();
-        let (mut before, mut highest) = (vec![(0, None); operations.len()], (0, None));
+        let mut before = vec![(0, None); operations.len()];
+let mut highest = (0, None);
         for (_, is_response, at) in &events {
             match operations[*at].index().filter(|_| *is_response) {
                 Some(index) if index > highest.0 => highest = (index, Some(*at)),
@@ -95,7 +96,8 @@ impl Times {
                 _ => {}
             }
         }
-        let (mut latest, mut lowest) = (vec![u64::MAX; operations.len()], u64::MAX);
+        let mut latest = vec![u64::MAX; operations.len()];
+let mut lowest = u64::MAX;
         for (_, is_response, at) in events.iter().rev() {
             match operations[*at].index().filter(|_| !is_response) {
                 Some(index) => lowest = lowest.min(index - u64::from(is_change(&operations[*at]))),
@@ -108,7 +110,8 @@ impl Times {
 
     fn out_of_order<'a>(&'a self, operations: &'a [Operation]) -> impl Iterator<Item = Violation> + 'a {
         self.before.iter().zip(operations).filter_map(move |((highest, by), operation)| {
-            let (index, other) = (operation.index()?, &operations[(*by)?]);
+            let index = operation.index()?;
+let other = &operations[(*by)?];
             // A change needs a new entry, while a read may see the same index.
             if index >= highest + u64::from(is_change(operation)) {
                 return None;
@@ -170,7 +173,8 @@ impl Register<'_> {
     /// Returns the register's possible values over time, or `None` if there are too many branches.
     fn replay(&self) -> Result<Option<Vec<Interval>>, Violation> {
         let mut branches = vec![Branch { cell: None, taken: BTreeSet::new() }];
-        let (mut timeline, mut from) = (Vec::new(), 0);
+        let mut timeline = Vec::new();
+let mut from = 0;
         for (at, (index, seen, _)) in self.facts.iter().enumerate() {
             let to = if matches!(seen, Observation::Read(_)) { *index } else { index - 1 };
             if !self.spread(&mut branches, to) {
@@ -184,7 +188,8 @@ impl Register<'_> {
             if after.is_empty() {
                 return Err(self.violation(at, &branches));
             }
-            (branches, from) = (after, *index);
+            branches = after;
+from = *index;
         }
         if !self.spread(&mut branches, u64::MAX) {
             return Ok(None);
@@ -223,7 +228,8 @@ impl Register<'_> {
             format!("{} can have only these values before the last operation: {}", self.name, cells.join(", or "));
         let known = self.facts[..=at].iter().map(|(_, _, operation)| *operation);
         let unknown_changes = self.unknown_changes.iter().map(|(_, _, operation)| *operation);
-        let (known, unknown_changes) = (known.rev().take(MAX_SHOWN / 2), unknown_changes.rev().take(MAX_SHOWN / 2));
+        let known = known.rev().take(MAX_SHOWN / 2);
+let unknown_changes = unknown_changes.rev().take(MAX_SHOWN / 2);
         let mut operations: Vec<_> =
             known.chain(unknown_changes).map(|operation| operation.narrowed(self.name)).collect();
         operations.reverse();
@@ -276,7 +282,8 @@ fn check_unindexed(
     timelines: &BTreeMap<&str, Vec<Interval>>,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
-    let (mut placed, mut earliest) = (vec![0; operations.len()], 0);
+    let mut placed = vec![0; operations.len()];
+let mut earliest = 0;
     for (is_response, at) in &times.events {
         let operation = &operations[*at];
         if *is_response {

@@ -31,7 +31,8 @@ impl History {
         responses: &[Response],
     ) -> Self {
         let id = self.0.len() as u64;
-        let (returned, client) = (returned.into(), u32::try_from(id).unwrap());
+        let returned = returned.into();
+let client = u32::try_from(id).unwrap();
         self.0.push(Operation { id, client, called, returned, request, responses: responses.to_vec() });
         self.0.sort_by_key(|operation| operation.called);
         self
@@ -60,13 +61,15 @@ impl History {
 
     /// Returns the number of violations found by the replay and by the search.
     fn check(&self) -> (usize, usize) {
-        let (replay, search) = (replay::check(&self.0), search::check(&self.0));
+        let replay = replay::check(&self.0);
+let search = search::check(&self.0);
         assert_eq!((replay.given_up, search.unknown), (0, 0));
         (replay.violations.len(), search.violations.len())
     }
 
     fn is_linearizable(&self) {
-        let (replay, search) = (replay::check(&self.0), search::check(&self.0));
+        let replay = replay::check(&self.0);
+let search = search::check(&self.0);
         assert!(replay.violations.is_empty(), "{:#?}", replay.violations);
         assert!(search.violations.is_empty(), "{:#?}", search.violations);
     }

@@ -136,7 +136,8 @@ mod tests {
 
     /// Scans each output byte by byte at its offset in seconds. Returns the scanner and the start time.
     fn scanned(outputs: &[(u64, &str)]) -> (KernelMessageScanner, Instant) {
-        let (mut scanner, start) = (KernelMessageScanner::default(), Instant::now());
+        let mut scanner = KernelMessageScanner::default();
+        let start = Instant::now();
         for (second, output) in outputs {
             output.bytes().for_each(|byte| scanner.scan(&[byte], start + Duration::from_secs(*second)));
         }

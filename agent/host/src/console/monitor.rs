@@ -158,7 +158,8 @@ mod tests {
 
     #[test]
     fn a_new_vcpu_thread_is_a_reset_and_console_text_alone_is_not() {
-        let (dir, start) = (tempfile::tempdir().unwrap(), Instant::now());
+        let dir = tempfile::tempdir().unwrap();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let [mut panicked, mut silent, mut qemu] =
             ["cloud-hypervisor", "cloud-hypervisor", "qemu"].map(|name| watch(dir.path(), name, start));

@@ -66,7 +66,9 @@ impl JournalRateLimiter {
         for line in std::mem::take(&mut self.tail) {
             log(&line);
         }
-        (self.tail_bytes, self.tail_due, self.dropped) = (0, None, 0);
+        self.tail_bytes = 0;
+        self.tail_due = None;
+        self.dropped = 0;
     }
 }
 
@@ -108,7 +110,8 @@ mod tests {
 
     #[test]
     fn a_flood_keeps_its_last_lines_and_counts_the_dropped_ones() {
-        let (now, mut logged) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut logged = Vec::new();
         let mut limiter = JournalRateLimiter::new(now);
         let mut log = |line: &[u8]| logged.push(String::from_utf8_lossy(line).into_owned());
         (1..=12_000).for_each(|number| limiter.log(number.to_string().as_bytes(), now, &mut log));
@@ -130,7 +133,9 @@ mod tests {
 
     #[test]
     fn lines_that_the_journal_refused_are_reported_without_further_output() {
-        let (mut lost, mut logged, now) = (LostLines::default(), Vec::new(), Instant::now());
+        let mut lost = LostLines::default();
+        let mut logged = Vec::new();
+        let now = Instant::now();
         (0..3).for_each(|_| lost.write("web", b"line", &mut |_, _| false));
         assert!(lost.deadline(now).is_some());
         lost.report(&mut |unit, line| {

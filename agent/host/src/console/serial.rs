@@ -62,7 +62,9 @@ struct Viewer {
 impl Console {
     pub fn new(terminal: OwnedFd) -> io::Result<Self> {
         ioctl_fionbio(&terminal, true)?;
-        let (viewers, recent, input) = (Vec::new(), VecDeque::new(), VecDeque::new());
+        let viewers = Vec::new();
+        let recent = VecDeque::new();
+        let input = VecDeque::new();
         Ok(Self {
             terminal,
             viewers,
@@ -106,7 +108,8 @@ impl Console {
     ) -> bool {
         let (terminal, viewers) = events.split_first().expect("the terminal is always polled");
         let is_open = terminal.difference(PollFlags::OUT).is_empty() || self.read(scan, log).is_some();
-        let (mut viewers, input) = (viewers.iter(), &mut self.input);
+        let mut viewers = viewers.iter();
+        let input = &mut self.input;
         self.viewers.retain_mut(|viewer| {
             // A viewer that attached after the poll has no events yet.
             let flags = viewers.next().copied().unwrap_or(PollFlags::empty());

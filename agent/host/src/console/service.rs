@@ -56,7 +56,8 @@ pub fn attach_request(instance: &str) -> String {
 pub(crate) fn register_terminal(run_dir: &RunDir, unit: &str, terminal: &OwnedFd) -> io::Result<()> {
     let service = UnixStream::connect(run_dir.consoles())?;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let (mut attached, terminals) = (SendAncillaryBuffer::new(&mut space), [terminal.as_fd()]);
+    let mut attached = SendAncillaryBuffer::new(&mut space);
+    let terminals = [terminal.as_fd()];
     attached.push(SendAncillaryMessage::ScmRights(&terminals));
     let request = format!("{SERVE} {unit}\n");
     sendmsg(&service, &[IoSlice::new(request.as_bytes())], &mut attached, SendFlags::NOSIGNAL)?;
@@ -77,7 +78,8 @@ pub(crate) fn drain(run_dir: &RunDir, unit: &str) {
 /// Runs the console service until the process is stopped.
 pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
     let mut consoles = ConsoleService::listen(run_dir, stored_terminals()?)?;
-    let (mut journal, mut lost) = (Journal::open()?, LostLines::default());
+    let mut journal = Journal::open()?;
+    let mut lost = LostLines::default();
     sd_notify::notify(&[NotifyState::Ready])?;
     loop {
         consoles.step(lost.deadline(Instant::now()), &mut |unit, line| {
@@ -209,7 +211,8 @@ impl ConsoleService {
     fn handle_request(&mut self, connection: UnixStream, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
         let (request, terminal) = receive(&connection)?;
         let end = request.iter().position(|byte| *byte == b'\n').unwrap_or(request.len());
-        let (line, input) = (String::from_utf8_lossy(&request[..end]), request.get(end + 1..).unwrap_or_default());
+        let line = String::from_utf8_lossy(&request[..end]);
+        let input = request.get(end + 1..).unwrap_or_default();
         match (line.split_once(' '), terminal) {
             (Some((SERVE, unit)), Some(terminal)) => {
                 // If this fails, the console is lost only when this service restarts.
@@ -249,7 +252,8 @@ fn instance_of(unit: &str) -> &str {
 /// Receives a request, and the file descriptor that is attached to it, if any.
 fn receive(from: &UnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let (mut attached, mut bytes) = (RecvAncillaryBuffer::new(&mut space), vec![0; MAX_REQUEST_BYTES]);
+    let mut attached = RecvAncillaryBuffer::new(&mut space);
+    let mut bytes = vec![0; MAX_REQUEST_BYTES];
     let received = recvmsg(from, &mut [IoSliceMut::new(&mut bytes)], &mut attached, RecvFlags::CMSG_CLOEXEC)?;
     bytes.truncate(received.bytes);
     let file = attached.drain().find_map(|message| match message {
@@ -352,10 +356,12 @@ mod tests {
     #[test]
     fn all_viewers_share_output_and_input_and_the_journal_gets_every_line() {
         let rig = Rig::new();
-        let (mut guest, _other) = (rig.start("web-0"), rig.start("db-0"));
+        let mut guest = rig.start("web-0");
+        let _other = rig.start("db-0");
         guest.write_all(b"booting\r\n\r\nlogin: ").unwrap();
         assert_eq!(rig.logged(), "blixard-vm@web-0.service: booting");
-        let (mut first, mut second) = (rig.attach("web-0"), rig.attach("web-0"));
+        let mut first = rig.attach("web-0");
+        let mut second = rig.attach("web-0");
         read(&mut first, "booting\r\n\r\nlogin: ");
         read(&mut second, "booting\r\n\r\nlogin: ");
         first.write_all(b"ro").unwrap();
@@ -380,7 +386,8 @@ mod tests {
         let _guest = rig.start("web-0");
         let mut viewers: Vec<_> = (0..MAX_VIEWERS).map(|_| rig.attach("web-0")).collect();
         let response = || {
-            let (mut viewer, mut response) = (UnixStream::connect(rig.run_dir.consoles()).unwrap(), [0]);
+            let mut viewer = UnixStream::connect(rig.run_dir.consoles()).unwrap();
+            let mut response = [0];
             viewer.write_all(attach_request("web-0").as_bytes()).unwrap();
             viewer.read_exact(&mut response).unwrap();
             response[0]
@@ -417,7 +424,8 @@ mod tests {
     #[test]
     fn a_restarted_vm_has_a_new_console() {
         let rig = Rig::new();
-        let (mut before, mut now) = (rig.start("web-0"), rig.start("web-0"));
+        let mut before = rig.start("web-0");
+        let mut now = rig.start("web-0");
         before.write_all(b"before").unwrap();
         drop(before);
         assert_eq!(rig.logged(), "blixard-vm@web-0.service: before");
@@ -428,7 +436,8 @@ mod tests {
     #[test]
     fn a_slow_viewer_and_a_guest_that_reads_no_input_block_nothing() {
         let rig = Rig::new();
-        let (mut guest, mut other) = (rig.start("web-0"), rig.start("db-0"));
+        let mut guest = rig.start("web-0");
+        let mut other = rig.start("db-0");
         let mut slow = rig.attach("web-0");
         slow.set_write_timeout(Some(Duration::from_millis(100))).unwrap();
         assert!(slow.write_all(&vec![b'x'; 1 << 20]).is_err(), "keys wait for the guest");
@@ -439,7 +448,8 @@ mod tests {
         other.write_all(b"here\n").unwrap();
         let logged: Vec<_> = (0..2049).map(|_| rig.logged()).collect();
         assert!(logged.iter().any(|line| line == "blixard-vm@db-0.service: here"));
-        let (mut seen, mut piece) = (Vec::new(), [0; 4096]);
+        let mut seen = Vec::new();
+        let mut piece = [0; 4096];
         while !String::from_utf8_lossy(&seen).contains("output was left out") {
             let length = slow.read(&mut piece).unwrap();
             seen.extend_from_slice(&piece[..length]);

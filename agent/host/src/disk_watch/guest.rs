@@ -262,7 +262,8 @@ mod tests {
 
     #[test]
     fn failing_resumes_back_off_and_a_later_incident_starts_afresh() {
-        let (mut backoff, start) = (ResumeBackoff::default(), Instant::now());
+        let mut backoff = ResumeBackoff::default();
+        let start = Instant::now();
         let mut resumed = Vec::new();
         for second in (0..100).chain(300..305) {
             let now = start + Duration::from_secs(second);
@@ -282,7 +283,8 @@ mod tests {
     #[test]
     fn an_image_is_named_by_its_printable_real_path() {
         let dir = tempfile::tempdir().unwrap();
-        let (link, target) = (dir.path().join("data.img"), dir.path().join("other\n.img"));
+        let link = dir.path().join("data.img");
+        let target = dir.path().join("other\n.img");
         std::os::unix::fs::symlink(&target, &link).unwrap();
         assert!(space_for(&link).0, "the space of a missing image is unknown");
         fs::write(target, "").unwrap();

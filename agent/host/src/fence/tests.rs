@@ -204,7 +204,8 @@ fn leftover_processes_are_killed_first_at_startup() {
 
 #[test]
 fn nonces_are_unique() {
-    let (mut host, mut other) = (Host::new(), Host::new());
+    let mut host = Host::new();
+    let mut other = Host::new();
     assert_ne!(host.clear(0), other.clear(0));
 }
 
@@ -344,8 +345,10 @@ struct RunningFence {
 
 impl RunningFence {
     fn start() -> Self {
-        let (groups, watchdog) = (Groups::new(), FakeWatchdog::default());
-        let (root, fake) = (groups.0.path().to_owned(), watchdog.clone());
+        let groups = Groups::new();
+        let watchdog = FakeWatchdog::default();
+        let root = groups.0.path().to_owned();
+        let fake = watchdog.clone();
         let listener = Listener::bind(&socket_path(&root)).unwrap();
         let thread = spawn(move || {
             let process = FenceProcess::new(
@@ -496,7 +499,8 @@ fn shutdown_is_acknowledged_after_the_slice_is_empty_and_the_device_is_closed() 
     let mut fence = RunningFence::start();
     fence.lease();
     fence.groups.run(&[getpid()]);
-    let (path, deadline) = (fence.path(), Instant::now() + WAIT_TIMEOUT);
+    let path = fence.path();
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let told = spawn(move || send_request(&path, &FenceRequest::End).unwrap());
     while !fence.groups.was_killed() {
         assert!(Instant::now() < deadline && !told.is_finished(), "a fence that is exiting kills nothing");

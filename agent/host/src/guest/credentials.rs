@@ -48,12 +48,14 @@ pub enum CredentialsError {
 
 /// Builds the disk with a VM's credentials and addresses, or returns `None` if it needs no disk. Runs as the VM user.
 pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, CredentialsError> {
-    let (list, interfaces) = (input::read_text(runner.join(LIST), limits::RUNNER_FILE).ok(), interfaces(runner));
+    let list = input::read_text(runner.join(LIST), limits::RUNNER_FILE).ok();
+    let interfaces = interfaces(runner);
     if list.is_none() && interfaces.is_empty() {
         return Ok(None);
     }
     let addresses = unit.addresses.iter().flat_map(|addresses| &addresses.own);
-    let (mut disk, mut bytes) = (format!("{HEADER}\n"), 0);
+    let mut disk = format!("{HEADER}\n");
+    let mut bytes = 0;
     for (k, ((mac, _), addresses)) in interfaces.iter().zip(addresses).enumerate() {
         let _ = writeln!(disk, "network-{k} {}", BASE64.encode(format!("{mac} {addresses}\n").as_bytes()));
     }

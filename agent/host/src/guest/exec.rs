@@ -125,7 +125,8 @@ pub async fn run(
 /// # Errors
 /// The error of the first address, which is the most likely to be correct.
 pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> io::Result<(TcpStream, SocketAddr)> {
-    let (began, mut attempt) = (Instant::now(), FIRST_ATTEMPT_TIMEOUT);
+    let began = Instant::now();
+    let mut attempt = FIRST_ATTEMPT_TIMEOUT;
     let mut remaining: Vec<_> = addresses.iter().copied().enumerate().collect();
     let mut first_error = None;
     while !remaining.is_empty() {
@@ -152,11 +153,12 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
 
 async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), ExecError> {
     let mut child = ssh.spawn().map_err(ExecError::NoSsh)?;
-    let (stdout, stderr) =
-        (child.stdout.take().expect("stdout is piped"), child.stderr.take().expect("stderr is piped"));
+    let stdout = child.stdout.take().expect("stdout is piped");
+    let stderr = child.stderr.take().expect("stderr is piped");
     let (status, stdout, stderr) =
         tokio::try_join!(child.wait(), tail(stdout), tail(stderr)).map_err(ExecError::NoSsh)?;
-    let (has_started, line) = (!stdout.is_empty(), last_line(&stderr));
+    let has_started = !stdout.is_empty();
+    let line = last_line(&stderr);
     Err(match status.code() {
         Some(0) => return Ok(()),
         Some(SSH_ERROR) | None if has_started => ExecError::Disconnected,

@@ -56,11 +56,13 @@ pub struct Switch {
 /// The first difference that a running guest cannot apply.
 pub fn compare(booted: &Path, next: &Path) -> Result<Switch, NeedsRestart> {
     let system_of = |runner: &Path| fs::read_link(runner.join(SYSTEM)).map_err(|_| NeedsRestart::OwnStore);
-    let (before, system) = (system_of(booted)?, system_of(next)?);
+    let before = system_of(booted)?;
+    let system = system_of(next)?;
     if !system.join("bin/switch-to-configuration").exists() {
         return Err(NeedsRestart::NoSwitch);
     }
-    let ((machine_before, _), (machine_after, registration)) = (machine_config(booted)?, machine_config(next)?);
+    let (machine_before, _) = machine_config(booted)?;
+    let (machine_after, registration) = machine_config(next)?;
     if machine_before != machine_after {
         return Err(NeedsRestart::MachineChanged);
     }
@@ -82,7 +84,8 @@ type Contents = BTreeMap<PathBuf, String>;
 
 /// Returns the runner's files with the system paths removed, and the path of the system's store registration.
 fn machine_config(runner: &Path) -> io::Result<(Contents, Option<String>)> {
-    let (mut files, mut paths) = (contents(runner, &RUNNER_DIRS)?, None);
+    let mut files = contents(runner, &RUNNER_DIRS)?;
+    let mut paths = None;
     files.remove(Path::new(SYSTEM));
     for text in files.values_mut() {
         let (stripped, found) = strip_system_paths(text);
@@ -113,7 +116,8 @@ fn contents(root: &Path, parts: &[&str]) -> io::Result<Contents> {
 
 /// Returns `script` without the values of the system-specific parameters, and the path of the store registration.
 fn strip_system_paths(script: &str) -> (String, Option<String>) {
-    let (mut text, mut paths) = (script.to_owned(), None);
+    let mut text = script.to_owned();
+    let mut paths = None;
     for parameter in SYSTEM_PARAMETERS {
         let mut from = 0;
         while let Some(found) = text[from..].find(parameter) {
@@ -141,7 +145,8 @@ mod tests {
     fn verdict(changes: &[(&str, &str)]) -> String {
         let dir = tempfile::tempdir().unwrap();
         let [booted, next] = [("a", &[][..]), ("b", changes)].map(|(name, changes)| {
-            let (root, run) = (dir.path().join(name), format!("exec qemu init=/nix/store/{name}/init"));
+            let root = dir.path().join(name);
+            let run = format!("exec qemu init=/nix/store/{name}/init");
             let files = [
                 ("runner/bin/microvm-run", run.as_str()),
                 ("runner/bin/blixard-credentials", "#: token /run/token"),

@@ -77,7 +77,8 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> Option<(SocketAddr, io::Resu
         (rank, address, connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
     };
     let mut untried = addresses.into_iter().enumerate();
-    let (mut pending, mut failures) = (FuturesUnordered::new(), BTreeMap::new());
+    let mut pending = FuturesUnordered::new();
+    let mut failures = BTreeMap::new();
     loop {
         pending.extend(untried.next().map(attempt));
         match tokio::time::timeout(NEXT_ADDRESS_DELAY, pending.next()).await {

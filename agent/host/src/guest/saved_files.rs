@@ -81,7 +81,8 @@ pub fn install(
     if !runner.join(MARKER_SCRIPT).exists() {
         return Ok(());
     }
-    let (disk, generation) = (work_dir.join(DISK), work_dir.join(GENERATION_FILE));
+    let disk = work_dir.join(DISK);
+    let generation = work_dir.join(GENERATION_FILE);
     let before = fs::read_to_string(&generation).ok().and_then(|text| text.parse().ok()).map(Generation);
     // A deleted and recreated VM may also have the next generation, but the cluster has no files for it.
     let is_next = |before: Generation| before.0 + 1 == current_generation.0 || successor == Some(current_generation);
@@ -117,7 +118,8 @@ mod tests {
     #[test]
     fn a_vm_starts_with_the_newest_intact_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, disk) = (dir.path(), dir.path().join(DISK));
+        let disk = dir.path().join(DISK);
+        let dir = dir.path();
         assert!(started(dir, 1, None).is_none() && !disk.exists(), "its guest saves nothing");
         fs::create_dir(dir.join("bin")).unwrap();
         fs::write(dir.join(MARKER_SCRIPT), "").unwrap();

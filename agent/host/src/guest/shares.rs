@@ -54,7 +54,8 @@ mod tests {
     #[test]
     fn the_error_names_the_unserved_share() {
         let dir = tempfile::tempdir().unwrap();
-        let (runner, work_dir) = (dir.path().join("runner"), dir.path().join("web-0"));
+        let runner = dir.path().join("runner");
+        let work_dir = dir.path().join("web-0");
         assert!(check_served(&runner, &work_dir).is_ok(), "the runner has no shares");
         let socket = dir.path().join("web-0-data.sock");
         for (share, socket) in [("store", "store.sock".as_ref()), ("data", socket.as_path())] {

@@ -92,7 +92,11 @@ fn wait_for_event(inotify: &OwnedFd) -> io::Result<()> {
 fn root_acl() -> Vec<u8> {
     const VERSION: u32 = 2;
     const UNDEFINED_ID: u32 = u32::MAX;
-    let (owner, user, group, mask, other) = (1_u16, 2, 4, 16, 32);
+    let owner = 1_u16;
+    let user = 2;
+    let group = 4;
+    let mask = 16;
+    let other = 32;
     let entries = [
         (owner, 7_u16, UNDEFINED_ID),
         (user, 7, 0),

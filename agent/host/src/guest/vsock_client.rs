@@ -72,7 +72,8 @@ mod tests {
             let mut requests = Vec::new();
             for response in ["OK 1073741824\nSSH-2.0", "no\n"] {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (mut stream, mut line) = (BufReader::new(stream), String::new());
+                let mut stream = BufReader::new(stream);
+                let mut line = String::new();
                 stream.read_line(&mut line).await.unwrap();
                 stream.write_all(response.as_bytes()).await.unwrap();
                 requests.push(line);

@@ -84,7 +84,10 @@ mod tests {
     /// `passes`, and the agent restarts after every `agent_lifetime` seconds.
     fn restarted_at(timing: CheckTiming, (delay, passes): (u64, bool), agent_lifetime: u64) -> Option<u64> {
         let at = |second| BootTime(1).after(Duration::from_secs(second));
-        let (mut failures, mut now, mut exit, mut is_first) = (Failures::default(), 0, agent_lifetime, true);
+        let mut failures = Failures::default();
+        let mut now = 0;
+        let mut exit = agent_lifetime;
+        let mut is_first = true;
         while now < 3600 {
             let timeout = failures.timeout(timing, at(now), std::mem::take(&mut is_first)).as_secs();
             let end = now + delay.min(timeout);
@@ -99,7 +102,9 @@ mod tests {
             }
             now = end + timing.interval().as_secs();
             if now >= exit {
-                (now, exit, is_first) = (exit, exit + agent_lifetime, true);
+                now = exit;
+                exit += agent_lifetime;
+                is_first = true;
             }
         }
         None
@@ -113,7 +118,8 @@ mod tests {
 
     #[test]
     fn the_confirming_check_allows_twice_the_last_response_time() {
-        let (began, seconds) = (BootTime(1), Duration::from_secs);
+        let began = BootTime(1);
+        let seconds = Duration::from_secs;
         let timeout = |response_time| {
             let failures = Failures::after_success(seconds(response_time)).after_failure(began);
             failures.timeout(CheckTiming::default(), began.after(seconds(35)), false).as_secs()

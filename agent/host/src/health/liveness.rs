@@ -83,7 +83,8 @@ impl LivenessChecks {
     /// Sets the guests whose liveness is checked.
     pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, CheckTarget>) {
         self.guests.retain(|id, guest| {
-            let (before, target) = (&guest.probe.target, wanted.get(id));
+            let before = &guest.probe.target;
+            let target = wanted.get(id);
             if target.is_none_or(|target| target.check != before.check || target.run != before.run) {
                 // Failures from before a pause or a restart, or of another check, do not count.
                 let _ = fs::remove_file((self.find)(id).failing);
@@ -94,7 +95,8 @@ impl LivenessChecks {
             self.guests.entry(id).or_insert_with_key(|id| {
                 let find = guest_locator(&self.find, id);
                 let (status_tx, status) = watch::channel(saved_status(&target, &find()));
-                let (recheck, changes) = (Arc::clone(&self.recheck), self.changes.clone());
+                let recheck = Arc::clone(&self.recheck);
+                let changes = self.changes.clone();
                 let task = tokio::spawn(watch_liveness(target.clone(), find, status_tx, recheck, changes));
                 Guest { probe: Probe { target, status, task: task.abort_handle() }, killed_at: None }
             });
@@ -116,7 +118,8 @@ impl LivenessChecks {
         let network_worked_at = witnesses().map(|status| status.passed_at).max().unwrap_or_default();
         let mut verdicts = Verdicts::default();
         for ((id, guest), status) in self.guests.iter_mut().zip(&statuses) {
-            let (failures, timing) = (status.failures, guest.probe.target.timing);
+            let failures = status.failures;
+            let timing = guest.probe.target.timing;
             let Some(error) = status.error.clone().filter(|_| status.is_overdue(&guest.probe.target)) else {
                 guest.killed_at = None;
                 continue;
@@ -170,11 +173,15 @@ async fn watch_liveness(
     recheck: Arc<Notify>,
     changes: watch::Sender<u64>,
 ) {
-    let (files, text, timing) = (find(), target.check.to_string(), target.timing);
-    let (mut status, mut is_first) = (status_tx.borrow().clone(), true);
+    let files = find();
+    let text = target.check.to_string();
+    let timing = target.timing;
+    let mut status = status_tx.borrow().clone();
+    let mut is_first = true;
     let save_failures = |failures: Failures| save(&files.failing, &(&text, target.run, failures));
     loop {
-        let (began, before) = (boot_time::now(), status.clone());
+        let began = boot_time::now();
+        let before = status.clone();
         let timeout = before.failures.timeout(timing, began, std::mem::take(&mut is_first));
         let mut running = pin!(run_check(&target.check, &find, timeout));
         let result = loop {
@@ -189,7 +196,8 @@ async fn watch_liveness(
             // Failures of the host do not count against the guest once the host can check again.
             let counted =
                 if before.cannot_check == status.cannot_check { before.failures } else { Failures::default() };
-            (status.failures, status.error) = (counted.after_failure(began), Some(error.to_string()));
+            status.failures = counted.after_failure(began);
+            status.error = Some(error.to_string());
             save_failures(status.failures);
             if status.has_passed && status.failures.count == 1 {
                 recheck.notify_waiters();

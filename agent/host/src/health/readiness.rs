@@ -48,7 +48,8 @@ impl Readiness {
         // A slow guest gets a pause as long as the last check took.
         let took = (now - began).min(MAX_PAUSE);
         let Err(error) = result else {
-            (self.unready, self.failing) = (None, None);
+            self.unready = None;
+            self.failing = None;
             return self.timing.interval().max(took);
         };
         let (since, failures) = self.failing.map_or((began, 1), |(since, failures)| (since, failures + 1));
@@ -67,7 +68,8 @@ impl Readiness {
             Some(reported) => *reported != next && self.reported_at.is_none_or(|at| now - at >= REASON_INTERVAL),
         };
         if is_due {
-            (self.unready, self.reported_at) = (Some(next), Some(now));
+            self.unready = Some(next);
+            self.reported_at = Some(now);
         }
         // Quick retries would use up a declared threshold within seconds.
         let keeps_interval = self.unready.is_none() && self.timing.threshold().is_some();
@@ -116,7 +118,8 @@ mod tests {
     #[test]
     fn a_booting_guest_shows_no_error_until_it_is_overdue() {
         let mut guest = Checked::new(false);
-        let (began, unreachable) = (guest.now, || ExecError::Unreachable("no route".to_owned()));
+        let began = guest.now;
+        let unreachable = || ExecError::Unreachable("no route".to_owned());
         while guest.now - began < SLOW_START {
             guest.fail(unreachable(), 0);
             assert_eq!(guest.shown(), Some(("waiting for the readiness check exec:check", false)));
@@ -151,7 +154,8 @@ mod tests {
     #[test]
     fn a_declared_threshold_counts_failures_at_the_declared_interval() {
         let mut guest = Checked::new(true);
-        let (interval_seconds, failure_threshold) = (20.try_into().ok(), 5.try_into().ok());
+        let interval_seconds = 20.try_into().ok();
+        let failure_threshold = 5.try_into().ok();
         guest.readiness.timing = CheckTiming { timeout_seconds: None, interval_seconds, failure_threshold };
         for _ in 0..4 {
             assert_eq!(guest.fail(exit(1, ""), 0), Duration::from_secs(20));

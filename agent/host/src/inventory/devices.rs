@@ -115,7 +115,8 @@ mod tests {
     #[test]
     fn netfilter_calls_and_macvtaps_with_ipv6_are_found() {
         let root = tempfile::tempdir().unwrap();
-        let (classes, sysctls) = (root.path().join("class"), root.path().join("sys"));
+        let classes = root.path().join("class");
+        let sysctls = root.path().join("sys");
         let write = |file: &str, text: &str| {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();

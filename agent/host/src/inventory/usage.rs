@@ -16,7 +16,8 @@ const LINKS: &str = "/sys/class/net";
 /// # Errors
 /// Fails if a file in `/proc` or the disk's statistics cannot be read.
 pub fn usage(data_dir: &Path) -> Result<HostUsage, InventoryError> {
-    let (memory, disk) = (read_text("/proc/meminfo")?, stat_disk(data_dir)?);
+    let memory = read_text("/proc/meminfo")?;
+    let disk = stat_disk(data_dir)?;
     let (cpus, busy_ns) = busy(&read_text("/proc/stat")?);
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     let bytes = |name: &str| kib(&memory, name).unwrap_or_default() * 1024;

@@ -67,7 +67,9 @@ mod tests {
 
     #[test]
     fn the_delay_grows_with_each_exit_until_the_vm_recovers() {
-        let (mut backoff, mut now, mut delays) = (None, 1000, Vec::new());
+        let mut backoff = None;
+        let mut now = 1000;
+        let mut delays = Vec::new();
         for _ in 0..13 {
             let current = RestartBackoff::after_exit(backoff, now, now % 2 == 0);
             delays.push(current.remaining(now).as_secs());

@@ -86,7 +86,8 @@ mod tests {
         let none = Evidence::default();
         let observed = |cause, killed| Evidence { console: Some(ObservedExit { cause, killed }), ..none };
         let stopped = |stop, evidence| Evidence { stop: Some(stop), ..evidence };
-        let (zero, killed) = (Exit::Exited(0), Exit::Killed(9));
+        let zero = Exit::Exited(0);
+        let killed = Exit::Killed(9);
         for (line, (exit, evidence, expected)) in [
             (zero, none, None),
             (killed, none, None),

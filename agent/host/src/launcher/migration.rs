@@ -68,7 +68,8 @@ impl Reception {
         let mut prelude = String::new();
         for (name, image) in self.images {
             fd_link::create(&work_dir.join(&name), memfd_create("stand-in", MemfdFlags::CLOEXEC)?)?;
-            let (image, name) = (fd_link::inherit(image)?, quoted(&format!("./{name}")));
+            let image = fd_link::inherit(image)?;
+            let name = quoted(&format!("./{name}"));
             _ = writeln!(prelude, "ln -sfn {} {name} || exit", image.display());
         }
         let program = Path::new(self.incoming.booted.as_str()).join("bin/microvm-run");

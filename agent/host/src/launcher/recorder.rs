@@ -49,7 +49,8 @@ impl Source {
     fn copy(&mut self, data: &[u8]) -> io::Result<()> {
         let Some((start, bytes)) = &mut self.burst else { return self.copy.write_all(data) };
         if start.elapsed() >= JOURNAL_INTERVAL {
-            (*start, *bytes) = (Instant::now(), 0);
+            *start = Instant::now();
+            *bytes = 0;
         }
         if *bytes > JOURNAL_BURST_BYTES {
             return Ok(());
@@ -64,8 +65,8 @@ impl Source {
 /// The calling process must be single-threaded.
 pub fn start(recording: Option<Recording>, console: Option<OwnedFd>, user: Uid) -> io::Result<Outputs> {
     let pipe = || io::pipe().map(|(reader, writer)| (OwnedFd::from(reader), OwnedFd::from(writer)));
-    let ((from_stdout, stdout), (from_stderr, stderr)) =
-        (if console.is_some() { serial::open_pty() } else { pipe() }?, pipe()?);
+    let (from_stdout, stdout) = if console.is_some() { serial::open_pty() } else { pipe() }?;
+    let (from_stderr, stderr) = pipe()?;
     let sources =
         vec![Source::new(Stream::Stdout, from_stdout, console)?, Source::new(Stream::Stderr, from_stderr, None)?];
     // Only the owner of a pipe can open it again, as `> /dev/stdout` does.
@@ -103,7 +104,8 @@ fn fork() -> io::Result<Option<Pid>> {
 
 /// Copies the sources until all are closed.
 fn record(mut sources: Vec<Source>, mut recording: Option<Recording>) {
-    let (mut buffer, mut end) = (vec![0; MAX_FRAME_BYTES], End::Complete);
+    let mut buffer = vec![0; MAX_FRAME_BYTES];
+    let mut end = End::Complete;
     while !sources.is_empty() {
         let mut polled: Vec<_> = sources.iter().map(|source| PollFd::new(&source.input, PollFlags::IN)).collect();
         if poll(&mut polled, None).is_err_and(|error| error != Errno::INTR) {

@@ -41,7 +41,8 @@ fn unit_name(id: TaskId) -> String {
 
 /// Performs the privileged setup and drops root. Returns the console if the task is a microVM, and the outputs.
 fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Terminal>, Outputs), LauncherError> {
-    let (id, runner) = (installed.unit.task, runner_of(installed));
+    let id = installed.unit.task;
+    let runner = runner_of(installed);
     let account_error = |source| LauncherError::Account { name: id.to_string(), source };
     let ids = AccountIds::lookup(&installed.account, runner.map(|_| account::KVM_GROUP)).map_err(account_error)?;
     make_work_dir(&installed.work_dir, &ids)?;
@@ -58,7 +59,8 @@ fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Termin
 
 /// Creates the task's recording, after deleting old ones. A task runs even if its output cannot be recorded.
 fn create_recording(run_dir: &RunDir, installed: &InstalledTask) -> Option<Recording> {
-    let (id, dir) = (installed.unit.task, installed.work_dir.parent()?);
+    let id = installed.unit.task;
+    let dir = installed.work_dir.parent()?;
     retention::prune(dir, run_dir)
         .and_then(|_| Recording::start(&run_dir.task_output(), &task_output::path(dir, id)))
         .inspect_err(|error| eprintln!("blixard gate: cannot record the output of {id}: {error}"))

@@ -75,7 +75,8 @@ fn transfer(path: &Path, previous_uid: u32, ids: &AccountIds) -> io::Result<()> 
         _ => false,
     };
     if is_transferred && stat.st_uid != 0 && (stat.st_uid, stat.st_gid) != (ids.uid, ids.gid) {
-        let (uid, gid) = (Uid::from_raw(ids.uid), Gid::from_raw(ids.gid));
+        let uid = Uid::from_raw(ids.uid);
+        let gid = Gid::from_raw(ids.gid);
         rustix::fs::chownat(&entry, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
     }
     Ok(())
@@ -89,7 +90,8 @@ mod tests {
     #[test]
     fn purge_leaves_an_instance_that_is_placed_here_again() {
         let dir = tempfile::tempdir().unwrap();
-        let (run_dir, web) = (RunDir::new(dir.path().join("run")), "web-0".parse().unwrap());
+        let run_dir = RunDir::new(dir.path().join("run"));
+        let web = "web-0".parse().unwrap();
         let disk = dir.path().join("vms/web-0/.saved-files");
         run_dir::write_bytes(&disk, b"key").unwrap();
         run_dir::write(&run_dir.vm(&web), &()).unwrap();

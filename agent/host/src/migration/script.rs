@@ -285,7 +285,8 @@ mod tests {
             "-9.",
             "#",
         ];
-        let (mut random, mut accepted) = (fastrand::Rng::with_seed(1), 0);
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut accepted = 0;
         for _ in 0..20_000 {
             let parts = (0..random.u8(..8)).filter_map(|_| random.choice(PARTS));
             let text: String = ["#!/bin/sh\nexec "].into_iter().chain(parts).collect();

@@ -163,7 +163,8 @@ mod tests {
             let hook = "type filter hook ingress device \"vm-web\" priority filter; policy accept;";
             format!("table netdev blixard {{\n\tchain tap0 {{\n\t\t{hook}\n{rules}\t}}\n}}\n")
         };
-        let (whole, flushed) = (listing("\t\tether saddr != 02:00:00:00:00:10 drop\n"), listing(""));
+        let whole = listing("\t\tether saddr != 02:00:00:00:00:10 drop\n");
+        let flushed = listing("");
         let mac = Some("02:00:00:00:00:10".to_owned());
         let tap = TapPolicy { tap: "vm-web".to_owned(), ifindex: "7".to_owned(), mac, own: vec![], ranges: vec![] };
         let installed = |listing: &str| AntispoofRules { policies: vec![tap.clone()], listing: listing.to_owned() };

@@ -56,7 +56,9 @@ pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
         eprintln!("blixard gate: cannot serve the firewall rules for `blixard doctor`: {error}");
     }
     let mut mdns = if enable_mdns { Some(MdnsResponder::new().map_err(TapServiceError::Mdns)?) } else { None };
-    let (mut reported, mut antispoof, mut announcer) = (None, AntispoofRules::default(), GarpAnnouncer::default());
+    let mut reported = None;
+    let mut antispoof = AntispoofRules::default();
+    let mut announcer = GarpAnnouncer::default();
     let mut mtus = MtuSync::default();
     loop {
         let (faults, mut units, attached) = attach_all(run_dir)?;
@@ -127,7 +129,9 @@ pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<InstalledVm>, TapService
 
 /// Reattaches the detached taps of running VMs. Returns the faults, and the units and attached taps of all VMs.
 fn attach_all(run_dir: &RunDir) -> Result<(TapFaults, Vec<VmUnit>, AttachedTaps), TapServiceError> {
-    let (mut faults, mut units, mut attached) = (TapFaults::new(), Vec::new(), AttachedTaps::new());
+    let mut faults = TapFaults::new();
+    let mut units = Vec::new();
+    let mut attached = AttachedTaps::new();
     for InstalledVm { unit, bridge, .. } in installed(run_dir)? {
         let result = Taps::from_runner(Path::new(unit.runner.as_str())).and_then(|taps| {
             let result = taps.reattach(bridge.as_deref());

@@ -68,7 +68,9 @@ fn vm_addresses(unit: &VmUnit) -> Vec<VmAddress> {
     let interfaces = credentials::interfaces(Path::new(unit.runner.as_str()));
     let of_interface = |((mac, tap), own): ((String, String), &String)| {
         let number = |of: &str| fs::read_to_string(format!("/sys/class/net/{tap}/{of}")).ok()?.trim().parse().ok();
-        let (mac, tap, bridge) = (parse_mac(&mac)?, number("ifindex")?, number("master/ifindex")?);
+        let mac = parse_mac(&mac)?;
+        let tap = number("ifindex")?;
+        let bridge = number("master/ifindex")?;
         let ips = ips_in(own).filter_map(|ip| match ip {
             IpAddr::V4(ip) => Some(VmAddress { ip, mac, tap_index: tap, bridge_index: bridge }),
             IpAddr::V6(_) => None,

@@ -110,7 +110,8 @@ impl Macvtap {
     }
 
     fn check(&self, sys_class_net: &Path, passthru_links: &str) -> Result<(), MacvtapError> {
-        let (name, link) = (self.name.clone(), self.link.clone());
+        let name = self.name.clone();
+        let link = self.link.clone();
         if !sys_class_net.join(&link).exists() {
             Err(MacvtapError::NoLink { name, link })
         } else if self.is_passthru() && !passthru_links.split(' ').any(|allowed| allowed == link) {

@@ -301,7 +301,8 @@ fn attach(socket: &OwnedFd, name: &str, bridge: &str) -> Result<(), TapError> {
     if is_port(name, bridge) {
         return Ok(());
     }
-    let (tap, to) = (name.to_owned(), bridge.to_owned());
+    let tap = name.to_owned();
+    let to = bridge.to_owned();
     let failed = |source| TapError::Attach { name: name.to_owned(), bridge: bridge.to_owned(), source };
     rustix::net::netdevice::name_to_index(socket, bridge).map_err(|error| TapError::NoBridge {
         name: tap,

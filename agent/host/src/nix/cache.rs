@@ -48,7 +48,8 @@ impl Cache {
         let mut chunk = Vec::new();
         for listed in paths {
             let file = File::create(self.0.join(format!("{}.nar", listed.digest()))).await.map_err(failed)?;
-            let (mut file, mut left) = (BufWriter::with_capacity(BUFFER, file), listed.size);
+            let mut file = BufWriter::with_capacity(BUFFER, file);
+            let mut left = listed.size;
             while left > 0 {
                 if chunk.is_empty() {
                     let ended = || FetchError::Mismatch(format!("the received copy of {} does not match", listed.path));

@@ -26,7 +26,8 @@ impl Contents {
     /// # Errors
     /// Fails with the path of the first malformed entry.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let (mut lines, mut contents) = (text.lines(), BTreeMap::new());
+        let mut lines = text.lines();
+        let mut contents = BTreeMap::new();
         while let Some(path) = lines.find(|line| !line.is_empty()) {
             let info = PathInfo::parse(path, &mut lines).ok_or_else(|| format!("invalid entry for {path:?}"))?;
             contents.insert(info.path.clone(), info);
@@ -36,7 +37,8 @@ impl Contents {
 
     /// Returns the closure of a path, dependencies first, or `None` if any path in it is not listed.
     pub fn closure(&self, of: &StorePath) -> Option<Vec<&PathInfo>> {
-        let (mut visited, mut closure) = (BTreeSet::new(), Vec::new());
+        let mut visited = BTreeSet::new();
+        let mut closure = Vec::new();
         // Each path is pushed twice. The second entry is popped after all its references.
         let mut stack = vec![(self.0.get(of.as_str())?, false)];
         while let Some((info, is_done)) = stack.pop() {
@@ -55,8 +57,11 @@ impl Contents {
 
 impl PathInfo {
     fn parse(path: &str, lines: &mut Lines<'_>) -> Option<Self> {
-        let (path, hash, size) = (path_of(path)?, lines.next()?, lines.next()?.parse().ok()?);
-        let (_deriver, count) = (lines.next()?, lines.next()?.parse::<usize>().ok()?);
+        let path = path_of(path)?;
+        let hash = lines.next()?;
+        let size = lines.next()?.parse().ok()?;
+        let _deriver = lines.next()?;
+        let count = lines.next()?.parse::<usize>().ok()?;
         let references = lines.take(count).map(path_of).collect::<Option<Vec<_>>>()?;
         // A hash without an algorithm prefix is SHA-256.
         let hash = if hash.contains([':', '-']) { hash.to_owned() } else { format!("sha256:{hash}") };
@@ -175,7 +180,8 @@ mod tests {
 
     #[test]
     fn a_truncated_or_malformed_list_is_rejected() {
-        let (one, two) = (path('a'), path('b'));
+        let one = path('a');
+        let two = path('b');
         let whole = format!("{one}\nsha256:abc\n96\n\n2\n{one}\n{two}\n");
         assert!(Contents::parse(&whole).is_ok());
         assert_eq!(Contents::parse(&format!("\n{whole}\n\n")), Contents::parse(&whole));

@@ -200,7 +200,8 @@ fn first_batch(missing: &[&PathInfo]) -> usize {
 fn check_free_space(at: &Path, paths: &[&PathInfo]) -> Result<(), FetchError> {
     // If the free space is unknown, a full disk shows up as a write error.
     let Ok(disk) = rustix::fs::statvfs(at) else { return Ok(()) };
-    let (needed, free) = (paths.iter().map(|listed| listed.size).sum::<u64>(), disk.f_bavail * disk.f_frsize);
+    let needed = paths.iter().map(|listed| listed.size).sum::<u64>();
+    let free = disk.f_bavail * disk.f_frsize;
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
     if needed <= free {
         return Ok(());

@@ -48,7 +48,8 @@ fn add(storage: &SharedStorage, run: &Record) -> Result<Vec<Claim>, StorageError
     others.retain(|claim| images.contains_key(&claim.image) && claim.run != run.name());
     if let Some(other) = others.iter().find(|claim| claim.instance() != run.instance.to_string()) {
         release(storage, run)?;
-        let (image, user) = (images[&other.image].clone(), other.instance().to_owned());
+        let image = images[&other.image].clone();
+        let user = other.instance().to_owned();
         return Err(StorageError::InUse { image, user, claim: other.path.clone() });
     }
     File::open(&directory).and_then(|directory| directory.sync_all()).map_err(failed)?;

@@ -72,7 +72,9 @@ pub(crate) fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once:
         }
         return Ok(());
     }
-    let (mut next_probe, mut probe_log, mut sync_log) = (now(), FailureLog::default(), FailureLog::default());
+    let mut next_probe = now();
+    let mut probe_log = FailureLog::default();
+    let mut sync_log = FailureLog::default();
     loop {
         sync_log.note("sync writes to", mount_point, sync_ended().map(drop));
         if now() >= next_probe {
@@ -185,7 +187,8 @@ mod tests {
     #[test]
     fn a_record_stays_until_its_writers_are_gone_and_a_later_sync_has_succeeded() {
         let dir = tempfile::tempdir().unwrap();
-        let (run_dir, db) = (RunDir::new(dir.path()), "db-0".parse::<InstanceId>().unwrap());
+        let run_dir = RunDir::new(dir.path());
+        let db = "db-0".parse::<InstanceId>().unwrap();
         let storage = SharedStorage { mount_point: "/mnt".into(), daemons: vec!["d.service".into()], ..<_>::default() };
         let release = |mount: &str, sync: &dyn Fn(&SharedStorage) -> io::Result<()>| {
             let result = release_ended(&run_dir, dir.path(), Path::new(mount), |storage, _| sync(storage));
@@ -194,7 +197,8 @@ mod tests {
         unsynced::add(&run_dir, &db, Failover::Manual, &storage).unwrap();
         assert!(unsynced::is_synced(&run_dir, &"db-1".parse().unwrap()));
         let [automatic, manual] = unit_groups(dir.path(), &db);
-        let (daemon, nothing) = (vms_slice(dir.path()).join("d.service"), Some(Pending::Nothing));
+        let daemon = vms_slice(dir.path()).join("d.service");
+        let nothing = Some(Pending::Nothing);
         for (writer, pending) in [(automatic, nothing), (manual, nothing), (daemon, Some(Pending::Daemons))] {
             populate(&writer, true);
             assert_eq!(release("/mnt", &|_| Ok(())), (pending, false), "{}", writer.display());
@@ -223,7 +227,9 @@ mod tests {
     #[test]
     fn a_mount_is_usable_until_its_heartbeat_is_stale() {
         let dir = tempfile::tempdir().unwrap();
-        let (run_dir, mount, at) = (RunDir::new(dir.path()), Path::new("/mnt"), BootTime(5));
+        let run_dir = RunDir::new(dir.path());
+        let mount = Path::new("/mnt");
+        let at = BootTime(5);
         run_dir::write(&heartbeat(&run_dir, mount), &at).unwrap();
         assert!(is_usable(&run_dir, mount, at.after(PROBE_INTERVAL)));
         assert!(!is_usable(&run_dir, mount, at.after(HEARTBEAT_TIMEOUT)));

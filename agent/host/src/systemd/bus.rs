@@ -216,7 +216,8 @@ pub struct UnitRef {
 
 impl Drop for UnitRef {
     fn drop(&mut self) {
-        let (Some(connection), Ok(runtime)) = (self.connection.take(), Handle::try_current()) else { return };
+        let Some(connection) = self.connection.take() else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
         let unit = std::mem::take(&mut self.unit);
         runtime.spawn(async move {
             if let Err(error) =

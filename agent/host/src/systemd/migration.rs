@@ -24,7 +24,8 @@ pub(super) struct MobilityCache(Mutex<BTreeMap<StorePath, Mobility>>);
 impl MobilityCache {
     pub fn of(&self, observed: &Observed) -> BTreeMap<InstanceId, Mobility> {
         let mut cache = self.0.lock().expect("reading a script does not panic");
-        let (known, mut found) = (std::mem::take(&mut *cache), BTreeMap::new());
+        let known = std::mem::take(&mut *cache);
+        let mut found = BTreeMap::new();
         for VmUnit { instance, runner, .. } in observed.vms.values().filter_map(|vm| vm.installed.as_ref()) {
             if let Some(mobility) = known.get(runner).copied().or_else(|| script::mobility(Path::new(runner.as_str())))
             {

@@ -296,7 +296,8 @@ mod tests {
         use blixard_core::types::{Exit, RestartPolicy};
         let mut unit = crate::launcher::tests::unit("web-0");
         unit.restart = RestartPolicy::OnFailure;
-        let (generation, runner) = (unit.generation, unit.runner.as_str().into());
+        let generation = unit.generation;
+        let runner = unit.runner.as_str().into();
         let vm = |exit| {
             let last_exit = Some(ExitRecord { generation, exit });
             ObservedVm { phase: UnitPhase::Starting, installed: Some(unit.clone()), restarts: 3, last_exit }

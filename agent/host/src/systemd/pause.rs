@@ -26,7 +26,8 @@ const SPACE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl<N: NixStore> Systemd<N> {
     pub(super) async fn set_paused(&self, vm: &VmUnit, paused: bool) -> Result<(), UnitsError> {
-        let (instance, action) = (&vm.instance, if paused { "pause" } else { "resume" });
+        let instance = &vm.instance;
+        let action = if paused { "pause" } else { "resume" };
         if fence::is_suspended(instance) {
             return Err(UnitsError::Suspended { instance: instance.clone() });
         }
@@ -53,7 +54,8 @@ impl<N: NixStore> Systemd<N> {
 
     /// Fails if a resumed guest still cannot write: QEMU accepts the resume, and pauses the guest again.
     async fn confirm_writes(&self, vm: &VmUnit) -> Result<(), UnitsError> {
-        let (mut changes, deadline) = (self.services.bus.changes(), tokio::time::Instant::now() + SPACE_TIMEOUT);
+        let mut changes = self.services.bus.changes();
+        let deadline = tokio::time::Instant::now() + SPACE_TIMEOUT;
         let obstacle = || {
             let instance = vm.instance.clone();
             match GuestFaults::read(&self.run_dir, &instance) {
@@ -86,7 +88,8 @@ impl<N: NixStore> Systemd<N> {
     }
 
     fn spawn_clock_sync(&self, instance: &InstanceId) -> JoinHandle<()> {
-        let (access, instance) = (network::guest_access(&self.run_dir, instance), instance.clone());
+        let access = network::guest_access(&self.run_dir, instance);
+        let instance = instance.clone();
         tokio::spawn(async move {
             if access.login.exists()
                 && let Err(error) = set_clock(&access).await

@@ -13,10 +13,12 @@ impl<N: NixStore> Systemd<N> {
             run_dir::read::<InstalledVm>(&self.run_dir.vm(instance)).map_err(file_error(&instance.to_string()))?;
         let Some(vm) = installed.map(|file| file.unit).filter(|vm| vm.generation <= stopped) else { return Ok(()) };
         self.stopped.record_kill(instance, vm.generation);
-        let (unit, bus) = (vm_unit(instance, vm.failover), &self.services.bus);
+        let unit = vm_unit(instance, vm.failover);
+        let bus = &self.services.bus;
         // The stop job keeps systemd from restarting the unit. Only the main process is killed, because `ExecStopPost=`
         // may already be cleaning up; systemd kills the other processes.
-        let (stop, kill) = ((&*unit, "ignore-dependencies"), (&*unit, "main", SIGKILL));
+        let stop = (&*unit, "ignore-dependencies");
+        let kill = (&*unit, "main", SIGKILL);
         // Both calls are queued right after the generation check. A later start installs its file before it calls
         // systemd, so its calls come after these.
         let (queued, killed) =

@@ -13,7 +13,8 @@ pub fn prepare_release(run_dir: &RunDir, vm: &VmUnit) -> Result<(), FileError> {
     if !installed.is_some_and(|installed| installed.unit.is_same_release(vm)) {
         run_dir::remove(&run_dir.vm_backoff(&vm.instance))?;
     }
-    let (path, runner) = (run_dir.vm_run(&vm.instance).run(), Path::new(vm.runner.as_str()));
+    let path = run_dir.vm_run(&vm.instance).run();
+    let runner = Path::new(vm.runner.as_str());
     match run_dir::read::<RunRecord>(&path).unwrap_or_default() {
         // The run continues after a live update.
         Some(run) if run.runner != runner => {
@@ -67,7 +68,8 @@ mod tests {
     #[test]
     fn another_release_inherits_no_backoff_and_another_runner_no_count() {
         let dir = tempfile::tempdir().unwrap();
-        let (run_dir, vm) = (RunDir::new(dir.path()), unit("web-0"));
+        let run_dir = RunDir::new(dir.path());
+        let vm = unit("web-0");
         let account = Account { user: "nobody".into(), group: "nogroup".into() };
         let installed = InstalledVm { unit: vm.clone(), account, bridge: None, work_dir: dir.path().into() };
         run_dir::write(&run_dir.vm(&vm.instance), &installed).unwrap();

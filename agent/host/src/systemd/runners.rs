@@ -314,7 +314,9 @@ mod tests {
     async fn a_runner_is_confirmed_until_garbage_collection_ends() {
         let vm = VmUnit::new("web-0".parse().unwrap(), format!("/nix/store/{}-web-0", "a".repeat(32)).parse().unwrap());
         for (collecting, is_lost, expected_calls) in [(0, false, 1), (2, false, 3), (2, true, 3)] {
-            let (looks, asked_before, is_collecting) = (collecting.into(), 0.into(), false.into());
+            let looks = collecting.into();
+            let asked_before = 0.into();
+            let is_collecting = false.into();
             let nix = CollectingStore { polls_left: looks, calls: asked_before, is_collecting, is_lost };
             let runners = Runners { retry_interval: Duration::ZERO, ..Runners::new(nix) };
             assert_eq!(runners.confirm_kept(&vm).await.is_err(), is_lost);

@@ -29,7 +29,8 @@ impl<N> Systemd<N> {
     /// Gets an instance's volumes ready for its start: completes a restore, checks them, and takes a snapshot.
     pub(super) async fn prepare_volumes(&self, vm: &VmUnit, volumes: Option<Volumes>) -> Result<(), UnitsError> {
         let Some(volumes) = volumes else { return self.create_volume_root().await };
-        let (unit, marker) = (vm.clone(), self.run_dir.volume_replacement(&vm.instance));
+        let unit = vm.clone();
+        let marker = self.run_dir.volume_replacement(&vm.instance);
         self.with_volumes(move |directory| {
             // A restore of a running instance waits for this moment. One that undoes an update also waits for its runner.
             let awaited = run_dir::read::<Option<StorePath>>(&marker).ok().flatten();
@@ -76,7 +77,8 @@ impl<N> Systemd<N> {
     }
 
     async fn record_runner(&self, vm: &VmUnit) {
-        let (name, runner) = (vm.instance.to_string(), Some(vm.runner.clone()));
+        let name = vm.instance.to_string();
+        let runner = Some(vm.runner.clone());
         let recorded = self.with_volumes(move |directory| directory.update_note(&name, |note| note.runner = runner));
         // A full disk must not prevent a start or stop.
         if let Err(error) = recorded.await {

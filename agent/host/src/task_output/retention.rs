@@ -66,11 +66,14 @@ fn prune_to(
     };
     let mut recordings: Vec<_> = fs::read_dir(dir)?.flatten().filter_map(finished).collect();
     recordings.sort_unstable();
-    let (mut bytes, mut count, mut in_use) = (0, 0, 0);
+    let mut bytes = 0;
+    let mut count = 0;
+    let mut in_use = 0;
     for (_, task, length, is_in_use) in recordings.into_iter().rev() {
         // The newest recording always stays.
         if count == 0 || (bytes + length <= max_bytes && count < max_count) {
-            (bytes, count) = (bytes + length, count + 1);
+            bytes += length;
+            count += 1;
         } else if is_in_use {
             in_use += 1;
         } else {
@@ -87,7 +90,8 @@ mod tests {
 
     /// Creates recordings of 100 bytes for tasks 1 to 5, last used an hour ago.
     fn recordings() -> tempfile::TempDir {
-        let (dir, time) = (tempfile::tempdir().unwrap(), SystemTime::now() - Duration::from_secs(3600));
+        let dir = tempfile::tempdir().unwrap();
+        let time = SystemTime::now() - Duration::from_secs(3600);
         for task in 1..=5 {
             let file = fs::File::create(path(dir.path(), TaskId(task))).unwrap();
             file.set_len(100).unwrap();

@@ -22,9 +22,11 @@ pub struct Recording(Option<UnixStream>);
 impl Recording {
     /// Creates the file `path`, and passes it to the service at `socket`.
     pub fn start(socket: &Path, path: &Path) -> io::Result<Self> {
-        let (service, file) = (UnixStream::connect(socket)?, create_file(path)?);
+        let service = UnixStream::connect(socket)?;
+        let file = create_file(path)?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let (mut attached, files) = (SendAncillaryBuffer::new(&mut space), [file.as_fd()]);
+        let mut attached = SendAncillaryBuffer::new(&mut space);
+        let files = [file.as_fd()];
         attached.push(SendAncillaryMessage::ScmRights(&files));
         sendmsg(&service, &[IoSlice::new(&[0])], &mut attached, SendFlags::NOSIGNAL)?;
         Ok(Self(Some(service)))

@@ -241,7 +241,8 @@ mod tests {
 
     #[test]
     fn each_configured_target_needs_its_own_backups() {
-        let (mut note, both) = (Note::default(), schedule(&TargetKind::ALL));
+        let mut note = Note::default();
+        let both = schedule(&TargetKind::ALL);
         assert_eq!(due(&mut note, &schedule(&[]), 9), Timestamp(0));
         assert_eq!([10, 20].map(|today| due(&mut note, &both, today)), [day(12); 2], "no backup ever started");
         note.record_backup(None, day(20));
@@ -265,7 +266,8 @@ mod tests {
 
     #[test]
     fn a_requested_interval_applies_until_it_is_set_to_zero() {
-        let (mut note, unconfigured) = (Note::default(), schedule(&[]));
+        let mut note = Note::default();
+        let unconfigured = schedule(&[]);
         for today in [10, 11] {
             note.request_backups(DAY, day(today));
         }

@@ -112,7 +112,8 @@ impl<'a> Capture<'a> {
 
     /// Copies the files next to the volumes and resumes the guest. Without room for that, the guest stays paused.
     fn switch_to_local_copies(&mut self, directory: &Path, progress: &Progress) -> Result<(), OperationError> {
-        let (mut copies, mut left) = (BTreeMap::new(), Vec::new());
+        let mut copies = BTreeMap::new();
+        let mut left = Vec::new();
         for (image, file) in &self.files {
             let Ok(copy) = anonymous_file(directory) else { return Ok(()) };
             if !reflink(file, &copy) {

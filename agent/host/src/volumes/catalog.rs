@@ -273,8 +273,10 @@ impl Catalog {
         damaged: &BTreeSet<String>,
         mut is_intact: impl FnMut(Backup<'_>, &str) -> bool,
     ) -> Vec<String> {
-        let (mut safe, current) = (made.metadata.volume_ids(), made.metadata.volume_ids());
-        let (mut good, mut surplus) = (vec![made], Vec::new());
+        let mut safe = made.metadata.volume_ids();
+        let current = made.metadata.volume_ids();
+        let mut good = vec![made];
+        let mut surplus = Vec::new();
         let is_related =
             |backup: &Backup<'_>| backup.name != made.name && !backup.metadata.volume_ids().is_disjoint(&current);
         for backup in self.backups().rev().filter(is_related) {
@@ -301,7 +303,8 @@ impl Catalog {
 fn name_of(at: Timestamp) -> String {
     let seconds = i64::try_from(at.0 / 1000).unwrap_or_default();
     let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return name_of(Timestamp(at.0 % (1 << 40))) };
-    let (date, month) = (at.date(), u8::from(at.month()));
+    let date = at.date();
+    let month = u8::from(at.month());
     format!("{:04}-{month:02}-{:02}T{:02}-{:02}-{:02}Z", date.year(), date.day(), at.hour(), at.minute(), at.second())
 }
 

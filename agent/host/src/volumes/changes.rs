@@ -19,13 +19,17 @@ pub fn describe((current, current_mib): Declaration<'_>, (next, next_mib): Decla
         };
         return vec![format!("{effect}: copy {} to this host for details", missing.display())];
     }
-    let (listed, next_listed) = (declared::read(current), declared::read(next));
-    let (was_listed, is_listed) = (listed.is_some(), next_listed.is_some());
-    let (script, next_script) = (RunnerScript::read(current), RunnerScript::read(next));
+    let listed = declared::read(current);
+    let next_listed = declared::read(next);
+    let was_listed = listed.is_some();
+    let is_listed = next_listed.is_some();
+    let script = RunnerScript::read(current);
+    let next_script = RunnerScript::read(next);
     let mut before = listed.unwrap_or_else(|| script.created());
     let mut after = next_listed.unwrap_or_else(|| next_script.created());
     // A script shows only the images that it creates. Others that it mentions are neither added nor removed.
-    let (all_before, all_after) = (before.clone(), after.clone());
+    let all_before = before.clone();
+    let all_after = after.clone();
     before.retain(|old| is_listed || find(&all_after, &old.image).is_some() || !next_script.mentions(&old.image));
     after.retain(|new| was_listed || find(&all_before, &new.image).is_some() || !script.mentions(&new.image));
     let mut changes = compare(&before, &after, is_listed);
@@ -38,7 +42,8 @@ pub fn describe((current, current_mib): Declaration<'_>, (next, next_mib): Decla
 fn compare(before: &[DeclaredVolume], after: &[DeclaredVolume], is_listed: bool) -> Vec<String> {
     let mut removed: Vec<_> = before.iter().filter(|old| find(after, &old.image).is_none()).collect();
     let added = after.iter().filter(|new| find(before, &new.image).is_none()).count();
-    let (is_one_for_one, has_removed) = (removed.len() == 1 && added == 1, !removed.is_empty());
+    let is_one_for_one = removed.len() == 1 && added == 1;
+    let has_removed = !removed.is_empty();
     let mut changes = Vec::new();
     for new in after {
         let name = word(&new.image);
@@ -72,7 +77,9 @@ fn compare(before: &[DeclaredVolume], after: &[DeclaredVolume], is_listed: bool)
 }
 
 fn resized(old: &DeclaredVolume, new: &DeclaredVolume, is_listed: bool) -> Option<String> {
-    let (name, from, to) = (word(&new.image), old.size_mib?, new.size_mib?);
+    let name = word(&new.image);
+    let from = old.size_mib?;
+    let to = new.size_mib?;
     let unchanged = |why| format!("volume {name} is declared with {to} instead of {from} MiB, but {why}");
     Some(match to.cmp(&from) {
         Ordering::Equal => return None,
@@ -97,7 +104,8 @@ mod tests {
 
     #[test]
     fn each_change_of_a_list_is_named() {
-        let (data, logs) = (volume("data.img", 8, "/var"), volume("logs.img", 8, "/log"));
+        let data = volume("data.img", 8, "/var");
+        let logs = volume("logs.img", 8, "/log");
         let before = listing(&[data.clone(), logs.clone()]);
         for (after, expected) in [
             (vec![logs.clone(), data.clone()], ""),

@@ -31,7 +31,8 @@ impl VolumeDir {
     pub(super) fn small_disks(&self, instance: &InstanceId) -> Vec<String> {
         let entries = fs::read_dir(self.path(&instance.to_string())).into_iter().flatten().flatten();
         let disk = |entry: fs::DirEntry| {
-            let (name, file) = (entry.file_name().into_string().ok()?, entry.metadata().ok()?);
+            let name = entry.file_name().into_string().ok()?;
+            let file = entry.metadata().ok()?;
             let is_disk = file.is_file() && file.blocks() > 0 && could_be_disk(&name, file.len());
             (is_disk && !name.starts_with('.') && !Self::is_runtime_disk(&name)).then_some(name)
         };
@@ -96,7 +97,8 @@ impl VolumeDir {
         let mut found = Vec::new();
         for entry in fs::read_dir(self.path(name))? {
             let entry = entry?;
-            let (file_name, file) = (entry.file_name(), entry.metadata()?);
+            let file_name = entry.file_name();
+            let file = entry.metadata()?;
             let file_name = file_name.to_string_lossy();
             let is_kept = if file.is_file() {
                 noted.contains(&*file_name) || file.uid() == 0 || could_be_disk(&file_name, file.len())
@@ -111,7 +113,8 @@ impl VolumeDir {
     }
 
     fn directories_of(&self, instance: &InstanceId) -> BTreeSet<String> {
-        let (own, mut names) = (instance.to_string(), self.names());
+        let own = instance.to_string();
+        let mut names = self.names();
         names.retain(|name| name.split(GIVEN_UP).next() == Some(&own) && self.path(name).is_dir());
         names
     }
@@ -150,7 +153,8 @@ mod tests {
     #[test]
     fn purge_keeps_everything_that_could_be_a_volume() {
         let dir = tempfile::tempdir().unwrap();
-        let (volumes, db) = (VolumeDir::new(dir.path()), "db-0".parse().unwrap());
+        let volumes = VolumeDir::new(dir.path());
+        let db = "db-0".parse().unwrap();
         let kept = [("data.img", 9), ("new.img", 0), ("seed", 2048), ("root", (1 << 20) + 1), ("share/notes", 3)];
         let deleted = [(".saved-files", 32768), (".saved-files.generation", 1), ("login.pub", 4096), ("vm.log", 512)];
         for name in ["db-0", "db-0.given-up-1", "db-01", "db-1"] {
@@ -175,7 +179,8 @@ mod tests {
     #[test]
     fn purge_does_not_follow_symlinks_and_removes_the_empty_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let (volumes, web) = (VolumeDir::new(dir.path()), "web-0".parse().unwrap());
+        let volumes = VolumeDir::new(dir.path());
+        let web = "web-0".parse().unwrap();
         write(&volumes.path("db-0").join("data.img"), 9);
         write(&volumes.path("web-0").join("web.pid"), 3);
         symlink("../db-0", volumes.path("web-0").join(SCRATCH)).unwrap();

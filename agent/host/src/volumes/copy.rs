@@ -107,7 +107,9 @@ pub fn copy_stream(
     target: Option<&File>,
     progress: &Progress,
 ) -> Result<(Checksum, u64), CopyError> {
-    let (mut chunk, mut hasher, mut at) = (Vec::with_capacity(CHUNK_BYTES), ImageHasher::default(), 0);
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    let mut hasher = ImageHasher::default();
+    let mut at = 0;
     loop {
         chunk.clear();
         let length = stream.take(CHUNK_BYTES as u64).read_to_end(&mut chunk).map_err(CopyError::Read)? as u64;
@@ -173,7 +175,8 @@ pub fn reflink(source: &File, target: &File) -> bool {
 
 /// Returns whether files in the directory `from` can be cloned into the directory `to`.
 pub fn supports_reflinks(from: &Path, to: &Path) -> bool {
-    let (Ok(source), Ok(target)) = (anonymous_file(from), anonymous_file(to)) else { return false };
+    let Ok(source) = anonymous_file(from) else { return false };
+    let Ok(target) = anonymous_file(to) else { return false };
     source.write_all_at(&[1; PAGE_BYTES], 0).is_ok() && reflink(&source, &target)
 }
 
@@ -188,7 +191,10 @@ fn for_each_chunk(
     progress: &Progress,
     mut each: impl FnMut(u64, &[u8]) -> Result<(), CopyError>,
 ) -> Result<Checksum, CopyError> {
-    let (bytes, mut buffer, mut hasher, mut at) = (disk.bytes(), vec![0; CHUNK_BYTES], ImageHasher::default(), 0);
+    let bytes = disk.bytes();
+    let mut buffer = vec![0; CHUNK_BYTES];
+    let mut hasher = ImageHasher::default();
+    let mut at = 0;
     while at < bytes {
         let data = disk.next_data(at);
         let start = if data >= bytes { bytes } else { at.max(data - data % CHUNK_BYTES as u64) };
@@ -242,7 +248,9 @@ mod tests {
 
     #[test]
     fn a_range_is_copied_with_its_holes_and_a_changed_copy_is_detected() {
-        let (from, bytes, progress) = (4096, 5 * MIB + 7, Progress::default());
+        let from = 4096;
+        let bytes = 5 * MIB + 7;
+        let progress = Progress::default();
         let file = file_with(from + bytes + 100, &[(from, b"begins"), (from + bytes - 4, b"ends")]);
         let image = tempfile::tempfile().unwrap();
         let checksum = copy(&mut FileDisk { file: &file, from, bytes }, &image, &progress).unwrap();
@@ -275,7 +283,8 @@ mod tests {
 
     #[test]
     fn a_terabyte_of_holes_is_skipped() {
-        let (file, image) = (file_with(1 << 40, &[(1 << 39, b"data")]), tempfile::tempfile().unwrap());
+        let file = file_with(1 << 40, &[(1 << 39, b"data")]);
+        let image = tempfile::tempfile().unwrap();
         let mut chunks = 0;
         let each = |at, chunk: &[u8]| {
             chunks += usize::from(!chunk.is_empty());
@@ -287,15 +296,16 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(16))]
-        #[test]
-        fn a_stream_and_a_sparse_file_give_the_same_copy(bytes in 0..4 * MIB, offsets in prop::collection::vec(0..4 * MIB, 0..4)) {
-            let writes: Vec<_> = offsets.iter().map(|at| (*at, &b"some data"[..])).collect();
-            let (file, progress) = (file_with(bytes, &writes), Progress::default());
-            let [first, second] = [(); 2].map(|()| tempfile::tempfile().unwrap());
-            let checksum = copy(&mut FileDisk::whole(&file).unwrap(), &first, &progress).unwrap();
-            prop_assert_eq!(copy_stream(&mut &contents(&file)[..], Some(&second), &progress).unwrap(), (checksum, bytes));
-            prop_assert!(contents(&first) == contents(&file) && contents(&second) == contents(&file));
+            #![proptest_config(ProptestConfig::with_cases(16))]
+            #[test]
+            fn a_stream_and_a_sparse_file_give_the_same_copy(bytes in 0..4 * MIB, offsets in prop::collection::vec(0..4 * MIB, 0..4)) {
+                let writes: Vec<_> = offsets.iter().map(|at| (*at, &b"some data"[..])).collect();
+                let file = file_with(bytes, &writes);
+    let progress = Progress::default();
+                let [first, second] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+                let checksum = copy(&mut FileDisk::whole(&file).unwrap(), &first, &progress).unwrap();
+                prop_assert_eq!(copy_stream(&mut &contents(&file)[..], Some(&second), &progress).unwrap(), (checksum, bytes));
+                prop_assert!(contents(&first) == contents(&file) && contents(&second) == contents(&file));
+            }
         }
-    }
 }

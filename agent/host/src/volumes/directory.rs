@@ -140,7 +140,8 @@ impl Directory {
         capture: &mut Capture<'_>,
         progress: &Progress,
     ) -> Result<BackupMetadata, OperationError> {
-        let (path, mut copies) = (self.path(UNFINISHED), Vec::new());
+        let path = self.path(UNFINISHED);
+        let mut copies = Vec::new();
         let written = OperationError::writing(&path);
         let create =
             |name: &str| OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path.join(name));
@@ -315,7 +316,8 @@ impl Store for Directory {
             _ => damaged(format!("cannot be read: {error}")),
         };
         let source = File::open(&path).map_err(unreadable)?;
-        let (mut disk, noted) = (FileDisk::whole(&source).map_err(unreadable)?, backup.metadata.images[image]);
+        let mut disk = FileDisk::whole(&source).map_err(unreadable)?;
+        let noted = backup.metadata.images[image];
         if disk.bytes != noted {
             return Err(damaged(format!("has {} bytes, expected {noted}", disk.bytes)));
         }
@@ -373,7 +375,8 @@ fn sync(directory: &Path) -> io::Result<()> {
 
 /// Returns the bytes of a file outside its holes. Unlike its allocated size, this is not reduced by compression.
 fn data_bytes(file: &File) -> u64 {
-    let (mut total, mut at) = (0, 0);
+    let mut total = 0;
+    let mut at = 0;
     while let Ok(start) = seek(file, SeekFrom::Data(at)) {
         at = seek(file, SeekFrom::Hole(start)).unwrap_or(u64::MAX).max(start + 1);
         total += at - start;

@@ -46,7 +46,9 @@ pub fn warnings(directory: &Path, note: &Note, images: &BTreeSet<String>) -> Vec
 
 /// Returns the relative paths of the files below `directory` that look like images.
 fn nested_images(directory: &Path) -> Vec<String> {
-    let (mut found, mut pending, mut budget) = (Vec::new(), vec![(String::new(), MAX_DEPTH)], MAX_ENTRIES);
+    let mut found = Vec::new();
+    let mut pending = vec![(String::new(), MAX_DEPTH)];
+    let mut budget = MAX_ENTRIES;
     while let Some((prefix, depth)) = pending.pop() {
         for entry in fs::read_dir(directory.join(&prefix)).into_iter().flatten().flatten().take(budget) {
             budget -= 1;

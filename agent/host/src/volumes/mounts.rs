@@ -62,7 +62,9 @@ impl VolumeDir {
     /// # Errors
     /// `Note`.
     pub fn remember_mount(&self, target: &Path) -> Result<(), VolumesError> {
-        let (notes, before, target) = (self.lock_notes()?, self.remembered_mounts(), resolve(target));
+        let notes = self.lock_notes()?;
+        let before = self.remembered_mounts();
+        let target = resolve(target);
         let mut points: BTreeSet<_> = before.iter().filter(|point| !target.starts_with(point)).cloned().collect();
         // JSON cannot hold a path that is not UTF-8.
         let own = target.ancestors().find(|path| is_mount_point(path)).filter(|path| path.parent().is_some());
@@ -175,8 +177,10 @@ mod tests {
     #[test]
     fn a_bare_mount_point_is_refused_until_the_operator_accepts_it() {
         let dir = tempfile::tempdir().unwrap();
-        let (volumes, point) = (VolumeDir::new(dir.path()), dir.path().canonicalize().unwrap().join("usb"));
-        let (target, link) = (point.join("backups"), dir.path().join("link"));
+        let volumes = VolumeDir::new(dir.path());
+        let point = dir.path().canonicalize().unwrap().join("usb");
+        let target = point.join("backups");
+        let link = dir.path().join("link");
         fs::create_dir(&point).unwrap();
         std::os::unix::fs::symlink(&point, &link).unwrap();
         volumes.check_mounts(&target, None, false).unwrap();

@@ -84,7 +84,8 @@ impl Operation<'_> {
         purpose: Purpose,
         describe: impl FnOnce(&mut BackupMetadata),
     ) -> Result<Made, OperationError> {
-        let (note, own) = (self.update_note(|_| {})?, self.instance.to_string());
+        let note = self.update_note(|_| {})?;
+        let own = self.instance.to_string();
         let directory = self.volumes.path(&own);
         let denied =
             || OperationError::Read { path: directory.clone(), source: std::io::ErrorKind::PermissionDenied.into() };

@@ -87,7 +87,8 @@ mod tests {
             volume("/dev/null", 4, "/g"),
             volume("absent", 4, "/h"),
         ];
-        let (names, data) = (["grown", "shrunk", "own", "seed", "qcow2", "target"], vec![7; 2 << 20]);
+        let names = ["grown", "shrunk", "own", "seed", "qcow2", "target"];
+        let data = vec![7; 2 << 20];
         for name in names {
             fs::write(dir.path().join(name), &data).unwrap();
         }

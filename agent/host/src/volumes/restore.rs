@@ -88,7 +88,8 @@ impl Operation<'_> {
         role: Role,
         owner: &AccountIds,
     ) -> Result<StagedRestore, OperationError> {
-        let (own, metadata) = (self.instance.to_string(), backup.metadata);
+        let own = self.instance.to_string();
+        let metadata = backup.metadata;
         let staged = Staged::create(self.volumes, self.instance, owner)?;
         ensure_free(staged.path(), store.space_needed(backup, staged.path()).saturating_add(HOST_RESERVE_BYTES))?;
         let present = self.volumes.images(&own)?.unwrap_or_default();

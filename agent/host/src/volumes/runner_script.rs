@@ -25,7 +25,8 @@ impl RunnerScript {
     pub fn mentions(&self, image: &str) -> bool {
         let is_in_name = |letter: char| letter.is_alphanumeric() || "._-".contains(letter);
         self.0.match_indices(image).any(|(at, _)| {
-            let (before, after) = (&self.0[..at], &self.0[at + image.len()..]);
+            let before = &self.0[..at];
+            let after = &self.0[at + image.len()..];
             !before.ends_with(is_in_name) && !after.starts_with(is_in_name) && !after.starts_with(['/', '='])
         })
     }
@@ -70,7 +71,8 @@ impl RunnerScript {
     pub fn created(&self) -> Vec<DeclaredVolume> {
         let parse = |rest: &str| {
             let (size, rest) = rest.split_once("M '")?;
-            let (size_mib, image) = (size.parse().ok()?, rest.split_once('\'')?.0.trim_start_matches("./").to_owned());
+            let size_mib = size.parse().ok()?;
+            let image = rest.split_once('\'')?.0.trim_start_matches("./").to_owned();
             Some(DeclaredVolume { image, size_mib: Some(size_mib), auto_create: true, ..DeclaredVolume::default() })
         };
         let created = self.0.split("truncate -s ").skip(1).filter_map(parse);

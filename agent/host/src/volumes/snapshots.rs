@@ -59,7 +59,8 @@ impl Operation<'_> {
         let catalog = prune(&mut store, None)?;
         let name = catalog.free_name(self.now, BEFORE_UPDATE_PREFIX);
         let describe = |metadata: &mut BackupMetadata| {
-            (metadata.sequence, metadata.before_update) = (catalog.last_sequence() + 1, true);
+            metadata.sequence = catalog.last_sequence() + 1;
+            metadata.before_update = true;
         };
         let made = self.copy_to(&mut store, &name, Purpose::Snapshot, describe)?;
         let pruned = prune(&mut store, Some(&name));

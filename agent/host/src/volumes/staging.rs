@@ -161,7 +161,8 @@ impl VolumeDir {
     /// `Stage` or `Note`, which leave the current volumes unchanged; `Unsynced`; `Switch`.
     pub fn replace_with_staged(&self, instance: &InstanceId) -> Result<Option<Replaced>, VolumesError> {
         let notes = self.lock_notes()?;
-        let (name, staged) = (instance.to_string(), staged_name(instance));
+        let name = instance.to_string();
+        let staged = staged_name(instance);
         if !self.has_sealed(instance) {
             return Ok(None);
         }
@@ -226,7 +227,8 @@ impl VolumeDir {
     /// `Stage`, `Note`.
     pub fn discard_staged(&self, instance: &InstanceId) -> Result<(), VolumesError> {
         self.resume_switch(&instance.to_string())?;
-        let (name, path) = (staged_name(instance), self.path(&staged_name(instance)));
+        let name = staged_name(instance);
+        let path = self.path(&staged_name(instance));
         let failed = |source| VolumesError::Stage { path: path.clone(), source };
         if self.note_path(&name).exists() {
             // Without its note, the directory can no longer replace the current volumes.

@@ -113,7 +113,8 @@ impl VolumeDir {
         note: &Note,
         owner: &AccountIds,
     ) -> Result<(), VolumesError> {
-        let (notes, name) = (self.lock_notes()?, self.next_aside_name(&instance.to_string()));
+        let notes = self.lock_notes()?;
+        let name = self.next_aside_name(&instance.to_string());
         let names = file_names(images).map_err(|source| VolumesError::Stage { path: images.to_owned(), source })?;
         let own = self.note_of_copy(&name, images, note, owner)?;
         notes.write(&name, &Note { watch: Watch::of(images, &names), ..own })?;

@@ -70,7 +70,8 @@ impl VolumeDir {
     /// `Missing`, `Renamed`.
     pub fn verify(&self, instance: &InstanceId, runner: &Path) -> Result<BTreeSet<String>, VolumesError> {
         let name = instance.to_string();
-        let (note, declared) = (self.read_note(&name).unwrap_or_default(), declared::read(runner));
+        let note = self.read_note(&name).unwrap_or_default();
+        let declared = declared::read(runner);
         if let Some(images) = self.images_of(&name, Some(&note), declared.as_deref())? {
             self.check(&name, &note, &images, runner, declared.as_deref())?;
         }
@@ -122,7 +123,8 @@ impl VolumeDir {
         script: &RunnerScript,
         declared: &[DeclaredVolume],
     ) -> Result<(), VolumesError> {
-        let (directory, previous) = (self.path(name), note.declared.as_deref().unwrap_or_default());
+        let directory = self.path(name);
+        let previous = note.declared.as_deref().unwrap_or_default();
         // Any other error leaves the question open, and the launcher, which can see more, asks again.
         let is_absent = |image: &str| {
             fs::metadata(directory.join(image)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
@@ -150,7 +152,9 @@ impl VolumeDir {
     }
 
     fn renamed(&self, name: &str, old: &str, new: &str, may_start_empty: bool) -> VolumesError {
-        let (instance, old, new) = (name.to_owned(), old.to_owned(), new.to_owned());
+        let instance = name.to_owned();
+        let old = old.to_owned();
+        let new = new.to_owned();
         VolumesError::Renamed { instance, old, new, path: self.path(name), may_start_empty }
     }
 
@@ -180,7 +184,8 @@ fn is_expected(note: &Note, images: &BTreeSet<String>, declared: &[DeclaredVolum
 
 /// Returns the next step for [`VolumesError::Renamed`].
 pub(super) fn rename_hint(directory: &Path, old: &str, new: &str, may_start_empty: bool) -> String {
-    let (old, new) = (word(directory.join(old)), word(directory.join(new)));
+    let old = word(directory.join(old));
+    let new = word(directory.join(new));
     let otherwise = if may_start_empty {
         format!("for a new, empty volume, run `touch {new}`")
     } else {

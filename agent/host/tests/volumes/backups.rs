@@ -205,7 +205,8 @@ fn another_hypervisor_is_resumed_before_the_target_is_written_and_after_a_failur
 fn a_cancelled_or_concurrent_operation_changes_nothing() {
     let (_dir, host) = new_host();
     let first = host.back_up("data", 1);
-    let (mut other_host, _claim) = (host.store(), host.volumes.claim(&host.instance).unwrap());
+    let mut other_host = host.store();
+    let _claim = host.volumes.claim(&host.instance).unwrap();
     assert!(host.volumes.claim(&host.instance).unwrap_err().to_string().contains("in progress"));
     other_host.open_for_writing(&host.progress).unwrap();
     assert!(matches!(host.back_up_to(&mut host.store(), 1), Err(OperationError::TargetBusy(_))));

@@ -58,7 +58,8 @@ pub fn run_child(root: &Path, calls: &str, fault: Option<(Fault, usize)>, only: 
 
 /// Returns each call that changes a file below `root`, with its number among its thread's calls of that name.
 fn steps(trace: &str, root: &Path) -> Vec<(String, usize)> {
-    let (mut counts, root) = (BTreeMap::new(), root.display().to_string());
+    let mut counts = BTreeMap::new();
+    let root = root.display().to_string();
     let step = |line: &str| {
         let (thread, rest) = line.split_once(' ')?;
         let call = rest.trim_start().split_once('(')?.0.to_owned();

@@ -180,7 +180,8 @@ impl Host {
 
     /// Restores, and returns the warnings.
     pub fn restore_from(&self, store: &dyn Store, name: Option<&str>) -> Result<Vec<String>, OperationError> {
-        let (operation, catalog) = (self.operation(), store.catalog(&self.progress)?);
+        let operation = self.operation();
+        let catalog = store.catalog(&self.progress)?;
         let mut staged = operation.stage(store, operation.choose(&catalog, name)?, Role::Own, &Self::owner())?;
         staged.name_empty_volumes(self.volumes.read_note("db-0").as_ref(), None);
         operation.replace_stopped(&RunDir::new(self.root.join("run")))?.expect("the volumes are staged");
@@ -216,7 +217,8 @@ impl Host {
 /// Returns the text of an image, which must be complete.
 pub fn text_of(path: &Path) -> String {
     let bytes = fs::read(path).unwrap();
-    let (first, second) = (&bytes[..32], &bytes[usize::try_from(SECOND_COPY).unwrap()..][..32]);
+    let first = &bytes[..32];
+    let second = &bytes[usize::try_from(SECOND_COPY).unwrap()..][..32];
     assert_eq!(first, second, "{} is torn", path.display());
     String::from_utf8_lossy(first).trim().to_owned()
 }

@@ -122,7 +122,8 @@ fn as_root_snapshots_and_rollbacks_share_blocks_on_btrfs_and_xfs() {
     let supported = fs::read_to_string("/proc/filesystems").unwrap();
     for kind in ["btrfs", "xfs"] {
         let (dir, host) = new_host();
-        let (disk, root) = (dir.path().join("disk"), host.volumes.root());
+        let disk = dir.path().join("disk");
+        let root = host.volumes.root();
         File::create(&disk).unwrap().set_len(300 << 20).unwrap();
         run(Command::new(format!("mkfs.{kind}")).arg("-q").arg(&disk));
         fs::create_dir_all(root).unwrap();

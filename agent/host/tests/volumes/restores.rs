@@ -62,7 +62,8 @@ fn a_renamed_volume_is_restored_under_its_new_name() {
 fn a_copy_gets_new_ids_and_a_moved_volume_keeps_its_own() {
     let (dir, host) = new_host();
     host.back_up("customers", 0);
-    let (store, original) = (host.store(), host.volumes.read_note("db-0").unwrap().ids());
+    let store = host.store();
+    let original = host.volumes.read_note("db-0").unwrap().ids();
     let catalog = store.catalog(&host.progress).unwrap();
     for (role, name) in [(Role::Copy, "copy"), (Role::Moved, "moved")] {
         let other = Host::new(&dir.path().join(name));
@@ -87,7 +88,8 @@ fn an_instance_that_was_started_during_the_copy_keeps_its_volumes() {
 #[test]
 fn a_rollback_to_an_older_snapshot_keeps_the_newer_ones_whatever_the_guest_was_doing() {
     let (_dir, host) = new_host();
-    let (running, snapshots) = (RunState::Running { qmp_socket: None }, host.operation().snapshots());
+    let running = RunState::Running { qmp_socket: None };
+    let snapshots = host.operation().snapshots();
     for (name, state) in [("stopped", RunState::Stopped), ("paused", RunState::Paused), ("running", running.clone())] {
         host.write("data.img", name);
         host.write(&format!("{name}.img"), "added");

@@ -26,7 +26,8 @@ pub struct Client {
 impl Client {
     /// Opens the export without a name.
     pub fn open(mut socket: UnixStream) -> Self {
-        let (mut size, mut data) = ([0; 8], vec![0; 1 << 20]);
+        let mut size = [0; 8];
+        let mut data = vec![0; 1 << 20];
         let mut negotiate = || {
             socket.read_exact(&mut [0; 18])?;
             socket.write_all(b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0")?;
@@ -49,7 +50,8 @@ impl Client {
     }
 
     fn receive(&mut self, bytes: u64) {
-        let (mut reply, data) = ([0; 16], &mut self.data[..usize::try_from(bytes).expect("requests are small")]);
+        let mut reply = [0; 16];
+        let data = &mut self.data[..usize::try_from(bytes).expect("requests are small")];
         self.socket.read_exact(&mut reply).expect("QEMU is running");
         assert_eq!(reply[4..8], [0; 4], "a request has failed");
         self.socket.read_exact(data).expect("QEMU is running");
@@ -89,7 +91,8 @@ impl Client {
     /// Returns the rate in MiB/s of sequential writes of 1 MiB, with four in progress.
     pub fn write_rate(&mut self, duration: Duration) -> f64 {
         const DEPTH: u64 = 4;
-        let (began, mut sent) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut sent = 0;
         while sent < DEPTH || began.elapsed() < duration {
             if sent >= DEPTH {
                 self.receive(0);

@@ -12,7 +12,8 @@ use crate::report::{print_ratio, print_sides};
 use crate::{MIB, Options, image, qemu, ssh};
 
 pub fn moves(options: &Options) -> bool {
-    let (server, mut rates) = (ssh::Server::start(&options.sshd), Samples::default());
+    let server = ssh::Server::start(&options.sshd);
+    let mut rates = Samples::default();
     let rate = |began: Instant| options.data_mib as f64 / began.elapsed().as_secs_f64();
     // Data and holes alternate every 16 MiB.
     let offsets = (0..options.data_mib).map(|mib| mib + mib / 16 * 16);
@@ -43,12 +44,14 @@ pub fn resync(options: &Options) -> bool {
         Pair::start(&options.disk, CopyMode::Replica, |directory| image::write(directory, size_mib, 0..size_mib));
     pair.start_guest(options);
     pair.sync();
-    let (mut percents, mut seconds) = (Vec::new(), Vec::new());
+    let mut percents = Vec::new();
+    let mut seconds = Vec::new();
     for _ in 0..options.rounds {
         // The relay sees neither these writes nor an orderly exit.
         image::write(&pair.volumes(), size_mib, fastrand::choose_multiple(0..size_mib, percent(size_mib)).into_iter());
         pair.start_guest(options);
-        let (before, began) = (pair.primary.relay.counter("io", "wchar:"), Instant::now());
+        let before = pair.primary.relay.counter("io", "wchar:");
+        let began = Instant::now();
         pair.sync();
         seconds.push(began.elapsed().as_secs_f64());
         percents.push((pair.primary.relay.counter("io", "wchar:") - before) * 100.0 / (size_mib * MIB) as f64);

@@ -62,11 +62,13 @@ impl Hypervisors for Hypervisor {
 /// Runs the relay of the host in the working directory.
 pub fn run_relay(listen: SocketAddr) {
     let directory = std::env::current_dir().expect("the directory exists");
-    let (run_dir, volumes) = (RunDir::new(&directory), VolumeDir::new(&directory));
+    let run_dir = RunDir::new(&directory);
+    let volumes = VolumeDir::new(&directory);
     let control = UnixListener::bind(run_dir.relay_socket()).expect("the directory is writable");
-    let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
-    let (owner, hypervisors) =
-        (AccountIds { uid, gid, groups: Vec::new() }, Arc::new(Hypervisor(volumes.path(INSTANCE))));
+    let uid = rustix::process::getuid().as_raw();
+    let gid = rustix::process::getgid().as_raw();
+    let owner = AccountIds { uid, gid, groups: Vec::new() };
+    let hypervisors = Arc::new(Hypervisor(volumes.path(INSTANCE)));
     let settings = Settings {
         run_dir,
         volumes,
@@ -90,8 +92,10 @@ pub struct Host {
 
 impl Host {
     fn start(parent: &Path, authority: &Authority, node: NodeId) -> Self {
-        let (directory, address) = (tempfile::tempdir_in(parent).expect("the directory is writable"), free_address());
-        let (run_dir, identity) = (RunDir::new(directory.path()), authority.identify(node).expect("a certificate"));
+        let directory = tempfile::tempdir_in(parent).expect("the directory is writable");
+        let address = free_address();
+        let run_dir = RunDir::new(directory.path());
+        let identity = authority.identify(node).expect("a certificate");
         run_dir::write(&run_dir.relay_identity(), &identity).expect("the directory is writable");
         let mut command = Command::new(std::env::current_exe().expect("this is Linux"));
         let mut relay = Process::start(command.current_dir(&directory).args(["--relay", &address.to_string()]));
@@ -154,7 +158,9 @@ impl Pair {
     }
 
     fn order(&self, copy: CopyState) {
-        let (attempt, mode, is_placed) = (self.attempt, self.mode, self.guest.is_some());
+        let attempt = self.attempt;
+        let mode = self.mode;
+        let is_placed = self.guest.is_some();
         self.standby.order(Order::Standby(StandbyOrder {
             attempt,
             copy,

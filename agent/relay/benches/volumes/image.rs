@@ -15,7 +15,8 @@ pub const IMAGE: &str = "data.img";
 /// Writes 1 MiB of random data at each of these offsets in MiB, and leaves none of the image in the page cache.
 pub fn write(directory: &Path, size_mib: u64, offsets_mib: impl Iterator<Item = u64>) {
     let file = File::options().write(true).create(true).truncate(false).open(directory.join(IMAGE));
-    let (file, mut data) = (file.expect("the directory is writable"), vec![0; 1 << 20]);
+    let file = file.expect("the directory is writable");
+    let mut data = vec![0; 1 << 20];
     file.set_len(size_mib * MIB).expect("the file system supports this size");
     for offset in offsets_mib {
         fastrand::fill(&mut data);

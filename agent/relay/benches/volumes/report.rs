@@ -14,7 +14,8 @@ pub fn print_sides(title: &str, samples: &Samples, sides: &[&str]) {
 pub fn print_ratio(samples: &Samples, sides: [&str; 2], target: Option<Target>) -> bool {
     let [one, other] = sides.map(|side| samples.of(side).expect("each side was measured"));
     let ratios: Vec<_> = one.iter().zip(other).map(|(one, other)| one / other).collect();
-    let (ratio, (low, high)) = (median(&ratios), bounds(&ratios));
+    let ratio = median(&ratios);
+    let (low, high) = bounds(&ratios);
     let (passed, verdict) = target.map_or((true, String::new()), |target| target.verdict(ratio));
     println!("    {:<18} {ratio:.2} [{low:.2} to {high:.2}]{verdict}", sides.join(" / "));
     passed

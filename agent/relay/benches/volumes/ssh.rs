@@ -18,8 +18,11 @@ pub struct Server {
 
 impl Server {
     pub fn start(sshd: &Path) -> Self {
-        let (directory, address) = (tempfile::tempdir().expect("a temporary directory"), free_address());
-        let (path, ip, port) = (directory.path().display(), address.ip(), address.port());
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let address = free_address();
+        let path = directory.path().display();
+        let ip = address.ip();
+        let port = address.port();
         for key in ["host", "user"] {
             run(Command::new("ssh-keygen")
                 .args(["-q", "-t", "ed25519", "-N", "", "-f"])

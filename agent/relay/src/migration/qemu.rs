@@ -51,7 +51,8 @@ impl Info {
     }
 
     pub fn progress(&self) -> Option<Progress> {
-        let (ram, throttle) = (&self.0["ram"], self.0["cpu-throttle-percentage"].as_u64());
+        let ram = &self.0["ram"];
+        let throttle = self.0["cpu-throttle-percentage"].as_u64();
         Some(Progress {
             remaining_bytes: ram["remaining"].as_u64()?,
             total_bytes: ram["total"].as_u64()?,
@@ -111,7 +112,8 @@ pub fn cpu_features(monitor: &mut Monitor) -> Result<CpuFeatures, MonitorError> 
         words => words?,
     };
     let word = |word: &Value| {
-        let (leaf, subleaf) = (word["cpuid-input-eax"].as_u64()?, word["cpuid-input-ecx"].as_u64().unwrap_or(0));
+        let leaf = word["cpuid-input-eax"].as_u64()?;
+        let subleaf = word["cpuid-input-ecx"].as_u64().unwrap_or(0);
         Some((format!("{leaf:#x}.{subleaf}:{}", word["cpuid-register"].as_str()?), word["features"].as_u64()?))
     };
     Ok(words.as_array().into_iter().flatten().filter_map(word).collect())

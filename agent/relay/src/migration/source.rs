@@ -132,13 +132,16 @@ impl Migrator {
         let (own, other) = socket_pair()?;
         qemu::send(&mut self.monitor(pid)?, other, policy.max_pause_ms(), bandwidth_mib.get()).map_err(failed)?;
         let mut sender = Sender::new(channel, own, self.settings().stall_timeout)?;
-        let (began, mut queried_at, mut query) = (Instant::now(), Instant::now(), None);
+        let began = Instant::now();
+        let mut queried_at = Instant::now();
+        let mut query = None;
         while !sender.step()? {
             if began.elapsed().as_secs() >= policy.timeout_seconds().into() {
                 return Err(Failure::NotConverged(policy.timeout_seconds()));
             }
             if query.is_none() && queried_at.elapsed() >= PROGRESS_INTERVAL {
-                (query, queried_at) = (Some(self.query_progress(pid)), Instant::now());
+                query = Some(self.query_progress(pid));
+                queried_at = Instant::now();
             }
             if self.mailbox.wait(sender.poll_fds(), PROGRESS_INTERVAL) {
                 if !self.has_order(order) {
@@ -155,7 +158,8 @@ impl Migrator {
 
     /// Uses another thread, because QEMU does not serve its monitor while it waits to write the end of the stream.
     fn query_progress(&self, pid: i32) -> Receiver<Option<Progress>> {
-        let (hypervisors, instance) = (Arc::clone(&self.settings().hypervisors), self.instance.clone());
+        let hypervisors = Arc::clone(&self.settings().hypervisors);
+        let instance = self.instance.clone();
         self.mailbox.spawn(move || Info::query(&mut hypervisors.monitor(&instance, pid).ok()?).ok()?.progress())
     }
 
@@ -213,7 +217,8 @@ impl Migrator {
     /// Ends QEMU's migration, and resumes the guest if that has paused it.
     fn resume_guest(&self) -> Result<(), Failure> {
         if let Some(pid) = self.qemu() {
-            let (mut monitor, began) = (self.monitor(pid)?, Instant::now());
+            let mut monitor = self.monitor(pid)?;
+            let began = Instant::now();
             while Info::query(&mut monitor).map_err(failed)?.is_in_progress() {
                 if began.elapsed() > CANCEL_TIMEOUT {
                     return Err(Failure::TimedOut);

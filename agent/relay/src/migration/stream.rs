@@ -58,7 +58,8 @@ impl<'a> Sender<'a> {
 /// Sends what is queued, and returns the target's time if its welcome has arrived.
 pub fn next_response(channel: &mut Channel) -> Result<Option<BootTime>, Failure> {
     // The reason why the target has closed the connection is more useful than the failure to send.
-    let (received, flushed) = (channel.receive(), channel.flush());
+    let received = channel.receive();
+    let flushed = channel.flush();
     match channel.next().map_err(|error| lost(&error))? {
         Some((Response::Welcome(now), _)) => Ok(Some(now)),
         Some((Response::Failed(Failure::Unsupported(why)), _)) => Err(Failure::Unsupported(sanitise(&why))),

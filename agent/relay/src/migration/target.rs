@@ -127,7 +127,8 @@ impl Migrator {
 
     /// Makes the guest complete on this host. Returns when its source has paused it, or `None` if the order has changed.
     fn load(&self, order: &Order, channel: &mut Channel, pid: i32) -> Result<Option<(BootTime, Monitor)>, Failure> {
-        let ((own, other), timeout) = (socket_pair()?, self.settings().stall_timeout);
+        let (own, other) = socket_pair()?;
+        let timeout = self.settings().stall_timeout;
         own.set_write_timeout(Some(timeout)).map_err(failed)?;
         let mut monitor = self.monitor(pid)?;
         qemu::receive(&mut monitor, other).map_err(failed)?;

@@ -145,7 +145,8 @@ impl Primary<'_> {
 
     /// Returns an image that has changed although it is not a disk of the guest. It may be mapped as persistent memory.
     fn unmirrored_change(&self) -> Option<String> {
-        let (Mirrors { active, stamp, .. }, now) = (self.state.mirrors.as_ref()?, self.source.as_ref()?.stamp()?);
+        let Mirrors { active, stamp, .. } = self.state.mirrors.as_ref()?;
+        let now = self.source.as_ref()?.stamp()?;
         now.changed_since(stamp.as_ref()?, active.as_ref()?).map(str::to_owned)
     }
 
@@ -195,7 +196,8 @@ impl Primary<'_> {
         }
         self.invalidate();
         self.disconnect();
-        let (Some(changed), Some(source)) = (changed, &self.source) else { return self.mark_all_dirty() };
+        let Some(changed) = changed else { return self.mark_all_dirty() };
+        let Some(source) = &self.source else { return self.mark_all_dirty() };
         for replica in &mut self.replicas {
             for image in &changed {
                 replica.dirty.insert(source.chunks_of_image(image));
@@ -445,7 +447,8 @@ impl Primary<'_> {
                     }
                 }
                 if let Some(mirrors) = &mut self.state.mirrors {
-                    (mirrors.active, mirrors.stamp) = (Some(active), self.source.as_ref().and_then(Source::stamp));
+                    mirrors.active = Some(active);
+                    mirrors.stamp = self.source.as_ref().and_then(Source::stamp);
                 }
                 self.guest.error = None;
             }
@@ -465,7 +468,8 @@ impl Primary<'_> {
                 self.guest.next_request = None;
             }
             Outcome::Detached(Ok(())) => {
-                (self.state.mirrors, self.guest.server) = (None, None);
+                self.state.mirrors = None;
+                self.guest.server = None;
                 _ = std::fs::remove_file(self.directory().join(crate::qemu::NBD_SOCKET));
             }
             Outcome::Resumed(Ok(())) => self.end_hold(),

@@ -140,7 +140,8 @@ impl Backoff {
     }
 
     pub fn record_sync(&mut self) {
-        (self.synced_at, self.has_failed) = (Some(Instant::now()), false);
+        self.synced_at = Some(Instant::now());
+        self.has_failed = false;
     }
 
     /// Returns whether the standby or the network keeps the copy out of sync.

@@ -183,7 +183,8 @@ impl Server {
         for _ in 0..MAX_OPTIONS {
             let mut header = [0; 16];
             socket.read_exact(&mut header)?;
-            let (option, bytes) = (u32::from_be_bytes(field(&header, 8)), u32::from_be_bytes(field(&header, 12)));
+            let option = u32::from_be_bytes(field(&header, 8));
+            let bytes = u32::from_be_bytes(field(&header, 12));
             let mut data = vec![0; if bytes <= MAX_OPTION_BYTES { bytes as usize } else { return Err(invalid()) }];
             socket.read_exact(&mut data)?;
             let reply = |kind: u32, parts: &[&[u8]]| {
@@ -261,10 +262,11 @@ impl Client {
             Err(rustix::io::Errno::AGAIN) => return Ok(true),
             Err(error) => return Err(error.into()),
         }
-        let (mut start, mut needed) = (0, 0);
+        let mut start = 0;
+        let mut needed = 0;
         while let Some(header) = self.input[start..self.filled].first_chunk::<REQUEST_BYTES>() {
-            let (offset, bytes) =
-                (u64::from_be_bytes(field(header, 16)), u64::from(u32::from_be_bytes(field(header, 24))));
+            let offset = u64::from_be_bytes(field(header, 16));
+            let bytes = u64::from(u32::from_be_bytes(field(header, 24)));
             let kind = match (u32::from_be_bytes(field(header, 0)), u16::from_be_bytes(field(header, 6))) {
                 (REQUEST, 1) if bytes <= MAX_PAYLOAD_BYTES.into() => Kind::Data,
                 (REQUEST, 2) => return Ok(false),
@@ -303,7 +305,8 @@ mod tests {
     #[test]
     fn only_a_socket_without_other_names_is_handed_over() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, own) = (|name| directory.path().join(name), directory.path().metadata().unwrap());
+        let path = |name| directory.path().join(name);
+        let own = directory.path().metadata().unwrap();
         let owner = AccountIds { uid: own.uid(), gid: own.gid(), groups: Vec::new() };
         let _listeners = ["new", "other"].map(|name| UnixListener::bind(path(name)).unwrap());
         fs::write(path("file"), "data").unwrap();

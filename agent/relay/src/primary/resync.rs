@@ -63,7 +63,8 @@ enum Turn {
 impl Resync {
     /// A resync that `may_wait` takes turns with the others of this host.
     pub fn new(is_blank: bool, bandwidth_mib: Option<NonZeroU32>, may_wait: bool) -> Self {
-        let (differing, not_before) = (Chunks::default(), Instant::now());
+        let differing = Chunks::default();
+        let not_before = Instant::now();
         Self {
             differing,
             is_blank,
@@ -135,7 +136,8 @@ impl Primary<'_> {
             self.replicas[index].disconnect();
         }
         let Replica { connection, dirty, unsynced, sent_bytes, .. } = &mut self.replicas[index];
-        let (Some(link), Some(source)) = (connection.link_mut(), &mut self.source) else { return Ok(()) };
+        let Some(link) = connection.link_mut() else { return Ok(()) };
+        let Some(source) = &mut self.source else { return Ok(()) };
         let is_due =
             |resync: &mut Resync| resync.next_step(dirty, link.tracking).is_some_and(|at| at <= Instant::now());
         let Some(mut resync) = link.resync.take_if(is_due) else { return Ok(()) };
@@ -207,7 +209,8 @@ mod tests {
 
     #[test]
     fn two_large_resyncs_run_at_a_time() {
-        let (turns, dirty) = (Arc::new(()), Chunks::from(0..1));
+        let turns = Arc::new(());
+        let dirty = Chunks::from(0..1);
         let running = |resyncs: &mut Vec<Resync>| {
             for resync in &mut *resyncs {
                 resync.take_turn(&turns);

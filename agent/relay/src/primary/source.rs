@@ -116,7 +116,8 @@ impl Source {
     pub fn open(directory: &Path, note: &Note) -> Result<Self, SourceError> {
         let failed = |path: PathBuf| move |source| SourceError::Read { path, source };
         for entry in fs::read_dir(directory).map_err(failed(directory.to_owned()))?.flatten() {
-            let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = entry.path();
             let has_files = || {
                 name != SCRATCH
                     && !is_reserved(&name)
@@ -178,7 +179,8 @@ impl Source {
     }
 
     pub fn chunks_of(&self, extent: Extent) -> Range<u64> {
-        let (chunks, first) = (covering(extent.offset, extent.bytes), self.images[extent.image].first_chunk);
+        let chunks = covering(extent.offset, extent.bytes);
+        let first = self.images[extent.image].first_chunk;
         first + chunks.start..first + chunks.end
     }
 
@@ -215,7 +217,8 @@ impl Source {
 
     /// Returns whether an extent reads as zeros. Holes do not tell: a file system frees only its whole blocks.
     pub fn is_discarded(&mut self, Extent { image, mut offset, bytes }: Extent) -> bool {
-        let (file, end) = (&self.images[image].file, offset + bytes);
+        let file = &self.images[image].file;
+        let end = offset + bytes;
         loop {
             offset = next_data(file, offset);
             if offset >= end {

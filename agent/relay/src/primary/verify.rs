@@ -121,7 +121,8 @@ impl Primary<'_> {
             None => self.follow_schedule(),
         }
         let verification = first_link(&mut self.replicas).and_then(|link| link.verification.as_mut());
-        let (Some(verification), Some(source)) = (verification, &self.source) else { return };
+        let Some(verification) = verification else { return };
+        let Some(source) = &self.source else { return };
         let now = Instant::now();
         if now - verification.reported_at >= PROGRESS_INTERVAL {
             let remaining_bytes = (verification.remaining.count() * CHUNK_BYTES).min(source.bytes());
@@ -138,9 +139,10 @@ impl Primary<'_> {
                 return;
             }
             if verification.round < ROUNDS {
-                (verification.remaining, verification.written) =
-                    (std::mem::take(&mut verification.differing), Chunks::default());
-                (verification.round, verification.pause_until) = (verification.round + 1, None);
+                verification.remaining = std::mem::take(&mut verification.differing);
+                verification.written = Chunks::default();
+                verification.round += 1;
+                verification.pause_until = None;
                 return;
             }
         }
@@ -227,7 +229,8 @@ impl Primary<'_> {
         }
         let busy = verification.differing.count_shared(&verification.written);
         let differing = verification.differing.count() - busy;
-        let (mut images, mut chunks) = (BTreeSet::new(), verification.differing.clone());
+        let mut images = BTreeSet::new();
+        let mut chunks = verification.differing.clone();
         while let Some(Range { start, .. }) = chunks.first() {
             if Chunks::from(start..start + 1).count_shared(&verification.written) == 0 {
                 images.insert(source.name_of(start).to_owned());
@@ -251,7 +254,8 @@ impl Primary<'_> {
 
     pub(super) fn step_verification(&mut self) {
         let is_due = |verification: &&mut Verification| verification.next_step().is_some_and(|at| at <= Instant::now());
-        let (Some(link), Some(source)) = (first_link(&mut self.replicas), &mut self.source) else { return };
+        let Some(link) = first_link(&mut self.replicas) else { return };
+        let Some(source) = &mut self.source else { return };
         let Some(verification) = link.verification.as_mut().filter(is_due) else { return };
         let piece = source.piece(&verification.remaining.first().expect("a step is due"));
         let digest = match source.read(&piece) {

@@ -385,7 +385,8 @@ impl Copy {
     /// Turns this host's superseded volumes into the copy, so that a resync sends only differences. Returns false
     /// while a hypervisor still has them.
     pub fn take_base(&mut self, worker: &Worker, order: &StandbyOrder) -> Result<bool, CopyError> {
-        let (volumes, instance) = (&worker.settings().volumes, &worker.instance);
+        let volumes = &worker.settings().volumes;
+        let instance = &worker.instance;
         let Some(note) = order.base.and_then(|since| volumes.copied_files(instance, since)) else { return Ok(true) };
         if worker.activity() != Activity::Idle {
             return Ok(false);
@@ -412,7 +413,8 @@ impl Copy {
         self.sync()?;
         // After an interruption, some images have been moved before, and it is unknown which.
         let Some(images) = images.filter(|images| !images.is_empty()) else { return Ok(true) };
-        let (written_at, is_temporary) = (self.modified_at(), order.mode == CopyMode::Move);
+        let written_at = self.modified_at();
+        let is_temporary = order.mode == CopyMode::Move;
         let files = identities(&self.images(), &images);
         let handoff = worker.replace_handoff(None).filter(|handoff| handoff.describes(&self.images, &note.images));
         self.update(|stored| {
@@ -423,14 +425,17 @@ impl Copy {
             stored.record.complete(None, written_at);
             stored.has_remains = false;
             stored.files = files;
-            (stored.images, stored.note, stored.is_temporary) = (images, note, is_temporary);
+            stored.images = images;
+            stored.note = note;
+            stored.is_temporary = is_temporary;
         })?;
         Ok(true)
     }
 
     /// Turns the sealed copy of `attempt` into the instance's volumes of generation `since`, unless it already is.
     pub fn install(worker: &Worker, attempt: Attempt, since: Generation) -> Result<(), CopyError> {
-        let (settings, instance) = (worker.settings(), &worker.instance);
+        let settings = worker.settings();
+        let instance = &worker.instance;
         let copy = Self::load(worker)?;
         if copy.record().is_sealed(attempt) {
             let mut note = Note { since, ..copy.stored.note.clone() };

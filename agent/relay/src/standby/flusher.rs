@@ -27,8 +27,9 @@ struct Position {
 impl Flusher {
     /// Starts syncing `files`. The kernel reports an error once to each open file, so they must be opened separately.
     pub fn start(files: Vec<File>) -> io::Result<Self> {
-        let ((written, writes), (failed, errors), (running, stopped)) =
-            (mpsc::sync_channel(1), mpsc::sync_channel(1), mpsc::sync_channel(0));
+        let (written, writes) = mpsc::sync_channel(1);
+        let (failed, errors) = mpsc::sync_channel(1);
+        let (running, stopped) = mpsc::sync_channel(0);
         let position = Arc::new(Position::default());
         let shared = Arc::clone(&position);
         thread::Builder::new().name("flusher".to_owned()).spawn(move || {

@@ -180,7 +180,8 @@ impl Target {
         if !is_valid(&hello.images) || (hello.resumes && hello.images != copy.complete_images()) {
             return Err(SessionError::Invalid);
         }
-        let (syncs_writes, failed) = (mode == CopyMode::SyncedReplica, copy.error());
+        let syncs_writes = mode == CopyMode::SyncedReplica;
+        let failed = copy.error();
         if !hello.resumes {
             copy.choose_base(worker, &note, mode)?;
             Self::prepare_resync(copy, hello)?;
@@ -214,7 +215,9 @@ impl Target {
         };
         let files = hello.images.iter().map(|spec| open_file(&copy.images().join(&spec.name), OFlags::RDONLY));
         let flusher = files.collect::<io::Result<_>>().and_then(Flusher::start).map_err(failed)?;
-        let (unsynced, unverified, buffer) = (BTreeSet::new(), VecDeque::new(), ChunkBuffer::new());
+        let unsynced = BTreeSet::new();
+        let unverified = VecDeque::new();
+        let buffer = ChunkBuffer::new();
         Ok((
             Self { images, note, syncs_writes, unsynced, unverified, buffer, flusher, requests: 0 },
             Welcome { content, has_crashed },
@@ -338,8 +341,10 @@ impl Target {
     }
 
     fn compare(&mut self, extent: Extent, expected: Option<Digest>) -> io::Result<Response> {
-        let (Image { file, direct, undo, .. }, end) = (&mut self.images[extent.image], extent.offset + extent.bytes);
-        let (mut offset, mut found) = (extent.offset, None);
+        let Image { file, direct, undo, .. } = &mut self.images[extent.image];
+        let end = extent.offset + extent.bytes;
+        let mut offset = extent.offset;
+        let mut found = None;
         while found.is_none() {
             let data = next_data(file, offset);
             if data >= end {

@@ -199,11 +199,14 @@ impl Cluster {
     fn apply(&mut self, host: usize, report: CopyReport) {
         let record = &mut self.record;
         let is_behind = matches!(record.copy, CopyState::OutOfSync | CopyState::Precopied);
-        let (is_primary, is_standby) = (host == record.primary, Some(host) == record.standby);
+        let is_primary = host == record.primary;
+        let is_standby = Some(host) == record.standby;
         match report {
             CopyReport::Installed if is_primary => record.is_installing = false,
             CopyReport::InSync if is_primary && is_behind => {
-                (record.copy, record.complete_at, record.is_faulty) = (CopyState::InSync, None, false);
+                record.copy = CopyState::InSync;
+                record.complete_at = None;
+                record.is_faulty = false;
                 record.previous = None;
             }
             CopyReport::Faulty(is_faulty) if is_primary && is_behind => record.is_faulty = is_faulty,
@@ -233,7 +236,8 @@ impl Cluster {
     pub fn invalidate(&mut self) {
         self.record.lapses += u32::from(self.record.copy.is_current());
         self.record.continues = None;
-        (self.record.attempt, self.record.copy) = (Attempt(self.record.attempt.0 + 1), CopyState::OutOfSync);
+        self.record.attempt = Attempt(self.record.attempt.0 + 1);
+        self.record.copy = CopyState::OutOfSync;
     }
 
     pub fn send_orders(&mut self) {
@@ -361,7 +365,8 @@ impl Cluster {
         assert_eq!(self.record.copy, CopyState::Sealed);
         let record = &mut self.record;
         record.superseded = Some((record.primary, record.since));
-        (record.primary, record.since) = (record.standby.take().unwrap(), Generation(record.since.0 + 1));
+        record.primary = record.standby.take().unwrap();
+        record.since = Generation(record.since.0 + 1);
         record.is_installing = true;
         self.wait_until(|cluster| !cluster.record.is_installing);
     }

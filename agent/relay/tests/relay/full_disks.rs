@@ -40,7 +40,8 @@ impl Drop for SmallDisk {
 #[test]
 fn as_root_a_move_to_a_disk_without_room_fails_before_it_sends_anything() {
     let mut cluster = Cluster::new(CopyMode::Move, 8);
-    let (_disk, network) = (SmallDisk::mount(&cluster, 4), cluster.network().clone());
+    let _disk = SmallDisk::mount(&cluster, 4);
+    let network = cluster.network().clone();
     cluster.wait_for(|cluster| cluster.record.failure.is_some());
     assert!(cluster.record.failure.as_ref().unwrap().contains("8 MiB are required"), "{:?}", cluster.record);
     assert!(network.traffic().bytes < MIB);

@@ -50,8 +50,10 @@ fn other_files(host: &Host) -> BTreeMap<PathBuf, u64> {
 
 #[test]
 fn malformed_nbd_requests_write_nothing_outside_their_image() {
-    let (mut random, mut cluster) = (seeded(), Cluster::replicated(2));
-    let (attempt, before) = (cluster.record.attempt, [other_files(cluster.primary()), other_files(cluster.standby())]);
+    let mut random = seeded();
+    let mut cluster = Cluster::replicated(2);
+    let attempt = cluster.record.attempt;
+    let before = [other_files(cluster.primary()), other_files(cluster.standby())];
     for _ in 0..300 {
         let mut input = guest::handshake(random.choice([DATA, DATA, DATA, DATA, "", "../db-1/data.img"]).unwrap());
         for _ in 0..random.u8(..4) {
@@ -101,11 +103,14 @@ fn request(random: &mut Rng) -> Vec<u8> {
 
 #[test]
 fn malformed_requests_to_a_standby_write_nothing_outside_its_copy() {
-    let (mut random, mut cluster) = (seeded(), Cluster::new(CopyMode::Replica, 2));
+    let mut random = seeded();
+    let mut cluster = Cluster::new(CopyMode::Replica, 2);
     cluster.hosts[0].stop_relay();
-    let (config, valid) = (as_member(&cluster.primary().identity), hello(&cluster));
+    let config = as_member(&cluster.primary().identity);
+    let valid = hello(&cluster);
     cluster.wait_for(|cluster| matches!(Peer::greet(cluster, config.clone(), &valid), Ok((_, Response::Welcome(_)))));
-    let (before, outside) = (other_files(cluster.standby()), cluster.standby().directory.path().join("outside"));
+    let before = other_files(cluster.standby());
+    let outside = cluster.standby().directory.path().join("outside");
 
     let spec = |name: &str, bytes| ImageSpec { name: name.to_owned(), bytes };
     let names = ["", ".", "..", "../copy.json", "../../../../outside", outside.to_str().unwrap(), "a/b", "a\0b"];

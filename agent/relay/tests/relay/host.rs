@@ -105,7 +105,8 @@ impl Host {
         static HOOK: Once = Once::new();
         HOOK.call_once(abort_on_panics);
         let directory = tempfile::tempdir().unwrap();
-        let (run_dir, volumes) = (RunDir::new(directory.path().join("run")), VolumeDir::new(directory.path()));
+        let run_dir = RunDir::new(directory.path().join("run"));
+        let volumes = VolumeDir::new(directory.path());
         run_dir::write(&run_dir.relay_identity(), &identity).unwrap();
         volumes.create().unwrap();
         Self {
@@ -127,7 +128,8 @@ impl Host {
     }
 
     pub fn start_relay(&mut self) {
-        let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
+        let uid = rustix::process::getuid().as_raw();
+        let gid = rustix::process::getgid().as_raw();
         let relay = Relay::new(Settings {
             run_dir: self.run_dir.clone(),
             volumes: self.volumes.clone(),
@@ -142,7 +144,8 @@ impl Host {
         let watcher = UnixStream::connect(self.run_dir.relay_socket()).unwrap();
         write_line(&watcher, &Request::Watch).unwrap();
         watcher.set_nonblocking(true).unwrap();
-        let (relay, control) = (relay.unwrap(), self.control.try_clone().unwrap());
+        let relay = relay.unwrap();
+        let control = self.control.try_clone().unwrap();
         self.relay = Some((relay.clone(), thread::spawn(move || relay.run(&control).unwrap())));
         self.watcher = Some(watcher);
     }

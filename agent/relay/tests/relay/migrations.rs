@@ -108,7 +108,8 @@ impl Pair {
     }
 
     fn send(&mut self) {
-        let (address, bandwidth_mib) = (self.network.address.to_string().parse().unwrap(), NonZeroU32::new(5));
+        let address = self.network.address.to_string().parse().unwrap();
+        let bandwidth_mib = NonZeroU32::new(5);
         self.source.order_step(Step::Send { to: TARGET, address, policy: self.policy, bandwidth_mib });
     }
 
@@ -224,7 +225,8 @@ fn a_guest_is_not_put_on_hold_without_a_recent_quorum() {
 fn a_guest_that_does_not_converge_within_its_limits_is_cancelled() {
     let mut pair = Pair::new();
     pair.source.guest.qemu.machine().ending = Ending::NeverConverges;
-    (pair.policy.timeout_seconds, pair.policy.max_pause_ms) = (NonZeroU16::new(1), NonZeroU16::new(30));
+    pair.policy.timeout_seconds = NonZeroU16::new(1);
+    pair.policy.max_pause_ms = NonZeroU16::new(30);
     pair.prepare_to_fail();
     pair.send();
     assert_eq!(pair.wait_for_failure(), Failure::NotConverged(1).to_string());

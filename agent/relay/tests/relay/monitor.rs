@@ -46,13 +46,15 @@ impl Qemu {
     }
 
     pub fn connect(&self) -> Monitor {
-        let ((own, other), qemu) = (UnixStream::pair().unwrap(), self.clone());
+        let (own, other) = UnixStream::pair().unwrap();
+        let qemu = self.clone();
         thread::spawn(move || qemu.serve(other));
         Monitor::handshake(own, "qmp".into()).unwrap()
     }
 
     fn serve(&self, mut client: UnixStream) {
-        let (mut response, mut line) = (json!({ "QMP": {} }), [0; 1024]);
+        let mut response = json!({ "QMP": {} });
+        let mut line = [0; 1024];
         while client.write_all(format!("{response}\n").as_bytes()).is_ok() {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
             let mut ancillary = RecvAncillaryBuffer::new(&mut space);
@@ -67,7 +69,8 @@ impl Qemu {
     }
 
     fn execute(&self, command: &str, arguments: &Value) -> Value {
-        let (mut machine, qemu) = (self.machine(), self.clone());
+        let mut machine = self.machine();
+        let qemu = self.clone();
         machine.commands.push((command.to_owned(), arguments.clone()));
         match command {
             "query-version" => return json!({ "qemu": { "major": 10 } }),
@@ -84,7 +87,8 @@ impl Qemu {
                 return json!([{ "cpuid-input-eax": 1, "cpuid-register": "ECX", "features": machine.cpu_features }]);
             }
             "migrate" | "migrate-incoming" => {
-                let (stream, is_source) = (machine.stream.take().unwrap(), command == "migrate");
+                let stream = machine.stream.take().unwrap();
+                let is_source = command == "migrate";
                 machine.migration = Some("active");
                 thread::spawn(move || if is_source { qemu.send(stream) } else { qemu.receive(stream) });
             }
@@ -112,6 +116,8 @@ impl Qemu {
         let mut memory = Vec::new();
         stream.read_to_end(&mut memory).unwrap();
         let mut machine = self.machine();
-        (machine.memory, machine.state, machine.migration) = (memory, "paused", Some("completed"));
+        machine.memory = memory;
+        machine.state = "paused";
+        machine.migration = Some("completed");
     }
 }

@@ -41,7 +41,8 @@ pub struct Network {
 impl Network {
     pub fn to(target: SocketAddr) -> Self {
         let network = Self { address: free_address(), shared: Arc::default() };
-        let (listener, own) = (TcpListener::bind(network.address).unwrap(), network.clone());
+        let listener = TcpListener::bind(network.address).unwrap();
+        let own = network.clone();
         thread::spawn(move || {
             for (number, client) in listener.incoming().flatten().enumerate() {
                 let mut traffic = own.traffic();

@@ -24,7 +24,8 @@ fn response_to(cluster: &Cluster, host: usize, hello: &Hello) -> Response {
 #[test]
 fn a_standby_serves_only_its_primary_in_the_current_attempt() {
     let mut cluster = Cluster::replicated(2);
-    let (attempt, resumed) = (cluster.record.attempt, Hello { resumes: true, ..hello(&cluster) });
+    let attempt = cluster.record.attempt;
+    let resumed = Hello { resumes: true, ..hello(&cluster) };
     for (host, hello) in [
         (2, resumed.clone()),
         (0, Hello { attempt: Attempt(attempt.0 - 1), ..resumed.clone() }),
@@ -72,7 +73,8 @@ fn a_primary_sends_no_write_on_a_connection_that_the_standby_has_not_admitted() 
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     let write = cluster.begin_write(0, Change::Data(pattern(1, 4096)));
     let silent_standby = std::thread::spawn(move || {
-        let (config, mut received) = (Arc::new(config), Vec::new());
+        let config = Arc::new(config);
+        let mut received = Vec::new();
         while received.is_empty() {
             let tls = ServerConnection::new(Arc::clone(&config)).unwrap();
             // The primary ends the connection without an alert.
@@ -102,7 +104,8 @@ fn replication_continues_through_a_renewal_and_each_step_of_a_ca_rotation() {
     let mut seed = 0;
     for step in 0..4 {
         for host in [0, 1] {
-            let (old, attempt) = (&cluster.authority, cluster.record.attempt);
+            let old = &cluster.authority;
+            let attempt = cluster.record.attempt;
             let trusted: [&[&Authority]; 4] = [&[old], &[old, &new], &[&new, old], &[&new]];
             reissue(&mut cluster.hosts[host], trusted[step]);
             seed += 1;

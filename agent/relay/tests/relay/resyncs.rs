@@ -15,14 +15,17 @@ use crate::{DATA, MIB, pattern, seeded};
 
 #[test]
 fn the_copies_are_equal_after_random_writes_during_interrupted_resyncs() {
-    let (mut random, mut cluster) = (seeded(), Cluster::new(CopyMode::Replica, 8));
+    let mut random = seeded();
+    let mut cluster = Cluster::new(CopyMode::Replica, 8);
     cluster.record.bandwidth_mib = NonZeroU32::new(40);
     edit(&cluster.primary().volume("log.img"), 0, b"a header");
     resize(&cluster.primary().volume("log.img"), 8 * MIB);
     cluster.start_guest();
     for round in 0..4 {
         let is_done = Arc::new(AtomicBool::new(false));
-        let (guest, stop, mut random) = (cluster.primary().guest.clone(), is_done.clone(), random.fork());
+        let guest = cluster.primary().guest.clone();
+        let stop = is_done.clone();
+        let mut random = random.fork();
         let writer = thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 let bytes = 512 * random.u64(1..200);
@@ -97,7 +100,8 @@ fn an_image_that_is_edited_or_replaced_while_its_guest_is_stopped_ends_the_attem
 
 #[test]
 fn a_resync_after_a_change_of_one_percent_transfers_at_most_three_percent() {
-    let (mut random, mut cluster) = (seeded(), Cluster::replicated(100));
+    let mut random = seeded();
+    let mut cluster = Cluster::replicated(100);
     edit(&cluster.primary().volume(DATA), random.u64(..99 * MIB), &pattern(1, MIB));
     cluster.primary().guest.kill();
     let before = cluster.network().traffic().bytes;

@@ -40,8 +40,11 @@ fn a_chunk_that_the_guest_keeps_writing_counts_as_busy() {
     let mut cluster = Cluster::replicated(2);
     // This makes the chunk differ in every round, as writes in progress do only by chance.
     edit(&cluster.standby().copy(DATA), MIB / 2, b"a write in progress");
-    let (attempt, is_done) = (cluster.record.attempt, Arc::new(AtomicBool::new(false)));
-    let (guest, stop, change) = (cluster.primary().guest.clone(), is_done.clone(), Change::Data(pattern(1, 512)));
+    let attempt = cluster.record.attempt;
+    let is_done = Arc::new(AtomicBool::new(false));
+    let guest = cluster.primary().guest.clone();
+    let stop = is_done.clone();
+    let change = Change::Data(pattern(1, 512));
     let writer = thread::spawn(move || while !stop.load(Ordering::Relaxed) && guest.write(DATA, 0, &change) {});
     let comparison = compare(&mut cluster).unwrap();
     is_done.store(true, Ordering::Relaxed);

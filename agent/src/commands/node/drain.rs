@@ -71,7 +71,8 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
         with_volumes: *with_volumes,
         live: live.mode(),
     };
-    let (what, operation) = (format!("drain {name}"), Operation::SetAvailability(request.clone()));
+    let what = format!("drain {name}");
+    let operation = Operation::SetAvailability(request.clone());
     let Some(plan) = confirm.confirm(&mut client, &what, operation, options.output).await? else {
         return Ok(ExitCode::SUCCESS);
     };
@@ -81,7 +82,8 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
     if *no_wait {
         return options.output.print_message(&format!("{name} is being drained"));
     }
-    let (copied, progressed_at) = (RefCell::new(BTreeMap::new()), Cell::new(Instant::now()));
+    let copied = RefCell::new(BTreeMap::new());
+    let progressed_at = Cell::new(Instant::now());
     let measure = |status: &proto::StatusReply| {
         let mut own = status.instances.iter().filter(|instance| instance.volumes_host == name.as_str());
         for instance in own.clone() {

@@ -66,7 +66,8 @@ fn request(task: &proto::Task, wait: bool) -> proto::ReadTaskOutputRequest {
 ///
 /// Calls `on_output` before each write. Resumes after a lost connection, for as long as the task has not finished.
 pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn()) -> Result<Streamed, CliError> {
-    let (mut request, mut outage) = (request(task, true), Outage::default());
+    let mut request = request(task, true);
+    let mut outage = Outage::default();
     let terminals = [std::io::stdout().is_terminal(), std::io::stderr().is_terminal()];
     let mut filters = terminals.map(|is_terminal| is_terminal.then(TerminalFilter::default));
     loop {
@@ -132,7 +133,8 @@ pub async fn print_logs(client: &mut Client, task: &proto::Task, output: OutputF
     if task.node.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    let (mut request, mut lines) = (request(task, false), Lines::default());
+    let mut request = request(task, false);
+    let mut lines = Lines::default();
     let end = loop {
         let reply = match client.read_task_output(request.clone()).await {
             Err(status) if is_outdated_agent(&status) => return print_journal(client, task, output).await,

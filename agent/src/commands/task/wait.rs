@@ -115,7 +115,8 @@ async fn follow(client: &mut Client, mut name: String, mut retries: u32, on_outp
     let task = loop {
         let task = wait_for(client, &name, retries == 0).await?;
         let Some(retry) = retry_of(&task) else { break task };
-        (name, retries) = (retry, retries.saturating_sub(1));
+        name = retry;
+        retries = retries.saturating_sub(1);
     };
     if task.node.is_empty() {
         return Ok(status_of(&task));

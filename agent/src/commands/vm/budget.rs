@@ -21,7 +21,10 @@ pub(super) async fn within_budget<T>(
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => CliError::Rpc(status),
         };
-        let (CliError::Rpc(status), Some("replica-warming-up")) = (&error, error.refusal_code()) else {
+        let CliError::Rpc(status) = &error else {
+            return Err(error);
+        };
+        let Some("replica-warming-up") = error.refusal_code() else {
             return Err(error);
         };
         let message = ErrorText::parse(status.message()).message;

@@ -59,7 +59,8 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
     let MoveArgs { instance, to, live, bandwidth_mib, abandon_volumes, force, no_wait, confirm, options, .. } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let found = only_instance(&mut client, instance).await?;
-    let (name, abandon_volumes) = (found.name.clone(), *abandon_volumes);
+    let name = found.name.clone();
+    let abandon_volumes = *abandon_volumes;
     let Some(to) = to else {
         client.cancel_move(proto::CancelMoveRequest { instance: name.clone() }).await.map_err(CliError::Rpc)?;
         return options.output.print_message(&format!("the move of {name} is cancelled"));
@@ -84,7 +85,8 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
         prefetch_runner(&mut client, &found, to.as_str()).await?;
     }
     if abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty() {
-        let (what, operation) = (format!("move {name} to {to}"), Operation::Move(request.clone()));
+        let what = format!("move {name} to {to}");
+        let operation = Operation::Move(request.clone());
         if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
             return Ok(ExitCode::SUCCESS);
         }
@@ -98,7 +100,8 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
 
 /// Moves an instance, and waits until it runs on the target.
 pub async fn move_and_wait(mut client: Client, request: proto::MoveRequest, options: &WriteOptions) -> CliResult {
-    let (name, to) = (&request.instance, &request.to);
+    let name = &request.instance;
+    let to = &request.to;
     let begun = within_budget(options.output, async || client.r#move(request.clone()).await).await?;
     if begun.with_volumes || begun.live {
         return Handover { name, to, begun }.wait(options).await;
@@ -169,7 +172,9 @@ mod tests {
     #[test]
     fn a_move_is_awaited_until_it_completes_or_fails() {
         let progress = |generation, node: &str, state: &str| {
-            let (name, node, state) = ("web-0".to_owned(), node.to_owned(), state.to_owned());
+            let name = "web-0".to_owned();
+            let node = node.to_owned();
+            let state = state.to_owned();
             let shown = proto::Instance { name, node, state, generation, ..proto::Instance::default() };
             let status = proto::StatusReply { instances: vec![shown], ..proto::StatusReply::default() };
             match move_progress("web-0", "beta", 3, &status) {

@@ -168,7 +168,8 @@ fn stop_progress(vm: &VmName, instances: &[&proto::Instance]) -> WaitState {
 }
 
 fn describe(instance: &proto::Instance) -> String {
-    let (proto::Instance { name, state, .. }, cause) = (instance, ErrorText::parse(&instance.reason).message);
+    let proto::Instance { name, state, .. } = instance;
+    let cause = ErrorText::parse(&instance.reason).message;
     if cause.is_empty() { format!("{name} is {state}") } else { format!("{name} is {state}: {cause}") }
 }
 
@@ -185,13 +186,16 @@ mod tests {
     use super::*;
 
     fn instance(state: &str, node: &str, restarts: u32) -> proto::Instance {
-        let (name, state, node) = ("web-0".to_owned(), state.to_owned(), node.to_owned());
+        let name = "web-0".to_owned();
+        let state = state.to_owned();
+        let node = node.to_owned();
         proto::Instance { name, state, node, restarts, about_to_be_placed: Some(true), ..proto::Instance::default() }
     }
 
     #[test]
     fn a_start_fails_on_a_new_exit_or_a_removal() {
-        let (vm, mut restarts) = ("web".parse::<VmName>().unwrap(), InitialRestarts::new());
+        let vm = "web".parse::<VmName>().unwrap();
+        let mut restarts = InitialRestarts::new();
         let mut progress = |state, count| start_progress(&vm, &[&instance(state, "alpha", count)], &mut restarts);
         assert!(matches!(progress("starting", 2), WaitState::Pending(_)));
         assert!(matches!(progress("unknown", 2), WaitState::Pending(_)));

@@ -73,7 +73,9 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
     }
     let owner = AccountIds::lookup(&config.vm_account(), None);
     let owner = owner.map_err(|error| CliError::Adopt(AdoptError::Account(error)))?;
-    let (unit, own_args, id) = (source.unit(), args.clone(), instance.clone());
+    let unit = source.unit();
+    let own_args = args.clone();
+    let id = instance.clone();
     let work = move |progress: &Progress| -> Result<_, AdoptError> {
         let adoption = Adoption::begin(&volumes, &id, &owner, &source, progress)?;
         let stopped = StoppedUnit::stop(&source.unit())?;
@@ -103,7 +105,8 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
         [] => "has no images to copy".to_owned(),
         images => format!("its volumes were copied and verified ({})", images.join(", ").escape_debug()),
     };
-    let (old, declaration) = (old.as_str(), declaration(&source, &vm, config.name()));
+    let old = old.as_str();
+    let declaration = declaration(&source, &vm, config.name());
     let text = format!(
         "{old} has stopped, and {copied}. Declare the VM as follows, then run `nixos-rebuild switch`:\n\n\
          {declaration}{}",
@@ -157,14 +160,17 @@ async fn commit(
 }
 
 fn plan(args: &AdoptArgs, source: &Source, to: &Path, declaration: &str) -> String {
-    let (old, unit, to) = (source.name.as_str(), source.unit(), shell_word(to));
+    let old = source.name.as_str();
+    let unit = source.unit();
+    let to = shell_word(to);
     let mut flags = args.name.as_ref().map_or_else(String::new, |name| format!(" --name {name}"));
     if args.from != Path::new(STATE_DIR) {
         let _ = write!(flags, " --from {}", shell_word(&args.from));
     }
     let mut steps = String::new();
     for (name, image) in &source.images {
-        let (mib, from) = (image.bytes.div_ceil(1 << 20), shell_word(&image.path));
+        let mib = image.bytes.div_ceil(1 << 20);
+        let from = shell_word(&image.path);
         let _ = writeln!(steps, "  copy {}, {mib} MiB, from {from} to {to}", name.escape_debug());
     }
     for share in source.converted_shares() {

@@ -105,10 +105,12 @@ pub async fn prune(args: &PruneArgs) -> CliResult {
 }
 
 pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
-    let (place, output) = (args.target.place(args.directory.as_deref(), args.next_within)?, args.options.output);
+    let place = args.target.place(args.directory.as_deref(), args.next_within)?;
+    let output = args.options.output;
     let mut requests = place.requests(VolumeOperation::Backup, &args.names, &args.options).await?;
     for Request { spec, .. } in &mut requests {
-        (spec.keep, spec.allow_unmounted) = (args.keep.map_or(0, NonZeroU32::get), args.allow_unmounted);
+        spec.keep = args.keep.map_or(0, NonZeroU32::get);
+        spec.allow_unmounted = args.allow_unmounted;
     }
     let count = requests.len();
     let jobs = place.run(requests, args.no_wait, &args.options, |job| print_outcome(job, output).map(drop)).await?;
@@ -154,7 +156,8 @@ pub async fn print_listing(place: &Place, requests: Vec<Request>, field: &str, o
 }
 
 pub async fn verify(args: &VerifyArgs) -> CliResult {
-    let (place, options) = (args.target.place(args.directory.as_deref(), None)?, &args.options);
+    let place = args.target.place(args.directory.as_deref(), None)?;
+    let options = &args.options;
     if args.standby {
         let requests = place.requests(VolumeOperation::VerifyStandby, &args.names, options).await?;
         return place.run_all(requests, args.no_wait, options).await;
@@ -167,7 +170,8 @@ pub async fn verify(args: &VerifyArgs) -> CliResult {
         requests.extend(place.requests_for_backups(VolumeOperation::Verify, name, false, options).await?);
     }
     for Request { spec, .. } in &mut requests {
-        (spec.name, spec.latest_only) = (args.at.clone().unwrap_or_default(), args.latest);
+        spec.name = args.at.clone().unwrap_or_default();
+        spec.latest_only = args.latest;
     }
     place.run_all(requests, args.no_wait, options).await
 }

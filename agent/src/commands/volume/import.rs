@@ -55,12 +55,14 @@ pub async fn import(args: &ImportArgs) -> CliResult {
         .map_err(|error| CliError::Import(ImportError::Account(error)))?;
     let request =
         ImportRequest { source: source.clone(), image: image.clone(), partition: *partition, size_mib: *size };
-    let (volumes, id) = (VolumeDir::new(&config.node.data_dir), instance.clone());
+    let volumes = VolumeDir::new(&config.node.data_dir);
+    let id = instance.clone();
     let prepared = with_meter(move |progress| prepare_import(&volumes, &id, &owner, &request, progress)).await;
     let prepared = prepared.map_err(CliError::Import)?;
     // The VM may have been declared in the meantime, and may be running or expect its volumes elsewhere.
     ensure_unused(options, &instance, &own).await?;
-    let (contents, target) = (prepared.contents.clone(), prepared.target.clone());
+    let contents = prepared.contents.clone();
+    let target = prepared.target.clone();
     prepared.commit().map_err(CliError::Import)?;
     invalidate_copy(&config, &instance)?;
     for warning in &contents.warnings {

@@ -16,7 +16,8 @@ async fn all_jobs(client: &mut Client) -> Result<Vec<proto::VolumeJob>, CliError
     let status = client.status(proto::StatusRequest { freshness: Freshness::Stale.into() }).await;
     let hosts = status.map_err(CliError::Rpc)?.into_inner().nodes;
     let ask = |host: &proto::Node| {
-        let (mut client, is_alive) = (client.clone(), host.alive);
+        let mut client = client.clone();
+        let is_alive = host.alive;
         let request = proto::VolumeJobRef { host: host.name.clone(), id: String::new() };
         async move { if is_alive { client.list_volume_jobs(request).await.ok() } else { None } }
     };

@@ -61,7 +61,8 @@ pub async fn supervise<T: Send + 'static>(
     let [mut interrupt, mut terminate, mut hangup] =
         [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()]
             .map(|kind| signal(kind).expect("these signals can be handled"));
-    let (mut work, mut meter) = (tokio::task::spawn_blocking(work), Meter::default());
+    let mut work = tokio::task::spawn_blocking(work);
+    let mut meter = Meter::default();
     loop {
         let is_signalled = tokio::select! {
             done = &mut work => return done.expect("a panic aborts the process"),

@@ -183,7 +183,8 @@ impl Place {
         options: &WriteOptions,
         mut report: impl FnMut(&proto::VolumeJob) -> Result<(), CliError>,
     ) -> Result<Vec<proto::VolumeJob>, CliError> {
-        let (mut jobs, is_single) = (Vec::new(), requests.len() == 1);
+        let mut jobs = Vec::new();
+        let is_single = requests.len() == 1;
         if let Self::Here(config, local) = self {
             for Request { spec, .. } in requests {
                 let job = run_new(config, options.path(), spec, local.clone()).await?;
@@ -251,7 +252,8 @@ impl Place {
 
     /// Runs jobs that succeed or fail as a whole, and prints their outcomes.
     pub async fn run_all(&self, requests: Vec<Request>, no_wait: bool, options: &WriteOptions) -> CliResult {
-        let (output, mut has_failed) = (options.output, false);
+        let output = options.output;
+        let mut has_failed = false;
         let report = |job: &proto::VolumeJob| print_outcome(job, output).map(|is_success| has_failed |= !is_success);
         let jobs = self.run(requests, no_wait, options, report).await?;
         if output.json && !(has_failed && jobs.len() == 1) {
@@ -283,7 +285,8 @@ pub fn only(mut requests: Vec<Request>, name: &str) -> Result<Request, CliError>
 
 /// Polls a job until it has finished, or its outcome cannot be learned.
 async fn follow(job: &mut proto::VolumeJob, options: &WriteOptions) {
-    let (mut meter, mut last_seen) = (Meter::default(), Instant::now());
+    let mut meter = Meter::default();
+    let mut last_seen = Instant::now();
     let request = proto::VolumeJobRef { host: job.host.clone(), id: job.id.clone() };
     let poll = async || {
         let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
@@ -388,7 +391,8 @@ fn select(
         };
         let local: Vec<_> = known.iter().filter(is_meant).filter(is_here).filter_map(located).collect();
         if local.is_empty() {
-            let (name, elsewhere) = (name.clone(), known.iter().find(is_meant).map(|volumes| volumes.node.clone()));
+            let name = name.clone();
+            let elsewhere = known.iter().find(is_meant).map(|volumes| volumes.node.clone());
             return Err(
                 elsewhere.map_or(NotLocal::NotFound { name: name.clone() }, |node| NotLocal::Elsewhere { name, node })
             );

@@ -44,7 +44,8 @@ pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
     let place = target.place(directory.as_deref(), None)?;
     let mut request =
         only(place.requests_for_backups(VolumeOperation::Restore, name, copy.is_some(), options).await?, name)?;
-    (request.spec.name, request.spec.restart) = (at.clone().unwrap_or_default(), *restart);
+    request.spec.name = at.clone().unwrap_or_default();
+    request.spec.restart = *restart;
     request.spec.restore_as = copy.as_ref().map(ToString::to_string).unwrap_or_default();
     let what = format!("restore {name}");
     Replacement { place: &place, requests: vec![request], what, confirm: *confirm, no_wait: *no_wait }

@@ -33,7 +33,8 @@ pub async fn accept_copy(AcceptCopyArgs { instance, date, no_wait, confirm, opti
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let proto::Instance { name, standby, .. } = only_instance(&mut client, instance).await?;
     let request = proto::AcceptCopyRequest { instance: name.clone(), date: date.clone() };
-    let (what, operation) = (format!("accept an older copy of {name}"), Operation::AcceptCopy(request.clone()));
+    let what = format!("accept an older copy of {name}");
+    let operation = Operation::AcceptCopy(request.clone());
     if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
         return Ok(ExitCode::SUCCESS);
     }

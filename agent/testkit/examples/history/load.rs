@@ -235,7 +235,8 @@ pub async fn close(options: &CloseOptions) -> Result<(), String> {
 
 /// Retries a request until it gets a definite response.
 async fn retry_until_response(agent: &mut api::Client, request: &Request) -> Result<Response, String> {
-    let (begun, mut pace) = (Instant::now(), pace());
+    let begun = Instant::now();
+    let mut pace = pace();
     loop {
         pace.tick().await;
         if agent.is_connected().await {

@@ -234,7 +234,8 @@ impl Server {
         if self.installing.is_some() {
             return;
         }
-        let (before, checkpoint) = (self.driver.status(), announced_snapshot(&message));
+        let before = self.driver.status();
+        let checkpoint = announced_snapshot(&message);
         match self.driver.step_snapshot(message) {
             Ok(is_installed) => {
                 let status = self.driver.status();
@@ -306,7 +307,8 @@ impl Server {
     /// Writes the pending checkpoint to the store if its commit index is durable.
     fn write_checkpoint(&mut self) {
         if let Some(checkpoint) = self.recording.take_if(|_| self.recorded) {
-            (self.disk.checkpoint, self.disk.installed) = (checkpoint.clone(), false);
+            self.disk.checkpoint = checkpoint.clone();
+            self.disk.installed = false;
             let needed = self.driver.checkpointed(checkpoint);
             self.disk.log.release_before(needed);
         }
@@ -318,6 +320,7 @@ impl Server {
         self.counts.installed += 1;
         self.waiting.push(install.installed(&checkpoint));
         self.applied = checkpoint.position;
-        (self.disk.checkpoint, self.disk.installed) = (checkpoint, true);
+        self.disk.checkpoint = checkpoint;
+        self.disk.installed = true;
     }
 }

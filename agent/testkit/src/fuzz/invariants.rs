@@ -32,8 +32,11 @@ pub struct Invariants {
 impl Invariants {
     /// Records that the server starts from `disk`.
     pub fn started(&mut self, disk: &Disk) {
-        (self.term, self.commit, self.soft) = (disk.log.hard_state.term, 0, None);
-        (self.known_term, self.acknowledged) = (self.term, (0, 0));
+        self.term = disk.log.hard_state.term;
+        self.commit = 0;
+        self.soft = None;
+        self.known_term = self.term;
+        self.acknowledged = (0, 0);
     }
 
     pub fn terms_led(&self) -> u64 {
@@ -135,7 +138,9 @@ impl Invariants {
     fn check_term_and_commit_monotonic(&mut self, status: &Status) {
         assert!(status.term >= self.term, "term {} after {}", status.term, self.term);
         assert!(status.commit >= self.commit, "commit {} after {}", status.commit, self.commit);
-        (self.term, self.commit, self.soft) = (status.term, status.commit, Some(status.soft));
+        self.term = status.term;
+        self.commit = status.commit;
+        self.soft = Some(status.soft);
     }
 
     pub fn check_rejection_has_no_effect(before: &Status, after: &Status, refused: &RefusedMessage) {

@@ -91,13 +91,16 @@ fn plausible(bytes: &mut Bytes, view: &View) -> Message {
             message.log_term = bytes.one_of(&[0, term]);
         }
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-            (message.index, message.log_term) = (last_index, term);
-            (message.commit, message.commit_term) = (bytes.one_of(&[commit, last_index]), term);
+            message.index = last_index;
+            message.log_term = term;
+            message.commit = bytes.one_of(&[commit, last_index]);
+            message.commit_term = term;
             message.context = bytes.one_of(&[Vec::new(), b"CampaignTransfer".to_vec()]);
         }
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
             message.reject = bytes.chance(32);
-            (message.commit, message.commit_term) = (bytes.one_of(&[0, commit, last_index]), term);
+            message.commit = bytes.one_of(&[0, commit, last_index]);
+            message.commit_term = term;
         }
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
             message.term = if kind == MessageType::MsgReadIndex { 0 } else { term };

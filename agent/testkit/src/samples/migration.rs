@@ -29,7 +29,10 @@ fn preparation() -> Vec<Command> {
         cpu: Some(HostCpu { model: "AuthenticAMD/25/1".to_owned(), level: 3 }),
         ..NodeInfo::new(Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 }, "x86_64-linux")
     };
-    let (address, role, boot, generation) = (host.address.clone(), host.role, Hash::of(&[2]), Generation(1));
+    let address = host.address.clone();
+    let role = host.role;
+    let boot = Hash::of(&[2]);
+    let generation = Generation(1);
     let running = |replica, mobility| VmReport {
         instance: web(replica),
         generation,

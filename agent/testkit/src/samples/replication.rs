@@ -30,7 +30,9 @@ fn preparation() -> Vec<Command> {
         relay: Some("10.0.1.2:7424".parse().expect("an address")),
         ..NodeInfo::new(Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 }, "x86_64-linux")
     };
-    let (address, role, boot) = (host.address.clone(), host.role, Hash::of(&[2]));
+    let address = host.address.clone();
+    let role = host.role;
+    let boot = Hash::of(&[2]);
     let directory = VolumeDirectory { name: db().to_string(), since: Generation(1), ..VolumeDirectory::default() };
     vec![
         Command::RaiseLevel { level: SINCE },

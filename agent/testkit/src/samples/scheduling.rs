@@ -20,13 +20,17 @@ const MANIFEST: &str = r#"{ "version": 1,
 
 /// Returns a log that `apply` accepts, with each kind of [`SchedulingDecision`].
 pub fn scheduling_samples() -> Vec<Entry> {
-    let (first, second, generation) = (NodeId(1), NodeId(2), Generation(1));
+    let first = NodeId(1);
+    let second = NodeId(2);
+    let generation = Generation(1);
     let id = |name: &str| -> InstanceId { name.parse().expect("a name") };
     let decide = |name, decision| Command::DecideScheduling { instance: id(name), decision };
     let host = NewNode { understands: RULES_SINCE, ..joiner(2) };
     let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
     let worker = NodeInfo { hypervisors: vec![Hypervisor::Qemu], ..NodeInfo::new(resources, "x86_64-linux") };
-    let (address, role, boot) = (host.address.clone(), host.role, Hash::of(&[2]));
+    let address = host.address.clone();
+    let role = host.role;
+    let boot = Hash::of(&[2]);
     let reason = RelocationReason::Preference;
     let commands = [
         Command::RaiseLevel { level: RULES_SINCE },

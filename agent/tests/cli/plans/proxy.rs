@@ -28,9 +28,11 @@ impl Proxy {
     pub async fn start(host: &Host, unimplemented: &'static [&'static str]) -> Self {
         let agent = blixard_proto::unix::connect(&host.dir.path().join("run/api.sock")).await.unwrap();
         let proxy = Self { socket: host.dir.path().join("proxy.sock"), requests: Arc::default() };
-        let (listener, requests) = (UnixListener::bind(&proxy.socket).unwrap(), proxy.requests.clone());
+        let listener = UnixListener::bind(&proxy.socket).unwrap();
+        let requests = proxy.requests.clone();
         let service = service_fn(move |request: http::Request<Incoming>| {
-            let (mut agent, requests) = (agent.clone(), requests.clone());
+            let mut agent = agent.clone();
+            let requests = requests.clone();
             async move {
                 let (head, body) = request.into_parts();
                 let rpc = head.uri.path().rsplit('/').next().unwrap().to_owned();

@@ -52,7 +52,8 @@ const JSON_IF_NONEMPTY: &[(&str, &[&str])] = &[("cluster authority", &[]), ("top
 #[tokio::test(flavor = "multi_thread")]
 async fn released_json_output_is_compatible() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut fields, mut failed) = (Interface::new(), Vec::new());
+    let mut fields = Interface::new();
+    let mut failed = Vec::new();
     let manifest = write(dir.path(), "manifest.json", r#"{ "version": 1, "vms": {} }"#);
     for (socket, name) in start_mock_agents(dir.path()).iter().zip(["<name>", ""]) {
         for (subcommand, arguments) in JSON.iter().chain(JSON_IF_NONEMPTY.iter().filter(|_| !name.is_empty())) {

@@ -23,7 +23,8 @@ const CALL: &str = "/blixard.api.v1.Api/Status";
 #[tokio::test(flavor = "multi_thread")]
 async fn released_routes_are_still_served() {
     let [mut host] = Host::uninitialised(["alpha"]);
-    let (web, metrics) = (free_address(), free_address());
+    let web = free_address();
+    let metrics = free_address();
     host.tables = format!("[web]\nlisten = \"{web}\"\n[metrics]\nlisten = \"{metrics}\"\n");
     let agent = host.start();
     agent.wait_until_healthy().await;

@@ -43,7 +43,8 @@ fn admit_request(transcript: &Transcript, key: &HostKey, declared: PublicKey) ->
 
 #[tokio::test]
 async fn a_declared_host_gets_a_certificate_and_the_cluster_receives_its_key() {
-    let (cluster, key) = (Cluster::start(1).await, host_key());
+    let cluster = Cluster::start(1).await;
+    let key = host_key();
     let anchor = anchor(cluster.authority.cluster(), &cluster.authority);
     let Joined { identity, members, .. } = join_at(cluster.nodes[0].address(), &key, anchor).await.unwrap();
     assert_eq!((identity.cluster, identity.node), (anchor.cluster, NodeId(9)));
@@ -57,8 +58,10 @@ async fn a_declared_host_gets_a_certificate_and_the_cluster_receives_its_key() {
 
 #[tokio::test]
 async fn no_request_is_sent_to_a_server_with_another_ca_another_cluster_or_no_cluster() {
-    let (cluster, key) = (Cluster::start(1).await, host_key());
-    let (id, address) = (cluster.authority.cluster(), cluster.nodes[0].address());
+    let cluster = Cluster::start(1).await;
+    let key = host_key();
+    let id = cluster.authority.cluster();
+    let address = cluster.nodes[0].address();
     // An impostor that claims to be in this cluster.
     let forged = member_server(&Authority::create(id).unwrap().identify(NodeId(1)).unwrap()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -86,7 +89,9 @@ async fn no_request_is_sent_to_a_server_with_another_ca_another_cluster_or_no_cl
 
 #[tokio::test]
 async fn a_wrong_key_or_a_tampered_request_is_refused() {
-    let (cluster, key, other) = (Cluster::start(1).await, host_key(), host_key());
+    let cluster = Cluster::start(1).await;
+    let key = host_key();
+    let other = host_key();
     let mut joiner = Joiner::connect(&cluster.nodes[0]).await;
     let foreign = NodeKey::generate().unwrap().request().unwrap();
     let transcript = joiner.hello().await;
@@ -113,7 +118,8 @@ async fn a_wrong_key_or_a_tampered_request_is_refused() {
 
 #[tokio::test]
 async fn a_replayed_signature_is_refused_on_any_connection_and_server() {
-    let (cluster, key) = (Cluster::start(2).await, host_key());
+    let cluster = Cluster::start(2).await;
+    let key = host_key();
     let mut joiner = Joiner::connect(&cluster.nodes[0]).await;
     let transcript = joiner.hello().await;
     let request = admit_request(&transcript, &key, key.public());
@@ -133,7 +139,8 @@ async fn a_replayed_signature_is_refused_on_any_connection_and_server() {
 
 #[tokio::test]
 async fn a_signature_for_another_tls_channel_is_refused() {
-    let (cluster, key) = (Cluster::start(1).await, host_key());
+    let cluster = Cluster::start(1).await;
+    let key = host_key();
     let middle = man_in_the_middle(cluster.nodes[0].address()).await;
     join_at(middle, &key, anchor(cluster.authority.cluster(), &cluster.authority)).await.unwrap_err();
     // The relay also fails for a host that does not verify the server.
@@ -147,7 +154,8 @@ async fn a_signature_for_another_tls_channel_is_refused() {
 
 #[tokio::test]
 async fn a_key_that_the_cluster_refuses_counts_as_a_failed_attempt() {
-    let (cluster, key) = (Cluster::start(1).await, host_key());
+    let cluster = Cluster::start(1).await;
+    let key = host_key();
     let own = Some(cluster.authority.cluster());
     let refusing = Node::listen(0, "127.0.0.1:0".parse().unwrap(), secret(1), None, own).await;
     for (node, admits) in [(&cluster.nodes[0], true), (&refusing, false)] {

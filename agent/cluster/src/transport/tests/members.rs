@@ -121,7 +121,8 @@ async fn a_member_of_another_cluster_is_refused_on_both_sides() {
     // Outgoing.
     let config = member_client(&cluster.identities[1], ExpectedPeer::Node(node(0))).unwrap();
     let error = channel(other.nodes[0].address(), config).await.unwrap_err();
-    let (found, own) = (other.authority.cluster(), cluster.authority.cluster());
+    let found = other.authority.cluster();
+    let own = cluster.authority.cluster();
     assert!(error.contains(&format!("belongs to cluster {found}, but this is cluster {own}")), "{error}");
     // A member of this cluster, but not the expected one.
     let config = member_client(&cluster.identities[0], ExpectedPeer::Node(node(2))).unwrap();
@@ -295,7 +296,8 @@ async fn a_removed_node_is_notified_and_its_calls_are_refused() {
 #[tokio::test]
 async fn a_forwarded_command_returns_its_outcome_or_the_reason_for_failure() {
     let cluster = Cluster::start(2).await;
-    let (sender, leader) = (&cluster.nodes[0].transport, &cluster.nodes[1].recorder);
+    let sender = &cluster.nodes[0].transport;
+    let leader = &cluster.nodes[1].recorder;
     let soon = || Instant::now() + WAIT_TIMEOUT;
     wait_for("a link", || (), || sender.shared.links.channel(node(1)).is_some()).await;
     assert_eq!(sender.forward(node(1), b"command".to_vec(), soon()).await, Ok(b"command".to_vec()));

@@ -224,7 +224,8 @@ impl Inbound for Recorder {
         self.admits.fetch_add(1, Ordering::Relaxed);
         *self.credential.lock().unwrap() = Some(candidate.credential);
         let authority = self.authority.as_ref().ok_or_else(|| PeerRefusal("no authority".to_owned()))?;
-        let (epoch, node) = (ClusterEpoch::FIRST, NodeId(9));
+        let epoch = ClusterEpoch::FIRST;
+        let node = NodeId(9);
         let issued = authority.issue_with_own_ca(&candidate.request, epoch, node);
         let issued = issued.map_err(|error| PeerRefusal(error.to_string()))?;
         let member = Member { name: candidate.name, address: candidate.address, raft: Some(RaftId(19)) };
@@ -337,7 +338,8 @@ impl Cluster {
     /// Starts one server and one worker, and waits for the worker's link.
     pub async fn with_worker() -> Self {
         let mut cluster = Self::start(1).await;
-        let (identity, listen) = (cluster.authority.identify(node(1)).unwrap(), "127.0.0.1:0".parse().unwrap());
+        let identity = cluster.authority.identify(node(1)).unwrap();
+        let listen = "127.0.0.1:0".parse().unwrap();
         let worker = Node::listen(1, listen, secret(1), None, Some(cluster.authority.cluster())).await;
         worker.transport.become_member(&identity, None).unwrap();
         cluster.identities.push(identity);

@@ -38,7 +38,8 @@ async fn a_host_with_a_token_gets_a_certificate_and_the_cluster_only_the_secret_
 #[tokio::test]
 async fn the_secret_is_never_sent_to_a_server_with_another_ca_another_cluster_or_no_cluster() {
     let cluster = Cluster::start(1).await;
-    let (id, node) = (cluster.authority.cluster(), &cluster.nodes[0]);
+    let id = cluster.authority.cluster();
+    let node = &cluster.nodes[0];
     // The server has the token's cluster id but not its CA, as an impostor would.
     let forged = Authority::create(id).unwrap();
     let error = redeem_at(node, &token(id, &forged)).await.unwrap_err();

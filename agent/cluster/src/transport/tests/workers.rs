@@ -106,7 +106,8 @@ async fn only_servers_may_relay_heartbeats() {
 #[tokio::test]
 async fn a_follower_receives_its_assignments_and_the_server_list() {
     let cluster = Cluster::pair().await;
-    let (server, worker) = (&cluster.nodes[0].recorder, &cluster.nodes[1].transport);
+    let server = &cluster.nodes[0].recorder;
+    let worker = &cluster.nodes[1].transport;
     let refused = worker.follow(node(0)).await.err().unwrap();
     assert!(refused.to_string().contains("nothing for node 2"), "{refused}");
     *server.assignments.lock().unwrap() = Some(vec![vec![1], vec![2; 1000]]);

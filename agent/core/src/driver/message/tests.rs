@@ -212,7 +212,8 @@ fn an_entry_that_could_not_be_applied_is_refused() {
             let entry = Entry { entry_type, data: vec![0xff], ..entry(index, term) };
             Message { entries: vec![entry], ..base }
         };
-        let (mut follower, mut leader) = (follower(), leader());
+        let mut follower = follower();
+        let mut leader = leader();
         for (driver, message) in [(&mut follower, with(append(), 8, 5)), (&mut leader, with(read(), 0, 0))] {
             let before = driver.status();
             let refused = driver.step(message);

@@ -37,8 +37,12 @@ proptest! {
     #[test]
     fn no_request_sequence_starts_an_instance_that_may_run_elsewhere(events in events()) {
         let mut fence = Fence::default();
-        let (mut now, mut draws, mut runs) = (0, 0, false);
-        let (mut lease_until, mut placed, mut buried) = (0, None, Generation(0));
+        let mut now = 0;
+let mut draws = 0;
+let mut runs = false;
+        let mut lease_until = 0;
+let mut placed = None;
+let mut buried = Generation(0);
         for event in events {
             match event {
                 Event::Pass(ms) => now += ms,
@@ -64,7 +68,8 @@ proptest! {
                     match request {
                         FenceRequest::Arm { .. } => {
                             prop_assert!(!runs, "armed with something of an epoch that is over");
-                            (lease_until, placed) = (0, None);
+                            lease_until = 0;
+placed = None;
                         }
                         FenceRequest::Renewed { sent, .. } => {
                             prop_assert!(lease_until == 0 || now < lease_until, "renewed after its end");

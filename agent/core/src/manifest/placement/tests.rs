@@ -14,7 +14,8 @@ fn parse(vms: &Value) -> Result<Manifest, String> {
         for (field, value) in [("system", json!("x86_64-linux")), ("hypervisor", json!("qemu"))] {
             vm[field] = value;
         }
-        (vm["vcpus"], vm["memoryMiB"]) = (json!(1), json!(64));
+        vm["vcpus"] = json!(1);
+        vm["memoryMiB"] = json!(64);
     }
     Manifest::parse(json!({ "version": 1, "vms": vms }).to_string().as_bytes()).map_err(|error| error.to_string())
 }

@@ -17,7 +17,8 @@ const STOP_TIMEOUT: Exit = Exit::Cause(ExitCause::StopTimeout);
 pub fn cluster(level: u64, spec: VmSpec) -> Fixture {
     let mut fixture = Fixture::default();
     let first = NewNode { understands: Level(level), ..new_node(1) };
-    let (cluster, role) = (ClusterId::from_bytes([7; 16]), first.role);
+    let cluster = ClusterId::from_bytes([7; 16]);
+    let role = first.role;
     fixture.decide(Command::Bootstrap {
         cluster,
         ca_certificate: vec![1],
@@ -124,7 +125,8 @@ fn the_start_timeout_spares_a_guest_that_passes_its_check_or_is_paused() {
     let checked = || VmSpec { ready: check(), ..vm("web", 1) };
     // Returns the timeout in seconds if the instance is starting. `fails` is whether its check has never passed.
     let timeout = |spec: VmSpec, fails: bool, paused: bool| {
-        let (booting, is_checked) = (spec.notifies, spec.ready.is_some() || spec.live.is_some());
+        let booting = spec.notifies;
+        let is_checked = spec.ready.is_some() || spec.live.is_some();
         let fixture = cluster(7, spec);
         let mut units = observed(&fixture, if booting { UnitPhase::Starting } else { UnitPhase::Running }, 0, None);
         units.booting.extend(booting.then(|| id("web-0")));

@@ -23,7 +23,8 @@ impl Search<'_> {
     /// Frees the CPUs and memory of an instance that will leave a node.
     pub fn release(&mut self, node: NodeId, reserved: Resources) {
         self.change(node, |room| room.released(reserved), true);
-        (self.infeasible, self.last) = (InfeasibleCache::default(), None);
+        self.infeasible = InfeasibleCache::default();
+        self.last = None;
     }
 
     /// Records that an instance goes to `node`, and reserves what it does not have there yet.
@@ -72,7 +73,8 @@ impl Search<'_> {
             self.candidates.remove(slot, &self.capacity.rooms[slot]);
             self.set_room(slot, room, was_candidate);
         }
-        ((self.tentative, self.infeasible), self.last) = (saved, None);
+        (self.tentative, self.infeasible) = saved;
+        self.last = None;
         result
     }
 

@@ -336,7 +336,8 @@ fn a_migration_is_aborted_as_soon_as_one_of_its_hosts_is_unreachable() {
 
 #[test]
 fn a_guest_with_volumes_migrates_only_once_their_copy_is_in_sync() {
-    let (mut requested, mut drained) = (Fixture::with_mobile_db(2, &db(1)), Fixture::with_mobile_db(2, &db(1)));
+    let mut requested = Fixture::with_mobile_db(2, &db(1));
+    let mut drained = Fixture::with_mobile_db(2, &db(1));
     requested.migrate(DB, 2);
     drain(&mut drained, LiveMode::Always);
     assert_eq!(drain_wait(&drained), Some(DrainWait::NotLive(BlockedReason::LocalVolumes)));

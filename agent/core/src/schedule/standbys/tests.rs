@@ -160,7 +160,8 @@ fn a_rolling_reboot_of_two_data_hosts_moves_the_instance_there_and_back() {
 
 #[test]
 fn a_rolling_reboot_neither_times_out_nor_reboots_while_volumes_are_copied() {
-    let (mut fixture, node) = (Fixture::with_db(3, &db(1)), NodeId(1));
+    let mut fixture = Fixture::with_db(3, &db(1));
+    let node = NodeId(1);
     fixture.propose(Command::BeginReboots { nodes: [node].into() });
     fixture.propose(Command::DrainVolumes { node: None });
     fixture.decide(Command::RebootNode { node });

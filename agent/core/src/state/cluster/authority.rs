@@ -91,7 +91,8 @@ impl State {
         if SecretId::of_sealed(sealed_key) != cluster.secret() {
             return Err(Refusal::SecretChanged);
         }
-        let (certificate, sealed_key) = (certificate.to_vec(), sealed_key.to_vec());
+        let certificate = certificate.to_vec();
+        let sealed_key = sealed_key.to_vec();
         cluster.rotation = Some(CaRotation { began: index, other: OtherCa::Incoming { certificate, sealed_key } });
         self.dirty.cluster = true;
         Ok(Reply::Done)

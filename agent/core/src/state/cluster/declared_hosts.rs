@@ -112,7 +112,8 @@ mod tests {
     #[test]
     fn a_declared_host_cannot_use_a_secret_or_token_even_as_a_member() {
         let mut fixture = Fixture::of_nodes(1);
-        let (token, secret) = (TokenId(7), Hash::of(b"secret"));
+        let token = TokenId(7);
+        let secret = Hash::of(b"secret");
         fixture.propose(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: None });
         let expires = fixture.state.tokens()[&token].expires;
         let redeem =
@@ -140,7 +141,8 @@ mod tests {
     #[test]
     fn a_host_refused_for_its_name_does_not_consume_its_token() {
         let mut fixture = Fixture::of_nodes(1);
-        let (token, secret) = (TokenId(7), Hash::of(b"secret"));
+        let token = TokenId(7);
+        let secret = Hash::of(b"secret");
         fixture.propose(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: None });
         declare(&mut fixture, &[(2, KEY)]);
         let expires = fixture.state.tokens()[&token].expires;

@@ -39,7 +39,8 @@ impl State {
         if member.availability != availability {
             member.availability = availability;
             if !availability.is_draining() {
-                (member.accepted_downtime, member.moves_volumes) = (Downtime::None, false);
+                member.accepted_downtime = Downtime::None;
+                member.moves_volumes = false;
                 member.live_mode = LiveMode::Auto;
             }
             self.dirty.nodes.insert(node);
@@ -94,8 +95,9 @@ impl State {
         }
         let is_uncordoned = member.availability == Availability::Rebooting;
         if is_uncordoned {
-            (member.availability, member.moves_volumes, member.live_mode) =
-                (Availability::Active, false, LiveMode::Auto);
+            member.availability = Availability::Active;
+            member.moves_volumes = false;
+            member.live_mode = LiveMode::Auto;
         }
         if !is_first {
             self.record_node_event(node, NodeEvent::Booted);

@@ -126,7 +126,8 @@ impl State {
         for node in self.nodes.values_mut() {
             // The Raft group is new. Cancel removals: a node must not be dropped merely because nothing is known to run
             // on it.
-            (node.raft, node.leaving) = (None, false);
+            node.raft = None;
+            node.leaving = false;
             // Leases are void: every node must arm again before automatic instances are placed on it.
             node.lease.phase = EpochPhase::Unarmed;
         }
@@ -197,7 +198,9 @@ impl State {
         member.address.clone_from(&host.address);
         member.token_role = bound(member.token_role);
         let role = member.token_role.unwrap_or(host.role);
-        (member.supported_level, member.role, member.raft) = (host.understands, role, None);
+        member.supported_level = host.understands;
+        member.role = role;
+        member.raft = None;
         let raft = self.needs_server(role).then(|| self.assign_raft_id(node));
         self.set_absence(node, Some(Absence::Rejoined));
         if absence == Absence::Away {
@@ -373,9 +376,11 @@ mod tests {
     #[test]
     fn a_node_rejoins_with_the_role_fixed_by_its_token() {
         let mut fixture = Fixture::of_nodes(1);
-        let (token, secret) = (TokenId(7), Hash::of(b"secret"));
+        let token = TokenId(7);
+        let secret = Hash::of(b"secret");
         fixture.propose(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: Some(NodeRole::Worker) });
-        let (expires, host) = (fixture.state.tokens()[&token].expires, new_node(2));
+        let expires = fixture.state.tokens()[&token].expires;
+        let host = new_node(2);
         fixture.propose(Command::RedeemToken { token, secret, expires, host, was_in: None });
         fixture.begin_epoch(InitialNode::Survivor(HERE)).unwrap();
         assert_eq!(fixture.propose(rejoin(2, FIRST)), Reply::Admitted { node: NodeId(2), raft: None });

@@ -77,7 +77,8 @@ impl State {
         let role = member.token_role.unwrap_or(role);
         if (&member.address, member.supported_level, member.role) != (address, supported_level, role) {
             member.address.clone_from(address);
-            (member.supported_level, member.role) = (supported_level, role);
+            member.supported_level = supported_level;
+            member.role = role;
             self.dirty.nodes.insert(node);
         }
         // An agent registers before it has examined its store again.
@@ -166,7 +167,8 @@ mod tests {
             unreachable!()
         };
         let role = NodeRole::Worker;
-        let (moved, capacity) = (address(9), worker.clone());
+        let moved = address(9);
+        let capacity = worker.clone();
         fixture.propose(Command::RegisterNode {
             node,
             address: moved,

@@ -142,7 +142,8 @@ impl State {
         let mut reboots = self.rolling_reboot.take().expect("the rolling reboot was checked above");
         reboots.was_cordoned = was_cordoned && self.level() >= Some(RESUME_SINCE);
         reboots.pending.remove(&node);
-        (reboots.current, reboots.since) = (Some(node), at);
+        reboots.current = Some(node);
+        reboots.since = at;
         self.set_rolling_reboot(Some(reboots));
         self.set_reboot_requested(node, true);
         Ok(Reply::Done)
@@ -164,7 +165,8 @@ impl State {
         let Some(mut reboots) = self.rolling_reboot.clone() else { return };
         let was_pending = reboots.pending.remove(&node);
         if reboots.current == Some(node) {
-            (reboots.current, reboots.since) = (None, at);
+            reboots.current = None;
+            reboots.since = at;
         } else if !was_pending {
             return;
         }

@@ -126,7 +126,8 @@ mod tests {
     #[test]
     fn a_node_gets_a_fresh_raft_id_each_time_it_becomes_a_server() {
         let mut fixture = Fixture::of_nodes(2);
-        let (node, first) = (NodeId(2), RaftId(2));
+        let node = NodeId(2);
+        let first = RaftId(2);
         assert!(!fixture.state.is_demoted(node, first));
         fixture.remove_server(first);
         assert!(fixture.state.is_demoted(node, first) && fixture.state.node_of_raft(first).is_none());

@@ -98,8 +98,11 @@ mod tests {
 
     fn report_secrets(fixture: &mut Fixture, node: u64, secrets: Option<(SecretId, Option<SecretId>)>) {
         let secrets = secrets.map(|(current, next)| SecretIds { current, next });
-        let (node, address, worker) = (NodeId(node), address(node), worker());
-        let (understands, role) = (Level::NEWEST, NodeRole::Server);
+        let address = address(node);
+        let node = NodeId(node);
+        let worker = worker();
+        let understands = Level::NEWEST;
+        let role = NodeRole::Server;
         fixture.propose(Command::RegisterNode { node, address, understands, role, worker, secrets, boot: BOOT });
     }
 

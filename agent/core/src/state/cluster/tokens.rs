@@ -233,7 +233,8 @@ mod tests {
         let mut fixture = Fixture::of_nodes(1);
         // The fixture's clock advances one second per entry.
         create(&mut fixture, ID, MIN_TTL_MS);
-        let (secret, expires) = (Hash::of(b"guessed"), Timestamp(u64::MAX));
+        let secret = Hash::of(b"guessed");
+        let expires = Timestamp(u64::MAX);
         let guess = Command::RedeemToken { token: ID, secret, expires, host: new_node(2), was_in: None };
         assert_refused(&fixture.propose(guess), "has the wrong secret");
         assert_refused(&redeem(&mut fixture, TokenId(8), new_node(2)), "token 0000000000000008 is unknown");

@@ -64,7 +64,8 @@ mod tests {
     use crate::types::{Timestamp, UserRole};
 
     fn user(secret: &str) -> User {
-        let (certificate, password) = (Hash::of(secret.as_bytes()), Hash::of(format!("{secret}!").as_bytes()));
+        let certificate = Hash::of(secret.as_bytes());
+        let password = Hash::of(format!("{secret}!").as_bytes());
         User { role: UserRole::Viewer, certificate, password, expires: Timestamp(9) }
     }
 

@@ -21,10 +21,12 @@ pub fn every_change_has_an_event(state: &State, before: &State, index: u64) {
     };
     let placement = |state: &State, id: &InstanceId| state.instances.get(id).and_then(|all| all.placement.clone());
     for id in state.instances.keys().chain(before.instances.keys()) {
-        let (was, is) = (placement(before, id), placement(state, id));
+        let was = placement(before, id);
+        let is = placement(state, id);
         let generation = |placement: &Option<Box<Placement>>| placement.as_ref().map(|at| at.unit.generation);
         let stops = |placement: &Option<Box<Placement>>| placement.as_ref().is_some_and(|at| at.stopping);
-        let (begins, ends) = (is.is_some() && generation(&was) != generation(&is), was.is_some() && is.is_none());
+        let begins = is.is_some() && generation(&was) != generation(&is);
+        let ends = was.is_some() && is.is_none();
         let arrivals = recorded(id, |what| {
             matches!(what, InstanceEvent::Placed { .. } | InstanceEvent::Migration(MigrationEvent::HandedOver { .. }))
         });
@@ -54,7 +56,8 @@ pub fn every_change_has_an_event(state: &State, before: &State, index: u64) {
 /// Formats the events numbered above `after`, one per line: kind, subject, reason.
 fn lines(fixture: &Fixture, after: u64) -> Vec<String> {
     let line = |(_, event): (_, Event)| {
-        let (instance, node) = (event.instance().map(ToString::to_string), event.node().map(ToString::to_string));
+        let instance = event.instance().map(ToString::to_string);
+        let node = event.node().map(ToString::to_string);
         let words = [Some(event.kind().to_owned()), instance, node, Some(event.reason())];
         words.into_iter().flatten().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
     };
@@ -78,7 +81,8 @@ fn mark_unreachable(fixture: &mut Fixture, node: u64) {
 
 fn restarted(fixture: &mut Fixture, restarts: u32) {
     let placement = fixture.placement("web-0").unwrap();
-    let (node, generation) = (placement.node, placement.unit.generation);
+    let node = placement.node;
+    let generation = placement.unit.generation;
     for phase in [InstancePhase::Starting, InstancePhase::Running] {
         let report = VmReport {
             instance: id("web-0"),
@@ -206,7 +210,8 @@ fn each_stop_records_its_reason_and_then_its_completion() {
     });
     assert_eq!(moved, "node1 moving to node3");
     let drained = stopped(&mut fixture, |fixture| {
-        let (node, availability) = (NodeId(3), Availability::Draining);
+        let node = NodeId(3);
+        let availability = Availability::Draining;
         fixture.propose(Command::SetAvailability { node, availability, abandon_volumes: false });
     });
     assert_eq!(drained, "node3 the host is being drained");
@@ -222,7 +227,8 @@ fn each_stop_records_its_reason_and_then_its_completion() {
     });
     assert_eq!(leaving, "node2 the host is being removed");
     let goes_down = stopped(&mut fixture, |fixture| {
-        let (node, availability) = (NodeId(1), Availability::Rebooting);
+        let node = NodeId(1);
+        let availability = Availability::Rebooting;
         fixture.propose(Command::SetAvailability {
             node: NodeId(3),
             availability: Availability::Active,
@@ -351,7 +357,8 @@ fn a_reader_gets_unread_events_and_can_detect_gaps() {
 }
 
 fn event(instance: u64, what: InstanceEvent) -> Event {
-    let (instance, node) = (id(&format!("web-{instance}")), "node1".parse().unwrap());
+    let instance = id(&format!("web-{instance}"));
+    let node = "node1".parse().unwrap();
     Event { index: 1, at: Timestamp(2), what: EventKind::Instance { instance, node, what } }
 }
 

@@ -23,7 +23,8 @@ pub(super) struct Standbys {
 
 impl Standbys {
     pub fn set(&mut self, id: &InstanceId, instance: Option<&Instance>, spec: Option<&VmSpec>, must_evacuate: bool) {
-        let (standby, primary) = (instance.and_then(Instance::standby), instance.and_then(Instance::volumes_on));
+        let standby = instance.and_then(Instance::standby);
+        let primary = instance.and_then(Instance::volumes_on);
         let is_copying = standby.is_some() || instance.and_then(Instance::incoming_copy).is_some();
         self.reserved.set(id, standby.map(|standby| (standby.node, standby.reserved)));
         let previous = instance.and_then(Instance::previous_standby);

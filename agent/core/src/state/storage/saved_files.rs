@@ -57,7 +57,8 @@ mod tests {
         let mut fixture = Fixture::of_nodes(2);
         fixture.declare(&[("web", vm("web", 1))]);
         fixture.settle();
-        let (id, node) = ("web-0".parse::<InstanceId>().unwrap(), fixture.node_of("web-0").unwrap());
+        let id = "web-0".parse::<InstanceId>().unwrap();
+        let node = fixture.node_of("web-0").unwrap();
         let save = |fixture: &mut Fixture, node, number, bytes: usize, refused_bytes| {
             let saved = SavedFiles { number, archive: vec![7; bytes], refused_bytes };
             fixture.propose(Command::SaveFiles { node: NodeId(node), instance: "web-0".parse().unwrap(), saved })

@@ -308,7 +308,8 @@ impl State {
         (next, at): (Attempt, Timestamp),
     ) -> Reply {
         let Some(instance) = self.instances.get(id) else { return Reply::Done };
-        let (is_primary, is_placed) = (instance.volumes_on() == Some(node), instance.placement.is_some());
+        let is_primary = instance.volumes_on() == Some(node);
+        let is_placed = instance.placement.is_some();
         if *report == CopyReport::Installed && is_primary && instance.incoming_copy() == Some(attempt) {
             self.confirm_installation(id);
             return Reply::Done;
@@ -387,7 +388,8 @@ impl State {
     ) -> Result<Reply, Refusal> {
         self.check_none_absent()?;
         let primary = self.primary_of(id)?;
-        let (handover, standby) = (Some(Handover::Move { force, bandwidth_mib }), self.standby(id).copied());
+        let handover = Some(Handover::Move { force, bandwidth_mib });
+        let standby = self.standby(id).copied();
         match standby {
             Some(standby) if to == primary && standby.handover.is_some() => {
                 let mode = standby.mode;
@@ -475,7 +477,8 @@ impl State {
     ) {
         let instance = self.instances.get_mut(id).expect("the caller has found the instance");
         let standby = instance.standby().copied().expect("the caller has found the standby");
-        let (previous, volumes) = (instance.volumes_on().expect("a standby has a primary"), instance.volumes());
+        let previous = instance.volumes_on().expect("a standby has a primary");
+        let volumes = instance.volumes();
         let continues = (succession == Succession::InSync).then_some(standby.attempt);
         let next = (standby.mode != CopyMode::Move).then(|| Standby {
             node: previous,
@@ -489,8 +492,10 @@ impl State {
             mode: standby.mode,
         });
         instance.update_extras(|extras| {
-            (extras.volumes_on, extras.history.volumes) = (Some(standby.node), Volumes { since, exist: true });
-            (extras.standby, extras.incoming_copy) = (next.map(Box::new), Some(standby.attempt));
+            extras.volumes_on = Some(standby.node);
+            extras.history.volumes = Volumes { since, exist: true };
+            extras.standby = next.map(Box::new);
+            extras.incoming_copy = Some(standby.attempt);
         });
         self.dirty.instances.insert(id.clone());
         let directory = self.directory_entry(previous, id, volumes.since);
@@ -557,7 +562,9 @@ impl State {
         for instance in self.instances.values_mut().filter(|instance| instance.standby().is_some()) {
             instance.update_extras(|extras| {
                 let standby = extras.standby.as_mut().expect("the instance has a standby");
-                (standby.attempt, standby.copy, standby.handover) = (attempt, CopyState::OutOfSync, None);
+                standby.attempt = attempt;
+                standby.copy = CopyState::OutOfSync;
+                standby.handover = None;
                 standby.continues = None;
                 extras.previous_standby = None;
             });

@@ -108,7 +108,8 @@ impl State {
         placement: &Placement,
         before: Option<&Placement>,
     ) -> Option<VolumeLocation> {
-        let (node, has_volumes) = (placement.node, placement.request.disk_mib > 0);
+        let node = placement.node;
+        let has_volumes = placement.request.disk_mib > 0;
         if !self.tracks_volumes() {
             return has_volumes.then_some(VolumeLocation { node, volumes: Volumes::default() });
         }
@@ -153,8 +154,10 @@ impl State {
         let was_copied = self.instances.get(id).is_some_and(is_copied);
         let abandoned = |instance: &mut Instance| {
             instance.update_extras(|extras| {
-                (extras.volumes_on, extras.history.volumes) = (None, Volumes::default());
-                (extras.standby, extras.incoming_copy) = (None, None);
+                extras.volumes_on = None;
+                extras.history.volumes = Volumes::default();
+                extras.standby = None;
+                extras.incoming_copy = None;
                 extras.previous_standby = None;
             })
         };
@@ -168,7 +171,8 @@ impl State {
             let directory = self.directory_entry(node, id, volumes.since);
             if directory.fate != Fate::Kept {
                 // The node has yet to report the copy that replaced these volumes.
-                (directory.since, directory.fate) = (volumes.since, Fate::Kept);
+                directory.since = volumes.since;
+                directory.fate = Fate::Kept;
             }
             directory.abandoned = true;
         }
@@ -182,7 +186,8 @@ impl State {
     /// `since`, if the node has not reported the directory yet.
     pub(super) fn directory_entry(&mut self, node: NodeId, id: &InstanceId, since: Generation) -> &mut VolumeDirectory {
         self.dirty.directories.insert(node);
-        let (directories, name) = (self.directories.entry(node).or_default(), id.to_string());
+        let directories = self.directories.entry(node).or_default();
+        let name = id.to_string();
         let position = directories.iter().position(|directory| directory.name == name).unwrap_or_else(|| {
             directories.push(VolumeDirectory { name, since, ..VolumeDirectory::default() });
             directories.len() - 1

@@ -65,7 +65,8 @@ impl Fixture {
 
     /// Begins a node's next epoch, as its fence would after verifying that nothing runs there.
     pub fn arm(&mut self, id: u64) -> Reply {
-        let (node, nonce) = (NodeId(id), Nonce([9; 16]));
+        let node = NodeId(id);
+        let nonce = Nonce([9; 16]);
         let expected = self.state.nodes()[&node].lease.epoch;
         self.propose(Command::Arm { node, expected, nonce, machine: None })
     }
@@ -272,7 +273,9 @@ pub const BOOT: Hash = Hash::from_bytes([1; 32]);
 pub const NEXT_BOOT: Hash = Hash::from_bytes([2; 32]);
 
 pub fn register(id: u64, worker: NodeInfo) -> Command {
-    let (node, address, understands) = (NodeId(id), address(id), Level::NEWEST);
+    let node = NodeId(id);
+    let address = address(id);
+    let understands = Level::NEWEST;
     Command::RegisterNode { node, address, understands, role: ROLE, worker, secrets: None, boot: BOOT }
 }
 
@@ -322,7 +325,8 @@ fn automatic_instances_belong_to_a_live_epoch(state: &State) {
 fn no_entry_exceeds_node_capacity(state: &State, before: &State) {
     for (node, member) in &state.nodes {
         let has = member.info.as_ref().map_or(Resources::default(), |worker| worker.resources);
-        let (placed, had) = (state.used(*node), before.used(*node));
+        let placed = state.used(*node);
+        let had = before.used(*node);
         let disk_mib = state.placed_on(*node).map(|id| state.existing_volumes_mib(id, *node)).sum();
         let placed = placed.saturating_sub(Resources { disk_mib, ..Resources::default() });
         assert!(placed.fits_in(has) || placed.fits_in(had), "{placed:?} on {node}, which has {has:?} and had {had:?}");

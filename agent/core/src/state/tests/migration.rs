@@ -74,7 +74,9 @@ impl Fixture {
 
     /// Reports on the current migration of `db-0`.
     pub fn report_migration(&mut self, node: u64, report: Report) {
-        let (node, instance, attempt) = (NodeId(node), id(DB), self.migration().attempt);
+        let node = NodeId(node);
+        let instance = id(DB);
+        let attempt = self.migration().attempt;
         assert_eq!(self.propose(Command::ReportMigration { node, instance, attempt, report }), Reply::Done);
     }
 

@@ -47,7 +47,8 @@ impl Fixture {
     pub fn converge_in_slices(&mut self, budget: usize) {
         for _ in 0..100 {
             self.pass_time(61);
-            let (mut pass, before) = (Pass::at(self.now()), self.index);
+            let mut pass = Pass::at(self.now());
+            let before = self.index;
             while !pass.is_finished() {
                 pass.set_clock(self.now().into());
                 for decision in pass.decide(&self.state, budget) {

@@ -30,7 +30,8 @@ impl Fixture {
         self.declare(&[("db", spec.clone())]);
         self.run();
         for instance in spec.instances(&id("db-0").vm) {
-            let (node, volumes) = (self.state.volumes_on(&instance), self.state.volumes_of(&instance));
+            let node = self.state.volumes_on(&instance);
+            let volumes = self.state.volumes_of(&instance);
             let found = VolumeDirectory { name: instance.to_string(), since: volumes.unwrap().since, ..<_>::default() };
             self.propose(Command::ReportVolumes { node: node.unwrap(), directories: vec![found] });
         }

@@ -276,7 +276,8 @@ fn the_vm_header_matches_the_fully_decoded_vm() {
         fixture.propose(put(running));
         for name in ["web", "db"] {
             let name = name.parse().expect("a name");
-            let (head, vm) = (fixture.state.vm_header(&name).unwrap(), fixture.state.vm(&name).unwrap());
+            let head = fixture.state.vm_header(&name).unwrap();
+            let vm = fixture.state.vm(&name).unwrap();
             let runners: Vec<_> = vm.spec.runners.iter().map(StorePath::as_str).collect();
             assert_eq!((head.owner, head.running, head.runners), (vm.owner, vm.running, runners));
         }

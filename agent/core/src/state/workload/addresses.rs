@@ -244,7 +244,8 @@ mod tests {
     #[test]
     fn level_6_assigns_reserved_addresses_and_raising_the_level_changes_no_placement() {
         let mut fixture = Fixture::default();
-        let (cluster, first) = (ClusterId::from_bytes([7; 16]), NewNode { understands: Level(6), ..new_node(1) });
+        let cluster = ClusterId::from_bytes([7; 16]);
+        let first = NewNode { understands: Level(6), ..new_node(1) };
         fixture.decide(Command::Bootstrap {
             cluster,
             ca_certificate: vec![1],

@@ -301,7 +301,8 @@ impl State {
         self.check_owners(manifest)?;
         let inline = if content.is_some() { manifest.without_vms() } else { manifest.clone() };
         let stored = StoredManifest { inline, content };
-        let (hash, (before, after)) = (stored.hash(), self.changed_vms(manifest));
+        let hash = stored.hash();
+        let (before, after) = self.changed_vms(manifest);
         let settings = self.settings_diff(manifest).into_iter();
         let changes = settings.chain(differences(&before, &after)).take(MAX_DIFF_LINES);
         let (legacy_diff, differences) = if self.level() < Some(VALUES_SINCE) {

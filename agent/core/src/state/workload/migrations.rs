@@ -104,7 +104,8 @@ impl State {
     ) -> Result<Reply, Refusal> {
         self.check_none_absent()?;
         let placement = self.running_placement(id).ok_or_else(|| refuse(id, MigrationRefusal::NotRunning))?;
-        let (request, current) = (self.migration_request(id), self.migration(id));
+        let request = self.migration_request(id);
+        let current = self.migration(id);
         if to == placement.node {
             if request.is_none() {
                 return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
@@ -124,7 +125,8 @@ impl State {
             self.check_capacity(to, placement.reserved)?;
         }
         self.update_migrations(id, |record| {
-            (record.request, record.last) = (Some(Request { to, bandwidth_mib }), None);
+            record.request = Some(Request { to, bandwidth_mib });
+            record.last = None;
         });
         Ok(Reply::Done)
     }
@@ -164,7 +166,8 @@ impl State {
         self.check_schedulable(to)?;
         self.check_capacity(to, reserved)?;
         self.check_anti_affinity(id, to)?;
-        let (from, epoch) = (placement.node, self.nodes[&to].lease.epoch);
+        let from = placement.node;
+        let epoch = self.nodes[&to].lease.epoch;
         if placement.unit.failover == Failover::Automatic {
             self.check_armed(to, epoch)?;
         }
@@ -201,7 +204,8 @@ impl State {
         let Some(migration) = self.migration(id).filter(|migration| migration.attempt == attempt).cloned() else {
             return Reply::Done;
         };
-        let (is_source, is_target) = (node == migration.from, node == migration.to);
+        let is_source = node == migration.from;
+        let is_target = node == migration.to;
         let next_phase = |phase| Some(Migration { phase, phase_since: at, ..migration.clone() });
         match (migration.phase, report) {
             (Phase::Checking, Report::Checked(runner)) if is_source => self.update_migrations(id, |record| {
@@ -247,8 +251,11 @@ impl State {
         let Migration { from, to, generation, epoch, copy, .. } = migration;
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
         let placement = placement.expect("a migrating instance is placed");
-        (placement.node, placement.epoch, placement.unit.generation) = (to, epoch, generation);
-        (placement.placed_at, placement.is_provisional) = (at, false);
+        placement.node = to;
+        placement.epoch = epoch;
+        placement.unit.generation = generation;
+        placement.placed_at = at;
+        placement.is_provisional = false;
         self.update_scheduling(id, |record| *record = record.after_placement(to));
         if copy.is_some() {
             self.promote(id, generation, next, succession);

@@ -66,7 +66,8 @@ mod tests {
             fixture.state.instances()[&id].placement.as_ref().map(|placement| placement.node.0)
         };
         assert_eq!(place(&fixture), None, "no host has reported them");
-        let (one, both): (BTreeSet<Need>, _) = (needs.iter().take(1).cloned().collect(), needs.clone());
+        let one: BTreeSet<Need> = needs.iter().take(1).cloned().collect();
+        let both = needs.clone();
         for (node, has) in [(1, one), (3, both)] {
             fixture.propose(register(node, NodeInfo { capabilities: has, ..worker() }));
         }

@@ -81,7 +81,8 @@ impl Placement {
         self.replaced_runners = replaced.take(MAX_REPLACED_RUNNERS).cloned().collect();
         let was_running = before.phase == InstancePhase::Running || before.keeps_running;
         self.keeps_running = was_running && before.unit.runner == self.unit.runner;
-        (self.is_provisional, self.is_held) = (before.is_provisional, before.is_held);
+        self.is_provisional = before.is_provisional;
+        self.is_held = before.is_held;
     }
 
     /// Records that the node has applied this generation. Returns whether the placement changed.

@@ -40,7 +40,8 @@ impl State {
                 requested: generation,
             });
         }
-        let (crash_loop, last_exit) = (instance.crash_loop().cloned(), kept_exit(&instance));
+        let crash_loop = instance.crash_loop().cloned();
+        let last_exit = kept_exit(&instance);
         let replica_phase = instance.replica_phase().after_placement(instance.placement.is_some());
         let is_provisional =
             instance.placement.is_none() && instance.target_node().is_none() && self.is_crowded(id, node, at);
@@ -104,8 +105,8 @@ impl State {
         }
         let location = self.assign_volumes(id, &placement, before.as_deref());
         let copied = self.instances.get(id).filter(|_| location.is_some());
-        let (standby, incoming_copy) =
-            (copied.and_then(Instance::standby).copied(), copied.and_then(Instance::incoming_copy));
+        let standby = copied.and_then(Instance::standby).copied();
+        let incoming_copy = copied.and_then(Instance::incoming_copy);
         let previous_standby = copied.and_then(Instance::previous_standby).copied().map(Box::new);
         let earlier = &self.instances[id];
         let mut instance = Instance::new(generation, Some(placement));
@@ -114,10 +115,13 @@ impl State {
             extras.transit.follows_failed_start = earlier.transit().follows_failed_start;
             extras.migrations = earlier.migrations().cloned().map(Box::new);
             extras.scheduling = self.scheduling_record(id).after_placement(node);
-            (extras.replica_phase, extras.crash_loop, extras.addresses, extras.last_exit) =
-                (replica_phase, crash_loop, assigned, last_exit);
-            (extras.earlier_restarts, extras.standby, extras.incoming_copy) =
-                (earlier_restarts, standby.map(Box::new), incoming_copy);
+            extras.replica_phase = replica_phase;
+            extras.crash_loop = crash_loop;
+            extras.addresses = assigned;
+            extras.last_exit = last_exit;
+            extras.earlier_restarts = earlier_restarts;
+            extras.standby = standby.map(Box::new);
+            extras.incoming_copy = incoming_copy;
             extras.previous_standby = previous_standby;
             extras.volumes_on = location.map(|location| location.node);
             extras.history.volumes = location.map(|location| location.volumes).unwrap_or_default();
@@ -171,7 +175,8 @@ impl State {
         match placement {
             Some(placement) if placement.unit.generation == generation => {
                 let is_crash_looping = self.instances.get(id).is_some_and(Instance::should_move_for_crash_loop);
-                let (node, runner) = (placement.node, placement.unit.runner.clone());
+                let node = placement.node;
+                let runner = placement.unit.runner.clone();
                 let moving = self.standby(id).filter(|standby| matches!(standby.handover, Some(Handover::Move { .. })));
                 let is_replicated = self.desired_spec(id).is_some_and(|spec| spec.volumes.is_replicated());
                 let reason = match self.nodes.get(&placement.node) {

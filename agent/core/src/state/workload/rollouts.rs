@@ -112,7 +112,8 @@ impl State {
         if vm.is_none() && self.previous_specs.remove(name).is_some() {
             self.dirty.previous_specs.insert(name.clone());
         }
-        let (Some(before), Some(vm)) = (before, vm) else { return };
+        let Some(before) = before else { return };
+        let Some(vm) = vm else { return };
         if self.level() < Some(SINCE) {
             return;
         }
@@ -307,7 +308,8 @@ impl State {
     }
 
     fn finish_rollout(&mut self, name: &VmName) {
-        let (Some(vm), Some(finished)) = (self.vm(name), self.rollouts.remove(name)) else { return };
+        let Some(finished) = self.rollouts.remove(name) else { return };
+        let Some(vm) = self.vm(name) else { return };
         self.dirty.rollouts.insert(name.clone());
         // A change that was reverted mid-rollout leaves no different runner to roll back to.
         if vm.spec.runners != finished.last_good.runners {
@@ -338,7 +340,8 @@ impl State {
 
     /// Starts updating an instance to its rollout's target spec.
     fn begin_replica_update(&mut self, id: &InstanceId, at: Timestamp) {
-        let (Some(vm), Some(rollout)) = (self.vm(&id.vm), self.rollouts.get(&id.vm)) else { return };
+        let Some(vm) = self.vm(&id.vm) else { return };
+        let Some(rollout) = self.rollouts.get(&id.vm) else { return };
         let runner = rollout.target_of(&vm.spec, id.replica).runners.get(usize::from(id.replica));
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
         let same_runner = placement.filter(|placement| Some(&placement.unit.runner) == runner);

@@ -91,7 +91,8 @@ impl State {
 
     /// Like [`Self::runner_user`], once the lease of the node `lost` has expired.
     pub fn runner_user_after_loss(&self, id: &InstanceId, spec: &VmSpec, lost: Option<NodeId>) -> Option<InstanceId> {
-        let (index, is_behind) = (self.undeclared_runners(), self.uses_previous_spec(id));
+        let index = self.undeclared_runners();
+        let is_behind = self.uses_previous_spec(id);
         if index.users.is_empty() {
             return None;
         }

@@ -136,7 +136,9 @@ impl State {
                 placement.unit.failover == Failover::Manual && !placement.stopping && !placement.is_finished()
             };
             if let Some(placement) = placement.filter(will_start) {
-                (placement.is_held, placement.phase, placement.phase_since) = (true, InstancePhase::Starting, at);
+                placement.is_held = true;
+                placement.phase = InstancePhase::Starting;
+                placement.phase_since = at;
                 self.dirty.instances.insert(id);
             }
         }

@@ -156,13 +156,16 @@ impl State {
         if self.level() < Some(SINCE) {
             return self.evict_tasks_legacy();
         }
-        let (mut count, mut bytes) = (self.tasks.len() + 1, self.task_bytes() + more);
+        let mut count = self.tasks.len() + 1;
+        let mut bytes = self.task_bytes() + more;
         let is_too_much = |count, bytes| count > MAX_TASKS || bytes > MAX_TOTAL_BYTES;
-        let (mut finished, mut evicted) = (self.tasks.iter().filter(|(_, task)| !task.is_active()), Vec::new());
+        let mut finished = self.tasks.iter().filter(|(_, task)| !task.is_active());
+        let mut evicted = Vec::new();
         while is_too_much(count, bytes)
             && let Some((id, task)) = finished.next()
         {
-            (count, bytes) = (count - 1, bytes - task.bytes());
+            count -= 1;
+            bytes -= task.bytes();
             evicted.push(*id);
         }
         if is_too_much(count, bytes) {
@@ -227,7 +230,8 @@ impl State {
             && task.phase == Some(TaskPhase::Running)
             && matches!(exit, Exit::Cancelled | Exit::TimedOut);
         task.stopping = is_stopping.then_some(AfterStop::Keep);
-        (task.phase, task.phase_since) = (Some(TaskPhase::Ended(exit)), at);
+        task.phase = Some(TaskPhase::Ended(exit));
+        task.phase_since = at;
         task.message = reason.chars().take(MAX_MESSAGE_CHARS).collect();
         self.dirty.tasks.insert(id);
         let mut spec = task.spec.clone();
@@ -280,7 +284,8 @@ impl State {
         }
         for id in self.tasks_on(node).collect::<Vec<_>>() {
             if let Some(task) = self.tasks.get_mut(&id).filter(|task| task.phase.is_none()) {
-                (task.node, task.phase_since) = (None, at);
+                task.node = None;
+                task.phase_since = at;
                 self.dirty.tasks.insert(id);
             }
         }

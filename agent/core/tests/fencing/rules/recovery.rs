@@ -41,7 +41,8 @@ fn recovered_cluster_starts_nothing_that_may_run_under_an_earlier_lease() {
         for closed in [survivor, if holder == HERE { THERE } else { HERE }] {
             cordon(&mut world, closed);
         }
-        let (gone, node) = (HostId(6), NodeId(6));
+        let gone = HostId(6);
+        let node = NodeId(6);
         world.retire(gone);
         submit(&mut world, Command::RemoveNode { node, dead: true, abandon_volumes: false });
         all_rejoin(&mut world);

@@ -30,7 +30,8 @@ fn rolled_back_disk_starts_nothing_that_has_moved() {
 fn server_with_a_rolled_back_disk_does_not_vote_after_detecting_the_lost_log() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
-        let (leader, [server, other]) = (world.leader().expect("somebody leads"), followers(&world));
+        let leader = world.leader().expect("somebody leads");
+        let [server, other] = followers(&world);
         world.isolate(other);
         let image = world.image(server);
         move_to(&mut world, THERE);

@@ -68,7 +68,8 @@ impl World {
         let request = self.number();
         let skips_registration = self.mutation == Mutation::ActsUnregistered;
         let host = self.host(id);
-        let (node, agent) = (host.node, host.agent.as_mut().expect("the agent is running"));
+        let node = host.node;
+        let agent = host.agent.as_mut().expect("the agent is running");
         let known = agent.assignment.0;
         let asks = agent.needs.is_none() && (agent.is_registered || skips_registration);
         if asks {
@@ -89,10 +90,12 @@ impl World {
     /// commands about this host have been applied or refused.
     fn register(&mut self, id: HostId) {
         let host = self.host(id);
-        let (node, boot) = (host.node, host.clock.boot());
+        let node = host.node;
+        let boot = host.clock.boot();
         let agent = host.agent.as_mut().expect("the agent is running");
         let Some(member) = agent.known().1.nodes().get(&node) else { return };
-        let (role, is_known) = (member.role, member.boot == Some(boot));
+        let role = member.role;
+        let is_known = member.boot == Some(boot);
         agent.is_registered |= is_known;
         if !agent.is_registered && self.random.percent(30) {
             self.propose(id, cluster::registration(node.0, role, boot));
@@ -142,7 +145,9 @@ impl World {
     }
 
     fn maintain_lease(&mut self, id: HostId, boot: u64, step: RenewalStep) {
-        let (node, machine, at) = (self.hosts[&id].node, self.hosts[&id].machine, self.time_on(id));
+        let node = self.hosts[&id].node;
+        let machine = self.hosts[&id].machine;
+        let at = self.time_on(id);
         let renew = self.truth.settings().lease.renew();
         let epoch = if let RenewalStep::Renew { epoch, .. } = step { Some(epoch) } else { None };
         let request = self.number();
@@ -179,7 +184,8 @@ impl World {
     pub(super) fn granted(&mut self, id: HostId, request: u64) {
         let at = self.time_on(id);
         let Some(agent) = self.host(id).agent.as_mut() else { return };
-        let (boot, Some((epoch, sent))) = (agent.boot, agent.renewals.remove(&request)) else { return };
+        let boot = agent.boot;
+        let Some((epoch, sent)) = agent.renewals.remove(&request) else { return };
         let sent = if self.mutation == Mutation::CountsFromReceipt { at } else { sent };
         self.call_fence(id, Caller::Agent { boot }, FenceRequest::Renewed { epoch, sent });
     }
@@ -198,7 +204,8 @@ impl World {
         let acts_on_stale_state = self.mutation == Mutation::ActsOnStaleState;
         let mutation = self.mutation;
         let host = self.host(id);
-        let (node, observed) = (host.node, host.observed());
+        let node = host.node;
+        let observed = host.observed();
         let at = host.clock.read(now);
         let agent = host.agent.as_mut().expect("the agent is running");
         let observed = mutation.observed(observed, node, agent.known().1);
@@ -254,7 +261,8 @@ impl World {
                 if unit.failover == Failover::Manual {
                     return self.install_unit(id, boot, unit, job);
                 }
-                let (instance, generation) = (instance.clone(), unit.generation);
+                let instance = instance.clone();
+                let generation = unit.generation;
                 let caller = Caller::Job { boot, instance: instance.clone(), job };
                 self.call_fence(id, caller, FenceRequest::Allow { epoch, instance, generation });
             }
@@ -286,7 +294,8 @@ impl World {
         let installed = self.hosts[&id].installed.get(instance);
         match installed.filter(|unit| unit.failover == Failover::Automatic && !runs) {
             Some(unit) => {
-                let (instance, generation) = (instance.clone(), unit.generation);
+                let instance = instance.clone();
+                let generation = unit.generation;
                 let caller = Caller::Job { boot, instance: instance.clone(), job };
                 self.call_fence(id, caller, FenceRequest::Stop { instance, generation });
             }
@@ -310,7 +319,8 @@ impl World {
         let placement = state.instances().get(instance).and_then(|instance| instance.placement.as_ref());
         let Some(placement) = placement.filter(|placement| placement.node == node) else { return };
         let generation = placement.unit.generation;
-        let (instance, message) = (instance.clone(), String::new());
+        let instance = instance.clone();
+        let message = String::new();
         let report = VmReport {
             instance,
             generation,

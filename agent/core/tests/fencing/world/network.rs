@@ -127,7 +127,8 @@ impl World {
 
     /// Processes a server's batches and sends the resulting messages.
     pub(super) fn process_batches(&mut self, id: HostId) {
-        let (at, epoch) = (self.time_on(id), self.hosts[&id].epoch());
+        let at = self.time_on(id);
+        let epoch = self.hosts[&id].epoch();
         let Some(server) = self.server(id) else { return };
         let output = server.process_batches(at);
         let forwards = std::mem::take(&mut server.forwards);
@@ -155,7 +156,8 @@ impl World {
     }
 
     pub(super) fn delivered(&mut self, id: HostId, sent: Sent) {
-        let (at, epoch) = (self.time_on(id), self.hosts[&id].epoch());
+        let at = self.time_on(id);
+        let epoch = self.hosts[&id].epoch();
         let Sent { from, epoch: of, message } = sent;
         match message {
             Message::Rejoin(host) => return self.handle_rejoin_request(id, from, host, of),
@@ -167,7 +169,8 @@ impl World {
             Message::Assigned(bytes) => return self.assigned(id, &bytes),
             Message::Demoted(raft) => return self.demote(id, raft),
             Message::Raft(message) => {
-                let (member, raft) = (self.hosts[&from].node, RaftId(message.from));
+                let member = self.hosts[&from].node;
+                let raft = RaftId(message.from);
                 if self.server(id).is_some_and(|server| server.state.is_demoted(member, raft)) {
                     return self.send(id, from, Message::Demoted(raft));
                 }

@@ -27,7 +27,8 @@ pub struct Drain {
 
 impl World {
     pub(super) fn boot(&mut self, id: HostId) {
-        let (now, rate) = (self.now, self.random.between(995_000, 1_005_000));
+        let now = self.now;
+        let rate = self.random.between(995_000, 1_005_000);
         let host = self.host(id);
         if host.is_on || host.is_retired {
             return;
@@ -35,7 +36,8 @@ impl World {
         host.is_on = true;
         host.clock = Clock::new(now, rate);
         self.facts.boots += 1;
-        let (fence, agent) = (self.random.below(SECOND), self.random.below(SECOND));
+        let fence = self.random.below(SECOND);
+        let agent = self.random.below(SECOND);
         self.schedule(fence, id, Event::StartFence);
         self.schedule(agent, id, Event::StartAgent);
     }
@@ -51,8 +53,10 @@ impl World {
         host.installed.clear();
         host.units.clear();
         host.watchdog = HardwareWatchdog::default();
-        (host.paused_until, host.agent_paused_until) = (0, 0);
-        (host.systemd_paused_until, host.stuck_until) = (0, 0);
+        host.paused_until = 0;
+        host.agent_paused_until = 0;
+        host.systemd_paused_until = 0;
+        host.stuck_until = 0;
         if let Some(time) = boots_after {
             self.schedule(time, id, Event::Boot);
         }
@@ -61,7 +65,8 @@ impl World {
     /// Suspends a host. Its fence exits first, so that no instance resumes under a lease that expired during the
     /// suspend.
     pub fn suspend(&mut self, id: HostId, time: Time) {
-        let (now, mutation) = (self.now, self.mutation);
+        let now = self.now;
+        let mutation = self.mutation;
         let host = self.host(id);
         // A host that is shutting down does not suspend.
         if host.goes_down.is_some() {
@@ -97,7 +102,8 @@ impl World {
 
     pub(super) fn check_drain(&mut self, id: HostId, mut drain: Drain) {
         let host = &self.hosts[&id];
-        let (node, waited) = (host.node, self.now - drain.since);
+        let node = host.node;
+        let waited = self.now - drain.since;
         if host.clock.boot() != drain.boot || host.goes_down.is_some() {
             return;
         }

@@ -45,7 +45,8 @@ impl World {
         let host = &self.hosts[&id];
         let (_, log) = host.disk.log.as_ref().expect("the host is a server");
         let recovered = log.recovered(&host.disk.epoch_start);
-        let (node, mut state) = (host.node, host.disk.epoch_start.state.clone());
+        let node = host.node;
+        let mut state = host.disk.epoch_start.state.clone();
         for (Position { index, term }, command) in recovered.unapplied() {
             state.apply(index, Term(term), &Entry::decode(command).expect("the test encoded this entry"));
         }
@@ -72,7 +73,8 @@ impl World {
         let tag = u32::try_from(self.number()).expect("there aren't so many");
         let before = state.clone();
         let (_, raft) = state.begin_epoch(how, beginner, tag, self.wall_clock()).expect("a new epoch can begin");
-        let (start, state) = (recovered.force_new_group(raft), self.mutation.initial_state(&before, state));
+        let start = recovered.force_new_group(raft);
+        let state = self.mutation.initial_state(&before, state);
         self.truth_at = start.base.index;
         self.truth = state.clone();
         self.epoch_start = Rc::new(EpochStart { start, state });
@@ -100,13 +102,17 @@ impl World {
     pub fn rejoin(&mut self, id: HostId) {
         self.crash_agent(id, None);
         let disk = &mut self.host(id).disk;
-        (disk.log, disk.last_raft_id, disk.rejoins, disk.is_forbidden) = (None, RaftId::default(), true, false);
+        disk.log = None;
+        disk.last_raft_id = RaftId::default();
+        disk.rejoins = true;
+        disk.is_forbidden = false;
         self.schedule(0, id, Event::StartAgent);
     }
 
     /// Sends a rejoin request from a host that is not a member.
     pub(super) fn request_rejoin(&mut self, id: HostId) {
-        let (node, servers) = (self.hosts[&id].node, self.servers_of(self.epoch()));
+        let node = self.hosts[&id].node;
+        let servers = self.servers_of(self.epoch());
         let role = self.epoch_start.state.nodes().get(&node).map_or(NodeRole::Auto, |member| member.role);
         if let Some(to) = self.random.one_of(&servers) {
             self.send(id, to, Message::Rejoin(cluster::host(node.0, role)));

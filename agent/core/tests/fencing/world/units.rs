@@ -19,7 +19,8 @@ impl World {
     /// Sends a request to the host's fence.
     pub(super) fn call_fence(&mut self, id: HostId, caller: Caller, request: FenceRequest) {
         if let Some(process) = &self.hosts[&id].fence {
-            let (life, soon) = (process.life, self.random.below(2 * MILLISECOND));
+            let life = process.life;
+            let soon = self.random.below(2 * MILLISECOND);
             self.schedule(soon, id, Event::FenceRequest { life, asker: caller, request });
         }
     }
@@ -67,7 +68,8 @@ impl World {
     }
 
     fn start_fence(&mut self, id: HostId) {
-        let (life, now) = (self.number(), self.now);
+        let life = self.number();
+        let now = self.now;
         let host = self.host(id);
         if host.fence.is_none() && host.goes_down.is_none() {
             let fence = blixard_core::fence::Fence::default();
@@ -98,11 +100,13 @@ impl World {
 
     pub(super) fn end_fence(&mut self, id: HostId) {
         let host = self.host(id);
-        (host.fence, host.watchdog) = (None, HardwareWatchdog::default());
+        host.fence = None;
+        host.watchdog = HardwareWatchdog::default();
     }
 
     fn handle_fence_request(&mut self, id: HostId, life: u64, caller: Caller, request: FenceRequest) {
-        let (now, mutation) = (self.now, self.mutation);
+        let now = self.now;
+        let mutation = self.mutation;
         let host = self.host(id);
         let run = if let Caller::Launcher { run, .. } = &caller { Some(*run) } else { None };
         let at = host.clock.read(now);
@@ -137,7 +141,8 @@ impl World {
         loop {
             let mut nonce = [0; 16];
             nonce[..8].copy_from_slice(&self.number().to_be_bytes());
-            let (now, mutation) = (self.now, self.mutation);
+            let now = self.now;
+            let mutation = self.mutation;
             let blind = matches!(mutation, Mutation::ArmsBeforeItIsEmpty | Mutation::LeavesProcessesRunning);
             let has_device = mutation != Mutation::LacksWatchdog;
             let slice = if blind { SliceState::Empty } else { self.slice_state(id) };
@@ -151,7 +156,8 @@ impl World {
                 process.freezing = None;
             }
             process.hangs_at = now + process.watchdog;
-            let (hangs_at, life) = (process.hangs_at, process.life);
+            let hangs_at = process.hangs_at;
+            let life = process.life;
             let timeout = host.watchdog.timeout.filter(|_| pets && has_device);
             if let Some(timeout) = timeout {
                 host.watchdog.fires_at = Some(now + timeout);
@@ -192,7 +198,8 @@ impl World {
         if self.mutation == Mutation::ThawsBeforeKilling {
             self.thaw_unit(id, name);
         }
-        let (soon, now) = (self.random.between(MILLISECOND, within), self.now);
+        let soon = self.random.between(MILLISECOND, within);
+        let now = self.now;
         let host = self.host(id);
         let stuck = host.stuck_until.saturating_sub(now);
         let Some(unit) = host.units.get_mut(name).filter(|unit| !unit.is_killed) else { return };

@@ -42,9 +42,11 @@ const MILESTONES: [fn(&World) -> bool; 10] = [
 
 pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
     let mut random = Random::new(seed);
-    let (layout, spec) = (random.one_of(&LAYOUTS).unwrap(), declaration(&mut random));
+    let layout = random.one_of(&LAYOUTS).unwrap();
+    let spec = declaration(&mut random);
     let mut world = World::new(layout, spec, random);
-    (world.migrations.is_enabled, world.migrations.mutation) = (true, mutation);
+    world.migrations.is_enabled = true;
+    world.migrations.mutation = mutation;
     world.trace = is_traced.then(String::new);
     world.run_rounds(10);
     world.declare();
@@ -135,7 +137,8 @@ impl World {
     /// Injects one fault, or starts one operation that competes with the migration.
     fn disturb_migration(&mut self, from: NodeId, to: NodeId) {
         let node = self.random.one_of(&[from, to]).unwrap();
-        let (host, rounds) = (index_of(node), self.random.one_of(&[1, 1, 4, 15, 40]).unwrap());
+        let host = index_of(node);
+        let rounds = self.random.one_of(&[1, 1, 4, 15, 40]).unwrap();
         match self.random.below(100) {
             0..13 => self.fail(host, Part::Power, rounds),
             13..24 => self.kill_hypervisors(host..host + 1),
@@ -162,7 +165,9 @@ impl World {
     }
 
     fn compete(&mut self, node: NodeId, from: NodeId) {
-        let (name, instance, abandon_volumes) = (DB.vm.clone(), DB.clone(), false);
+        let name = DB.vm.clone();
+        let instance = DB.clone();
+        let abandon_volumes = false;
         let command = match self.random.below(100) {
             // A request for the source cancels the migration.
             0..35 => Command::Migrate { instance, to: from, bandwidth_mib: None },
@@ -248,7 +253,8 @@ impl World {
     }
 
     fn migrate_without_faults(&mut self) {
-        let (from, boot) = (self.resting_host().expect("the cluster is at rest"), self.migrations.checker.memory.boot);
+        let from = self.resting_host().expect("the cluster is at rest");
+        let boot = self.migrations.checker.memory.boot;
         self.begin_migration(from, LiveMode::Always);
         self.run_until(SETTLE_ROUNDS, |world| world.resting_host().is_some_and(|node| node != from));
         self.require(self.resting_host().is_some_and(|node| node != from), Invariant::Progress, Self::describe);
@@ -258,7 +264,8 @@ impl World {
 
     /// Runs until the guest runs and writes, and the log stays quiet.
     fn come_to_rest(&mut self) {
-        let (deadline, mut writes) = (self.round + SETTLE_ROUNDS, self.checker.counts.writes);
+        let deadline = self.round + SETTLE_ROUNDS;
+        let mut writes = self.checker.counts.writes;
         while self.round < deadline && self.checker.violation.is_none() {
             self.run_round();
             if self.round < self.last_change + QUIET_ROUNDS {

@@ -46,7 +46,8 @@ impl World {
         let is_placed = self.state.running_placement(&DB).is_some_and(|placement| Some(&placement.unit) == unit);
         let checker = &mut self.migrations.checker;
         let memory = Memory { boot: checker.memory.boot + 1, steps: 0 };
-        (checker.memory, checker.must_survive) = (memory, is_placed);
+        checker.memory = memory;
+        checker.must_survive = is_placed;
         self.note(|| format!("node{} boots {memory:?}", host + 1));
         memory
     }
@@ -96,7 +97,8 @@ impl World {
 
     /// Accounts for a command that was accepted while the migration was in the phase `before`.
     pub fn record_entry(&mut self, command: &Command, before: Option<Phase>) {
-        let (migration, checker) = (self.state.migration(&DB), &mut self.migrations.checker);
+        let migration = self.state.migration(&DB);
+        let checker = &mut self.migrations.checker;
         match command {
             Command::MoveVolumes { .. } => checker.is_move_offline = true,
             Command::Migrate { .. } => checker.is_move_offline = false,
@@ -110,7 +112,8 @@ impl World {
             // A target that has had the guest before must receive it again.
             self.hosts[index_of(migration.to)].lost_boot = None;
         }
-        let (counts, host) = (&mut checker.counts, |node| &self.hosts[index_of(node)]);
+        let counts = &mut checker.counts;
+        let host = |node| &self.hosts[index_of(node)];
         match (before, migration) {
             (Some(Phase::Copying), Some(migration)) if migration.phase == Phase::Activating => {
                 counts.handovers += 1;

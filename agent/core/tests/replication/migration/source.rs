@@ -82,13 +82,16 @@ impl World {
 
     fn open_stream(&mut self, host: usize, attempt: Attempt, to: NodeId) -> Result<(), Failure> {
         let booted = self.hosts[host].guest().ok_or_else(|| error("the guest is not running"))?.booted.clone();
-        let (number, own) = (self.next_serial(), &self.hosts[host]);
-        let (from, process) = (own.id, own.process.as_ref().map(|process| process.id));
+        let number = self.next_serial();
+        let own = &self.hosts[host];
+        let from = own.id;
+        let process = own.process.as_ref().map(|process| process.id);
         self.hosts[host].run.was_sending = true;
         let stream = Stream { from, to, attempt, booted, is_accepted: false, messages: [].into() };
         self.migrations.streams.insert(number, stream);
         let migrator = self.migrator(host);
-        (migrator.stream, migrator.process) = (Some(number), process);
+        migrator.stream = Some(number);
+        migrator.process = process;
         self.advance(host, Position::Connecting);
         Ok(())
     }
@@ -100,7 +103,8 @@ impl World {
         if !self.is_connected(host) {
             return Ok(());
         }
-        let (converges, fails_at_end) = (self.random.percent(50), self.fails(8));
+        let converges = self.random.percent(50);
+        let fails_at_end = self.fails(8);
         let guest = self.hosts[host].guest_mut().expect("the hypervisor is the same");
         match guest.state {
             RunState::Running if converges => guest.state = RunState::Draining,

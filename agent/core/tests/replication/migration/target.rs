@@ -12,7 +12,8 @@ use crate::world::World;
 impl World {
     /// Starts the hypervisor that waits for the guest.
     pub fn launch_target(&mut self, host: usize) {
-        let (fails, own) = (self.fails(4), &mut self.hosts[host]);
+        let fails = self.fails(4);
+        let own = &mut self.hosts[host];
         let Some(Hold::Incoming(incoming)) = &own.run.hold else {
             return self.set_stage(host, Stage::Launching { may_diverge: false });
         };
@@ -110,8 +111,12 @@ impl World {
     }
 
     fn seal_for_migration(&mut self, host: usize, attempt: Attempt) -> Result<(), Failure> {
-        let (own, mutation) = (&mut self.hosts[host], self.migrations.mutation);
-        let (Some(replication::Order::Standby(order)), Some(copy)) = (&own.run.order, &mut own.copy) else {
+        let own = &mut self.hosts[host];
+        let mutation = self.migrations.mutation;
+        let Some(replication::Order::Standby(order)) = &own.run.order else {
+            return Err(Failure::CopyOutOfSync);
+        };
+        let Some(copy) = &mut own.copy else {
             return Err(Failure::CopyOutOfSync);
         };
         if !copy.record.may_seal(order, attempt) {
@@ -128,10 +133,8 @@ impl World {
     }
 
     pub(super) fn activate(&mut self, host: usize, position: Position, (attempt, is_installed): (Attempt, bool)) {
-        let (is_held, report) = (
-            self.hosts[host].run.hold.as_ref().map(Hold::attempt) == Some(attempt),
-            Report::Activated { pause_ms: None },
-        );
+        let is_held = self.hosts[host].run.hold.as_ref().map(Hold::attempt) == Some(attempt);
+        let report = Report::Activated { pause_ms: None };
         match position {
             Position::Start if self.migrations.mutation == Mutation::ReportsActivationFirst => {
                 self.finish(host, report);

@@ -51,7 +51,9 @@ impl World {
 
     /// Transfers a snapshot's rows separately, which takes longer and sometimes fails.
     fn send_snapshot(&mut self, sent: Sent) {
-        let (from, to, boot) = (RaftId(sent.message.from), RaftId(sent.message.to), sent.boot);
+        let from = RaftId(sent.message.from);
+        let to = RaftId(sent.message.to);
+        let boot = sent.boot;
         let server = self.processes_mut(from).find(|server| server.boot == boot).expect("the sender is running");
         let store = server.store.image();
         let is_held = blixard_core::driver::announced_snapshot(&sent.message).as_ref() == Some(&store.checkpoint);
@@ -66,7 +68,8 @@ impl World {
 
     /// Returns whether a process accepts an incoming message. If not, the sender may be notified of the reason.
     pub(super) fn accepts(&mut self, id: RaftId, boot: u64, sent: &Sent) -> bool {
-        let (from, now) = (RaftId(sent.message.from), self.now);
+        let from = RaftId(sent.message.from);
+        let now = self.now;
         let member = self.servers[&from].member;
         let is_reachable = !self.network.cut.contains(&(id, from)) && !self.retired.contains(&from);
         let receiver = self.processes_mut(id).find(|server| server.boot == boot).expect("the receiver is running");

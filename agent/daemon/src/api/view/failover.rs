@@ -246,17 +246,23 @@ mod tests {
                     understands: Level(1),
                     role: NodeRole::Auto,
                 };
-                let (address, node) = (first.address.clone(), NodeId(id));
-                let (cluster_id, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2]);
+                let address = first.address.clone();
+                let node = NodeId(id);
+                let cluster_id = ClusterId::from_bytes([7; 16]);
+                let ca_certificate = vec![1];
+                let sealed_ca_key = vec![2];
                 cluster.apply(if id == 1 {
                     Command::Bootstrap { cluster: cluster_id, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
                 } else {
                     Command::Admit(first)
                 });
                 let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
-                let (hypervisors, no_fence) = (vec![Hypervisor::Qemu], (!fence).then(|| "it has none".to_owned()));
+                let hypervisors = vec![Hypervisor::Qemu];
+                let no_fence = (!fence).then(|| "it has none".to_owned());
                 let worker = NodeInfo { hypervisors, no_fence, ..NodeInfo::new(resources, "x86_64-linux") };
-                let (understands, role, secrets) = (Level(1), NodeRole::Auto, None);
+                let understands = Level(1);
+                let role = NodeRole::Auto;
+                let secrets = None;
                 cluster.apply(Command::RegisterNode {
                     node,
                     address,
@@ -267,7 +273,8 @@ mod tests {
                     boot: Hash::of(b"a boot"),
                 });
                 if fence {
-                    let (expected, nonce) = (NodeEpoch(0), Nonce([1; 16]));
+                    let expected = NodeEpoch(0);
+                    let nonce = Nonce([1; 16]);
                     cluster.apply(Command::Arm { node, expected, nonce, machine: None });
                 }
             }
@@ -290,13 +297,15 @@ mod tests {
         /// Declares the VM and runs it on node `on`.
         fn running(&mut self, spec: VmSpec, on: u64) {
             self.declare(spec);
-            let (node, generation) = (NodeId(on), Generation(1));
+            let node = NodeId(on);
+            let generation = Generation(1);
             self.apply(Command::Place { instance: "web-0".parse().unwrap(), node, generation });
             self.report(InstancePhase::Running);
         }
 
         fn report(&mut self, phase: InstancePhase) {
-            let (instance, generation) = ("web-0".parse().unwrap(), Generation(1));
+            let instance = "web-0".parse().unwrap();
+            let generation = Generation(1);
             let report = VmReport {
                 instance,
                 generation,

@@ -29,7 +29,8 @@ pub fn plan(before: &State, forecast: &Forecast) -> OperationPlan {
 
 /// Returns a step for each change of an instance that users see.
 pub fn steps(before: &State, forecast: &Forecast, changes: Vec<Change>) -> Vec<PlanStep> {
-    let (after, capacity) = (forecast.state(), Capacity::new(forecast.state()));
+    let after = forecast.state();
+    let capacity = Capacity::new(forecast.state());
     let step = |Change { instance: id, from, to }| {
         let (action, why) = match (from, to) {
             (None, Some(to)) => ("start", format!("starts on {}", after.name_of(to))),

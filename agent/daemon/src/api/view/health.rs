@@ -11,7 +11,8 @@ use blixard_proto::state::InstanceState;
 /// A crash loop has one code, whether the guest is up or down at the moment.
 pub fn problem(shown: &proto::Instance, placement: Option<&Placement>, of_state: Option<Problem>) -> Option<Problem> {
     let Some(placement) = placement else { return of_state };
-    let (name, exits) = (&shown.name, placement.consecutive_exits);
+    let name = &shown.name;
+    let exits = placement.consecutive_exits;
     let problem = |code, message, hint| Some(Problem::new(code, Subject::Instance(name), message, hint));
     match shown.state() {
         Some(InstanceState::Running) if exits >= CrashLoop::REPORTED_EXITS => problem(

@@ -37,7 +37,8 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
     let reserved = state.reserved_addresses();
     let mut reasons = Reasons::default();
     let mut drains = DrainWaits::new(state, server::now().into());
-    let (mut page, mut spares) = (Page::default(), Spares::default());
+    let mut page = Page::default();
+    let mut spares = Spares::default();
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     for (id, inner) in state.instances().range::<InstanceId, _>((from, Bound::Unbounded)) {
         if spares.contains(state, &capacity, id) {
@@ -72,11 +73,13 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
 /// Appends the next batch of instances that match `name`, a VM or an instance. Returns whether more may follow.
 pub fn explain(state: &State, relays: &Relays, name: &str, known: &mut Vec<proto::Explained>) -> bool {
     const BATCH_SIZE: usize = 16;
-    let (state, before) = (&CachedState::new(state), known.len());
+    let state = &CachedState::new(state);
+    let before = known.len();
     let capacity = Capacity::new(state);
     let mut drains = DrainWaits::new(state, server::now().into());
     // A name can be both: `web-0` is the first instance of `web`, and may also be a VM.
-    let (vm, one) = (name.parse::<VmName>().ok(), name.parse::<InstanceId>().ok());
+    let vm = name.parse::<VmName>().ok();
+    let one = name.parse::<InstanceId>().ok();
     let one = one.iter().filter_map(|id| state.instances().get_key_value(id));
     let mut spares = Spares::default();
     let of_vm = vm.iter().flat_map(|vm| state.instances_of(vm));
@@ -388,7 +391,8 @@ fn network_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<P
     let placement = inner.placement.as_ref()?;
     let is_off = placement.phase == InstancePhase::Running && !placement.message.is_empty();
     is_off.then(|| {
-        let (host, ErrorText { message, hint }) = (state.name_of(placement.node), ErrorText::parse(&placement.message));
+        let host = state.name_of(placement.node);
+        let ErrorText { message, hint } = ErrorText::parse(&placement.message);
         Problem::new(
             ProblemCode::InstanceDisconnected,
             Subject::Instance(&id.to_string()),
@@ -443,7 +447,8 @@ pub mod tests {
         }
         let whole = page(&state, &Relays::new(), None, |_| true);
         assert_eq!((whole.instances.len(), whole.problems.len(), whole.last), (6, 6, None));
-        let (mut paged, mut after) = (Page::default(), None);
+        let mut paged = Page::default();
+        let mut after = None;
         loop {
             let one = page(&state, &Relays::new(), after.as_ref(), |count| count < 2);
             assert!(one.instances.len() <= 2, "the page respects its limit");

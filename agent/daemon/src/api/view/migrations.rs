@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn only_an_overdue_resume_is_a_problem_and_names_the_host_that_owes_it() {
-        let (mut state, mut stuck) = (State::default(), Vec::new());
+        let mut state = State::default();
+        let mut stuck = Vec::new();
         for (index, entry) in (1..).zip(migration_samples()) {
             state.apply(index, TERM, &entry);
             for id in state.instances().keys() {

@@ -158,7 +158,8 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn drain(&mut self, node: NodeId, availability: Availability) {
-        let (state, host) = (self.state, self.state.name_of(node));
+        let state = self.state;
+        let host = self.state.name_of(node);
         // A reboot does not uncordon a host that an operator has cordoned or drained.
         let is_cordoned = state
             .nodes()
@@ -187,7 +188,8 @@ impl Planner<'_> {
     }
 
     fn remove_node(&mut self, node: NodeId, dead: bool, abandon_volumes: bool) {
-        let (state, host) = (self.state, self.state.name_of(node));
+        let state = self.state;
+        let host = self.state.name_of(node);
         self.evacuate(node, &format!("until another host joins as {host}"));
         self.lose_standbys(node, "until another host has a copy");
         self.plan.notes.push(format!("{host} leaves the cluster"));
@@ -413,7 +415,8 @@ impl Planner<'_> {
     }
 
     fn assume_dead(&mut self, node: NodeId) {
-        let (host, tasks) = (self.state.name_of(node), self.task_names(node));
+        let host = self.state.name_of(node);
+        let tasks = self.task_names(node);
         self.plan.warnings.push(format!("{host} must be powered off: any VM that still runs there may run twice"));
         if !tasks.is_empty() {
             self.plan.notes.push(format!("these tasks on {host} fail: {tasks}"));
@@ -473,7 +476,8 @@ impl Planner<'_> {
 /// current and pending hosts and those in `requested`.
 pub fn reboot_order(state: &State, raft_status: &RaftStatus, requested: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let leader = Voters::new(state, raft_status).leader;
-    let (mut hosts, reboots) = (requested.clone(), state.rolling_reboot());
+    let mut hosts = requested.clone();
+    let reboots = state.rolling_reboot();
     match reboots {
         Some(reboots) => hosts.extend(reboots.pending.iter().chain(&reboots.current)),
         None if hosts.is_empty() => {

@@ -103,7 +103,8 @@ fn pending_transitions(node: &proto::Node) -> impl Iterator<Item = Problem> {
 fn pending_manifests(state: &State) -> impl Iterator<Item = Problem> {
     let mut offers = BTreeMap::new();
     state.pending_manifests().iter().map(move |(node, pending)| {
-        let (name, hash) = (state.name_of(*node), pending.manifest.hash());
+        let name = state.name_of(*node);
+let hash = pending.manifest.hash();
         let accept = format!("`blixard manifest accept {name}`");
         if state.was_applied(hash) {
             return Problem::new(
@@ -113,7 +114,8 @@ fn pending_manifests(state: &State) -> impl Iterator<Item = Problem> {
                 format!("review it with `blixard manifest ls`, then switch {name} to the current configuration or run {accept}"),
             );
         }
-        let (declaring, all) = (*offers.entry(hash).or_insert_with(|| state.hosts_offering(hash).count()), state.nodes().len());
+        let declaring = *offers.entry(hash).or_insert_with(|| state.hosts_offering(hash).count());
+let all = state.nodes().len();
         Problem::new(
             ProblemCode::ManifestPending,
             Subject::Host(&name),
@@ -173,7 +175,9 @@ fn rotating(state: &State) -> Option<Problem> {
 fn diverged(state: &State) -> impl Iterator<Item = Problem> {
     state.consistency_check().into_iter().flat_map(|check| &check.diverged).map(|(node, diverged)| {
         let Divergence { at, own, other, .. } = diverged;
-        let (name, own, other) = (state.name_of(*node), own.short(), other.short());
+        let name = state.name_of(*node);
+        let own = own.short();
+        let other = other.short();
         Problem::new(
             ProblemCode::ServerDiverged,
             Subject::Host(&name),
@@ -186,7 +190,8 @@ fn diverged(state: &State) -> impl Iterator<Item = Problem> {
 /// Returns a problem if members have not rejoined since the current cluster epoch began.
 fn absent(state: &State) -> Option<Problem> {
     let (how, _) = state.cluster()?.epoch_origin?;
-    let (how, names) = (renewal_label(how), absent_names(state)?);
+    let how = renewal_label(how);
+    let names = absent_names(state)?;
     if let Some((id, location)) = state.newer_volumes().pop_first() {
         let host = state.name_of(location.node);
         return Some(Problem::new(

@@ -41,7 +41,8 @@ mod tests {
 
     #[test]
     fn lost_redundancy_is_an_error_and_a_layout_without_any_is_a_notice() {
-        let (notice, error) = (Some(("no-redundancy", "notice")), Some(("redundancy-lost", "error")));
+        let notice = Some(("no-redundancy", "notice"));
+        let error = Some(("redundancy-lost", "error"));
         for (voting, reachable, listed, expected) in [
             (1, 1, 1, notice),
             (2, 2, 2, notice),

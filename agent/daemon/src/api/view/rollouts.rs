@@ -12,7 +12,8 @@ use super::maintenance::shortfall_text;
 
 /// Returns the unfinished rollouts, and a problem for each that has failed or cannot continue.
 pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Problem>) {
-    let (capacity, mut problems) = (Capacity::new(state), Vec::new());
+    let capacity = Capacity::new(state);
+    let mut problems = Vec::new();
     let shown = |(vm, rollout): (&VmName, &Rollout)| {
         let replicas = state.replicas(vm);
         let ready = |(id, instance): &(&InstanceId, &Instance)| {

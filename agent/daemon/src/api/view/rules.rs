@@ -21,7 +21,8 @@ impl Spares {
 
 /// Returns a problem if an instance runs against a required rule, and is not on its way to another host.
 pub(super) fn problem(state: &State, id: &InstanceId) -> Option<Problem> {
-    let (rule, node) = (violated_rule(state, id)?, state.running_placement(id)?.node);
+    let rule = violated_rule(state, id)?;
+    let node = state.running_placement(id)?.node;
     let is_moving = state.is_migrating(id) || state.standby(id).is_some_and(|standby| standby.handover.is_some());
     (!is_moving && state.is_alive(node) && !state.is_evacuating(node)).then(|| {
         Problem::new(

@@ -87,22 +87,23 @@ mod tests {
 
     /// Returns the problems of a cluster sealed with `OLD`, given the secrets of its two servers and one worker.
     fn problems_text(nodes: [(SecretId, Option<SecretId>); 3]) -> String {
-        let (mut state, term) = (State::default(), Term(1));
+        let mut state = State::default();
+        let term = Term(1);
         let mut apply = |decided_in, command| {
             state.apply(1, term, &Entry { at: Timestamp(1), decided_in, request: None, command });
         };
         for (id, (name, (current, next))) in (1..).zip(["alpha", "beta", "gamma"].into_iter().zip(nodes)) {
-            let (name, address): (NodeName, Address) = (name.parse().unwrap(), format!("{name}:1").parse().unwrap());
-            let (key, understands, role) = (
-                Hash::of(name.as_str().as_bytes()),
-                Level(1),
-                if id < 3 { NodeRole::Server } else { NodeRole::Worker },
-            );
+            let address: Address = format!("{name}:1").parse().unwrap();
+            let name: NodeName = name.parse().unwrap();
+            let key = Hash::of(name.as_str().as_bytes());
+            let understands = Level(1);
+            let role = if id < 3 { NodeRole::Server } else { NodeRole::Worker };
             let host = NewNode { name, address: address.clone(), key, understands, role };
             let cluster = ClusterId::from_bytes([7; 16]);
             match id {
                 1 => {
-                    let (ca_certificate, sealed_ca_key) = (vec![1], OLD.0.to_vec());
+                    let ca_certificate = vec![1];
+                    let sealed_ca_key = OLD.0.to_vec();
                     apply(
                         Some(term),
                         Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first: host, listed_servers: 1 },
@@ -111,7 +112,8 @@ mod tests {
                 _ => apply(None, Command::Admit(host)),
             }
             let worker = NodeInfo::new(Resources::default(), "x86_64-linux");
-            let (node, secrets) = (NodeId(id), Some(SecretIds { current, next }));
+            let node = NodeId(id);
+            let secrets = Some(SecretIds { current, next });
             apply(
                 None,
                 Command::RegisterNode { node, address, understands, role, worker, secrets, boot: Hash::of(b"a boot") },

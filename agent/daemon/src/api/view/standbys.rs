@@ -61,7 +61,8 @@ impl<'a> Copies<'a> {
 
     fn standby(&self, standby: &Standby) -> proto::Standby {
         let is_in_sync = standby.copy.is_current() && standby.handover != Some(Handover::OlderCopy);
-        let (relay, progress) = (self.relay(self.primary), self.progress().filter(|_| !is_in_sync));
+        let relay = self.relay(self.primary);
+        let progress = self.progress().filter(|_| !is_in_sync);
         let state = match progress {
             _ if is_in_sync => SyncState::InSync,
             None if standby.copy != CopyState::Precopied => SyncState::OutOfSync,
@@ -99,7 +100,8 @@ impl<'a> Copies<'a> {
         let nodes = [self.primary].into_iter().chain(self.instance.standby().map(|standby| standby.node));
         nodes.filter(|_| self.progress().is_none()).find_map(|node| {
             let error = &self.relay(node).filter(|relay| !relay.error.is_empty())?.error;
-            let (host, ErrorText { message, hint }) = (self.state.name_of(node), ErrorText::parse(error));
+            let host = self.state.name_of(node);
+            let ErrorText { message, hint } = ErrorText::parse(error);
             Some(ErrorText { message: format!("{host} reports: {message}"), hint })
         })
     }
@@ -118,7 +120,8 @@ impl<'a> Copies<'a> {
         if instance.incoming_copy().is_some() {
             return Some(format!("waiting for {} to install the copy of its volumes", state.name_of(primary)));
         }
-        let (standby, is_placed) = (instance.standby()?, instance.placement.is_some());
+        let standby = instance.standby()?;
+        let is_placed = instance.placement.is_some();
         let host = state.name_of(standby.node);
         let what = match (standby.handover, standby.copy) {
             // The drain has its own reason.

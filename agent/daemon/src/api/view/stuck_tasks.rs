@@ -19,7 +19,8 @@ const CAPACITY_TIMEOUT_MS: u64 = 600_000;
 const STOP_TIMEOUT_MS: u64 = 120_000;
 
 pub fn problems(state: &State, now: Timestamp) -> Vec<Problem> {
-    let (mut problems, mut examined) = (Vec::new(), BTreeSet::new());
+    let mut problems = Vec::new();
+    let mut examined = BTreeSet::new();
     for (name, last) in state.last_scheduled() {
         problems.extend(future_run(state, name, last, now));
         let Some((oldest, _)) = state.active_tasks_named(name).next() else { continue };

@@ -86,7 +86,8 @@ pub fn with_quorum(state: &State, voters: &[NodeId], survival: proto::Survival) 
 pub fn problem(survival: &proto::Survival) -> Option<Problem> {
     let is_short = |loss: &&proto::Loss| !loss.stranded.is_empty() && !loss.ends_quorum;
     let hosts: Vec<_> = survival.losses.iter().filter(is_short).map(|loss| loss.node.as_str()).collect();
-    let (first, named) = (hosts.first()?, hosts[..hosts.len().min(MAX_NAMED_HOSTS)].join(" or "));
+    let first = hosts.first()?;
+    let named = hosts[..hosts.len().min(MAX_NAMED_HOSTS)].join(" or ");
     let more = if hosts.len() > MAX_NAMED_HOSTS {
         format!(" or {} others", hosts.len() - MAX_NAMED_HOSTS)
     } else {

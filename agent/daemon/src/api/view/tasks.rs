@@ -13,7 +13,8 @@ use super::{is_about_to_be_placed, pending_reason};
 pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTasksReply {
     let capacity = Capacity::new(state);
     // No string is both a valid id and a valid name.
-    let (wanted, name) = (request.task.parse::<TaskId>().ok(), request.task.parse::<TaskName>().ok());
+    let wanted = request.task.parse::<TaskId>().ok();
+    let name = request.task.parse::<TaskName>().ok();
     let is_wanted = |(id, task): &(&TaskId, &Task)| {
         !task.is_removed()
             && (request.task.is_empty() || wanted == Some(**id) || (name.is_some() && task.spec.terms.name == name))

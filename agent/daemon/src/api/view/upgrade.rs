@@ -23,7 +23,8 @@ pub fn problem(state: &State, outlook: &PendingUpgrade) -> Option<Problem> {
     if awaited_by.is_empty() || lacking.is_empty() {
         return None;
     }
-    let (waiting, lacking) = (state.names_of(awaited_by), state.names_of(lacking));
+    let waiting = state.names_of(awaited_by);
+    let lacking = state.names_of(lacking);
     Some(Problem::new(
         ProblemCode::UpgradeRequired,
         Subject::Cluster,

@@ -92,7 +92,8 @@ pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = Probl
 /// Returns a problem for each guest whose saved files exceed the size limit.
 pub fn unsaved_files(state: &State) -> impl Iterator<Item = Problem> {
     state.saved_files().iter().filter(|(_, saved)| saved.refused_bytes > 0).map(|(id, saved)| {
-        let (size_kib, limit_kib) = (saved.refused_bytes.div_ceil(1024), MAX_SAVED_BYTES / 1024);
+        let size_kib = saved.refused_bytes.div_ceil(1024);
+let limit_kib = MAX_SAVED_BYTES / 1024;
         Problem::new(
             ProblemCode::SavedFilesTooLarge,
             Subject::Instance(&id.to_string()),

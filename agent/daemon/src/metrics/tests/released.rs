@@ -59,7 +59,8 @@ fn scrape() -> String {
 
 /// Returns a line for each sample, such as `blixard_host_up: gauge, host`.
 fn series(scrape: &str) -> BTreeSet<String> {
-    let (mut lines, mut kind) = (BTreeSet::new(), "");
+    let mut lines = BTreeSet::new();
+    let mut kind = "";
     for line in scrape.lines() {
         if let Some((_, of_family)) = line.strip_prefix("# TYPE ").and_then(|line| line.split_once(' ')) {
             kind = of_family;
@@ -75,7 +76,8 @@ fn series(scrape: &str) -> BTreeSet<String> {
 
 #[test]
 fn a_released_metric_keeps_its_name_type_and_labels() {
-    let (released, today) = (std::fs::read_to_string(RELEASED).unwrap(), series(&scrape()));
+    let released = std::fs::read_to_string(RELEASED).unwrap();
+    let today = series(&scrape());
     let broken: Vec<_> = released.lines().filter(|line| !today.contains(*line)).collect();
     assert!(broken.is_empty(), "released metrics are gone or changed:\n  {}\n", broken.join("\n  "));
     if std::env::var_os("BLIXARD_RELEASE").is_some() {

@@ -52,7 +52,8 @@ fn the_writes_of_a_manual_vm_never_reset_the_host() {
 fn only_a_fence_with_a_watchdog_device_can_reset() {
     let mut host = Host::running();
     assert_eq!(host.request(0, &FenceRequest::CanReset), FenceReply::Done);
-    let (root, systemd) = (host.groups.0.path(), Notifier::new(None, Box::new(io::sink())));
+    let root = host.groups.0.path();
+    let systemd = Notifier::new(None, Box::new(io::sink()));
     host.process = FenceProcess::new(Slice::new(root), root.join("unsynced"), Box::new(NoWatchdog), systemd, None);
     assert_eq!(host.request(0, &FenceRequest::CanReset), FenceReply::Refused(FenceRefusal::NoWatchdog));
 }

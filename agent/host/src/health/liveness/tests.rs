@@ -37,7 +37,8 @@ fn verdicts(liveness: &mut LivenessChecks, second: u64, statuses: &[Status]) -> 
 
 #[tokio::test]
 async fn an_overdue_guest_is_dead_or_its_restart_is_reported_as_suppressed() {
-    let (overdue, never_passed) = (|| failing(100, 130), |status| Status { has_passed: false, ..status });
+    let overdue = || failing(100, 130);
+    let never_passed = |status| Status { has_passed: false, ..status };
     for (guests, expected) in [
         (vec![overdue()], "web-0 dead"),
         (vec![overdue(), passed(128), failing(101, 130)], "web-0 dead"),
@@ -71,7 +72,8 @@ async fn a_kill_without_effect_is_repeated_and_reported() {
 #[tokio::test]
 async fn the_next_agent_continues_the_failures_of_the_same_run_unless_it_was_paused() {
     let dir = tempfile::tempdir().unwrap();
-    let (alive, failing) = (dir.path().join("web-0.alive"), dir.path().join("web-0.failing"));
+    let alive = dir.path().join("web-0.alive");
+    let failing = dir.path().join("web-0.failing");
     let listener = tokio::net::TcpListener::bind("127.0.0.78:0").await.unwrap();
     let check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
     let target = CheckTarget { check, timing: CheckTiming::default(), run: 0 };

@@ -48,7 +48,8 @@ impl Events {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
-            let (mut removed, mut has_removals) = ([0; 4096], false);
+            let mut removed = [0; 4096];
+            let mut has_removals = false;
             while rustix::io::read(&self.files, &mut removed).is_ok_and(|bytes| bytes > 0) {
                 has_removals = true;
             }
@@ -69,7 +70,8 @@ fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<OwnedFd> {
 
 /// Reads all pending datagrams. Returns whether any was relevant, counting lost and truncated ones as relevant.
 fn drain(socket: &OwnedFd, is_relevant: fn(&[u8]) -> bool) -> io::Result<bool> {
-    let (mut datagram, mut found) = (vec![0; DATAGRAM_BYTES], false);
+    let mut datagram = vec![0; DATAGRAM_BYTES];
+    let mut found = false;
     loop {
         match rustix::net::recv(socket, &mut datagram[..], RecvFlags::TRUNC | RecvFlags::DONTWAIT) {
             Ok((_, length)) => found |= datagram.get(..length).is_none_or(is_relevant),

@@ -11,7 +11,8 @@ const MAX_HOST_NAME: usize = 63;
 /// Returns the declaration of `source` as the VM `vm`, followed by the changes that its configuration needs.
 pub fn declaration(source: &Source, vm: &VmName, host: &NodeName) -> String {
     let old = source.name.as_str();
-    let (mut options, mut guest) = (Vec::new(), Vec::new());
+    let mut options = Vec::new();
+    let mut guest = Vec::new();
     let mut steps = vec![if source.is_from_flake {
         format!("Remove {old} from microvm.vms and microvm.autostart, so that it does not start twice.")
     } else {

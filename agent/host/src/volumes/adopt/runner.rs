@@ -138,7 +138,8 @@ fn arguments(script: &str) -> Vec<(String, String)> {
         is_quoted ^= letter == '\'';
         letter.is_whitespace() && !is_quoted
     });
-    let (mut option, mut arguments) = ("", Vec::new());
+    let mut option = "";
+    let mut arguments = Vec::new();
     for word in words.filter(|word| !word.is_empty() && !word.starts_with('$')) {
         if word.starts_with('-') {
             option = word;

@@ -111,7 +111,8 @@ impl Source {
             return Err(AdoptError::NoVm(directory));
         }
         let runner = Runner::read(&directory);
-        let (declared_images, shares) = (runner.images.clone(), runner.shares.clone());
+        let declared_images = runner.images.clone();
+        let shares = runner.shares.clone();
         let mut source = Self {
             name: name.clone(),
             is_from_flake: directory.join("flake").exists(),
@@ -206,7 +207,8 @@ impl Source {
         let mut unknown = Vec::new();
         for entry in fs::read_dir(&self.directory).map_err(unreadable)? {
             let entry = entry.map_err(unreadable)?;
-            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+            let path = entry.path();
+            let name = entry.file_name().to_string_lossy().into_owned();
             let is_runtime_file = entry.file_type().is_ok_and(|kind| kind.is_socket())
                 || path.extension().is_some_and(|extension| extension == "pid");
             let is_known = OWN_ENTRIES.contains(&name.as_str())
@@ -244,7 +246,8 @@ fn images(directory: &Path, runner: &Runner) -> Result<BTreeMap<String, Image>, 
     let mut images = BTreeMap::new();
     for entry in fs::read_dir(directory).map_err(|source| unreadable(directory, source))? {
         let entry = entry.map_err(|source| unreadable(directory, source))?;
-        let (link, Ok(name)) = (entry.path(), entry.file_name().into_string()) else { continue };
+        let link = entry.path();
+        let Ok(name) = entry.file_name().into_string() else { continue };
         let is_expected = runner.images.contains(&name) || VolumeDir::is_volume(&name, 1);
         let file = match fs::metadata(&link) {
             Ok(file) => file,

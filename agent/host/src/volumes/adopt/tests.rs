@@ -245,9 +245,12 @@ fn only_writable_shares_can_be_converted() {
 
 #[test]
 fn a_cancelled_adoption_leaves_nothing_and_a_rerun_converts_the_share() {
-    let (vm, data) = (vm_with_shares(), tempfile::tempdir().unwrap());
-    let (volumes, instance) = (VolumeDir::new(data.path()), "mail-0".parse().unwrap());
-    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let vm = vm_with_shares();
+    let data = tempfile::tempdir().unwrap();
+    let volumes = VolumeDir::new(data.path());
+    let instance = "mail-0".parse().unwrap();
+    let uid = rustix::process::geteuid().as_raw();
+    let gid = rustix::process::getegid().as_raw();
     let owner = AccountIds { uid, gid, groups: Vec::new() };
     let mut source = vm.read().unwrap();
     source.convert_shares(&[vm.path("state")]).unwrap();
@@ -262,7 +265,8 @@ fn a_cancelled_adoption_leaves_nothing_and_a_rerun_converts_the_share() {
     assert_eq!(fs::read_dir(volumes.root()).unwrap().count(), 1, "only the notes remain");
 
     // Another test's child process may briefly inherit the claim's descriptor, so this uses another instance.
-    let (progress, instance) = (Progress::default(), "mail-1".parse().unwrap());
+    let progress = Progress::default();
+    let instance = "mail-1".parse().unwrap();
     let adoption = Adoption::begin(&volumes, &instance, &owner, &source, &progress).unwrap();
     assert_eq!(adoption.copy(&mut source, &progress).unwrap(), [""; 0]);
     assert_eq!(adoption.commit().unwrap(), None);

@@ -32,7 +32,8 @@ impl StoppedUnit {
         let supervisor = command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn();
         let mut stopped =
             Self { unit: unit.to_owned(), was_active, supervisor: supervisor.map_err(AdoptError::Systemctl)? };
-        let (output, mut result) = (stopped.supervisor.stdout.take().expect("the output is a pipe"), String::new());
+        let output = stopped.supervisor.stdout.take().expect("the output is a pipe");
+        let mut result = String::new();
         BufReader::new(output).read_line(&mut result).map_err(AdoptError::Systemctl)?;
         if result == "stopped\n" { Ok(stopped) } else { Err(stopped.error("stop")) }
     }

@@ -75,7 +75,8 @@ pub fn build(
     let whole = FileDisk { file, from: 0, bytes: size(file)? };
     let (range, mut warnings) = select(whole, partition, is_pipe)?;
     let file_system = examine(workspace, range, &mut warnings)?;
-    let (bytes, is_whole) = (range.bytes, range.bytes == whole.bytes);
+    let bytes = range.bytes;
+    let is_whole = range.bytes == whole.bytes;
     let copied = if unpacked.is_some() && is_whole {
         None
     } else {
@@ -92,7 +93,8 @@ pub fn build(
 
 /// Saves the data of a pipe, unless its first bytes already rule it out.
 fn save(workspace: &Workspace<'_>, pipe: &File, origin: &Origin) -> Result<File, SourceError> {
-    let (mut stream, mut head) = (workspace.guard(pipe), Vec::new());
+    let mut stream = workspace.guard(pipe);
+    let mut head = Vec::new();
     stream.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head).map_err(CopyError::Read)?;
     origin.accept(&head)?;
     workspace.save(&mut head.as_slice().chain(stream))
@@ -197,13 +199,15 @@ fn examine(
     range: FileDisk<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<Option<String>, SourceError> {
-    let (from, bytes) = (range.from.to_string(), range.bytes.to_string());
+    let from = range.from.to_string();
+    let bytes = range.bytes.to_string();
     let arguments = ["--probe", "--output", "export", "--offset", &from, "--size", &bytes, &path_of(range.file)];
     // blkid fails if it recognises nothing.
     let probed = workspace.wait(BLKID.start(|command| command.args(arguments))?)?;
     let output = io::read_to_string(probed.stdout).unwrap_or_default();
     let field = |key: &str| output.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
-    let (usage, kind) = (field("USAGE="), field("TYPE="));
+    let usage = field("USAGE=");
+    let kind = field("TYPE=");
     let hint = match (usage, kind) {
         (_, "LVM2_member") => Some("activate the volume group with `vgchange -ay`, and import each logical volume"),
         ("raid", _) => Some("assemble the array, for example with `mdadm --assemble`, and import the resulting device"),

@@ -33,7 +33,8 @@ pub fn read_at(file: &File, at: u64, length: usize) -> io::Result<Vec<u8>> {
     if i64::try_from(at.saturating_add(length as u64)).is_err() {
         return Ok(Vec::new());
     }
-    let (mut data, mut filled) = (vec![0; length], 0);
+    let mut data = vec![0; length];
+    let mut filled = 0;
     while filled < length {
         match file.read_at(&mut data[filled..], at + filled as u64)? {
             0 => break,

@@ -111,7 +111,8 @@ pub fn detect(head: &[u8]) -> Format {
 
 fn qcow(head: &[u8]) -> Format {
     const EXTERNAL_DATA_FILE: u64 = 1 << 2;
-    let (version, backing_at) = (be(head, 4, 4), be(head, 8, 8));
+    let version = be(head, 4, 4);
+    let backing_at = be(head, 8, 8);
     if backing_at != 0 {
         let name = slice(head, index(backing_at), index(be(head, 16, 4).min(1023)));
         Format::Dependent(String::from_utf8_lossy(name).into_owned())

@@ -132,7 +132,8 @@ fn qcow2_end(image: &File) -> io::Result<u64> {
         end = end.max(l2_at + (1 << cluster_bits));
         let l2 = read_at(image, l2_at, 1 << cluster_bits)?;
         for entry in l2.chunks_exact(entry_bytes).map(|entry| be(entry, 0, 8)).filter(|entry| entry & COMPRESSED != 0) {
-            let (at, more_sectors) = (entry & ((1 << offset_bits) - 1), (entry & (COMPRESSED - 1)) >> offset_bits);
+            let at = entry & ((1 << offset_bits) - 1);
+            let more_sectors = (entry & (COMPRESSED - 1)) >> offset_bits;
             // The data may end anywhere in its last sector.
             end = end.max((at / 512 + more_sectors) * 512 + 1);
         }

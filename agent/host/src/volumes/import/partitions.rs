@@ -77,7 +77,8 @@ fn dos(read_at: ReadAt<'_>, primary: &[(u64, Partition)]) -> Result<Table, Sourc
     let is_extended = |(kind, _): &&(u64, Partition)| EXTENDED_TYPES.contains(kind);
     let mut partitions: Vec<_> = primary.iter().filter(|entry| !is_extended(entry)).map(|entry| entry.1).collect();
     if let Some((_, extended)) = primary.iter().find(is_extended) {
-        let (mut at, mut numbers) = (extended.from, 5..);
+        let mut at = extended.from;
+        let mut numbers = 5..;
         for _ in 0..MAX_PARTITIONS {
             let entries = mbr_entries(&read_at(at, 512).map_err(SourceError::Read)?);
             for ((_, logical), number) in entries.iter().filter(|entry| !is_extended(entry)).zip(&mut numbers) {
@@ -95,7 +96,8 @@ fn dos(read_at: ReadAt<'_>, primary: &[(u64, Partition)]) -> Result<Table, Sourc
 fn gpt(read_at: ReadAt<'_>, header_at: u64, sector: u64) -> io::Result<Option<Table>> {
     let header = read_at(header_at, 512)?;
     let field = |at, width| le(&header, at, width);
-    let (entry_bytes, all_bytes) = (field(84, 4), field(80, 4) * field(84, 4));
+    let entry_bytes = field(84, 4);
+    let all_bytes = field(80, 4) * field(84, 4);
     let unsigned = [slice(&header, 0, 16), &[0; 4], slice(&header, 20, index(field(12, 4).saturating_sub(20)))];
     let is_valid = has(&header, 0, b"EFI PART") && crc32(&unsigned.concat()) == field(16, 4);
     if !is_valid || entry_bytes < 128 || all_bytes > MAX_GPT_ENTRIES_BYTES {

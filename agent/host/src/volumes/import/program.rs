@@ -49,7 +49,8 @@ impl Program {
     /// Starts the program with the arguments that `configure` adds. Its output is kept in memory.
     pub fn start(self, configure: impl FnOnce(&mut Command) -> &mut Command) -> Result<Running, SourceError> {
         let start = || -> io::Result<Running> {
-            let (stdout, stderr) = (memory_file()?, memory_file()?);
+            let stdout = memory_file()?;
+            let stderr = memory_file()?;
             let mut command = Command::new(self.name);
             command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
             // `nix develop` sets this variable, and mke2fs would limit the time stamps of files to it.

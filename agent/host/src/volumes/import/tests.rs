@@ -54,7 +54,8 @@ impl Host {
     /// Returns the volume's path and contents, or the error's text after checking that nothing was left behind.
     fn try_import(&self, request: &ImportRequest, progress: &Progress) -> Result<(PathBuf, Contents), String> {
         let instance = format!("db-{}", self.imports.replace(self.imports.get() + 1));
-        let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let uid = rustix::process::geteuid().as_raw();
+        let gid = rustix::process::getegid().as_raw();
         let owner = AccountIds { uid, gid, groups: Vec::new() };
         let prepared = prepare_import(&self.volumes, &instance.parse().unwrap(), &owner, request, progress);
         assert!(!self.volumes.path(&instance).exists());
@@ -250,7 +251,8 @@ fn a_pipe_is_imported_unless_it_ends_early() {
 
 #[test]
 fn an_import_from_an_idle_pipe_can_be_cancelled() {
-    let (host, progress) = (Host::new(), Progress::default());
+    let host = Host::new();
+    let progress = Progress::default();
     host.run("mkfifo fifo");
     let fifo = File::options().read(true).write(true).open(host.path("fifo")).unwrap();
     let error = std::thread::scope(|scope| {
@@ -335,7 +337,8 @@ fn as_root_a_directory_keeps_its_owners_and_devices() {
 #[test]
 fn as_root_an_attribute_larger_than_a_block_is_kept() {
     // Unlike ext4 with its default features, tmpfs can store such an attribute.
-    let (host, tree) = (Host::new(), tempfile::tempdir_in("/dev/shm").unwrap());
+    let host = Host::new();
+    let tree = tempfile::tempdir_in("/dev/shm").unwrap();
     fs::write(tree.path().join("file"), "data").unwrap();
     lsetxattr(tree.path().join("file"), "trusted.large", &vec![b'x'; 20_000], XattrFlags::empty()).unwrap();
     let (volume, _) = host.import(&host.request(tree.path()));

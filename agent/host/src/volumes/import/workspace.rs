@@ -59,7 +59,9 @@ impl Workspace<'_> {
 
     /// Returns the size of the pages that are not all zeros.
     fn count_data(&self, mut disk: FileDisk<'_>) -> Result<u64, SourceError> {
-        let (mut buffer, mut at, mut pages) = (vec![0; CHUNK_BYTES], 0, 0);
+        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut at = 0;
+        let mut pages = 0;
         while at < disk.bytes {
             let start = disk.next_data(at).clamp(at, disk.bytes);
             let chunk = &mut buffer[..index(disk.bytes - start).min(CHUNK_BYTES)];

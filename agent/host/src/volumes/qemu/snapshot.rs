@@ -149,7 +149,8 @@ impl Snapshot {
     ) -> Result<(), SnapshotError> {
         let volumes = self.directory.parent().unwrap_or(&self.directory);
         let overlay = anonymous_file(volumes).map_err(SnapshotError::Overlay)?;
-        let (set, file) = (FIRST_FDSET + number, format!("{own}-file"));
+        let set = FIRST_FDSET + number;
+        let file = format!("{own}-file");
         monitor.add_fd(set, &overlay)?;
         let lent = format!("/dev/fdset/{set}");
         monitor.execute("blockdev-add", &json!({ "driver": "file", "node-name": file, "filename": lent }))?;

@@ -128,7 +128,13 @@ pub fn group(snapshots: Vec<Snapshot>) -> Vec<Group> {
     let mut groups = BTreeMap::new();
     for snapshot in snapshots {
         let name = snapshot.tag("backup").filter(|name| is_timestamp(name));
-        let (Some(name), Some(encoded), [path]) = (name, snapshot.tag("metadata"), &snapshot.paths[..]) else {
+        let Some(name) = name else {
+            continue;
+        };
+        let Some(encoded) = snapshot.tag("metadata") else {
+            continue;
+        };
+        let [path] = &snapshot.paths[..] else {
             continue;
         };
         let decoded = BASE64URL_NOPAD.decode(encoded.as_bytes()).unwrap_or_default();

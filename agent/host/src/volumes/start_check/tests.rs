@@ -74,7 +74,8 @@ fn assert_has(text: &str, part: &str) {
 
 #[test]
 fn a_changed_name_waits_for_the_file_and_so_does_its_rollback() {
-    let (old, new) = ([("data.img", "/var")], [("pg.img", "/var")]);
+    let old = [("data.img", "/var")];
+    let new = [("pg.img", "/var")];
     let host = Host::after(&old);
     assert_has(&host.start(&new), "run `mv data.img pg.img` on its host; for a new, empty volume, run `touch pg.img`");
     assert_eq!(host.start(&old), "started", "a refusal changes nothing");

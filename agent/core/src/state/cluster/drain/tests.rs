@@ -181,7 +181,8 @@ fn a_drained_instance_with_volumes_waits_for_its_node_unless_they_are_abandoned(
     set(&mut fixture, home, Availability::Active);
     fixture.run();
     assert_eq!(fixture.node_of("db-0"), Some(home));
-    let (node, availability) = (NodeId(home), Availability::Draining);
+    let node = NodeId(home);
+    let availability = Availability::Draining;
     fixture.propose(Command::SetAvailability { node, availability, abandon_volumes: true });
     fixture.run();
     fixture.report("db-0", InstancePhase::Stopped);
@@ -193,7 +194,8 @@ fn a_drained_instance_with_volumes_waits_for_its_node_unless_they_are_abandoned(
 fn an_instance_that_waits_for_its_volumes_moves_only_to_a_copy_and_then_waits_for_that() {
     let mut fixture = running(&[("db", VmSpec { disk_mib: 10, ..vm("db", 1) })]);
     let home = fixture.node_of("db-0").unwrap();
-    let (to, instance) = (NodeId(3 - home), id("db-0"));
+    let to = NodeId(3 - home);
+    let instance = id("db-0");
     drain(&mut fixture, home, Availability::Draining);
     fixture.run();
     fixture.report("db-0", InstancePhase::Stopped);

@@ -280,8 +280,10 @@ type Case<'a> = (&'a dyn Fn(&mut Fixture) -> Reply, Option<u64>);
 #[test]
 fn a_finished_instance_of_an_ended_epoch_is_stopped_moved_and_updated_without_a_stop_confirmation() {
     let once = |name| VmSpec { restart: RestartPolicy::Never, ..vm(name, 1) };
-    let (node, instance) = (NodeId(1), id("a-0"));
-    let (dead, abandon_volumes) = (false, false);
+    let node = NodeId(1);
+    let instance = id("a-0");
+    let dead = false;
+    let abandon_volumes = false;
     let drain = Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes };
     let leave = Command::RemoveNode { node, dead, abandon_volumes };
     let go = Command::Move { instance, to: NodeId(3), abandon_volumes, force: false };

@@ -167,7 +167,8 @@ fn a_cancelled_move_keeps_its_copy_while_the_primary_is_unreachable() {
 #[test]
 fn decisions_for_an_earlier_state_are_refused() {
     let mut fixture = Fixture::with_replica(3);
-    let (attempt, stale) = (fixture.standby().attempt, refused(CopyRefusal::Stale));
+    let attempt = fixture.standby().attempt;
+    let stale = refused(CopyRefusal::Stale);
     assert_eq!(decide(&mut fixture, StandbyDecision::Assign(NodeId(2))), stale);
     fixture.lose_node(1);
     assert_eq!(decide(&mut fixture, StandbyDecision::Assign(NodeId(3))), stale, "the copy is the only one");
@@ -202,7 +203,8 @@ fn neither_host_of_a_failover_is_removed_by_mistake() {
     fixture.lose_node(1);
     let primary = fixture.state.node_ref(NodeId(1));
     assert_eq!(remove(&mut fixture, 1, true), refused(CopyRefusal::NotPromoted(primary)));
-    let (node, instances) = ("node2".parse().unwrap(), InstanceList::new([&id("db-0")]));
+    let node = "node2".parse().unwrap();
+    let instances = InstanceList::new([&id("db-0")]);
     let refusal = Refusal::RemovalLosesVolumes { node, instances };
     assert_eq!(remove(&mut fixture, 2, false), Reply::Refusal(Box::new(refusal)));
 }

@@ -43,7 +43,8 @@ fn undeclare(fixture: &mut Fixture) {
 
 /// Excludes a node from new placements.
 fn fill(fixture: &mut Fixture, node: u64) {
-    let (node, abandon_volumes) = (NodeId(node), false);
+    let node = NodeId(node);
+    let abandon_volumes = false;
     fixture.propose(Command::SetAvailability {
         node,
         availability: crate::types::Availability::Cordoned,
@@ -92,7 +93,8 @@ fn volumes_outlive_a_declaration_without_them() {
 #[test]
 fn abandoned_volumes_are_set_aside_and_never_reused() {
     let (mut fixture, home) = running();
-    let (other, first) = (home % 3 + 1, since(&fixture));
+    let other = home % 3 + 1;
+    let first = since(&fixture);
     let go = |to| Command::Move { instance: id("db-0"), to: NodeId(to), abandon_volumes: true, force: false };
     assert_eq!(fixture.propose(go(other)), Reply::Done);
     assert!(fixture.state.directories_on(NodeId(home))[0].abandoned);

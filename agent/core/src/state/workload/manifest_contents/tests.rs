@@ -73,7 +73,8 @@ fn a_changed_manifest_uploads_only_its_new_parts_and_can_be_rolled_back() {
 
 #[test]
 fn one_host_uploads_while_the_others_wait() {
-    let (mut fixture, next) = (Fixture::of_nodes(3), variant(1));
+    let mut fixture = Fixture::of_nodes(3);
+    let next = variant(1);
     submit(&mut fixture, &variant(0), user());
     assert_eq!(result_at(&mut fixture, 0, offer(&next, host(1))), ManifestReply::Unknown);
     assert_eq!(result_at(&mut fixture, STALL_TIMEOUT_MS - 1, offer(&next, host(2))), ManifestReply::Busy);
@@ -89,7 +90,8 @@ fn one_host_uploads_while_the_others_wait() {
 fn a_stalled_upload_is_resumed_by_another_host_whichever_way_the_clock_jumps() {
     let start = 5 * STALL_TIMEOUT_MS;
     for later in [start + STALL_TIMEOUT_MS, start - STALL_TIMEOUT_MS] {
-        let (mut fixture, manifest) = (Fixture::of_nodes(2), variant(0));
+        let mut fixture = Fixture::of_nodes(2);
+        let manifest = variant(0);
         let all = submit(&mut fixture.clone(), &manifest, user()).0;
         result_at(&mut fixture, start, offer(&manifest, host(1)));
         for command in upload(&manifest).into_iter().take(3) {
@@ -103,7 +105,8 @@ fn a_stalled_upload_is_resumed_by_another_host_whichever_way_the_clock_jumps() {
 
 #[test]
 fn parts_that_do_not_add_up_to_the_hash_are_never_applied_and_can_be_replaced() {
-    let (manifest, encoded) = (variant(0), format::encode_row(&variant(0)));
+    let manifest = variant(0);
+    let encoded = format::encode_row(&variant(0));
     for wrong in [&format::encode_row(&variant(1)), &encoded[..encoded.len() - 1], &[0xff, 0, 1]] {
         let mut fixture = Fixture::of_nodes(1);
         result_at(&mut fixture, 0, offer(&manifest, user()));
@@ -147,7 +150,8 @@ fn an_offer_is_expensive_while_a_manifest_from_before_the_upgrade_is_pending() {
 
 #[test]
 fn a_conflicting_manifest_is_decoded_once_and_applies_after_the_conflict_is_removed() {
-    let (mut fixture, manifest) = (Fixture::of_nodes(1), variant(0));
+    let mut fixture = Fixture::of_nodes(1);
+    let manifest = variant(0);
     fixture.propose(put_web());
     assert_refused(&submit(&mut fixture, &manifest, user()).1, &["declares web"]);
     assert!(!fixture.state.is_expensive(&offer(&manifest, host(1))));
@@ -165,7 +169,8 @@ fn operation() -> impl Strategy<Value = Vec<Command>> {
     let origin = prop_oneof![Just(user()), (1..=3_u64).prop_map(host)];
     let submission =
         (0..12_u8, origin, prop_oneof![Just(usize::MAX), 1..12_usize]).prop_map(|(number, from, steps)| {
-            let (manifest, offer) = (variant(number), offer(&variant(number), from));
+            let manifest = variant(number);
+            let offer = offer(&variant(number), from);
             [vec![offer.clone()], upload(&manifest), vec![offer]].concat().into_iter().take(steps).collect()
         });
     let other = prop_oneof![

@@ -55,7 +55,8 @@ fn used_cpus(fixture: &Fixture) -> [u32; 2] {
 #[test]
 fn the_placement_moves_only_when_the_target_has_received_the_guest() {
     let mut fixture = migrating(Phase::Copying);
-    let (before, migration) = (fixture.placement(DB).unwrap(), fixture.migration());
+    let before = fixture.placement(DB).unwrap();
+    let migration = fixture.migration();
     assert_eq!((before.node, migration.booted.as_ref()), (NodeId(1), Some(&before.unit.runner)));
     fixture.report_migration(2, Report::Received);
     let after = fixture.placement(DB).unwrap();
@@ -71,7 +72,8 @@ fn the_placement_moves_only_when_the_target_has_received_the_guest() {
 fn each_host_finds_the_order_of_each_phase_in_its_assignment() {
     let steps = |phase| [1, 2, 3].map(|node| step(&migrating(phase), node));
     let receive = |is_ready| Some(Step::Receive { from: NodeId(1), is_ready });
-    let (address, policy) = ("10.0.1.1:7424".parse().unwrap(), vm("db", 1).migration);
+    let address = "10.0.1.1:7424".parse().unwrap();
+    let policy = vm("db", 1).migration;
     let send = Step::Send { to: NodeId(2), address, policy, bandwidth_mib: None };
     assert_eq!(steps(Phase::Checking), [Some(Step::Check), None, None]);
     assert_eq!(steps(Phase::Preparing), [None, receive(false), None]);
@@ -82,7 +84,8 @@ fn each_host_finds_the_order_of_each_phase_in_its_assignment() {
 
 #[test]
 fn a_report_counts_only_from_the_host_and_in_the_phase_and_attempt_that_await_it() {
-    let (checked, activated) = (Report::Checked(vm("db", 1).runners[0].clone()), Report::Activated { pause_ms: None });
+    let checked = Report::Checked(vm("db", 1).runners[0].clone());
+    let activated = Report::Activated { pause_ms: None };
     let awaited = [
         (Phase::Checking, 1, checked),
         (Phase::Preparing, 2, Report::Ready),
@@ -117,7 +120,8 @@ fn an_abort_and_a_handover_exclude_each_other_by_their_order() {
         |fixture| drop(fixture.propose(Command::Restart { instance: id(DB), force: true })),
     ];
     for abort in aborts {
-        let (mut early, mut late) = (migrating(Phase::Copying), migrating(Phase::Activating));
+        let mut early = migrating(Phase::Copying);
+        let mut late = migrating(Phase::Activating);
         abort(&mut early);
         early.report_migration(2, Report::Received);
         assert_eq!((early.node_of(DB), early.migration_phase()), (Some(1), Some(Phase::Aborting)));
@@ -183,7 +187,8 @@ fn a_target_that_has_become_unavailable_gets_no_handover() {
 #[test]
 fn the_loss_of_the_source_ends_the_migration_without_a_handover() {
     let mut fixture = migrating(Phase::Copying);
-    let (node, attempt) = (NodeId(2), fixture.migration().attempt);
+    let node = NodeId(2);
+    let attempt = fixture.migration().attempt;
     fixture.lose_node(1);
     fixture.propose(Command::ReportMigration { node, instance: id(DB), attempt, report: Report::Received });
     assert_eq!((fixture.node_of(DB), step(&fixture, 2), used_cpus(&fixture)), (None, None, [0, 0]));
@@ -282,7 +287,8 @@ fn a_request_requires_a_running_instance_and_another_open_host() {
 
 #[test]
 fn a_start_that_was_decided_for_an_earlier_state_is_refused() {
-    let (mut fixture, stale) = (Fixture::with_mobile_db(3, &vm("db", 1)), refusal(MigrationRefusal::Stale));
+    let mut fixture = Fixture::with_mobile_db(3, &vm("db", 1));
+    let stale = refusal(MigrationRefusal::Stale);
     assert_eq!(start(&mut fixture, 2, 2), stale, "another generation");
     assert_eq!(start(&mut fixture, 1, 1), stale, "the instance is there already");
     fixture.migrate(DB, 3);

@@ -41,8 +41,11 @@ fn steer(fixture: &mut Fixture, back: bool) -> Reply {
 /// Reports this many restarts for an instance.
 fn report_crashes(fixture: &mut Fixture, instance: &str, restarts: u32) {
     let placement = fixture.placement(instance).unwrap();
-    let (node, generation) = (placement.node, placement.unit.generation);
-    let (instance, phase, message) = (id(instance), InstancePhase::Starting, String::new());
+    let node = placement.node;
+    let generation = placement.unit.generation;
+    let instance = id(instance);
+    let phase = InstancePhase::Starting;
+    let message = String::new();
     let report = VmReport { instance, generation, phase, restarts, message, ends: 0, last_exit: None, mobility: None };
     fixture.propose(Command::Report { node, vms: vec![report], tasks: vec![] });
 }
@@ -105,7 +108,8 @@ fn an_updated_replica_that_stays_unready_fails_the_update() {
     fixture.declare(&[("web", version("b", 3))]);
     fixture.settle();
     let placement = fixture.placement("web-0").unwrap();
-    let (generation, phase) = (placement.unit.generation, InstancePhase::Unready);
+    let generation = placement.unit.generation;
+    let phase = InstancePhase::Unready;
     let message = "caddy.service failed".to_owned();
     let report = VmReport {
         instance: id("web-0"),
@@ -242,7 +246,8 @@ fn of_many_vms_on_a_node_only_a_few_are_restarted_at_a_time() {
         let vms = names.map(|name| (name, vm(&format!("{name}-{version}"), 1)));
         let json = serde_json::to_string(&crate::state::tests::manifest(&vms)).unwrap();
         let json = json.replace(r#""updatesPerHost":4"#, r#""updatesPerHost":1"#);
-        let (manifest, from) = (Manifest::parse(json.as_bytes()).unwrap(), ManifestOrigin::User("test".to_owned()));
+        let manifest = Manifest::parse(json.as_bytes()).unwrap();
+        let from = ManifestOrigin::User("test".to_owned());
         fixture.propose(Command::OfferManifest { manifest, from });
     };
     declare(&mut fixture, "old");
@@ -368,7 +373,8 @@ fn a_halted_rollout_does_not_block_other_updates_on_its_host() {
         let vms = [("web", with_volume(web)), ("db", vm(db, 1))];
         let json = serde_json::to_string(&crate::state::tests::manifest(&vms)).unwrap();
         let json = json.replace(r#""updatesPerHost":4"#, r#""updatesPerHost":1"#);
-        let (manifest, from) = (Manifest::parse(json.as_bytes()).unwrap(), ManifestOrigin::User("test".to_owned()));
+        let manifest = Manifest::parse(json.as_bytes()).unwrap();
+        let from = ManifestOrigin::User("test".to_owned());
         fixture.propose(Command::OfferManifest { manifest, from });
     };
     declare(&mut fixture, "a", "db-a");

@@ -53,7 +53,8 @@ enum Event {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let (host, rarely) = (|| 0..HOSTS, || prop::bool::weighted(0.15));
+    let host = || 0..HOSTS;
+    let rarely = || prop::bool::weighted(0.15);
     let error = prop::sample::select(vec![0, 0, 20_000, -20_000, 600_000, -600_000, 30 * DAY_MS, -30 * DAY_MS]);
     prop_oneof![
         24 => (1..20_000u64).prop_map(Event::Pass),
@@ -192,7 +193,8 @@ impl World {
         let (command, waits) = SCHEDULES[schedule];
         let name: TaskName = command.parse().expect("a name");
         let last = self.state.last_scheduled().find(|(known, _)| **known == name).unzip().1.unwrap_or_default().at;
-        let (at, now) = (Timestamp(self.clock(host).0 / PERIOD_MS * PERIOD_MS), self.clock(0));
+        let at = Timestamp(self.clock(host).0 / PERIOD_MS * PERIOD_MS);
+        let now = self.clock(0);
         let terms = TaskOptions {
             name: Some(name),
             requires: is_unplaceable.then(|| ("zone".to_owned(), "none".to_owned())).into_iter().collect(),

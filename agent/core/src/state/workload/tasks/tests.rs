@@ -184,7 +184,8 @@ fn level_6_queues_one_run_confirms_no_stop_and_never_rewinds_a_schedule() {
     assert_eq!(placed(&mut fixture), [0; 0], "the next run waits for the stop timeout");
     fixture.run_after(41);
     assert_eq!(placed(&mut fixture), [2]);
-    let (ahead, now) = (9_000_000_000, fixture.index * 1000);
+    let ahead = 9_000_000_000;
+    let now = fixture.index * 1000;
     let spec = TaskSpec { terms: due(3, ahead, true), ..fixture.state.tasks()[&TaskId(1)].spec.clone() };
     fixture.apply_at(Timestamp(ahead), None, Command::RunTask(spec));
     assert!(run(&mut fixture, due(ahead, now, true)).refusal().is_some());

@@ -10,7 +10,8 @@ use super::{MOVE, Planner, START, host_of};
 
 impl Planner<'_> {
     pub(super) fn move_with_volumes(&mut self, id: &InstanceId, to: NodeId) {
-        let (state, target) = (self.state, self.state.name_of(to));
+        let state = self.state;
+        let target = self.state.name_of(to);
         let standby = state.standby_on(id, to);
         let is_copied = standby.is_some_and(|standby| standby.copy.is_current());
         let why = match (host_of(state, id).is_empty(), is_copied) {
@@ -30,7 +31,8 @@ impl Planner<'_> {
 
     /// Warns if a move to `to` takes the place of an instance's standby.
     pub(super) fn replace_standby(&mut self, id: &InstanceId, to: NodeId) {
-        let (state, target) = (self.state, self.state.name_of(to));
+        let state = self.state;
+        let target = self.state.name_of(to);
         let Some(replaced) = state.standby(id).filter(|standby| standby.node != to) else { return };
         let host = state.name_of(replaced.node);
         if replaced.mode == CopyMode::Move || state.previous_standby(id).is_some() {
@@ -48,20 +50,24 @@ impl Planner<'_> {
     /// Says what is copied for a move, and how long the instance is down.
     pub(super) fn describe_copy(&mut self, id: &InstanceId) {
         let state = self.state;
-        let (Some(primary), Some(spec)) = (state.volumes_on(id), state.next_spec(id)) else { return };
+        let Some(primary) = state.volumes_on(id) else { return };
+        let Some(spec) = state.next_spec(id) else { return };
         let downtime = match spec.hypervisor {
             _ if host_of(state, id).is_empty() => "",
             Hypervisor::Qemu => " while it runs; it is then down for a reboot",
             _ => " while it runs; it is then down for a reboot and a checksum pass over its volumes",
         };
-        let (mib, host) = (spec.disk_mib, state.name_of(primary));
+        let mib = spec.disk_mib;
+        let host = state.name_of(primary);
         self.plan.notes.push(format!("the volumes of {id} (up to {mib} MiB) are copied from {host}{downtime}"));
     }
 
     pub(super) fn accept_copy(&mut self, id: &InstanceId, complete_at: Timestamp) {
         let state = self.state;
-        let (Some(primary), Some(standby)) = (state.volumes_on(id), state.standby(id)) else { return };
-        let (host, date) = (state.name_of(standby.node), copy_date(complete_at.0));
+        let Some(primary) = state.volumes_on(id) else { return };
+        let Some(standby) = state.standby(id) else { return };
+        let host = state.name_of(standby.node);
+        let date = copy_date(complete_at.0);
         let action = if state.is_desired(id) { START } else { MOVE };
         self.step(id, action, format!("continues on {host} from the copy of {date}"));
         self.plan.warnings.push(format!("{id} loses every write after {date}"));
@@ -83,7 +89,8 @@ impl Planner<'_> {
 
     /// Warns about the instances whose standby is `node`. They lack its protection `until` some event.
     pub(super) fn lose_standbys(&mut self, node: NodeId, until: &str) {
-        let (state, host) = (self.state, self.state.name_of(node));
+        let state = self.state;
+        let host = self.state.name_of(node);
         for id in state.copies_on(node) {
             let Some(standby) = state.standby_on(id, node) else { continue };
             let is_spare = state.previous_standby(id).is_some_and(|previous| previous.node != node);
@@ -97,7 +104,8 @@ impl Planner<'_> {
 
     /// Names the volumes that a drain does not move, because their instances do not run.
     pub(super) fn leave_idle_volumes(&mut self, node: NodeId) {
-        let (state, host) = (self.state, self.state.name_of(node));
+        let state = self.state;
+        let host = self.state.name_of(node);
         for (id, instance) in state.instances().iter().filter(|(id, _)| state.volumes_on(id) == Some(node)) {
             if instance.placement.is_none() && instance.standby().is_none() {
                 self.plan.notes.push(format!(

@@ -41,7 +41,8 @@ impl<'a> Voters<'a> {
 
     /// Warns if a removal leaves no server to spare. One that leaves no quorum is refused.
     pub fn removal_warning(&self, node: NodeId) -> Option<String> {
-        let (left, reachable) = (self.nodes.len().checked_sub(1)?, self.reachable_except(node));
+        let left = self.nodes.len().checked_sub(1)?;
+        let reachable = self.reachable_except(node);
         (self.nodes.contains(&node) && reachable == left / 2 + 1).then(|| {
             format!(
                 "without {}, the loss of one more server takes the quorum away (reachable servers: {reachable} of \

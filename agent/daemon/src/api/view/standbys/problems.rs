@@ -136,7 +136,8 @@ impl Copies<'_> {
         if !waits {
             return self.unreserved(standby).or_else(|| self.unavailable(standby));
         }
-        let (host, standby) = (state.name_of(self.primary), state.name_of(standby.node));
+        let host = state.name_of(self.primary);
+        let standby = state.name_of(standby.node);
         Some(self.new_problem(
             ProblemCode::FailoverUnconfirmed,
             format!("{id} has an in-sync copy on {standby}, but its failover is manual and {host} is unreachable"),
@@ -238,7 +239,8 @@ impl Copies<'_> {
 
     fn unavailable(&self, standby: &Standby) -> Option<Problem> {
         let Self { state, capacity, id, .. } = *self;
-        let (host, obstacle) = (state.name_of(standby.node), target_obstacle(state, capacity, id, standby.node)?);
+        let host = state.name_of(standby.node);
+        let obstacle = target_obstacle(state, capacity, id, standby.node)?;
         let hint = if matches!(obstacle, UnfitReason::Cordoned | UnfitReason::Draining) {
             format!("run `blixard node uncordon {host}` when its maintenance is over")
         } else {

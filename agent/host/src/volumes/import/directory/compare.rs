@@ -19,7 +19,8 @@ use crate::volumes::progress::Progress;
 /// Checks that `image` has exactly the entries of `root`, with their contents and attributes.
 pub fn compare(root: &Path, image: &File, progress: &Progress) -> Result<(), SourceError> {
     let volume = Ext4::open(image).map_err(SourceError::Write)?;
-    let (mut pending, mut linked) = (vec![(root.to_owned(), ROOT_INODE)], HashMap::new());
+    let mut pending = vec![(root.to_owned(), ROOT_INODE)];
+    let mut linked = HashMap::new();
     while let Some((path, number)) = pending.pop() {
         progress.check()?;
         let unreadable = |source| SourceError::ReadEntry { path: path.clone(), source };
@@ -117,7 +118,8 @@ mod tests {
         ];
         for (expected, change) in changes {
             let [root, volumes] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-            let (root, progress) = (root.path(), Progress::default());
+            let root = root.path();
+            let progress = Progress::default();
             for name in ["a", "b"] {
                 fs::write(root.join(name), "data").unwrap();
             }

@@ -77,7 +77,8 @@ impl<'a> Ext4<'a> {
     }
 
     pub fn inode(&self, number: u64) -> io::Result<Inode> {
-        let (group, slot) = ((number - 1) / self.inodes_per_group, (number - 1) % self.inodes_per_group);
+        let group = (number - 1) / self.inodes_per_group;
+        let slot = (number - 1) % self.inodes_per_group;
         let descriptor = read(self.image, BLOCK_BYTES + group * GROUP_DESCRIPTOR_BYTES, GROUP_DESCRIPTOR_BYTES)?;
         let table = le(&descriptor, 8, 4) | (le(&descriptor, 40, 4) << 32);
         read(self.image, table * BLOCK_BYTES + slot * INODE_BYTES, INODE_BYTES).map(Inode)
@@ -96,7 +97,8 @@ impl<'a> Ext4<'a> {
             if le(node, 6, 2) > 0 {
                 self.add_extents(&read(self.image, le(entry, 4, 6) * BLOCK_BYTES, BLOCK_BYTES)?, extents)?;
             } else if le(entry, 4, 2) <= MAX_WRITTEN_BLOCKS {
-                let (start, block) = (le(entry, 0, 4) * BLOCK_BYTES, (le(entry, 6, 2) << 32) | le(entry, 8, 4));
+                let start = le(entry, 0, 4) * BLOCK_BYTES;
+                let block = (le(entry, 6, 2) << 32) | le(entry, 8, 4);
                 extents.push(Extent { start, end: start + le(entry, 4, 2) * BLOCK_BYTES, at: block * BLOCK_BYTES });
             }
         }
@@ -115,9 +117,12 @@ impl<'a> Ext4<'a> {
 
     /// Returns the inode numbers of a directory's entries.
     pub fn entries(&self, directory: &Inode) -> io::Result<BTreeMap<OsString, u64>> {
-        let (data, mut at, mut entries) = (self.read_all(directory)?, 0, BTreeMap::new());
+        let data = self.read_all(directory)?;
+        let mut at = 0;
+        let mut entries = BTreeMap::new();
         while at < data.len() {
-            let (number, name) = (le(&data, at, 4), slice(&data, at + 8, index(le(&data, at + 6, 1))));
+            let number = le(&data, at, 4);
+            let name = slice(&data, at + 8, index(le(&data, at + 6, 1)));
             if number != 0 && name != b"." && name != b".." {
                 entries.insert(OsStr::from_bytes(name).to_owned(), number);
             }
@@ -128,7 +133,8 @@ impl<'a> Ext4<'a> {
 
     /// Returns an inode's extended attributes. ACLs are in the form that [`stored_acl`] returns.
     pub fn attributes(&self, inode: &Inode) -> io::Result<Attributes> {
-        let (mut all, inline_at) = (Attributes::new(), 128 + index(le(&inode.0, 128, 2)));
+        let mut all = Attributes::new();
+        let inline_at = 128 + index(le(&inode.0, 128, 2));
         if le(&inode.0, inline_at, 4) == ATTRIBUTES_MAGIC {
             self.add_attributes(slice(&inode.0, inline_at + 4, usize::MAX), 0, &mut all)?;
         }
@@ -196,7 +202,8 @@ impl Disk for FileContents<'_> {
         chunk.fill(0);
         let end = at + chunk.len() as u64;
         for extent in self.extents_from(at).iter().take_while(|extent| extent.start < end) {
-            let (from, to) = (extent.start.max(at), extent.end.min(end));
+            let from = extent.start.max(at);
+            let to = extent.end.min(end);
             self.image.read_exact_at(&mut chunk[index(from - at)..index(to - at)], extent.at + from - extent.start)?;
         }
         Ok(())

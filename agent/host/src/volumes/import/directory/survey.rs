@@ -52,7 +52,9 @@ impl Survey {
             let hint = "import only the directory with the VM's data".to_owned();
             return Err(SourceError::Unsupported { what: "a directory that contains this host's volumes", hint });
         }
-        let (mut survey, mut hasher, mut linked) = (Self::default(), blake3::Hasher::new(), HashSet::new());
+        let mut survey = Self::default();
+        let mut hasher = blake3::Hasher::new();
+        let mut linked = HashSet::new();
         let mut pending = vec![(root.to_owned(), None)];
         while let Some((path, parent_device)) = pending.pop() {
             workspace.progress.check()?;
@@ -143,7 +145,9 @@ pub fn attributes(path: &Path) -> io::Result<Attributes> {
     if matches!(llistxattr_query(path), Ok(0) | Err(Errno::NOTSUP)) {
         return Ok(Attributes::new());
     }
-    let (mut list, mut value, mut all) = (vec![0_u8; MAX_BYTES], vec![0_u8; MAX_BYTES], Attributes::new());
+    let mut list = vec![0_u8; MAX_BYTES];
+    let mut value = vec![0_u8; MAX_BYTES];
+    let mut all = Attributes::new();
     let length = llistxattr(path, &mut list[..])?;
     for name in list[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let length = lgetxattr(path, name, &mut value[..])?;
@@ -157,7 +161,9 @@ fn data_bytes(path: &Path, entry: &Metadata) -> io::Result<u64> {
     if entry.blocks() * BLOCK >= entry.len() {
         return Ok(entry.len());
     }
-    let (file, mut at, mut bytes) = (open_file(path)?, 0, 0);
+    let file = open_file(path)?;
+    let mut at = 0;
+    let mut bytes = 0;
     loop {
         let start = match seek(&file, SeekFrom::Data(at)) {
             Ok(start) => start,
