@@ -6,7 +6,7 @@ let
   excluded = [
     ".*/(tests|benches|examples|proptest-regressions)"
     ".*[/_]tests[.]rs"
-    "/host/src/volumes/import/superblocks"
+    "/host/src/import/superblocks"
     # Only for the test feature next-level.
     ".*/upgrade_probe[.]rs"
     # Cargo needs the manifest of every workspace member, but not its code.

@@ -9,18 +9,18 @@ use blixard_daemon::agent::{self, AgentOptions};
 use blixard_host::launcher::LauncherArgs;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use crate::client::{follow, remote};
+use crate::client::{self, follow, remote};
 use crate::commands::{
     backup, check, cluster, console, doctor, events, fit, logs, manifest, manual, node, rebalance, rollout, ssh,
     status, task, token, top, user, vm, volume, web, what_if,
 };
 use crate::confirm::ConfirmOptions;
-use crate::hooks::{activation, fence, relay, scheduled_task, shutdown_drain, volume_job};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::error::ErrorReport;
 use crate::output::format::{self, Layout};
 use crate::output::stdout::print;
-use crate::{client, completion, error, help, suggest, trace};
+use crate::services::{activation, fence, relay, scheduled_task, shutdown_drain, volume_job};
+use crate::{completion, error, help, suggest, trace};
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
 ///

@@ -11,9 +11,9 @@ use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_daemon::agent::recovery::RecoveryError;
 use blixard_daemon::config::ConfigError;
 use blixard_host::fence::{self, FenceError};
+use blixard_host::import::ImportError;
+use blixard_host::import::adopt::AdoptError;
 use blixard_host::run_dir::FileError;
-use blixard_host::volumes::adopt::AdoptError;
-use blixard_host::volumes::import::ImportError;
 use blixard_proto::compat::is_outdated_agent;
 use blixard_proto::state::VolumeOperation;
 

@@ -15,13 +15,13 @@ use crate::format::{self, Unreadable};
 use crate::manifest::{LiveMode, Manifest, VmSpec};
 use crate::migration;
 use crate::replication::{CopyReport, StandbyDecision};
-use crate::state::{Downtime, SchedulingDecision, ShutdownStep};
 use crate::types::{
     Address, Attempt, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId,
     NodeRole, Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
 };
 
 mod host;
+mod maintenance;
 mod properties;
 mod reply;
 mod report;
@@ -29,19 +29,24 @@ mod request;
 mod rollout;
 mod runners;
 mod saved_files;
+mod scheduling;
 mod task;
 mod user;
 
 pub use host::{MAX_HOST_ADDRESSES, NewNode, NodeInfo};
+pub use maintenance::{Downtime, ShutdownStep};
 pub use reply::{CommandResponse, ManifestReply, Reply};
 pub use report::{InstancePhase, TaskPhase, TaskReport, VmReport, VolumeDirectory};
 pub use request::{AuditAction, Request, TraceParent};
 pub use rollout::RolloutStep;
 pub use runners::{INVENTORY_SINCE, RunnerInventory, RunnerPresence, RunnersDigest};
 pub use saved_files::{MAX_SAVED_BYTES, SavedFiles};
-pub use task::{ScheduledRun, TaskOptions, TaskSpec};
+pub use scheduling::{RULES_SINCE, RelocationReason, SchedulingDecision};
+pub use task::{MAX_TASK_COMMAND_BYTES, ScheduledRun, TaskOptions, TaskSpec};
 pub use user::User;
 
+/// The feature level from which manifests can be uploaded in parts.
+pub const MANIFEST_PARTS_SINCE: Level = Level(7);
 /// Maximum length of a report's message, in characters. Longer messages are truncated.
 pub const MAX_MESSAGE_CHARS: usize = 500;
 /// Maximum size of an encoded command, in bytes: the largest inline manifest plus overhead.

@@ -3,14 +3,13 @@
 pub mod command;
 pub mod driver;
 pub mod fence;
-pub mod forecast;
 pub mod format;
 pub mod lease;
 pub mod limits;
 pub mod manifest;
 pub mod membership;
 pub mod migration;
-pub mod plan;
+pub mod predict;
 pub mod reconcile;
 pub mod refusal;
 pub mod replication;

@@ -5,9 +5,9 @@
 
 use std::fmt;
 
-use crate::types::Labels;
+use crate::types::{self, Labels};
 use crate::untrusted::abbreviate;
-use crate::{command, manifest, state, types};
+use crate::{command, manifest};
 
 mod commands;
 mod manifests;
@@ -39,8 +39,8 @@ macro_rules! limits {
 
 limits! {
     MANIFEST_FILE = manifest::MAX_BYTES, "bytes", "manifest file";
-    VMS = state::MAX_VMS, "VMs", "`vms`";
-    INSTANCES = state::MAX_VMS, "instances", "replicas of all VMs";
+    VMS = manifest::MAX_VMS, "VMs", "`vms`";
+    INSTANCES = manifest::MAX_VMS, "instances", "replicas of all VMs";
     ADDRESSED_INTERFACES = 10_000, "interfaces", "`addresses` of all replicas of all VMs";
     RANGE_COPIES = 500_000, "ranges", "address ranges times replicas with `addresses`";
     MANIFEST_COPIES = 64 << 20, "bytes", "copied settings of all replicas of all VMs";
@@ -84,7 +84,7 @@ limits! {
     NAME = 256, "bytes", "name, filter or origin in a request";
     REBOOT_HOSTS = 10_000, "hosts", "hosts of a rolling reboot";
     TASK_ARGUMENTS = 10_000, "arguments", "arguments of a task";
-    TASK_COMMAND = state::MAX_TASK_COMMAND_BYTES, "bytes", "command line of a task";
+    TASK_COMMAND = command::MAX_TASK_COMMAND_BYTES, "bytes", "command line of a task";
     LOG_SOURCES = 1000, "sources", "instances and tasks of a log request to one host";
     BACKUP_NAME = 64, "bytes", "backup or snapshot name";
     VOLUME_JOBS = 1000, "entries", "peers of a volume job, jobs, problems or copies in a volume report";

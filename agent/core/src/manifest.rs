@@ -46,6 +46,8 @@ pub use volumes::VolumePolicy;
 pub const VERSION: u32 = 1;
 /// Maximum size of a manifest file, in bytes: room for as many VMs as the state holds.
 pub const MAX_BYTES: usize = 256 << 20;
+/// Maximum number of VMs, so that clients cannot exhaust memory.
+pub const MAX_VMS: usize = 200_000;
 /// Maximum number of replicas of one VM that `apply` accepts. New input has the lower [`limits::REPLICAS`].
 pub const MAX_REPLICAS: usize = 10_000;
 /// Maximum number of entries in a VM's `uses`, and in its `needs`.

@@ -29,11 +29,11 @@ use crate::types::{Attempt, Generation, Level, NodeEpoch, NodeId, Resources, Sto
 
 mod blocked_reason;
 mod failure;
-mod orders;
+mod order;
 
 pub use blocked_reason::{BlockedReason, Blocker, HostCpu, Mobility};
 pub use failure::Failure;
-pub use orders::{Order, Orders, Step, orders};
+pub use order::{Order, Orders, Step};
 
 /// The feature level from which guests can migrate.
 pub const SINCE: Level = Level(7);

@@ -3,19 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport, VolumeDirectory};
-use crate::schedule::reboots::quorum_blocker;
+use crate::schedule::maintenance::reboots::quorum_blocker;
 use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task, Volumes};
 use crate::types::{Attempt, Exit, Failover, Generation, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
 use crate::unit::{DiskFault, Incoming, Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
 
 mod exits;
 mod health;
+mod migration_orders;
 mod migrations;
+mod replication_orders;
 mod starts;
 
 pub use health::{CheckTarget, liveness_checks, readiness_checks};
+pub use migration_orders::migration_orders;
 use migrations::Verdict;
 pub use migrations::report_reception;
+pub use replication_orders::replication_orders;
 pub use starts::starting;
 
 /// Returns the actions that make this node's units match its placements. Stops come before starts.

@@ -33,11 +33,11 @@ use crate::format;
 use crate::types::{Attempt, Level, NodeId, Resources, Timestamp};
 
 mod guard;
-mod orders;
+mod order;
 mod record;
 
 pub use guard::Guard;
-pub use orders::{Order, Orders, PrimaryOrder, StandbyOrder, orders};
+pub use order::{Order, Orders, PrimaryOrder, StandbyOrder};
 pub use record::{Content, CopyRecord, Denial, StandbyStep};
 
 /// The feature level from which volumes can be copied.

@@ -11,59 +11,34 @@
 //! The leader has other work, such as sending heartbeats. So a [`Pass`] over all unsettled items runs in slices, and
 //! each slice sees the effects of the previous ones.
 
+use placement::placing;
+use policy::spread;
+
 use crate::command::Command;
 use crate::state::{Placement, State, TRANSIT_SINCE};
 use crate::types::{Failover, Generation, InstanceId, NodeId, Timestamp};
 
-pub mod admission;
-mod batch;
-mod budget;
-mod candidates;
-mod capacity;
 mod clock;
-mod drains;
-mod explain;
-mod failed_starts;
-mod host_selection;
-mod loss;
-mod making_room;
-pub mod migrations;
-mod neighbours;
-mod new_cluster;
-mod packing;
+pub mod maintenance;
 mod pass;
-mod placing;
-mod preemption;
-pub mod prefetch;
-mod ranking;
-mod rebalance;
-pub mod reboots;
-mod relocation;
-mod reserve;
-mod rollouts;
-pub mod shutdown;
-mod spread;
-mod standbys;
-mod start_order;
-mod stops;
-mod sweep;
-mod unfit;
+pub mod placement;
+mod policy;
 
-pub use budget::{Budget, Readiness, Shortfall, readiness};
-pub use capacity::{Capacity, PlacementChange};
 pub use clock::{Clock, ClockMonitor};
-pub(crate) use drains::eviction_beyond_budget;
-pub use drains::{DrainWait, DrainWaits};
-pub use explain::{could_ever_run, violated_rule};
-pub use failed_starts::may_run_elsewhere;
-pub use loss::{LossEstimate, LossEstimator, Outage, breaks_quorum};
-pub use neighbours::Tenancy;
+pub use maintenance::budget::{Budget, Readiness, Shortfall, readiness};
+pub(crate) use maintenance::drains::eviction_beyond_budget;
+pub use maintenance::drains::{DrainWait, DrainWaits};
+pub use maintenance::rollouts::{RolloutWait, rollout_wait};
 pub use pass::Pass;
-pub use rebalance::rebalance;
-pub use relocation::Relocation;
-pub use rollouts::{RolloutWait, rollout_wait};
-pub use start_order::awaited_vm;
-pub use unfit::UnfitReason;
+pub use placement::capacity::{Capacity, PlacementChange};
+pub use placement::explain::{could_ever_run, violated_rule};
+pub use placement::failed_starts::may_run_elsewhere;
+pub use placement::neighbours::Tenancy;
+pub use placement::start_order::awaited_vm;
+pub use placement::unfit::UnfitReason;
+pub use policy::loss::{LossEstimate, LossEstimator, Outage, breaks_quorum};
+pub use policy::rebalance::rebalance;
+pub use policy::relocation::Relocation;
 
 /// The work budget of one slice, in instances and nodes examined. A slice takes a few milliseconds.
 pub const SLICE_BUDGET: usize = 500;
@@ -108,21 +83,5 @@ fn next(generation: Generation) -> Generation {
     Generation(generation.0 + 1)
 }
 
-#[cfg(test)]
-mod disk_tests;
-#[cfg(test)]
-mod maintenance_tests;
-#[cfg(test)]
-mod overcommit_tests;
-#[cfg(test)]
-mod policy_tests;
-#[cfg(test)]
-mod rule_drain_tests;
-#[cfg(test)]
-mod rule_tests;
-#[cfg(test)]
-mod runner_tests;
-#[cfg(test)]
-mod shared_storage_tests;
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use sessions::SessionLookup;
 
 use crate::command::{
-    Command, CommandResponse, Entry, NewNode, NodeInfo, Reply, RunnersDigest, SavedFiles, User, VolumeDirectory,
+    Command, CommandResponse, Downtime, Entry, NewNode, NodeInfo, Reply, RunnersDigest, SavedFiles, User,
+    VolumeDirectory,
 };
 use crate::fence::SuspensionId;
 use crate::format;
@@ -41,11 +42,11 @@ pub use assignment::{Assignment, AssignmentError};
 pub use cached::CachedState;
 pub use cluster::authority::{CaRotation, OtherCa};
 pub use cluster::consistency::{ConsistencyCheck, Divergence};
-pub use cluster::downtime::{ACCEPTED_DOWNTIME_SINCE, Downtime};
+pub use cluster::downtime::ACCEPTED_DOWNTIME_SINCE;
 pub use cluster::epoch::{Absence, BeginEpochError, EpochOrigin, InitialNode};
 pub use cluster::lease::{Arming, EpochPhase, FailoverState, Lease, ManualFailoverReason};
 pub use cluster::reboots::RollingReboot;
-pub use cluster::shutdown::{Shutdown, ShutdownPhase, ShutdownStep};
+pub use cluster::shutdown::{Shutdown, ShutdownPhase};
 pub use cluster::tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
 pub use cluster::users::{CredentialHash, MAX_USERS};
 pub use events::{
@@ -61,17 +62,13 @@ pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use workload::fencing::FencingRecord;
 pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory, TRANSIT_SINCE, Transit};
-pub use workload::manifest_contents::MANIFEST_PARTS_SINCE;
 pub use workload::manifests::{ManifestRecord, PendingManifest, StoredManifest};
 pub use workload::placement::Placement;
 pub use workload::rollouts::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
 pub use workload::runners::StartBlocker;
-pub use workload::scheduling::{Admission, RULES_SINCE, RelocationReason, SchedulingDecision, SchedulingRecord};
+pub use workload::scheduling::{Admission, SchedulingRecord};
 pub use workload::tasks::ordering::{LastRun, MAX_QUEUED_RUNS};
-pub use workload::tasks::{
-    AbortReason, AfterStop, MAX_COMMAND_BYTES as MAX_TASK_COMMAND_BYTES, MAX_TASKS, Task, TaskOrdering, is_in_future,
-};
-pub use workload::vms::MAX_VMS;
+pub use workload::tasks::{AbortReason, AfterStop, MAX_TASKS, Task, TaskOrdering, is_in_future};
 
 /// The cluster state, identical on all servers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

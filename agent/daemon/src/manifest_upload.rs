@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::server::{Handle, ProposeError};
-use blixard_core::command::{Command, ManifestOrigin, ManifestReply, Reply};
+use blixard_core::command::{Command, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
 use blixard_core::manifest::Manifest;
-use blixard_core::state::MANIFEST_PARTS_SINCE;
 use blixard_core::types::{Hash, Level};
 use blixard_core::{format, limits};
 use fastcdc::v2020::FastCDC;

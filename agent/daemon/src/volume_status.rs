@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
 use blixard_core::types::{InstanceId, NodeName};
+use blixard_host::backup::targets::directory::Directory;
 use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_host::systemd::{Units, UnitsError};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
-use blixard_host::volumes::directory::Directory;
 use blixard_host::volumes::progress::Cancelled;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::Service;
-use crate::api::volume_reports::{self, MAX_ENTRIES, REFRESH_INTERVAL};
+use crate::api::handlers::volume_reports::{self, MAX_ENTRIES, REFRESH_INTERVAL};
 use crate::config::{Backups, Config};
 use crate::disk_task::DiskTask;
 use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob};

@@ -25,7 +25,7 @@ mod console;
 mod details;
 mod document;
 mod json_lines;
-mod live;
+mod status_stream;
 
 /// Maximum size of a web UI request. The largest is text pasted into a console.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
@@ -42,7 +42,7 @@ pub fn routes(api: Service, host: NodeName) -> Router {
     };
     let admit = middleware::from_fn_with_state((api, host), authenticate);
     let page = Router::new()
-        .route("/page/live", get(live::follow))
+        .route("/page/live", get(status_stream::follow))
         .route("/page/hosts/{name}", get(details::host))
         .route("/page/instances/{name}", get(details::instance))
         .route("/page/instances/{name}/log", get(details::log))

@@ -34,6 +34,7 @@ mod process;
 mod slice;
 mod socket;
 mod systemd;
+pub(crate) mod unsynced;
 mod watchdog;
 
 use std::io;
@@ -61,7 +62,6 @@ use systemd::Notifier;
 use watchdog::{Device, NoWatchdog, Watchdog};
 
 use crate::run_dir::RunDir;
-use crate::shared_storage::unsynced;
 
 /// The least idle time after a step. The fence has real-time priority, so slow steps in a row would otherwise take the
 /// CPU from the processes that it is waiting for.
@@ -90,7 +90,7 @@ pub enum FenceError {
 
 /// Returns the path of the fence's socket in `run_dir`.
 pub fn socket_path(run_dir: &Path) -> PathBuf {
-    run_dir.join("fence.sock")
+    RunDir::new(run_dir).fence()
 }
 
 /// Runs this host's fence until shutdown is requested and no automatic VM is running.

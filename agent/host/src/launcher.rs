@@ -17,7 +17,6 @@
 //! The launcher runs as root and independently of the agent, so it uses only files, system calls and standard programs:
 //! no D-Bus and no async. Starting a VM is also single-threaded, because it changes the process's user.
 
-pub mod account;
 pub mod backoff;
 mod devices;
 mod error;
@@ -27,9 +26,8 @@ mod migration;
 mod pause;
 pub mod ready;
 mod recorder;
-pub mod requirements;
 pub(crate) mod run;
-pub mod runner;
+pub mod runner_check;
 mod shared_storage;
 pub(crate) mod stop;
 mod task;
@@ -41,7 +39,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 use std::{fs, io};
 
-use account::AccountIds;
+use crate::account::AccountIds;
 use backoff::RestartBackoff;
 use blixard_core::fence::{self, FenceReply, FenceRequest};
 use blixard_core::limits;
@@ -53,17 +51,18 @@ use migration::Reception;
 use run::Terminal;
 
 use crate::console::service;
-use crate::disk_watch;
 use crate::fence::{processes_of, send_request};
+use crate::files::fd_link;
 use crate::guest::{credentials, directory_shares, login, saved_files, shares, vsock};
 use crate::migration::boot_files::BootFiles;
 use crate::migration::script::QemuScript;
 use crate::net::bridge;
 use crate::net::tap::Taps;
 use crate::relay::{self, RelayError, StartMode};
-use crate::run_dir;
-use crate::run_dir::{FileError, InstalledVm, RunDir};
-use crate::volumes::{VolumeDir, declared, fd_link, label, resize};
+use crate::requirements::access;
+use crate::run_dir::{self, FileError, InstalledVm, RunDir};
+use crate::volumes::{VolumeDir, declared, label, resize};
+use crate::{account, disk_watch, process, shell};
 
 /// Arguments of the launcher (`blixard gate`), which only systemd units run.
 #[derive(Debug, clap::Args)]
@@ -166,7 +165,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
             parse_instance(name).and_then(|id| stop::stop_vm(&run_dir, &id, stop::main_process()))
         }
         LauncherCommand::Ask { name } => {
-            parse_instance(name).and_then(|id| stop::stop_vm(&run_dir, &id, stop::oldest(&processes_of(&id))))
+            parse_instance(name).and_then(|id| stop::stop_vm(&run_dir, &id, process::oldest(&processes_of(&id))))
         }
         LauncherCommand::Clean { name } => parse_instance(name).and_then(|id| clean_vm(&run_dir, &id)),
         LauncherCommand::Relay { wait_seconds } => {
@@ -185,7 +184,7 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         LauncherCommand::Task { name } => task(name).and_then(|id| task::start(&run_dir, id)),
         LauncherCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
         LauncherCommand::TaskOutput => crate::task_output::service::run().map_err(LauncherError::TaskOutput),
-        LauncherCommand::Access => requirements::access::serve().map_err(LauncherError::Access),
+        LauncherCommand::Access => access::serve().map_err(LauncherError::Access),
         LauncherCommand::Directories { runner } => directory_shares::serve(runner).map_err(LauncherError::Directories),
         LauncherCommand::Purge { data_dir, name } => {
             parse_instance(name).and_then(|id| workdir::purge(&run_dir, data_dir, &id).map_err(LauncherError::Purge))
@@ -389,7 +388,7 @@ fn check_shares(installed: &InstalledVm, runner: &Path) -> Result<(), LauncherEr
     for denied in directory_shares::check_access(runner).map_err(LauncherError::Directories)? {
         eprintln!(
             "blixard gate: the guest cannot read the shared file {}, because the VM user cannot",
-            declared::word(denied)
+            shell::word(denied)
         );
     }
     shares::check_served(runner, &installed.work_dir)

@@ -1,20 +1,27 @@
 //! Everything that Blixard does on a single host. This crate does not depend on Raft or gRPC.
 
+pub mod account;
+pub mod backup;
 mod command;
 pub mod console;
 pub mod disk_watch;
 pub mod fence;
+pub mod files;
 pub mod guest;
 pub mod health;
 pub mod hypervisor;
+pub mod import;
 pub mod inventory;
 pub mod launcher;
 pub mod migration;
 pub mod net;
 pub mod nix;
+mod process;
 pub mod relay;
+pub mod requirements;
 pub mod run_dir;
 pub mod shared_storage;
+pub mod shell;
 pub mod systemd;
 pub mod task_output;
 pub mod volumes;

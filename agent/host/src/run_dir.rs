@@ -92,7 +92,7 @@ impl RunDir {
     }
     /// The fence's socket.
     pub fn fence(&self) -> PathBuf {
-        crate::fence::socket_path(&self.0)
+        self.0.join("fence.sock")
     }
     /// Exists once the agent has requested this host's power-off for a shutdown of the cluster.
     pub fn cluster_shutdown(&self) -> PathBuf {

@@ -21,7 +21,6 @@ pub(crate) mod claims;
 pub mod identity;
 pub mod monitor;
 pub(crate) mod start;
-pub(crate) mod unsynced;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -33,8 +32,8 @@ use blixard_sys::input;
 use rustix::fs::{Access, AtFlags, CWD};
 use serde::{Deserialize, Serialize};
 
-use crate::launcher::runner::entries;
-use crate::volumes::declared::word;
+use crate::launcher::runner_check::entries;
+use crate::shell::word;
 
 /// The runner's declaration; see `modules/guest/replica.nix`.
 const LIST: &str = "bin/blixard-shared-storage";

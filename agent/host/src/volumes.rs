@@ -21,13 +21,8 @@ use std::{fs, io};
 use blixard_core::command::VolumeDirectory;
 use blixard_core::types::{InstanceId, Timestamp};
 use ring::rand::{SecureRandom as _, SystemRandom};
-use rustix::fs::{Mode, OFlags, open};
 
-pub mod adopt;
-pub mod backup;
 pub mod backup_history;
-pub mod capture;
-pub mod catalog;
 pub mod changes;
 pub mod checksum;
 pub mod claim;
@@ -35,39 +30,21 @@ pub mod cleanup;
 pub mod copy;
 pub mod declared;
 pub mod dedicated;
-pub mod directory;
-pub mod error;
-pub mod fd_link;
-pub mod guest;
-pub mod import;
 pub mod label;
-mod left_out;
-mod lineage;
 pub mod mounts;
 pub mod note;
-pub mod operation;
-pub mod pinned;
-pub mod probe;
 pub mod progress;
-pub mod qemu;
 pub mod resize;
-pub mod restic;
-pub mod restore;
-mod retention;
 pub mod runner_script;
 pub mod set_aside;
-pub mod snapshot_index;
-pub mod snapshots;
-pub mod space;
 pub mod staging;
 mod standby;
 mod start_check;
-pub mod store;
-pub mod verify;
 pub mod watch;
 
+use crate::shell::word;
 use backup_history::BackupSchedule;
-use declared::{DeclaredVolume, word};
+use declared::DeclaredVolume;
 use note::Note;
 
 const GIVEN_UP: &str = ".given-up-";
@@ -76,7 +53,7 @@ const IMAGE_EXTENSIONS: &[&str] =
     &["img", "raw", "qcow2", "qcow", "vhd", "vhdx", "vmdk", "vdi", "ext4", "btrfs", "xfs"];
 const MIN_IMAGE_BYTES: u64 = 1 << 20;
 /// The unit of `st_blocks` on every file system.
-const BLOCK: u64 = 512;
+pub(crate) const BLOCK: u64 = 512;
 
 /// An error while preparing or listing volumes.
 #[derive(Debug, thiserror::Error)]
@@ -358,14 +335,6 @@ impl VolumeDir {
     }
 }
 
-/// Creates an unnamed file (`O_TMPFILE`) on the file system of `directory`. It is deleted on its last close.
-///
-/// # Errors
-/// Returns any file system error.
-pub fn anonymous_file(directory: &Path) -> io::Result<fs::File> {
-    Ok(open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
-}
-
 /// Returns `bytes` random bytes in hexadecimal.
 pub fn random_hex(bytes: usize) -> String {
     let mut random = vec![0; bytes];
@@ -379,7 +348,7 @@ fn is_known(name: &str) -> bool {
     of.parse::<InstanceId>().is_ok_and(|id| id.to_string() == of)
 }
 
-fn is_image(name: &str, bytes: u64) -> bool {
+pub(crate) fn is_image(name: &str, bytes: u64) -> bool {
     let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
     IMAGE_EXTENSIONS.contains(&extension) && bytes > 0 || bytes >= MIN_IMAGE_BYTES && extension != "log"
 }

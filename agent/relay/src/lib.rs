@@ -31,7 +31,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_host::launcher::account::AccountIds;
+use blixard_host::account::AccountIds;
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use qemu::Hypervisors;

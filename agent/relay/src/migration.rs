@@ -19,9 +19,9 @@ use std::time::Duration;
 use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_core::untrusted;
+use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::migration::{Progress, Status};
 use blixard_host::run_dir::{self, RunDir};
-use blixard_host::volumes::qemu::qmp::Monitor;
 use blixard_sys::error_chain;
 
 use crate::Settings;

@@ -9,12 +9,11 @@ use std::{io, thread};
 
 use blixard_core::types::InstanceId;
 use blixard_host::fence::processes_of;
-use blixard_host::hypervisor::ControlSocket;
+use blixard_host::hypervisor::drives::{self, Drive};
+use blixard_host::hypervisor::qmp::{Monitor, MonitorError};
+use blixard_host::hypervisor::{ControlSocket, MIN_QEMU_VERSION};
+use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::declared::word;
-use blixard_host::volumes::qemu::MIN_VERSION;
-use blixard_host::volumes::qemu::drives::{self, Drive};
-use blixard_host::volumes::qemu::qmp::{Monitor, MonitorError};
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
@@ -47,7 +46,9 @@ pub enum MirrorError {
     Monitor(#[from] MonitorError),
     #[error("QEMU's mirror jobs did not settle within {} s", MONITOR_TIMEOUT.as_secs())]
     Timeout,
-    #[error("cannot mirror the guest's writes: its hypervisor is not QEMU {MIN_VERSION} or newer\nhint: update the VM")]
+    #[error(
+        "cannot mirror the guest's writes: its hypervisor is not QEMU {MIN_QEMU_VERSION} or newer\nhint: update the VM"
+    )]
     Version,
     #[error("cannot mirror the guest's writes: {} is not a raw image of whole sectors\nhint: convert it to raw", word(.0))]
     NotRaw(String),
@@ -161,7 +162,7 @@ impl Hypervisors for Units {
 /// # Errors
 /// See [`MirrorError`].
 pub fn attach(monitor: &mut Monitor, directory: &Path, images: &[(String, u64)]) -> Result<Vec<String>, MirrorError> {
-    if monitor.execute("query-version", &json!({}))?["qemu"]["major"].as_u64() < Some(MIN_VERSION) {
+    if monitor.execute("query-version", &json!({}))?["qemu"]["major"].as_u64() < Some(MIN_QEMU_VERSION) {
         return Err(MirrorError::Version);
     }
     // QEMU may be loading a saved state.

@@ -23,7 +23,7 @@ pub fn check_manifest(file: &Path, output: OutputFormat) -> Result<ExitCode, Cli
     for (vm, spec) in &manifest.vms {
         for (replica, runner) in spec.runners.iter().enumerate() {
             // The runners exist where the manifest is built, but may be absent elsewhere.
-            if let Some(reason) = launcher::runner::unsupported_reason(Path::new(runner.as_str()), spec) {
+            if let Some(reason) = launcher::runner_check::unsupported_reason(Path::new(runner.as_str()), spec) {
                 let source = ManifestError::Invalid { path: format!("vms.{vm}.runners[{replica}]"), reason };
                 return Err(CliError::Manifest { path: file.to_owned(), source });
             }

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::command::NodeInfo;
 use blixard_core::driver::Membership;
-use blixard_core::forecast::{Forecast, ForecastError};
 use blixard_core::limits;
 use blixard_core::manifest::{Manifest, strip_bom};
 use blixard_core::membership::desired_servers;
+use blixard_core::predict::forecast::{Forecast, ForecastError};
 use blixard_core::state::State;
 use blixard_core::types::{Hypervisor, Level, NodeName, NodeRole, Resources};
 use blixard_daemon::api::view::unknowns::Unknowns;

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use blixard_host::shell;
 use blixard_proto::api as proto;
 use clap::Args;
 use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
@@ -104,7 +105,7 @@ fn key_memfd(key: &str) -> io::Result<OwnedFd> {
 
 /// Quotes a path for the shell that ssh starts, and escapes `%`, which ssh itself expands.
 fn quoted(path: &Path) -> String {
-    format!("'{}'", path.display().to_string().replace('%', "%%").replace('\'', "'\\''"))
+    shell::quoted(&path.display().to_string()).replace('%', "%%")
 }
 
 /// Connects standard input and output to a TCP port of a guest.

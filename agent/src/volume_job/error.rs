@@ -1,11 +1,11 @@
 //! The errors of volume jobs.
 
 use blixard_core::types::InstanceId;
-use blixard_host::launcher::account::AccountError;
+use blixard_host::account::AccountError;
+use blixard_host::backup::error::OperationError;
 use blixard_host::relay::RelayError;
 use blixard_host::run_dir::FileError;
 use blixard_host::volumes::VolumesError;
-use blixard_host::volumes::error::OperationError;
 
 use crate::error::CliError;
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use blixard_core::types::StorePath;
 use blixard_daemon::config::Config;
+use blixard_host::backup::catalog::BackupMetadata;
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::guest::{Guest as _, RunState};
+use blixard_host::backup::verify::Verdict;
 use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::shared_storage::SharedStorage;
-use blixard_host::volumes::catalog::BackupMetadata;
-use blixard_host::volumes::declared::word;
-use blixard_host::volumes::error::OperationError;
-use blixard_host::volumes::guest::{Guest as _, RunState};
-use blixard_host::volumes::verify::Verdict;
+use blixard_host::shell::word;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 

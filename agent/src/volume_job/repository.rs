@@ -5,12 +5,12 @@
 use std::thread;
 
 use blixard_daemon::config::Config;
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::targets::restic::client::Client;
+use blixard_host::backup::targets::restic::error::ResticError;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
-use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::progress::{Progress, Step};
-use blixard_host::volumes::restic::client::Client;
-use blixard_host::volumes::restic::error::ResticError;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 

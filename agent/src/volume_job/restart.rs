@@ -10,9 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_core::types::StorePath;
+use blixard_host::backup::restore::StagedRestore;
 use blixard_host::run_dir;
 use blixard_host::volumes::progress::Step;
-use blixard_host::volumes::restore::StagedRestore;
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 

@@ -1,6 +1,6 @@
 //! The jobs that delete a set-aside copy, or make it the instance's volumes.
 
-use blixard_host::launcher::account::AccountIds;
+use blixard_host::account::AccountIds;
 use blixard_proto::state::VolumeOperation;
 
 use super::{Job, JobError, Outcome};

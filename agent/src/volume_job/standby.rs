@@ -1,7 +1,7 @@
 //! The parts of volume jobs that concern a standby's copy.
 
+use blixard_host::backup::error::OperationError;
 use blixard_host::relay::{self, Comparison};
-use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::progress::{Cancelled, Step};
 use blixard_proto::state::{StandbyPurpose, SyncState};
 

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_host::volumes::error::OperationError;
+use blixard_host::backup::error::OperationError;
 use blixard_host::volumes::progress::{Progress, Step};
 
 use super::POLL_INTERVAL;

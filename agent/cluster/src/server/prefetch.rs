@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::command::Command;
-use blixard_core::schedule::prefetch::{self, Prefetch};
+use blixard_core::schedule::placement::prefetch::{self, Prefetch};
 use blixard_core::types::{NodeId, NodeName, StorePath};
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;

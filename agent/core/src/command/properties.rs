@@ -1,7 +1,7 @@
 //! The properties of each command: its feature level, and who may propose it.
 
 use super::{Command, ManifestOrigin};
-use crate::state::{MANIFEST_PARTS_SINCE, RULES_SINCE};
+use crate::command::{MANIFEST_PARTS_SINCE, RULES_SINCE};
 use crate::types::{Level, NodeId};
 use crate::{migration, replication};
 

@@ -22,6 +22,9 @@ impl TaskSpec {
     }
 }
 
+/// Maximum size of a task's command line.
+pub const MAX_TASK_COMMAND_BYTES: usize = 64 << 10;
+
 /// The options of a task. Each has a default.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskOptions {

@@ -5,10 +5,11 @@ use super::{
     MANIFEST_PARTS, MESSAGE, NAME, PEM_FILE, REBOOT_HOSTS, REPORTED, SAVED_FILES, SEALED_KEYS, SYSTEM, TASK_ARGUMENTS,
     TASK_COMMAND, VMS, check_labels, check_manifest, check_vm,
 };
-use crate::command::{Command, Entry, ManifestOrigin, NodeInfo, TaskReport, TaskSpec, VmReport};
+use crate::command::{
+    Command, Downtime, Entry, ManifestOrigin, NodeInfo, ShutdownStep, TaskReport, TaskSpec, VmReport,
+};
 use crate::migration::Report;
 use crate::replication::CopyReport;
-use crate::state::{Downtime, ShutdownStep};
 use crate::types::{Labels, NodeId};
 
 /// Checks an entry that is about to be appended to the log.

@@ -2,14 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use super::host_selection::{InfeasibleCache, Search};
-use super::reserve::Reserve;
-use super::rollouts::Rollouts;
-use super::stops::Stops;
-use super::sweep::Sweep;
-use super::{Clock, SLICE_BUDGET, batch, failed_starts, migrations, placing, preemption, spread, start_order};
-use crate::command::Command;
-use crate::state::{QueueOrder, SchedulingDecision, State};
+use super::maintenance::migrations;
+use super::maintenance::rollouts::Rollouts;
+use super::maintenance::stops::Stops;
+use super::placement::host_selection::{InfeasibleCache, Search};
+use super::placement::{batch, failed_starts, placing, start_order};
+use super::policy::reserve::Reserve;
+use super::policy::sweep::Sweep;
+use super::policy::{preemption, spread};
+use super::{Clock, SLICE_BUDGET};
+use crate::command::{Command, SchedulingDecision};
+use crate::state::{QueueOrder, State};
 use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
 
 /// Each slice starts by reading all nodes. A larger cluster gets longer slices, so that this stays a small part.

@@ -1,8 +1,18 @@
+mod disks;
+mod maintenance;
+mod overcommit;
+mod policies;
+mod rule_drains;
+mod rules;
+mod runners;
+mod shared_storage;
+
 use proptest::prelude::*;
 
 use super::*;
 use crate::command::{InstancePhase, NodeInfo, TaskSpec};
 use crate::manifest::VmSpec;
+use crate::schedule::placement::prefetch;
 use crate::state::tests::{Fixture, id, register, vm, worker};
 use crate::types::{Availability, Failover, Labels, Priority, Resources, TaskId};
 

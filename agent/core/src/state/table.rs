@@ -106,7 +106,7 @@ impl Table {
             Self::Occasions => Level(4),
             Self::Files => Level(5),
             Self::Users | Self::Traces => Level(6),
-            Self::ManifestContents | Self::ManifestParts => super::MANIFEST_PARTS_SINCE,
+            Self::ManifestContents | Self::ManifestParts => crate::command::MANIFEST_PARTS_SINCE,
             #[cfg(feature = "next-level")]
             Self::Greetings => Level(9),
         }

@@ -1,9 +1,8 @@
 //! Golden encoding of level 7: accepted downtime, forced stops, and a release on probation.
 
-use blixard_core::command::{Command, Entry, RolloutStep};
+use blixard_core::command::{Command, Downtime, Entry, RolloutStep};
 use blixard_core::format::level_of_entry;
 use blixard_core::manifest::Manifest;
-use blixard_core::state::Downtime;
 use blixard_core::types::{Availability, Generation, InstanceId, Level, NodeId};
 use blixard_testkit::samples::{TERM, entry, offer, samples};
 

@@ -3,6 +3,7 @@
 
 use std::fmt::Debug;
 
+use blixard_core::command::RelocationReason;
 use blixard_core::format;
 use blixard_core::manifest::{
     AdoptionPolicy, Difference, LiveMode, RuleViolation, SchedulingPolicy, UpdatePolicy, Violation, VmDifference,
@@ -10,7 +11,7 @@ use blixard_core::manifest::{
 use blixard_core::migration::{BlockedReason, Blocker, Failure, Mobility, Outcome, Phase};
 use blixard_core::refusal::{CopyRefusal, MigrationRefusal, NodeRef};
 use blixard_core::replication::{CopyMode, CopyState, Fate, Handover};
-use blixard_core::state::{AbortReason, Admission, CopyEvent, MigrationEvent, RelocationReason};
+use blixard_core::state::{AbortReason, Admission, CopyEvent, MigrationEvent};
 use blixard_core::types::{Failover, Hypervisor, LeaseTerms, NodeId, Priority, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

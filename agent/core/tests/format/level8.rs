@@ -1,12 +1,12 @@
 //! Golden encoding of level 8: the identities of shared storage, copies that stay in sync through maintenance, runner
 //! inventories, the nodes of instances in transit, suspensions, shutdowns and shared directories.
 
-use blixard_core::command::{Command, Entry, RunnerInventory, RunnersDigest};
+use blixard_core::command::{Command, Entry, RunnerInventory, RunnersDigest, ShutdownStep};
 use blixard_core::fence::{SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy};
 use blixard_core::format::level_of_entry;
 use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::replication::CopyState;
-use blixard_core::state::{ShutdownStep, State};
+use blixard_core::state::State;
 use blixard_core::types::{BootTime, Failover, Generation, Hash, Hypervisor, InstanceId, Level, NodeEpoch, NodeId};
 use blixard_testkit::samples::{MANIFEST, TERM, continuity_samples, entry, offer, samples};
 

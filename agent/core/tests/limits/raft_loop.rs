@@ -4,7 +4,7 @@ use blixard_core::command::{Command, ManifestOrigin, NodeInfo};
 use blixard_core::format;
 use blixard_core::limits::{self, Limit};
 use blixard_core::manifest::{Manifest, VmSpec};
-use blixard_core::plan::plan;
+use blixard_core::predict::plan::plan;
 use blixard_core::types::{Availability, Hash, Level, Need, NodeId, VmName};
 use blixard_testkit::random::Random;
 use blixard_testkit::samples::offer;

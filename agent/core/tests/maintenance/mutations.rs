@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use blixard_core::command::{Command, Entry, RolloutStep};
-use blixard_core::state::{RolloutPhase, SchedulingDecision, StartBlocker, State};
+use blixard_core::command::{Command, Entry, RolloutStep, SchedulingDecision};
+use blixard_core::state::{RolloutPhase, StartBlocker, State};
 use blixard_core::types::{Generation, InstanceId};
 
 use super::history::{simulate, simulate_with_rules};

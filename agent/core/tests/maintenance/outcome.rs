@@ -1,7 +1,7 @@
 //! The invariants that hold once faults have stopped and the cluster has come to rest.
 
 use blixard_core::command::InstancePhase;
-use blixard_core::schedule::reboots::{self, RebootWait};
+use blixard_core::schedule::maintenance::reboots::{self, RebootWait};
 use blixard_core::schedule::{Capacity, DrainWait, DrainWaits, RolloutWait, Shortfall, rollout_wait};
 use blixard_core::state::{RolloutPhase, State};
 use blixard_core::types::InstanceId;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::command::Command;
-use blixard_core::forecast::{DrainPlan, Forecast};
+use blixard_core::predict::forecast::{DrainPlan, Forecast};
 use blixard_core::schedule::Capacity;
-use blixard_core::schedule::admission::check_request;
+use blixard_core::schedule::maintenance::admission::check_request;
 use blixard_core::state::State;
 use blixard_core::types::{Availability, InstanceId, NodeId, StorePath};
 use blixard_testkit::random::Random;

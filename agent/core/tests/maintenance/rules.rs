@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::{Command, InstancePhase};
+use blixard_core::command::{Command, InstancePhase, SchedulingDecision};
 use blixard_core::manifest::{PlacementRules, SchedulingPolicy, Strategy};
 use blixard_core::schedule::LossEstimator;
-use blixard_core::state::{Admission, SchedulingDecision, State};
+use blixard_core::state::{Admission, State};
 use blixard_core::types::{Availability, InstanceId, NodeId};
 use blixard_testkit::random::Random;
 use serde_json::json;

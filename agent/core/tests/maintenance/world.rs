@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 
 use blixard_core::command::{Command, Entry, NewNode};
-use blixard_core::forecast::Forecast;
 use blixard_core::manifest::SchedulingPolicy;
-use blixard_core::schedule::admission::{InFlight, check_request};
-use blixard_core::schedule::{self, Clock, ClockMonitor, Pass, reboots};
+use blixard_core::predict::forecast::Forecast;
+use blixard_core::schedule::maintenance::admission::{InFlight, check_request};
+use blixard_core::schedule::maintenance::reboots;
+use blixard_core::schedule::{self, Clock, ClockMonitor, Pass};
 use blixard_core::state::State;
 use blixard_core::types::{ClusterId, Hash, Level, NodeId, Term, Timestamp};
 use blixard_testkit::random::Random;

@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use blixard_core::command::{Command, NodeInfo, VolumeDirectory};
 use blixard_core::migration::Mobility;
-use blixard_core::reconcile::{self, KnownAttempts, UnitChange};
-use blixard_core::replication::{CopyReport, orders};
+use blixard_core::reconcile::{self, KnownAttempts, UnitChange, replication_orders};
+use blixard_core::replication::CopyReport;
 use blixard_core::state::{Absence, State, Volumes};
 use blixard_core::types::{ClusterEpoch, Failover, Hypervisor, Level, Nonce, Resources};
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase};
@@ -56,7 +56,7 @@ impl World {
             self.hosts[host].assignments.drain(..count).next_back().expect("at least one is taken")
         };
         let view = assignment.state().expect("an assignment loads");
-        let order = self.mutation.change_order(&view, orders(self.hosts[host].id, &view).remove(&DB));
+        let order = self.mutation.change_order(&view, replication_orders(self.hosts[host].id, &view).remove(&DB));
         if order != self.hosts[host].run.order {
             self.note(|| format!("node{} has the order {order:?}", host + 1));
         }

@@ -3,8 +3,8 @@
 use std::num::NonZeroU16;
 
 use blixard_core::command::Command;
-use blixard_core::forecast::DrainedVolumes;
 use blixard_core::manifest::{VmSpec, VolumePolicy};
+use blixard_core::predict::forecast::DrainedVolumes;
 use blixard_core::types::{Failover, NodeId};
 use blixard_testkit::random::Random;
 use blixard_testkit::seeds::run_seeds;

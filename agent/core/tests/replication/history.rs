@@ -3,9 +3,10 @@
 use std::num::NonZeroU16;
 
 use blixard_core::command::Command;
-use blixard_core::forecast::DrainedVolumes;
 use blixard_core::manifest::{VmSpec, VolumePolicy};
-use blixard_core::replication::{CopyState, Fate, Guard, orders};
+use blixard_core::predict::forecast::DrainedVolumes;
+use blixard_core::reconcile::replication_orders;
+use blixard_core::replication::{CopyState, Fate, Guard};
 use blixard_core::types::{Failover, Hypervisor, NodeId};
 use blixard_testkit::random::Random;
 
@@ -156,7 +157,7 @@ impl World {
             }
         };
         let is_tidy = up().all(|host| {
-            host.run.order == orders(host.id, state).remove(&DB)
+            host.run.order == replication_orders(host.id, state).remove(&DB)
                 && state.directories_on(host.id).iter().all(|found| found.fate == Fate::Kept && !found.abandoned)
         });
         self.hosts[index_of(primary)].runs_guest() && is_copied && is_tidy

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
 
-use blixard_core::migration::{Failure, Order, Report, Step, orders};
+use blixard_core::migration::{Failure, Order, Report, Step};
+use blixard_core::reconcile::migration_orders;
 use blixard_core::state::State;
 use blixard_core::types::{Attempt, NodeId, StorePath};
 use blixard_core::unit::Incoming;
@@ -105,7 +106,7 @@ fn error(message: &str) -> Failure {
 impl World {
     pub fn write_migration_order(&mut self, host: usize, view: &State) {
         let node = self.hosts[host].id;
-        let order = self.migrations.mutation.change_order(node, view, orders(node, view).remove(&DB));
+        let order = self.migrations.mutation.change_order(node, view, migration_orders(node, view).remove(&DB));
         if order != self.hosts[host].run.migration {
             self.note(|| format!("node{node} has the order {order:?}"));
         }

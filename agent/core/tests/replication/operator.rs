@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use blixard_core::command::Command;
-use blixard_core::forecast::{Drain, DrainedVolumes, Forecast, drain_plan};
+use blixard_core::command::{Command, Downtime};
 use blixard_core::manifest::VmSpec;
+use blixard_core::predict::forecast::{Drain, DrainedVolumes, Forecast, drain_plan};
 use blixard_core::replication::{Content, Guard};
-use blixard_core::state::{Downtime, EpochOrigin, InitialNode, Instance, Volumes};
+use blixard_core::state::{EpochOrigin, InitialNode, Instance, Volumes};
 use blixard_core::types::{Availability, Hypervisor, NodeId, VmName};
 
 use super::guest::{Process, Stage};

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use blixard_core::command::{Command, Entry, NewNode};
 use blixard_core::manifest::VmSpec;
-use blixard_core::schedule::admission::InFlight;
+use blixard_core::schedule::maintenance::admission::InFlight;
 use blixard_core::schedule::schedule;
 use blixard_core::state::State;
 use blixard_core::types::{ClusterId, Hash, InstanceId, Level, NodeId, NodeRole, Term, Timestamp};

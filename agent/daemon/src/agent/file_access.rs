@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_cluster::server::Handle;
 use blixard_core::state::State;
 use blixard_core::types::{Need, NodeId};
-use blixard_host::launcher::requirements::{self, access};
+use blixard_host::requirements::{self, access};
 use blixard_host::run_dir::{Account, RunDir};
 use tokio::sync::watch;
 

@@ -8,33 +8,30 @@ use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::Handle;
 use blixard_core::command::{Command, INVENTORY_SINCE, NodeInfo, RunnerInventory};
 use blixard_core::fence::{SUSPENSION_SINCE, SuspensionPolicy};
-use blixard_core::migration;
-use blixard_core::replication;
 use blixard_core::state::STORAGE_IDS_SINCE;
 use blixard_core::types::{Hash, Level, Need};
+use blixard_core::{migration, replication};
 use blixard_host::disk_watch::file_systems::FileSystems;
+use blixard_host::files::probe::Condition;
 use blixard_host::inventory;
 use blixard_host::net::host_addresses;
 use blixard_host::run_dir::RunDir;
 use blixard_host::shared_storage::monitor;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::probe::Condition;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::AgentError;
 use super::boot::boot;
 use super::file_access::{self, Readable};
 use super::peer_store::has_departed;
 use super::role::HostContext;
-use super::runner_inventory;
+use super::{AgentError, runner_inventory};
 use crate::api::PortStatus;
-use crate::reconciler;
 use crate::reconciler::lease::HeldLease;
 use crate::reconciler::relay::RelayLink;
 use crate::reconciler::start_order::StartOrder;
-use crate::volume_status;
+use crate::{reconciler, volume_status};
 
 /// Interval between checks of whether this host meets the needs of VMs.
 const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -13,8 +13,10 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::status::status;
-use super::{Api, audit, check_size, parse, routing, to_status, view, volume_reports};
+use super::handlers::status::status;
+use super::handlers::volume_reports;
+use super::middleware::{audit, routing};
+use super::{Api, check_size, parse, to_status, view};
 
 #[tonic::async_trait]
 impl proto::api_server::Api for Api {
@@ -285,7 +287,7 @@ impl proto::api_server::Api for Api {
     ) -> Result<Response<proto::ListVolumesReply>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
         let mut volumes = self.read(|state, _| view::volumes(state))?;
-        super::volume_reports::describe_set_aside(&self.volume_reports.borrow(), &mut volumes);
+        super::handlers::volume_reports::describe_set_aside(&self.volume_reports.borrow(), &mut volumes);
         Ok(Response::new(proto::ListVolumesReply { volumes }))
     }
 

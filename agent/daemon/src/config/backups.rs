@@ -4,8 +4,8 @@ use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use blixard_host::backup::targets::restic::settings::ResticSettings;
 use blixard_host::volumes::backup_history::{BackupSchedule, TargetKind};
-use blixard_host::volumes::restic::settings::ResticSettings;
 use serde::Deserialize;
 
 use super::absolute_if_any;

@@ -4,10 +4,9 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use blixard_cluster::server::{Handle, ProposeError};
-use blixard_core::command::{CommandResponse, ManifestOrigin, ManifestReply, Reply};
+use blixard_core::command::{CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
 use blixard_core::limits;
 use blixard_core::manifest::{Manifest, ManifestError};
-use blixard_core::state::MANIFEST_PARTS_SINCE;
 use blixard_core::types::Level;
 use blixard_host::fence;
 use blixard_sys::{input, memory};

@@ -8,6 +8,7 @@ use std::time::Duration;
 use blixard_cluster::server::Handle;
 use blixard_core::command::Command;
 use blixard_core::migration::{self, Step};
+use blixard_core::reconcile;
 use blixard_core::replication::{self, CONTINUITY_SINCE, CopyReport, Order};
 use blixard_core::state::State;
 use blixard_core::types::{Attempt, Hash, InstanceId};
@@ -56,8 +57,8 @@ impl RelayLink {
         let node = self.handle.node();
         OrdersFile {
             boot: self.boot,
-            orders: replication::orders(node, state),
-            migrations: migration::orders(node, state),
+            orders: reconcile::replication_orders(node, state),
+            migrations: reconcile::migration_orders(node, state),
         }
     }
 
@@ -80,7 +81,7 @@ impl RelayLink {
         loop {
             changes.mark_unchanged();
             let is_sending = |state: &State| {
-                migration::orders(self.handle.node(), state)
+                reconcile::migration_orders(self.handle.node(), state)
                     .values()
                     .any(|order| matches!(order.step, Step::Send { .. }))
             };

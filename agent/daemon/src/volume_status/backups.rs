@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use blixard_host::backup::error::REPAIR_HINT;
+use blixard_host::backup::targets::restic::removal_hint;
+use blixard_host::shell::word;
 use blixard_host::volumes::backup_history::{BackupHistory, Failure, TargetKind};
-use blixard_host::volumes::declared::word;
-use blixard_host::volumes::error::REPAIR_HINT;
-use blixard_host::volumes::restic::removal_hint;
 use blixard_proto::api::{Problem, VolumeJob};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{JobState, VolumeOperation};

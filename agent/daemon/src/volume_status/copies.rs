@@ -2,14 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_host::migration;
-use blixard_host::relay;
 use blixard_host::run_dir::RunDir;
+use blixard_host::{migration, relay};
 use blixard_proto::api::{CopyProgress, MemoryProgress, Problem, RelayStatus};
 use blixard_proto::problem::{ProblemCode, Subject};
 
 use super::PROGRESS_INTERVAL;
-use crate::api::volume_reports::MAX_ENTRIES;
+use crate::api::handlers::volume_reports::MAX_ENTRIES;
 
 /// What it means that a copy is unclean.
 pub const UNCLEAN_COPY: &str = "a power loss or a disk error may have cost it any of its last writes, even flushed ones, \

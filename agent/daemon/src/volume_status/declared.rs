@@ -5,8 +5,9 @@ use std::fs::{self, Metadata};
 use std::path::PathBuf;
 
 use blixard_host::shared_storage::SharedStorage;
+use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::declared::{self, DeclaredVolume, find, word};
+use blixard_host::volumes::declared::{self, DeclaredVolume, find};
 use blixard_host::volumes::runner_script::RunnerScript;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};

@@ -7,9 +7,9 @@ use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_host::disk_watch::file_systems::{FileSystems, HANG_TIMEOUT};
 use blixard_host::disk_watch::{self, DiskError, DiskFull};
+use blixard_host::files::probe::Condition;
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::probe::Condition;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 

@@ -5,7 +5,7 @@ use blixard_core::command::AuditAction;
 use blixard_proto::api::VolumeJob;
 use blixard_sys::error_chain;
 
-use crate::api::audit;
+use crate::api::middleware::audit;
 use crate::volume_jobs::{JobDir, JobId, JobRecord};
 
 /// Maximum length of the text of an event.

@@ -14,12 +14,12 @@ use blixard_core::state::{Owner, RolloutPhase, RowChange, State, StateLoader, Ta
 use blixard_core::types::{Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName};
 use blixard_daemon::agent::recovery;
 use blixard_daemon::enrollment::Enrollment;
+use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::targets::directory::Directory;
 use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
-use blixard_host::volumes::directory::Directory;
 use blixard_host::volumes::progress::Progress;
-use blixard_host::volumes::store::Store as _;
 use blixard_testkit::agents::Host;
 
 const SERVERS: [&str; 2] = ["beta", "gamma"];

@@ -13,9 +13,9 @@ use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
 use super::notify_agent;
+use crate::files::probe::{Condition, probe};
 use crate::run_dir::{self, RunDir};
 use crate::volumes::mounts::mounted_instances;
-use crate::volumes::probe::{Condition, probe};
 
 /// The interval at which the agent requests probes.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);

@@ -12,14 +12,14 @@ use serde_json::json;
 
 use super::qemu::{self, Cause};
 use super::{DiskError, DiskFull, GuestFaults, is_held, notify_agent};
+use crate::account::{AccountIds, KVM_GROUP};
 use crate::fence::processes_of;
+use crate::files::probe::{Condition, probe};
+use crate::files::space::HOST_RESERVE_BYTES;
 use crate::hypervisor::ControlSocket;
-use crate::launcher::account::{AccountIds, KVM_GROUP};
-use crate::launcher::stop::oldest;
+use crate::hypervisor::qmp::Monitor;
+use crate::process::oldest;
 use crate::run_dir::{self, InstalledVm, RunDir};
-use crate::volumes::probe::{Condition, probe};
-use crate::volumes::qemu::qmp::Monitor;
-use crate::volumes::space::HOST_RESERVE_BYTES;
 
 /// Interval between polls. QEMU sends events only to its one client, and a permanent connection would block all others.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

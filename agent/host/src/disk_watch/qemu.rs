@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::volumes::qemu::drives::image_path;
-use crate::volumes::qemu::qmp::{Monitor, MonitorError};
+use crate::hypervisor::drives::image_path;
+use crate::hypervisor::qmp::{Monitor, MonitorError};
 
 /// Returns whether a command line of QEMU declares a disk that the guest can write.
 pub fn has_writable_disk(arguments: &[&str]) -> bool {

@@ -11,7 +11,7 @@ use super::freezer::Freezer;
 use super::slice::{self, Slice};
 use super::systemd::Notifier;
 use super::watchdog::Watchdog;
-use crate::shared_storage::unsynced;
+use crate::fence::unsynced;
 
 /// The state of a running fence.
 pub struct FenceProcess {

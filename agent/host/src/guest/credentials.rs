@@ -16,8 +16,8 @@ use blixard_sys::input;
 use data_encoding::BASE64;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use crate::launcher::runner;
-use crate::volumes::fd_link;
+use crate::files::fd_link;
+use crate::launcher::runner_check;
 
 /// The runner's list of credentials, each with its name and path.
 const LIST: &str = "bin/blixard-credentials";
@@ -59,7 +59,7 @@ pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, Credentials
     for (k, ((mac, _), addresses)) in interfaces.iter().zip(addresses).enumerate() {
         let _ = writeln!(disk, "network-{k} {}", BASE64.encode(format!("{mac} {addresses}\n").as_bytes()));
     }
-    for (name, path) in list.iter().flat_map(|list| runner::entries(list)) {
+    for (name, path) in list.iter().flat_map(|list| runner_check::entries(list)) {
         let failed = |source| CredentialsError::Read { name: name.to_owned(), path: path.into(), source };
         let secret = File::open(path).and_then(|file| input::read_bounded(file, limits::GUEST_SECRETS));
         let secret = secret.map_err(failed)?;
@@ -80,7 +80,10 @@ pub fn interfaces(runner: &Path) -> Vec<(String, String)> {
     let list = input::read_text(runner.join(INTERFACES), limits::RUNNER_FILE).unwrap_or_default();
     // Validate the MAC addresses, because they are written to nftables rules and files.
     let is_mac = |text: &str| text.len() == 17 && text.bytes().all(|byte| byte == b':' || byte.is_ascii_hexdigit());
-    runner::entries(&list).filter(|(mac, _)| is_mac(mac)).map(|(mac, tap)| (mac.to_owned(), tap.to_owned())).collect()
+    runner_check::entries(&list)
+        .filter(|(mac, _)| is_mac(mac))
+        .map(|(mac, tap)| (mac.to_owned(), tap.to_owned()))
+        .collect()
 }
 
 /// Makes the disk available to the runner, which this process then execs.

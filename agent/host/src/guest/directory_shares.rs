@@ -21,7 +21,7 @@ use rustix::process::WaitOptions;
 use super::share_units::{ShareUnits, ShareUnitsError};
 use super::shares::{self, Share};
 use crate::run_dir::RunDir;
-use crate::volumes::declared::word;
+use crate::shell::word;
 
 /// The start of the name of a share's command. The rest is the name of its socket.
 const DAEMON_PREFIX: &str = "blixard-directory-share-";

@@ -12,6 +12,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
 
+use crate::shell::quoted;
+
 /// A bidirectional byte stream between a host and a guest.
 pub type GuestStream = Box<dyn Stream>;
 
@@ -217,11 +219,6 @@ fn ssh(at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Co
 /// line to standard output, which shows that the command has started.
 fn with_timeout(command: &str, timeout: Duration) -> String {
     format!("echo; timeout {} sh -c {}", timeout.as_secs(), quoted(command))
-}
-
-/// Quotes text as one word for a shell.
-pub fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "'\\''"))
 }
 
 #[cfg(test)]

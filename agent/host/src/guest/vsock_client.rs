@@ -8,9 +8,9 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
+use crate::files::pinned::Pinned;
 use crate::guest::exec::GuestStream;
 use crate::guest::vsock::{VsockEndpoint, endpoint};
-use crate::volumes::pinned::Pinned;
 
 /// Timeout for a vsock connection. It is short because the caller then falls back to the network.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);

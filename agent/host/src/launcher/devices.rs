@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::account::AccountIds;
+use crate::account::AccountIds;
 use crate::guest::share_units::ShareUnitsError;
 use crate::guest::{directory_shares, store_share};
 use crate::net::macvtap::{self, MacvtapError};

@@ -7,9 +7,9 @@ use blixard_core::fence;
 use blixard_core::types::{Failover, InvalidValue, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
 
-use super::account::AccountError;
 use super::devices::DeviceError;
 use super::unit_template;
+use crate::account::AccountError;
 use crate::fence::FenceClientError;
 use crate::guest::credentials::CredentialsError;
 use crate::guest::shares;

@@ -10,14 +10,15 @@ use blixard_core::types::InstanceId;
 use blixard_core::unit::{Incoming, VmUnit};
 use rustix::fs::{AtFlags, Gid, MemfdFlags, Mode, OFlags, Uid, chownat, memfd_create};
 
-use super::account::AccountIds;
 use super::error::{LauncherError, RefusedStart};
 use super::file_error;
-use crate::guest::exec::quoted;
+use crate::account::AccountIds;
+use crate::files::fd_link;
 use crate::migration::Hold;
 use crate::migration::script::QemuScript;
 use crate::run_dir::{self, RunDir, RunRecord};
-use crate::volumes::{VolumeDir, fd_link};
+use crate::shell::quoted;
+use crate::volumes::VolumeDir;
 
 /// Returns the migration that a start is for. Any other start of an instance on hold is refused.
 pub fn admit(run_dir: &RunDir, unit: &VmUnit) -> Result<Option<Incoming>, LauncherError> {

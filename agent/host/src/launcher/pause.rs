@@ -11,8 +11,8 @@ use blixard_core::types::InstanceId;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::account::{self, AccountIds};
 use super::{LauncherError, file_error, hypervisor_of};
+use crate::account::{self, AccountIds};
 use crate::fence::processes_of;
 use crate::hypervisor::ControlSocket;
 use crate::migration::held_for;

@@ -4,12 +4,13 @@ use std::path::Path;
 
 use blixard_core::unit::VmUnit;
 
-use super::account::AccountIds;
 use super::error::LauncherError;
 use super::{env_var, file_error};
+use crate::account::AccountIds;
+use crate::fence::unsynced;
 use crate::run_dir::RunDir;
 use crate::shared_storage::start::GRANT_VARIABLE;
-use crate::shared_storage::{SharedStorage, StorageError, claims, identity, unsynced};
+use crate::shared_storage::{SharedStorage, StorageError, claims, identity};
 
 /// Returns what a VM uses of shared storage, if anything.
 pub fn declared(unit: &VmUnit) -> Result<Option<SharedStorage>, LauncherError> {

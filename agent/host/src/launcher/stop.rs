@@ -1,6 +1,6 @@
 //! Stops a guest: requests a shutdown, waits for it, and kills the hypervisor after the stop timeout.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt as _;
@@ -17,8 +17,8 @@ use rustix::process::{
 };
 use sd_notify::NotifyState;
 
-use super::account::{self, AccountIds};
 use super::{LauncherError, file_error, hypervisor_of, pause, runner_file};
+use crate::account::{self, AccountIds};
 use crate::fence::processes_of;
 use crate::migration::held_for;
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
@@ -36,19 +36,6 @@ const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(90);
 /// Returns the main process of the unit being stopped, from `$MAINPID` (`systemd.exec(5)`).
 pub fn main_process() -> Option<Pid> {
     std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok()).and_then(Pid::from_raw)
-}
-
-/// Returns the process that started first. In a unit that starts with the launcher, that is the main process.
-pub fn oldest(processes: &[Pid]) -> Option<Pid> {
-    let started = |pid: Pid| Some((start_time(pid)?, pid.as_raw_nonzero(), pid));
-    processes.iter().filter_map(|pid| started(*pid)).min_by_key(|(at, number, _)| (*at, *number)).map(|(.., pid)| pid)
-}
-
-/// Returns a process's start time in ticks since boot (`proc_pid_stat(5)`, field 22), or `None` if it is gone.
-fn start_time(pid: Pid) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
-    // Field 3 follows the process name, which may contain any character.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
 /// Shuts the guest down, and records for `ExecStopPost=` whether the shutdown was clean.
@@ -254,18 +241,6 @@ mod tests {
 
     fn failed(source: io::Error) -> LauncherError {
         LauncherError::Wait { pid: 0, source }
-    }
-
-    #[test]
-    fn the_main_process_is_the_oldest() {
-        let own = rustix::process::getpid();
-        let (mut child, _) = spawn_idle_process();
-        let pid = Pid::from_child(&child);
-        assert_eq!(oldest(&[pid, own]), Some(own));
-        child.kill().unwrap();
-        child.wait().unwrap();
-        assert_eq!(oldest(&[pid]), None, "the process has exited");
-        assert_eq!(oldest(&[]), None);
     }
 
     #[test]

@@ -10,13 +10,14 @@ use blixard_core::types::{Exit, ExitCause, Generation, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
 use rustix::fs::{Mode, OFlags, Uid};
 
-use super::account::{self, AccountIds};
 use super::error::{LauncherError, RefusedStart};
 use super::recorder::{self, Outputs};
 use super::run::{self, Terminal};
 use super::{exit, exit_cause, file_error, make_work_dir, record_exit, record_not_started};
+use crate::account::{self, AccountIds};
 use crate::run_dir::{self, InstalledTask, RunDir};
-use crate::task_output::{self, retention, service::Recording};
+use crate::task_output::service::Recording;
+use crate::task_output::{self, retention};
 
 /// The disk in the working directory on which `modules/guest/job.nix` records the job's result, and the disk's header.
 const JOB_DISK: &str = "job-status.disk";

@@ -7,12 +7,12 @@ use std::{fs, io};
 use blixard_core::types::InstanceId;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Gid, Mode, OFlags, Uid};
 
-use super::account::AccountIds;
 use super::error::{LauncherError, RefusedStart};
+use crate::account::AccountIds;
+use crate::files::probe::{Condition, probe};
 use crate::run_dir::{InstalledVm, RunDir};
 use crate::volumes::VolumeDir;
 use crate::volumes::cleanup::SCRATCH;
-use crate::volumes::probe::{Condition, probe};
 
 /// Deletes all of an instance's files except its volumes, unless the instance has been placed on this host again.
 ///

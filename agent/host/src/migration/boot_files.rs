@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::script::QemuScript;
-use crate::volumes::note::FileIdentity;
+use crate::files::FileIdentity;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BootFiles(BTreeMap<PathBuf, FileIdentity>);

@@ -14,10 +14,10 @@ use blixard_sys::input;
 
 use crate::disk_watch::qemu::has_writable_disk;
 use crate::guest::store_share;
+use crate::hypervisor::MIN_QEMU_VERSION;
 use crate::launcher::hypervisor_of;
 use crate::relay::StartMode;
 use crate::volumes::cleanup::SCRATCH;
-use crate::volumes::qemu::MIN_VERSION;
 
 const PROGRAM_PREFIX: &str = "qemu-system-";
 /// `-S` keeps the guest paused after it has arrived.
@@ -97,7 +97,7 @@ impl QemuScript {
             (count("vfio-") + count("usb-host") > 0, Blocker::Passthrough),
             (arguments.iter().any(|argument| argument.contains(&scratch)), Blocker::ScratchVolume),
             (count("-incoming") > 0 || count("-qmp") == 0, Blocker::Script),
-            (self.major_version().is_some_and(|major| major < MIN_VERSION), Blocker::OldQemu),
+            (self.major_version().is_some_and(|major| major < MIN_QEMU_VERSION), Blocker::OldQemu),
         ];
         // QEMU uses the last one.
         let cpu = arguments.windows(2).rfind(|pair| pair[0] == "-cpu").and_then(|pair| pair[1].split(',').next());

@@ -46,6 +46,11 @@ pub enum TapServiceError {
     Mdns(#[source] mdns_sd::Error),
 }
 
+/// Returns whether this host has a bridge with this name.
+pub fn is_bridge(name: &str) -> bool {
+    Path::new("/sys/class/net").join(name).join("bridge").exists()
+}
+
 /// Runs the taps service until the process is stopped.
 ///
 /// # Errors

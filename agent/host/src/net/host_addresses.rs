@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use blixard_core::command::MAX_HOST_ADDRESSES;
 
-use crate::launcher::requirements::is_bridge;
+use crate::net::bridge::is_bridge;
 use crate::run_dir::{self, RunDir};
 
 /// Returns the last published addresses, or an empty set if the taps service has not run yet.

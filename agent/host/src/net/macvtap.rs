@@ -12,8 +12,8 @@ use std::{fs, io};
 use blixard_core::limits;
 use blixard_sys::input;
 
+use crate::account::AccountIds;
 use crate::command::{self, CommandError};
-use crate::launcher::account::AccountIds;
 
 /// microvm.nix lists one interface per line here: name, MAC address, link and mode.
 const LIST: &str = "share/microvm/macvtap-interfaces";

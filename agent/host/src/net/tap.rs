@@ -20,7 +20,7 @@ use blixard_sys::input;
 use rustix::ioctl::{IntegerSetter, Opcode, Updater, ioctl};
 use rustix::net::{AddressFamily, SocketType};
 
-use crate::launcher::runner;
+use crate::launcher::runner_check;
 
 /// Maximum length of an interface name (`IFNAMSIZ` without the terminating NUL).
 const MAX_NAME: usize = 15;
@@ -118,7 +118,8 @@ impl Taps {
             }
         };
         let bridges = text(BRIDGES)?;
-        let bridges = runner::entries(&bridges).map(|(tap, bridge)| (tap.to_owned(), bridge.to_owned())).collect();
+        let bridges =
+            runner_check::entries(&bridges).map(|(tap, bridge)| (tap.to_owned(), bridge.to_owned())).collect();
         let taps = Self::parse(&text("share/microvm/tap-interfaces")?, &text("share/microvm/tap-flags")?)?;
         Ok(Self { bridges, ..taps })
     }

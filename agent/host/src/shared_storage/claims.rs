@@ -5,7 +5,7 @@
 //! host is cut off.
 //!
 //! A claim is an empty file `blixard/.claims/IMAGE.RUN` on the storage, where `IMAGE` is a hash of the image's path, and
-//! `RUN` is the name of the run's [`unsynced`](super::unsynced) record. A run creates its claims before it looks for
+//! `RUN` is the name of the run's [`unsynced`](crate::fence::unsynced) record. A run creates its claims before it looks for
 //! those of others, so of two simultaneous runs at least one sees the other. Call everything here as the VM user.
 
 use std::collections::BTreeMap;
@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::types::Hash;
 
-use super::unsynced::Record;
 use super::{ROOT, SharedStorage, StorageError};
+use crate::fence::unsynced::Record;
 
 const DIRECTORY: &str = ".claims";
 

@@ -14,9 +14,9 @@ use blixard_core::types::{BootTime, Hash};
 use blixard_sys::boot_time::now;
 use rustix::fs::{Mode, OFlags};
 
-use super::{SharedStorage, StorageError, check_mount, claims, identity, unsynced};
-use crate::fence::{cgroup_root, is_empty, unit_groups, vms_slice};
-use crate::launcher::account::{AccountIds, KVM_GROUP};
+use super::{SharedStorage, StorageError, check_mount, claims, identity};
+use crate::account::{AccountIds, KVM_GROUP};
+use crate::fence::{cgroup_root, is_empty, unit_groups, unsynced, vms_slice};
 use crate::run_dir::{self, Account, RunDir};
 
 /// Interval between looks at the records. It is part of the time in which a fenced host must sync or be reset.

@@ -8,9 +8,9 @@ use std::{fs, io};
 use blixard_core::types::InstanceId;
 
 use super::{Systemd, UnitsError, file_error};
+use crate::fence::unsynced;
 use crate::guest::saved_files;
 use crate::run_dir;
-use crate::shared_storage::unsynced;
 
 /// Prefix of the unit that deletes an instance's files, which belong to the VM user and are inaccessible to the agent.
 const PURGE_PREFIX: &str = "blixard-purge@";

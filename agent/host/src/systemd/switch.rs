@@ -15,12 +15,13 @@ use blixard_core::unit::VmUnit;
 use serde::{Deserialize, Serialize};
 
 use super::{Systemd, UnitsError, file_error, vm_unit};
-use crate::guest::exec::{self, Connection, ExecError, quoted};
+use crate::guest::exec::{self, Connection, ExecError};
 use crate::guest::live_update::{self, NeedsRestart, Switch};
 use crate::guest::network;
 use crate::migration::script::memory_max_mib;
 use crate::nix::NixStore;
 use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::shell::quoted;
 
 /// Timeout for a switch, which includes stopping and starting the guest's services.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10 * 60);

@@ -8,9 +8,9 @@ use blixard_core::unit::VmUnit;
 
 use super::{Systemd, UnitsError};
 use crate::disk_watch::file_systems::FileSystems;
+use crate::files::probe::Condition;
 use crate::run_dir;
 use crate::volumes::backup_history::TargetKind;
-use crate::volumes::probe::Condition;
 use crate::volumes::{VolumeDir, VolumesError};
 
 /// Prefix of the unit that snapshots an instance's volumes before an update.

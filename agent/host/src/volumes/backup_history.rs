@@ -89,7 +89,7 @@ impl BackupHistory {
     }
 
     /// Forgets the backups at `location` for which `exists` is false.
-    pub(super) fn retain(&mut self, location: &str, exists: impl Fn(&String) -> bool) {
+    pub(crate) fn retain(&mut self, location: &str, exists: impl Fn(&String) -> bool) {
         for names in [self.damaged.get_mut(location), self.read_since_damage.get_mut(location)].into_iter().flatten() {
             names.retain(&exists);
         }
@@ -97,13 +97,13 @@ impl BackupHistory {
     }
 
     /// Forgets the damage of any repository that the one at `location` has replaced.
-    pub(super) fn forget_other_repositories(&mut self, location: &str) {
+    pub(crate) fn forget_other_repositories(&mut self, location: &str) {
         self.damaged.retain(|known, _| known == location || !self.read_since_damage.contains_key(known));
         self.read_since_damage.retain(|known, _| known == location);
     }
 
     /// Trusts new backups at `location` again, if one has just been read back, and so have all `earlier` ones.
-    pub(super) fn end_suspicion<'a>(&mut self, location: &str, mut earlier: impl Iterator<Item = &'a String>) {
+    pub(crate) fn end_suspicion<'a>(&mut self, location: &str, mut earlier: impl Iterator<Item = &'a String>) {
         let is_read = |read: &BTreeSet<String>| earlier.all(|name| read.contains(name));
         if !self.damaged.contains_key(location) && self.read_since_damage.get(location).is_some_and(is_read) {
             self.read_since_damage.remove(location);
@@ -111,7 +111,7 @@ impl BackupHistory {
     }
 
     /// Returns what still holds for other volumes of the same instance.
-    pub(super) fn damage_only(&self) -> Self {
+    pub(crate) fn damage_only(&self) -> Self {
         Self { damaged: self.damaged.clone(), read_since_damage: self.read_since_damage.clone(), ..Self::default() }
     }
 }
@@ -148,7 +148,7 @@ impl Note {
 
     /// Expects backups at the interval that a user requested, or no longer if that is zero. An earlier deadline stays
     /// until a backup succeeds.
-    pub(super) fn request_backups(&mut self, interval: Duration, now: Timestamp) {
+    pub(crate) fn request_backups(&mut self, interval: Duration, now: Timestamp) {
         self.backups.next_within_ms = millis(interval);
         if interval.is_zero() {
             self.backup_due = Timestamp(0);
@@ -158,7 +158,7 @@ impl Note {
     }
 
     /// Records a successful backup to a `configured` target, or to another directory.
-    pub(super) fn record_backup(&mut self, configured: Option<TargetKind>, at: Timestamp) {
+    pub(crate) fn record_backup(&mut self, configured: Option<TargetKind>, at: Timestamp) {
         let interval_ms = match self.backups.next_within_ms {
             // An older release recorded only the deadline.
             0 if self.backed_up.0 > 0 => self.backup_due.0.saturating_sub(self.backed_up.0),

@@ -3,8 +3,9 @@
 use std::cmp::Ordering;
 use std::path::Path;
 
-use super::declared::{self, DeclaredVolume, find, word};
+use super::declared::{self, DeclaredVolume, find};
 use super::runner_script::RunnerScript;
+use crate::shell::word;
 
 /// A runner, and the `diskMiB` of its VM.
 pub type Declaration<'a> = (&'a Path, u64);

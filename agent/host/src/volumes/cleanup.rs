@@ -17,7 +17,7 @@ use super::{BLOCK, GIVEN_UP, IMAGE_EXTENSIONS, VolumeDir, is_image};
 /// The directory in which the runner creates scratch volumes at each start.
 pub const SCRATCH: &str = ".scratch";
 /// Disks that are created for each run, and could otherwise be mistaken for volumes.
-pub(super) const RUNTIME_DISKS: [&str; 5] =
+pub(crate) const RUNTIME_DISKS: [&str; 5] =
     [SCRATCH, ".saved-files", ".saved-files.tmp", "credentials.disk", "login.pub"];
 
 impl VolumeDir {
@@ -103,7 +103,7 @@ impl VolumeDir {
             let is_kept = if file.is_file() {
                 noted.contains(&*file_name) || file.uid() == 0 || could_be_disk(&file_name, file.len())
             } else {
-                file.is_dir() || (file.is_symlink() && !super::fd_link::is_link(&entry.path()))
+                file.is_dir() || (file.is_symlink() && !crate::files::fd_link::is_link(&entry.path()))
             };
             if !is_kept || RUNTIME_DISKS.contains(&&*file_name) {
                 found.push(entry.path());

@@ -8,9 +8,10 @@ use std::path::Path;
 use rustix::fs::{Advice, IFlags, SeekFrom, fadvise, ioctl_ficlone, ioctl_getflags, ioctl_setflags, seek};
 use rustix::io::Errno;
 
+use super::BLOCK;
 use super::checksum::{CHUNK_BYTES, Checksum, ImageHasher, is_zero};
 use super::progress::{Cancelled, Progress};
-use super::{BLOCK, anonymous_file};
+use crate::files::anonymous_file;
 
 /// The size of the smallest hole in a copy.
 const PAGE_BYTES: usize = 4096;

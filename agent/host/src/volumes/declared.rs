@@ -9,8 +9,7 @@ use blixard_core::limits;
 use blixard_sys::input;
 use serde::{Deserialize, Serialize};
 
-use crate::guest::exec::quoted;
-use crate::launcher::runner::entries;
+use crate::launcher::runner_check::entries;
 
 const LIST: &str = "bin/blixard-volumes";
 
@@ -76,15 +75,6 @@ pub fn find<'a>(volumes: &'a [DeclaredVolume], image: &str) -> Option<&'a Declar
     volumes.iter().find(|volume| volume.image == image)
 }
 
-/// Returns a name or path as one word that is safe in a terminal and in a shell command.
-pub fn word(text: impl AsRef<Path>) -> String {
-    let text = text.as_ref().to_string_lossy();
-    if text.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-+".contains(letter)) {
-        return text.into_owned();
-    }
-    quoted(&text.replace(char::is_control, "?"))
-}
-
 /// Reads a regular file of a runner.
 pub(super) fn read_text(path: &Path) -> Option<String> {
     path.metadata().ok().filter(std::fs::Metadata::is_file)?;
@@ -131,10 +121,5 @@ pub(crate) mod tests {
         assert_eq!(parsed(&format!("#: volume {line}\n#: volume {{")), None);
         assert_eq!(parsed(&format!("#: volume {line}\n{}", "#".repeat(limits::RUNNER_FILE.max))), None);
         assert_eq!(read(runner_with("bin/microvm-run", "").path()), None);
-    }
-
-    #[test]
-    fn names_stay_text() {
-        assert_eq!(["a/b.img", "it's; b", "a\x1b\n"].map(word), ["a/b.img", r"'it'\''s; b'", "'a??'"]);
     }
 }

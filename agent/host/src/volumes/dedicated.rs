@@ -28,11 +28,11 @@ use rustix::process::geteuid;
 
 use super::copy::{FileDisk, copy, disable_copy_on_write, reflink, verify_copy};
 use super::note::Notes;
-use super::pinned::Pinned;
 use super::progress::Progress;
 use super::staging::{STAGED_PREFIX, ignore_missing};
 use super::{VolumeDir, VolumesError};
-use crate::launcher::account::AccountIds;
+use crate::account::AccountIds;
+use crate::files::pinned::Pinned;
 
 const AREA: &str = ".blixard";
 const NEXT: &str = ".next";

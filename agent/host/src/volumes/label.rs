@@ -6,8 +6,8 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use super::declared::word;
 use super::runner_script::RunnerScript;
+use crate::shell::word;
 
 /// The superblock of ext2, ext3 and ext4, and the offsets of its fields. See `Documentation/filesystems/ext4/super.rst`.
 const SUPERBLOCK_AT: u64 = 1024;

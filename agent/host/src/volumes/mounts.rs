@@ -93,7 +93,7 @@ pub fn mounted_instances(root: &Path) -> BTreeSet<InstanceId> {
 }
 
 /// Returns `path` with the share that it is on, if that is a network file system.
-pub(super) fn network_name(path: &Path) -> Option<String> {
+pub(crate) fn network_name(path: &Path) -> Option<String> {
     let table = read_table(MOUNTS);
     let mount = innermost(&table, &resolve(path))?;
     let is_network = matches!(mount.kind, "nfs" | "nfs4" | "cifs" | "smb3" | "ceph");

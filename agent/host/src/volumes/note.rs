@@ -6,9 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use blixard_core::types::{Generation, NodeName, StorePath, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -16,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use super::backup_history::BackupHistory;
 use super::declared::DeclaredVolume;
 use super::set_aside::SetAside;
-use super::snapshot_index::IndexEntry;
 use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
+use crate::files::FileIdentity;
 
 const NOTES: &str = ".volumes";
 const SMALL_DISK_PREFIX: &str = "with:";
@@ -103,24 +102,18 @@ pub struct Volume {
     legacy_image: Option<String>,
 }
 
-/// Tells a renamed file from a new one. File systems reuse inode numbers at once, so the creation time is needed too.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FileIdentity {
-    inode: u64,
-    created_ns: Option<u64>,
-}
-
-impl FileIdentity {
-    pub fn of(path: &Path) -> Option<Self> {
-        fs::metadata(path).ok().as_ref().map(Self::from)
-    }
-}
-
-impl From<&fs::Metadata> for FileIdentity {
-    fn from(file: &fs::Metadata) -> Self {
-        let created = file.created().ok().and_then(|created| created.duration_since(UNIX_EPOCH).ok());
-        Self { inode: file.ino(), created_ns: created.and_then(|created| created.as_nanos().try_into().ok()) }
-    }
+/// What is known of a snapshot without its host.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct IndexEntry {
+    pub host: NodeName,
+    pub name: String,
+    /// The position among that host's snapshots.
+    pub(crate) sequence: u64,
+    pub(crate) generation: Option<Generation>,
+    /// Zero if the snapshot's metadata is unreadable.
+    pub created_at: Timestamp,
+    /// For a snapshot from before an update, the runner that had written its data.
+    pub updated_from: Option<StorePath>,
 }
 
 impl Note {

@@ -15,7 +15,7 @@ use super::declared::DeclaredVolume;
 
 /// A failed change of one image. The VM can still start with the image as it is.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot resize {}", super::declared::word(path))]
+#[error("cannot resize {}", crate::shell::word(path))]
 pub struct ResizeError {
     path: PathBuf,
     source: io::Error,

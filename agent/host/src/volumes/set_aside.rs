@@ -13,10 +13,11 @@ use blixard_sys::wall_clock;
 use serde::{Deserialize, Serialize};
 
 use super::claim::Claim;
-use super::note::{FileIdentity, Note, Notes};
+use super::note::{Note, Notes};
 use super::staging::ignore_missing;
 use super::watch::Watch;
 use super::{GIVEN_UP, VolumeDir, VolumesError};
+use crate::files::FileIdentity;
 
 /// Why volumes were set aside.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -17,11 +17,11 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use super::cleanup::SCRATCH;
 use super::dedicated::link_or_copy;
 use super::note::Note;
-use super::pinned::Pinned;
 use super::set_aside::Reason;
 use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
-use crate::launcher::account::AccountIds;
+use crate::account::AccountIds;
+use crate::files::pinned::Pinned;
 
 pub(super) const STAGED_PREFIX: &str = ".gathered-";
 /// Maximum depth of the subdirectories that are carried over.
@@ -90,7 +90,7 @@ impl Staged {
     }
 
     /// Hard-links everything in `directory` that has no replacement here.
-    pub(super) fn link_from(&self, directory: &Path) -> Result<(), VolumesError> {
+    pub(crate) fn link_from(&self, directory: &Path) -> Result<(), VolumesError> {
         let depth = (!self.is_dedicated).then_some(MAX_DEPTH);
         link_missing(directory, &self.path, depth).map_err(self.error())
     }
@@ -243,7 +243,7 @@ fn staged_name(instance: &InstanceId) -> String {
     format!("{STAGED_PREFIX}{instance}")
 }
 
-pub(super) fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
+pub(crate) fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId};
 
-use super::fd_link;
 use super::note::Note;
 use super::set_aside::Reason;
 use super::staging::{Staged, ignore_missing};
 use super::watch::Watch;
 use super::{VolumeDir, VolumesError};
-use crate::launcher::account::AccountIds;
+use crate::account::AccountIds;
+use crate::files::fd_link;
 
 const STANDBY: &str = ".standby";
 

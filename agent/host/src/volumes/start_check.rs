@@ -9,12 +9,13 @@ use std::{fs, io};
 
 use blixard_core::types::{Generation, InstanceId};
 
-use super::declared::{self, DeclaredVolume, find, word};
+use super::declared::{self, DeclaredVolume, find};
 use super::note::Note;
 use super::runner_script::RunnerScript;
 use super::set_aside::Reason;
 use super::watch::Event;
 use super::{VolumeDir, VolumesError};
+use crate::shell::word;
 
 impl VolumeDir {
     /// Ensures that an instance starts with the volumes created at generation `since`, or with none if they do not

@@ -4,20 +4,20 @@
 //! are used or copied, the note gets a new [`Fork`]. A standby whose copy lacks that fork sets the copy aside.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::fs::{self, File, Metadata};
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::{fmt, io};
 
 use blixard_core::types::{Generation, InstanceId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::declared::word;
-use super::note::{FileIdentity, Note};
-use super::pinned::Pinned;
+use super::note::Note;
 use super::set_aside::Reason;
 use super::{VolumeDir, VolumesError, random_hex};
+use crate::files::FileIdentity;
+use crate::files::pinned::Pinned;
+use crate::shell::word;
 
 /// A power loss may set the mtime of a running guest's image back by this much.
 const MAX_LOST_SECONDS: i64 = 120;

@@ -3,13 +3,13 @@
 use std::fs;
 
 use blixard_core::types::StorePath;
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::guest::RunState;
+use blixard_host::backup::operation::Operation;
+use blixard_host::backup::snapshots::snapshot_for;
+use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::verify::Selection;
 use blixard_host::volumes::backup_history::TargetKind;
-use blixard_host::volumes::error::OperationError;
-use blixard_host::volumes::guest::RunState;
-use blixard_host::volumes::operation::Operation;
-use blixard_host::volumes::snapshots::snapshot_for;
-use blixard_host::volumes::store::Store as _;
-use blixard_host::volumes::verify::Selection;
 
 use crate::host::{DAY_MS, Host, new_host, text_of};
 

@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use blixard_host::backup::operation::Operation;
+use blixard_host::backup::targets::Store;
+use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::verify::Selection;
 use blixard_host::volumes::backup_history::TargetKind;
-use blixard_host::volumes::directory::Directory;
-use blixard_host::volumes::operation::Operation;
-use blixard_host::volumes::store::Store;
-use blixard_host::volumes::verify::Selection;
 use blixard_sys::error_chain;
 
 use crate::host::{DAY_MS, Host, STAGING, new_host, volumes};

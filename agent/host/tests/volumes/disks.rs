@@ -3,8 +3,8 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 
-use blixard_host::launcher::account::AccountIds;
-use blixard_host::volumes::error::OperationError;
+use blixard_host::account::AccountIds;
+use blixard_host::backup::error::OperationError;
 
 use crate::host::new_host;
 

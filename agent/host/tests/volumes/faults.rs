@@ -10,9 +10,9 @@ use std::process::Command;
 use std::{env, fs, thread};
 
 use blixard_core::types::Timestamp;
+use blixard_host::backup::targets::Store;
+use blixard_host::import::{ImportError, ImportRequest, PreparedImport, prepare_import};
 use blixard_host::volumes::backup_history::BackupSchedule;
-use blixard_host::volumes::import::{ImportError, ImportRequest, PreparedImport, prepare_import};
-use blixard_host::volumes::store::Store;
 
 use crate::host::{DAY_MS, Host, text_of, volumes};
 

@@ -9,19 +9,19 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::{ClusterId, InstanceId, NodeName, Timestamp};
-use blixard_host::launcher::account::{AccountError, AccountIds};
+use blixard_host::account::{AccountError, AccountIds};
+use blixard_host::backup::create::BackupOptions;
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::guest::{Guest, RunState};
+use blixard_host::backup::operation::{Made, Operation};
+use blixard_host::backup::restore::Role;
+use blixard_host::backup::targets::Store;
+use blixard_host::backup::targets::directory::Directory;
+use blixard_host::backup::verify::Selection;
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::backup::BackupOptions;
 use blixard_host::volumes::backup_history::TargetKind;
-use blixard_host::volumes::directory::Directory;
-use blixard_host::volumes::error::OperationError;
-use blixard_host::volumes::guest::{Guest, RunState};
-use blixard_host::volumes::operation::{Made, Operation};
 use blixard_host::volumes::progress::Progress;
-use blixard_host::volumes::restore::Role;
-use blixard_host::volumes::store::Store;
-use blixard_host::volumes::verify::Selection;
 
 pub const DAY_MS: u64 = 86_400_000;
 const PRODUCTION: &str = "11111111111111111111111111111111";

@@ -8,10 +8,10 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 use std::{env, fs, io, thread};
 
-use blixard_host::volumes::error::OperationError;
-use blixard_host::volumes::fd_link;
-use blixard_host::volumes::store::Store as _;
-use blixard_host::volumes::verify::Selection;
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::verify::Selection;
+use blixard_host::files::fd_link;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::host::{DAY_MS, Host, STAGING, volumes};

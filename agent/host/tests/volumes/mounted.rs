@@ -7,14 +7,14 @@ use std::process::Command;
 use std::{env, thread};
 
 use blixard_core::types::{Generation, Timestamp};
-use blixard_host::volumes::backup::BackupOptions;
+use blixard_host::backup::create::BackupOptions;
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::guest::RunState;
+use blixard_host::backup::restore::Role;
+use blixard_host::files::probe::{Condition, probe};
+use blixard_host::files::space::SpaceError;
 use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::copy::disable_copy_on_write;
-use blixard_host::volumes::error::OperationError;
-use blixard_host::volumes::guest::RunState;
-use blixard_host::volumes::probe::{Condition, probe};
-use blixard_host::volumes::restore::Role;
-use blixard_host::volumes::space::SpaceError;
 
 use crate::host::{Host, new_host, text_of};
 

@@ -6,14 +6,14 @@ use std::path::Path;
 use std::process::Command;
 
 use blixard_core::types::{InstanceId, Timestamp};
+use blixard_host::backup::catalog::BackupMetadata;
+use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::targets::directory::Directory;
 use blixard_host::run_dir::{self, InstalledVm, RunDir, RunRecord};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
-use blixard_host::volumes::catalog::BackupMetadata;
-use blixard_host::volumes::directory::Directory;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::progress::Progress;
-use blixard_host::volumes::store::Store as _;
 use blixard_host::{migration, relay};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -7,9 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use blixard_host::volumes::restic::Repository;
-use blixard_host::volumes::restic::client::Client;
-use blixard_host::volumes::restic::settings::ResticSettings;
+use blixard_host::backup::targets::restic::Repository;
+use blixard_host::backup::targets::restic::client::Client;
+use blixard_host::backup::targets::restic::settings::ResticSettings;
 
 use crate::host::Host;
 

@@ -1,15 +1,14 @@
 //! Backups with the real restic, in version 0.18 or later.
 
-use std::fs;
 use std::net::TcpListener;
 use std::num::NonZeroUsize;
 use std::process::{Child, Stdio};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::targets::Store as _;
 use blixard_host::volumes::backup_history::TargetKind;
-use blixard_host::volumes::error::OperationError;
-use blixard_host::volumes::store::Store as _;
 use blixard_sys::error_chain;
 use rustix::process::{Pid, Signal, kill_process};
 

@@ -3,11 +3,11 @@
 use std::fs;
 use std::os::unix::fs::{FileExt as _, symlink};
 
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::guest::RunState;
+use blixard_host::backup::restore::Role;
+use blixard_host::backup::targets::Store as _;
 use blixard_host::run_dir::{self, RunDir};
-use blixard_host::volumes::error::OperationError;
-use blixard_host::volumes::guest::RunState;
-use blixard_host::volumes::restore::Role;
-use blixard_host::volumes::store::Store as _;
 
 use crate::host::{Host, new_host, text_of, volumes};
 

@@ -12,19 +12,19 @@ use std::sync::Arc;
 use blixard_cluster::pki::{Authority, generate_cluster_id};
 use blixard_core::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, Hash, InstanceId, NodeId};
-use blixard_host::launcher::account::AccountIds;
+use blixard_host::account::AccountIds;
+use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::relay::{OrdersFile, Request, statuses, write_line};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::qemu::qmp::Monitor;
 use blixard_relay::qemu::{Activity, Hypervisors, MirrorError, attach, count_mirrors, detach};
 use blixard_relay::{Relay, STALL_TIMEOUT, Settings};
 use blixard_testkit::address::free_address;
 use tempfile::TempDir;
 
+use crate::Options;
 use crate::process::{Process, wait_for};
-use crate::qemu::QMP_SOCKET;
-use crate::{Options, qemu};
+use crate::qemu::{self, QMP_SOCKET};
 
 const INSTANCE: &str = "db-0";
 /// Holds the pid of the host's QEMU while it runs.

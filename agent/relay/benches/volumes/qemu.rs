@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use blixard_host::volumes::qemu::qmp::{self, Monitor};
+use blixard_host::hypervisor::qmp::{self, Monitor};
 use serde_json::json;
 
 use crate::Options;

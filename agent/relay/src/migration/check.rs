@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use blixard_core::migration::{Failure, Order};
 use blixard_core::types::StorePath;
 use blixard_host::disk_watch::file_systems::PROBE_INTERVAL;
+use blixard_host::files::probe::{Condition, probe};
 use blixard_host::guest::saved_files;
+use blixard_host::hypervisor::{MIN_QEMU_VERSION, drives};
 use blixard_host::migration::boot_files::BootFiles;
 use blixard_host::run_dir;
 use blixard_host::shared_storage::SharedStorage;
-use blixard_host::volumes::declared::word;
-use blixard_host::volumes::probe::{Condition, probe};
-use blixard_host::volumes::qemu::{MIN_VERSION, drives};
+use blixard_host::shell::word;
 use serde_json::json;
 
 use super::qemu::{Info, cpu_features};
@@ -45,8 +45,10 @@ impl Migrator {
             return unsupported("an older release has started the guest\nhint: restart the VM once".to_owned());
         };
         let mut monitor = self.monitor(pid)?;
-        if monitor.execute("query-version", &json!({})).map_err(failed)?["qemu"]["major"].as_u64() < Some(MIN_VERSION) {
-            return unsupported(format!("its QEMU is older than version {MIN_VERSION}\nhint: update the VM"));
+        if monitor.execute("query-version", &json!({})).map_err(failed)?["qemu"]["major"].as_u64()
+            < Some(MIN_QEMU_VERSION)
+        {
+            return unsupported(format!("its QEMU is older than version {MIN_QEMU_VERSION}\nhint: update the VM"));
         }
         let info = Info::query(&mut monitor).map_err(failed)?;
         if let Some(blocker) = info.blocker() {

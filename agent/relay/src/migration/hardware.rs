@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use blixard_core::migration::{Failure, Order};
+use blixard_host::hypervisor::drives;
 use blixard_host::shared_storage::SharedStorage;
+use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::declared::word;
-use blixard_host::volumes::qemu::drives;
 use serde::{Deserialize, Serialize};
 
 use super::wire::Guest;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Duration;
 
+use blixard_host::hypervisor::qmp::{Monitor, MonitorError};
 use blixard_host::migration::Progress;
-use blixard_host::volumes::qemu::qmp::{Monitor, MonitorError};
 use serde_json::{Value, json};
 
 use super::wire::CpuFeatures;

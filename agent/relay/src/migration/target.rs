@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Attempt, BootTime, NodeId};
+use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::migration::{Hold, held_for};
 use blixard_host::run_dir;
-use blixard_host::volumes::qemu::qmp::Monitor;
 use blixard_sys::{boot_time, error_chain};
 
 use super::attachments::Attachments;

@@ -1,7 +1,7 @@
 //! Reports changes of the images that the guest has not made, and records them before they can reach the standby.
 
+use blixard_host::shell::word;
 use blixard_host::volumes::VolumesError;
-use blixard_host::volumes::declared::word;
 use blixard_host::volumes::set_aside::Reason;
 use blixard_host::volumes::watch::{Damage, Event};
 

@@ -11,7 +11,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use blixard_host::launcher::account::AccountIds;
+use blixard_host::account::AccountIds;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open};
 use rustix::net::{RecvFlags, SendFlags, recv, send};

@@ -7,11 +7,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId};
+use blixard_host::files::FileIdentity;
+use blixard_host::shell::word;
 use blixard_host::volumes::checksum::is_zero;
 use blixard_host::volumes::cleanup::SCRATCH;
-use blixard_host::volumes::declared::word;
 use blixard_host::volumes::dedicated::is_reserved;
-use blixard_host::volumes::note::{FileIdentity, Note};
+use blixard_host::volumes::note::Note;
 use blixard_host::volumes::{VolumeDir, VolumesError};
 use serde::{Deserialize, Serialize};
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use blixard_core::replication::Guard;
 use blixard_core::types::Timestamp;
 use blixard_host::relay::{Comparison, Progress, Response, write_line};
-use blixard_host::volumes::declared::word;
+use blixard_host::shell::word;
 use blixard_sys::{error_chain, wall_clock};
 
 use super::guest::Tracking;

@@ -15,11 +15,12 @@ use std::time::UNIX_EPOCH;
 
 use blixard_core::replication::{Content, CopyMode, CopyRecord, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, Hash, Timestamp};
+use blixard_host::files::FileIdentity;
+use blixard_host::files::space::SpaceError;
 use blixard_host::run_dir::FileError;
 use blixard_host::volumes::VolumesError;
-use blixard_host::volumes::note::{FileIdentity, Note};
+use blixard_host::volumes::note::Note;
 use blixard_host::volumes::set_aside::Reason;
-use blixard_host::volumes::space::SpaceError;
 use blixard_host::volumes::watch::Fork;
 use blixard_sys::wall_clock;
 use rustix::fs::OFlags;

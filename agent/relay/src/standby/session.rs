@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 
 use blixard_core::replication::{Content, CopyMode, Denial};
 use blixard_core::types::{Attempt, Timestamp};
+use blixard_host::files::FileIdentity;
+use blixard_host::files::space::ensure_free;
 use blixard_host::volumes::copy::disable_copy_on_write;
-use blixard_host::volumes::note::{FileIdentity, Note};
-use blixard_host::volumes::space::ensure_free;
+use blixard_host::volumes::note::Note;
 use blixard_sys::{error_chain, wall_clock};
 use rustix::event::PollFd;
 use rustix::fs::{Advice, OFlags, fadvise};

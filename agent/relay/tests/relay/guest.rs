@@ -11,8 +11,7 @@ use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use blixard_core::types::InstanceId;
-use blixard_host::volumes::qemu::qmp;
-use blixard_host::volumes::qemu::qmp::Monitor;
+use blixard_host::hypervisor::qmp::{self, Monitor};
 use blixard_relay::qemu::{Activity, Hypervisors, MirrorError, NBD_SOCKET};
 use rustix::fs::{FallocateFlags, fallocate};
 

@@ -15,7 +15,7 @@ use blixard_cluster::pki::NodeIdentity;
 use blixard_core::migration;
 use blixard_core::replication::Order;
 use blixard_core::types::Hash;
-use blixard_host::launcher::account::AccountIds;
+use blixard_host::account::AccountIds;
 use blixard_host::relay::{OrdersFile, Request, Status, statuses, write_line};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::VolumeDir;

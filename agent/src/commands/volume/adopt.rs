@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::types::{InstanceId, VmName};
 use blixard_daemon::config::Config;
-use blixard_host::launcher::account::AccountIds;
+use blixard_host::account::AccountIds;
+use blixard_host::import::adopt::AdoptError;
+use blixard_host::import::adopt::declaration::declaration;
+use blixard_host::import::adopt::record::AdoptionRecord;
+use blixard_host::import::adopt::source::{Source, SourceName};
+use blixard_host::import::adopt::stage::Adoption;
+use blixard_host::import::adopt::unit::StoppedUnit;
+use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::adopt::AdoptError;
-use blixard_host::volumes::adopt::declaration::declaration;
-use blixard_host::volumes::adopt::record::AdoptionRecord;
-use blixard_host::volumes::adopt::source::{Source, SourceName};
-use blixard_host::volumes::adopt::stage::Adoption;
-use blixard_host::volumes::adopt::unit::StoppedUnit;
-use blixard_host::volumes::import::shell_word;
 use blixard_host::volumes::progress::Progress;
 use blixard_sys::error_chain;
 use clap::Args;
@@ -151,7 +151,7 @@ async fn commit(
     ensure_unused(options, instance, own.as_str()).await?;
     let previous = adoption.commit().map_err(CliError::Adopt)?;
     invalidate_copy(config, instance)?;
-    let moved = previous.map(|to| format!("the earlier volumes of {instance} were moved to {}", shell_word(&to)));
+    let moved = previous.map(|to| format!("the earlier volumes of {instance} were moved to {}", word(&to)));
     for warning in warnings.into_iter().chain(moved) {
         eprintln!("warning: {warning}");
     }
@@ -162,19 +162,19 @@ async fn commit(
 fn plan(args: &AdoptArgs, source: &Source, to: &Path, declaration: &str) -> String {
     let old = source.name.as_str();
     let unit = source.unit();
-    let to = shell_word(to);
+    let to = word(to);
     let mut flags = args.name.as_ref().map_or_else(String::new, |name| format!(" --name {name}"));
     if args.from != Path::new(STATE_DIR) {
-        let _ = write!(flags, " --from {}", shell_word(&args.from));
+        let _ = write!(flags, " --from {}", word(&args.from));
     }
     let mut steps = String::new();
     for (name, image) in &source.images {
         let mib = image.bytes.div_ceil(1 << 20);
-        let from = shell_word(&image.path);
+        let from = word(&image.path);
         let _ = writeln!(steps, "  copy {}, {mib} MiB, from {from} to {to}", name.escape_debug());
     }
     for share in source.converted_shares() {
-        let from = shell_word(&share.path);
+        let from = word(&share.path);
         let _ = write!(flags, " --convert-share {from}");
         let _ = writeln!(steps, "  convert the share {from} to the volume {} in {to}", share.image);
     }
@@ -183,7 +183,7 @@ fn plan(args: &AdoptArgs, source: &Source, to: &Path, declaration: &str) -> Stri
          Then declare the VM as follows, and run `nixos-rebuild switch`:\n\n{declaration}\n\
          {} is not modified. To revert before the switch, run `blixard vm adopt {old} --undo` and `systemctl start {unit}`.",
         not_copied(source),
-        shell_word(&source.directory)
+        word(&source.directory)
     )
 }
 
@@ -195,9 +195,9 @@ fn not_copied(source: &Source) -> String {
     let shares = source.shares.iter().filter(|share| !share.is_converted);
     paragraph(
         "Left behind on this host, and neither copied nor backed up",
-        source.left_behind.iter().map(|path| shell_word(path)).collect(),
+        source.left_behind.iter().map(word).collect(),
     ) + &paragraph(
         "Writable shares pin the VM to this host, and are not backed up. To turn one into a volume, add its option",
-        shares.map(|share| format!("--convert-share {}", shell_word(&share.path))).collect(),
+        shares.map(|share| format!("--convert-share {}", word(&share.path))).collect(),
     )
 }

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use blixard_core::types::{InstanceId, VmName};
 use blixard_daemon::config::Config;
-use blixard_host::launcher::account::AccountIds;
+use blixard_host::account::AccountIds;
+use blixard_host::import::adopt::declaration::volume_declaration;
+use blixard_host::import::{ImportError, ImportRequest, prepare_import};
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::adopt::declaration::volume_declaration;
-use blixard_host::volumes::import::{ImportError, ImportRequest, prepare_import};
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeState;
 use clap::Args;

@@ -2,10 +2,10 @@
 
 use blixard_core::types::VmName;
 use blixard_daemon::config::Config;
+use blixard_host::import::adopt::AdoptError;
+use blixard_host::import::adopt::record::AdoptionRecord;
+use blixard_host::import::adopt::source::SourceName;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::adopt::AdoptError;
-use blixard_host::volumes::adopt::record::AdoptionRecord;
-use blixard_host::volumes::adopt::source::SourceName;
 use blixard_proto::api as proto;
 
 use crate::client::connect;

@@ -4,15 +4,15 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use blixard_host::volumes::capture::Capture;
-use blixard_host::volumes::catalog::{Backup, BackupMetadata, Catalog, Entry};
+use blixard_host::backup::capture::Capture;
+use blixard_host::backup::catalog::{Backup, BackupMetadata, Catalog, Entry};
+use blixard_host::backup::error::OperationError;
+use blixard_host::backup::snapshot_index::Located;
+use blixard_host::backup::targets::Store;
+use blixard_host::backup::targets::directory::Directory;
 use blixard_host::volumes::checksum::Checksum;
 use blixard_host::volumes::copy::{self, Disk};
-use blixard_host::volumes::directory::Directory;
-use blixard_host::volumes::error::OperationError;
 use blixard_host::volumes::progress::Progress;
-use blixard_host::volumes::snapshot_index::Located;
-use blixard_host::volumes::store::Store;
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
 

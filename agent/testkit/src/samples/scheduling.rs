@@ -1,8 +1,7 @@
 //! Sample log entries of feature level 7 with placement rules and scheduling policies.
 
-use blixard_core::command::{Command, Entry, NewNode, NodeInfo};
+use blixard_core::command::{Command, Entry, NewNode, NodeInfo, RULES_SINCE, RelocationReason, SchedulingDecision};
 use blixard_core::manifest::Manifest;
-use blixard_core::state::{RULES_SINCE, RelocationReason, SchedulingDecision};
 use blixard_core::types::{Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
 
 use super::{entry, joiner, offer, samples};

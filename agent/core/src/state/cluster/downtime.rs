@@ -3,36 +3,12 @@
 //! The plan of such an operation names the VMs that will be down because no other host can run them. The cluster may
 //! change after the plan was shown, so the scheduler leaves only those VMs down; see `schedule::drains`.
 
-use std::collections::BTreeSet;
-
-use serde::{Deserialize, Serialize};
-
-use crate::command::Reply;
+use crate::command::{Downtime, Reply};
 use crate::state::State;
 use crate::types::{Level, NodeId, VmName};
 
 /// The feature level from which accepted downtime is recorded. At earlier levels, a drain stops every instance.
 pub const ACCEPTED_DOWNTIME_SINCE: Level = Level(7);
-
-/// The VMs that a drain may leave down.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Downtime {
-    #[default]
-    None,
-    Vms(BTreeSet<VmName>),
-    /// The host is shutting down, so its instances stop in any case.
-    All,
-}
-
-impl Downtime {
-    fn includes(&self, vm: &VmName) -> bool {
-        match self {
-            Self::None => false,
-            Self::Vms(vms) => vms.contains(vm),
-            Self::All => true,
-        }
-    }
-}
 
 impl State {
     /// Returns whether the drain of `node` may stop instances of `vm` that no other node can run.

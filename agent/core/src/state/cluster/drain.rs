@@ -1,10 +1,10 @@
 //! Cordoning, draining and rebooting nodes, and moving or restarting instances on request.
 
-use crate::command::Reply;
+use crate::command::{Downtime, Reply};
 use crate::manifest::LiveMode;
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Downtime, EpochPhase, NodeEvent, State, StopReason};
+use crate::state::{EpochPhase, NodeEvent, State, StopReason};
 use crate::types::{Availability, Failover, Hash, InstanceId, Level, NodeId, Timestamp};
 
 /// The feature level from which the time of a reboot is recorded.

@@ -1,9 +1,9 @@
 //! Cluster members: admission, registration and reachability.
 
-use crate::command::{NewNode, NodeInfo, Reply};
+use crate::command::{Downtime, NewNode, NodeInfo, Reply};
 use crate::manifest::LiveMode;
 use crate::refusal::{NodeRef, Refusal};
-use crate::state::{Downtime, Lease, Node, NodeEvent, NodeLiveness, State};
+use crate::state::{Lease, Node, NodeEvent, NodeLiveness, State};
 use crate::types::{Address, Availability, Level, NodeId, NodeRole, Timestamp};
 
 /// Maximum number of members, so that joining hosts cannot exhaust memory.

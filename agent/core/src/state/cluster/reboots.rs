@@ -13,12 +13,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::Reply;
+use crate::command::{Downtime, Reply};
 use crate::format;
 use crate::manifest::LiveMode;
 use crate::refusal::Refusal;
+use crate::state::State;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Downtime, State};
 use crate::types::{Availability, Level, NodeId, Timestamp};
 
 /// The feature level from which a halt withdraws the request to reboot, and resuming renews it.
@@ -184,7 +184,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::{Command, InstancePhase};
-    use crate::schedule::reboots::next;
+    use crate::schedule::maintenance::reboots::next;
     use crate::state::tests::{Fixture, NEXT_BOOT, assert_refused, id, vm};
 
     const LEADER: NodeId = NodeId(1);

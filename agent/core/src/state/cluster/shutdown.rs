@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::Reply;
+use crate::command::{Reply, ShutdownStep};
 use crate::state::{ClusterEvent, State, StopReason};
-use crate::types::{Hash, InstanceId, NodeId, Timestamp};
+use crate::types::{Hash, NodeId, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Shutdown {
@@ -38,15 +38,6 @@ pub enum ShutdownPhase {
     Starting {
         since: Timestamp,
     },
-}
-
-/// The leader's decision about a shutdown. Append new variants at the end.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ShutdownStep {
-    Stop(Vec<InstanceId>),
-    PowerOff,
-    /// Lets the instances start.
-    Finish,
 }
 
 impl State {

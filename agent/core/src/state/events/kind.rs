@@ -4,11 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::MigrationEvent;
-use super::{CopyEvent, Event};
-use crate::command::AuditAction;
+use super::{CopyEvent, Event, MigrationEvent};
+use crate::command::{AuditAction, RelocationReason};
 use crate::fence::SuspensionOutcome;
-use crate::state::{EpochOrigin, RelocationReason};
+use crate::state::EpochOrigin;
 use crate::types::{
     Availability, ClusterEpoch, Exit, ExitCause, Failover, Generation, Hash, InstanceId, Level, NodeEpoch, NodeName,
     VmName,

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use crate::command::RULES_SINCE;
 use crate::manifest::PlacementRules;
 use crate::state::packed::Packed;
-use crate::state::workload::scheduling::RULES_SINCE;
 use crate::state::{Instance, State, Vm};
 use crate::types::{InstanceId, VmName};
 

@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply, RunnerInventory};
-use crate::forecast::{Drain, DrainOutcome, DrainedVolumes, Forecast, drain_plan};
 use crate::manifest::VmSpec;
+use crate::predict::forecast::{Drain, DrainOutcome, DrainedVolumes, Forecast, drain_plan};
 use crate::schedule::{Pass, schedule};
 use crate::state::tests::{Fixture, manifest, register, worker};
 use crate::types::{InstanceId, NodeId, StorePath, Timestamp};

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::command::InstancePhase;
+use crate::manifest::MAX_VMS;
 use crate::migration::Report;
 
 pub fn stopped_vms_are_unplaced_or_stopping(state: &State) {

@@ -22,10 +22,8 @@ use crate::format;
 use crate::manifest::Manifest;
 use crate::state::State;
 use crate::state::packed::Packed;
-use crate::types::{Hash, Level, Timestamp};
+use crate::types::{Hash, Timestamp};
 
-/// The feature level from which manifests can be uploaded in parts.
-pub const MANIFEST_PARTS_SINCE: Level = Level(7);
 const MAX_UPLOADS: usize = 4;
 /// How long an upload may make no progress before another sender can take it over, or use its slot.
 const STALL_TIMEOUT_MS: u64 = 10_000;

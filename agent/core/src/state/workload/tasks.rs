@@ -14,7 +14,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{MAX_MESSAGE_CHARS, Reply, TaskPhase, TaskReport, TaskSpec};
+use crate::command::{MAX_MESSAGE_CHARS, MAX_TASK_COMMAND_BYTES, Reply, TaskPhase, TaskReport, TaskSpec};
 use crate::format::{self, VALUES_SINCE};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -31,8 +31,6 @@ const LEGACY_MAX_TASKS: usize = 1_000;
 pub const SINCE: Level = Level(4);
 /// The feature level from which hosts confirm stops, and schedules recover from wrong clocks and unplaceable runs.
 const RECOVERY_SINCE: Level = Level(7);
-/// Maximum size of a task's command line.
-pub const MAX_COMMAND_BYTES: usize = 64 << 10;
 /// Maximum total size of all tasks' command lines and labels, from feature level 4 on.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
 const MAX_RETRIES: u32 = 100;
@@ -367,8 +365,8 @@ fn validate_spec(spec: &TaskSpec) -> Result<(), Refusal> {
     if spec.command.first().is_none_or(String::is_empty) {
         return Err(Refusal::TaskWithoutCommand);
     }
-    if spec.command.iter().map(String::len).sum::<usize>() > MAX_COMMAND_BYTES {
-        return Err(Refusal::TaskCommandTooLong { max: MAX_COMMAND_BYTES });
+    if spec.command.iter().map(String::len).sum::<usize>() > MAX_TASK_COMMAND_BYTES {
+        return Err(Refusal::TaskCommandTooLong { max: MAX_TASK_COMMAND_BYTES });
     }
     if spec.command.iter().any(|argument| argument.contains('\0')) {
         return Err(Refusal::TaskCommandContainsNul);
@@ -379,8 +377,8 @@ fn validate_spec(spec: &TaskSpec) -> Result<(), Refusal> {
     if spec.terms.retries > MAX_RETRIES {
         return Err(Refusal::TooManyRetries { max: MAX_RETRIES });
     }
-    if bytes(spec) > 2 * MAX_COMMAND_BYTES {
-        return Err(Refusal::TaskLabelsTooLong { max: MAX_COMMAND_BYTES });
+    if bytes(spec) > 2 * MAX_TASK_COMMAND_BYTES {
+        return Err(Refusal::TaskLabelsTooLong { max: MAX_TASK_COMMAND_BYTES });
     }
     Ok(())
 }

@@ -4,14 +4,11 @@ use serde::Deserialize;
 
 use super::manifests::KnownConflict;
 use crate::command::{Presence, Reply};
-use crate::manifest::{InvalidField, Manifest, VmSpec};
+use crate::manifest::{InvalidField, MAX_VMS, Manifest, VmSpec};
 use crate::refusal::Refusal;
 use crate::state::packed::Packed;
 use crate::state::{Instance, Owner, State, Vm};
 use crate::types::{Generation, Hash, InstanceId, Level, Timestamp, VmName};
-
-/// Maximum number of VMs, so that clients cannot exhaust memory.
-pub const MAX_VMS: usize = 200_000;
 
 /// The feature level from which a user can stop a manifest-owned VM.
 const STOP_MANIFEST_VM_SINCE: Level = Level(3);

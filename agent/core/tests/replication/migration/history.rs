@@ -4,9 +4,9 @@ use std::num::NonZeroU16;
 use std::ops::Range;
 
 use blixard_core::command::Command;
-use blixard_core::forecast::DrainedVolumes;
 use blixard_core::manifest::{LiveMode, MigrationPolicy, VmSpec, VolumePolicy};
 use blixard_core::migration::{Phase, Report};
+use blixard_core::predict::forecast::DrainedVolumes;
 use blixard_core::types::{Availability, Failover, NodeId};
 use blixard_testkit::random::Random;
 

@@ -1,6 +1,6 @@
 //! The outcome of a forecast, as the steps of a plan.
 
-use blixard_core::forecast::{Change, Forecast, ForecastError};
+use blixard_core::predict::forecast::{Change, Forecast, ForecastError};
 use blixard_core::schedule::{Capacity, violated_rule};
 use blixard_core::state::{Rollout, RolloutPhase, State};
 use blixard_core::types::{Failover, InstanceId, NodeId, VmName};

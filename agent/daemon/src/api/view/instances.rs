@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use blixard_cluster::server;
-use blixard_core::command::InstancePhase;
-use blixard_core::command::RunnerPresence;
-use blixard_core::schedule::may_run_elsewhere;
-use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason, awaited_vm};
+use blixard_core::command::{InstancePhase, RunnerPresence};
+use blixard_core::schedule::{Capacity, DrainWaits, PlacementChange, UnfitReason, awaited_vm, may_run_elsewhere};
 use blixard_core::state::{CachedState, Instance, Owner, Placement, State, StopReason, Vm};
 use blixard_core::types::{Exit, InstanceId, Need, NodeId, Timestamp, VmName};
 use blixard_proto::api::{self as proto, Problem};
@@ -15,11 +13,10 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 
-use super::migrations;
 use super::rules::{self, Spares};
 use super::standbys::{self, Copies, Relays};
-use super::{addresses, failover, health, is_about_to_be_placed, maintenance, pending_reason, suspension};
-use crate::api::runners::MAX_TRACKED_INSTANCES;
+use super::{addresses, failover, health, is_about_to_be_placed, maintenance, migrations, pending_reason, suspension};
+use crate::api::handlers::runners::MAX_TRACKED_INSTANCES;
 
 /// A page of instances, ordered by name.
 #[derive(Default)]

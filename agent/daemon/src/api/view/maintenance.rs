@@ -1,6 +1,6 @@
 //! What drains and rolling reboots are waiting for, and the problems of those that need an operator.
 
-use blixard_core::schedule::reboots::{self, RebootWait};
+use blixard_core::schedule::maintenance::reboots::{self, RebootWait};
 use blixard_core::schedule::{Clock, DrainWait, Shortfall};
 use blixard_core::state::State;
 use blixard_core::types::{Availability, InstanceId, NodeId};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::forecast::{Change, Forecast, ForecastError};
 use blixard_core::manifest::{Manifest, VmSpec};
-use blixard_core::plan::{PlannedAction, PlannedChange};
+use blixard_core::predict::forecast::{Change, Forecast, ForecastError};
+use blixard_core::predict::plan::{PlannedAction, PlannedChange};
 use blixard_core::schedule::{Capacity, PlacementChange, UnfitReason, violated_rule};
 use blixard_core::state::{CachedState, Placement, State};
 use blixard_core::types::InstanceId;

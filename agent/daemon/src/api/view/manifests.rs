@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::plan;
+use blixard_core::predict::plan;
 use blixard_core::state::{State, StoredManifest};
 use blixard_proto::api as proto;
 

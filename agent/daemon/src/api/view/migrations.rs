@@ -3,7 +3,7 @@
 use blixard_core::manifest::LiveMode;
 use blixard_core::migration::{BlockedReason, Outcome, Phase};
 use blixard_core::replication::CopyState;
-use blixard_core::schedule::migrations::{blocked_reason, live_mode, target_blocked_reason};
+use blixard_core::schedule::maintenance::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};

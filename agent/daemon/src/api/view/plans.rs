@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use blixard_cluster::server::RaftStatus;
 use blixard_core::command::{Command, InstancePhase};
-use blixard_core::forecast::{Departure, Drain, DrainKind, DrainOutcome, Forecast, drain_plan};
 use blixard_core::manifest::LiveMode;
+use blixard_core::predict::forecast::{Departure, Drain, DrainKind, DrainOutcome, Forecast, drain_plan};
 use blixard_core::state::{Node, State};
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use blixard_proto::api::{OperationPlan, PlanReply, PlanStep, down_vms, unknown_line};
@@ -17,9 +17,9 @@ use tonic::Status;
 use super::forecast;
 use super::maintenance::shortfall_text;
 use super::unknowns::Unknowns;
-use crate::api::downtime::drained_volumes;
-use crate::api::live;
-use crate::api::what_if::failure;
+use crate::api::handlers::downtime::drained_volumes;
+use crate::api::handlers::live_migration;
+use crate::api::handlers::what_if::failure;
 
 mod copies;
 mod migrations;
@@ -61,7 +61,7 @@ pub fn of_command(
     };
     if let Some(drain) = drain_of(state, raft_status, command, drains) {
         let predicted = drain_plan(start, &drain).map_err(failure)?;
-        live::check_drain(&predicted, drains.requested)?;
+        live_migration::check_drain(&predicted, drains.requested)?;
         planner.departures = predicted.departures;
         planner.down = predicted.down;
         if !predicted.unplanned.is_empty() {

@@ -6,7 +6,7 @@ use blixard_core::command::{RunnerPresence, RunnersDigest};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, Need, NodeId};
 
-use crate::api::runners::MAX_TRACKED_INSTANCES;
+use crate::api::handlers::runners::MAX_TRACKED_INSTANCES;
 
 /// Maximum number of names in one line, and of lines about hosts.
 const MAX_NAMES: usize = 5;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::launcher::account::AccountIds;
+use crate::account::AccountIds;
 use crate::volumes::staging::Staged;
 use crate::volumes::watch::{Event, Fork};
 

@@ -1,14 +1,11 @@
 use super::*;
-use crate::command::VolumeDirectory;
-use crate::command::{Command, InstancePhase, TaskSpec};
-use crate::forecast::DrainedVolumes;
+use crate::command::{Command, InstancePhase, TaskSpec, VolumeDirectory};
 use crate::manifest::VmSpec;
+use crate::predict::forecast::DrainedVolumes;
 use crate::schedule::{DrainWait, DrainWaits};
-use crate::state::InitialNode;
-use crate::state::Volumes;
 use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, assert_refused, id, vm};
-use crate::types::Generation;
-use crate::types::{Resources, TaskId};
+use crate::state::{InitialNode, Volumes};
+use crate::types::{Generation, Resources, TaskId};
 
 fn set(fixture: &mut Fixture, node: u64, availability: Availability) -> Reply {
     fixture.propose(Command::SetAvailability { node: NodeId(node), availability, abandon_volumes: false })

@@ -1,6 +1,7 @@
 //! Examples of a standby's replacement. `tests/replication` checks their combinations.
 
-use crate::replication::{CopyReport, CopyState, Order, orders};
+use crate::reconcile::replication_orders;
+use crate::replication::{CopyReport, CopyState, Order};
 use crate::state::tests::{Fixture, id};
 use crate::types::{NodeId, Resources};
 
@@ -18,7 +19,7 @@ fn standbys(fixture: &Fixture) -> (u64, Option<u64>) {
 #[test]
 fn a_replaced_standby_keeps_its_order_and_its_reservation_until_the_new_one_is_in_sync() {
     let mut fixture = replacing();
-    let order = |fixture: &Fixture, node| orders(NodeId(node), &fixture.state).remove(&id("db-0"));
+    let order = |fixture: &Fixture, node| replication_orders(NodeId(node), &fixture.state).remove(&id("db-0"));
     let Some(Order::Primary(primary)) = order(&fixture, 1) else { panic!("node 1 is the primary") };
     let served: Vec<_> = primary.with_successor().map(|order| (order.standby.0, order.copy)).collect();
     assert_eq!(served, [(2, CopyState::InSync), (3, CopyState::OutOfSync)]);

@@ -3,8 +3,9 @@
 use super::*;
 use crate::command::{Command, InstancePhase, NodeInfo};
 use crate::manifest::{Manifest, Violation, VolumePolicy};
+use crate::reconcile::replication_orders;
 use crate::refusal::InstanceList;
-use crate::replication::{Order, orders};
+use crate::replication::Order;
 use crate::state::InitialNode;
 use crate::state::tests::{Fixture, address, assert_refused, db, id, register, vm, worker};
 use crate::types::Hypervisor;
@@ -29,7 +30,7 @@ fn remove(fixture: &mut Fixture, node: u64, abandon_volumes: bool) -> Reply {
 }
 
 fn order(fixture: &Fixture, node: u64) -> Option<Order> {
-    orders(NodeId(node), &fixture.state).remove(&id("db-0"))
+    replication_orders(NodeId(node), &fixture.state).remove(&id("db-0"))
 }
 
 /// Returns a cluster in which the unreplicated `db-0` has been promoted from node 1 to node 2, and is not installed.
@@ -257,7 +258,7 @@ fn a_worker_derives_the_same_orders_from_its_assignment() {
         let nodes = || fixture.state.nodes().keys().copied();
         for node in nodes() {
             let own = fixture.state.assignment(node, fixture.index).state().unwrap();
-            assert_eq!(orders(node, &own), orders(node, &fixture.state), "{node}");
+            assert_eq!(replication_orders(node, &own), replication_orders(node, &fixture.state), "{node}");
         }
         assert_eq!(nodes().filter_map(|node| order(&fixture, node.0)).count(), busy);
     }

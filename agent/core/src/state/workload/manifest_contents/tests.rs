@@ -4,7 +4,7 @@ use super::*;
 use crate::command::{Command, Entry, ManifestOrigin};
 use crate::manifest::AdoptionPolicy;
 use crate::state::tests::{Fixture, TERM, assert_refused, manifest, vm};
-use crate::types::NodeId;
+use crate::types::{Level, NodeId};
 
 const PART_BYTES: usize = 40;
 

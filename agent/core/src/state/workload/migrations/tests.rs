@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::command::{Command, InstancePhase};
-use crate::migration::{Step, orders};
+use crate::migration::Step;
+use crate::reconcile::migration_orders;
 use crate::replication::CopyReport;
 use crate::state::InitialNode;
 use crate::state::tests::{DB, Fixture, assert_refused, db, id, vm};
@@ -45,7 +46,7 @@ fn refusal(why: MigrationRefusal) -> Reply {
 
 fn step(fixture: &Fixture, node: u64) -> Option<Step> {
     let view = fixture.state.assignment(NodeId(node), fixture.index).state().unwrap();
-    orders(NodeId(node), &view).remove(&id(DB)).map(|order| order.step)
+    migration_orders(NodeId(node), &view).remove(&id(DB)).map(|order| order.step)
 }
 
 fn used_cpus(fixture: &Fixture) -> [u32; 2] {

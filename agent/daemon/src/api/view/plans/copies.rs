@@ -1,6 +1,6 @@
 //! The parts of plans that concern the copies of volumes.
 
-use blixard_core::forecast::DrainOutcome;
+use blixard_core::predict::forecast::DrainOutcome;
 use blixard_core::replication::CopyMode;
 use blixard_core::types::{Hypervisor, InstanceId, NodeId, Timestamp};
 use blixard_proto::state::copy_date;

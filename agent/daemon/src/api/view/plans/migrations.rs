@@ -1,9 +1,9 @@
 //! The parts of plans that concern live migrations.
 
-use blixard_core::forecast::{Departure, DrainOutcome};
 use blixard_core::migration::BlockedReason;
+use blixard_core::predict::forecast::{Departure, DrainOutcome};
 use blixard_core::schedule::DrainWait;
-use blixard_core::schedule::migrations::blocked_reason;
+use blixard_core::schedule::maintenance::migrations::blocked_reason;
 use blixard_core::types::{InstanceId, NodeId};
 
 use super::{MOVE, Planner};

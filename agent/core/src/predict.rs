@@ -1,0 +1,4 @@
+//! What a change or a failure would do, before it happens.
+
+pub mod forecast;
+pub mod plan;

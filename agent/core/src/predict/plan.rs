@@ -1,0 +1,187 @@
+//! How a manifest differs from what the instances run, per instance and with reasons. Whether and where each change would
+//! take effect is the result of a [`Forecast`](crate::predict::forecast::Forecast).
+
+use std::fmt;
+
+use crate::command::InstancePhase;
+use crate::manifest::{Manifest, Networks, UpdatePolicy, VmDifference, VmSpec};
+use crate::refusal::Refusal;
+use crate::state::{CachedState, Owner, Placement, State};
+use crate::types::{InstanceId, StorePath};
+
+/// The planned change of one instance.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PlannedChange {
+    pub instance: InstanceId,
+    pub action: PlannedAction,
+    pub why: String,
+    /// The current and the next runner, if the restart is replaced by a live update where their contents allow it.
+    pub live: Option<(StorePath, StorePath)>,
+    /// The current and the next declaration of the instance's volumes, if they may differ.
+    pub volumes: Option<[VolumeDeclaration; 2]>,
+}
+
+/// What the cluster knows about an instance's declared volumes. Only the runner lists them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct VolumeDeclaration {
+    pub runner: StorePath,
+    pub disk_mib: u64,
+}
+
+/// The kind of a change; always the least disruptive one that suffices.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PlannedAction {
+    Start,
+    /// Limits, policy or the guest's system change without a restart.
+    Update,
+    Restart,
+    /// The instance is stopped and then started on another node.
+    Move,
+    /// The instance stays unchanged: no node can accommodate the change, or its update policy postpones it.
+    Hold,
+    /// The instance should run, and has no node.
+    Down,
+    Stop,
+}
+
+impl PlannedAction {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Start => "start",
+            Self::Update => "update",
+            Self::Restart => "restart",
+            Self::Move => "move",
+            Self::Hold => "hold",
+            Self::Down => "down",
+            Self::Stop => "stop",
+        }
+    }
+}
+
+impl fmt::Display for PlannedChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let live = if self.live.is_some() { "; live update if only the guest's system has changed" } else { "" };
+        write!(f, "{} {}: {}{live}", self.action.as_str(), self.instance, self.why)
+    }
+}
+
+/// Returns the declared changes, sorted by instance. Instances that are unchanged or not owned by the manifest are
+/// omitted.
+///
+/// # Errors
+/// Returns why the manifest would be rejected.
+pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Refusal> {
+    state.check_owners(manifest)?;
+    let state = &CachedState::new(state);
+    let mut planned = Vec::new();
+    let mut add = |instance: &InstanceId, action, why: String| {
+        let live = if action == PlannedAction::Restart { live_runners(state, manifest, instance) } else { None };
+        let volumes = volume_declarations(state, manifest, instance);
+        planned.push(PlannedChange { instance: instance.clone(), action, why, live, volumes });
+    };
+    for id in manifest.instances() {
+        let spec = &manifest.vms[&id.vm];
+        let placement = state.instances().get(&id).and_then(|instance| instance.placement.as_ref());
+        let Some(placement) = placement else {
+            match state.desired_spec(&id) {
+                None if state.declaring_vm(&id).is_some() => {
+                    if let Some(why) = change_while_stopped(state, manifest, &id) {
+                        add(&id, PlannedAction::Update, why);
+                    }
+                }
+                None => add(&id, PlannedAction::Start, "new instance".to_owned()),
+                Some(before) if *before == *spec => {}
+                Some(_) => {
+                    add(&id, PlannedAction::Start, "not placed yet, and its declaration changed".to_owned());
+                }
+            }
+            continue;
+        };
+        if placement.stopping {
+            if state.desired_spec(&id).is_none() {
+                add(&id, PlannedAction::Start, "declared again while stopping".to_owned());
+            }
+            continue;
+        }
+        let differences = || match state.desired_spec(&id).map(|before| before.differences(spec, Some(id.replica))) {
+            None => "declared again".to_owned(),
+            Some(parts) if parts.is_empty() => "an earlier change has not been applied yet".to_owned(),
+            Some(parts) => VmDifference::list(&parts),
+        };
+        if !placement.matches_spec(&id, spec) {
+            let has_runner = spec.runners.get(usize::from(id.replica)) == Some(&placement.unit.runner);
+            add(&id, if has_runner { PlannedAction::Update } else { PlannedAction::Restart }, differences());
+        } else if state.rules(&id.vm) != spec.placement.as_deref() {
+            add(&id, PlannedAction::Update, VmDifference::PlacementRules.to_string());
+        }
+    }
+    for id in state.instances().keys() {
+        let declared = manifest.vms.get(&id.vm).is_some_and(|spec| usize::from(id.replica) < spec.runners.len());
+        if !declared && state.declaring_vm(id).is_some_and(|vm| vm.owner == Owner::Manifest) {
+            add(id, PlannedAction::Stop, "no longer declared".to_owned());
+        }
+    }
+    planned.sort_by(|a, b| a.instance.cmp(&b.instance));
+    Ok(planned)
+}
+
+/// Describes a change of a stopped instance that may affect its volumes.
+fn change_while_stopped(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId) -> Option<String> {
+    volume_declarations(state, manifest, id)?;
+    let parts = state.declaring_vm(id)?.spec.differences(manifest.vms.get(&id.vm)?, Some(id.replica));
+    Some(format!("{}; takes effect when the stopped VM is started", VmDifference::list(&parts)))
+}
+
+/// Returns the current and the next declaration of an instance that has or gets volumes, if they differ.
+fn volume_declarations(
+    state: &CachedState<'_>,
+    manifest: &Manifest,
+    id: &InstanceId,
+) -> Option<[VolumeDeclaration; 2]> {
+    let of_spec = |spec: &VmSpec| {
+        Some(VolumeDeclaration { runner: spec.runners.get(usize::from(id.replica))?.clone(), disk_mib: spec.disk_mib })
+    };
+    let current = match &state.instances().get(id)?.placement {
+        Some(placed) => VolumeDeclaration { runner: placed.unit.runner.clone(), disk_mib: placed.request.disk_mib },
+        None => of_spec(&state.declaring_vm(id)?.spec)?,
+    };
+    let next = of_spec(manifest.vms.get(&id.vm)?)?;
+    (current != next && current.disk_mib.max(next.disk_mib) > 0).then_some([current, next])
+}
+
+/// Returns the current and the next runner of an instance whose host will attempt a live update.
+fn live_runners(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId) -> Option<(StorePath, StorePath)> {
+    let spec = manifest.vms.get(&id.vm)?;
+    let placement = state.instances().get(id)?.placement.as_ref()?;
+    let is_live = spec.update_policy.unwrap_or(manifest.cluster.update_policy) == UpdatePolicy::Live;
+    let next = spec.runners.get(usize::from(id.replica))?;
+    (is_live && is_active(placement) && keeps_addresses(state, manifest, id, spec))
+        .then(|| (placement.unit.runner.clone(), next.clone()))
+}
+
+fn is_active(placement: &Placement) -> bool {
+    matches!(placement.phase, InstancePhase::Starting | InstancePhase::Running | InstancePhase::Unready)
+}
+
+/// Returns whether an instance keeps its networks and their prefix lengths. A guest reads both only at boot.
+fn keeps_addresses(state: &CachedState<'_>, manifest: &Manifest, id: &InstanceId, spec: &VmSpec) -> bool {
+    let prefixes = |networks: &Networks, name: &String| -> Vec<_> {
+        networks.get(name).into_iter().flatten().map(|range| range.prefix).collect()
+    };
+    state.desired_spec(id).is_none_or(|before| before.addresses == spec.addresses)
+        && spec.addresses.iter().all(|name| prefixes(state.networks(), name) == prefixes(&manifest.networks, name))
+}
+
+/// Returns one line per change, with cluster and host changes first, or the reason why the manifest would be rejected.
+pub fn lines(state: &State, manifest: &Manifest) -> Vec<String> {
+    match plan(state, manifest) {
+        Ok(planned) => {
+            let settings = state.settings_diff(manifest);
+            settings.iter().map(ToString::to_string).chain(planned.iter().map(ToString::to_string)).collect()
+        }
+        Err(conflict) => vec![conflict.one_line()],
+    }
+}
+
+#[cfg(test)]
+mod tests;

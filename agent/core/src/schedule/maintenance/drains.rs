@@ -1,0 +1,229 @@
+//! Evictions from nodes that are drained, rebooted or removed.
+//!
+//! One instance per node stops at a time: first those that are down anyway, last those that will stay down, and
+//! otherwise by priority and size, so that the important ones get the free capacity. An instance that must wait does not hold up
+//! the others, but keeps its room if the wait is brief. An instance that no other node can run stops only if an operator has accepted its downtime; see
+//! [`drain_plan`](crate::predict::forecast::drain_plan). An instance that can migrate live does so instead.
+//!
+//! An instance with an affinity leaves right after its anchor. The instances of `everywhere` VMs may serve the others,
+//! so they stop last, and need no other node.
+
+use std::cmp::Reverse;
+
+use super::budget::{Budget, Shortfall};
+use super::migrations::{self, Departure};
+use crate::command::{Command, Downtime, InstancePhase};
+use crate::migration::BlockedReason;
+use crate::schedule::placement::host_selection::Search;
+use crate::schedule::placement::neighbours::{anchors, desired_instances};
+use crate::schedule::placement::{standbys, start_order};
+use crate::schedule::{Clock, stop_for};
+use crate::state::{Instance, Placement, State};
+use crate::types::{InstanceId, NodeId, VmName};
+
+/// How long a replica may take to start while the instances that wait for it keep their room.
+const BRIEF_START_MS: u64 = 5 * 60 * 1000;
+
+/// Why an instance stays on a node that is being drained.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum DrainWait {
+    Budget(Shortfall),
+    /// No other node can run the instance, and no plan has announced that.
+    NoHost,
+    /// The copy of the instance's volumes is not ready.
+    Copy,
+    /// Its migration is in progress, is about to be retried, or waits for that of another instance.
+    Migration,
+    /// The instance may leave only by a live migration, which is impossible.
+    NotLive(BlockedReason),
+    /// The instance must be with this VM, which has yet to get another node.
+    Anchor(VmName),
+    /// The instance would not start on its next node until this VM is ready.
+    StartOrder(VmName),
+    /// The instance's VM runs on every host, and other instances are still on this one.
+    Others,
+}
+
+/// Returns the next eviction from `node`, if one is allowed now.
+pub(crate) fn next_eviction(
+    search: &mut Search<'_>,
+    budget: &mut Budget<'_>,
+    node: NodeId,
+    clock: Clock,
+) -> Option<Command> {
+    let state = search.state;
+    let placed = state.placed_on(node).filter_map(|id| Some((id, state.instances().get(id)?.placement.as_deref()?)));
+    let mut placed: Vec<_> = placed.collect();
+    // An instance that has just moved must be allowed to start before a VM of its `after` list stops.
+    let is_about_to_start = |id| start_order::decide(state, id, clock).is_some();
+    if placed.iter().any(|(_, placement)| placement.stopping) || state.held_instances(None).any(is_about_to_start) {
+        return None;
+    }
+    placed.sort_by_cached_key(|(id, placement)| {
+        let priority = Reverse((state.priority_of(&id.vm), placement.request.memory_mib));
+        let awaits_anchor = awaited_anchor(state, id, node).is_some();
+        let follows_now = !awaits_anchor && anchors(state, &id.vm).next().is_some();
+        (awaits_anchor, !budget.is_down(id), state.accepts_downtime(node, &id.vm), !follows_now, priority)
+    });
+    let mut chosen = None;
+    let mut keeps_room = false;
+    for (id, placement) in placed {
+        match check(search, budget, (id, placement), clock) {
+            // An instance that stays down would use up the budget, or take the room, of those that can move.
+            Ok(Eviction::Stop(None)) if !budget.is_down(id) => {
+                chosen = chosen.or((!keeps_room).then_some((id, placement, Eviction::Stop(None))));
+            }
+            Ok(eviction) => {
+                chosen = Some((id, placement, eviction));
+                break;
+            }
+            // Those that overtake an instance must not take its room, or the outcome would depend on the guests' speed.
+            Err(wait) if is_brief(state, id, &wait, clock) => {
+                if search.is_selected(id) || search.for_leaving(id).is_some() {
+                    keeps_room = true;
+                    chosen = None;
+                }
+            }
+            Err(_) => {}
+        }
+    }
+    let (id, placement, eviction) = chosen?;
+    match eviction {
+        Eviction::Migrate(to) => Some(migrations::start(search, id, placement, to)),
+        Eviction::Stop(to) => budget.take(id).ok().map(|()| stop_for(state, id, placement, to)),
+    }
+}
+
+/// Returns whether an instance waits only for the migration of another, or for one that is starting.
+fn is_brief(state: &State, id: &InstanceId, wait: &DrainWait, clock: Clock) -> bool {
+    let is_starting = |other: &InstanceId| {
+        state.running_placement(other).is_some_and(|placement| {
+            matches!(placement.phase, InstancePhase::Starting | InstancePhase::Running)
+                && clock.elapsed_ms(placement.placed_at) < BRIEF_START_MS
+        })
+    };
+    match wait {
+        DrainWait::Migration => !state.is_migrating(id),
+        DrainWait::Budget(shortfall) => shortfall.is_temporary || is_starting(&shortfall.awaited),
+        DrainWait::StartOrder(vm) => desired_instances(state, vm).any(|(other, _)| is_starting(other)),
+        _ => false,
+    }
+}
+
+/// Returns the eviction from `node` that would be next if the disruption budget allowed it.
+pub(crate) fn eviction_beyond_budget(state: &State, node: NodeId, clock: Clock) -> Option<Command> {
+    next_eviction(&mut Search::new(state), &mut Budget::unlimited(state, clock), node, clock)
+}
+
+/// How an instance leaves its node.
+enum Eviction {
+    Migrate(NodeId),
+    /// It stops, and then starts on this node if it has one.
+    Stop(Option<NodeId>),
+}
+
+/// Checks whether an instance may be evicted now, and reserves its capacity on another node.
+fn check(
+    search: &mut Search<'_>,
+    budget: &mut Budget<'_>,
+    (id, placement): (&InstanceId, &Placement),
+    clock: Clock,
+) -> Result<Eviction, DrainWait> {
+    let state = search.state;
+    if state.runs_everywhere(&id.vm) && state.placed_on(placement.node).any(|other| !state.runs_everywhere(&other.vm)) {
+        return Err(DrainWait::Others);
+    }
+    let verdict = match migrations::departure(search, id, placement, clock) {
+        Departure::Migrate(target) => Ok(Eviction::Migrate(target)),
+        Departure::Wait(wait) => Err(wait),
+        Departure::Restart => check_stop(search, budget, id, placement, clock).map(Eviction::Stop),
+    };
+    verdict.map_err(|wait| match (&wait, awaited_anchor(state, id, placement.node)) {
+        (DrainWait::NoHost | DrainWait::NotLive(BlockedReason::NoTarget), Some(anchor)) => {
+            DrainWait::Anchor(anchor.clone())
+        }
+        _ => wait,
+    })
+}
+
+/// Returns a VM that the instance must be with, and that is still on `node` or between two nodes.
+fn awaited_anchor<'a>(state: &'a State, id: &InstanceId, node: NodeId) -> Option<&'a VmName> {
+    let is_unsettled =
+        |(_, instance): (_, &Instance)| instance.placement.as_ref().is_none_or(|placed| placed.node == node);
+    anchors(state, &id.vm)
+        .find(|anchor| !state.runs_everywhere(anchor) && desired_instances(state, anchor).any(is_unsettled))
+}
+
+fn check_stop(
+    search: &mut Search<'_>,
+    budget: &mut Budget<'_>,
+    id: &InstanceId,
+    placement: &Placement,
+    clock: Clock,
+) -> Result<Option<NodeId>, DrainWait> {
+    budget.check(id).map_err(DrainWait::Budget)?;
+    if placement.is_finished() {
+        return Ok(None);
+    }
+    let state = search.state;
+    let is_accepted = state.accepts_downtime(placement.node, &id.vm);
+    let is_spared = !is_accepted && !placement.is_held && !state.runs_everywhere(&id.vm);
+    if let Some(vm) = start_order::unready_vm(state, id, placement.node, clock).filter(|_| is_spared) {
+        return Err(DrainWait::StartOrder(vm.clone()));
+    }
+    let to = search.for_leaving(id);
+    if to.is_some() || state.runs_everywhere(&id.vm) {
+        return Ok(to);
+    }
+    // A shutdown accepts all downtime, but has a timeout of its own.
+    let is_announced = is_accepted && *state.accepted_downtime(Some(placement.node)) != Downtime::All;
+    if !is_announced && awaits_copy(search, id, placement) {
+        return Err(DrainWait::Copy);
+    }
+    if is_accepted { Ok(None) } else { Err(DrainWait::NoHost) }
+}
+
+/// Returns whether an instance will be able to leave with a copy of its volumes.
+fn awaits_copy(search: &mut Search<'_>, id: &InstanceId, placement: &Placement) -> bool {
+    let state = search.state;
+    if state.standby(id).is_some() || placement.request.disk_mib == 0 {
+        return search.fits_on_standby(id);
+    }
+    let spec = state.desired_spec(id).filter(|spec| standbys::moves_for_drain(state, id, spec));
+    spec.is_some_and(|spec| search.standby_candidate(id, &spec, placement.node).is_some())
+}
+
+/// Explains why instances stay on draining nodes. It examines each VM only once.
+pub struct DrainWaits<'a> {
+    state: &'a State,
+    clock: Clock,
+    budget: Budget<'a>,
+    search: Option<Search<'a>>,
+}
+
+impl<'a> DrainWaits<'a> {
+    pub fn new(state: &'a State, clock: Clock) -> Self {
+        Self { state, clock, budget: Budget::new(state, clock), search: None }
+    }
+
+    /// Like [`Self::new`], for the reasons that would remain if the disruption budget allowed every stop.
+    pub(crate) fn beyond_budget(state: &'a State, clock: Clock) -> Self {
+        Self { budget: Budget::unlimited(state, clock), ..Self::new(state, clock) }
+    }
+
+    /// Returns why an instance cannot be evicted from its node now, or `None` if it can or need not be.
+    pub fn of(&mut self, id: &InstanceId) -> Option<DrainWait> {
+        let state = self.state;
+        let placement = state.instances().get(id)?.placement.as_deref()?;
+        if placement.stopping || !state.is_evacuating(placement.node) || !state.is_alive(placement.node) {
+            return None;
+        }
+        let search = self.search.get_or_insert_with(|| {
+            let mut search = Search::new(state);
+            // Reserving for other moves would scan all instances, for each page of a status.
+            search.ignore_other_moves();
+            search
+        });
+        check(search, &mut self.budget, (id, placement), self.clock).err()
+    }
+}

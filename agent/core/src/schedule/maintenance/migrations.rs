@@ -1,0 +1,220 @@
+//! Decisions about live migrations: whether a guest can migrate, where to, when it starts, and when it is given up.
+//!
+//! A migration interrupts no service, so it needs no disruption budget. Each host takes part in one at a time, so that its
+//! bandwidth limit also bounds the total.
+
+use super::drains::DrainWait;
+use crate::command::{Command, Downtime, InstancePhase};
+use crate::manifest::LiveMode;
+use crate::migration::{BlockedReason, Decision, Failure, Migration, Mobility, Outcome, Phase, SINCE};
+use crate::replication::CopyState;
+use crate::schedule::Clock;
+use crate::schedule::placement::host_selection::Search;
+use crate::schedule::placement::standbys::moves_for_drain;
+use crate::state::{Placement, State};
+use crate::types::{Failover, Hypervisor, InstanceId, NodeId};
+
+/// The number of failed migrations after which a drain restarts the instance instead, unless it must be live.
+const MAX_FAILURES: u8 = 3;
+/// A drain waits this long for each failure so far before it tries again.
+const RETRY_DELAY_MS: u64 = 2_000;
+const MAX_RETRY_DELAY_MS: u64 = 60_000;
+/// The time that a host has for a step that involves no waiting.
+const STEP_TIMEOUT_MS: u64 = 60_000;
+/// The time that a target has to fetch the runner and start it.
+const PREPARE_TIMEOUT_MS: u64 = 15 * 60_000;
+
+/// Returns why an instance cannot migrate to any host.
+#[must_use]
+pub fn blocked_reason(state: &State, id: &InstanceId) -> Option<BlockedReason> {
+    let Some(placement) = state.running_placement(id) else { return Some(BlockedReason::NotRunning) };
+    let is_running = match placement.phase {
+        InstancePhase::Running | InstancePhase::Unready => true,
+        // A guest that is paused for a full disk has a message.
+        InstancePhase::Paused => placement.message.is_empty(),
+        _ => false,
+    };
+    Some(match placement.mobility {
+        _ if placement.constraints.hypervisor != Hypervisor::Qemu => {
+            BlockedReason::Hypervisor(placement.constraints.hypervisor)
+        }
+        _ if placement.constraints.host.is_some() => BlockedReason::Pinned,
+        _ if state.level() < Some(SINCE) => BlockedReason::FeatureLevel,
+        Some(Mobility::Blocked(blocker)) => BlockedReason::Runner(blocker),
+        _ if !is_running || !state.is_alive(placement.node) => BlockedReason::NotRunning,
+        None => BlockedReason::Unexamined,
+        _ if state.desired_spec(id).is_none_or(|spec| !placement.matches_spec(id, &spec)) => {
+            BlockedReason::UpdatePending
+        }
+        _ if state.standby(id).is_some_and(|standby| standby.copy == CopyState::Precopied) => BlockedReason::Unmirrored,
+        _ if matches!(state.last_migration(id), Some(Outcome::Failed { failure: Failure::Unsupported(_), .. })) => {
+            BlockedReason::Failed
+        }
+        _ => return old_fence(state, placement, placement.node),
+    })
+}
+
+/// Returns why an instance that could run on `node` cannot migrate there.
+#[must_use]
+pub fn target_blocked_reason(state: &State, placement: &Placement, node: NodeId) -> Option<BlockedReason> {
+    let info = |node| state.nodes().get(&node)?.info.as_ref();
+    // A host registers its relay only from that level on.
+    if info(node).is_some_and(|info| info.relay.is_none()) {
+        return Some(BlockedReason::FeatureLevel);
+    }
+    let cpu = |node| info(node)?.cpu.as_ref();
+    if cpu(placement.node).zip(cpu(node)).is_some_and(|(source, target)| source.vendor() != target.vendor()) {
+        return Some(BlockedReason::CpuVendor(state.nodes().get(&node)?.name.clone()));
+    }
+    let model = |node| cpu(node).map(|cpu| &cpu.model);
+    if placement.mobility == Some(Mobility::HostCpu) && model(placement.node) != model(node) {
+        let level = state.nodes().keys().filter_map(|node| Some(cpu(*node)?.level)).filter(|level| *level > 0).min();
+        return Some(BlockedReason::Cpu(state.nodes().get(&node)?.name.clone(), level.unwrap_or(0)));
+    }
+    let lacks_runner = state.runner_inventory(node).is_some_and(|inventory| {
+        inventory.unavailable.contains(&placement.unit.runner)
+            || inventory.unavailable_booted.contains(&placement.unit.instance)
+    });
+    if lacks_runner {
+        return Some(BlockedReason::RunnerMissing(state.nodes().get(&node)?.name.clone()));
+    }
+    old_fence(state, placement, node)
+}
+
+fn old_fence(state: &State, placement: &Placement, node: NodeId) -> Option<BlockedReason> {
+    let member = state.nodes().get(&node)?;
+    let is_old = placement.unit.failover == Failover::Automatic && member.info.as_ref()?.fence < SINCE;
+    is_old.then(|| BlockedReason::OldFence(member.name.clone()))
+}
+
+/// Returns the mode with which an instance leaves a node whose drain requests `requested`.
+#[must_use]
+pub fn live_mode(state: &State, id: &InstanceId, requested: LiveMode) -> LiveMode {
+    requested.or(state.declaring_vm(id).map(|vm| vm.spec.migration.live).unwrap_or_default())
+}
+
+/// How an instance leaves a node that is being drained.
+pub(crate) enum Departure {
+    Migrate(NodeId),
+    Wait(DrainWait),
+    Restart,
+}
+
+/// Returns how an instance leaves its draining node. A migration's target is reserved.
+pub(crate) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Placement, clock: Clock) -> Departure {
+    let state = search.state;
+    if state.is_migrating(id) {
+        return Departure::Wait(DrainWait::Migration);
+    }
+    // A host that is shutting down stops the instance in any case.
+    let is_shutdown = *state.accepted_downtime(Some(placement.node)) == Downtime::All;
+    let insists = match live_mode(state, id, state.drain_live_mode(placement.node)) {
+        LiveMode::Never => return Departure::Restart,
+        _ if state.runs_everywhere(&id.vm) => return Departure::Restart,
+        mode => mode == LiveMode::Always && !is_shutdown,
+    };
+    let blocked = |reason| match reason {
+        BlockedReason::NotRunning => Departure::Restart,
+        reason if insists => Departure::Wait(DrainWait::NotLive(reason)),
+        _ => Departure::Restart,
+    };
+    if let Some(reason) = blocked_reason(state, id) {
+        return blocked(reason);
+    }
+    if let Some(Outcome::Failed { failure, count: count @ 1.., at }) = state.last_migration(id) {
+        let is_waiting = clock.elapsed_ms(*at) < (u64::from(*count) * RETRY_DELAY_MS).min(MAX_RETRY_DELAY_MS);
+        if failure.is_permanent() || (*count >= MAX_FAILURES && (is_waiting || !insists)) {
+            return blocked(BlockedReason::Failed);
+        } else if is_waiting {
+            return Departure::Wait(DrainWait::Migration);
+        }
+    }
+    if is_busy(search, placement.node) {
+        return Departure::Wait(DrainWait::Migration);
+    }
+    let copy = state.standby(id).map(|standby| standby.copy);
+    if placement.request.disk_mib > 0 && copy != Some(CopyState::InSync) {
+        let is_copied = copy.is_some() || state.desired_spec(id).is_some_and(|spec| moves_for_drain(state, id, &spec));
+        return match copy {
+            _ if !is_copied => blocked(BlockedReason::LocalVolumes),
+            // The rules for a restart also wait for the copy, unless there will be none.
+            None | Some(CopyState::OutOfSync) if !insists => Departure::Restart,
+            _ => Departure::Wait(DrainWait::Copy),
+        };
+    }
+    match search.for_migration(id, placement) {
+        Ok(node) if is_busy(search, node) => {
+            search.expect_on(id, node);
+            Departure::Wait(DrainWait::Migration)
+        }
+        Ok(node) => Departure::Migrate(node),
+        Err(reason) => blocked(reason),
+    }
+}
+
+fn is_busy(search: &Search<'_>, node: NodeId) -> bool {
+    let state = search.state;
+    let is_sent = |id| state.migration(id).is_some_and(|migration| migration.phase.is_undecided());
+    search.migrating.contains(&node) || state.migrations_on(node).any(is_sent)
+}
+
+/// Returns the decision that starts a migration.
+pub(crate) fn start(search: &mut Search<'_>, id: &InstanceId, placement: &Placement, to: NodeId) -> Command {
+    search.migrating.extend([placement.node, to]);
+    search.expect_on(id, to);
+    let decision = Decision::Start { generation: placement.unit.generation, to };
+    Command::DecideMigration { instance: id.clone(), decision }
+}
+
+/// Returns the next decision about an instance that is migrating or has a request to.
+pub(crate) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
+    let state = search.state;
+    search.examined += state.scheduling_surcharge(&id.vm);
+    let abort = |failure| Command::DecideMigration { instance: id.clone(), decision: Decision::Abort(failure) };
+    if let Some(migration) = state.migration(id) {
+        return migration.phase.is_undecided().then(|| failure(state, id, migration, clock))?.map(abort);
+    }
+    let to = state.migration_request(id)?.to;
+    let placement = state.running_placement(id)?;
+    if let Some(reason) = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, to)) {
+        return Some(abort(Failure::Blocked(reason)));
+    }
+    if placement.request.disk_mib > 0 {
+        // The standby's own rules decide how long a copy may take.
+        match state.standby(id).filter(|standby| standby.node == to && standby.handover.is_some()) {
+            None => return Some(abort(Failure::TargetUnavailable)),
+            Some(standby) if standby.copy != CopyState::InSync => return None,
+            Some(_) => {}
+        }
+    }
+    if !search.fits_for_migration(id, placement, to) {
+        return Some(abort(Failure::TargetUnavailable));
+    }
+    (!is_busy(search, placement.node) && !is_busy(search, to)).then(|| {
+        search.take_for_migration(id, placement, to);
+        start(search, id, placement, to)
+    })
+}
+
+/// Returns why a migration should be aborted.
+fn failure(state: &State, id: &InstanceId, migration: &Migration, clock: Clock) -> Option<Failure> {
+    let is_drained = state.is_evacuating(migration.from)
+        && live_mode(state, id, state.drain_live_mode(migration.from)) != LiveMode::Never;
+    let timeout_ms = match migration.phase {
+        Phase::Preparing => PREPARE_TIMEOUT_MS,
+        // The source enforces the timeout itself, if it can.
+        Phase::Copying => u64::from(migration.policy.timeout_seconds()) * 1000 + STEP_TIMEOUT_MS,
+        _ => STEP_TIMEOUT_MS,
+    };
+    if !is_drained && state.migration_request(id).is_none() {
+        return Some(Failure::Cancelled);
+    }
+    if !state.is_alive(migration.from) {
+        return Some(Failure::Stopped);
+    }
+    let is_overdue = clock.least_elapsed_ms(migration.phase_since) >= timeout_ms;
+    state.handover_failure(id, migration).or(is_overdue.then_some(Failure::TimedOut))
+}
+
+#[cfg(test)]
+mod tests;

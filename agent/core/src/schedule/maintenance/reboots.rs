@@ -1,0 +1,147 @@
+//! Rolling reboots: a host reboots once the previous hosts are back.
+//!
+//! No host is selected while a server is down. The drain can take long, so the selected host checks the quorum again
+//! just before it reboots. The VMs of the previous host get a limited time to become ready. That wait is bounded
+//! because a VM may be down for an unrelated reason; the disruption budget protects each VM in any case.
+
+use super::budget::{Readiness, readiness};
+use crate::command::{Command, Downtime};
+use crate::schedule::Clock;
+use crate::state::{Node, State};
+use crate::types::{Availability, InstanceId, NodeId};
+
+/// Timeout from a host's reboot decision until it has booted, including its drain. It starts again after each
+/// move of volumes, which may take any time.
+const REBOOT_TIMEOUT_MS: u64 = 45 * 60 * 1000;
+/// Timeout for the lease of a host that has booted.
+const LEASE_TIMEOUT_MS: u64 = 60 * 1000;
+/// Timeout for VMs to run again after a boot.
+const VM_START_TIMEOUT_MS: u64 = 10 * 60 * 1000;
+
+/// What a rolling reboot is waiting for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RebootWait {
+    /// This server is unreachable, lagging or about to shut down.
+    Server(NodeId),
+    /// This instance is not ready.
+    Instance(InstanceId),
+    /// All remaining hosts are being removed; this is the first.
+    Removal(NodeId),
+    /// The selected host still has instances or tasks, or is sending volumes.
+    Drain(NodeId),
+    /// The selected host has yet to boot, or the previous one to get its lease.
+    Boot(NodeId),
+}
+
+/// Returns the next reboot decision. The `leader` reboots last. `is_caught_up` returns whether a server is up to date.
+#[must_use]
+pub fn next(
+    state: &State,
+    leader: NodeId,
+    is_caught_up: impl Fn(NodeId) -> bool,
+    clock: impl Into<Clock>,
+) -> Option<Command> {
+    step(state, Some(leader), is_caught_up, clock.into())?.ok()
+}
+
+/// Returns what the rolling reboot is waiting for. Lagging servers, which only the leader knows, are ignored.
+#[must_use]
+pub fn wait(state: &State, clock: Clock) -> Option<RebootWait> {
+    step(state, None, |_| true, clock)?.err()
+}
+
+fn step(
+    state: &State,
+    leader: Option<NodeId>,
+    is_caught_up: impl Fn(NodeId) -> bool,
+    clock: Clock,
+) -> Option<Result<Command, RebootWait>> {
+    let reboots = state.rolling_reboot().filter(|reboots| reboots.halted.is_none() && state.shutdown().is_none())?;
+    let elapsed_ms = clock.elapsed_ms(reboots.since);
+    if let Some(node) = reboots.current {
+        return Some(follow(state, node, elapsed_ms));
+    }
+    let is_missing = |server: &NodeId| !is_up(state, *server) || !is_caught_up(*server);
+    if let Some(server) = state.servers().map(|(id, _)| *id).find(is_missing) {
+        return Some(Err(RebootWait::Server(server)));
+    }
+    if let Some(id) = (elapsed_ms < VM_START_TIMEOUT_MS).then(|| unready_instance(state, clock)).flatten() {
+        return Some(Err(RebootWait::Instance(id.clone())));
+    }
+    if let Some(node) = (elapsed_ms < LEASE_TIMEOUT_MS).then(|| node_without_lease(state)).flatten() {
+        return Some(Err(RebootWait::Boot(node)));
+    }
+    let is_leaving = |node: NodeId| state.nodes().get(&node).is_some_and(|member| member.leaving);
+    let order = |node: &NodeId| (is_leaving(*node), !state.is_alive(*node), Some(*node) == leader, *node);
+    let node = reboots.pending.iter().copied().min_by_key(order)?;
+    Some(if is_leaving(node) { Err(RebootWait::Removal(node)) } else { Ok(Command::RebootNode { node }) })
+}
+
+/// Returns the decision to halt because of the selected host, or what that host is waiting for.
+fn follow(state: &State, node: NodeId, elapsed_ms: u64) -> Result<Command, RebootWait> {
+    let halt = |what: &str| Ok(Command::HaltReboots { why: Some(format!("{} {what}", state.name_of(node))) });
+    if !state.is_evacuating(node) {
+        return halt("was uncordoned before it rebooted");
+    }
+    if state.is_alive(node) && state.is_sending_volumes(node) {
+        return Err(RebootWait::Drain(node));
+    }
+    if elapsed_ms >= REBOOT_TIMEOUT_MS {
+        return halt(&format!("did not finish rebooting within {} minutes", REBOOT_TIMEOUT_MS / 60_000));
+    }
+    Err(match quorum_blocker(state, node) {
+        _ if !state.is_alive(node) => RebootWait::Boot(node),
+        _ if !state.is_empty(node) || state.is_handing_over(node) => RebootWait::Drain(node),
+        Some(server) => RebootWait::Server(server),
+        None => RebootWait::Boot(node),
+    })
+}
+
+/// Returns a server that must return before `node` can shut down without stopping the cluster.
+///
+/// With one or two servers, every reboot of a server stops the cluster. The plan of the rolling reboot says so.
+#[must_use]
+pub fn quorum_blocker(state: &State, node: NodeId) -> Option<NodeId> {
+    state.nodes().get(&node)?.raft?;
+    let may_be_down = (state.servers().count() - 1) / 2;
+    let mut down = state.servers().map(|(id, _)| *id).filter(|server| *server != node && !is_up(state, *server));
+    down.nth(may_be_down.saturating_sub(1))
+}
+
+/// Returns whether a server is reachable and is not shutting down outside the rolling reboot.
+fn is_up(state: &State, server: NodeId) -> bool {
+    // An operator may have drained a server for the reboot that it is now queued for.
+    let is_queued = state.rolling_reboot().is_some_and(|reboots| reboots.pending.contains(&server));
+    let is_shutting_down = |node: &Node| {
+        node.accepted_downtime == Downtime::All || (node.availability == Availability::Rebooting && !is_queued)
+    };
+    state.is_alive(server) && !state.nodes().get(&server).is_some_and(is_shutting_down)
+}
+
+/// Returns a node that has booted, and cannot take over automatic instances until its fence is armed again.
+fn node_without_lease(state: &State) -> Option<NodeId> {
+    state.alive_nodes().find(|node| {
+        let member = &state.nodes()[node];
+        let has_fence = member.info.as_ref().is_some_and(|info| info.no_fence.is_none());
+        has_fence && member.booted_at.is_some() && member.lease.live_arming().is_none()
+    })
+}
+
+/// Returns an instance that should be running and is not ready.
+fn unready_instance(state: &State, clock: Clock) -> Option<&InstanceId> {
+    let mut vm = None;
+    let unready = state.instances().iter().find(|(id, instance)| {
+        if id.replica == 0 {
+            vm = state.vm(&id.vm).filter(|vm| vm.running);
+        }
+        vm.as_ref().filter(|vm| usize::from(id.replica) < vm.spec.runners.len()).is_some_and(|vm| {
+            let has_finished = instance.placement.as_ref().is_some_and(|placement| placement.is_finished())
+                || instance.final_exit(id, &vm.spec).is_some();
+            !has_finished
+                && !state.is_withheld(id)
+                && !state.is_spare(id)
+                && readiness(state, id, &vm.spec, clock) != Readiness::Ready
+        })
+    });
+    unready.map(|(id, _)| id)
+}

@@ -1,0 +1,230 @@
+//! Rollout scheduling. The first replica is updated alone, as a canary. Replicas that are down go first, and each
+//! other replica is selected once the disruption budget allows its stop.
+//!
+//! A replica that cannot make progress, for example because its host is unreachable, holds up neither the other
+//! replicas nor other VMs. A rollout that has no next step always has a [`RolloutWait`].
+
+use std::collections::BTreeMap;
+
+use super::budget::{Budget, Readiness, Shortfall, readiness};
+use crate::command::{Command, RolloutStep};
+use crate::manifest::VmSpec;
+use crate::schedule::{Capacity, Clock, PlacementChange, may_change};
+use crate::state::{Instance, Placement, ReplicaPhase, Rollout, RolloutPhase, State, UpdateStart};
+use crate::types::{InstanceId, NodeId, VmName};
+
+mod failure;
+
+/// Timeout for an updated instance to be placed.
+const PLACEMENT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
+/// How long an instance that does not become ready occupies one of its host's update slots.
+const SLOT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
+
+/// What a rollout is waiting for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RolloutWait {
+    /// The updated instance has yet to become ready.
+    Ready(InstanceId),
+    /// The instance's host is updating as many instances as it may.
+    Slot(InstanceId, NodeId),
+    Budget(InstanceId, Shortfall),
+    /// The only host on which the instance can be updated is unreachable, has no lease or is being drained.
+    Host(InstanceId, NodeId),
+    /// No host can run the instance.
+    Placement(InstanceId),
+    /// The second instance still uses the first one's new runner.
+    Runner(InstanceId, InstanceId),
+    /// A user has stopped the VM.
+    VmStopped,
+    /// All replicas are updated, and one is still on probation.
+    Probation,
+}
+
+/// Returns what an active rollout is waiting for, or `None` if its next step is due.
+#[must_use]
+pub fn rollout_wait(state: &State, capacity: &Capacity, name: &VmName, clock: Clock) -> Option<RolloutWait> {
+    let rollout = state.rollout(name).filter(|rollout| !rollout.is_idle())?;
+    Rollouts::new(state, clock).next(capacity, name, rollout).err()
+}
+
+/// Decides the rollout steps of one slice.
+pub(crate) struct Rollouts<'a> {
+    state: &'a State,
+    clock: Clock,
+    per_host: usize,
+    /// The number of instances being updated on each node.
+    nodes: BTreeMap<NodeId, usize>,
+}
+
+/// The replicas of one rollout that are not finished.
+#[derive(Default)]
+struct Remaining<'a> {
+    /// The replicas that may be selected.
+    pending: Vec<(&'a InstanceId, Option<&'a Placement>)>,
+    /// A selected replica that is on its way to becoming ready.
+    active: Option<&'a InstanceId>,
+    /// Why some replica cannot make progress.
+    stalled: Option<RolloutWait>,
+    /// Whether a replica has become ready with the target spec.
+    is_proven: bool,
+}
+
+impl<'a> Rollouts<'a> {
+    pub fn new(state: &'a State, clock: Clock) -> Self {
+        Self { state, clock, per_host: state.settings().updates_per_host.0.into(), nodes: BTreeMap::new() }
+    }
+
+    /// Returns the next decision of one rollout, or what it is waiting for.
+    pub fn next(&mut self, capacity: &Capacity, name: &VmName, rollout: &Rollout) -> Result<Command, RolloutWait> {
+        let state = self.state;
+        let step = |step| Ok(Command::StepRollout { vm: name.clone(), began: rollout.started_at, step });
+        let is_on_probation = rollout.phase == RolloutPhase::Probation;
+        let Some(vm) = state.vm(name).filter(|vm| vm.running) else {
+            return if is_on_probation { step(RolloutStep::End) } else { Err(RolloutWait::VmStopped) };
+        };
+        let declared = || {
+            state
+                .instances_of(name)
+                .filter(|(id, _)| usize::from(id.replica) < vm.spec.runners.len() && !state.is_spare(id))
+        };
+        if rollout.phase != RolloutPhase::RollingBack {
+            for (id, instance) in declared() {
+                if let Some(why) = self.failure(capacity, (id, instance), &vm.spec, rollout.phase) {
+                    return step(RolloutStep::Fail { replica: id.replica, why });
+                }
+            }
+        }
+        if is_on_probation {
+            let is_open = declared().any(|(_, instance)| self.is_on_probation(instance, &vm.spec));
+            return if is_open { Err(RolloutWait::Probation) } else { step(RolloutStep::End) };
+        }
+        // This budget only selects replicas. The scheduler checks again when it stops one.
+        let mut budget = Budget::new(state, self.clock);
+        let mut remaining = Remaining { is_proven: rollout.phase == RolloutPhase::RollingBack, ..Remaining::default() };
+        for (id, instance) in declared() {
+            let target = rollout.target_of(&vm.spec, id.replica);
+            let placement = instance.placement.as_deref();
+            if state.is_withheld(id) {
+                let Some(placement) = placement.filter(|placement| !placement.stopping) else { continue };
+                match budget.check(id) {
+                    Ok(()) => {
+                        return Ok(Command::Unplace {
+                            instance: id.clone(),
+                            generation: placement.unit.generation,
+                            to: None,
+                        });
+                    }
+                    Err(shortfall) => remaining.stalled = Some(RolloutWait::Budget(id.clone(), shortfall)),
+                }
+                continue;
+            }
+            match instance.replica_phase() {
+                ReplicaPhase::Ready { .. } => remaining.is_proven = true,
+                ReplicaPhase::Updating(_) if self.is_ready(capacity, (id, instance), &vm.spec, target) => {
+                    return step(RolloutStep::Ready(id.replica));
+                }
+                // The replica was already unplaced before its update, so the rollout does not wait for it.
+                ReplicaPhase::Updating(start) if !start.was_placed && self.is_unplaced_for_long(instance, start) => {}
+                ReplicaPhase::Updating(start) => match self.stall(&mut budget, (id, instance), target, start) {
+                    Some(wait) => remaining.stalled = Some(wait),
+                    None => remaining.active = Some(id),
+                },
+                // A replica that already matches the target needs no restart.
+                _ if placement.is_some_and(|placement| placement.matches_spec(id, target)) => {
+                    return step(RolloutStep::Update(id.replica));
+                }
+                _ => match placement.filter(|placement| !self.can_update_on_its_host(placement)) {
+                    Some(placement) => remaining.stalled = Some(RolloutWait::Host(id.clone(), placement.node)),
+                    None => remaining.pending.push((id, placement)),
+                },
+            }
+        }
+        self.select(&mut budget, remaining).and_then(step)
+    }
+
+    /// Returns the step that selects the next replica, or that ends the rollout.
+    fn select(&mut self, budget: &mut Budget<'_>, remaining: Remaining<'_>) -> Result<RolloutStep, RolloutWait> {
+        let Remaining { mut pending, active, mut stalled, is_proven } = remaining;
+        if is_proven || active.is_none() {
+            pending.sort_by_cached_key(|(id, _)| !budget.is_down(id));
+            for (id, placement) in pending {
+                let wait = match (budget.check(id), placement) {
+                    (Err(shortfall), _) => RolloutWait::Budget(id.clone(), shortfall),
+                    (Ok(()), Some(placement)) if !self.take_slot(placement.node) => {
+                        RolloutWait::Slot(id.clone(), placement.node)
+                    }
+                    (Ok(()), _) => return Ok(RolloutStep::Update(id.replica)),
+                };
+                stalled.get_or_insert(wait);
+            }
+        }
+        active.map(|id| RolloutWait::Ready(id.clone())).or(stalled).map_or(Ok(RolloutStep::End), Err)
+    }
+
+    /// Returns why a selected replica cannot make progress. If it has yet to stop, it takes its share of `budget`.
+    fn stall(
+        &self,
+        budget: &mut Budget<'_>,
+        (id, instance): (&InstanceId, &Instance),
+        target: &VmSpec,
+        start: UpdateStart,
+    ) -> Option<RolloutWait> {
+        let state = self.state;
+        if let Some(user) = state.runner_user(id, target) {
+            return Some(RolloutWait::Runner(id.clone(), user));
+        }
+        let host = |node| Some(RolloutWait::Host(id.clone(), node));
+        match instance.placement.as_deref() {
+            None => match state.required_node(id, target) {
+                Some(node) if !state.is_alive(node) || state.is_evacuating(node) => host(node),
+                _ => self.is_unplaced_for_long(instance, start).then(|| RolloutWait::Placement(id.clone())),
+            },
+            Some(placement) if !state.is_alive(placement.node) => host(placement.node),
+            Some(placement) if placement.stopping || placement.matches_spec(id, target) => None,
+            Some(placement) if !self.can_update_on_its_host(placement) => host(placement.node),
+            Some(_) => budget.take(id).err().map(|shortfall| RolloutWait::Budget(id.clone(), shortfall)),
+        }
+    }
+
+    fn can_update_on_its_host(&self, placement: &Placement) -> bool {
+        let state = self.state;
+        // An instance that has outlived its epoch is released without its host.
+        state.has_outlived_its_epoch(placement)
+            || (state.is_alive(placement.node) && !state.is_evacuating(placement.node) && may_change(state, placement))
+    }
+
+    fn is_unplaced_for_long(&self, instance: &Instance, start: UpdateStart) -> bool {
+        instance.placement.is_none() && self.clock.elapsed_ms(start.at) >= PLACEMENT_TIMEOUT_MS
+    }
+
+    /// Takes one of the node's concurrent update slots. Returns whether one was free.
+    fn take_slot(&mut self, node: NodeId) -> bool {
+        let state = self.state;
+        let clock = self.clock;
+        let taken = self.nodes.entry(node).or_insert_with(|| {
+            let starts = state.placed_on(node).filter_map(|id| state.update_start(id));
+            starts.filter(|start| clock.elapsed_ms(start.at) < SLOT_TIMEOUT_MS).count()
+        });
+        let has_slot = *taken < self.per_host;
+        *taken += usize::from(has_slot);
+        has_slot
+    }
+
+    /// Returns whether a selected replica has finished its update.
+    fn is_ready(
+        &self,
+        capacity: &Capacity,
+        (id, instance): (&InstanceId, &Instance),
+        declared: &VmSpec,
+        target: &VmSpec,
+    ) -> bool {
+        let Some(placement) = &instance.placement else { return instance.final_exit(id, target).is_some() };
+        // An instance whose change is blocked on its node keeps running, and status shows why. Do not wait for it.
+        if matches!(capacity.change(self.state, id, placement, target), Some(PlacementChange::Blocked(_))) {
+            return true;
+        }
+        let has_finished = placement.is_finished() && !placement.stopping;
+        placement.matches_spec(id, target)
+            && (has_finished || readiness(self.state, id, declared, self.clock) == Readiness::Ready)
+    }
+}

@@ -1,0 +1,16 @@
+//! Where an instance runs: which nodes are feasible, and which of them is best.
+
+pub(super) mod batch;
+pub(super) mod candidates;
+pub(super) mod capacity;
+pub(super) mod explain;
+pub(super) mod failed_starts;
+pub(super) mod host_selection;
+pub(super) mod neighbours;
+pub(super) mod packing;
+pub(super) mod placing;
+pub mod prefetch;
+pub(super) mod ranking;
+pub(super) mod standbys;
+pub(super) mod start_order;
+pub(super) mod unfit;

@@ -1,0 +1,58 @@
+//! Which runner a node must fetch before a decision may stop a running instance.
+
+use super::host_selection::Search;
+use crate::command::{Command, InstancePhase, RunnerPresence, SchedulingDecision};
+use crate::state::State;
+use crate::types::{InstanceId, NodeId, StorePath};
+
+/// A runner that a node must confirm or fetch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Prefetch {
+    pub node: NodeId,
+    pub runner: StorePath,
+    /// Whether the decision must be dropped if the node cannot fetch the runner.
+    pub is_required: bool,
+}
+
+/// Returns the prefetch that must finish before `decision` is proposed.
+#[must_use]
+pub fn needed_for(state: &State, decision: &Command) -> Option<Prefetch> {
+    let (Command::Unplace { instance: id, .. }
+    | Command::Place { instance: id, .. }
+    | Command::DecideScheduling { instance: id, .. }) = decision
+    else {
+        return None;
+    };
+    let placement = state.running_placement(id)?;
+    // A guest that awaits an update is reported as starting, and still serves.
+    if matches!(placement.phase, InstancePhase::Ended(_))
+        || state.has_outlived_its_epoch(placement)
+        || !state.is_alive(placement.node)
+    {
+        return None;
+    }
+    let prefetch = |id: &InstanceId, node, is_required| {
+        let runner = state.desired_spec(id)?.runners.get(usize::from(id.replica))?.clone();
+        let is_present = state.runner_presence(node, &runner) == RunnerPresence::Present;
+        // A required fetch also shows that the node is still there.
+        (is_required || !is_present).then_some(Prefetch { node, runner, is_required })
+    };
+    match decision {
+        // The host would fetch the runner itself, but then stop the instance on a check of the budget that is stale.
+        Command::Place { .. } if state.replicas(&id.vm) > 1 => {
+            prefetch(id, placement.node, false).filter(|prefetch| prefetch.runner != placement.unit.runner)
+        }
+        Command::Unplace { to, .. } => {
+            let node = to.or_else(|| Search::new(state).for_leaving(id)).filter(|node| *node != placement.node)?;
+            let may_stay_down = state.is_evacuating(placement.node) && state.accepts_downtime(placement.node, &id.vm);
+            prefetch(id, node, !may_stay_down)
+        }
+        Command::DecideScheduling { decision: SchedulingDecision::Relocate { to, is_live: false, .. }, .. } => {
+            prefetch(id, *to, true)
+        }
+        Command::DecideScheduling { decision: SchedulingDecision::Preempt { by, .. }, .. } => {
+            prefetch(by, placement.node, true)
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,126 @@
+//! Decisions about standbys: choosing and replacing them, and moving instances to them.
+
+use super::host_selection::Search;
+use super::unfit;
+use crate::command::Command;
+use crate::manifest::VmSpec;
+use crate::replication::{CopyMode, CopyState, Handover, Standby, StandbyDecision};
+use crate::schedule::Clock;
+use crate::schedule::maintenance::budget::Budget;
+use crate::state::{Instance, State};
+use crate::types::{InstanceId, NodeId};
+
+/// Returns the next decision about an instance's standby.
+pub(crate) fn decide(
+    search: &mut Search<'_>,
+    budget: &mut Budget<'_>,
+    id: &InstanceId,
+    clock: Clock,
+) -> Option<Command> {
+    let state = search.state;
+    let instance = state.instances().get(id).filter(|one| one.volumes().exist && one.incoming_copy().is_none())?;
+    let primary = state.volumes_on(id)?;
+    let declared = state.declaring_vm(id)?.spec;
+    search.examined += state.scheduling_surcharge(&id.vm);
+    let decision = |decision| Some(Command::DecideStandby { instance: id.clone(), decision });
+    if state.migrates_to_standby(id) {
+        return None;
+    }
+    let Some(standby) = instance.standby() else {
+        let is_wanted = declared.volumes.is_replicated() || moves_for_drain(state, id, &declared);
+        let node = (is_wanted && state.is_alive(primary)).then(|| search.for_standby(id, &declared, primary))??;
+        return decision(StandbyDecision::Assign(node));
+    };
+    let (mode, request) = state.standby_terms(id)?;
+    let is_lost = is_lost(state, standby, &declared, clock);
+    let is_over = match standby.handover {
+        Some(_) => is_lost || !is_handover_possible(search, (id, instance), standby),
+        None => mode == CopyMode::Move && state.is_alive(primary),
+    };
+    let falls_back = state.previous_standby(id).is_some() && instance.placement.is_none() && !state.is_alive(primary);
+    if is_over || falls_back {
+        return decision(StandbyDecision::Release);
+    }
+    if is_lost
+        && state.is_alive(primary)
+        && let Some(node) = search.for_standby(id, &declared, primary)
+    {
+        return decision(StandbyDecision::Assign(node));
+    }
+    let growth = request.saturating_sub(standby.reserved);
+    let changes_mode = standby.mode != state.attainable_mode(id, standby, mode);
+    if changes_mode || (standby.reserved != request && state.has_room(standby.node, growth)) {
+        search.take(standby.node, growth);
+        return decision(StandbyDecision::Update);
+    }
+    match (instance.placement.as_deref(), standby.handover) {
+        (Some(placement), Some(Handover::Move { force, .. })) if !state.is_migrating(id) => {
+            let is_ready = is_ready(standby) && !placement.stopping && search.fits_on_standby(id);
+            let can_stop = state.is_alive(primary) || state.has_outlived_its_epoch(placement);
+            (is_ready && can_stop && (force || budget.take(id).is_ok())).then(|| Command::Unplace {
+                instance: id.clone(),
+                generation: placement.unit.generation,
+                to: None,
+            })
+        }
+        // An instance that should run is promoted by its placement.
+        (None, handover) if standby.copy == CopyState::Sealed && !should_run(state, id, instance) => {
+            let must_leave = handover.is_some() || state.is_evacuating(primary) || state.is_confirmed_dead(primary);
+            (must_leave && is_open(state, standby.node)).then(|| decision(StandbyDecision::Promote(standby.attempt)))?
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether a running instance may stop in order to start on its standby.
+pub(crate) fn is_ready(standby: &Standby) -> bool {
+    standby.copy.is_current() || (standby.copy == CopyState::Precopied && standby.faulty_since.is_none())
+}
+
+/// Returns whether the drain of an instance's node takes its volumes along.
+pub(crate) fn moves_for_drain(state: &State, id: &InstanceId, spec: &VmSpec) -> bool {
+    let placement = state.instances().get(id).and_then(|instance| instance.placement.as_deref());
+    placement.is_some_and(|placement| {
+        let is_requested = spec.volumes.move_on_drain || state.drain_moves_volumes(placement.node);
+        is_requested && state.is_evacuating(placement.node) && !placement.stopping && spec.host.is_none()
+    })
+}
+
+/// Returns whether a move should continue. A stopped instance does not wait for a standby that cannot run it,
+/// unless its primary cannot run it either.
+fn is_handover_possible(search: &Search<'_>, (id, instance): (&InstanceId, &Instance), standby: &Standby) -> bool {
+    let state = search.state;
+    match (instance.placement.as_deref(), standby.handover) {
+        (_, Some(Handover::OlderCopy)) => true,
+        (Some(placement), Some(Handover::Drain)) if !placement.stopping => {
+            state.is_evacuating(placement.node) && !state.is_evacuating(standby.node)
+        }
+        (Some(_), _) => !state.is_evacuating(standby.node),
+        (None, _) => {
+            let can_stay = instance.volumes_on().is_some_and(|primary| is_open(state, primary));
+            !can_stay || !should_run(state, id, instance) || search.fits_on_standby(id)
+        }
+    }
+}
+
+fn should_run(state: &State, id: &InstanceId, instance: &Instance) -> bool {
+    state.desired_spec(id).is_some_and(|spec| instance.final_exit(id, &spec).is_none())
+}
+
+fn is_open(state: &State, node: NodeId) -> bool {
+    state.is_alive(node) && state.nodes().get(&node).is_some_and(|member| unfit::unschedulable_reason(member).is_none())
+}
+
+/// Returns whether a standby is dead, unsuitable for the VM, or has been unreachable or faulty for too long.
+fn is_lost(state: &State, standby: &Standby, declared: &VmSpec, clock: Clock) -> bool {
+    let unreachable =
+        state.node_liveness(standby.node).filter(|liveness| !liveness.alive).map(|liveness| liveness.since);
+    let is_overdue = |since| clock.least_elapsed_ms(since) >= declared.volumes.standby_timeout_ms();
+    let labels = state.nodes().get(&standby.node).and_then(|member| member.info.as_ref());
+    state.is_confirmed_dead(standby.node)
+        || unreachable.into_iter().chain(standby.faulty_since).any(is_overdue)
+        || labels.is_some_and(|info| unfit::check_labels(info, &declared.requires, &mut Err).is_err())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,268 @@
+//! The reasons why an instance cannot start on a node, and the checks that find them. The scheduler, `explain` and every
+//! prediction use these checks.
+
+use super::neighbours::Tenancy;
+use crate::command::NodeInfo;
+use crate::manifest::{Constraints, VmSpec};
+use crate::state::{Node, Placement, StartBlocker, State};
+use crate::types::{
+    Availability, Failover, Hypervisor, InstanceId, Labels, Need, NodeId, NodeName, Resources, StorePath, Timestamp,
+    VmName,
+};
+
+mod text;
+
+/// Why an instance or task cannot be placed on a node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum UnfitReason {
+    NotRegistered,
+    /// The node cannot stop an automatic instance in time.
+    NoFence {
+        why: String,
+    },
+    /// The node's fence has no lease.
+    NotArmed,
+    /// The node's running fence is older than the instance requires.
+    OldFence,
+    /// The node is being removed.
+    Leaving,
+    Cordoned,
+    Draining,
+    Rebooting,
+    NotAlive {
+        since: Timestamp,
+    },
+    System {
+        has: String,
+        needs: String,
+    },
+    NoKvm,
+    /// The instance is pinned to another node.
+    Pinned {
+        on: NodeName,
+    },
+    Hypervisor {
+        needs: Hypervisor,
+    },
+    Label {
+        key: String,
+        has: Option<String>,
+        needs: String,
+    },
+    Lacks(Need),
+    /// The node lacks the instance's runner, and has failed to fetch it.
+    NoRunner(StorePath),
+    /// The node could not close or install a copy of the instance's volumes.
+    DiskFull,
+    Cpus {
+        needs: u32,
+        free: u32,
+        total: u32,
+    },
+    /// As [`Self::Cpus`], on a node that offers `total` vCPUs on fewer `cpus`.
+    OvercommittedCpus {
+        needs: u32,
+        free: u32,
+        total: u32,
+        cpus: u32,
+    },
+    /// One instance needs more vCPUs than the node has CPUs.
+    TooManyVcpus {
+        needs: u32,
+        cpus: u32,
+    },
+    Memory {
+        needs: u64,
+        free: u64,
+        total: u64,
+    },
+    Disk {
+        needs: u64,
+        free: u64,
+        total: u64,
+    },
+    /// All addresses of this network are taken.
+    NoAddress {
+        network: String,
+    },
+    /// The instance's volumes are on another node.
+    Volumes {
+        on: NodeName,
+    },
+    /// The node is the standby, and its copy may lack writes.
+    CopyOutOfSync,
+    /// The instance's volumes are being moved away from the node.
+    VolumesLeaving,
+    Blocked(StartBlocker),
+    /// The node has, or is reserved for, an instance that must not share a host with this one.
+    AntiAffinity(InstanceId, Tenancy),
+    /// The node has no instance of this VM, which the instance must share a host with.
+    Affinity(VmName),
+    /// With the instance, the loss of this node would leave instances down for lack of capacity.
+    FailoverReserve {
+        losing: NodeName,
+    },
+}
+
+/// What an instance needs of a node, apart from capacity and the placement rules.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Requirements {
+    pub constraints: Constraints,
+    pub failover: Failover,
+    /// The runner, if some nodes cannot get it. Otherwise the replicas of a VM have equal requirements.
+    pub scarce_runner: Option<StorePath>,
+}
+
+/// What an instance needs of a node.
+pub(crate) struct Request {
+    pub requirements: Requirements,
+    pub resources: Resources,
+}
+
+impl Request {
+    /// Returns what a new placement of an instance with `spec` needs.
+    pub fn of(state: &State, id: &InstanceId, spec: &VmSpec) -> Self {
+        let scarce_runner = spec.runners.get(usize::from(id.replica)).and_then(|runner| scarce(state, runner));
+        let requirements =
+            Requirements { constraints: spec.constraints(), failover: state.failover(spec), scarce_runner };
+        Self { requirements, resources: state.request(spec) }
+    }
+
+    /// Returns what an instance needs to continue as it is placed. A migration has its own check of the runners.
+    pub fn to_continue(placement: &Placement) -> Self {
+        let constraints = placement.constraints.clone();
+        let requirements = Requirements { constraints, failover: placement.unit.failover, scarce_runner: None };
+        Self { requirements, resources: placement.reserved }
+    }
+
+    pub fn demand(&self) -> Demand<'_> {
+        Demand::OfInstance(&self.requirements)
+    }
+}
+
+fn scarce(state: &State, runner: &StorePath) -> Option<StorePath> {
+    (!state.hosts_without(runner).is_empty()).then(|| runner.clone())
+}
+
+/// The properties that a node must have, apart from capacity.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Demand<'a> {
+    OfInstance(&'a Requirements),
+    OfTask(&'a Labels),
+}
+
+/// Receives each reason that a check finds. An error ends the check, so `&mut Err` yields only the first reason.
+pub(crate) type Report<'a> = &'a mut dyn FnMut(UnfitReason) -> Result<(), UnfitReason>;
+
+impl UnfitReason {
+    /// Returns whether this reason also evicts the instances that already run on the node.
+    pub fn evicts(&self) -> bool {
+        matches!(self, Self::Leaving | Self::Draining | Self::Rebooting)
+    }
+
+    /// Returns whether stopping other instances on the node could remove this reason.
+    pub fn is_lack_of_capacity(&self) -> bool {
+        matches!(self, Self::Cpus { .. } | Self::OvercommittedCpus { .. } | Self::Memory { .. } | Self::Disk { .. })
+    }
+}
+
+/// Returns why an operator's action has made the node unschedulable, if one has.
+pub(crate) fn unschedulable_reason(node: &Node) -> Option<UnfitReason> {
+    match node.availability {
+        _ if node.leaving => Some(UnfitReason::Leaving),
+        Availability::Active => None,
+        Availability::Cordoned => Some(UnfitReason::Cordoned),
+        Availability::Draining => Some(UnfitReason::Draining),
+        Availability::Rebooting => Some(UnfitReason::Rebooting),
+    }
+}
+
+/// Checks everything about a node except its capacity and the placement rules.
+pub(crate) fn check_host(
+    state: &State,
+    (id, node): (NodeId, &Node),
+    needs: Demand<'_>,
+    report: Report<'_>,
+) -> Result<(), UnfitReason> {
+    let Some(worker) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
+    unschedulable_reason(node).map_or(Ok(()), &mut *report)?;
+    match state.node_liveness(id) {
+        Some(status) if status.alive => {}
+        Some(status) => report(UnfitReason::NotAlive { since: status.since })?,
+        None => report(UnfitReason::NotRegistered)?,
+    }
+    let Requirements { constraints, failover, scarce_runner } = match needs {
+        Demand::OfTask(labels) => return check_labels(worker, labels, report),
+        Demand::OfInstance(requirements) => requirements,
+    };
+    check_constraints(node, constraints, report)?;
+    if let Some(runner) = scarce_runner.as_ref().filter(|runner| state.hosts_without(runner).contains(&id)) {
+        report(UnfitReason::NoRunner(runner.clone()))?;
+    }
+    if *failover == Failover::Automatic && node.lease.arming().is_none() {
+        report(worker.no_fence.clone().map_or(UnfitReason::NotArmed, |why| UnfitReason::NoFence { why }))?;
+    }
+    if *failover == Failover::Automatic && worker.fence < constraints.fence {
+        report(UnfitReason::OldFence)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn check_constraints(node: &Node, constraints: &Constraints, report: Report<'_>) -> Result<(), UnfitReason> {
+    if let Some(on) = constraints.host.as_ref().filter(|host| **host != node.name) {
+        report(UnfitReason::Pinned { on: on.clone() })?;
+    }
+    let Some(worker) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
+    if worker.system != constraints.system {
+        report(UnfitReason::System { has: worker.system.clone(), needs: constraints.system.clone() })?;
+    }
+    if constraints.kvm && !worker.kvm {
+        report(UnfitReason::NoKvm)?;
+    }
+    if !worker.hypervisors.contains(&constraints.hypervisor) {
+        report(UnfitReason::Hypervisor { needs: constraints.hypervisor })?;
+    }
+    for need in constraints.needs.iter().filter(|need| !worker.capabilities.contains(*need)) {
+        report(UnfitReason::Lacks(need.clone()))?;
+    }
+    check_labels(worker, &constraints.requires, report)
+}
+
+pub(crate) fn check_labels(worker: &NodeInfo, requires: &Labels, report: Report<'_>) -> Result<(), UnfitReason> {
+    for (key, needs) in requires.iter() {
+        let has = worker.labels.get(key);
+        if has != Some(needs) {
+            report(UnfitReason::Label { key: key.clone(), has: has.cloned(), needs: needs.clone() })?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that `needs` fits into `free`, and that the node can run an instance with `vcpus` in total.
+pub(crate) fn check_capacity(
+    worker: &NodeInfo,
+    vcpus: u32,
+    (needs, free): (Resources, Resources),
+    report: Report<'_>,
+) -> Result<(), UnfitReason> {
+    if let Some(cpus) = worker.exceeded_cpus(vcpus) {
+        report(UnfitReason::TooManyVcpus { needs: vcpus, cpus })?;
+    }
+    let total = worker.resources;
+    if needs.memory_mib > free.memory_mib {
+        report(UnfitReason::Memory { needs: needs.memory_mib, free: free.memory_mib, total: total.memory_mib })?;
+    }
+    if needs.cpus > free.cpus {
+        let needs = needs.cpus;
+        let free = free.cpus;
+        let total = total.cpus;
+        report(match worker.max_vcpus {
+            Some(cpus) => UnfitReason::OvercommittedCpus { needs, free, total, cpus },
+            None => UnfitReason::Cpus { needs, free, total },
+        })?;
+    }
+    if needs.disk_mib > free.disk_mib {
+        report(UnfitReason::Disk { needs: needs.disk_mib, free: free.disk_mib, total: total.disk_mib })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,313 @@
+//! What would happen to the instances of a node if it failed now.
+//!
+//! The estimate runs the scheduler's own searches in the scheduler's order, and then undoes them. It needs no copy of
+//! the state, so the estimates for all nodes cost about one search per instance.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use super::preemption;
+use crate::lease::is_frozen_without;
+use crate::schedule::Clock;
+use crate::schedule::maintenance::budget::Budget;
+use crate::schedule::placement::capacity::Room;
+use crate::schedule::placement::host_selection::Search;
+use crate::schedule::placement::neighbours::{Role, dependents, desired_instances};
+use crate::schedule::placement::unfit::{Request, UnfitReason, check_capacity};
+use crate::schedule::placement::{batch, placing};
+use crate::state::{FailoverState, ManualFailoverReason, QueueOrder, State};
+use crate::types::{Failover, InstanceId, NodeId, Resources, VmName};
+
+/// Maximum number of instances per lost node for which the most nearly suitable node is named.
+const MAX_DETAILS: usize = 8;
+
+/// The effects of the loss of one node.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LossEstimate {
+    /// The instances that would start on another node.
+    pub moved: Vec<(InstanceId, NodeId)>,
+    /// The instances that would stay down.
+    pub outages: Vec<(InstanceId, Outage)>,
+}
+
+/// Why an instance would stay down. A node with its reason is the one that comes closest.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outage {
+    /// It has manual failover. Without a reason, it would get automatic failover at its next placement.
+    Manual(Option<ManualFailoverReason>),
+    /// No reachable standby has all its writes.
+    NoCurrentCopy,
+    NoCapacity(Option<(NodeId, UnfitReason)>),
+    /// No node would do, even if it were empty.
+    NoEligibleHost(Option<(NodeId, UnfitReason)>),
+    /// It would be stopped for this instance, and then fit nowhere.
+    Preempted(InstanceId),
+    /// It would have a node, but failover would be frozen until an operator resumes it.
+    Frozen,
+    /// It would have a node, but nothing is placed until the members of an earlier cluster epoch have returned.
+    AbsentHosts,
+}
+
+/// Returns whether the quorum is lost with the nodes that `is_gone`. `voters` are the voting servers.
+pub fn breaks_quorum(state: &State, voters: &[NodeId], is_gone: impl Fn(NodeId) -> bool) -> bool {
+    let left = voters.iter().filter(|node| !is_gone(**node) && state.is_alive(**node));
+    voters.iter().any(|node| is_gone(*node)) && left.count() <= voters.len() / 2
+}
+
+impl Outage {
+    /// Returns whether the instance could fail over, and lacks only a node.
+    pub fn is_stranded(&self) -> bool {
+        matches!(self, Self::NoCapacity(_) | Self::NoEligibleHost(_) | Self::Preempted(_))
+    }
+
+    /// Returns a clause such as "db needs 8192 MiB, gamma has 6100 MiB free".
+    pub fn describe(&self, state: &State, id: &InstanceId) -> String {
+        let name = if state.replicas(&id.vm) == 1 { id.vm.to_string() } else { id.to_string() };
+        let (host, reason) = match self {
+            Self::Manual(Some(ManualFailoverReason::Pinned)) => return format!("{name} is pinned to it"),
+            Self::Manual(Some(ManualFailoverReason::LocalState)) => {
+                return format!("{name} has its only volumes there");
+            }
+            Self::Manual(_) => return format!("{name} has manual failover"),
+            Self::NoCurrentCopy => return format!("{name} has no other copy of its volumes that is in sync"),
+            Self::Frozen => {
+                return format!("{name} waits for `blixard cluster resume`, because failover is then frozen");
+            }
+            Self::AbsentHosts => return format!("{name} waits until all hosts have rejoined the recovered cluster"),
+            Self::Preempted(by) => return format!("{name} is preempted by {by}"),
+            Self::NoCapacity(None) => return format!("{name} fits on no other host"),
+            Self::NoEligibleHost(None) => return format!("{name} has no other eligible host"),
+            Self::NoCapacity(Some((node, reason))) | Self::NoEligibleHost(Some((node, reason))) => {
+                (state.name_of(*node), reason)
+            }
+        };
+        match reason {
+            UnfitReason::Memory { needs, free, .. } => format!("{name} needs {needs} MiB, {host} has {free} MiB free"),
+            UnfitReason::Cpus { needs, free, .. } | UnfitReason::OvercommittedCpus { needs, free, .. } => {
+                format!("{name} needs {needs} vCPU{}, {host} has {free} free", if *needs == 1 { "" } else { "s" })
+            }
+            reason => format!("{name} has no other eligible host ({host}: {reason})"),
+        }
+    }
+}
+
+/// Estimates the loss of each node in turn.
+pub struct LossEstimator<'a> {
+    search: Search<'a>,
+    clock: Clock,
+    /// Whether so few nodes are unreachable that no single further loss freezes failover.
+    is_far_from_freeze: bool,
+}
+
+impl<'a> LossEstimator<'a> {
+    pub fn new(state: &'a State, clock: Clock) -> Self {
+        let mut search = Search::new(state);
+        search.reserve_for_moves();
+        let reachable = search.open_rooms().len();
+        let is_far_from_freeze =
+            state.failover_state() == FailoverState::Enabled && 3 * (state.nodes().len() - reachable + 1) <= reachable;
+        Self { search, clock, is_far_from_freeze }
+    }
+
+    /// Estimates the loss of the node `gone` alone.
+    pub fn estimate(&mut self, gone: NodeId) -> LossEstimate {
+        let state = self.search.state;
+        let mut loss = estimate(&mut self.search, gone, self.clock);
+        let keeps_quorum = || {
+            let servers: Vec<_> = state.servers().map(|(node, _)| *node).collect();
+            !breaks_quorum(state, &servers, |node| node == gone)
+        };
+        let wait = if !self.is_far_from_freeze && is_frozen_without(state, |node| node == gone) && keeps_quorum() {
+            Outage::Frozen
+        } else if !state.absent().is_empty() {
+            Outage::AbsentHosts
+        } else {
+            return loss;
+        };
+        let is_displaced = |id: &InstanceId| state.placed_on(gone).any(|placed| placed == id);
+        let waiting = loss.moved.drain(..).filter(|(id, _)| is_displaced(id) && !state.runs_everywhere(&id.vm));
+        loss.outages.extend(waiting.map(|(id, _)| (id, wait.clone())));
+        loss
+    }
+}
+
+/// The instances that are waiting for a node, in the scheduler's order.
+type Queue = BTreeSet<(QueueOrder, InstanceId)>;
+
+/// Estimates the loss of `gone` once failover proceeds, including the instances for which `search` has selected it.
+pub(crate) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> LossEstimate {
+    search.try_out(|search| {
+        let state = search.state;
+        let mut loss = LossEstimate::default();
+        search.close(gone);
+        search.tentative.failed = Some(gone);
+        let mut queue = displace(search, gone, &mut loss);
+        let mut budget = Budget::new(state, clock);
+        let mut preempted = Vec::new();
+        let mut victims = BTreeSet::new();
+        if state.settings().scheduling.preemption {
+            state.placed_on(gone).for_each(|id| budget.count_as_lost(id));
+        }
+        let mut waiting: BTreeSet<_> = queue.iter().map(|(_, id)| id.clone()).collect();
+        let mut failed: Vec<(_, InstanceId)> = Vec::new();
+        let together = select_batch(search, &queue);
+        loss.moved.extend(together.into_iter().filter(|(id, _)| waiting.contains(id)));
+        while let Some((order, id)) = queue.pop_first() {
+            if search.is_selected(&id) {
+                continue;
+            }
+            // An instance that is pending already may follow this one, and take the room of a displaced one.
+            let is_waiting = |other: &InstanceId| {
+                waiting.contains(other) || (state.is_queued(other) && !state.needs_admission(other))
+            };
+            let next = queue.first().map(|(order, _)| order.priority());
+            if let Some(group) = placing::select_group(search, &id, (None, next), is_waiting) {
+                loss.moved.extend(group.into_iter().filter(|(other, _)| waiting.contains(other)));
+                // As in the next pass, an instance that follows this one may have a node now.
+                for vm in dependents(state, &id.vm) {
+                    queue.extend(failed.extract_if(.., |(_, other)| other.vm == *vm));
+                    queue.extend(pending_instances(state, vm));
+                }
+                continue;
+            }
+            let preemption = state
+                .settings()
+                .scheduling
+                .preemption
+                .then(|| preemption::select(search, &mut budget, &id, (&[], &victims)));
+            let Some(preemption) = preemption.flatten() else {
+                failed.push((order, id));
+                continue;
+            };
+            for (victim, placement) in preemption.victims {
+                search.release(preemption.node, placement.reserved);
+                queue.extend(queue_entry(state, victim));
+                preempted.push((victim, id.clone()));
+                victims.insert(victim.clone());
+                waiting.insert(victim.clone());
+            }
+            search.select(&id, preemption.node, preemption.request);
+            loss.moved.extend(waiting.contains(&id).then_some((id, preemption.node)));
+        }
+        let stranded =
+            failed.into_iter().map(|(_, id)| id).filter(|id| waiting.contains(id) && !search.is_selected(id));
+        for (count, id) in stranded.collect::<Vec<_>>().into_iter().enumerate() {
+            let outage = match preempted.iter().find(|(victim, _)| **victim == id) {
+                Some((_, by)) => Outage::Preempted(by.clone()),
+                None if state.runs_everywhere(&id.vm) => continue,
+                None => why_stranded(search, &id, gone, count < MAX_DETAILS),
+            };
+            loss.outages.push((id, outage));
+        }
+        loss
+    })
+}
+
+/// Returns the instances of `vm` that wait for a node before the loss.
+fn pending_instances(state: &State, vm: &VmName) -> Queue {
+    let pending = desired_instances(state, vm).filter(|(id, _)| state.is_queued(id) && !state.needs_admission(id));
+    pending.filter_map(|(id, _)| queue_entry(state, id)).collect()
+}
+
+fn queue_entry(state: &State, id: &InstanceId) -> Option<(QueueOrder, InstanceId)> {
+    Some((
+        QueueOrder::of(state.instances().get(id)?, &state.desired_spec(id)?, state.settings().scheduling.strategy),
+        id.clone(),
+    ))
+}
+
+/// Considers the displaced instances together with those that are pending already, as the first pass after a loss does.
+fn select_batch(search: &mut Search<'_>, displaced: &Queue) -> Vec<(InstanceId, NodeId)> {
+    if displaced.is_empty() || !batch::is_possible(search) {
+        return Vec::new();
+    }
+    let pending = search.state.unplaced_instances(None).take(batch::MAX_COST);
+    let mut queue: Queue = pending.map(|(order, id)| (order, id.clone())).collect();
+    queue.extend(displaced.iter().cloned());
+    batch::select(search, queue.into_iter(), None)
+}
+
+/// Returns the instances of `gone` that the scheduler would try to place, and records why the others would wait.
+fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Queue {
+    let state = search.state;
+    let mut queue = Queue::new();
+    let arriving = search.tentative.nodes.iter().filter(|(_, node)| **node == gone).map(|(id, _)| id.clone());
+    let arriving: BTreeSet<_> = arriving.collect();
+    search.tentative.nodes.retain(|_, node| *node != gone);
+    for id in state.placed_on(gone).filter(|id| !arriving.contains(*id)).chain(&arriving) {
+        let instance = &state.instances()[id];
+        let placement = instance.placement.as_deref().filter(|_| !arriving.contains(id));
+        search.examined += 1 + state.scheduling_surcharge(&id.vm);
+        let is_needed = !search.is_selected(id) && placement.is_none_or(|placement| !placement.is_finished());
+        let Some(spec) = is_needed.then(|| state.desired_spec(id)).flatten() else { continue };
+        let has_copy =
+            state.failover_standby(id).is_some_and(|standby| standby.copy.is_current() && state.is_alive(standby.node));
+        let outage = match placement.map_or_else(|| state.failover(&spec), |placement| placement.unit.failover) {
+            Failover::Manual => Outage::Manual(state.manual_failover_reason(&spec)),
+            Failover::Automatic if spec.disk_mib > 0 && !has_copy => Outage::NoCurrentCopy,
+            Failover::Automatic => {
+                queue.insert((QueueOrder::of(instance, &spec, state.settings().scheduling.strategy), id.clone()));
+                continue;
+            }
+        };
+        // Such an instance serves its own host, and goes with it.
+        if !state.runs_everywhere(&id.vm) {
+            loss.outages.push((id.clone(), outage));
+        }
+    }
+    queue
+}
+
+fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detailed: bool) -> Outage {
+    let state = search.state;
+    let Some(spec) = state.desired_spec(id) else { return Outage::NoEligibleHost(None) };
+    let request = Request::of(state, id, &spec);
+    let standby = state.failover_standby(id).map(|standby| standby.node);
+    if let Some(node) = standby.filter(|node| state.nodes()[node].info.as_ref().is_some_and(|info| info.is_disk_full)) {
+        return Outage::NoEligibleHost(Some((node, UnfitReason::DiskFull)));
+    }
+    let ranking = search.ranking(id, if standby.is_some() { Role::Bound } else { Role::Free }, None);
+    let mut roomiest: Option<Room> = None;
+    let mut excluded = None;
+    search.visit_suitable(&request, Resources::default(), |room, _| {
+        if standby.is_some_and(|standby| standby != room.node) {
+            return ControlFlow::Continue(());
+        }
+        if !ranking.neighbours.allows(room.node, ranking.role) {
+            excluded.get_or_insert(room.node);
+        } else if roomiest.is_none_or(|known| share(room, request.resources) > share(&known, request.resources)) {
+            roomiest = Some(*room);
+        }
+        if roomiest.is_some() && !is_detailed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    if let Some(room) = roomiest {
+        let worker = state.nodes()[&room.node].info.as_ref();
+        let needs = request.resources;
+        let growth = needs.saturating_sub(state.kept_for(id, room.node));
+        let reason =
+            worker.and_then(|worker| check_capacity(worker, needs.cpus, (growth, room.available()), &mut Err).err());
+        return Outage::NoCapacity(reason.filter(|_| is_detailed).map(|reason| (room.node, reason)));
+    }
+    if let Some(node) = excluded {
+        return Outage::NoEligibleHost(
+            ranking.neighbours.check(node, ranking.role, &mut Err).err().map(|reason| (node, reason)),
+        );
+    }
+    let others = state.nodes().keys().copied().filter(|node| *node != gone && standby.is_none_or(|only| only == *node));
+    let check = |node| Some((node, search.capacity.check_instance(state, id, node, &request, &mut Err).err()?));
+    let mut reasons = others.filter_map(check);
+    // A node that lacks only the runner comes closest.
+    let lacks_runner = |(_, reason): &(NodeId, UnfitReason)| matches!(reason, UnfitReason::NoRunner(_));
+    let closest = request.requirements.scarce_runner.as_ref().and_then(|_| reasons.clone().find(lacks_runner));
+    Outage::NoEligibleHost(closest.or_else(|| reasons.next()))
+}
+
+/// Returns the part of `request` that a node has available, in thousandths of the scarcest resource.
+fn share(room: &Room, request: Resources) -> u64 {
+    let free = room.available();
+    let part = |free: u64, needed: u64| free.saturating_mul(1000).checked_div(needed).unwrap_or(u64::MAX);
+    part(free.memory_mib, request.memory_mib).min(part(free.cpus.into(), request.cpus.into()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,186 @@
+//! Whether a running instance would be better off on another node, and how it would get there.
+//!
+//! Moves cannot cycle. A move for spread or a preference strictly lowers the instance's [`Rank`], and what it costs other
+//! instances is part of that rank. A move for balance keeps the rank, and leaves both nodes clearly less utilised than
+//! its source was.
+
+use std::collections::BTreeMap;
+
+use crate::command::RelocationReason;
+use crate::manifest::{LiveMode, Strategy, VmSpec};
+use crate::migration::Outcome;
+use crate::replication::CopyState;
+use crate::schedule::maintenance::migrations::{blocked_reason, live_mode, target_blocked_reason};
+use crate::schedule::placement::capacity::Room;
+use crate::schedule::placement::host_selection::Search;
+use crate::schedule::placement::neighbours::{Role, anchors, dependents};
+use crate::schedule::placement::ranking::Rank;
+use crate::schedule::placement::unfit::Request;
+use crate::state::{Placement, Rollout, State};
+use crate::types::{InstanceId, NodeId};
+
+/// By how many thousandths a move for balance or load must leave its target below the former level of its source.
+const MARGIN: u64 = 100;
+/// The CPU load from which a node is busy, in thousandths.
+const BUSY: u64 = 700;
+
+/// A move of a running instance.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Relocation {
+    pub instance: InstanceId,
+    pub from: NodeId,
+    pub to: NodeId,
+    pub reason: RelocationReason,
+    pub is_live: bool,
+    /// The pending instance that can start after this move, and any that precede it.
+    pub enables: Option<InstanceId>,
+}
+
+/// The measured CPU usage of instances and nodes, in thousandths of a CPU.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Loads {
+    pub instances: BTreeMap<InstanceId, u64>,
+    pub nodes: BTreeMap<NodeId, u64>,
+}
+
+impl Loads {
+    /// Returns the load of a node with `added` more, in thousandths of its CPUs.
+    pub fn level(&self, state: &State, node: NodeId, added: u64) -> u64 {
+        let info = state.nodes().get(&node).and_then(|member| member.info.as_ref());
+        let cpus = info.map_or(1, |info| info.max_vcpus.unwrap_or(info.resources.cpus).max(1));
+        (self.nodes.get(&node).copied().unwrap_or_default() + added) / u64::from(cpus)
+    }
+}
+
+/// Why a move is sought.
+#[derive(Clone, Copy)]
+pub(crate) enum Goal<'a> {
+    /// The instance must leave its node.
+    Rule,
+    /// The VM has `failback`, or a host has joined a new cluster late.
+    Failback,
+    /// The operator or the cluster's policy asks for spread and balance. No volumes are copied for that.
+    Rebalance(&'a Loads),
+}
+
+/// Returns the placement of an instance that no other operation is moving or changing.
+pub(crate) fn settled_placement<'a>(state: &'a State, id: &InstanceId) -> Option<&'a Placement> {
+    let instance = state.instances().get(id)?;
+    let placement =
+        instance.placement.as_deref().filter(|placement| !placement.stopping && !placement.is_finished())?;
+    let is_settled = state.is_alive(placement.node)
+        && !state.is_outdated(id)
+        && !state.is_migrating(id)
+        && instance.standby().is_none_or(|standby| standby.handover.is_none())
+        && instance.incoming_copy().is_none()
+        && !state.rollout(&id.vm).is_some_and(Rollout::is_changing_replicas);
+    is_settled.then_some(placement)
+}
+
+/// Returns the best move of a settled instance towards `goal`. It reserves nothing.
+pub(crate) fn find(
+    search: &mut Search<'_>,
+    id: &InstanceId,
+    placement: &Placement,
+    goal: Goal<'_>,
+) -> Option<Relocation> {
+    let state = search.state;
+    let from = placement.node;
+    search.examined += state.scheduling_surcharge(&id.vm);
+    // An instance with a postponed update would get it by a restart elsewhere.
+    let spec = state.desired_spec(id).filter(|spec| matches!(goal, Goal::Rule) || placement.matches_spec(id, spec))?;
+    let is_in_group = anchors(state, &id.vm).next().is_some() || !dependents(state, &id.vm).is_empty();
+    if spec.host.is_some() || (is_in_group && matches!(goal, Goal::Rebalance(_))) || !search.is_startable(id, &spec) {
+        return None;
+    }
+    let avoided = state.instances()[id].avoided_node(spec.runners.get(usize::from(id.replica)));
+    let ranking = search.ranking(id, Role::Free, avoided);
+    let mut spread = search.spread(&id.vm);
+    spread.remove(from);
+    let request = Request::of(state, id, &spec);
+    let source = search.capacity.room(from)?;
+    let rank_on = |room: Room| ranking.rank(&spread, (room.node, &state.nodes()[&room.node]), room.available());
+    let own = Rank { is_avoided: false, ..rank_on(source) };
+    let standby = ready_standby(search, id).map(|room| (rank_on(room), room));
+    let may_copy = !matches!(goal, Goal::Rebalance(_)) && (spec.volumes.is_replicated() || spec.volumes.move_on_drain);
+    let is_free = placement.request.disk_mib == 0 || (may_copy && state.instances()[id].volumes().exist);
+    let mut best = |accepts: &dyn Fn(&Room) -> bool| {
+        let is_new = |room: &Room| room.node != from && state.standby(id).is_none_or(|copy| copy.node != room.node);
+        let other = is_free.then(|| search.best(&request, (&ranking, &spread), |room| is_new(room) && accepts(room)));
+        let standby = standby.filter(|(_, room)| accepts(room)).map(|(rank, room)| (rank, room.node));
+        standby.into_iter().chain(other.flatten()).min_by_key(|(rank, _)| *rank)
+    };
+    let better = (matches!(goal, Goal::Rule) || own > Rank::default()).then(|| best(&|_| true)).flatten();
+    let (to, reason) = match (goal, better) {
+        (Goal::Rule, found) => (found?.1, RelocationReason::Rule),
+        (_, Some((rank, to))) if rank < own && rank.crowding < own.crowding => (to, RelocationReason::Spread),
+        (_, Some((rank, to))) if rank < own => (to, RelocationReason::Preference),
+        (Goal::Failback, _) => return None,
+        (Goal::Rebalance(loads), _) => {
+            let equal =
+                |accepts: &dyn Fn(&Room) -> bool| best(accepts).filter(|(rank, _)| *rank <= own).map(|(_, to)| to);
+            even_out(state, (id, placement), source, loads, equal)?
+        }
+    };
+    Some(Relocation {
+        instance: id.clone(),
+        from,
+        to,
+        reason,
+        is_live: is_live(state, id, placement, &spec, to)?,
+        enables: None,
+    })
+}
+
+/// Returns the standby of an instance, if the instance could move there without waiting for a copy.
+fn ready_standby(search: &Search<'_>, id: &InstanceId) -> Option<Room> {
+    let standby = search.state.standby(id).filter(|standby| standby.copy == CopyState::InSync)?;
+    search.capacity.room(standby.node).filter(|_| search.fits_on_standby(id))
+}
+
+/// Returns a target that relieves the source. `equal` finds an accepted node that suits the instance as well.
+fn even_out(
+    state: &State,
+    (id, placement): (&InstanceId, &Placement),
+    source: Room,
+    loads: &Loads,
+    mut equal: impl FnMut(&dyn Fn(&Room) -> bool) -> Option<NodeId>,
+) -> Option<(NodeId, RelocationReason)> {
+    let load = loads.instances.get(id).copied().unwrap_or_default();
+    let source_load = loads.level(state, source.node, 0);
+    let load_after = |room: &Room| loads.level(state, room.node, load);
+    let relieves = load * 10 >= loads.nodes.get(&source.node).copied().unwrap_or_default();
+    if source_load >= BUSY
+        && relieves
+        && let Some(to) = equal(&|room| load_after(room) + MARGIN <= source_load)
+    {
+        return Some((to, RelocationReason::Load));
+    }
+    // The reservation of an instance with volumes stays behind, for its standby.
+    let before = u64::from(source.utilisation());
+    let helps =
+        placement.request.disk_mib == 0 && u64::from(source.released(placement.reserved).utilisation()) < before;
+    if !helps || state.settings().scheduling.strategy == Strategy::Pack {
+        return None;
+    }
+    let evens = |room: &Room| {
+        u64::from(room.taken(placement.reserved).utilisation()) + MARGIN <= before && load_after(room) < BUSY
+    };
+    equal(&evens).map(|to| (to, RelocationReason::Balance))
+}
+
+/// Returns whether the instance would migrate live or restart, or `None` if it must be live and cannot be.
+pub(crate) fn is_live(
+    state: &State,
+    id: &InstanceId,
+    placement: &Placement,
+    spec: &VmSpec,
+    to: NodeId,
+) -> Option<bool> {
+    let is_possible = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, to)).is_none();
+    match live_mode(state, id, spec.migration.live) {
+        LiveMode::Never => Some(false),
+        LiveMode::Always => is_possible.then_some(true),
+        LiveMode::Auto => Some(is_possible && !matches!(state.last_migration(id), Some(Outcome::Failed { .. }))),
+    }
+}

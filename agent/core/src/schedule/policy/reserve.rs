@@ -1,0 +1,171 @@
+//! Admission control for `reserveFailoverCapacity`: a new instance is placed only if the loss of no node would then leave
+//! an instance without capacity that has it now. Instances that have lost or left their node may use the reserve.
+//!
+//! One check estimates the loss of every node, so it runs in slices, for a batch of instances at once. A batch that fails
+//! is halved, until a single instance is deferred.
+
+use std::collections::BTreeSet;
+
+use super::loss::{self, Outage, breaks_quorum};
+use crate::command::{Command, SchedulingDecision};
+use crate::schedule::Clock;
+use crate::schedule::placement::host_selection::Search;
+use crate::schedule::placement::neighbours::anchors;
+use crate::schedule::placement::placing;
+use crate::state::{Admission, QueueOrder, State};
+use crate::types::{InstanceId, NodeId};
+
+/// Maximum number of instances that are checked together.
+const MAX_BATCH: usize = 128;
+
+type QueuePosition = (QueueOrder, InstanceId);
+
+/// The progress of admission control in one pass.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Reserve {
+    /// The last unplaced instance that is deferred or has no node.
+    after: Option<QueuePosition>,
+    batch_size: usize,
+    /// The last node whose loss the current batch has passed.
+    checked: Option<NodeId>,
+    pub is_finished: bool,
+}
+
+impl Reserve {
+    pub const fn new() -> Self {
+        Self { after: None, batch_size: MAX_BATCH, checked: None, is_finished: false }
+    }
+
+    /// Returns the next decisions. Placing a batch finishes the stage, so that the next pass handles failures first.
+    pub fn decide(&mut self, search: &mut Search<'_>, clock: Clock, budget: usize) -> Vec<Command> {
+        let state = search.state;
+        let mut decisions = Vec::new();
+        search.reserve_for_moves();
+        let budget = search.examined.saturating_add(budget);
+        while !self.is_finished && search.examined < budget {
+            let (batch, last) = search.try_out(|search| self.batch(search, clock, budget));
+            let Some((first, _)) = batch.first() else {
+                self.is_finished = last.is_none();
+                self.after = last;
+                continue;
+            };
+            match self.endangered_node(search, &batch, clock, budget) {
+                Check::Unfinished => {
+                    self.batch_size = batch.len();
+                    break;
+                }
+                Check::Passed => {
+                    decisions.extend(batch.into_iter().map(|selected| placing::place(state, selected)));
+                    self.is_finished = true;
+                }
+                Check::Failed(_) if self.batch_size > 1 && deferring_node(state, first).is_none() => {
+                    self.batch_size = self.batch_size.min(batch.len()).div_ceil(2);
+                }
+                Check::Failed(node) => {
+                    if deferring_node(state, first) != Some(node) {
+                        let decision = SchedulingDecision::Defer(node);
+                        decisions.push(Command::DecideScheduling { instance: first.clone(), decision });
+                    }
+                    self.after = last;
+                    self.batch_size = MAX_BATCH;
+                }
+            }
+        }
+        decisions
+    }
+
+    /// Selects nodes for the next instances. Also returns the last one that it has examined.
+    fn batch(
+        &self,
+        search: &mut Search<'_>,
+        clock: Clock,
+        budget: usize,
+    ) -> (Vec<(InstanceId, NodeId)>, Option<QueuePosition>) {
+        let state = search.state;
+        let mut batch = Vec::new();
+        let mut last = None;
+        // The search expects these VMs on nodes where they are not yet, so nothing may follow them there.
+        let moving = search.tentative.nodes.keys().filter(|id| state.instances()[*id].placement.is_some());
+        let moving: BTreeSet<_> = moving.map(|id| id.vm.clone()).collect();
+        let is_new = |id: &InstanceId| {
+            state.is_queued(id) && state.needs_admission(id) && !anchors(state, &id.vm).any(|vm| moving.contains(vm))
+        };
+        for (order, id) in state.unplaced_instances(self.after.as_ref()) {
+            // An instance that was deferred before will probably be again, so it is checked alone.
+            let is_alone = deferring_node(state, id).is_some();
+            if is_alone && !batch.is_empty() {
+                break;
+            }
+            search.examined += 1;
+            last = Some((order, id.clone()));
+            if is_new(id) && !search.is_selected(id) {
+                batch.extend(placing::select_group(search, id, (Some(clock), None), is_new).into_iter().flatten());
+            }
+            if batch.len() >= if is_alone { 1 } else { self.batch_size } || search.examined >= budget {
+                break;
+            }
+        }
+        (batch, last)
+    }
+
+    /// Looks for a node whose loss would leave a further instance without capacity if the batch were placed.
+    fn endangered_node(
+        &mut self,
+        search: &mut Search<'_>,
+        batch: &[(InstanceId, NodeId)],
+        clock: Clock,
+        budget: usize,
+    ) -> Check {
+        let state = search.state;
+        let shortage = |search: &mut Search<'_>, node| {
+            let outages = loss::estimate(search, node, clock).outages.into_iter();
+            let short = outages.filter(|(_, outage)| matches!(outage, Outage::NoCapacity(_) | Outage::Preempted(_)));
+            short.map(|(id, _)| id).collect::<BTreeSet<_>>()
+        };
+        let requests: Vec<_> =
+            batch.iter().filter_map(|(id, node)| Some((id, *node, state.request(&state.desired_spec(id)?)))).collect();
+        // The node that has deferred an instance before is the most likely to do so again.
+        let suspect = deferring_node(state, &batch[0].0).filter(|_| self.checked.is_none());
+        let checked = self.checked.take();
+        let servers: Vec<_> = state.servers().map(|(node, _)| *node).collect();
+        // An instance that was deferred is not admitted merely because a server is rebooting.
+        let awaits_servers = servers.len() > 2 && deferring_node(state, &batch[0].0).is_some();
+        let remaining = state.nodes().keys().copied().filter(|node| Some(*node) > checked);
+        // Selecting the batch may have used up the budget, and each slice must make progress.
+        let budget = budget.max(search.examined.saturating_add(MAX_BATCH));
+        for (node, is_in_order) in
+            suspect.map(|node| (node, false)).into_iter().chain(remaining.map(|node| (node, true)))
+        {
+            // Nothing fails over without a quorum, so a reserve would protect nothing.
+            if !awaits_servers && breaks_quorum(state, &servers, |other| other == node) {
+                continue;
+            }
+            search.examined += 1 + batch.len() / 8;
+            let with_batch = search.try_out(|search| {
+                for (id, node, request) in &requests {
+                    search.select(id, *node, *request);
+                }
+                shortage(search, node)
+            });
+            if !with_batch.is_empty() && !with_batch.is_subset(&shortage(search, node)) {
+                return Check::Failed(node);
+            }
+            if is_in_order && search.examined >= budget {
+                self.checked = Some(node);
+                return Check::Unfinished;
+            }
+        }
+        Check::Passed
+    }
+}
+
+fn deferring_node(state: &State, id: &InstanceId) -> Option<NodeId> {
+    if let Admission::Deferred(node) = state.scheduling_record(id).admission { Some(node) } else { None }
+}
+
+enum Check {
+    Passed,
+    /// The loss of this node would leave a further instance down.
+    Failed(NodeId),
+    Unfinished,
+}

@@ -1,0 +1,199 @@
+//! The sweep over running instances, which enforces rules that were added or broken later, fails back, and rebalances.
+//!
+//! It is the last stage of a pass and the least urgent, so the next pass may interrupt it and then continues it. Moves
+//! that no required rule demands happen one at a time, and only in a cluster that is otherwise quiet.
+
+use std::ops::Bound;
+
+use super::new_cluster::LateHosts;
+use super::relocation::{self, Goal, Loads, Relocation};
+use crate::command::{Command, InstancePhase, RelocationReason, SchedulingDecision};
+use crate::replication::StandbyDecision;
+use crate::schedule::Clock;
+use crate::schedule::maintenance::budget::{Budget, Readiness, readiness};
+use crate::schedule::placement::host_selection::Search;
+use crate::schedule::placement::neighbours::{Neighbours, Role, Tenancy};
+use crate::schedule::placement::start_order;
+use crate::state::{Placement, State};
+use crate::types::InstanceId;
+
+/// How long a node must have been up and reachable to receive an optional move.
+const STABLE_MS: u64 = 60 * 1000;
+/// The time until a move that has not reached its target, or was undone by a failure, is tried again.
+const RETRY_MS: u64 = 5 * 60 * 1000;
+/// The minimum time between two moves of one instance for balance.
+const BALANCE_INTERVAL_MS: u64 = 60 * 60 * 1000;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Sweep {
+    after: Option<InstanceId>,
+    /// Whether the state has changed since the instances up to `after` were examined.
+    is_stale: bool,
+    /// Whether a move is postponed, so that the mere passing of time may allow it.
+    pub is_waiting: bool,
+    pub is_finished: bool,
+    pub late_hosts: LateHosts,
+}
+
+/// A move is wanted, but not yet.
+struct Postponed;
+
+impl Sweep {
+    pub fn is_needed(&self, state: &State) -> bool {
+        state.next_enforced_vm(None).is_some() || self.covers_all_vms(state)
+    }
+
+    fn covers_all_vms(&self, state: &State) -> bool {
+        state.settings().scheduling.rebalance || self.late_hosts.exist(state)
+    }
+
+    /// Returns the sweep of the next pass.
+    pub fn continued(&self) -> Self {
+        let after = self.after.clone().filter(|_| !self.is_finished);
+        Self { is_stale: after.is_some(), after, late_hosts: self.late_hosts, ..Self::default() }
+    }
+
+    /// Examines instances until one needs a decision, or the budget is used up.
+    pub fn decide(&mut self, search: &mut Search<'_>, clock: Clock, budget: usize) -> Option<Command> {
+        let is_quiet = is_quiet(search.state);
+        while search.examined < budget {
+            search.examined += 1;
+            self.after = self.next(search.state).cloned();
+            match self.after.as_ref().map(|id| decide(search, id, is_quiet, self.late_hosts, clock)) {
+                Some(Ok(None)) => {}
+                Some(Ok(decision)) => return decision,
+                Some(Err(Postponed)) => self.is_waiting = true,
+                None if std::mem::take(&mut self.is_stale) => {}
+                None => {
+                    self.is_finished = true;
+                    break;
+                }
+            }
+        }
+        None
+    }
+
+    fn next<'a>(&self, state: &'a State) -> Option<&'a InstanceId> {
+        let from = self.after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+        let (next, _) = state.instances().range::<InstanceId, _>((from, Bound::Unbounded)).next()?;
+        let vm = self.after.as_ref().map(|id| &id.vm);
+        if self.covers_all_vms(state) || vm == Some(&next.vm) {
+            return Some(next);
+        }
+        state.instances_of(state.next_enforced_vm(vm)?).next().map(|(id, _)| id)
+    }
+}
+
+/// Returns whether no instance is moving, and no host is being rebooted.
+fn is_quiet(state: &State) -> bool {
+    let is_reachable =
+        |id: &InstanceId| state.instances()[id].placement.as_ref().is_some_and(|placed| state.is_alive(placed.node));
+    state.migrating_instances(None).next().is_none()
+        && !state.stopping_instances().any(is_reachable)
+        && state.rolling_reboot().is_none_or(|reboots| reboots.halted.is_some())
+}
+
+fn decide(
+    search: &mut Search<'_>,
+    id: &InstanceId,
+    is_quiet: bool,
+    late_hosts: LateHosts,
+    clock: Clock,
+) -> Result<Option<Command>, Postponed> {
+    let state = search.state;
+    let Some(placement) = relocation::settled_placement(state, id) else { return Ok(None) };
+    if state.rules(&id.vm).is_some() {
+        let neighbours = search.ranking(id, Role::Bound, None).neighbours;
+        if neighbours.violation(placement.node).is_some() {
+            return enforce(search, id, placement, clock);
+        }
+        if let Some(decision) = replace_standby(search, id, placement, &neighbours) {
+            return Ok(Some(decision));
+        }
+    }
+    if !is_quiet
+        || placement.phase != InstancePhase::Running
+        || state.scheduling_record(id).chosen_node == Some(placement.node)
+    {
+        return Ok(None);
+    }
+    let fails_back = state.rules(&id.vm).is_some_and(|rules| rules.failback);
+    let failback = fails_back.then(|| relocation::find(search, id, placement, Goal::Failback)).flatten();
+    let found = failback.or_else(|| late_hosts.find_move(search, id, placement));
+    let Some(found) = found.or_else(|| rebalance(search, id, placement)) else { return Ok(None) };
+    let target = (state.node_liveness(found.to).map(|liveness| liveness.since), state.nodes()[&found.to].booted_at);
+    let is_stable = [target.0, target.1].into_iter().flatten().all(|since| clock.least_elapsed_ms(since) >= STABLE_MS);
+    let is_ready = state.vm(&id.vm).is_some_and(|vm| readiness(state, id, &vm.spec, clock) == Readiness::Ready);
+    if is_stable && is_ready { start(state, found, placement, clock).map(Some) } else { Err(Postponed) }
+}
+
+/// Returns a move for spread or balance that causes no outage.
+fn rebalance(search: &mut Search<'_>, id: &InstanceId, placement: &Placement) -> Option<Relocation> {
+    let state = search.state;
+    let found = state
+        .settings()
+        .scheduling
+        .rebalance
+        .then(|| relocation::find(search, id, placement, Goal::Rebalance(&Loads::default())))??;
+    let others_serve = || state.vm(&id.vm).is_some_and(|vm| vm.spec.max_unavailable() < vm.spec.runners.len());
+    (found.is_live || others_serve()).then_some(found)
+}
+
+/// Returns the decision for an instance whose node violates a required rule.
+fn enforce(
+    search: &mut Search<'_>,
+    id: &InstanceId,
+    placement: &Placement,
+    clock: Clock,
+) -> Result<Option<Command>, Postponed> {
+    let state = search.state;
+    search.reserve_for_moves();
+    match relocation::find(search, id, placement, Goal::Rule) {
+        // A request for a migration reserves nothing, so a second one could count on the same capacity.
+        Some(_) if state.migrating_instances(None).next().is_some() => Ok(None),
+        Some(found) => start(state, found, placement, clock).map(Some),
+        None if state.runs_everywhere(&id.vm) && placement.request.disk_mib == 0 => {
+            Budget::new(state, clock).check(id).map_err(|_| Postponed)?;
+            Ok(Some(Command::Unplace { instance: id.clone(), generation: placement.unit.generation, to: None }))
+        }
+        None => Ok(None),
+    }
+}
+
+/// Returns the decision that replaces a standby on which its instance could not start, because of the anti-affinity of
+/// `id`. That is either its own standby, or another instance's on its node.
+fn replace_standby(
+    search: &mut Search<'_>,
+    id: &InstanceId,
+    placement: &Placement,
+    neighbours: &Neighbours<'_>,
+) -> Option<Command> {
+    let state = search.state;
+    let is_blocked =
+        |node| neighbours.conflict(node, Role::Bound).is_some_and(|(tenancy, _)| tenancy == Tenancy::Running);
+    let owner = match neighbours.conflict(placement.node, Role::Free) {
+        Some((Tenancy::Standby, other)) => other,
+        _ => state.standby(id).filter(|standby| is_blocked(standby.node)).map(|_| id)?,
+    };
+    let primary = relocation::settled_placement(state, owner)?.node;
+    let spec = state.desired_spec(owner)?;
+    let node = spec.volumes.is_replicated().then(|| search.for_standby(owner, &spec, primary))??;
+    Some(Command::DecideStandby { instance: owner.clone(), decision: StandbyDecision::Assign(node) })
+}
+
+fn start(state: &State, found: Relocation, placement: &Placement, clock: Clock) -> Result<Command, Postponed> {
+    let Relocation { instance, from, to, reason, is_live, .. } = found;
+    let is_too_soon = state.scheduling_record(&instance).last_relocation.is_some_and(|(target, at)| match reason {
+        RelocationReason::Balance | RelocationReason::Load => clock.elapsed_ms(at) < BALANCE_INTERVAL_MS,
+        _ => target != from && clock.elapsed_ms(at) < RETRY_MS,
+    });
+    let may_restart = || {
+        Budget::new(state, clock).check(&instance).is_ok()
+            && start_order::unready_vm(state, &instance, to, clock).is_none()
+    };
+    if is_too_soon || !(is_live || may_restart()) {
+        return Err(Postponed);
+    }
+    let decision = SchedulingDecision::Relocate { generation: placement.unit.generation, to, reason, is_live };
+    Ok(Command::DecideScheduling { instance, decision })
+}

@@ -1,0 +1,29 @@
+//! What the RPCs do, by topic. `service` dispatches to them.
+
+pub(super) mod attach;
+pub(super) mod credentials;
+pub(super) mod downtime;
+pub(super) mod drain;
+pub(super) mod events;
+pub(super) mod host_loss;
+pub(super) mod instance;
+pub(super) mod live_migration;
+pub(super) mod local_facts;
+pub(super) mod logs;
+pub(super) mod manifest_plan;
+pub(super) mod manifests;
+pub(super) mod moves;
+pub(super) mod operation_plan;
+pub(super) mod power_off;
+pub(super) mod prefetch;
+pub(super) mod runners;
+pub(super) mod shutdown;
+pub(super) mod snapshots;
+pub(super) mod status;
+pub(super) mod task_output;
+pub(super) mod tasks;
+pub(super) mod users;
+pub(super) mod vms;
+pub(super) mod volume_jobs;
+pub mod volume_reports;
+pub(super) mod what_if;

@@ -1,0 +1,64 @@
+//! Attaches to a local instance's console or to a port of its guest.
+
+use blixard_proto::api as proto;
+use futures_util::stream::{self, Stream, StreamExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, WriteHalf};
+use tokio::task::JoinSet;
+use tonic::{Status, Streaming};
+
+use super::instance::GuestStream;
+use crate::api::Api;
+use crate::api::middleware::audit;
+
+/// Maximum output per message.
+const MAX_CHUNK_BYTES: usize = 16 << 10;
+
+impl Api {
+    /// Returns the output stream, which ends when the instance exits or the client stops reading.
+    pub(crate) async fn attach_stream(
+        &self,
+        mut request: Streaming<proto::AttachRequest>,
+    ) -> Result<impl Stream<Item = Result<proto::AttachReply, Status>> + use<>, Status> {
+        let none = || Status::invalid_argument("the first message must specify an instance");
+        let proto::AttachRequest { instance, data, port } = request.message().await?.ok_or_else(none)?;
+        let unit = self.local_unit(&instance)?;
+        let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("invalid port {port}")))?;
+        let action = if port == 0 { "open the console of".to_owned() } else { format!("connect to port {port} of") };
+        let record = audit::instance_action(&action, &unit.instance);
+        let guest_stream = match port {
+            0 => self.instances()?.console(unit.instance).await,
+            port => self.instances()?.port(unit, port).await,
+        };
+        let (output, input) = tokio::io::split(guest_stream.map_err(Status::failed_precondition)?);
+        self.record_action(record);
+        let mut input_task = JoinSet::new();
+        input_task.spawn_on(forward_input(data, request, input), &self.runtime);
+        // The input task is dropped, and so cancelled, with the stream.
+        let chunks = stream::unfold((output, input_task), async |(mut output, input_task)| {
+            let mut data = Vec::with_capacity(MAX_CHUNK_BYTES);
+            match output.read_buf(&mut data).await {
+                Ok(0) | Err(_) => None,
+                Ok(_) => Some((Ok(proto::AttachReply { data }), (output, input_task))),
+            }
+        });
+        // Start the response immediately, even if the instance produces no output.
+        Ok(stream::iter([Ok(proto::AttachReply::default())]).chain(chunks))
+    }
+}
+
+/// Forwards client input to the guest until the request ends or the instance exits.
+async fn forward_input(
+    first: Vec<u8>,
+    mut request: Streaming<proto::AttachRequest>,
+    mut input: WriteHalf<GuestStream>,
+) {
+    let mut data = first;
+    while input.write_all(&data).await.is_ok() {
+        match request.message().await {
+            Ok(Some(next)) => data = next.data,
+            Ok(None) | Err(_) => break,
+        }
+    }
+    // Half-close: output may continue. A failure means that the instance has exited.
+    let _ = input.shutdown().await;
+}

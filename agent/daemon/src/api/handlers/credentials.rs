@@ -1,0 +1,127 @@
+//! Join tokens, CA rotation and secret rotation. The host that handles the request generates or seals all secrets.
+
+use blixard_cluster::pki::{self, Authority, ClusterSecret, JoinToken, Secrets, TokenSecret, anchor_of};
+use blixard_cluster::transport::CertificateStatus;
+use blixard_core::command::{Command, CommandResponse, Reply, ResealedKey};
+use blixard_core::limits;
+use blixard_core::state::State;
+use blixard_core::types::{Hash, NodeRole, TokenId};
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+use tonic::Status;
+
+use crate::api::{Api, check_size};
+
+/// Adds the responding node's certificate expiry to `status`, and a problem if renewal is failing.
+pub(crate) fn show_certificate(
+    status: &mut proto::StatusReply,
+    CertificateStatus { expires, left, fault }: CertificateStatus,
+) {
+    let Some(cluster) = &mut status.cluster else { return };
+    cluster.certificate_expires = expires.0;
+    let until = match left.as_secs() / 3600 {
+        _ if left.is_zero() => "has expired".to_owned(),
+        hours @ 0..72 => format!("expires in {hours} hours"),
+        hours => format!("expires in {} days", hours / 24),
+    };
+    let name = &cluster.answered_by;
+    let problem = fault.map(|fault| {
+        Problem::new(
+            ProblemCode::CertificateRenewalFailed,
+            Subject::Host(name),
+            format!("the certificate of {name} {until} and cannot be renewed: {fault}"),
+            "start a host that has the cluster secret, and check the clocks",
+        )
+    });
+    status.add_problems(problem);
+}
+
+impl Api {
+    pub(crate) async fn generate_token(
+        &self,
+        request: proto::CreateTokenRequest,
+    ) -> Result<proto::CreateTokenReply, Status> {
+        let anchor = self.read(|state, _| state.cluster().and_then(anchor_of))?;
+        let anchor = anchor.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;
+        let id = TokenId(u64::from_be_bytes(pki::random()));
+        let secret = TokenSecret::generate();
+        let proto::CreateTokenRequest { ttl_ms, role } = request;
+        let role = Some(role).filter(|role| !role.is_empty()).map(|role| role.parse::<NodeRole>());
+        let role = role.transpose().map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let CommandResponse { index, reply } =
+            self.propose(Command::CreateToken { token: id, secret: secret.hash(), ttl_ms, role }).await?;
+        let Reply::Token { expires } = reply else {
+            return Err(Status::internal(format!("unexpected response: {reply:?}")));
+        };
+        let token = JoinToken { anchor, id, secret, expires }.to_string();
+        Ok(proto::CreateTokenReply { token, id: id.to_string(), expires: expires.0, index })
+    }
+
+    pub(crate) async fn begin_rotation(
+        &self,
+        request: proto::RotateAuthorityRequest,
+    ) -> Result<proto::RotateAuthorityReply, Status> {
+        if let Some(given) = &request.given {
+            check_size(limits::PEM_FILE, "certificate", given.certificate.len())?;
+            check_size(limits::PEM_FILE, "key", given.key.len())?;
+        }
+        let secrets = self.secrets()?;
+        let cluster = self.read(|state, _| state.cluster().map(|known| (known.id, known.secret())))?;
+        let (cluster, secret) = cluster.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;
+        let secret = secrets.find(|known| secret == Some(known.id())).ok_or_else(|| {
+            Status::failed_precondition(
+                "cluster.secret_file on this host does not contain the current cluster secret; hint: run the command \
+                 on a host that has the secret",
+            )
+        })?;
+        let authority = match request.given {
+            None => Authority::create(cluster),
+            Some(proto::GivenAuthority { certificate, key }) => Authority::from_pem(cluster, &certificate, &key),
+        };
+        let authority = authority.map_err(|error| Status::invalid_argument(blixard_sys::error_chain(&error)))?;
+        let certificate = authority.certificate().to_vec();
+        let sealed_key = authority.seal(secret);
+        let index = self.change(Command::RotateAuthority { certificate, sealed_key }).await?;
+        Ok(proto::RotateAuthorityReply { index })
+    }
+
+    /// # Errors
+    /// Fails if this host does not have the cluster secret.
+    pub(crate) fn secrets(&self) -> Result<&Secrets, Status> {
+        self.secrets.as_ref().ok_or_else(|| {
+            Status::failed_precondition(
+                "this host has no cluster secret, which is required to decrypt the CA key; hint: run the command on \
+                 a host that has the secret",
+            )
+        })
+    }
+
+    /// Returns the command that reseals the CA keys with the next cluster secret.
+    pub(crate) fn reseal(&self) -> Result<Command, Status> {
+        let read = |state: &State, node| (state.cluster().cloned(), state.name_of(node));
+        let (cluster, own) = self.read(|state, raft_status| read(state, raft_status.node))?;
+        let cluster = cluster.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;
+        let secrets = self.secrets()?;
+        let is_done = |secret: &ClusterSecret| cluster.secret() == Some(secret.id());
+        let Some(next) = secrets.next() else {
+            return Err(Status::failed_precondition(format!(
+                "{own} has no next cluster secret; hint: on every host that has the secret, set \
+                 cluster.next_secret_file (services.blixard.nextClusterSecretFile) to a file that contains a new \
+                 secret"
+            )));
+        };
+        if is_done(next) {
+            return Err(Status::failed_precondition(
+                "the cluster secret was already rotated to the next secret; hint: move the next secret to \
+                 cluster.secret_file",
+            ));
+        }
+        let key = |sealed: &[u8]| {
+            let resealed = Authority::reseal(sealed, secrets.current(), next);
+            let failed = |error| Status::failed_precondition(format!("{own}: {}", blixard_sys::error_chain(&error)));
+            Ok(ResealedKey { was: Hash::of(sealed), sealed: resealed.map_err(failed)? })
+        };
+        let keys = cluster.sealed_keys().into_iter().map(key).collect::<Result<_, Status>>()?;
+        Ok(Command::Reseal { keys })
+    }
+}

@@ -1,0 +1,86 @@
+//! Cordons, drains and uncordons nodes, and restarts instances.
+
+use blixard_core::command::{Command, Downtime};
+use blixard_core::manifest::LiveMode;
+use blixard_core::predict::forecast::{Drain, DrainKind, DrainedVolumes};
+use blixard_core::schedule::maintenance::admission::BUDGETED_REQUESTS_SINCE;
+use blixard_core::types::{Availability, InstanceId};
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use super::downtime::drained_volumes;
+use super::live_migration;
+use crate::api::{Api, parse};
+
+impl Api {
+    pub(crate) async fn change_availability(
+        &self,
+        request: proto::SetAvailabilityRequest,
+    ) -> Result<proto::SetAvailabilityReply, Status> {
+        let availability = availability(&request);
+        let node = self.find_node(&request.name).await?;
+        let abandon_volumes = request.abandon_volumes;
+        let volumes = volumes(&request)?;
+        let shown = request.accepted_downtime.as_ref();
+        let mode = live_migration::mode(request.live());
+        let drain = Drain { kind: DrainKind::Drain(node), volumes, live: mode };
+        let downtime = match availability {
+            Availability::Active | Availability::Cordoned => Downtime::None,
+            // A host that is shutting down shows no plan.
+            Availability::Rebooting if shown.is_none() && !request.with_volumes => {
+                self.check_drain(drain, mode, Some(&proto::AcceptedDowntime::default())).await?;
+                Downtime::All
+            }
+            _ => self.check_drain(drain, mode, shown).await?,
+        };
+        // The drain of a shutdown continues with the mode of any drain that is in progress.
+        if availability.is_draining() && (downtime != Downtime::All || request.live() != proto::Live::Auto) {
+            self.set_live_mode(Some(node), mode).await?;
+        }
+        let command = Command::SetAvailability { node, availability, abandon_volumes };
+        let index = self.change_with_downtime(command, Some(node), downtime, volumes).await;
+        if index.is_err() && !self.read(|state, _| state.is_evacuating(node))? {
+            // The mode must not apply to a later drain.
+            _ = self.set_live_mode(Some(node), LiveMode::Auto).await;
+        }
+        Ok(proto::SetAvailabilityReply { index: index? })
+    }
+
+    pub(crate) async fn restart(
+        &self,
+        request: proto::RestartInstanceRequest,
+    ) -> Result<proto::RestartInstanceReply, Status> {
+        let instance: InstanceId = parse(&request.instance)?;
+        let generation = self.read(|state, _| state.instances().get(&instance).map(|known| known.generation))?;
+        let generation = generation.ok_or_else(|| unknown(&instance))?;
+        let budgeted = self.is_budgeted()?;
+        let index = self.change(Command::Restart { instance, force: request.force && budgeted }).await?;
+        Ok(proto::RestartInstanceReply { index, generation: generation.0, budgeted })
+    }
+
+    /// Returns whether the leader checks moves and restarts. If not, `force` must not raise the feature level.
+    pub(crate) fn is_budgeted(&self) -> Result<bool, Status> {
+        self.read(|state, _| state.level() >= Some(BUDGETED_REQUESTS_SINCE))
+    }
+}
+
+pub(crate) fn availability(request: &proto::SetAvailabilityRequest) -> Availability {
+    match request.availability() {
+        proto::Availability::Active => Availability::Active,
+        proto::Availability::Cordoned => Availability::Cordoned,
+        proto::Availability::Draining => Availability::Draining,
+        proto::Availability::Rebooting => Availability::Rebooting,
+    }
+}
+
+/// Returns what the requested drain does with volumes.
+pub(crate) fn volumes(request: &proto::SetAvailabilityRequest) -> Result<DrainedVolumes, Status> {
+    if request.with_volumes && (request.abandon_volumes || !availability(request).is_draining()) {
+        return Err(Status::invalid_argument("with_volumes requires a drain that does not abandon volumes"));
+    }
+    Ok(drained_volumes(request.with_volumes, request.abandon_volumes))
+}
+
+pub(crate) fn unknown(instance: &InstanceId) -> Status {
+    Status::not_found(format!("instance {instance} not found; hint: run `blixard vm ls` to list the instances"))
+}

@@ -1,0 +1,289 @@
+//! Host-scoped RPCs, which concern one host's journal or an instance placed on it. Each request is routed to that host
+//! and is handled or rejected there, so requests cannot loop.
+//!
+//! ```text
+//!  worker ──▶ server, which resolves the target ──▶ target host
+//! ```
+//!
+//! A host handles requests about itself directly, except that a server must admit `BringRunner`; see `prefetch`.
+//! Each hop has a timeout, which covers only the start of the response,
+//! because the response may be a stream. The transport's keepalive detects a dead host independently of it.
+
+use std::time::Duration;
+
+use blixard_cluster::server::Handle;
+use blixard_cluster::transport::{ApiResponse, ProxyError, ReplayRequest, mark_for_host};
+use blixard_core::limits;
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
+use blixard_core::unit::{HostUsage, Usage, VmUnit};
+pub use blixard_host::guest::exec::GuestStream;
+use blixard_host::volumes::VolumeDir;
+use blixard_proto::api as proto;
+use blixard_proto::compat::{RUNS_OLDER_AGENT, mark_outdated_agent};
+use blixard_proto::rpc::{Routing, Rpc};
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use prost::Message as _;
+use tonic::Status;
+
+use super::prefetch;
+use crate::api::middleware::routing::{forward_to_server, method, routing_of};
+use crate::api::{Api, Service, check_size, parse, to_status};
+use crate::config::Backups;
+use crate::volume_jobs::JobDir;
+
+/// Timeout for a usage query. Displays poll all hosts, and omit a slow one instead of waiting for it.
+const USAGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for every other request. The host may have to wait for systemd or a guest before it responds.
+const ACTION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much longer a worker waits than the server, so that the server's more specific error arrives first.
+const SERVER_HOP_MARGIN: Duration = Duration::from_millis(500);
+
+/// The future result of a host operation.
+pub type HostFuture<T> = BoxFuture<'static, Result<T, String>>;
+
+/// A stream of chunks, which an error terminates.
+pub type ChunkStream = BoxStream<'static, Result<Vec<u8>, String>>;
+
+/// Operations on this host and its instances. Error messages include the remedy.
+pub trait Instances: Send + Sync {
+    /// Returns an instance's resource usage.
+    fn measure(&self, vm: VmUnit) -> HostFuture<Usage>;
+    /// Pauses or resumes an instance.
+    fn pause(&self, vm: VmUnit, paused: bool) -> HostFuture<()>;
+    /// Kills an instance that is being stopped.
+    fn power_off(&self, vm: VmUnit) -> HostFuture<()>;
+    /// Opens an instance's serial console.
+    fn console(&self, instance: InstanceId) -> HostFuture<GuestStream>;
+    /// Connects to a TCP port of an instance's guest.
+    fn port(&self, vm: VmUnit, port: u16) -> HostFuture<GuestStream>;
+    /// Returns the private key for logging in to an instance's guest, if the guest allows cluster logins.
+    ///
+    /// # Errors
+    /// Fails if the instance has no key.
+    fn login(&self, instance: &InstanceId) -> Result<String, String>;
+    /// Fetches a runner into this host's Nix store, where it is kept for a day.
+    fn fetch_runner(&self, runner: StorePath) -> HostFuture<()>;
+    /// Returns this host's resource usage.
+    fn host_usage(&self) -> HostFuture<HostUsage>;
+    /// Collects the machine's diagnostics, including those of `bridges` that exist on this host.
+    fn examine(&self, bridges: Vec<String>) -> HostFuture<proto::Examination>;
+    /// Returns the instances with active units on this host.
+    fn active(&self) -> HostFuture<Vec<InstanceId>>;
+    /// Streams the archives of store paths in a runner's closure.
+    ///
+    /// # Errors
+    /// Fails if the runner is not on this host.
+    fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<ChunkStream, String>;
+    /// Returns this host's volume jobs, and the backup targets that they can use.
+    fn volume_jobs(&self) -> (JobDir, &Backups);
+    /// Returns the directory of this host's volumes.
+    fn volumes(&self) -> VolumeDir;
+    /// Returns the locations of this host's task files.
+    fn task_files(&self) -> crate::api::TaskFiles;
+}
+
+/// Returns how long a server waits for the target host to start its response to `request`.
+fn host_response_timeout(request: &ReplayRequest) -> Duration {
+    match Rpc::from_name(method(request)) {
+        Some(Rpc::Measure | Rpc::MeasureHost) => USAGE_RESPONSE_TIMEOUT,
+        _ => ACTION_RESPONSE_TIMEOUT,
+    }
+}
+
+/// Returns how long a worker waits for a server to start its response to `request`.
+pub fn server_response_timeout(request: &ReplayRequest) -> Duration {
+    host_response_timeout(request) + SERVER_HOP_MARGIN
+}
+
+/// Forwards a request to `to`, and fails if the response does not start within `limit`.
+pub async fn forward_with_timeout(
+    handle: &Handle,
+    to: NodeId,
+    request: ReplayRequest,
+    limit: Duration,
+) -> Result<ApiResponse, ProxyError> {
+    let late = |_| Err(ProxyError::NoResponse { to, reason: format!("timed out after {} s", limit.as_secs_f32()) });
+    tokio::time::timeout(limit, handle.proxy(to, request)).await.unwrap_or_else(late)
+}
+
+/// The target of a host-scoped request.
+enum Target {
+    Host(NodeName),
+    Instance(InstanceId),
+}
+
+impl Target {
+    fn from_request(request: &ReplayRequest) -> Result<Self, Status> {
+        let message = request.body().message();
+        // These message types have only the first field, so they can decode the other requests too.
+        let unreadable = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
+        if routing_of(request) == Routing::NamedHost {
+            let host = proto::MeasureHostRequest::decode(message).map_err(unreadable)?.host;
+            return parse(&host).map(Self::Host);
+        }
+        parse(&proto::MeasureRequest::decode(message).map_err(unreadable)?.instance).map(Self::Instance)
+    }
+
+    /// Returns the id and name of the target's host, according to `state`.
+    fn host(&self, state: &State) -> Option<(NodeId, String)> {
+        let node = match self {
+            Self::Host(name) => state.node_named(name)?.0,
+            Self::Instance(instance) => state.instances().get(instance)?.placement.as_ref()?.node,
+        };
+        Some((node, state.name_of(node)))
+    }
+
+    fn unknown(&self) -> Status {
+        match self {
+            Self::Host(name) => Status::not_found(format!(
+                "host {name} is not in this cluster; hint: `blixard node ls` lists the hosts"
+            )),
+            Self::Instance(instance) => Status::failed_precondition(format!(
+                "{instance} is not placed on any host; hint: run `blixard explain {instance}` to see why"
+            )),
+        }
+    }
+
+    /// Returns the start of an error message about the target's host.
+    fn prefix(&self, host: &str) -> String {
+        match self {
+            Self::Host(_) => host.to_owned(),
+            Self::Instance(instance) => format!("{instance} is on {host}, which"),
+        }
+    }
+}
+
+impl Service {
+    /// Handles a host-scoped request locally, or forwards it to its target host.
+    pub async fn handle_host_scoped(&self, handle: &Handle, request: ReplayRequest) -> ApiResponse {
+        self.route_host_scoped(handle, request).await.unwrap_or_else(Status::into_http)
+    }
+
+    async fn route_host_scoped(&self, handle: &Handle, mut request: ReplayRequest) -> Result<ApiResponse, Status> {
+        let target = Target::from_request(&request)?;
+        let known = handle.read(|state, raft_status| (raft_status.raft.is_some(), target.host(state)));
+        let known = known.map_err(|error| to_status(&error))?;
+        if Rpc::from_name(method(&request)) == Some(Rpc::BringRunner) {
+            match known {
+                (true, Some(_)) => prefetch::admit(handle, &request).await?,
+                (true, None) => return Err(target.unknown()),
+                (false, _) => return forward_to_server(handle, request).await,
+            }
+        }
+        let (node, name) = match known {
+            (_, Some((node, _))) if node == handle.node() => return Ok(self.handle_buffered(request).await),
+            (true, Some(found)) => found,
+            (true, None) => return Err(target.unknown()),
+            // A worker knows only its own instances.
+            (false, _) => return forward_to_server(handle, request).await,
+        };
+        mark_for_host(&mut request);
+        let prefix = target.prefix(&name);
+        let timeout = host_response_timeout(&request);
+        forward_with_timeout(handle, node, request, timeout).await.map_err(|error| match error {
+            // Not `Unimplemented`: a host that forwarded the request would conclude that this host is outdated.
+            ProxyError::Unimplemented { .. } => mark_outdated_agent(Status::failed_precondition(format!(
+                "{prefix} {RUNS_OLDER_AGENT} that does not support this request; hint: upgrade {name}"
+            ))),
+            ProxyError::NotSent { reason, .. } | ProxyError::NoResponse { reason, .. } => Status::unavailable(format!(
+                "{prefix} is unreachable: {reason}; hint: see `systemctl status blixard` on {name}"
+            )),
+        })
+    }
+}
+
+impl Api {
+    /// Returns the resource usage of a local instance.
+    pub(crate) async fn usage(&self, instance: &str) -> Result<Usage, Status> {
+        let unit = self.local_unit(instance)?;
+        self.instances()?.measure(unit).await.map_err(Status::unavailable)
+    }
+
+    /// Returns the resource usage of this host and its instances.
+    pub(crate) async fn host_usage(&self) -> Result<proto::MeasureHostReply, Status> {
+        let units = self.read(|state, raft_status| {
+            let here = state.placed_on(raft_status.node).filter_map(|id| state.instances().get(id)?.placement.as_ref());
+            here.filter(|placement| !placement.stopping).map(|placement| placement.unit.clone()).collect::<Vec<_>>()
+        })?;
+        let instances = self.instances()?;
+        let names: Vec<_> = units.iter().map(|unit| unit.instance.to_string()).collect();
+        let usages = futures_util::future::join_all(units.into_iter().map(|unit| instances.measure(unit))).await;
+        let uses = names.into_iter().zip(usages).map(|(instance, usage)| {
+            // An instance that has disappeared meanwhile reports no usage.
+            let Usage {
+                memory_bytes,
+                cpu_ns: processor_ns,
+                disk_bytes,
+                received_bytes,
+                sent_bytes,
+                read_bytes,
+                written_bytes,
+            } = usage.unwrap_or_default();
+            proto::InstanceUse {
+                instance,
+                memory_bytes,
+                processor_ns,
+                received_bytes,
+                sent_bytes,
+                disk_bytes,
+                read_bytes,
+                written_bytes,
+            }
+        });
+        let host = instances.host_usage().await.map_err(Status::unavailable)?;
+        Ok(proto::MeasureHostReply {
+            at_ns: host.at_ns,
+            cpus: host.cpus,
+            busy_ns: host.busy_ns,
+            memory_bytes: host.memory_bytes,
+            free_memory_bytes: host.free_memory_bytes,
+            disk_bytes: host.disk_bytes,
+            free_disk_bytes: host.free_disk_bytes,
+            received_bytes: host.received_bytes,
+            sent_bytes: host.sent_bytes,
+            instances: uses.collect(),
+        })
+    }
+
+    /// Streams the archives of store paths in a runner's closure.
+    pub(crate) fn archives(
+        &self,
+        request: proto::ReadStoreRequest,
+    ) -> Result<impl Stream<Item = Result<proto::ReadStoreReply, Status>> + use<>, Status> {
+        check_size(limits::STORE_PATHS, "paths", request.paths.len())?;
+        request.paths.iter().try_for_each(|path| check_size(limits::CONFIG_STRING, "paths", path.len()))?;
+        let parts = self.instances()?.archives(&parse(&request.runner)?, request.paths).map_err(Status::not_found)?;
+        Ok(parts.map(|part| part.map(|data| proto::ReadStoreReply { data }).map_err(Status::internal)))
+    }
+
+    /// Fetches a runner into this host's Nix store. The stream yields the result on completion.
+    pub(crate) fn fetch_runner(
+        &self,
+        request: &proto::BringRunnerRequest,
+    ) -> Result<impl Stream<Item = Result<proto::BringRunnerReply, Status>> + use<>, Status> {
+        let fetched = self.instances()?.fetch_runner(parse(&request.runner)?);
+        let reply = fetched.map(|fetched| fetched.map(|()| proto::BringRunnerReply {}).map_err(Status::unavailable));
+        Ok(reply.into_stream())
+    }
+
+    /// Returns the unit of an instance that is placed on this host.
+    pub(crate) fn local_unit(&self, instance: &str) -> Result<VmUnit, Status> {
+        let instance: InstanceId = parse(instance)?;
+        let unit = self.read(|state, raft_status| {
+            let placement = state.instances().get(&instance).and_then(|known| known.placement.as_ref());
+            let unit = placement.filter(|placement| placement.node == raft_status.node).map(|here| here.unit.clone());
+            unit.ok_or_else(|| {
+                format!("{instance} is no longer on {}; hint: try again", state.name_of(raft_status.node))
+            })
+        })?;
+        unit.map_err(Status::failed_precondition)
+    }
+
+    pub(crate) fn instances(&self) -> Result<&dyn Instances, Status> {
+        let not_yet = || Status::unavailable("this host's agent has not connected to systemd yet; hint: try again");
+        self.instances.get().map(AsRef::as_ref).ok_or_else(not_yet)
+    }
+}

@@ -1,0 +1,68 @@
+//! Plans a manifest. The state determines what changes; the runners determine whether an update can be live, and how
+//! the volumes change.
+
+use std::path::Path;
+
+use blixard_cluster::server::RaftStatus;
+use blixard_core::manifest::Manifest;
+use blixard_core::predict::plan::{self, PlannedAction, PlannedChange, VolumeDeclaration};
+use blixard_core::refusal::RefusalReason;
+use blixard_core::state::State;
+use blixard_core::types::InstanceId;
+use blixard_host::guest::live_update;
+use blixard_host::volumes::changes;
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use super::manifests::parse_manifest;
+use super::what_if::forecast_of;
+use crate::api::view::manifest_plan;
+use crate::api::{Api, in_background, refusal_status};
+
+impl Api {
+    pub(crate) async fn plan_manifest(&self, json: Vec<u8>) -> Result<proto::PlanReply, Status> {
+        let manifest = in_background(move || parse_manifest(&json)).await?;
+        self.with_copy(move |state, raft_status| manifest_changes(state, raft_status, &manifest)).await
+    }
+}
+
+/// Returns what `manifest` would change. Reads runners, so it blocks.
+pub(crate) fn manifest_changes(
+    state: &State,
+    raft_status: &RaftStatus,
+    manifest: &Manifest,
+) -> Result<proto::PlanReply, Status> {
+    let declared = plan::plan(state, manifest).map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
+    let (planned, unknown) = manifest_plan::complete(forecast_of(state, raft_status), manifest, declared);
+    let settings = state.settings_diff(manifest).iter().map(ToString::to_string).collect();
+    let is_unchanged = |id: &InstanceId| planned.binary_search_by(|change| change.instance.cmp(id)).is_err();
+    let unchanged = u32::try_from(manifest.instances().filter(is_unchanged).count()).unwrap_or(u32::MAX);
+    Ok(proto::PlanReply { planned: planned.into_iter().map(resolve).collect(), unchanged, settings, unknown })
+}
+
+fn resolve(PlannedChange { instance, action, why, live, volumes }: PlannedChange) -> proto::Planned {
+    let verdict = live.map(|(current, next)| verdict(Path::new(current.as_str()), Path::new(next.as_str())));
+    let (action, why) = match verdict {
+        Some((action, reason)) => (action, format!("{why}; {reason}")),
+        None => (action, why),
+    };
+    let changes = volumes.map(|[current, next]| changes::describe(declaration(&current), declaration(&next)));
+    let why = [vec![why], changes.unwrap_or_default()].concat().join("; ");
+    proto::Planned { instance: instance.to_string(), action: action.as_str().to_owned(), why }
+}
+
+fn declaration(declared: &VolumeDeclaration) -> changes::Declaration<'_> {
+    (Path::new(declared.runner.as_str()), declared.disk_mib)
+}
+
+fn verdict(current: &Path, next: &Path) -> (PlannedAction, String) {
+    if let Some(missing) = [current, next].into_iter().find(|runner| !runner.exists()) {
+        let reason = format!("may be a live update: copy {} to this host to find out", missing.display());
+        return (PlannedAction::Restart, reason);
+    }
+    match live_update::compare(current, next) {
+        Ok(_) if live_update::allows_host_login(current) => (PlannedAction::Update, "live update".to_owned()),
+        Ok(_) => (PlannedAction::Restart, "its host cannot log in to the guest".to_owned()),
+        Err(why) => (PlannedAction::Restart, why.to_string()),
+    }
+}

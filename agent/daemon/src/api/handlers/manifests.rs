@@ -1,0 +1,110 @@
+//! Applies and lists manifests, and selects a pending manifest to accept.
+
+use blixard_core::command::{Command, CommandResponse, MANIFEST_PARTS_SINCE, ManifestOrigin, ManifestReply, Reply};
+use blixard_core::limits;
+use blixard_core::manifest::Manifest;
+use blixard_core::types::NodeId;
+use blixard_proto::api as proto;
+use tonic::{Response, Status};
+
+use crate::api::view::manifests;
+use crate::api::{Api, check_size, in_background, to_status};
+use crate::manifest_upload::{EncodedManifest, Submission, UploadError};
+
+/// A user's manifest file up to this size takes one log entry, which is faster than an upload.
+const MAX_INLINE_BYTES: usize = 1 << 20;
+
+impl Api {
+    pub(crate) async fn apply_manifest(
+        &self,
+        proto::ManifestRequest { json, from }: proto::ManifestRequest,
+    ) -> Result<Response<proto::ApplyReply>, Status> {
+        let from = ManifestOrigin::User(from);
+        if json.len() <= MAX_INLINE_BYTES {
+            return self.change_manifest(Command::OfferManifest { manifest: parse_manifest(&json)?, from }).await;
+        }
+        let manifest = in_background(move || Ok(EncodedManifest::new(&parse_manifest(&json)?))).await?;
+        // An upload must not raise the feature level unless the manifest requires that.
+        if self.read(|state, _| state.level())?.max(Some(manifest.level())) < Some(MANIFEST_PARTS_SINCE) {
+            return self.change_manifest(manifest.inline_offer(from)).await;
+        }
+        let handle = self.handle()?;
+        let mut submission = Submission::new(&handle, &manifest);
+        loop {
+            let response = self.propose(submission.offer(from.clone())).await?;
+            if submission.is_final(&response.reply).await.map_err(|error| upload_status(&error))? {
+                return apply_reply(response);
+            }
+        }
+    }
+
+    pub(crate) async fn change_manifest(&self, command: Command) -> Result<Response<proto::ApplyReply>, Status> {
+        apply_reply(self.propose(command).await?)
+    }
+
+    pub(crate) async fn manifest_list(&self, freshness: proto::Freshness) -> Result<proto::ListManifestsReply, Status> {
+        self.await_fresh(freshness).await?;
+        let small = self.read(|state, _| {
+            let list =
+                || proto::ListManifestsReply { heads: manifests::history(state), held: manifests::pending(state) };
+            (!manifests::has_large_pending(state)).then(list)
+        })?;
+        if let Some(reply) = small {
+            return Ok(reply);
+        }
+        let copy = self.handle()?.copy_state().await.map_err(|error| to_status(&error))?;
+        in_background(move || {
+            Ok(proto::ListManifestsReply {
+                heads: manifests::history(&copy.0),
+                held: manifests::compare_pending(&copy.0),
+            })
+        })
+        .await
+    }
+
+    /// Returns node `name` if it has a pending manifest. An empty name selects the only node that has one.
+    pub(crate) async fn find_pending(&self, name: &str) -> Result<NodeId, Status> {
+        check_size(limits::NAME, "node", name.len())?;
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        let mut pending: Vec<(NodeId, String)> = self.read(|state, _| {
+            let name_of = |node: &NodeId| state.nodes().get(node).map(|member| member.name.to_string());
+            state.pending_manifests().keys().map(|node| (*node, name_of(node).unwrap_or_default())).collect()
+        })?;
+        pending.sort_by(|(_, one), (_, other)| one.cmp(other));
+        let wanted = |(_, pending): &&(NodeId, String)| name.is_empty() || *pending == name;
+        let mut matching = pending.iter().filter(wanted);
+        match (matching.next(), matching.next()) {
+            (Some((node, _)), None) => Ok(*node),
+            (Some(_), Some(_)) => {
+                let names = pending.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>().join(", ");
+                Err(Status::failed_precondition(format!(
+                    "several hosts have pending manifests: {names}; hint: specify one host"
+                )))
+            }
+            (None, _) if name.is_empty() => Err(Status::failed_precondition("no manifest is pending")),
+            (None, _) => Err(Status::failed_precondition(format!("{name} has no pending manifest"))),
+        }
+    }
+}
+
+pub(crate) fn parse_manifest(json: &[u8]) -> Result<Manifest, Status> {
+    Manifest::parse(json).map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+fn apply_reply(CommandResponse { index, reply }: CommandResponse) -> Result<Response<proto::ApplyReply>, Status> {
+    let (result, hash) = match reply {
+        Reply::Manifest { result: ManifestReply::Equal, hash } => ("equal", hash),
+        Reply::Manifest { result: ManifestReply::Applied, hash } => ("applied", hash),
+        Reply::Manifest { result: ManifestReply::Held, hash } => ("held", hash),
+        reply => return Err(Status::internal(format!("unexpected response: {reply:?}"))),
+    };
+    Ok(Response::new(proto::ApplyReply { hash: hash.to_string(), result: result.to_owned(), index }))
+}
+
+fn upload_status(error: &UploadError) -> Status {
+    let text = blixard_sys::error_chain(error);
+    match error {
+        UploadError::Refused(_) => Status::failed_precondition(text),
+        UploadError::Propose(_) | UploadError::Incomplete => Status::unavailable(text),
+    }
+}

@@ -1,0 +1,87 @@
+//! Assembles the cluster status from this node's state.
+
+use std::time::{Duration, Instant};
+
+use blixard_cluster::server::{Handle, now};
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId};
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_sys::ErrorText;
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::credentials;
+use super::host_loss::{SurvivalCache, check_survival};
+use super::volume_reports::{self, VolumeReports};
+use crate::api::{PortStatus, to_status, view};
+
+/// Maximum time for which one read may block state changes, once it has covered `MIN_PAGE_SIZE` instances.
+const MAX_READ_TIME: Duration = Duration::from_millis(2);
+const MIN_PAGE_SIZE: usize = 200;
+
+/// Returns the full status. A read blocks applying entries, so instances are read in pages with a yield in between.
+/// Later pages may therefore be newer than the index in the reply.
+pub(crate) async fn status(
+    handle: &Handle,
+    ports: &watch::Receiver<PortStatus>,
+    reports: &watch::Sender<VolumeReports>,
+    survival: &SurvivalCache,
+) -> Result<proto::StatusReply, Status> {
+    let relays = volume_reports::relays(&reports.borrow());
+    let page_after = |state: &State, after: Option<&InstanceId>| {
+        let until = Instant::now() + MAX_READ_TIME;
+        view::page(state, &relays, after, |count| count < MIN_PAGE_SIZE || Instant::now() < until)
+    };
+    let first = handle.read(|state, raft_status| (view::overview(state, raft_status), page_after(state, None)));
+    let (mut reply, mut page) = first.map_err(|error| to_status(&error))?;
+    if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
+        reply.add_problems(handle.recovery_hint().map(|text| {
+            let ErrorText { message, hint } = ErrorText::parse(&text);
+            Problem::new(ProblemCode::QuorumLost, Subject::Cluster, message, hint.unwrap_or_default())
+        }));
+    }
+    if let Some(outlook) = handle.outlook() {
+        let shown = handle
+            .read(|state, _| (view::upgrade::upgrade(state, &outlook, now()), view::upgrade::problem(state, &outlook)));
+        let (upgrade, problem) = shown.map_err(|error| to_status(&error))?;
+        if let Some(cluster) = &mut reply.cluster {
+            cluster.upgrade = Some(upgrade);
+        }
+        reply.add_problems(problem);
+    }
+    let lagging = handle.lagging();
+    if !lagging.is_empty() {
+        for node in reply.nodes.iter_mut().filter(|node| node.alive) {
+            node.out_of_sync |= lagging.contains(&NodeId(node.id));
+        }
+        let problems = handle.read(|state, _| view::lagging(state, &lagging));
+        reply.add_problems(problems.map_err(|error| to_status(&error))?);
+    }
+    if let Some(certificate) = handle.certificate() {
+        credentials::show_certificate(&mut reply, certificate);
+    }
+    let host = reply.cluster.as_ref().map(|cluster| cluster.answered_by.clone()).unwrap_or_default();
+    reply.add_problems(ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
+    volume_reports::show(&reports.borrow(), Instant::now(), &mut reply);
+    loop {
+        reply.instances.extend(page.instances);
+        reply.add_problems(page.problems);
+        let Some(last) = page.last else { break };
+        tokio::task::yield_now().await;
+        let next = handle.read(|state, _| page_after(state, Some(&last)));
+        page = next.map_err(|error| to_status(&error))?;
+    }
+    volume_reports::show_suspensions(&reports.borrow(), &mut reply);
+    let mut survival = check_survival(handle, survival).await?;
+    if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
+        survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());
+    }
+    let has_inventories =
+        handle.read(|state, _| state.runners_digest().is_some()).map_err(|error| to_status(&error))?;
+    if !has_inventories && reply.problem_details.iter().any(|one| one.code == ProblemCode::RunnerMissing.as_str()) {
+        survival.unknown.push("whether a failover would choose a host that lacks the runner".to_owned());
+    }
+    reply.add_problems(view::survival::problem(&survival));
+    Ok(proto::StatusReply { survival: Some(survival), ..reply })
+}

@@ -1,0 +1,40 @@
+//! Handles task submissions from users and schedules.
+
+use blixard_core::command::{Command, CommandResponse, Reply, ScheduledRun, TaskOptions, TaskSpec};
+use blixard_core::types::{Resources, Timestamp};
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use crate::api::{Api, parse};
+
+impl Api {
+    pub(crate) async fn submit_task(&self, request: proto::RunTaskRequest) -> Result<proto::RunTaskReply, Status> {
+        let spec = spec(request, self.read(|state, _| state.recovers_tasks())?)?;
+        let CommandResponse { index, reply } = self.propose(Command::RunTask(spec)).await?;
+        match reply {
+            Reply::Task(id) => Ok(proto::RunTaskReply { task: id.to_string(), index }),
+            reply => Err(Status::internal(format!("unexpected response: {reply:?}"))),
+        }
+    }
+}
+
+/// Converts a request into a task specification. `stores_calendar` is whether the feature level allows that.
+fn spec(request: proto::RunTaskRequest, stores_calendar: bool) -> Result<TaskSpec, Status> {
+    let proto::RunTaskRequest { command, cpus, memory_mib, title, requires, timeout_seconds, retries, due } = request;
+    let calendar = due.as_ref().map(|due| &due.calendar).filter(|hash| stores_calendar && !hash.is_empty());
+    let calendar = calendar.map(|hash| parse(hash)).transpose()?;
+    let terms = TaskOptions {
+        name: if title.is_empty() { None } else { Some(parse(&title)?) },
+        requires: requires.into_iter().collect(),
+        timeout_seconds,
+        retries,
+        failed: 0,
+        due: due.map(|due| ScheduledRun {
+            at: Timestamp(due.at),
+            last: Timestamp(due.last),
+            waits: due.waits,
+            calendar,
+        }),
+    };
+    Ok(TaskSpec { command, request: Resources { cpus, memory_mib, disk_mib: 0 }, terms })
+}

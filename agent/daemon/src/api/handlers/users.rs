@@ -1,0 +1,62 @@
+//! User management and lookup.
+
+use blixard_cluster::server::now;
+use blixard_core::command::{Command, User};
+use blixard_core::state::CredentialHash;
+use blixard_core::types::{Timestamp, UserName};
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use crate::api::{Api, parse};
+
+impl Api {
+    pub(crate) async fn create_user(&self, request: proto::AddUserRequest) -> Result<proto::AddUserReply, Status> {
+        let proto::User { name, role, expires } = request.user.unwrap_or_default();
+        let certificate = parse(&request.certificate)?;
+        let password = parse(&request.password)?;
+        let user = User { role: parse(&role)?, certificate, password, expires: Timestamp(expires) };
+        self.change(Command::AddUser { name: parse(&name)?, user }).await?;
+        Ok(proto::AddUserReply {})
+    }
+
+    pub(crate) async fn delete_user(&self, name: &str) -> Result<proto::RemoveUserReply, Status> {
+        let name = parse(name)?;
+        // Check first: the leader would raise the feature level for the command before rejecting it.
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        if self.read(|state, _| state.users().is_empty())? {
+            return Err(Status::failed_precondition("the cluster has no users"));
+        }
+        self.change(Command::RemoveUser { name }).await?;
+        Ok(proto::RemoveUserReply {})
+    }
+
+    pub(crate) async fn users(&self, request: proto::ListUsersRequest) -> Result<proto::ListUsersReply, Status> {
+        self.await_fresh(request.freshness()).await?;
+        self.read(|state, _| proto::ListUsersReply { users: state.users().iter().map(user_view).collect() })
+    }
+
+    pub(crate) async fn find_user(&self, request: proto::IdentifyRequest) -> Result<proto::User, Status> {
+        let hash = parse(&request.hash)?;
+        let (proof, secret) = if request.is_password {
+            (CredentialHash::Password(hash), "password")
+        } else {
+            (CredentialHash::Certificate(hash), "certificate")
+        };
+        self.await_fresh(request.freshness()).await?;
+        match self.read(|state, _| state.user_by_credential(proof).map(user_view))? {
+            Some(user) if user.expires > now().0 => Ok(user),
+            Some(proto::User { name, role, .. }) => Err(Status::unauthenticated(format!(
+                "the user {name} has expired; hint: an admin must run `blixard user rm {name}`, then `blixard user \
+                 add {name} --role {role}`"
+            ))),
+            None => Err(Status::unauthenticated(format!(
+                "no user of this cluster has this {secret}: the user was removed or never existed; hint: an admin \
+                 can add a user with `blixard user add`"
+            ))),
+        }
+    }
+}
+
+fn user_view((name, user): (&UserName, &User)) -> proto::User {
+    proto::User { name: name.to_string(), role: user.role.to_string(), expires: user.expires.0 }
+}

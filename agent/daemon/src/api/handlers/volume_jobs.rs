@@ -1,0 +1,178 @@
+//! The RPCs that start, list and cancel this host's volume jobs.
+
+use blixard_core::command::AuditAction;
+use blixard_core::limits;
+use blixard_core::types::{InstanceId, NodeName, VmName};
+use blixard_host::backup::targets::restic::settings::ResticSettings;
+use blixard_host::volumes::backup_history::TargetKind;
+use blixard_proto::api as proto;
+use blixard_proto::state::{JobState, VolumeOperation};
+use blixard_sys::error_chain;
+use tonic::Status;
+
+use crate::api::middleware::caller::Caller;
+use crate::api::middleware::{audit, permissions};
+use crate::api::{Api, Service, check_size, parse};
+use crate::config::Backups;
+use crate::volume_jobs::{JobDir, JobId, JobRecord};
+
+/// Maximum number of unfinished jobs on a host.
+const MAX_ACTIVE_JOBS: usize = 1000;
+/// Maximum length of the name of a backup or snapshot.
+const MAX_NAME_BYTES: usize = limits::BACKUP_NAME.max;
+const MAX_PEERS: usize = limits::VOLUME_JOBS.max;
+
+impl Api {
+    /// Queues a job, which the agent then starts. A repeated request returns the existing job.
+    pub(crate) fn start_job(&self, request: proto::StartVolumeJobRequest) -> Result<proto::VolumeJob, Status> {
+        let proto::StartVolumeJobRequest { host, id, spec } = request;
+        let id = parse_id(&id)?;
+        let mut spec = spec.unwrap_or_default();
+        let (jobs, backups) = self.instances()?.volume_jobs();
+        let (operation, instance) = validate(&spec)?;
+        if let Some(caller) = Caller::current().filter(|_| !operation.is_listing()) {
+            caller.require_role(Some(permissions::WORK_ON_VOLUMES), format!("a {operation} job"))?;
+        }
+        let target = operation.uses_target().then(|| choose_target(&host, &spec, backups)).transpose()?;
+        spec.target = target.map(|target| target.as_str().to_owned()).unwrap_or_default();
+        if let Some(known) = jobs.read(&id) {
+            return Ok(known.job);
+        }
+        let active: Vec<_> =
+            jobs.all().into_iter().map(|job| job.record.job).filter(|job| !job.is_finished()).collect();
+        if let Some(same) = active.iter().find(|job| does_the_work_of(job, &spec)) {
+            return Ok(same.clone());
+        }
+        if active.len() >= MAX_ACTIVE_JOBS {
+            return Err(Status::resource_exhausted(format!(
+                "{host} already has {MAX_ACTIVE_JOBS} volume jobs; hint: `blixard volume jobs` shows their progress"
+            )));
+        }
+        let record = JobRecord::new(&host, &id, spec, JobState::Queued);
+        let failed = |error| Status::internal(error_chain(&error));
+        let lock =
+            jobs.try_lock(&id).map_err(failed)?.ok_or_else(|| Status::aborted("the job is already being queued"))?;
+        lock.write(&record).map_err(failed)?;
+        drop(lock);
+        self.volume_job_added.notify_one();
+        if let Some(words) = audit_text(operation) {
+            self.record_action(job_action(words, instance.as_ref()));
+        }
+        Ok(record.job)
+    }
+
+    /// Returns the job with this id, or all jobs if it is empty.
+    pub(crate) fn list_jobs(&self, id: &str) -> Result<Vec<proto::VolumeJob>, Status> {
+        let (jobs, _) = self.instances()?.volume_jobs();
+        if id.is_empty() {
+            return Ok(jobs.all().into_iter().map(|job| job.record.job).filter(|job| !job.is_listing()).collect());
+        }
+        Ok(vec![find(&jobs, &parse_id(id)?)?])
+    }
+
+    pub(crate) fn cancel_job(&self, id: &str) -> Result<(), Status> {
+        let id = parse_id(id)?;
+        let (jobs, _) = self.instances()?.volume_jobs();
+        let job = find(&jobs, &id)?;
+        if job.is_finished() {
+            return Err(Status::failed_precondition(format!("job {} has already finished: {}", job.id, job.state)));
+        }
+        jobs.cancel(&id).map_err(|error| Status::internal(error_chain(&error)))?;
+        let instance = job.spec.and_then(|spec| spec.instance.parse().ok());
+        self.record_action(job_action("cancel a volume job of", instance.as_ref()));
+        Ok(())
+    }
+}
+
+impl Service {
+    /// Returns once a job has been queued.
+    pub async fn volume_job_added(&self) {
+        self.volume_job_added.notified().await;
+    }
+}
+
+fn parse_id(id: &str) -> Result<JobId, Status> {
+    id.parse().map_err(|error| Status::invalid_argument(error_chain(&error)))
+}
+
+fn find(jobs: &JobDir, id: &JobId) -> Result<proto::VolumeJob, Status> {
+    let gone = || Status::not_found(format!("job {} is unknown; its host may have rebooted", id.as_str()));
+    jobs.read(id).map(|record| record.job).ok_or_else(gone)
+}
+
+fn validate(spec: &proto::VolumeJobSpec) -> Result<(VolumeOperation, Option<InstanceId>), Status> {
+    let operation = spec.operation().ok_or_else(|| Status::invalid_argument(VolumeOperation::UNKNOWN))?;
+    if spec.name.len() > MAX_NAME_BYTES || spec.peers.len() > MAX_PEERS {
+        let limits = format!("a name has at most {MAX_NAME_BYTES} bytes, and a job at most {MAX_PEERS} peers");
+        return Err(Status::invalid_argument(limits));
+    }
+    check_size(limits::NAME, "target", spec.target.len())?;
+    if !spec.restore_as.is_empty() {
+        parse::<VmName>(&spec.restore_as)?;
+    }
+    for peer in &spec.peers {
+        parse::<NodeName>(&peer.host).and(parse_id(&peer.id))?;
+    }
+    let has_instance = !(operation.is_of_repository() && spec.instance.is_empty());
+    Ok((operation, has_instance.then(|| parse(&spec.instance)).transpose()?))
+}
+
+/// Returns whether an unfinished job makes a new one with this `spec` needless.
+fn does_the_work_of(job: &proto::VolumeJob, spec: &proto::VolumeJobSpec) -> bool {
+    match spec.operation() {
+        Some(VolumeOperation::Forget) => job.spec.as_ref() == Some(spec),
+        operation => operation.is_some_and(VolumeOperation::is_of_repository) && job.operation() == operation,
+    }
+}
+
+fn job_action(words: &str, instance: Option<&InstanceId>) -> AuditAction {
+    match instance {
+        Some(instance) => audit::instance_action(words, instance),
+        None => audit::cluster_action(format!("{words} the restic repository")),
+    }
+}
+
+/// Returns the configured target that `spec` names, or by default the first.
+fn choose_target(host: &str, spec: &proto::VolumeJobSpec, backups: &Backups) -> Result<TargetKind, Status> {
+    let is_of_repository = spec.operation().is_some_and(VolumeOperation::is_of_repository);
+    let shared_name = backups.restic.as_ref().and_then(ResticSettings::shared_name);
+    if is_of_repository && !spec.name.is_empty() && shared_name.as_ref() != Some(&spec.name) {
+        return Err(Status::failed_precondition(format!("{host} does not use that restic repository")));
+    }
+    let name = if is_of_repository { TargetKind::Restic.as_str() } else { &spec.target };
+    let chosen = backups.schedule().targets.into_iter().find(|target| name.is_empty() || target.as_str() == name);
+    chosen.ok_or_else(|| {
+        let (which, option) = match TargetKind::from_name(name) {
+            Some(TargetKind::Restic) => ("restic repository", "restic"),
+            Some(TargetKind::Directory) => ("backup directory", "directory"),
+            None => ("backup target", "directory"),
+        };
+        Status::failed_precondition(format!(
+            "{host} has no {which}; hint: set services.blixard.backups.{option} there, or run the command on {host} \
+             with --to DIR or --from DIR"
+        ))
+    })
+}
+
+fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
+    Some(match operation {
+        VolumeOperation::Backup => "back up the volumes of",
+        VolumeOperation::Restore => "restore the volumes of",
+        VolumeOperation::Snapshot => "snapshot the volumes of",
+        VolumeOperation::DeleteSnapshot => "delete a snapshot of",
+        VolumeOperation::DeleteCopy => "delete a set-aside copy of",
+        VolumeOperation::RestoreCopy => "restore a set-aside copy of",
+        VolumeOperation::Rollback | VolumeOperation::UndoUpdate => "roll back the volumes of",
+        VolumeOperation::Forget => "remove the old backups of",
+        VolumeOperation::Initialize => "initialize",
+        VolumeOperation::Prune => "prune",
+        VolumeOperation::Verify
+        | VolumeOperation::RecordDamage
+        | VolumeOperation::PlanRestore
+        | VolumeOperation::PlanRollback
+        | VolumeOperation::PlanUndoUpdate
+        | VolumeOperation::VerifyStandby
+        | VolumeOperation::ListBackups
+        | VolumeOperation::ListSnapshots => return None,
+    })
+}

@@ -1,0 +1,8 @@
+//! What a request passes before it reaches its handler.
+
+pub(crate) mod audit;
+pub(super) mod auth;
+pub(super) mod caller;
+pub(super) mod concurrency;
+pub mod permissions;
+pub(super) mod routing;

@@ -1,0 +1,186 @@
+//! A view of all volumes of an instance at one point in time, while its guest may be running.
+//!
+//! | guest | method | the guest is paused |
+//! | --- | --- | --- |
+//! | stopped or paused | the files themselves | - |
+//! | QEMU | QEMU preserves the blocks that the guest overwrites | never |
+//! | QEMU, for a snapshot with reflinks | the files themselves | until they are cloned |
+//! | other, for a snapshot | the files themselves | until they are cloned or copied |
+//! | other, for a backup | temporary local copies, if there is room | until they are cloned or copied |
+
+pub mod exported_disk;
+pub mod qemu_snapshot;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+use super::error::OperationError;
+use super::guest::{Guest, RunState};
+use crate::files::anonymous_file;
+use crate::files::pinned::Pinned;
+use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
+use crate::volumes::copy::{Disk, FileDisk, copy, reflink, supports_reflinks};
+use crate::volumes::progress::{Progress, Step};
+use qemu_snapshot::{Snapshot, SnapshotError};
+
+/// Where a capture is copied to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Purpose {
+    /// A target that may be slow.
+    Backup,
+    /// The volumes' own file system.
+    Snapshot,
+}
+
+/// Dropping a capture resumes the guest and cleans up in QEMU.
+pub struct Capture<'a> {
+    guest: &'a dyn Guest,
+    files: BTreeMap<String, File>,
+    /// The files that nothing may write to until the capture is finished, with their last change.
+    frozen: BTreeMap<String, Option<(i64, i64, u64)>>,
+    /// The state in which the guest must stay until the capture is finished.
+    state: Option<RunState>,
+    snapshot: Option<Snapshot>,
+    has_paused: bool,
+}
+
+/// Opens the images in an instance's directory. A symlink is opened as the VM user, because a hypervisor could otherwise
+/// obtain any file of the host through a backup.
+///
+/// # Errors
+/// `Read`, `ForeignLink`, `Account`.
+pub fn open_images(
+    directory: &Path,
+    images: &BTreeSet<String>,
+    guest: &dyn Guest,
+) -> Result<BTreeMap<String, File>, OperationError> {
+    let open = |image: &String| {
+        let path = directory.join(image);
+        let pinned = Pinned::open(&path).map_err(OperationError::reading(&path))?;
+        let opened = if pinned.metadata.is_file() {
+            File::open(pinned.path())
+        } else {
+            guest.account()?.run_as(|| File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path))?
+        };
+        match opened {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(OperationError::ForeignLink(path)),
+            opened => Ok((image.clone(), opened.map_err(OperationError::reading(path))?)),
+        }
+    };
+    images.iter().map(open).collect()
+}
+
+impl<'a> Capture<'a> {
+    /// Captures `files`, which are the images in `directory`.
+    ///
+    /// # Errors
+    /// The guest cannot be paused, QEMU refuses, or a local copy fails. The guest then runs as before.
+    pub fn take(
+        directory: &Path,
+        files: BTreeMap<String, File>,
+        guest: &'a dyn Guest,
+        purpose: Purpose,
+        progress: &Progress,
+    ) -> Result<Self, OperationError> {
+        let mut capture =
+            Self { guest, files, frozen: BTreeMap::new(), state: None, snapshot: None, has_paused: false };
+        let parent = directory.parent().unwrap_or(directory);
+        if let RunState::Running { qmp_socket } = guest.state() {
+            let socket = qmp_socket.filter(|_| purpose == Purpose::Backup || !supports_reflinks(directory, parent));
+            capture.snapshot = match socket.map(|socket| Snapshot::take(directory, &socket)) {
+                None | Some(Err(SnapshotError::NotRaw)) => None,
+                Some(taken) => Some(taken?),
+            };
+            if capture.snapshot.is_none() {
+                // A request that fails may still have paused the guest.
+                capture.has_paused = true;
+                guest.set_paused(true).map_err(|reason| OperationError::Guest { action: "pause", reason })?;
+            }
+        }
+        capture.state = Some(guest.state());
+        if capture.snapshot.is_none() && matches!(capture.state, Some(RunState::Running { .. })) {
+            return Err(OperationError::Changed);
+        }
+        let is_exported = |image: &str| capture.snapshot.as_ref().is_some_and(|snapshot| snapshot.has(image));
+        let frozen = capture.files.iter().filter(|(image, _)| !is_exported(image));
+        capture.frozen = frozen.map(|(image, file)| (image.clone(), last_change(file))).collect();
+        if capture.has_paused && purpose == Purpose::Backup {
+            capture.switch_to_local_copies(parent, progress)?;
+        }
+        Ok(capture)
+    }
+
+    /// Copies the files next to the volumes and resumes the guest. Without room for that, the guest stays paused.
+    fn switch_to_local_copies(&mut self, directory: &Path, progress: &Progress) -> Result<(), OperationError> {
+        let mut copies = BTreeMap::new();
+        let mut left = Vec::new();
+        for (image, file) in &self.files {
+            let Ok(copy) = anonymous_file(directory) else { return Ok(()) };
+            if !reflink(file, &copy) {
+                left.push((image, FileDisk::whole(file).map_err(OperationError::reading(image))?));
+            }
+            copies.insert(image.clone(), copy);
+        }
+        let needed: u64 = left.iter().map(|(_, disk)| disk.allocated_bytes()).sum();
+        if ensure_free(directory, needed + HOST_RESERVE_BYTES).is_err() {
+            return Ok(());
+        }
+        progress.begin(Step::Preparing, left.iter().map(|(_, disk)| disk.bytes).sum());
+        for (image, mut disk) in left {
+            copy(&mut disk, &copies[image], progress).map_err(OperationError::copying(image))?;
+        }
+        self.finish()?;
+        self.files = copies;
+        Ok(())
+    }
+
+    /// Returns whether the guest is paused until the capture is finished.
+    pub fn has_paused(&self) -> bool {
+        self.has_paused
+    }
+
+    /// Opens an image as it was when the capture was taken.
+    ///
+    /// # Errors
+    /// `Read`, `Snapshot`.
+    pub fn disk(&self, image: &str) -> Result<Box<dyn Disk + '_>, OperationError> {
+        match self.snapshot.as_ref().map(|snapshot| snapshot.open(image)).transpose()?.flatten() {
+            Some(export) => Ok(Box::new(export)),
+            None => Ok(Box::new(FileDisk::whole(&self.files[image]).map_err(OperationError::reading(image))?)),
+        }
+    }
+
+    /// Returns an image's own file, if nothing writes to it.
+    pub fn frozen_file(&self, image: &str) -> Option<&File> {
+        self.files.get(image).filter(|_| self.frozen.contains_key(image))
+    }
+
+    /// Releases the guest, after all images have been read.
+    ///
+    /// # Errors
+    /// `Changed` if what was read is not from one point in time; `Guest`.
+    pub fn finish(&mut self) -> Result<(), OperationError> {
+        let is_same_state = self.state.take().is_none_or(|state| state == self.guest.state());
+        let frozen = std::mem::take(&mut self.frozen);
+        let is_unchanged = frozen.iter().all(|(image, change)| last_change(&self.files[image]) == *change);
+        self.snapshot = None;
+        if std::mem::take(&mut self.has_paused) && self.guest.state() != RunState::Stopped {
+            self.guest.set_paused(false).map_err(|reason| OperationError::Guest { action: "resume", reason })?;
+        }
+        if is_same_state && is_unchanged { Ok(()) } else { Err(OperationError::Changed) }
+    }
+}
+
+impl Drop for Capture<'_> {
+    fn drop(&mut self) {
+        // The operation has already failed. The guest's implementation records that it is still paused.
+        _ = self.finish();
+    }
+}
+
+fn last_change(file: &File) -> Option<(i64, i64, u64)> {
+    file.metadata().ok().map(|file: Metadata| (file.mtime(), file.mtime_nsec(), file.len()))
+}

@@ -1,0 +1,242 @@
+//! Point-in-time snapshots of a running VM's disks.
+//!
+//! Before the guest overwrites a block, QEMU copies it to an overlay file next to the volumes, and exports the overlay
+//! over NBD. A slow or failing reader therefore does not affect the guest.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::exported_disk::ExportedDisk;
+use crate::fence::wait_while_suspended;
+use crate::files::anonymous_file;
+use crate::hypervisor::drives::{self, Drive};
+use crate::hypervisor::nbd::{Allocation, Export};
+use crate::hypervisor::qmp::{Monitor, MonitorError, connect};
+
+/// Prefix of the QEMU jobs and block nodes that a backup creates.
+const NAME_PREFIX: &str = "blixard-backup-";
+/// The NBD socket, relative to the VM's working directory, which is also QEMU's.
+const NBD_SOCKET: &str = "backup.sock";
+/// The id of the first fd set passed to QEMU.
+const FIRST_FDSET: usize = 7420;
+const JOB_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const JOB_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    #[error(transparent)]
+    Monitor(#[from] MonitorError),
+    #[error("cannot parse the response from QEMU")]
+    Response(#[from] serde_json::Error),
+    #[error("cannot create a temporary file next to the volumes")]
+    Overlay(#[source] io::Error),
+    #[error("QEMU cannot preserve the blocks that the guest overwrites: {0}")]
+    Save(String),
+    #[error("a volume is not a raw image")]
+    NotRaw,
+    #[error("a block job of QEMU did not end within {} s", JOB_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("cannot read the disk from QEMU\nhint: check whether the VM has exited, or was suspended")]
+    Read(#[source] io::Error),
+}
+
+#[derive(Deserialize)]
+struct Job {
+    id: String,
+    status: String,
+    error: Option<String>,
+}
+
+/// A snapshot of one VM's disks. Dropping it removes the snapshot from QEMU.
+#[derive(Debug)]
+pub struct Snapshot {
+    /// The VM's working directory, with its images.
+    directory: PathBuf,
+    /// The QMP socket, relative to `directory`.
+    socket: String,
+    /// The export name of each attached disk, by image name.
+    exports: BTreeMap<String, String>,
+    /// Whether QEMU may have anything to remove.
+    is_in_qemu: bool,
+}
+
+impl Snapshot {
+    fn new(directory: &Path, socket: &str) -> Self {
+        Self { directory: directory.to_owned(), socket: socket.to_owned(), exports: BTreeMap::new(), is_in_qemu: false }
+    }
+
+    /// Removes the snapshot of a killed process from QEMU, where it would slow the guest down and grow without limit.
+    ///
+    /// # Errors
+    /// QEMU does not respond or refuses.
+    pub fn remove_leftovers(directory: &Path, socket: &str) -> Result<(), SnapshotError> {
+        Self::new(directory, socket).clear()
+    }
+
+    /// # Errors
+    /// Fails if QEMU cannot take the snapshot. The VM keeps running.
+    pub fn take(directory: &Path, socket: &str) -> Result<Self, SnapshotError> {
+        let mut snapshot = Self::new(directory, socket);
+        // An earlier backup may have been killed.
+        snapshot.clear()?;
+        snapshot.is_in_qemu = true;
+        snapshot.exports = snapshot.begin()?;
+        Ok(snapshot)
+    }
+
+    /// Returns whether `image` is attached to the guest.
+    pub fn has(&self, image: &str) -> bool {
+        self.exports.contains_key(image)
+    }
+
+    /// Opens the snapshot of `image`, or returns `None` if the image is not attached to the guest.
+    ///
+    /// # Errors
+    /// `Read`.
+    pub fn open(&self, image: &str) -> Result<Option<ExportedDisk>, SnapshotError> {
+        let Some(name) = self.exports.get(image) else { return Ok(None) };
+        let connect = || connect(&self.directory, NBD_SOCKET);
+        let export = connect().and_then(|stream| Export::open(stream, name)).map_err(SnapshotError::Read)?;
+        Ok(Some(ExportedDisk::new(export, connect().and_then(|stream| Allocation::open(stream, name)).ok())))
+    }
+
+    fn monitor(&self) -> Result<Monitor, MonitorError> {
+        Monitor::connect(&self.directory, &self.socket)
+    }
+
+    fn begin(&self) -> Result<BTreeMap<String, String>, SnapshotError> {
+        let mut monitor = self.monitor()?;
+        let mut exports = BTreeMap::new();
+        let mut actions = Vec::new();
+        for (number, drive) in drives::list(&mut monitor, &self.directory)?.into_iter().enumerate() {
+            // The export has the guest's view of a disk, which equals the file only in this format.
+            let Drive { image, bytes, file_node: Some(node), format, .. } = drive else {
+                return Err(SnapshotError::NotRaw);
+            };
+            if format != "raw" {
+                return Err(SnapshotError::NotRaw);
+            }
+            let own = format!("{NAME_PREFIX}{number}");
+            self.add_overlay(&mut monitor, number, &own, (&node, bytes))?;
+            let save = json!({
+                "job-id": own, "device": node, "target": own, "sync": "none", "auto-dismiss": false
+            });
+            actions.push(json!({ "type": "blockdev-backup", "data": save }));
+            exports.insert(image, own);
+        }
+        monitor.execute("transaction", &json!({ "actions": actions }))?;
+        // QEMU does not replace a socket left by a killed VM.
+        _ = fs::remove_file(self.directory.join(NBD_SOCKET));
+        monitor.execute("nbd-server-start", &json!({ "addr": { "type": "unix", "data": { "path": NBD_SOCKET } } }))?;
+        for own in exports.values() {
+            monitor.execute("block-export-add", &json!({ "type": "nbd", "id": own, "node-name": own, "name": own }))?;
+        }
+        Ok(exports)
+    }
+
+    /// Adds an overlay that receives the old contents of overwritten blocks. Its unnamed file disappears with QEMU.
+    fn add_overlay(
+        &self,
+        monitor: &mut Monitor,
+        number: usize,
+        own: &str,
+        (node, bytes): (&str, u64),
+    ) -> Result<(), SnapshotError> {
+        let volumes = self.directory.parent().unwrap_or(&self.directory);
+        let overlay = anonymous_file(volumes).map_err(SnapshotError::Overlay)?;
+        let set = FIRST_FDSET + number;
+        let file = format!("{own}-file");
+        monitor.add_fd(set, &overlay)?;
+        let lent = format!("/dev/fdset/{set}");
+        monitor.execute("blockdev-add", &json!({ "driver": "file", "node-name": file, "filename": lent }))?;
+        let format = json!({ "driver": "qcow2", "file": file, "size": bytes });
+        monitor.execute("blockdev-create", &json!({ "job-id": own, "options": format }))?;
+        let began = Instant::now();
+        loop {
+            let job = jobs(monitor)?.into_iter().find(|job| job.id == own);
+            match job {
+                Some(Job { error: Some(error), .. }) => return Err(SnapshotError::Save(error)),
+                Some(job) if job.status != "concluded" => wait_for_job(began)?,
+                _ => break,
+            }
+        }
+        monitor.execute("job-dismiss", &json!({ "id": own }))?;
+        let overlay = json!({ "driver": "qcow2", "node-name": own, "file": file, "backing": node });
+        monitor.execute("blockdev-add", &overlay)?;
+        Ok(())
+    }
+
+    /// Removes all of a backup's exports, jobs, block nodes and fd sets from QEMU.
+    fn clear(&self) -> Result<(), SnapshotError> {
+        // A suspended QEMU does not respond, and would keep the snapshot after it has resumed.
+        if let Some(instance) = self.directory.file_name().and_then(|name| name.to_str()?.parse().ok()) {
+            wait_while_suspended(&instance);
+        }
+        let mut monitor = self.monitor()?;
+        // This fails if no server is running.
+        _ = monitor.execute("nbd-server-stop", &json!({}));
+        let began = Instant::now();
+        loop {
+            let jobs = jobs(&mut monitor)?;
+            for Job { id, status, .. } in &jobs {
+                match status.as_str() {
+                    "concluded" => monitor.execute("job-dismiss", &json!({ "id": id }))?,
+                    "aborting" | "null" => Value::Null,
+                    _ => monitor.execute("job-cancel", &json!({ "id": id }))?,
+                };
+            }
+            if jobs.iter().all(|job| job.status == "concluded") {
+                break;
+            }
+            wait_for_job(began)?;
+        }
+        let nodes = monitor.execute("query-named-block-nodes", &json!({ "flat": true }))?;
+        let names = all(&nodes).iter().filter_map(|node| node["node-name"].as_str());
+        let mut names: Vec<_> = names.filter(|name| name.starts_with(NAME_PREFIX)).collect();
+        // Delete each overlay node before its file node.
+        names.sort_by_key(|name| name.len());
+        for name in names {
+            monitor.execute("blockdev-del", &json!({ "node-name": name }))?;
+        }
+        for set in all(&monitor.execute("query-fdsets", &json!({}))?) {
+            if set["fdset-id"].as_u64() >= Some(FIRST_FDSET as u64) {
+                monitor.execute("remove-fd", &json!({ "fdset-id": set["fdset-id"] }))?;
+            }
+        }
+        // QEMU pauses the guest if the overlay ran out of space.
+        if monitor.execute("query-status", &json!({}))?["status"] == "io-error" {
+            monitor.execute("cont", &json!({}))?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Snapshot {
+    fn drop(&mut self) {
+        // The VM may have exited. Otherwise the next backup retries the cleanup.
+        _ = self.is_in_qemu.then(|| self.clear());
+    }
+}
+
+/// Sleeps until the next poll of a job.
+fn wait_for_job(began: Instant) -> Result<(), SnapshotError> {
+    if began.elapsed() > JOB_TIMEOUT {
+        return Err(SnapshotError::Timeout);
+    }
+    thread::sleep(JOB_POLL_INTERVAL);
+    Ok(())
+}
+
+fn jobs(monitor: &mut Monitor) -> Result<Vec<Job>, SnapshotError> {
+    let jobs: Vec<Job> = serde_json::from_value(monitor.execute("query-jobs", &json!({}))?)?;
+    Ok(jobs.into_iter().filter(|job| job.id.starts_with(NAME_PREFIX)).collect())
+}
+
+fn all(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}

@@ -1,0 +1,319 @@
+//! The backups of one instance in one target, and the decisions about them: which to restore, and which to remove.
+//!
+//! These depend only on volume ids and sequence numbers. Names and times are for people. A backup whose metadata is
+//! unreadable is never removed, and matters to a restore only if it may be the latest.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_core::types::{ClusterId, Generation, InstanceId, NodeName, StorePath, Timestamp};
+use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
+
+use crate::volumes::checksum::Checksum;
+use crate::volumes::note::VolumeId;
+
+/// Maximum number of names that an error lists.
+const MAX_LISTED: usize = 20;
+
+/// The description of a backup or snapshot. Releases up to feature level 6 wrote only the first three fields.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BackupMetadata {
+    pub instance: InstanceId,
+    pub node: NodeName,
+    /// The size in bytes of each image, by name.
+    pub images: BTreeMap<String, u64>,
+    #[serde(default)]
+    pub sequence: u64,
+    #[serde(default)]
+    pub created_at: Timestamp,
+    #[serde(default)]
+    pub ids: BTreeMap<String, VolumeId>,
+    /// Absent for an image in restic, which has its own checksums, and for a reflink.
+    #[serde(default)]
+    pub checksums: BTreeMap<String, Checksum>,
+    /// The disk space that the volumes used on their host.
+    #[serde(default)]
+    pub allocated_bytes: Option<u64>,
+    /// The runner that last used the volumes.
+    #[serde(default)]
+    pub runner: Option<StorePath>,
+    /// Whether this is a snapshot that was taken automatically before an update.
+    #[serde(default)]
+    pub before_update: bool,
+    /// The cluster that made a backup; see [`super::lineage`]. Absent for a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterId>,
+    /// For a snapshot, the generation of the volumes. It grows with each move, and so orders the snapshots of all hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<Generation>,
+}
+
+impl BackupMetadata {
+    /// Returns the id of an image. Backups without ids count as one volume for each host and image name.
+    pub fn id_of(&self, image: &str) -> VolumeId {
+        self.ids.get(image).cloned().unwrap_or_else(|| VolumeId::legacy(&self.node, image))
+    }
+
+    pub fn volume_ids(&self) -> BTreeSet<VolumeId> {
+        self.images.keys().map(|image| self.id_of(image)).filter(|id| !id.is_small_disk()).collect()
+    }
+
+    pub fn total_bytes(&self) -> u64 {
+        self.images.values().fold(0, |sum, bytes| sum.saturating_add(*bytes))
+    }
+
+    /// Parses metadata, which may come from a damaged or foreign disk.
+    ///
+    /// # Errors
+    /// Returns what is wrong with it.
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let metadata: Self = serde_json::from_slice(bytes).map_err(|_| "its metadata is unreadable".to_owned())?;
+        let is_invalid = |image: &&String| image.is_empty() || image.starts_with('.') || image.contains(['/', '\0']);
+        match metadata.images.keys().find(is_invalid) {
+            Some(image) => Err(format!("it lists {image:?}, which is not a valid volume name")),
+            None if metadata.images.is_empty() => Err("it lists no volumes".to_owned()),
+            None => Ok(metadata),
+        }
+    }
+
+    /// Returns whether restoring this backup instead of `other` would yield a different volume, not an older state.
+    fn competes_with(&self, other: &Self) -> bool {
+        let theirs = other.volume_ids();
+        let is_replaced = |image: &String| {
+            let id = self.id_of(image);
+            other.images.contains_key(image) && !id.is_small_disk() && !theirs.contains(&id)
+        };
+        let is_other_cluster = self.cluster.zip(other.cluster).is_some_and(|(own, other)| own != other);
+        is_other_cluster || self.volume_ids().is_disjoint(&theirs) || self.images.keys().any(is_replaced)
+    }
+}
+
+/// A backup in a catalog.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Entry {
+    pub name: String,
+    /// 0 if the backup has none, or it is lost.
+    pub sequence: u64,
+    /// The error says why the metadata is unusable.
+    pub metadata: Result<BackupMetadata, String>,
+}
+
+/// A backup whose metadata is readable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Backup<'a> {
+    pub name: &'a str,
+    pub metadata: &'a BackupMetadata,
+}
+
+impl Entry {
+    pub fn new(name: String, metadata: BackupMetadata) -> Self {
+        Self { name, sequence: metadata.sequence, metadata: Ok(metadata) }
+    }
+
+    /// # Errors
+    /// Returns why the metadata is unusable.
+    pub fn readable(&self) -> Result<Backup<'_>, &str> {
+        Ok(Backup { name: &self.name, metadata: self.metadata.as_ref().map_err(String::as_str)? })
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChoiceError {
+    #[error("{location} has no {what}{}", available(.known))]
+    NotFound { location: String, what: String, known: Vec<String> },
+    #[error("{name} is damaged: {reason}\nhint: select an older one with --at{}", available(.others))]
+    Damaged { name: String, reason: String, others: Vec<String> },
+    #[error(
+        "{location} has copies of different volumes, for example because the VM once started empty or runs in \
+         several clusters; the latest of each: {}\nhint: select one with --at",
+        .latest.join(", ")
+    )]
+    Ambiguous { location: String, latest: Vec<String> },
+}
+
+fn available(names: &[String]) -> String {
+    let newest = &names[names.len().saturating_sub(MAX_LISTED)..];
+    if names.is_empty() { String::new() } else { format!("; available: {}", newest.join(", ")) }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Catalog {
+    /// The target, as shown to users.
+    pub location: String,
+    /// What the entries are, such as "backup of db-0".
+    what: String,
+    /// Oldest first.
+    entries: Vec<Entry>,
+}
+
+impl Catalog {
+    pub fn new(location: String, what: String, mut entries: Vec<Entry>) -> Self {
+        entries.sort_by(|one, other| (one.sequence, &one.name).cmp(&(other.sequence, &other.name)));
+        Self { location, what, entries }
+    }
+
+    /// Returns all entries, oldest first.
+    pub fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    pub fn get(&self, name: &str) -> Option<&Entry> {
+        self.entries.iter().find(|entry| entry.name == name)
+    }
+
+    /// Returns the backups with readable metadata, oldest first.
+    pub fn backups(&self) -> impl DoubleEndedIterator<Item = Backup<'_>> {
+        self.entries.iter().filter_map(|entry| entry.readable().ok())
+    }
+
+    /// Returns the catalog of the backups for whose metadata `is_kept` is true.
+    #[must_use]
+    pub fn filtered(&self, is_kept: impl Fn(&BackupMetadata) -> bool) -> Self {
+        let entries = self.entries.iter().filter(|entry| entry.metadata.as_ref().is_ok_and(&is_kept));
+        Self::new(self.location.clone(), self.what.clone(), entries.cloned().collect())
+    }
+
+    pub fn last_sequence(&self) -> u64 {
+        self.entries.last().map_or(0, |entry| entry.sequence)
+    }
+
+    /// Returns an unused name for a backup made at `at`.
+    pub fn free_name(&self, at: Timestamp, prefix: &str) -> String {
+        // Two backups may be made within one second.
+        let mut names = (0..).map(|later| format!("{prefix}{}", name_of(Timestamp(at.0 + later * 1000))));
+        names.find(|name| self.get(name).is_none()).expect("the sequence of names is infinite")
+    }
+
+    /// Returns the entry with this name.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub fn find(&self, name: &str) -> Result<&Entry, ChoiceError> {
+        self.get(name).ok_or_else(|| self.not_found(format!("{} named {name:?}", self.what)))
+    }
+
+    /// Returns the error for a catalog without any entry.
+    pub fn empty(&self) -> ChoiceError {
+        self.not_found(self.what.clone())
+    }
+
+    fn not_found(&self, what: String) -> ChoiceError {
+        ChoiceError::NotFound { location: self.location.clone(), what, known: self.names() }
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.backups().map(|backup| backup.name.to_owned()).collect()
+    }
+
+    fn readable<'a>(&self, entry: &'a Entry) -> Result<Backup<'a>, ChoiceError> {
+        let damaged = |reason: &str| ChoiceError::Damaged {
+            name: entry.name.clone(),
+            reason: reason.to_owned(),
+            others: self.names(),
+        };
+        entry.readable().map_err(damaged)
+    }
+
+    /// Returns the backup with this name, or without a name the latest, unless there is any doubt which is meant. Backups
+    /// of volumes that an operator has `replaced` by a restore are not meant, nor are those of a copy outside `cluster`.
+    ///
+    /// # Errors
+    /// `NotFound`, `Damaged`, `Ambiguous`.
+    pub fn choose(
+        &self,
+        name: Option<&str>,
+        replaced: &BTreeSet<VolumeId>,
+        cluster: Option<ClusterId>,
+    ) -> Result<Backup<'_>, ChoiceError> {
+        if let Some(name) = name {
+            return self.readable(self.find(name)?);
+        }
+        let mut candidates = self.without_other_lineages(cluster);
+        let is_in_use = |backup: &Backup<'_>| backup.metadata.volume_ids().is_disjoint(replaced);
+        if candidates.iter().any(is_in_use) {
+            candidates.retain(is_in_use);
+        }
+        let Some(latest) = candidates.last().copied() else {
+            return self.readable(self.entries.last().ok_or_else(|| self.empty())?);
+        };
+        // Without a sequence number, as after a downgrade, only the name suggests that a backup is newer.
+        let may_be_newer = |sequence, name: &str| match sequence {
+            0 => name > latest.name,
+            sequence => sequence > latest.metadata.sequence,
+        };
+        for entry in self.entries.iter().filter(|entry| may_be_newer(entry.sequence, &entry.name)) {
+            self.readable(entry)?;
+        }
+        let mut rivals = vec![latest];
+        for backup in candidates.into_iter().rev() {
+            let is_other = rivals.iter().all(|rival| backup.metadata.competes_with(rival.metadata));
+            if is_other || rivals.len() == 1 && may_be_newer(backup.metadata.sequence, backup.name) {
+                rivals.push(backup);
+            }
+        }
+        if rivals.len() == 1 {
+            return Ok(latest);
+        }
+        let describe = |Backup { name, metadata }: &Backup<'_>| match metadata.other_cluster(cluster) {
+            Some(other) => format!("{name} ({} of cluster {other:.8})", metadata.node),
+            None => format!("{name} ({})", metadata.node),
+        };
+        let latest = rivals.iter().take(MAX_LISTED).map(describe);
+        Err(ChoiceError::Ambiguous { location: self.location.clone(), latest: latest.collect() })
+    }
+
+    /// Returns the backups that retention removes after `made`, which has been verified.
+    ///
+    /// Only backups that share a volume with `made` are considered. Of these, the latest `keep` that are not `damaged`
+    /// stay. So does one with any other volume, unless `is_intact` confirms that image in a backup that stays.
+    pub fn surplus(
+        &self,
+        made: Backup<'_>,
+        keep: usize,
+        damaged: &BTreeSet<String>,
+        mut is_intact: impl FnMut(Backup<'_>, &str) -> bool,
+    ) -> Vec<String> {
+        let mut safe = made.metadata.volume_ids();
+        let current = made.metadata.volume_ids();
+        let mut good = vec![made];
+        let mut surplus = Vec::new();
+        let is_related =
+            |backup: &Backup<'_>| backup.name != made.name && !backup.metadata.volume_ids().is_disjoint(&current);
+        for backup in self.backups().rev().filter(is_related) {
+            let mut has_other_copy = |id: VolumeId| {
+                let mut copies =
+                    good.iter().flat_map(|kept| kept.metadata.images.keys().map(move |image| (*kept, image)));
+                let is_safe = safe.contains(&id)
+                    || copies.any(|(kept, image)| kept.metadata.id_of(image) == id && is_intact(kept, image));
+                safe.extend(is_safe.then_some(id));
+                is_safe
+            };
+            if good.len() >= keep && backup.metadata.volume_ids().into_iter().all(&mut has_other_copy) {
+                surplus.push(backup.name.to_owned());
+            } else if !damaged.contains(backup.name) {
+                good.push(backup);
+            }
+        }
+        surplus.reverse();
+        surplus
+    }
+}
+
+/// Returns a timestamp that is a valid name on every file system.
+fn name_of(at: Timestamp) -> String {
+    let seconds = i64::try_from(at.0 / 1000).unwrap_or_default();
+    let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return name_of(Timestamp(at.0 % (1 << 40))) };
+    let date = at.date();
+    let month = u8::from(at.month());
+    format!("{:04}-{month:02}-{:02}T{:02}-{:02}-{:02}Z", date.year(), date.day(), at.hour(), at.minute(), at.second())
+}
+
+/// Returns whether `name` has the format of a backup's name.
+pub fn is_timestamp(name: &str) -> bool {
+    let pattern = "0000-00-00T00-00-00Z";
+    let fits = |(is, like): (char, char)| if like == '0' { is.is_ascii_digit() } else { is == like };
+    name.len() == pattern.len() && name.chars().zip(pattern.chars()).all(fits)
+}
+
+#[cfg(test)]
+mod tests;

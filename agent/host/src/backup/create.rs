@@ -1,0 +1,102 @@
+//! Backs up an instance's volumes. Nothing is removed here, so a failure at any step leaves the earlier backups in place.
+
+use std::path::Path;
+use std::time::Duration;
+
+use blixard_sys::ErrorText;
+
+use super::capture::Purpose;
+use super::catalog::{Backup, BackupMetadata, Catalog};
+use super::error::OperationError;
+use super::operation::{Made, Operation};
+use super::targets::Store;
+use crate::volumes::note::Note;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BackupOptions<'a> {
+    /// A new interval within which each next backup is expected; zero for none.
+    pub next_within: Option<Duration>,
+    /// The configured mount point.
+    pub mount_point: Option<&'a Path>,
+    pub allow_unmounted: bool,
+}
+
+impl Operation<'_> {
+    /// Gets a target ready for [`Self::back_up`], and returns its catalog. Needs no claim.
+    ///
+    /// # Errors
+    /// The target cannot be written. If the error has an [`OperationError::obstacle`], a later attempt may succeed.
+    pub fn open_target(&self, store: &mut dyn Store, options: BackupOptions<'_>) -> Result<Catalog, OperationError> {
+        // Record the attempt first, so that one that fails or is interrupted is also noticed.
+        self.update_note(|note| {
+            note.backups.unfinished.extend(self.target);
+            if let Some(interval) = options.next_within {
+                note.request_backups(interval, self.now);
+            }
+        })?;
+        if let Some(path) = store.local_path() {
+            self.volumes.check_mounts(path, options.mount_point, options.allow_unmounted)?;
+        }
+        let catalog = store.open_for_writing(self.progress);
+        self.record_presence(store, &catalog)?;
+        catalog
+    }
+
+    /// Adds a backup to the `catalog` of an open target. A failure to record it is a warning.
+    ///
+    /// # Errors
+    /// No backup was made, or none that can be restored.
+    pub fn back_up(&self, store: &mut dyn Store, catalog: &Catalog) -> Result<Made, OperationError> {
+        let note = self.update_note(|_| {})?;
+        self.ensure_not_superseded(catalog, &note)?;
+        let name = catalog.free_name(self.now, "");
+        let sequence = catalog.last_sequence().max(note.backups.sequence).saturating_add(1);
+        let describe = |metadata: &mut BackupMetadata| {
+            metadata.sequence = sequence;
+            metadata.cluster = self.cluster;
+        };
+        let mut made = self.copy_to(store, &name, Purpose::Backup, describe)?;
+        // A new backup reuses the data of damaged ones.
+        if self.is_unverified(store, &name) {
+            self.read_back(store, &name)?;
+        }
+        let recorded = self.update_note(|note| {
+            note.backups.sequence = sequence;
+            note.record_backup(self.target, self.now);
+            note.backups.made_in.extend(self.target.map(|kind| (kind, self.scope_of(store))));
+            note.backups.retain(&catalog.location, |known| *known == name || catalog.get(known).is_some());
+            if store.deduplicates() {
+                note.backups.forget_other_repositories(&catalog.location);
+            }
+            if !self.is_target_damaged {
+                let own = catalog.entries().iter().filter(|entry| !self.is_foreign(entry));
+                note.backups.end_suspicion(&catalog.location, own.map(|entry| &entry.name));
+            }
+        });
+        let remembered = store.local_path().map(|path| self.volumes.remember_mount(path)).transpose();
+        if let Some(error) = recorded.err().or(remembered.err().map(Into::into)) {
+            made.warnings.push(format!("the backup was not recorded on its host: {}", ErrorText::of(&error)));
+        }
+        if self.target.is_some_and(|kind| note.backups.vanished.contains(&kind)) {
+            made.warnings.push(format!("the earlier backups have vanished from {}", catalog.location));
+        }
+        if store.local_path().is_some_and(|path| self.volumes.shares_file_system(self.instance, path)) {
+            made.warnings.push(
+                "the backup is on the same file system or pool as the volumes, and would be lost with them".to_owned(),
+            );
+        }
+        Ok(made)
+    }
+
+    /// Refuses a backup of volumes that were restored on another host, which would otherwise become the latest.
+    fn ensure_not_superseded(&self, catalog: &Catalog, note: &Note) -> Result<(), OperationError> {
+        let is_successor = |backup: &Backup<'_>| {
+            let BackupMetadata { node, sequence, .. } = backup.metadata;
+            node != self.node && *sequence > note.backups.sequence && self.continues(backup.metadata, note)
+        };
+        match catalog.backups().rfind(is_successor) {
+            Some(later) if !self.guest.is_home() => Err(OperationError::Superseded(later.metadata.node.clone())),
+            _ => Ok(()),
+        }
+    }
+}

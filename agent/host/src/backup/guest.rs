@@ -1,0 +1,71 @@
+//! What a copy needs to know about the guest that uses the volumes, and how it pauses that guest.
+
+use std::path::Path;
+
+use blixard_core::limits;
+use blixard_core::types::{InstanceId, NodeName};
+use blixard_sys::input;
+
+use crate::account::{AccountError, AccountIds};
+use crate::fence::processes_of;
+use crate::run_dir::{self, InstalledVm, RunDir};
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RunState {
+    Stopped,
+    Paused,
+    /// `qmp_socket` is relative to the volume directory, and `None` unless the hypervisor is QEMU.
+    Running {
+        qmp_socket: Option<String>,
+    },
+}
+
+pub trait Guest {
+    fn state(&self) -> RunState;
+
+    /// Returns whether a quorum confirms that the instance's volumes are those on this host.
+    fn is_home(&self) -> bool;
+
+    /// Returns whether the cluster is known to have a host of this name.
+    fn is_member(&self, host: &NodeName) -> bool;
+
+    /// Returns the account that the guest's hypervisor runs as.
+    ///
+    /// # Errors
+    /// It does not exist.
+    fn account(&self) -> Result<AccountIds, AccountError>;
+
+    /// Pauses or resumes the guest through the agent, which suspends its health checks meanwhile.
+    ///
+    /// # Errors
+    /// Returns the reason for the user.
+    fn set_paused(&self, paused: bool) -> Result<(), String>;
+}
+
+impl RunState {
+    /// Returns the state of an instance on this host.
+    pub fn of(run_dir: &RunDir, instance: &InstanceId) -> Self {
+        if processes_of(instance).is_empty() {
+            return Self::Stopped;
+        }
+        if run_dir.vm_paused(instance).exists() {
+            return Self::Paused;
+        }
+        let installed = run_dir::read::<InstalledVm>(&run_dir.vm(instance)).ok().flatten();
+        let qmp_socket = installed.and_then(|vm| {
+            let runner = Path::new(vm.unit.runner.as_str());
+            let is_qemu =
+                input::read_text(runner.join("share/microvm/hypervisor"), limits::RUNNER_FILE).ok()?.trim() == "qemu";
+            let socket = monitor_socket(runner).unwrap_or_else(|| format!("{instance}.sock"));
+            (is_qemu && vm.work_dir.join(&socket).exists()).then_some(socket)
+        });
+        Self::Running { qmp_socket }
+    }
+}
+
+/// Returns the name of the QMP socket in a runner's command line.
+fn monitor_socket(runner: &Path) -> Option<String> {
+    let script = input::read_text(runner.join("bin/microvm-run"), limits::RUNNER_FILE).ok()?;
+    let (_, rest) = script.split_once("-qmp")?.1.split_once("unix:")?;
+    rest.split([',', '\'', '"', ' ', '\n']).next().filter(|socket| !socket.contains('/')).map(str::to_owned)
+}

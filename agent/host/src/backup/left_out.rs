@@ -1,0 +1,89 @@
+//! Finds the volumes of an instance that a backup or snapshot does not contain, so that it can name them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
+
+use crate::volumes::cleanup::RUNTIME_DISKS;
+use crate::volumes::dedicated::is_reserved;
+use crate::volumes::is_image;
+use crate::volumes::note::Note;
+
+/// Limits on the search for images that no runner lists. A subdirectory may hold any number of other files.
+const MAX_DEPTH: usize = 3;
+const MAX_ENTRIES: usize = 1000;
+
+/// Returns a warning for each volume in or beyond `directory` that is not among `images`.
+pub fn warnings(directory: &Path, note: &Note, images: &BTreeSet<String>) -> Vec<String> {
+    let mut reasons = BTreeMap::new();
+    let elsewhere = "it is hidden, or not directly in the instance's directory";
+    match &note.declared {
+        Some(declared) => {
+            // A read-only volume holds no data of the guest.
+            for volume in declared.iter().filter(|volume| !volume.read_only) {
+                reasons.insert(volume.image.clone(), elsewhere);
+            }
+        }
+        None => reasons.extend(nested_images(directory).into_iter().map(|image| (image, elsewhere))),
+    }
+    let links = fs::read_dir(directory).into_iter().flatten().flatten().filter(|entry| entry.path().is_symlink());
+    let links =
+        links.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| !RUNTIME_DISKS.contains(&&**name));
+    for image in reasons.keys().chain(note.volumes.keys()).cloned().chain(links).collect::<Vec<_>>() {
+        match fs::metadata(directory.join(&image)) {
+            Ok(file) if file.file_type().is_block_device() => reasons.insert(image, "it is a block device"),
+            Ok(file) if file.is_file() && (file.len() == 0 || !image.contains('/') && !image.starts_with('.')) => {
+                reasons.insert(image, "it holds no volume yet")
+            }
+            Ok(_) => None,
+            Err(_) => reasons.insert(image, "it is missing"),
+        };
+    }
+    reasons.retain(|image, _| !images.contains(image));
+    reasons.into_iter().map(|(image, reason)| format!("{image:?} was left out, because {reason}")).collect()
+}
+
+/// Returns the relative paths of the files below `directory` that look like images.
+fn nested_images(directory: &Path) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut pending = vec![(String::new(), MAX_DEPTH)];
+    let mut budget = MAX_ENTRIES;
+    while let Some((prefix, depth)) = pending.pop() {
+        for entry in fs::read_dir(directory.join(&prefix)).into_iter().flatten().flatten().take(budget) {
+            budget -= 1;
+            let path = format!("{prefix}{}", entry.file_name().to_string_lossy());
+            match entry.metadata().ok().filter(|_| !RUNTIME_DISKS.contains(&&*path) && !is_reserved(&path)) {
+                Some(file) if file.is_dir() && depth > 0 => pending.push((format!("{path}/"), depth - 1)),
+                Some(file) if file.is_file() && is_image(&path, file.len()) => found.push(path),
+                _ => {}
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+    use crate::volumes::declared::tests::volume;
+
+    #[test]
+    fn volumes_outside_the_backup_are_named_with_or_without_a_list() {
+        let dir = tempfile::tempdir().unwrap();
+        for file in ["data.img", "disks/a.img", "disks/notes.txt", ".scratch/0.img"] {
+            crate::run_dir::write_bytes(&dir.path().join(file), b"data").unwrap();
+        }
+        symlink("/unmounted/big.img", dir.path().join("big.img")).unwrap();
+        symlink("/proc/self/fd/100", dir.path().join("credentials.disk")).unwrap();
+        let named = |declared| {
+            let warnings = warnings(dir.path(), &Note { declared, ..Note::default() }, &["data.img".to_owned()].into());
+            warnings.iter().map(|warning| warning.split('"').nth(1).unwrap().to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(named(None), ["big.img", "disks/a.img"]);
+        let declared = ["data.img", "/dev/null"].map(|image| volume(image, 1, "/var"));
+        assert_eq!(named(Some(declared.into())), ["/dev/null", "big.img"]);
+    }
+}

@@ -1,0 +1,133 @@
+//! What backups, snapshots and restores have in common: their context, their outcome, and the copy of live volumes.
+
+use std::collections::BTreeMap;
+
+use blixard_core::types::{ClusterId, InstanceId, NodeName, Timestamp};
+
+use super::capture::qemu_snapshot::Snapshot;
+use super::capture::{Capture, Purpose, open_images};
+use super::catalog::{BackupMetadata, Entry};
+use super::error::OperationError;
+use super::guest::{Guest, RunState};
+use super::left_out;
+use super::targets::Store;
+use crate::volumes::VolumeDir;
+use crate::volumes::backup_history::{BackupHistory, TargetKind};
+use crate::volumes::copy::FileDisk;
+use crate::volumes::note::Note;
+use crate::volumes::progress::Progress;
+
+/// An operation on one instance's volumes on this host. One that changes anything needs [`VolumeDir::claim`].
+#[derive(Clone, Copy)]
+pub struct Operation<'a> {
+    pub volumes: &'a VolumeDir,
+    pub node: &'a NodeName,
+    pub instance: &'a InstanceId,
+    pub guest: &'a dyn Guest,
+    pub progress: &'a Progress,
+    /// The wall clock, which only names things.
+    pub now: Timestamp,
+    /// This host's cluster. Snapshots need none.
+    pub cluster: Option<ClusterId>,
+    /// The kind of the store, if it is a target that this host's configuration names.
+    pub target: Option<TargetKind>,
+    /// Whether that store has damage that the instance's note may not know of.
+    pub is_target_damaged: bool,
+}
+
+/// A new backup or snapshot, and the limits of that success.
+#[derive(Debug)]
+pub struct Made {
+    pub entry: Entry,
+    pub warnings: Vec<String>,
+}
+
+impl Operation<'_> {
+    /// Removes what a killed operation left in QEMU and on this host. The next backup cleans up in its target.
+    ///
+    /// # Errors
+    /// QEMU does not respond, or the files cannot be removed.
+    pub fn clean_up(&self) -> Result<(), OperationError> {
+        self.volumes.discard_staged(self.instance)?;
+        self.snapshots().remove_leftovers()?;
+        if let RunState::Running { qmp_socket: Some(socket) } = self.guest.state() {
+            Snapshot::remove_leftovers(&self.volumes.path(&self.instance.to_string()), &socket)?;
+        }
+        Ok(())
+    }
+
+    /// Applies `change` to the instance's note, after bringing its ids up to date.
+    pub(super) fn update_note(&self, change: impl FnOnce(&mut Note)) -> Result<Note, OperationError> {
+        let update = |note: &mut Note| {
+            note.assign_legacy_ids(self.node);
+            change(note);
+        };
+        Ok(self.volumes.update_note(&self.instance.to_string(), update)?)
+    }
+
+    pub(super) fn history(&self) -> BackupHistory {
+        self.volumes.read_note(&self.instance.to_string()).unwrap_or_default().backups
+    }
+
+    /// Applies `change` to the history of the instance's backups. Creates no note if that changes nothing.
+    pub(super) fn update_history(&self, change: impl Fn(&mut BackupHistory)) -> Result<(), OperationError> {
+        let before = self.history();
+        let mut after = before.clone();
+        change(&mut after);
+        if after == before { Ok(()) } else { self.update_note(|note| change(&mut note.backups)).map(drop) }
+    }
+
+    /// Copies the volumes into an opened store, as they are at one point in time. `describe` completes the metadata.
+    pub(super) fn copy_to(
+        &self,
+        store: &mut dyn Store,
+        name: &str,
+        purpose: Purpose,
+        describe: impl FnOnce(&mut BackupMetadata),
+    ) -> Result<Made, OperationError> {
+        let note = self.update_note(|_| {})?;
+        let own = self.instance.to_string();
+        let directory = self.volumes.path(&own);
+        let denied =
+            || OperationError::Read { path: directory.clone(), source: std::io::ErrorKind::PermissionDenied.into() };
+        let images = self.volumes.disks(self.instance)?.ok_or_else(denied)?;
+        let Some(first) = images.iter().find_map(|image| note.volumes.get(image)) else {
+            return Err(OperationError::NoVolumes(directory));
+        };
+        let id_of = |image: &String| match note.volumes.get(image) {
+            Some(volume) => volume.id.clone(),
+            None => first.id.of_small_disk(image),
+        };
+        let ids = images.iter().map(|image| (image.clone(), id_of(image))).collect();
+        let mut warnings = left_out::warnings(&directory, &note, &images);
+        let files = open_images(&directory, &images, self.guest)?;
+        store.ensure_space(&files.values().collect::<Vec<_>>())?;
+        let allocated = files.values().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes())).sum();
+        self.progress.check()?;
+        let mut capture = Capture::take(&directory, files, self.guest, purpose, self.progress)?;
+        if capture.has_paused() && purpose == Purpose::Backup {
+            warnings.push(
+                "the VM was paused for the whole backup, because its host has no room for a local copy".to_owned(),
+            );
+        }
+        let sizes = images.iter().map(|image| Ok((image.clone(), capture.disk(image)?.bytes())));
+        let mut metadata = BackupMetadata {
+            instance: self.instance.clone(),
+            node: self.node.clone(),
+            images: sizes.collect::<Result<_, OperationError>>()?,
+            sequence: 0,
+            created_at: self.now,
+            ids,
+            checksums: BTreeMap::new(),
+            allocated_bytes: Some(allocated),
+            runner: note.runner,
+            before_update: false,
+            cluster: None,
+            // Restored volumes have no generation until their next move.
+            generation: Some(note.since).filter(|since| purpose == Purpose::Snapshot && since.0 > 0),
+        };
+        describe(&mut metadata);
+        let metadata = store.write(name, metadata, &mut capture, self.progress)?;
+        Ok(Made { entry: Entry::new(name.to_owned(), metadata), warnings })
+    }
+}

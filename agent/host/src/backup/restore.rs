@@ -1,0 +1,258 @@
+//! Restores an instance's volumes from a backup, a snapshot or a set-aside copy.
+//!
+//! The copy is staged and verified next to the current volumes, which the guest may still be using. Only then does it
+//! replace them, while the instance is stopped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use rustix::fs::FlockOperation;
+
+use super::catalog::{Backup, Catalog};
+use super::error::OperationError;
+use super::guest::RunState;
+use super::operation::Operation;
+use super::targets::Store;
+use crate::account::AccountIds;
+use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
+use crate::run_dir::RunDir;
+use crate::volumes::copy::{disable_copy_on_write, verify_copy};
+use crate::volumes::declared;
+use crate::volumes::note::{Note, VolumeId};
+use crate::volumes::progress::Step;
+use crate::volumes::staging::{Replaced, Staged};
+
+/// What the restored volumes are to the instance that gets them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// An earlier state of the volumes that it has here, or had.
+    Own,
+    /// The successors of its volumes on a lost host.
+    Moved,
+    /// Another VM's volumes, which get new ids.
+    Copy,
+}
+
+/// Verified volumes that are ready to replace the current ones. Dropping this discards them.
+#[derive(Debug)]
+pub struct StagedRestore {
+    staged: Staged,
+    pub warnings: Vec<String>,
+}
+
+impl StagedRestore {
+    pub fn path(&self) -> &Path {
+        self.staged.path()
+    }
+
+    /// See [`Staged::id`].
+    pub fn id(&self) -> u64 {
+        self.staged.id()
+    }
+
+    /// Adds a warning for each volume that neither the backup nor the host has, and that the instance had or that
+    /// `runner` declares.
+    pub fn name_empty_volumes(&mut self, note: Option<&Note>, runner: Option<&Path>) {
+        let declared = runner.and_then(declared::read).or_else(|| note?.declared.clone());
+        let expected: Vec<_> = match declared {
+            Some(declared) => declared
+                .into_iter()
+                .filter(|volume| volume.is_local() && volume.auto_create)
+                .map(|volume| volume.image)
+                .collect(),
+            None => note.into_iter().flat_map(|note| note.volumes.keys().cloned()).collect(),
+        };
+        let absent = expected.into_iter().filter(|image| self.staged.path().join(image).symlink_metadata().is_err());
+        self.warnings
+            .extend(absent.map(|image| format!("{image:?} is neither restored nor on this host, so it has no data")));
+    }
+}
+
+impl Operation<'_> {
+    /// Chooses the backup with this name, or the latest.
+    ///
+    /// # Errors
+    /// There is none, or it is unclear which is meant.
+    pub fn choose<'a>(&self, catalog: &'a Catalog, name: Option<&str>) -> Result<Backup<'a>, OperationError> {
+        Ok(catalog.choose(name, &self.history().replaced, self.cluster)?)
+    }
+
+    /// Copies a backup into the instance's staging directory. Volumes that the backup lacks keep their current data.
+    ///
+    /// # Errors
+    /// There is no room, the backup is damaged, or the copy fails. Nothing is left behind.
+    pub fn stage(
+        &self,
+        store: &dyn Store,
+        backup: Backup<'_>,
+        role: Role,
+        owner: &AccountIds,
+    ) -> Result<StagedRestore, OperationError> {
+        let own = self.instance.to_string();
+        let metadata = backup.metadata;
+        let staged = Staged::create(self.volumes, self.instance, owner)?;
+        ensure_free(staged.path(), store.space_needed(backup, staged.path()).saturating_add(HOST_RESERVE_BYTES))?;
+        let present = self.volumes.images(&own)?.unwrap_or_default();
+        let current = if present.is_empty() {
+            self.volumes.read_note(&own).unwrap_or_default()
+        } else {
+            self.update_note(|_| {})?
+        };
+        let ids = self.restored_ids(store, backup, &current)?;
+        let names = current_names(&ids, &current);
+        self.progress.begin(Step::Copying, metadata.total_bytes());
+        let mut copies = Vec::new();
+        for (image, name) in &names {
+            let file = staged.create_image(name)?;
+            disable_copy_on_write(&file);
+            match store.read(backup, image, Some(&file), self.progress) {
+                Ok(checksum) => copies.push((image, checksum, file)),
+                Err(error) if self.cluster.is_some() => {
+                    return self.record_damage(store, backup, &error).and(Err(error));
+                }
+                // Only backups have a history.
+                Err(error) => return Err(error),
+            }
+        }
+        self.progress.begin(Step::Verifying, metadata.total_bytes());
+        for (image, checksum, file) in copies {
+            let verified = checksum.map(|checksum| verify_copy(&file, &checksum, self.progress));
+            verified.transpose().map_err(OperationError::copying(image))?;
+        }
+        // Whatever a host has under the name of a moved or copied instance is not that instance's data.
+        if role == Role::Own {
+            staged.carry_over()?;
+        }
+        staged.seal(|note| {
+            if role != Role::Own {
+                // Without a generation, these count as volumes that an operator added, which the next start uses.
+                let snapshots = std::mem::take(&mut note.snapshots);
+                *note = Note { backups: note.backups.damage_only(), snapshots, ..Note::default() };
+            }
+            if role != Role::Copy {
+                take_identity(note, names.iter().map(|(image, name)| (name, &ids[image])), &staged);
+                note.runner = metadata.runner.clone().or(note.runner.take());
+            }
+        })?;
+        let mut warnings = Vec::new();
+        for image in present.iter().filter(|_| role == Role::Own) {
+            let link = std::fs::read_link(self.volumes.path(&own).join(image));
+            if !names.values().any(|name| name == image) {
+                warnings.push(format!("{image:?} is not in {}, and keeps its current data", backup.name));
+            } else if let Ok(link) = link {
+                let link = link.to_string_lossy();
+                warnings.push(format!("{image:?} was a link to {link:?}, which is unchanged and no longer used"));
+            }
+        }
+        let entries = std::fs::read_dir(staged.path()).into_iter().flatten().flatten();
+        let is_running = self.guest.state() != RunState::Stopped;
+        for entry in entries.filter(|entry| is_running && entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            warnings.push(format!(
+                "files that the VM created in {name:?} during the restore stay with the previous volumes"
+            ));
+        }
+        if metadata.sequence == 0 {
+            warnings.push("the backup is from a release without checksums, so only its sizes were checked".to_owned());
+        }
+        Ok(StagedRestore { staged, warnings })
+    }
+
+    /// Returns the id that each image of a backup gets.
+    fn restored_ids(
+        &self,
+        store: &dyn Store,
+        backup: Backup<'_>,
+        current: &Note,
+    ) -> Result<BTreeMap<String, VolumeId>, OperationError> {
+        let metadata = backup.metadata;
+        let mut known = current.ids();
+        if metadata.cluster.is_none() && self.cluster.is_some() && !metadata.volume_ids().is_subset(&known) {
+            let own = store.catalog(self.progress)?.filtered(|other| other.cluster == self.cluster);
+            known.extend(own.backups().flat_map(|other| other.metadata.volume_ids()));
+        }
+        Ok(metadata.images.keys().map(|image| (image.clone(), self.restored_id(metadata, image, &known))).collect())
+    }
+
+    /// Links the images of the set-aside directory `name` into the instance's staging directory, which copies no data.
+    ///
+    /// # Errors
+    /// The directory does not exist or has no images, or a link fails. The directory is unchanged.
+    pub fn stage_set_aside(&self, name: &str, role: Role, owner: &AccountIds) -> Result<StagedRestore, OperationError> {
+        let source = self.volumes.set_aside_path(self.instance, name)?;
+        let images = self.volumes.images(name)?.unwrap_or_default();
+        if images.is_empty() {
+            return Err(OperationError::NoVolumes(source));
+        }
+        let kept = self.volumes.read_note(name).unwrap_or_default();
+        let staged = Staged::create(self.volumes, self.instance, owner)?;
+        staged.link_from(&source)?;
+        // A volume that was renamed since is restored under its new name, unless the copy has another file of that name.
+        let current = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
+        let mut ids = BTreeMap::new();
+        for (image, volume) in kept.volumes.iter().filter(|(image, _)| images.contains(*image)) {
+            let renamed = current.volumes.iter().find(|(_, other)| other.id == volume.id).map(|(name, _)| name);
+            let target = renamed.filter(|name| !staged.path().join(name).exists()).unwrap_or(image);
+            std::fs::rename(staged.path().join(image), staged.path().join(target))
+                .map_err(OperationError::writing(staged.path()))?;
+            ids.insert(target.clone(), volume.id.clone());
+        }
+        let mut warnings = Vec::new();
+        if role == Role::Own {
+            staged.carry_over()?;
+            let present = self.volumes.images(&self.instance.to_string())?.unwrap_or_default();
+            let others = present.difference(&images).filter(|image| !ids.contains_key(*image));
+            warnings.extend(others.map(|image| format!("{image:?} is not in {name}, and keeps its current data")));
+        }
+        staged.seal(|note| {
+            if role != Role::Own {
+                *note = Note { snapshots: std::mem::take(&mut note.snapshots), ..Note::default() };
+            }
+            take_identity(note, ids.iter(), &staged);
+        })?;
+        if kept.set_aside.is_some_and(|found| found.is_unclean) {
+            warnings.push(format!("{name} may lack some of its last writes; check the guest's file systems and data"));
+        }
+        Ok(StagedRestore { staged, warnings })
+    }
+
+    /// Replaces the volumes of a stopped instance with the staged ones. Returns `None` if the agent already has.
+    ///
+    /// The agent writes an instance's file before it starts the unit, and the launcher waits for the lock. A start
+    /// therefore either prevents the replacement or runs after it.
+    ///
+    /// # Errors
+    /// `Running`, `Volumes`.
+    pub fn replace_stopped(&self, run_dir: &RunDir) -> Result<Option<Replaced>, OperationError> {
+        let _lock =
+            self.volumes.lock(FlockOperation::LockExclusive).map_err(OperationError::reading(self.volumes.root()))?;
+        if run_dir.vm(self.instance).exists() || self.guest.state() != RunState::Stopped {
+            return Err(OperationError::Running { instance: self.instance.clone(), state: "starting".to_owned() });
+        }
+        let replaced = self.volumes.replace_with_staged(self.instance)?;
+        self.volumes.notify_agent();
+        Ok(replaced)
+    }
+}
+
+/// Returns the name that each image of a backup gets. A volume that was renamed since is restored under its new name.
+fn current_names(ids: &BTreeMap<String, VolumeId>, current: &Note) -> BTreeMap<String, String> {
+    let name = |(image, id): (&String, &VolumeId)| {
+        let renamed = current.volumes.iter().find(|(_, volume)| volume.id == *id).map(|(name, _)| name);
+        (image.clone(), renamed.unwrap_or(image).clone())
+    };
+    let names: BTreeMap<_, _> = ids.iter().map(name).collect();
+    if names.values().collect::<BTreeSet<_>>().len() == names.len() {
+        return names;
+    }
+    names.into_keys().map(|image| (image.clone(), image)).collect()
+}
+
+/// Gives the staged images their `ids`, and notes the volumes that they replace.
+fn take_identity<'a>(note: &mut Note, ids: impl Iterator<Item = (&'a String, &'a VolumeId)>, staged: &Staged) {
+    let before = note.ids();
+    for (image, id) in ids {
+        note.set_id(image, &staged.path().join(image), id.clone());
+    }
+    note.backups.replaced = &(&note.backups.replaced | &before) - &note.ids();
+}

@@ -1,0 +1,87 @@
+//! Snapshots: copies of an instance's volumes on their own file system. They are restored like backups.
+
+use blixard_core::types::StorePath;
+
+use super::capture::Purpose;
+use super::catalog::{Backup, BackupMetadata, Catalog};
+use super::error::OperationError;
+use super::operation::{Made, Operation};
+use super::snapshot_index::Listings;
+use super::targets::Store as _;
+use super::targets::directory::{Directory, is_snapshot_name};
+
+/// Maximum number of snapshots of an instance. One before an update is taken even beyond it.
+pub const MAX_SNAPSHOTS: usize = 100;
+const BEFORE_UPDATE_PREFIX: &str = "before-update-";
+
+impl Operation<'_> {
+    pub fn snapshots(&self) -> Directory {
+        Directory::snapshots(self.volumes, self.instance)
+    }
+
+    /// Takes a snapshot, by default named after the time.
+    ///
+    /// # Errors
+    /// No snapshot was taken.
+    pub fn snapshot(&self, name: Option<&str>) -> Result<Made, OperationError> {
+        let mut store = self.snapshots();
+        let catalog = store.open_for_writing(self.progress)?;
+        let name = match name {
+            Some(name) if !is_snapshot_name(name) => return Err(OperationError::InvalidName(name.to_owned())),
+            Some(name) if catalog.get(name).is_some() => return Err(OperationError::NameTaken(name.to_owned())),
+            _ if catalog.entries().len() >= MAX_SNAPSHOTS => {
+                return Err(OperationError::TooManySnapshots(MAX_SNAPSHOTS));
+            }
+            Some(name) => name.to_owned(),
+            None => catalog.free_name(self.now, ""),
+        };
+        let describe = |metadata: &mut BackupMetadata| metadata.sequence = catalog.last_sequence() + 1;
+        self.copy_to(&mut store, &name, Purpose::Snapshot, describe).inspect(|_| self.index_own_snapshots())
+    }
+
+    /// Takes the snapshot that precedes an update. Of the earlier ones, keeps only the one that a rollback to
+    /// `rollback_runner` needs, or all if that runner is unknown.
+    ///
+    /// # Errors
+    /// No snapshot was taken, or an old one cannot be removed.
+    pub fn snapshot_before_update(&self, rollback_runner: Option<&StorePath>) -> Result<Made, OperationError> {
+        let mut store = self.snapshots();
+        let prune = |store: &mut Directory, made: Option<&str>| {
+            let catalog = store.open_for_writing(self.progress)?;
+            let Some(runner) = rollback_runner else { return Ok(catalog) };
+            let needed = [made, snapshot_for(&catalog, runner).map(|snapshot| snapshot.name)];
+            let surplus =
+                catalog.backups().filter(|old| old.metadata.before_update && !needed.contains(&Some(old.name)));
+            store.remove(&surplus.filter_map(|old| catalog.get(old.name)).collect::<Vec<_>>(), self.progress)?;
+            Ok::<_, OperationError>(catalog)
+        };
+        // Free the space first, because the VM cannot start without the new snapshot.
+        let catalog = prune(&mut store, None)?;
+        let name = catalog.free_name(self.now, BEFORE_UPDATE_PREFIX);
+        let describe = |metadata: &mut BackupMetadata| {
+            metadata.sequence = catalog.last_sequence() + 1;
+            metadata.before_update = true;
+        };
+        let made = self.copy_to(&mut store, &name, Purpose::Snapshot, describe)?;
+        let pruned = prune(&mut store, Some(&name));
+        self.index_own_snapshots();
+        pruned.map(|_| made)
+    }
+
+    /// # Errors
+    /// The snapshot does not exist, or cannot be removed.
+    pub fn delete_snapshot(&self, name: &str) -> Result<(), OperationError> {
+        let mut store = self.snapshots();
+        let catalog = store.open_for_writing(self.progress)?;
+        store.remove(&[catalog.find(name)?], self.progress).inspect(|()| self.index_own_snapshots())
+    }
+
+    fn index_own_snapshots(&self) {
+        self.volumes.index_snapshots(self.instance, self.node, &Listings::new());
+    }
+}
+
+/// Returns the snapshot with the data as `runner` left it before an update.
+pub fn snapshot_for<'a>(catalog: &'a Catalog, runner: &StorePath) -> Option<Backup<'a>> {
+    catalog.backups().rfind(|found| found.metadata.before_update && found.metadata.runner.as_ref() == Some(runner))
+}

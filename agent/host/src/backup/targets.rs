@@ -1,0 +1,79 @@
+//! The interface of a place that holds the backups or snapshots of one instance.
+
+pub mod directory;
+pub mod restic;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+
+use super::capture::Capture;
+use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
+use super::error::OperationError;
+use crate::volumes::checksum::Checksum;
+use crate::volumes::progress::Progress;
+
+/// A store lists only complete backups. If a writer is killed, the next one removes what it left.
+#[expect(clippy::missing_errors_doc, reason = "each method fails if the store cannot be read or written")]
+pub trait Store {
+    /// Returns the store's path on this host, if it has one.
+    fn local_path(&self) -> Option<&Path>;
+
+    /// Returns where the store is, as shown to users.
+    fn location(&self) -> String;
+
+    /// Returns a name that the store has on every host, if it is known not to be this host's own.
+    fn shared_name(&self) -> Option<String> {
+        crate::volumes::mounts::network_name(self.local_path()?)
+    }
+
+    /// Returns where the backup `name` is, as shown to users.
+    fn location_of(&self, name: &str) -> String;
+
+    fn catalog(&self, progress: &Progress) -> Result<Catalog, OperationError>;
+
+    /// Gets ready for [`Self::write`] and [`Self::remove`], and returns the catalog.
+    fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError>;
+
+    /// Checks that there is room for a copy of `images`.
+    fn ensure_space(&self, images: &[&File]) -> Result<(), OperationError>;
+
+    /// Stores the captured volumes under `name`, and returns the completed metadata. The backup is listed only after
+    /// [`Capture::finish`] has succeeded.
+    fn write(
+        &mut self,
+        name: &str,
+        metadata: BackupMetadata,
+        capture: &mut Capture<'_>,
+        progress: &Progress,
+    ) -> Result<BackupMetadata, OperationError>;
+
+    /// Returns why a backup cannot be restored, if that shows without reading it.
+    fn evident_damage(&self, _: Backup<'_>) -> Option<String> {
+        None
+    }
+
+    /// Returns whether backups share their data. Any other store reads a backup back in [`Self::write`].
+    fn deduplicates(&self) -> bool;
+
+    /// Returns the space that a restore needs on the file system of `volumes`.
+    fn space_needed(&self, backup: Backup<'_>, volumes: &Path) -> u64;
+
+    /// Reads an image, into the empty file `target` if one is given, and fails with `Damaged` unless it is intact.
+    /// Returns the checksum that `target` must read back with, unless it is a reflink.
+    fn read(
+        &self,
+        backup: Backup<'_>,
+        image: &str,
+        target: Option<&File>,
+        progress: &Progress,
+    ) -> Result<Option<Checksum>, OperationError>;
+
+    /// Returns the names of those of `backups` that the store's own policy keeps.
+    fn kept_by_policy(&self, _backups: &[Backup<'_>], _: &Progress) -> Result<BTreeSet<String>, OperationError> {
+        Ok(BTreeSet::new())
+    }
+
+    /// Removes entries of the last catalog.
+    fn remove(&mut self, entries: &[&Entry], progress: &Progress) -> Result<(), OperationError>;
+}

@@ -1,0 +1,388 @@
+//! A directory with the backups or snapshots of an instance.
+//!
+//! ```text
+//!   db-0/2026-12-21T02-00-05Z/data.img                a sparse copy of a volume
+//!                             backup.json             the metadata
+//!                             backup-12-HASH.json     a copy of it, named after its sequence number and its hash
+//!   db-0/unfinished/                                  being written, or left by a killed backup
+//!   db-0/.removing/                                   being removed
+//! ```
+//!
+//! A backup appears and disappears by a rename, so no other state is ever listed.
+
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use blixard_core::types::InstanceId;
+use rustix::fs::{SeekFrom, seek};
+
+use super::Store;
+use crate::backup::capture::Capture;
+use crate::backup::catalog::{Backup, BackupMetadata, Catalog, Entry, is_timestamp};
+use crate::backup::error::OperationError;
+use crate::files::anonymous_file;
+use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
+use crate::volumes::VolumeDir;
+use crate::volumes::checksum::{CHUNK_BYTES, Checksum};
+use crate::volumes::copy::{
+    CopyError, Disk as _, FileDisk, copy, reflink, stored_checksum, supports_reflinks, verify_copy,
+};
+use crate::volumes::progress::{Progress, Step};
+use crate::volumes::staging::ignore_missing;
+
+const METADATA_FILE: &str = "backup.json";
+const UNFINISHED: &str = "unfinished";
+const REMOVING: &str = ".removing";
+const LOCK_FILE: &str = ".lock";
+const SNAPSHOTS: &str = ".snapshots";
+const MAX_METADATA_BYTES: u64 = 1 << 20;
+const MAX_NAME_BYTES: usize = 64;
+/// The number of hexadecimal digits of the metadata's hash in the name of its copy.
+const HASH_DIGITS: usize = 16;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Contents {
+    Backups,
+    /// Snapshots are on the volumes' own file system, and may share blocks with them.
+    Snapshots,
+}
+
+#[derive(Debug)]
+pub struct Directory {
+    root: PathBuf,
+    instance: InstanceId,
+    contents: Contents,
+    /// Excludes other hosts that write the same instance's backups to a network share.
+    lock: Option<File>,
+}
+
+impl Directory {
+    pub fn backups(root: &Path, instance: &InstanceId) -> Self {
+        Self { root: root.to_owned(), instance: instance.clone(), contents: Contents::Backups, lock: None }
+    }
+
+    pub fn snapshots(volumes: &VolumeDir, instance: &InstanceId) -> Self {
+        Self { root: volumes.path(SNAPSHOTS), instance: instance.clone(), contents: Contents::Snapshots, lock: None }
+    }
+
+    /// Returns the instances with a snapshot that is being written or removed.
+    pub fn unfinished_snapshots(volumes: &VolumeDir) -> Vec<InstanceId> {
+        let all = fs::read_dir(volumes.path(SNAPSHOTS)).into_iter().flatten().flatten();
+        let unfinished = all.filter(|entry| [UNFINISHED, REMOVING].iter().any(|name| entry.path().join(name).exists()));
+        unfinished.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+    }
+
+    fn own_path(&self) -> PathBuf {
+        self.root.join(self.instance.to_string())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.own_path().join(name)
+    }
+
+    /// Returns the first chunk of an image from `offset` on that is not a hole, and its offset. After the last chunk,
+    /// returns the image's size and no data.
+    ///
+    /// # Errors
+    /// There is no such image, or it cannot be read.
+    pub fn read_chunk(&self, name: &str, image: &str, offset: u64) -> io::Result<(u64, Vec<u8>)> {
+        if !is_snapshot_name(name) || image.starts_with('.') || image.contains('/') {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        let file = File::open(self.path(name).join(image))?;
+        let mut disk = FileDisk::whole(&file)?;
+        let data = if offset < disk.bytes { disk.next_data(offset) } else { disk.bytes };
+        if data >= disk.bytes {
+            return Ok((disk.bytes, Vec::new()));
+        }
+        let start = data - data % CHUNK_BYTES as u64;
+        let mut chunk = vec![0; usize::try_from(disk.bytes - start).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES)];
+        disk.read(start, &mut chunk).map(|()| (start, chunk))
+    }
+
+    /// Removes what a killed writer has left.
+    pub(crate) fn remove_leftovers(&self) -> Result<(), OperationError> {
+        let remove = |name| ignore_missing(fs::remove_dir_all(self.path(name)));
+        [UNFINISHED, REMOVING].into_iter().try_for_each(remove).map_err(OperationError::writing(self.own_path()))
+    }
+
+    /// Reads the metadata of the backup `name`. Returns `None` if its directory is empty or has disappeared.
+    fn entry(&self, name: String) -> Option<Entry> {
+        let path = self.path(&name);
+        let files: Vec<_> = match fs::read_dir(&path) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                return None;
+            }
+            Err(error) => {
+                return Some(Entry { name, sequence: 0, metadata: Err(format!("it cannot be read: {error}")) });
+            }
+            Ok(files) => files.flatten().map(|file| file.file_name().to_string_lossy().into_owned()).collect(),
+        };
+        let copy = files.iter().find_map(|file| Some((file.as_str(), parse_copy_name(file)?)));
+        let read = |file: &str| {
+            let mut bytes = Vec::new();
+            File::open(path.join(file)).ok()?.take(MAX_METADATA_BYTES).read_to_end(&mut bytes).ok()?;
+            copy.is_none_or(|(_, (_, hash))| short_hash(&bytes) == hash).then_some(bytes)
+        };
+        let bytes = read(METADATA_FILE).or_else(|| read(copy?.0));
+        match BackupMetadata::parse(&bytes.unwrap_or_default()) {
+            Ok(metadata) => Some(Entry::new(name, metadata)),
+            Err(_) if files.is_empty() => None,
+            Err(reason) => {
+                Some(Entry { name, sequence: copy.map_or(0, |(_, (sequence, _))| sequence), metadata: Err(reason) })
+            }
+        }
+    }
+
+    /// Copies and verifies all images in `unfinished/`, and writes the metadata there.
+    fn fill(
+        &self,
+        mut metadata: BackupMetadata,
+        capture: &mut Capture<'_>,
+        progress: &Progress,
+    ) -> Result<BackupMetadata, OperationError> {
+        let path = self.path(UNFINISHED);
+        let mut copies = Vec::new();
+        let written = OperationError::writing(&path);
+        let create =
+            |name: &str| OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path.join(name));
+        fs::DirBuilder::new().mode(0o700).create(&path).map_err(&written)?;
+        progress.begin(Step::Copying, metadata.total_bytes());
+        for (image, bytes) in &metadata.images {
+            let target = create(image).map_err(&written)?;
+            let may_share = self.contents == Contents::Snapshots;
+            if may_share && capture.frozen_file(image).is_some_and(|source| reflink(source, &target)) {
+                progress.advance(*bytes)?;
+            } else {
+                let checksum =
+                    copy(&mut *capture.disk(image)?, &target, progress).map_err(OperationError::copying(image))?;
+                metadata.checksums.insert(image.clone(), checksum);
+            }
+            copies.push((image, target));
+        }
+        capture.finish()?;
+        progress.begin(Step::Verifying, metadata.total_bytes());
+        for (image, target) in copies {
+            match metadata.checksums.get(image) {
+                Some(checksum) => verify_copy(&target, checksum, progress).map_err(OperationError::copying(image))?,
+                None => target.sync_all().map_err(&written)?,
+            }
+        }
+        let json = serde_json::to_vec_pretty(&metadata).expect("metadata has only string keys");
+        for name in [METADATA_FILE.to_owned(), format!("backup-{}-{}.json", metadata.sequence, short_hash(&json))] {
+            create(&name)
+                .and_then(|mut file| file.write_all(&json).and_then(|()| file.sync_all()))
+                .map_err(&written)?;
+        }
+        sync(&path).map_err(written).map(|()| metadata)
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        // Closing the file is not enough while a child process that is being spawned shares it.
+        _ = self.lock.as_ref().map(File::unlock);
+    }
+}
+
+impl Store for Directory {
+    fn local_path(&self) -> Option<&Path> {
+        Some(&self.root)
+    }
+
+    fn location(&self) -> String {
+        match self.contents {
+            Contents::Backups => self.root.display().to_string(),
+            Contents::Snapshots => "its host".to_owned(),
+        }
+    }
+
+    fn location_of(&self, name: &str) -> String {
+        self.path(name).display().to_string()
+    }
+
+    fn catalog(&self, _: &Progress) -> Result<Catalog, OperationError> {
+        let (what, is_name): (_, fn(&str) -> bool) = match self.contents {
+            Contents::Backups if !self.root.is_dir() => return Err(OperationError::NoDirectory(self.root.clone())),
+            Contents::Backups => ("backup", is_timestamp),
+            Contents::Snapshots => ("snapshot", is_snapshot_name),
+        };
+        let names = match fs::read_dir(self.own_path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            entries => entries.and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect()),
+        };
+        let names = names.map_err(OperationError::reading(self.own_path()))?.into_iter();
+        let entries = names.filter_map(|name| self.entry(name.into_string().ok().filter(|name| is_name(name))?));
+        Ok(Catalog::new(self.location(), format!("{what} of {}", self.instance), entries.collect()))
+    }
+
+    fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError> {
+        // The target itself is never created, because its absence may mean an unmounted disk.
+        if self.contents == Contents::Backups && !self.root.is_dir() {
+            return Err(OperationError::NoDirectory(self.root.clone()));
+        }
+        let own = self.own_path();
+        let written = OperationError::writing(&own);
+        if !own.is_dir() {
+            fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&own)
+                .and_then(|()| sync(&self.root))
+                .map_err(&written)?;
+        }
+        if self.lock.is_none() {
+            let lock = OpenOptions::new().append(true).create(true).open(self.path(LOCK_FILE)).map_err(&written)?;
+            // Some network file systems have no locks, and report another error.
+            if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
+                return Err(OperationError::TargetBusy(self.own_path()));
+            }
+            self.lock = Some(lock);
+        }
+        self.remove_leftovers()?;
+        self.catalog(progress)
+    }
+
+    fn ensure_space(&self, images: &[&File]) -> Result<(), OperationError> {
+        let is_snapshot = self.contents == Contents::Snapshots;
+        let reserve = if is_snapshot { HOST_RESERVE_BYTES } else { 0 };
+        let is_shared =
+            is_snapshot && supports_reflinks(&self.root.with_file_name(self.instance.to_string()), &self.root);
+        let allocated = images.iter().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes()));
+        Ok(ensure_free(&self.own_path(), reserve + if is_shared { 0 } else { allocated.sum() })?)
+    }
+
+    fn write(
+        &mut self,
+        name: &str,
+        metadata: BackupMetadata,
+        capture: &mut Capture<'_>,
+        progress: &Progress,
+    ) -> Result<BackupMetadata, OperationError> {
+        let publish = |metadata| {
+            let renamed = fs::rename(self.path(UNFINISHED), self.path(name)).and_then(|()| sync(&self.own_path()));
+            renamed.map(|()| metadata).map_err(OperationError::writing(self.own_path()))
+        };
+        // If the removal fails, the next backup retries it.
+        self.fill(metadata, capture, progress)
+            .and_then(publish)
+            .inspect_err(|_| drop(fs::remove_dir_all(self.path(UNFINISHED))))
+    }
+
+    fn deduplicates(&self) -> bool {
+        false
+    }
+
+    fn space_needed(&self, backup: Backup<'_>, volumes: &Path) -> u64 {
+        let needed = |image: &String| {
+            let source = File::open(self.path(backup.name).join(image)).ok()?;
+            let is_shared = anonymous_file(volumes).is_ok_and(|probe| reflink(&source, &probe));
+            (!is_shared).then(|| data_bytes(&source))
+        };
+        // The target may not support holes.
+        backup
+            .metadata
+            .images
+            .keys()
+            .filter_map(needed)
+            .sum::<u64>()
+            .min(backup.metadata.allocated_bytes.unwrap_or(u64::MAX))
+    }
+
+    fn evident_damage(&self, backup: Backup<'_>) -> Option<String> {
+        backup.metadata.images.iter().find_map(|(image, noted)| {
+            let reason = match fs::metadata(self.path(backup.name).join(image)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
+                Ok(file) if file.len() != *noted => format!("has {} bytes, expected {noted}", file.len()),
+                _ => return None,
+            };
+            Some(format!("{} {reason}", image.escape_debug()))
+        })
+    }
+
+    fn read(
+        &self,
+        backup: Backup<'_>,
+        image: &str,
+        target: Option<&File>,
+        progress: &Progress,
+    ) -> Result<Option<Checksum>, OperationError> {
+        let path = self.path(backup.name).join(image);
+        let damaged = |reason: String| OperationError::Damaged {
+            name: backup.name.to_owned(),
+            reason: format!("{} {reason}", image.escape_debug()),
+        };
+        let unreadable = |error: io::Error| match error.kind() {
+            io::ErrorKind::PermissionDenied => OperationError::Read { path: path.clone(), source: error },
+            _ => damaged(format!("cannot be read: {error}")),
+        };
+        let source = File::open(&path).map_err(unreadable)?;
+        let mut disk = FileDisk::whole(&source).map_err(unreadable)?;
+        let noted = backup.metadata.images[image];
+        if disk.bytes != noted {
+            return Err(damaged(format!("has {} bytes, expected {noted}", disk.bytes)));
+        }
+        let expected = backup.metadata.checksums.get(image);
+        let clone = target.filter(|target| reflink(&source, target));
+        if let Some(clone) = clone {
+            clone.sync_all().map_err(CopyError::Write).map_err(OperationError::copying(image))?;
+        }
+        let found = match (clone, target) {
+            // The file system guarantees that a reflink is equal, and there is nothing else to compare it with.
+            (Some(_), _) if expected.is_none() => return Ok(progress.advance(noted).map(|()| None)?),
+            (None, Some(target)) => copy(&mut disk, target, progress),
+            _ => stored_checksum(clone.unwrap_or(&source), progress),
+        };
+        match found {
+            Err(CopyError::Read(error)) => Err(unreadable(error)),
+            Err(error) => Err(OperationError::copying(image)(error)),
+            Ok(found) if expected.is_some_and(|expected| *expected != found) => {
+                Err(damaged("does not match its checksum".to_owned()))
+            }
+            Ok(found) => Ok(clone.is_none().then_some(found)),
+        }
+    }
+
+    fn remove(&mut self, entries: &[&Entry], _: &Progress) -> Result<(), OperationError> {
+        let removing = self.path(REMOVING);
+        entries.iter().try_for_each(|Entry { name, .. }| {
+            // After a power failure, the backup must not reappear without some of its files.
+            let renamed = fs::rename(self.path(name), &removing).and_then(|()| sync(&self.own_path()));
+            renamed.and_then(|()| fs::remove_dir_all(&removing)).map_err(OperationError::writing(self.path(name)))
+        })
+    }
+}
+
+/// Returns whether a user may give a snapshot this name.
+pub fn is_snapshot_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let starts_well = name.starts_with(|first: char| first.is_ascii_alphanumeric());
+    starts_well && name.len() <= MAX_NAME_BYTES && name.bytes().all(is_allowed) && name != UNFINISHED
+}
+
+/// Returns the sequence number and the hash in the name of a metadata copy.
+fn parse_copy_name(name: &str) -> Option<(u64, &str)> {
+    let (sequence, hash) = name.strip_prefix("backup-")?.strip_suffix(".json")?.split_once('-')?;
+    Some((sequence.parse().ok()?, hash))
+}
+
+fn short_hash(bytes: &[u8]) -> String {
+    Checksum::of(bytes).to_string()[..HASH_DIGITS].to_owned()
+}
+
+fn sync(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}
+
+/// Returns the bytes of a file outside its holes. Unlike its allocated size, this is not reduced by compression.
+fn data_bytes(file: &File) -> u64 {
+    let mut total = 0;
+    let mut at = 0;
+    while let Ok(start) = seek(file, SeekFrom::Data(at)) {
+        at = seek(file, SeekFrom::Hole(start)).unwrap_or(u64::MAX).max(start + 1);
+        total += at - start;
+    }
+    total
+}

@@ -1,0 +1,42 @@
+//! File operations that no VM user can redirect, and checks of file systems.
+
+pub mod fd_link;
+pub mod pinned;
+pub mod probe;
+pub mod space;
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+use std::{fs, io};
+
+use rustix::fs::{Mode, OFlags, open};
+use serde::{Deserialize, Serialize};
+
+/// Tells a renamed file from a new one. File systems reuse inode numbers at once, so the creation time is needed too.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FileIdentity {
+    inode: u64,
+    created_ns: Option<u64>,
+}
+
+impl FileIdentity {
+    pub fn of(path: &Path) -> Option<Self> {
+        fs::metadata(path).ok().as_ref().map(Self::from)
+    }
+}
+
+impl From<&fs::Metadata> for FileIdentity {
+    fn from(file: &fs::Metadata) -> Self {
+        let created = file.created().ok().and_then(|created| created.duration_since(UNIX_EPOCH).ok());
+        Self { inode: file.ino(), created_ns: created.and_then(|created| created.as_nanos().try_into().ok()) }
+    }
+}
+
+/// Creates an unnamed file (`O_TMPFILE`) on the file system of `directory`. It is deleted on its last close.
+///
+/// # Errors
+/// Returns any file system error.
+pub fn anonymous_file(directory: &Path) -> io::Result<fs::File> {
+    Ok(open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
+}

@@ -1,0 +1,212 @@
+//! The control socket of a running hypervisor, for requests that runners have no script for.
+//!
+//! The socket is found on the hypervisor's command line, so any runner works unchanged. Only the VM user may connect.
+
+use std::fs;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
+use rustix::process::Pid;
+use serde_json::{Value, json};
+
+use crate::files::pinned::Pinned;
+use crate::hypervisor::qmp::Monitor;
+
+/// Timeout for QEMU to accept a shutdown request. The caller repeats the request.
+const POWERDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a pause or resume. A pause waits for in-flight disk requests.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum size of an HTTP response.
+const MAX_RESPONSE_BYTES: u64 = 1 << 20;
+
+#[derive(PartialEq, Eq, Debug)]
+pub struct ControlSocket {
+    protocol: Protocol,
+    socket: PathBuf,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+enum Protocol {
+    /// QEMU and stratovirt.
+    Qmp,
+    CloudHypervisor,
+    Firecracker,
+    /// crosvm's protocol is private, so the running executable is used as the client.
+    Crosvm(PathBuf),
+}
+
+impl ControlSocket {
+    /// Returns the control socket that one of these processes serves, if any does.
+    pub fn find(processes: &[Pid], hypervisor: &str, work_dir: &Path) -> Option<Self> {
+        processes.iter().find_map(|pid| {
+            let process = PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()));
+            let line = fs::read(process.join("cmdline")).ok()?;
+            let line = String::from_utf8_lossy(&line);
+            Self::parse(hypervisor, &line.split('\0').collect::<Vec<_>>(), &process, work_dir)
+        })
+    }
+
+    fn parse(hypervisor: &str, arguments: &[&str], process: &Path, work_dir: &Path) -> Option<Self> {
+        let value = |flag: &str| arguments.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
+        let (protocol, socket) = match hypervisor {
+            "qemu" | "stratovirt" => (Protocol::Qmp, value("-qmp")?.strip_prefix("unix:")?),
+            "cloud-hypervisor" => (Protocol::CloudHypervisor, value("--api-socket")?),
+            "firecracker" => (Protocol::Firecracker, value("--api-sock")?),
+            "crosvm" => (Protocol::Crosvm(process.join("exe")), value("-s")?),
+            _ => return None,
+        };
+        let socket = socket.split(',').next()?;
+        Some(Self { protocol, socket: work_dir.join(socket.strip_prefix("path=").unwrap_or(socket)) })
+    }
+
+    /// Presses QEMU's ACPI power button. Its runners send Ctrl-Alt-Del, which only the `microvm` machine receives.
+    pub(crate) fn power_down(&self) -> io::Result<()> {
+        self.monitor(POWERDOWN_TIMEOUT)?.execute("system_powerdown", &json!({})).map(drop).map_err(io::Error::other)
+    }
+
+    /// Pauses or resumes the guest. Succeeds if the guest is already in that state.
+    pub(crate) fn set_paused(&self, paused: bool) -> io::Result<()> {
+        let choose = |pause, resume| if paused { pause } else { resume };
+        match &self.protocol {
+            Protocol::Qmp => {
+                // The relay uses the monitor before or after this connection, so it notices a guest that was resumed.
+                let mut monitor = self.monitor(PAUSE_TIMEOUT)?;
+                let status = monitor.execute("query-status", &json!({})).map_err(io::Error::other)?;
+                if matches!(status["status"].as_str(), Some("finish-migrate" | "postmigrate")) {
+                    return Err(io::Error::other("the guest is migrating"));
+                }
+                monitor.execute(choose("stop", "cont"), &json!({})).map(drop).map_err(io::Error::other)
+            }
+            Protocol::CloudHypervisor => {
+                // cloud-hypervisor rejects a transition to its current state.
+                let info: Value = serde_json::from_slice(&self.http("GET /api/v1/vm.info", "")?)?;
+                if (info["state"] == "Paused") == paused {
+                    return Ok(());
+                }
+                self.http(choose("PUT /api/v1/vm.pause", "PUT /api/v1/vm.resume"), "").map(drop)
+            }
+            Protocol::Firecracker => {
+                self.http("PATCH /vm", &json!({ "state": choose("Paused", "Resumed") }).to_string()).map(drop)
+            }
+            Protocol::Crosvm(program) => {
+                let (directory, name) = self.split();
+                let mut command = Command::new(program);
+                command.args([choose("suspend", "resume"), name]).current_dir(directory).stdin(Stdio::null());
+                let status = command.status()?;
+                status.success().then_some(()).ok_or_else(|| io::Error::other(format!("crosvm failed: {status}")))
+            }
+        }
+    }
+
+    fn split(&self) -> (&Path, &str) {
+        let name = self.socket.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        (self.socket.parent().unwrap_or(Path::new("/")), name)
+    }
+
+    fn connect(&self, timeout: Duration) -> io::Result<UnixStream> {
+        let (directory, name) = self.split();
+        let socket = Pinned::socket(directory, Path::new(name))?;
+        let address = SocketAddrUnix::new(socket.path())?;
+        let stream =
+            UnixStream::from(socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?);
+        stream.set_read_timeout(Some(timeout))?;
+        // This also bounds the connect, which blocks while the backlog of a hung hypervisor is full.
+        stream.set_write_timeout(Some(timeout))?;
+        connect(&stream, &address)?;
+        Ok(stream)
+    }
+
+    /// Connects to QEMU's monitor. Other clients wait until the connection is dropped.
+    ///
+    /// # Errors
+    /// QEMU does not respond within `timeout`.
+    pub fn monitor(&self, timeout: Duration) -> io::Result<Monitor> {
+        Monitor::handshake(self.connect(timeout)?, self.socket.clone()).map_err(io::Error::other)
+    }
+
+    /// Sends one request and returns the response's body. Both servers keep the connection open after it.
+    fn http(&self, request: &str, body: &str) -> io::Result<Vec<u8>> {
+        let mut stream = self.connect(PAUSE_TIMEOUT)?;
+        let headers = match body.len() {
+            0 => String::new(),
+            length => format!("Content-Type: application/json\r\nContent-Length: {length}\r\n"),
+        };
+        stream.write_all(format!("{request} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n{body}").as_bytes())?;
+        let mut response = BufReader::new(stream.take(MAX_RESPONSE_BYTES));
+        let head = (&mut response).lines().take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
+        let head = head.collect::<io::Result<Vec<_>>>()?;
+        let length = |line: &String| line.to_ascii_lowercase().strip_prefix("content-length:")?.trim().parse().ok();
+        let mut body = Vec::new();
+        response.take(head.iter().find_map(length).unwrap_or(0)).read_to_end(&mut body)?;
+        match head.first().and_then(|status| status.split(' ').nth(1)) {
+            Some(status) if status.starts_with('2') => Ok(body),
+            status => {
+                let status = status.unwrap_or("no response");
+                let body = String::from_utf8_lossy(&body);
+                Err(io::Error::other(format!("{request} failed: {status} {body:.200}")))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+    use std::thread;
+
+    use super::*;
+
+    fn parse(hypervisor: &str, line: &str, work_dir: &Path) -> Option<ControlSocket> {
+        ControlSocket::parse(hypervisor, &line.split(' ').collect::<Vec<_>>(), Path::new("/proc/7"), work_dir)
+    }
+
+    #[test]
+    fn the_socket_is_found_on_each_hypervisors_command_line() {
+        for (hypervisor, line, socket) in [
+            ("qemu", "microvm@web -M q35 -qmp unix:web.sock,server,nowait", Some("/vm/web.sock")),
+            ("qemu", "qemu -qmp unix:path=/run/q.sock,server=on", Some("/run/q.sock")),
+            ("qemu", "qemu -qmp tcp:localhost:4444", None),
+            ("cloud-hypervisor", "ch --api-socket path=web.sock --watchdog", Some("/vm/web.sock")),
+            ("firecracker", "fc --config-file c.json --api-sock web.sock", Some("/vm/web.sock")),
+            ("crosvm", "crosvm run -m 512 -s web.sock", Some("/vm/web.sock")),
+            ("kvmtool", "lkvm run -s web.sock", None),
+        ] {
+            let found = parse(hypervisor, line, Path::new("/vm")).map(|control| control.socket);
+            assert_eq!(found, socket.map(PathBuf::from), "{line}");
+        }
+    }
+
+    /// Serves one response for each connection, without closing it. Returns the result and the requests.
+    fn set_paused(hypervisor: &str, paused: bool, responses: &[(u16, &'static str)]) -> (io::Result<()>, Vec<String>) {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join("api")).unwrap();
+        let responses = responses.to_vec();
+        let serve = move |(status, body): (u16, &str)| {
+            let (mut stream, _) = listener.accept().unwrap();
+            write!(stream, "HTTP/1.1 {status} \r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+            io::read_to_string(stream).unwrap()
+        };
+        let server = thread::spawn(move || responses.into_iter().map(serve).collect());
+        let result = parse(hypervisor, "vmm --api-socket api --api-sock api", dir.path()).unwrap().set_paused(paused);
+        (result, server.join().unwrap())
+    }
+
+    #[test]
+    fn cloud_hypervisor_is_paused_only_if_it_runs() {
+        let (result, requests) = set_paused("cloud-hypervisor", true, &[(200, r#"{"state":"Running"}"#), (204, "")]);
+        result.unwrap();
+        assert!(requests[1].starts_with("PUT /api/v1/vm.pause HTTP/1.1\r\n"), "{requests:?}");
+        set_paused("cloud-hypervisor", true, &[(200, r#"{"state":"Paused"}"#)]).0.unwrap();
+    }
+
+    #[test]
+    fn a_firecracker_error_includes_the_response_body() {
+        let (result, requests) = set_paused("firecracker", false, &[(400, "not started")]);
+        assert_eq!(result.unwrap_err().to_string(), "PATCH /vm failed: 400 not started");
+        assert!(requests[0].ends_with("Content-Length: 19\r\n\r\n{\"state\":\"Resumed\"}"), "{requests:?}");
+    }
+}

@@ -1,0 +1,143 @@
+//! Compares a new ext4 volume with its source, because `mke2fs` can drop or alter an entry and still succeed.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use rustix::fs::{major, minor};
+
+use super::ext4::{Ext4, Inode, ROOT_INODE, stored_acl};
+use super::survey::{attributes, names, open_file};
+use crate::import::error::SourceError;
+use crate::volumes::copy::{FileDisk, checksum};
+use crate::volumes::progress::Progress;
+
+/// Checks that `image` has exactly the entries of `root`, with their contents and attributes.
+pub fn compare(root: &Path, image: &File, progress: &Progress) -> Result<(), SourceError> {
+    let volume = Ext4::open(image).map_err(SourceError::Write)?;
+    let mut pending = vec![(root.to_owned(), ROOT_INODE)];
+    let mut linked = HashMap::new();
+    while let Some((path, number)) = pending.pop() {
+        progress.check()?;
+        let unreadable = |source| SourceError::ReadEntry { path: path.clone(), source };
+        let lost = |property| Err(SourceError::NotPreserved { path: path.clone(), property });
+        let entry = fs::symlink_metadata(&path).map_err(unreadable)?;
+        let inode = volume.inode(number).map_err(SourceError::Write)?;
+        if entry.is_file() && entry.nlink() > 1 {
+            match linked.insert((entry.dev(), entry.ino()), number) {
+                Some(first) if first == number => continue,
+                Some(_) => return lost("hard link"),
+                None => {}
+            }
+        }
+        if let Some(property) = differing_property(&volume, &inode, &path, &entry).map_err(unreadable)? {
+            return lost(property);
+        }
+        if entry.is_file() {
+            let file = open_file(&path).map_err(unreadable)?;
+            let expected = checksum(&mut FileDisk::whole(&file).map_err(unreadable)?, progress)?;
+            // Each file counts once towards the progress.
+            let found = checksum(&mut volume.contents(&inode).map_err(SourceError::Write)?, &Progress::default())?;
+            if found != expected {
+                return lost("data");
+            }
+        } else if entry.is_dir() {
+            let mut copied = volume.entries(&inode).map_err(SourceError::Write)?;
+            for name in names(&path).map_err(unreadable)? {
+                let Some(child) = copied.remove(&name) else {
+                    return Err(SourceError::NotPreserved { path: path.join(name), property: "directory entry" });
+                };
+                pending.push((path.join(name), child));
+            }
+            if number == ROOT_INODE {
+                copied.remove(OsStr::new("lost+found"));
+            }
+            if !copied.is_empty() {
+                return lost("list of entries");
+            }
+        }
+    }
+    Ok(())
+}
+
+fn differing_property(
+    volume: &Ext4<'_>,
+    inode: &Inode,
+    path: &Path,
+    entry: &Metadata,
+) -> io::Result<Option<&'static str>> {
+    let mut expected = attributes(path)?;
+    for (_, value) in expected.iter_mut().filter(|(name, _)| name.starts_with(b"system.posix_acl_")) {
+        *value = stored_acl(value);
+    }
+    let device = (u64::from(major(entry.rdev())), u64::from(minor(entry.rdev())));
+    let modified = i32::try_from(entry.mtime()).map(|seconds| u64::from(seconds.cast_unsigned()));
+    Ok(if inode.mode() != u64::from(entry.mode()) {
+        Some("mode")
+    } else if inode.owner() != (entry.uid().into(), entry.gid().into()) {
+        Some("owner")
+    } else if modified.is_ok_and(|modified| modified != inode.modified()) {
+        Some("modification time")
+    } else if volume.attributes(inode)? != expected {
+        Some("extended attributes")
+    } else if entry.is_symlink() && volume.link_target(inode)? != fs::read_link(path)?.as_os_str().as_bytes() {
+        Some("target")
+    } else if entry.rdev() != 0 && inode.device() != device {
+        Some("device number")
+    } else {
+        None
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+    use std::time::SystemTime;
+
+    use rustix::fs::{XattrFlags, setxattr};
+
+    use super::*;
+    use crate::import::directory::build;
+    use crate::import::workspace::Workspace;
+
+    /// A Nix builder cannot set the setuid bit or extended attributes.
+    #[test]
+    fn as_root_every_kind_of_difference_is_found() {
+        type Change = fn(&Path) -> io::Result<()>;
+        let changes: [(&str, Change); 6] = [
+            ("data", |root| fs::write(root.join("a"), "DATA")),
+            ("mode", |root| fs::set_permissions(root.join("a"), fs::Permissions::from_mode(0o4711))),
+            ("extended attributes", |root| Ok(setxattr(root.join("a"), "user.x", b"", XattrFlags::empty())?)),
+            ("directory entry", |root| fs::write(root.join("new"), "")),
+            ("list of entries", |root| fs::remove_file(root.join("a"))),
+            ("hard link", |root| fs::remove_file(root.join("b")).and(fs::hard_link(root.join("a"), root.join("b")))),
+        ];
+        for (expected, change) in changes {
+            let [root, volumes] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+            let root = root.path();
+            let progress = Progress::default();
+            for name in ["a", "b"] {
+                fs::write(root.join(name), "data").unwrap();
+            }
+            symlink("a", root.join("link")).unwrap();
+            let reset_times = || {
+                let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1000);
+                for name in ["", "a", "b"] {
+                    _ = File::open(root.join(name)).and_then(|file| file.set_modified(time));
+                }
+            };
+            reset_times();
+            let workspace = Workspace { directory: volumes.path(), progress: &progress };
+            let image = workspace.create_file().unwrap();
+            build(&workspace, root, Some(16), &image).unwrap();
+            change(root).unwrap();
+            reset_times();
+            let error = compare(root, &image, &progress).unwrap_err();
+            assert!(matches!(error, SourceError::NotPreserved { property, .. } if property == expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Unpacks a foreign disk, and copies the file system in it. The contents of the disk are untrusted input.
+
+use std::fs::File;
+use std::io::{self, Read, Seek as _, SeekFrom};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::process::Stdio;
+
+use super::error::SourceError;
+use super::fields::{index, read_at};
+use super::format::{FLATTEN, Format, HEAD_BYTES, detect};
+use super::partitions::{self, Partition};
+use super::program::{Program, path_of};
+use super::workspace::Workspace;
+use super::{Contents, image, superblock};
+use crate::shell::word;
+use crate::volumes::copy::{CopyError, FileDisk};
+
+const BLKID: Program = Program::new("blkid", "util-linux");
+/// How often a disk may have been compressed.
+const MAX_COMPRESSION_LAYERS: usize = 3;
+
+/// How an operator gets the data that is being examined as a file, for use in hints.
+struct Origin {
+    steps: String,
+    file: String,
+}
+
+impl Origin {
+    fn of(path: Option<&Path>) -> Self {
+        match path {
+            Some(path) => Self { steps: String::new(), file: word(std::path::absolute(path).unwrap_or_default()) },
+            None => Self { steps: "save the piped data as ./input, then ".to_owned(), file: "./input".to_owned() },
+        }
+    }
+
+    fn decompressed(&self, program: Program, layer: usize) -> Self {
+        let file = format!("./decompressed-{layer}");
+        Self { steps: format!("{}run `{} -dc < {} > {file}`, then ", self.steps, program.name, self.file), file }
+    }
+
+    fn hint(&self, template: &str) -> String {
+        let steps = if template.contains("FILE") { self.steps.as_str() } else { "" };
+        format!("{steps}{}", template.replace("FILE", &self.file))
+    }
+
+    /// Returns the format of the data that starts with `head`, unless it cannot be imported.
+    fn accept(&self, head: &[u8]) -> Result<Format, SourceError> {
+        match detect(head) {
+            Format::Unsupported { what, hint } => Err(SourceError::Unsupported { what, hint: self.hint(hint) }),
+            Format::Dependent(other) => Err(SourceError::OtherFile { other, hint: self.hint(FLATTEN) }),
+            format => Ok(format),
+        }
+    }
+}
+
+/// Returns an unnamed file with the whole disk or one partition. `path` is the source's name, if it can be read again.
+pub fn build(
+    workspace: &Workspace<'_>,
+    source: &File,
+    is_pipe: bool,
+    path: Option<&Path>,
+    partition: Option<usize>,
+) -> Result<(File, Contents), SourceError> {
+    let origin = Origin::of(path);
+    let version = || source.metadata().map(|file| (file.len(), file.mtime(), file.mtime_nsec()));
+    let before = version().map_err(SourceError::Read)?;
+    let saved = is_pipe.then(|| save(workspace, source, &origin)).transpose()?;
+    let unpacked = unpack(workspace, source, saved, origin)?;
+
+    let file = unpacked.as_ref().unwrap_or(source);
+    let whole = FileDisk { file, from: 0, bytes: size(file)? };
+    let (range, mut warnings) = select(whole, partition, is_pipe)?;
+    let file_system = examine(workspace, range, &mut warnings)?;
+    let bytes = range.bytes;
+    let is_whole = range.bytes == whole.bytes;
+    let copied = if unpacked.is_some() && is_whole {
+        None
+    } else {
+        workspace.ensure_room_for(&[range], 0)?;
+        let target = workspace.create_file()?;
+        workspace.copy_disk(range, &target)?;
+        Some(target)
+    };
+    if !is_pipe && version().map_err(SourceError::Read)? != before {
+        return Err(SourceError::Changed);
+    }
+    Ok((copied.or(unpacked).expect("the source was copied or unpacked"), Contents { bytes, file_system, warnings }))
+}
+
+/// Saves the data of a pipe, unless its first bytes already rule it out.
+fn save(workspace: &Workspace<'_>, pipe: &File, origin: &Origin) -> Result<File, SourceError> {
+    let mut stream = workspace.guard(pipe);
+    let mut head = Vec::new();
+    stream.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head).map_err(CopyError::Read)?;
+    origin.accept(&head)?;
+    workspace.save(&mut head.as_slice().chain(stream))
+}
+
+/// Returns the raw disk in `saved`, or else in `source`. Returns `None` if `source` itself is a raw disk.
+fn unpack(
+    workspace: &Workspace<'_>,
+    source: &File,
+    mut saved: Option<File>,
+    mut origin: Origin,
+) -> Result<Option<File>, SourceError> {
+    for layer in 1..=MAX_COMPRESSION_LAYERS + 1 {
+        let file = saved.as_ref().unwrap_or(source);
+        match origin.accept(&read_at(file, 0, HEAD_BYTES).map_err(SourceError::Read)?)? {
+            Format::Compressed(_) if layer > MAX_COMPRESSION_LAYERS => break,
+            Format::Compressed(program) => {
+                origin = origin.decompressed(program, layer);
+                saved = Some(decompress(workspace, file, program, &origin)?);
+            }
+            // The converted disk is not examined for a format again, because its guest controls its first bytes.
+            Format::Image(format) => {
+                return image::convert(workspace, file, size(file)?, format, &origin.hint(image::REPAIR)).map(Some);
+            }
+            _ => return Ok(saved),
+        }
+    }
+    Err(SourceError::Unsupported { what: "compressed more than 3 times", hint: origin.hint("import FILE") })
+}
+
+fn decompress(workspace: &Workspace<'_>, file: &File, program: Program, origin: &Origin) -> Result<File, SourceError> {
+    let mut input = file.try_clone().map_err(SourceError::Read)?;
+    input.rewind().map_err(SourceError::Read)?;
+    // By default, zstd refuses the large windows that are common for disk images.
+    let window = (program.name == "zstd").then_some("--long=31");
+    let mut running = program.start(|command| command.arg("-dc").args(window).stdin(input).stdout(Stdio::piped()))?;
+    let output = File::from(OwnedFd::from(running.child.stdout.take().expect("the output is a pipe")));
+    let saved = save(workspace, &output, origin)?;
+    let finished = workspace.wait(running)?;
+    if !finished.status.success() {
+        let hint = "copy it again, and check that the transfer succeeds".to_owned();
+        return Err(SourceError::Damaged { format: program.name, output: finished.messages, hint });
+    }
+    Ok(saved)
+}
+
+/// Returns the size of a file or block device.
+fn size(mut file: &File) -> Result<u64, SourceError> {
+    match file.seek(SeekFrom::End(0)).map_err(SourceError::Read)? {
+        0 => Err(SourceError::Empty),
+        bytes => Ok(bytes),
+    }
+}
+
+/// Returns the range to import, and warnings about the rest of the disk.
+fn select(
+    disk: FileDisk<'_>,
+    wanted: Option<usize>,
+    is_pipe: bool,
+) -> Result<(FileDisk<'_>, Vec<String>), SourceError> {
+    let table = partitions::read(&|at, length| read_at(disk.file, at, length), disk.bytes)?;
+    let truncated = |what, expected| SourceError::Truncated { what, expected, found: disk.bytes };
+    let chosen = table.partitions.iter().find(|partition| Some(partition.number) == wanted);
+    if let Some(chosen) = chosen.filter(|chosen| chosen.end() > disk.bytes) {
+        return Err(truncated(format!("partition {}", chosen.number), chosen.end()));
+    }
+    // An operator may shorten a file on purpose, but a pipe that ends early has failed.
+    let is_short = table.disk_bytes > disk.bytes;
+    if is_short && (is_pipe || chosen.is_none()) {
+        return Err(truncated("the partitioned disk".to_owned(), table.disk_bytes));
+    }
+    let describe = |partition: &Partition| {
+        let head = read_at(disk.file, partition.from, HEAD_BYTES).unwrap_or_default();
+        let kind = superblock::read(&head).map_or_else(String::new, |found| format!(", {}", found.kind));
+        format!("{} MiB{kind}", partition.bytes >> 20)
+    };
+    let Some(chosen) = chosen else {
+        let lines: Vec<_> = table.partitions.iter().map(|one| format!("  {}: {}", one.number, describe(one))).collect();
+        return match wanted {
+            None if lines.is_empty() => Ok((disk, Vec::new())),
+            None => Err(SourceError::Partitions(lines.join("\n"))),
+            Some(number) if lines.is_empty() => Err(SourceError::NotPartitioned(number)),
+            Some(number) => Err(SourceError::NoPartition { number, list: lines.join("\n") }),
+        };
+    };
+    if chosen.bytes == 0 {
+        return Err(SourceError::Empty);
+    }
+    let others = table.partitions.iter().filter(|other| other.number != chosen.number);
+    let mut warnings: Vec<_> =
+        others.map(|other| format!("partition {} ({}) was left out", other.number, describe(other))).collect();
+    if is_short {
+        warnings.push(format!("the disk is truncated after partition {}, which is complete", chosen.number));
+    }
+    Ok((FileDisk { file: disk.file, from: chosen.from, bytes: chosen.bytes }, warnings))
+}
+
+/// Returns the type of the file system in `range`, after checking that it is complete. Unrecognised data is accepted
+/// with a warning, because the guest may know it.
+fn examine(
+    workspace: &Workspace<'_>,
+    range: FileDisk<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<Option<String>, SourceError> {
+    let from = range.from.to_string();
+    let bytes = range.bytes.to_string();
+    let arguments = ["--probe", "--output", "export", "--offset", &from, "--size", &bytes, &path_of(range.file)];
+    // blkid fails if it recognises nothing.
+    let probed = workspace.wait(BLKID.start(|command| command.args(arguments))?)?;
+    let output = io::read_to_string(probed.stdout).unwrap_or_default();
+    let field = |key: &str| output.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
+    let usage = field("USAGE=");
+    let kind = field("TYPE=");
+    let hint = match (usage, kind) {
+        (_, "LVM2_member") => Some("activate the volume group with `vgchange -ay`, and import each logical volume"),
+        ("raid", _) => Some("assemble the array, for example with `mdadm --assemble`, and import the resulting device"),
+        ("crypto", _) => Some("unlock the container with `cryptsetup open`, and import the device in /dev/mapper"),
+        (_, "swap" | "swsuspend") => Some("swap space holds no files; import the disk or partition that has the data"),
+        _ => None,
+    };
+    if let Some(hint) = hint {
+        return Err(SourceError::NoFileSystem { kind: kind.to_owned(), hint });
+    }
+    let head = read_at(range.file, range.from, HEAD_BYTES.min(index(range.bytes))).map_err(SourceError::Read)?;
+    let probed = (usage == "filesystem").then_some(kind);
+    let Some(found) = superblock::read(&head) else {
+        warnings.push(match probed {
+            Some(kind) => format!("cannot check whether the {kind} file system is complete"),
+            None => "no file system was recognised; the data was copied unchanged, and may be incomplete".to_owned(),
+        });
+        return Ok(probed.map(str::to_owned));
+    };
+    let kind = probed.unwrap_or(found.kind);
+    if found.bytes > range.bytes {
+        let what = format!("its {kind} file system");
+        return Err(SourceError::Truncated { what, expected: found.bytes, found: range.bytes });
+    }
+    if found.devices > 1 {
+        warnings.push(format!("the {kind} file system spans {} devices; import the others too", found.devices));
+    }
+    Ok(Some(kind.to_owned()))
+}

@@ -1,0 +1,192 @@
+//! Verified copies onto the file system of the volumes, which never use up its reserve.
+//!
+//! An estimate of the size can be wrong, and other processes write too, so free space is also checked during a copy.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+
+use super::error::SourceError;
+use super::fields::index;
+use super::program::{Finished, Running};
+use crate::files::anonymous_file;
+use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
+use crate::volumes::BLOCK;
+use crate::volumes::checksum::{CHUNK_BYTES, is_zero};
+use crate::volumes::copy::{Disk, FileDisk, checksum, copy, copy_stream, disable_copy_on_write, reflink, verify_copy};
+use crate::volumes::progress::{Progress, Step};
+
+const PAGE_BYTES: usize = 4096;
+/// How long a read from an idle pipe delays a cancellation.
+const PIPE_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+
+#[derive(Clone, Copy)]
+pub struct Workspace<'a> {
+    /// The parent of all volume directories.
+    pub directory: &'a Path,
+    pub progress: &'a Progress,
+}
+
+impl Workspace<'_> {
+    /// Creates an unnamed file.
+    pub fn create_file(&self) -> Result<File, SourceError> {
+        anonymous_file(self.directory).map_err(SourceError::Write)
+    }
+
+    pub fn ensure_room(&self, bytes: u64) -> Result<(), SourceError> {
+        Ok(ensure_free(self.directory, bytes.saturating_add(HOST_RESERVE_BYTES))?)
+    }
+
+    /// Checks that there is room for copies of `disks` and for `other_bytes`.
+    pub fn ensure_room_for(&self, disks: &[FileDisk<'_>], other_bytes: u64) -> Result<(), SourceError> {
+        if self.ensure_room(disks.iter().map(FileDisk::allocated_bytes).fold(other_bytes, u64::saturating_add)).is_ok()
+        {
+            return Ok(());
+        }
+        // A block device or a preallocated image may consist mostly of zeros, and a clone needs no space.
+        self.progress.begin(Step::Preparing, disks.iter().map(|disk| disk.bytes).sum());
+        let mut needed = other_bytes;
+        for disk in disks {
+            if !clone(disk, &self.create_file()?) {
+                needed += self.count_data(*disk)?;
+            }
+        }
+        self.ensure_room(needed)
+    }
+
+    /// Returns the size of the pages that are not all zeros.
+    fn count_data(&self, mut disk: FileDisk<'_>) -> Result<u64, SourceError> {
+        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut at = 0;
+        let mut pages = 0;
+        while at < disk.bytes {
+            let start = disk.next_data(at).clamp(at, disk.bytes);
+            let chunk = &mut buffer[..index(disk.bytes - start).min(CHUNK_BYTES)];
+            disk.read(start, chunk).map_err(SourceError::Read)?;
+            pages += chunk.chunks(PAGE_BYTES).filter(|page| !is_zero(page)).count();
+            let end = start + chunk.len() as u64;
+            self.progress.advance(end - at)?;
+            at = end;
+        }
+        Ok((pages * PAGE_BYTES) as u64)
+    }
+
+    /// Copies a disk into the empty file `target`, and checks that the copy equals the disk afterwards.
+    pub fn copy_disk(&self, mut disk: FileDisk<'_>, target: &File) -> Result<(), SourceError> {
+        let progress = self.progress;
+        progress.begin(Step::Copying, disk.bytes);
+        let copied = if clone(&disk, target) {
+            target.sync_all().map_err(SourceError::Write)?;
+            checksum(&mut disk, progress)?
+        } else {
+            target.set_len(0).map_err(SourceError::Write)?;
+            disable_copy_on_write(target);
+            copy(&mut GuardedDisk { workspace: *self, disk }, target, progress)?
+        };
+        progress.begin(Step::Verifying, disk.bytes.saturating_mul(2));
+        // A block device has no modification time, so only a second read shows that it was written to.
+        if checksum(&mut disk, progress)? != copied {
+            return Err(SourceError::Changed);
+        }
+        Ok(verify_copy(target, &copied, progress)?)
+    }
+
+    /// Returns a reader of `pipe` that fails after a cancellation, or before the disk fills.
+    pub fn guard<'a>(&'a self, pipe: &'a File) -> impl Read + 'a {
+        GuardedPipe { workspace: *self, pipe, unchecked_bytes: CHUNK_BYTES }
+    }
+
+    /// Saves a stream from [`Self::guard`] in an unnamed file, and verifies the file.
+    pub fn save(&self, stream: &mut dyn Read) -> Result<File, SourceError> {
+        let file = self.create_file()?;
+        disable_copy_on_write(&file);
+        self.progress.begin(Step::Copying, 0);
+        let (copied, bytes) = copy_stream(stream, Some(&file), self.progress)?;
+        self.progress.begin(Step::Verifying, bytes);
+        verify_copy(&file, &copied, self.progress)?;
+        Ok(file)
+    }
+
+    /// Waits for a program that only reads.
+    pub(super) fn wait(&self, program: Running) -> Result<Finished, SourceError> {
+        program.wait(|| Ok(self.progress.check()?))
+    }
+
+    /// Waits for a program that writes about `bytes` to `target`.
+    pub(super) fn wait_for_writer(&self, program: Running, target: &File, bytes: u64) -> Result<Finished, SourceError> {
+        self.progress.begin(Step::Copying, bytes);
+        let mut reported = 0;
+        let finished = program.wait(|| {
+            let written = (target.metadata().map_err(SourceError::Write)?.blocks() * BLOCK).min(bytes).max(reported);
+            self.progress.advance(written - std::mem::replace(&mut reported, written))?;
+            self.ensure_room(0)
+        })?;
+        self.ensure_room(0)?;
+        target.sync_all().map_err(SourceError::Write)?;
+        Ok(finished)
+    }
+
+    /// Reports a cancellation instead of `result`. Ctrl-C also ends child processes and the writer of a pipe, which
+    /// would otherwise look like damaged or complete data.
+    pub fn unless_cancelled<T>(&self, result: Result<T, SourceError>) -> Result<T, SourceError> {
+        self.progress.check()?;
+        result
+    }
+}
+
+/// Makes `target` share the blocks of `disk`, if the disk is a whole file and the file system supports that.
+fn clone(disk: &FileDisk<'_>, target: &File) -> bool {
+    let is_whole = disk.file.metadata().is_ok_and(|file| file.is_file() && file.len() == disk.bytes);
+    is_whole && reflink(disk.file, target)
+}
+
+struct GuardedDisk<'a> {
+    workspace: Workspace<'a>,
+    disk: FileDisk<'a>,
+}
+
+impl Disk for GuardedDisk<'_> {
+    fn bytes(&self) -> u64 {
+        self.disk.bytes
+    }
+
+    fn read(&mut self, at: u64, chunk: &mut [u8]) -> io::Result<()> {
+        self.disk.read(at, chunk)?;
+        if is_zero(chunk) { Ok(()) } else { self.workspace.ensure_room(chunk.len() as u64).map_err(io::Error::other) }
+    }
+
+    fn next_data(&mut self, at: u64) -> u64 {
+        self.disk.next_data(at)
+    }
+}
+
+struct GuardedPipe<'a> {
+    workspace: Workspace<'a>,
+    pipe: &'a File,
+    /// The bytes read since the last check of the free space.
+    unchecked_bytes: usize,
+}
+
+impl Read for GuardedPipe<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unchecked_bytes >= CHUNK_BYTES {
+            self.workspace.ensure_room(2 * CHUNK_BYTES as u64).map_err(io::Error::other)?;
+            self.unchecked_bytes = 0;
+        }
+        loop {
+            self.workspace.progress.check().map_err(|cancelled| io::Error::other(SourceError::from(cancelled)))?;
+            match poll(&mut [PollFd::new(self.pipe, PollFlags::IN)], Some(&PIPE_POLL_TIMEOUT)) {
+                Ok(0) | Err(Errno::INTR) => continue,
+                ready => _ = ready?,
+            }
+            match self.pipe.read(buffer) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                read => return read.inspect(|bytes| self.unchecked_bytes += bytes),
+            }
+        }
+    }
+}
