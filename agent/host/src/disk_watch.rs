@@ -31,8 +31,8 @@ use file_systems::Prober;
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
 
-use crate::launcher::hypervisor_of;
 use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::runner::Runner;
 
 /// Interval between checks for finished threads.
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
@@ -138,7 +138,7 @@ fn send(run_dir: &RunDir, request: &[u8]) -> io::Result<()> {
 }
 
 fn is_qemu(vm: &VmUnit) -> bool {
-    hypervisor_of(Path::new(vm.runner.as_str())).is_some_and(|name| name == "qemu")
+    Runner::of(&vm.runner).uses_hypervisor("qemu")
 }
 
 /// Returns the instances that have a file with this suffix in the run directory.

@@ -3,10 +3,9 @@
 pub(crate) mod credentials;
 pub mod directory_shares;
 pub mod exec;
-pub mod live_update;
 pub mod login;
 pub mod login_key;
-pub(crate) mod network;
+pub mod network;
 pub mod saved_files;
 pub mod share_units;
 pub(crate) mod shares;

@@ -42,10 +42,8 @@ use std::{fs, io};
 use crate::account::AccountIds;
 use backoff::RestartBackoff;
 use blixard_core::fence::{self, FenceReply, FenceRequest};
-use blixard_core::limits;
 use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, StorePath, TaskId};
 use blixard_core::unit::{ExitRecord, Incoming};
-use blixard_sys::input;
 use error::{LauncherError, RefusedStart};
 use migration::Reception;
 use run::Terminal;
@@ -54,14 +52,15 @@ use crate::console::service;
 use crate::fence::{processes_of, send_request};
 use crate::files::fd_link;
 use crate::guest::{credentials, directory_shares, login, saved_files, shares, vsock};
-use crate::migration::boot_files::BootFiles;
-use crate::migration::script::QemuScript;
 use crate::net::bridge;
 use crate::net::tap::Taps;
-use crate::relay::{self, RelayError, StartMode};
+use crate::relay::{self, RelayError};
 use crate::requirements::access;
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
-use crate::volumes::{VolumeDir, declared, label, resize};
+use crate::runner::Runner;
+use crate::runner::script::boot_files::BootFiles;
+use crate::runner::script::qemu::StartMode;
+use crate::volumes::{VolumeDir, label, resize};
 use crate::{account, disk_watch, process, shell};
 
 /// Arguments of the launcher (`blixard gate`), which only systemd units run.
@@ -185,7 +184,9 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         LauncherCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
         LauncherCommand::TaskOutput => crate::task_output::service::run().map_err(LauncherError::TaskOutput),
         LauncherCommand::Access => access::serve().map_err(LauncherError::Access),
-        LauncherCommand::Directories { runner } => directory_shares::serve(runner).map_err(LauncherError::Directories),
+        LauncherCommand::Directories { runner } => {
+            directory_shares::serve(&Runner::new(runner)).map_err(LauncherError::Directories)
+        }
         LauncherCommand::Purge { data_dir, name } => {
             parse_instance(name).and_then(|id| workdir::purge(&run_dir, data_dir, &id).map_err(LauncherError::Purge))
         }
@@ -261,7 +262,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
         Failover::Automatic => request_fence_permission(run_dir, id, unit.generation).map_err(LauncherError::from),
         Failover::Manual => Ok(()),
     };
-    let runner = Path::new(unit.runner.as_str());
+    let runner = &Runner::of(&unit.runner);
     let has_run = last.is_some_and(|last| last.exit != Exit::NotStarted);
     let prepared = prepared
         .and_then(|()| run::begin(&run_dir.vm_run(id), unit.generation, runner, has_run).map_err(file_error(&id)))
@@ -280,9 +281,8 @@ enum Start {
 /// Returns once the relay allows the start. Unless QEMU can start paused, that puts the copy of the volumes out of sync.
 fn request_relay_permission(run_dir: &RunDir, installed: &InstalledVm) -> Result<StartMode, RelayError> {
     let instance = &installed.unit.instance;
-    let is_qemu = hypervisor_of(Path::new(installed.unit.runner.as_str())).is_some_and(|name| name == "qemu");
-    let script = QemuScript::read(&runner_file(installed, "microvm-run"));
-    if is_qemu && script.is_some_and(|script| script.can_start_paused()) {
+    let runner = Runner::of(&installed.unit.runner);
+    if runner.uses_hypervisor("qemu") && runner.qemu_script().is_some_and(|script| script.can_start_paused()) {
         relay::start(run_dir, instance)
     } else {
         relay::diverge(run_dir, instance).map(|()| StartMode::Running)
@@ -317,7 +317,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     ids.join_groups().map_err(|source| LauncherError::Account { name: name(), source })?;
     workdir::repair_ownership(&installed.work_dir, &ids)
         .map_err(|source| LauncherError::WorkDir { path: installed.work_dir.clone(), source })?;
-    let runner = Path::new(installed.unit.runner.as_str());
+    let runner = &Runner::of(&installed.unit.runner);
     let storage = shared_storage::declared(&installed.unit)?;
     // The note of a VM that has moved to shared storage still lists its local images.
     let volumes = VolumeDir::new(installed.work_dir.ancestors().nth(2).expect("it is in a data directory"));
@@ -338,11 +338,11 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     for previous_run_file in [RunDir::vm_switch, RunDir::vm_alive, RunDir::vm_failing, RunDir::vm_addresses] {
         run_dir::remove(&previous_run_file(run_dir, &installed.unit.instance)).map_err(file_error(&name()))?;
     }
-    let program = runner_file(installed, "microvm-run");
+    let program = runner.run_program();
     // Check the runner before creating any device, and while a failure can still be recorded.
-    let login = login::generate_key(run_dir, &installed.unit.instance, &program);
+    let login = login::generate_key(run_dir, &installed.unit.instance, runner);
     fs::metadata(&program).map_err(|source| LauncherError::NoRunner { program, source })?;
-    let taps = Taps::from_runner(Path::new(installed.unit.runner.as_str()));
+    let taps = Taps::from_runner(runner);
     taps.and_then(|taps| taps.create(ids.uid, installed.bridge.as_deref()))
         .map_err(|source| LauncherError::Taps { name: name(), source })?;
     devices::set_up(run_dir, installed, &ids).map_err(|source| LauncherError::Devices { name: name(), source })?;
@@ -372,7 +372,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
         let prepared = storage.prepare(&installed.unit.instance, &installed.work_dir);
         prepared.map_err(|source| LauncherError::Storage { name: name(), source })?;
     }
-    let sizes = declared::read(runner).filter(|_| reception.is_none()).unwrap_or_default();
+    let sizes = runner.declared_volumes().filter(|_| reception.is_none()).unwrap_or_default();
     // The guest can run with a smaller image, which the agent reports.
     for error in resize::resize(&installed.work_dir, &sizes, &noted_images) {
         eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
@@ -384,7 +384,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
 }
 
 /// Checks the runner's shares as the VM user.
-fn check_shares(installed: &InstalledVm, runner: &Path) -> Result<(), LauncherError> {
+fn check_shares(installed: &InstalledVm, runner: &Runner) -> Result<(), LauncherError> {
     for denied in directory_shares::check_access(runner).map_err(LauncherError::Directories)? {
         eprintln!(
             "blixard gate: the guest cannot read the shared file {}, because the VM user cannot",
@@ -397,7 +397,7 @@ fn check_shares(installed: &InstalledVm, runner: &Path) -> Result<(), LauncherEr
 
 /// Records what a migration needs to know about this start.
 fn record_boot(run_dir: &RunDir, instance: &InstanceId, runner: &StorePath) -> Result<(), FileError> {
-    let files = BootFiles::named_in(&Path::new(runner.as_str()).join("bin/microvm-run"));
+    let files = BootFiles::named_in(&Runner::of(runner));
     run_dir::write(&run_dir.vm_boot_files(instance), &files)?;
     run_dir::write(&run_dir.vm_booted(instance), runner)
 }
@@ -406,9 +406,10 @@ fn record_boot(run_dir: &RunDir, instance: &InstanceId, runner: &StorePath) -> R
 fn execute_vm(installed: &InstalledVm, terminal: Terminal, start: Start) -> LauncherError {
     // A guest that arrives has sent its boot notification on its source.
     let awaits_boot = installed.unit.notifies && matches!(start, Start::Boot(_));
-    let program = runner_file(installed, "microvm-run");
+    let runner = Runner::of(&installed.unit.runner);
+    let program = runner.run_program();
     let mut command = match start {
-        Start::Boot(mode) => match QemuScript::read(&program).and_then(|script| script.booting(&program, mode)) {
+        Start::Boot(mode) => match runner.qemu_script().and_then(|script| script.booting(mode)) {
             Some(command) => command,
             None if mode == StartMode::Running => Command::new(program),
             None => return LauncherError::Execute { program, source: io::Error::other("it cannot be read") },
@@ -439,8 +440,7 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
     let taps = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
         .map_err(|source| LauncherError::Account { name: id.to_string(), source })
         .and_then(|ids| {
-            let taps =
-                Taps::from_runner(Path::new(installed.unit.runner.as_str())).and_then(|taps| taps.remove(ids.uid));
+            let taps = Taps::from_runner(&Runner::of(&installed.unit.runner)).and_then(|taps| taps.remove(ids.uid));
             taps.map_err(|source| LauncherError::Taps { name: id.to_string(), source })
         });
     let devices = devices::tear_down(run_dir, &installed);
@@ -478,17 +478,6 @@ fn record_exit(path: &Path, generation: Generation, restart: RestartPolicy, exit
 
 fn make_work_dir(path: &Path, ids: &AccountIds) -> Result<(), LauncherError> {
     ids.make_dir(path).map_err(|source| LauncherError::WorkDir { path: path.to_owned(), source })
-}
-
-fn runner_file(installed: &InstalledVm, name: &str) -> PathBuf {
-    Path::new(installed.unit.runner.as_str()).join("bin").join(name)
-}
-
-/// Returns the name of the hypervisor that a runner of microvm.nix starts.
-pub(crate) fn hypervisor_of(runner: &Path) -> Option<String> {
-    input::read_text(runner.join("share/microvm/hypervisor"), limits::RUNNER_FILE)
-        .ok()
-        .map(|name| name.trim().to_owned())
 }
 
 #[cfg(test)]

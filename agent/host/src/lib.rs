@@ -20,6 +20,7 @@ mod process;
 pub mod relay;
 pub mod requirements;
 pub mod run_dir;
+pub mod runner;
 pub mod shared_storage;
 pub mod shell;
 pub mod systemd;

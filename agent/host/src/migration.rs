@@ -20,9 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::run_dir::{self, FileError, RunDir};
 
-pub mod boot_files;
-pub mod script;
-
 const HOLD_SUFFIX: &str = ".hold";
 
 /// Why an instance's hypervisor must stay paused.

@@ -22,6 +22,8 @@ pub use copies::{PeerFetcher, StorePeers};
 use program::Program;
 use roots::TempRoots;
 
+use crate::runner::Runner;
+
 /// The directory of the agent's GC roots.
 pub const ROOTS: &str = "/nix/var/nix/gcroots/blixard";
 
@@ -151,7 +153,7 @@ impl NixStore for NixCommand {
     }
 
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, NixError> {
-        if Path::new(runner.as_str()).join("bin/microvm-run").exists() {
+        if Runner::of(runner).is_runnable() {
             Ok(archives::read(self.program.clone(), runner.clone(), paths))
         } else {
             Err(NixError::Absent)

@@ -15,6 +15,7 @@ use blixard_core::types::{Attempt, Hash, InstanceId};
 use serde::{Deserialize, Serialize};
 
 use crate::run_dir::{self, FileError, RunDir};
+use crate::runner::script::qemu::StartMode;
 
 /// How long a start waits for the cluster to record a copy as out of sync.
 const DIVERGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,14 +87,6 @@ pub enum Response {
     Verified(Comparison),
     Failed(String),
     StartPaused,
-}
-
-/// How a launcher must start a hypervisor.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StartMode {
-    Running,
-    /// The relay resumes the guest once its mirrors are attached.
-    Paused,
 }
 
 /// The result of comparing volumes with their copy. If they differ, the standby sets the copy aside and gets a new one.

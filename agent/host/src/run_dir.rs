@@ -134,7 +134,7 @@ impl RunDir {
     pub fn vm_booted(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.booted"))
     }
-    /// Holds the [`BootFiles`](crate::migration::boot_files::BootFiles) of the VM's last start.
+    /// Holds the [`BootFiles`](crate::runner::script::boot_files::BootFiles) of the VM's last start.
     pub fn vm_boot_files(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.opened"))
     }

@@ -26,17 +26,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use blixard_core::limits;
 use blixard_core::types::Hash;
-use blixard_sys::input;
 use rustix::fs::{Access, AtFlags, CWD};
 use serde::{Deserialize, Serialize};
 
-use crate::launcher::runner_check::entries;
+use crate::runner::Runner;
 use crate::shell::word;
 
-/// The runner's declaration; see `modules/guest/replica.nix`.
-const LIST: &str = "bin/blixard-shared-storage";
 /// The directory below a mount point that has one directory for each instance. An operator creates it.
 const ROOT: &str = "blixard";
 
@@ -64,7 +60,7 @@ pub struct Image {
 /// Why shared storage cannot be used on this host.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    #[error("the runner's {LIST} is damaged\nhint: build the runner again")]
+    #[error("the runner's declaration of shared storage is damaged\nhint: build the runner again")]
     Damaged,
     #[error(
         "this host's configuration does not give the VM access to {}\n\
@@ -122,13 +118,9 @@ impl SharedStorage {
     ///
     /// # Errors
     /// `Damaged`. Ignoring such a list would start the VM without any of the checks.
-    pub fn of_runner(runner: &Path) -> Result<Option<Self>, StorageError> {
-        let path = runner.join(LIST);
-        if !path.exists() {
-            return Ok(None);
-        }
-        let list = path.is_file().then(|| input::read_text(&path, limits::RUNNER_FILE).ok()).flatten();
-        let parsed = list.and_then(|list| serde_json::from_str::<Self>(entries(&list).next()?.1).ok());
+    pub fn of_runner(runner: &Runner) -> Result<Option<Self>, StorageError> {
+        let Some(json) = runner.shared_storage_json() else { return Ok(None) };
+        let parsed = serde_json::from_str::<Self>(&json).ok();
         parsed.filter(Self::is_valid).map(Some).ok_or(StorageError::Damaged)
     }
 
@@ -169,11 +161,13 @@ fn check_root(mount_point: &Path) -> Result<(), StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volumes::declared::tests::runner_with;
+    use crate::runner::tests::runner_with;
 
     #[test]
     fn a_damaged_or_straying_declaration_is_refused() {
-        let read = |json: &str| SharedStorage::of_runner(runner_with(LIST, &format!("#: storage {json}\n")).path());
+        let read = |json: &str| {
+            SharedStorage::of_runner(&runner_with("bin/blixard-shared-storage", &format!("#: storage {json}\n")))
+        };
         let valid = read(r#"{"mountPoint":"/mnt","images":[{"path":"/mnt/a","autoCreate":true}],"later":1}"#);
         assert_eq!(
             valid.unwrap().unwrap().images,
@@ -187,7 +181,7 @@ mod tests {
         ] {
             assert!(matches!(read(json), Err(StorageError::Damaged)), "{json}");
         }
-        assert_eq!(SharedStorage::of_runner(runner_with("bin/microvm-run", "").path()).unwrap(), None);
+        assert_eq!(SharedStorage::of_runner(&runner_with("bin/microvm-run", "")).unwrap(), None);
     }
 
     #[test]

@@ -50,9 +50,9 @@ use crate::console::service;
 use crate::fence;
 use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
-use crate::migration::script::memory_max_mib;
 use crate::nix::{Archives, NixError, NixStore, StorePeers};
 use crate::run_dir::{self, Account, FileError, InstalledTask, InstalledVm, RunDir, RunRecord};
+use crate::runner::Runner;
 use crate::shared_storage::identity;
 use crate::task_output::retention::Pruner;
 use crate::volumes::VolumeDir;
@@ -148,7 +148,10 @@ impl<N: NixStore> Systemd<N> {
             }
             self.install_vm(vm, epoch).await
         };
-        let (job, limited) = self.services.begin_start(&unit, vm.cpus, memory_max_mib(vm), installed).await?;
+        let (job, limited) = self
+            .services
+            .begin_start(&unit, vm.cpus, Runner::of(&vm.runner).memory_max_mib(vm.memory_max_mib), installed)
+            .await?;
         let started = tokio::time::timeout(START_JOB_TIMEOUT, wait_for_start(unit, job)).await.unwrap_or(Ok(()));
         let kept = match limited {
             Ok(()) => self.runners.confirm_kept(vm).await,
@@ -393,9 +396,9 @@ impl<N: NixStore> Units for Systemd<N> {
         let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(&vm.instance)).ok().flatten();
         let vm = installed.map_or_else(|| vm.clone(), |installed| installed.unit);
         let work_dir = self.volumes.path(&vm.instance.to_string());
-        match vsock_client::connect(Path::new(vm.runner.as_str()), &work_dir, port).await {
+        match vsock_client::connect(&Runner::of(&vm.runner), &work_dir, port).await {
             Some(connected) => Ok(connected),
-            None => network::connect(&vm, port).await,
+            None => Ok(network::connect(&vm, port).await?),
         }
     }
 

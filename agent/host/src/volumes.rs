@@ -28,23 +28,21 @@ pub mod checksum;
 pub mod claim;
 pub mod cleanup;
 pub mod copy;
-pub mod declared;
 pub mod dedicated;
 pub mod label;
 pub mod mounts;
 pub mod note;
 pub mod progress;
 pub mod resize;
-pub mod runner_script;
 pub mod set_aside;
 pub mod staging;
 mod standby;
 mod start_check;
 pub mod watch;
 
+use crate::runner::declared_volumes::{self, DeclaredVolume};
 use crate::shell::word;
 use backup_history::BackupSchedule;
-use declared::DeclaredVolume;
 use note::Note;
 
 const GIVEN_UP: &str = ".given-up-";
@@ -303,7 +301,7 @@ impl VolumeDir {
         let path = self.path(name);
         let lists = [next, note.and_then(|note| note.declared.as_deref())];
         let counts = |image: &str, file: &fs::Metadata| {
-            match lists.into_iter().flatten().find_map(|list| declared::find(list, image)) {
+            match lists.into_iter().flatten().find_map(|list| declared_volumes::find(list, image)) {
                 _ if note.is_some_and(|note| note.images.contains(image)) => file.len() > 0,
                 // The runner has not formatted it yet; see `resize`. ZFS counts one block for an empty file.
                 Some(volume) if volume.auto_create && file.blocks() <= 1 && !name.starts_with('.') => false,
@@ -364,11 +362,12 @@ mod tests {
     use blixard_core::types::Generation;
 
     use super::*;
+    use crate::runner::Runner;
 
     struct Host {
         dir: tempfile::TempDir,
         volumes: VolumeDir,
-        runner: PathBuf,
+        runner: Runner,
     }
 
     const NOW: Generation = Generation(5);
@@ -376,7 +375,7 @@ mod tests {
     impl Host {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let runner = dir.path().join("runner");
+            let runner = Runner::new(dir.path().join("runner"));
             Self { volumes: VolumeDir::new(dir.path()), dir, runner }
         }
 

@@ -9,9 +9,10 @@ use std::{io, thread};
 
 use blixard_core::types::InstanceId;
 use blixard_host::fence::processes_of;
+use blixard_host::hypervisor::ControlSocket;
 use blixard_host::hypervisor::drives::{self, Drive};
 use blixard_host::hypervisor::qmp::{Monitor, MonitorError};
-use blixard_host::hypervisor::{ControlSocket, MIN_QEMU_VERSION};
+use blixard_host::runner::script::qemu::MIN_QEMU_VERSION;
 use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
 use rustix::process::Pid;

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use blixard_core::manifest::ManifestError;
 use blixard_daemon::config::Config;
 use blixard_host::launcher;
+use blixard_host::runner::Runner;
 
 use crate::error::CliError;
 use crate::manifest_file::read_manifest;
@@ -23,7 +24,7 @@ pub fn check_manifest(file: &Path, output: OutputFormat) -> Result<ExitCode, Cli
     for (vm, spec) in &manifest.vms {
         for (replica, runner) in spec.runners.iter().enumerate() {
             // The runners exist where the manifest is built, but may be absent elsewhere.
-            if let Some(reason) = launcher::runner_check::unsupported_reason(Path::new(runner.as_str()), spec) {
+            if let Some(reason) = launcher::runner_check::unsupported_reason(&Runner::of(runner), spec) {
                 let source = ManifestError::Invalid { path: format!("vms.{vm}.runners[{replica}]"), reason };
                 return Err(CliError::Manifest { path: file.to_owned(), source });
             }

@@ -10,6 +10,7 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{Guest as _, RunState};
 use blixard_host::backup::verify::Verdict;
 use blixard_host::run_dir::{self, InstalledVm};
+use blixard_host::runner::Runner;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
 use blixard_proto::api as proto;
@@ -81,7 +82,7 @@ impl Job {
 
     /// Fails if `runner` has its volumes on shared storage. Any local images are then leftovers that it does not use.
     pub(super) fn ensure_not_shared(&self, runner: &str) -> Result<(), JobError> {
-        let Ok(Some(storage)) = SharedStorage::of_runner(Path::new(runner)) else { return Ok(()) };
+        let Ok(Some(storage)) = SharedStorage::of_runner(&Runner::new(runner)) else { return Ok(()) };
         Err(JobError::SharedStorage { instance: self.instance.clone(), mount_point: word(storage.mount_point) })
     }
 

@@ -1,6 +1,5 @@
 //! Restores from a backup or snapshot: decides where the volumes belong, stages them, and puts them in place.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use blixard_core::state::MOVE_TO_COPY_SINCE;
@@ -13,6 +12,7 @@ use blixard_host::backup::operation::Operation;
 use blixard_host::backup::restore::{Role, StagedRestore};
 use blixard_host::backup::snapshots::snapshot_for;
 use blixard_host::import::ImportError;
+use blixard_host::runner::Runner;
 use blixard_host::volumes::progress::Step;
 use blixard_proto::api as proto;
 use blixard_proto::state::{InstanceState, JobState, Label as _, LeaseState, RolloutPhase, VolumeState, copy_date};
@@ -171,9 +171,9 @@ impl Job {
 
     fn stage(&self, target: &Target<'_>, backup: Backup<'_>, role: Role) -> Result<StagedRestore, JobError> {
         let owner = AccountIds::lookup(&self.config.vm_account(), None)?;
-        let runner = self.cluster.instance(&self.instance)?.map(|shown| PathBuf::from(shown.runner));
+        let runner = self.cluster.instance(&self.instance)?.map(|shown| Runner::new(shown.runner));
         let mut staged = target.operation.stage(&*target.store, backup, role, &owner)?;
-        staged.name_empty_volumes(self.volumes.read_note(&self.instance.to_string()).as_ref(), runner.as_deref());
+        staged.name_empty_volumes(self.volumes.read_note(&self.instance.to_string()).as_ref(), runner.as_ref());
         Ok(staged)
     }
 

@@ -1,11 +1,10 @@
 //! The facts from which this host's volume problems are computed.
 
-use std::path::PathBuf;
-
 use blixard_core::command::InstancePhase;
 use blixard_core::replication::Fate;
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
+use blixard_host::runner::Runner;
 use blixard_host::volumes::VolumeDir;
 
 /// A copy of the relevant cluster state, so that files are read without blocking the state.
@@ -22,7 +21,7 @@ pub struct Context {
 
 pub struct StartedInstance {
     pub id: InstanceId,
-    pub runner: PathBuf,
+    pub runner: Runner,
     pub disk_mib: u64,
 }
 
@@ -40,7 +39,7 @@ impl Context {
                 // A refused start reports its own cause.
                 InstancePhase::Ended(_) | InstancePhase::Stopped => false,
             };
-            let runner = placement.unit.runner.as_str().into();
+            let runner = Runner::of(&placement.unit.runner);
             has_started.then(|| StartedInstance { id: id.clone(), runner, disk_mib: placement.request.disk_mib })
         });
         let started = started.collect();

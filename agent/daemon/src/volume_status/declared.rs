@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::path::PathBuf;
 
+use blixard_host::runner::declared_volumes::{DeclaredVolume, find};
+use blixard_host::runner::script::Script;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::declared::{self, DeclaredVolume, find};
-use blixard_host::volumes::runner_script::RunnerScript;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 
@@ -30,15 +30,15 @@ fn of_instance(volumes: &VolumeDir, host: &str, instance: &StartedInstance) -> V
     }
     let files = images.into_iter().filter_map(|image| Some((image.clone(), fs::metadata(directory.join(image)).ok()?)));
     let images = Images { files: files.collect(), name, host, directory };
-    match declared::read(&instance.runner) {
+    match instance.runner.declared_volumes() {
         Some(mut declared) => {
             // Even a look at the size of an image on shared storage may block forever.
             if !matches!(SharedStorage::of_runner(&instance.runner), Ok(None)) {
                 declared.retain(DeclaredVolume::is_local);
             }
-            images.compare_with_list(&declared, || RunnerScript::read(&instance.runner))
+            images.compare_with_list(&declared, || instance.runner.script())
         }
-        None => images.compare_with_script(&RunnerScript::read(&instance.runner), instance.disk_mib),
+        None => images.compare_with_script(&instance.runner.script(), instance.disk_mib),
     }
 }
 
@@ -51,7 +51,7 @@ struct Images<'a> {
 }
 
 impl Images<'_> {
-    fn compare_with_list(&self, declared: &[DeclaredVolume], script: impl FnOnce() -> RunnerScript) -> Vec<Problem> {
+    fn compare_with_list(&self, declared: &[DeclaredVolume], script: impl FnOnce() -> Script) -> Vec<Problem> {
         let mut problems: Vec<_> = declared.iter().filter_map(|volume| self.size_problem(volume)).collect();
         let undeclared: Vec<_> = self.files.keys().filter(|image| find(declared, image).is_none()).collect();
         if !undeclared.is_empty() {
@@ -88,7 +88,7 @@ impl Images<'_> {
 
     /// Compares the images of a runner without a list. Its `diskMiB` may be a mere reservation, so a mismatch is an error
     /// only if the script confirms it.
-    fn compare_with_script(&self, script: &RunnerScript, disk_mib: u64) -> Vec<Problem> {
+    fn compare_with_script(&self, script: &Script, disk_mib: u64) -> Vec<Problem> {
         let Self { name, host, .. } = self;
         let (mut used, mut unused): (Vec<_>, Vec<_>) = self.files.iter().partition(|(image, _)| script.mentions(image));
         if used.is_empty() {
@@ -180,6 +180,7 @@ impl Images<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use blixard_host::runner::Runner;
 
     /// Returns the codes of the problems of a runner with one `file`, for images with sizes in KiB.
     fn codes(file: &str, text: &str, disk_mib: u64, images: &[(&str, u64)]) -> Vec<String> {
@@ -193,7 +194,7 @@ mod tests {
         for (image, kib) in images {
             fs::File::create(volumes.path("db-0").join(image)).unwrap().set_len(kib << 10).unwrap();
         }
-        let instance = StartedInstance { id: "db-0".parse().unwrap(), runner, disk_mib };
+        let instance = StartedInstance { id: "db-0".parse().unwrap(), runner: Runner::new(runner), disk_mib };
         of_instance(&volumes, "alpha", &instance).into_iter().map(|problem| problem.code).collect()
     }
 

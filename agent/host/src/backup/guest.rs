@@ -1,14 +1,11 @@
 //! What a copy needs to know about the guest that uses the volumes, and how it pauses that guest.
 
-use std::path::Path;
-
-use blixard_core::limits;
 use blixard_core::types::{InstanceId, NodeName};
-use blixard_sys::input;
 
 use crate::account::{AccountError, AccountIds};
 use crate::fence::processes_of;
 use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::runner::Runner;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RunState {
@@ -53,19 +50,11 @@ impl RunState {
         }
         let installed = run_dir::read::<InstalledVm>(&run_dir.vm(instance)).ok().flatten();
         let qmp_socket = installed.and_then(|vm| {
-            let runner = Path::new(vm.unit.runner.as_str());
-            let is_qemu =
-                input::read_text(runner.join("share/microvm/hypervisor"), limits::RUNNER_FILE).ok()?.trim() == "qemu";
-            let socket = monitor_socket(runner).unwrap_or_else(|| format!("{instance}.sock"));
+            let runner = Runner::of(&vm.unit.runner);
+            let is_qemu = runner.uses_hypervisor("qemu");
+            let socket = runner.script().monitor_socket().unwrap_or_else(|| format!("{instance}.sock"));
             (is_qemu && vm.work_dir.join(&socket).exists()).then_some(socket)
         });
         Self::Running { qmp_socket }
     }
-}
-
-/// Returns the name of the QMP socket in a runner's command line.
-fn monitor_socket(runner: &Path) -> Option<String> {
-    let script = input::read_text(runner.join("bin/microvm-run"), limits::RUNNER_FILE).ok()?;
-    let (_, rest) = script.split_once("-qmp")?.1.split_once("unix:")?;
-    rest.split([',', '\'', '"', ' ', '\n']).next().filter(|socket| !socket.contains('/')).map(str::to_owned)
 }

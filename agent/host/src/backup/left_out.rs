@@ -68,7 +68,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-    use crate::volumes::declared::tests::volume;
+    use crate::runner::tests::volume;
 
     #[test]
     fn volumes_outside_the_backup_are_named_with_or_without_a_list() {

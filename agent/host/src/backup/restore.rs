@@ -16,8 +16,8 @@ use super::targets::Store;
 use crate::account::AccountIds;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
 use crate::run_dir::RunDir;
+use crate::runner::Runner;
 use crate::volumes::copy::{disable_copy_on_write, verify_copy};
-use crate::volumes::declared;
 use crate::volumes::note::{Note, VolumeId};
 use crate::volumes::progress::Step;
 use crate::volumes::staging::{Replaced, Staged};
@@ -52,8 +52,8 @@ impl StagedRestore {
 
     /// Adds a warning for each volume that neither the backup nor the host has, and that the instance had or that
     /// `runner` declares.
-    pub fn name_empty_volumes(&mut self, note: Option<&Note>, runner: Option<&Path>) {
-        let declared = runner.and_then(declared::read).or_else(|| note?.declared.clone());
+    pub fn name_empty_volumes(&mut self, note: Option<&Note>, runner: Option<&Runner>) {
+        let declared = runner.and_then(Runner::declared_volumes).or_else(|| note?.declared.clone());
         let expected: Vec<_> = match declared {
             Some(declared) => declared
                 .into_iter()

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::kernel_messages::KernelMessageScanner;
 use crate::run_dir::{self, RunFiles, RunRecord};
+use crate::runner::Runner;
 
 /// Intervals for polling cloud-hypervisor for a reset. The shorter one applies once the guest has announced a reset, so
 /// that the next boot is stopped before it mounts a volume.
@@ -46,7 +47,7 @@ impl GuestMonitor {
     /// Returns `None` for a run that the launcher of an older release started.
     pub fn open(unit: &str, files: RunFiles, now: Instant) -> Option<Self> {
         let run = run_dir::read::<RunRecord>(&files.run()).ok()??;
-        let resets = crate::launcher::hypervisor_of(&run.runner).is_some_and(|name| name == "cloud-hypervisor");
+        let resets = Runner::new(&run.runner).uses_hypervisor("cloud-hypervisor");
         let resets = resets.then_some(ResetDetector { vcpu: None, next_check: now });
         Some(Self { unit: unit.to_owned(), files, pid: run.pid, scanner: KernelMessageScanner::default(), resets })
     }

@@ -402,7 +402,7 @@ mod tests {
     fn a_panic_after_a_flood_is_recorded_when_the_drain_returns() {
         let rig = Rig::new();
         let files = rig.run_dir.vm_run(&"web-0".parse().unwrap());
-        crate::launcher::run::begin(&files, Generation(1), "/nowhere".as_ref(), false).unwrap();
+        crate::launcher::run::begin(&files, Generation(1), &crate::runner::Runner::new("/nowhere"), false).unwrap();
         // The terminal stays open, as when a child of the hypervisor has inherited it.
         let mut guest = rig.start("web-0");
         guest.write_all(&b"noise\n".repeat(12_000)).unwrap();

@@ -20,6 +20,7 @@ use crate::hypervisor::ControlSocket;
 use crate::hypervisor::qmp::Monitor;
 use crate::process::oldest;
 use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::runner::script::qemu::has_writable_disk;
 
 /// Interval between polls. QEMU sends events only to its one client, and a permanent connection would block all others.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -77,7 +78,7 @@ fn wait_for_qemu(installed: &InstalledVm, main: Pid) -> Option<ControlSocket> {
             let Some(control) = ControlSocket::find(&[pid], "qemu", &installed.work_dir) else { continue };
             let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).ok()?;
             let line = String::from_utf8_lossy(&line);
-            return qemu::has_writable_disk(&line.split('\0').collect::<Vec<_>>()).then_some(control);
+            return has_writable_disk(&line.split('\0').collect::<Vec<_>>()).then_some(control);
         }
         thread::sleep(POLL_INTERVAL);
     }

@@ -7,15 +7,6 @@ use serde_json::{Value, json};
 use crate::hypervisor::drives::image_path;
 use crate::hypervisor::qmp::{Monitor, MonitorError};
 
-/// Returns whether a command line of QEMU declares a disk that the guest can write.
-pub fn has_writable_disk(arguments: &[&str]) -> bool {
-    let is_read_only = |option: &str| matches!(option, "read-only=on" | "readonly=on" | "media=cdrom");
-    arguments.windows(2).any(|pair| match pair[0] {
-        "-drive" | "-blockdev" => !pair[1].split(',').any(is_read_only),
-        flag => matches!(flag, "-hda" | "-hdb" | "-hdc" | "-hdd"),
-    })
-}
-
 /// Why a write has failed, as far as QEMU can tell.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cause {
@@ -72,21 +63,6 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     use super::*;
-
-    #[test]
-    fn only_a_writable_disk_is_watched() {
-        let store = "qemu -drive id=store,format=raw,read-only=on,file=/nix/store/a -qmp unix:a";
-        for (more, expected) in [
-            ("", false),
-            ("-drive file=a.iso,media=cdrom", false),
-            ("-drive id=vdb,file=data.img,read-only=off", true),
-            ("-drive file=data.img", true),
-            ("-hda data.img", true),
-        ] {
-            let line = format!("{store} {more}");
-            assert_eq!(has_writable_disk(&line.split(' ').collect::<Vec<_>>()), expected, "{more}");
-        }
-    }
 
     /// Returns a monitor that gives these responses, and its other end.
     fn monitor(responses: &[Value]) -> (Monitor, UnixStream) {

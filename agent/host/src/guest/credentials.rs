@@ -1,7 +1,6 @@
 //! Guest credentials: host files that are passed to the guest on a small disk.
 //!
-//! The runner lists them in the comment-only script `bin/blixard-credentials`. A second script lists the interfaces
-//! with cluster-assigned addresses, which are passed on the same disk. Credentials are read as the VM user, because
+//! The runner lists them. Cluster-assigned addresses are passed on the same disk. Credentials are read as the VM user, because
 //! anyone who may create VMs chooses the runner and must not gain access to root's files. The disk is a memfd that
 //! disappears with the hypervisor. The working directory holds only a symlink to it, so no credential is persisted.
 
@@ -17,12 +16,8 @@ use data_encoding::BASE64;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::files::fd_link;
-use crate::launcher::runner_check;
+use crate::runner::{Interface, Runner};
 
-/// The runner's list of credentials, each with its name and path.
-const LIST: &str = "bin/blixard-credentials";
-/// The runner's list of interfaces with cluster-assigned addresses, each with its MAC address and tap.
-const INTERFACES: &str = "bin/blixard-addresses";
 /// The symlink in the working directory, and the disk's first line: see `modules/guest/credentials.nix`.
 const LINK: &str = "credentials.disk";
 const HEADER: &str = "blixard-credentials";
@@ -47,20 +42,20 @@ pub enum CredentialsError {
 }
 
 /// Builds the disk with a VM's credentials and addresses, or returns `None` if it needs no disk. Runs as the VM user.
-pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, CredentialsError> {
-    let list = input::read_text(runner.join(LIST), limits::RUNNER_FILE).ok();
-    let interfaces = interfaces(runner);
+pub fn read(runner: &Runner, unit: &VmUnit) -> Result<Option<Vec<u8>>, CredentialsError> {
+    let list = runner.credentials();
+    let interfaces = runner.addressed_interfaces();
     if list.is_none() && interfaces.is_empty() {
         return Ok(None);
     }
     let addresses = unit.addresses.iter().flat_map(|addresses| &addresses.own);
     let mut disk = format!("{HEADER}\n");
     let mut bytes = 0;
-    for (k, ((mac, _), addresses)) in interfaces.iter().zip(addresses).enumerate() {
+    for (k, (Interface { mac, .. }, addresses)) in interfaces.iter().zip(addresses).enumerate() {
         let _ = writeln!(disk, "network-{k} {}", BASE64.encode(format!("{mac} {addresses}\n").as_bytes()));
     }
-    for (name, path) in list.iter().flat_map(|list| runner_check::entries(list)) {
-        let failed = |source| CredentialsError::Read { name: name.to_owned(), path: path.into(), source };
+    for (name, path) in list.iter().flatten() {
+        let failed = |source| CredentialsError::Read { name: name.clone(), path: path.into(), source };
         let secret = File::open(path).and_then(|file| input::read_bounded(file, limits::GUEST_SECRETS));
         let secret = secret.map_err(failed)?;
         let _ = writeln!(disk, "{name} {}", BASE64.encode(&secret));
@@ -73,17 +68,6 @@ pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, Credentials
     let mut disk = disk.into_bytes();
     disk.resize(size, b'\n');
     Ok(Some(disk))
-}
-
-/// Returns the MAC address and tap of each interface of the runner that has cluster-assigned addresses.
-pub fn interfaces(runner: &Path) -> Vec<(String, String)> {
-    let list = input::read_text(runner.join(INTERFACES), limits::RUNNER_FILE).unwrap_or_default();
-    // Validate the MAC addresses, because they are written to nftables rules and files.
-    let is_mac = |text: &str| text.len() == 17 && text.bytes().all(|byte| byte == b':' || byte.is_ascii_hexdigit());
-    runner_check::entries(&list)
-        .filter(|(mac, _)| is_mac(mac))
-        .map(|(mac, tap)| (mac.to_owned(), tap.to_owned()))
-        .collect()
 }
 
 /// Makes the disk available to the runner, which this process then execs.
@@ -108,6 +92,7 @@ mod tests {
 
     use super::*;
     use crate::launcher::tests::unit;
+    use crate::runner::tests::TestRunner;
 
     #[test]
     fn a_runner_gets_its_listed_credentials_on_an_in_memory_disk() {
@@ -115,13 +100,12 @@ mod tests {
         let addresses = Some(Box::new(UnitAddresses { own, guarded: Vec::new() }));
         let web = VmUnit { addresses, ..unit("web-0") };
         let dir = tempfile::tempdir().unwrap();
-        let runner = dir.path().join("runner");
-        fs::create_dir_all(runner.join("bin")).unwrap();
+        let runner = TestRunner::with(&[]);
         assert_eq!(read(&runner, &web).unwrap(), None);
         let secret = dir.path().join("a secret");
         fs::write(&secret, b"\0hunter2\n").unwrap();
         let list = format!("#!/bin/sh\n#: db-password {}\n", secret.display());
-        fs::write(runner.join(LIST), list).unwrap();
+        runner.write("bin/blixard-credentials", &list);
         let disk = read(&runner, &web).unwrap().unwrap();
         assert!(disk.len() == 2 * PAGE_BYTES && disk.starts_with(b"blixard-credentials\ndb-password AGh1bnRlcjIK\n\n"));
         for _ in 0..2 {
@@ -133,8 +117,8 @@ mod tests {
         fs::remove_file(&secret).unwrap();
         let error = read(&runner, &web).unwrap_err().to_string();
         assert!(error.contains("db-password") && error.contains("a secret"), "{error}");
-        fs::remove_file(runner.join(LIST)).unwrap();
-        fs::write(runner.join(INTERFACES), "#!/bin/sh\n#: 02:00:00:00:00:10 vm-web-0\n").unwrap();
+        fs::remove_file(runner.path().join("bin/blixard-credentials")).unwrap();
+        runner.write("bin/blixard-addresses", "#!/bin/sh\n#: 02:00:00:00:00:10 vm-web-0\n");
         let disk = read(&runner, &web).unwrap().unwrap();
         let network = format!("network-0 {}\n", BASE64.encode(b"02:00:00:00:00:10 10.0.0.100/24 fd00::100/64\n"));
         assert!(String::from_utf8(disk).unwrap().contains(&network));

@@ -19,12 +19,10 @@ use rustix::fs::{Access, CWD, Mode, OFlags, ResolveFlags};
 use rustix::process::WaitOptions;
 
 use super::share_units::{ShareUnits, ShareUnitsError};
-use super::shares::{self, Share};
 use crate::run_dir::RunDir;
+use crate::runner::{Runner, Share};
 use crate::shell::word;
 
-/// The start of the name of a share's command. The rest is the name of its socket.
-const DAEMON_PREFIX: &str = "blixard-directory-share-";
 /// The number of a directory's entries whose permissions are checked at each start.
 const MAX_CHECKED_ENTRIES: usize = 1000;
 
@@ -51,15 +49,9 @@ pub enum DirectoryShareError {
     Wait(#[source] io::Error),
 }
 
-/// Returns the runner's command for a share, if it has one.
-pub fn daemon_of(runner: &Path, share: &Share) -> Option<PathBuf> {
-    let daemon = runner.join("bin").join(format!("{DAEMON_PREFIX}{}", share.socket.file_name()?.to_str()?));
-    daemon.exists().then_some(daemon)
-}
-
-fn from_runner(runner: &Path) -> Vec<(Share, PathBuf)> {
-    let with_daemon = |share| daemon_of(runner, &share).map(|daemon| (share, daemon));
-    shares::from_runner(runner).into_iter().filter_map(with_daemon).collect()
+fn from_runner(runner: &Runner) -> Vec<(Share, PathBuf)> {
+    let with_daemon = |share| runner.directory_share_daemon(&share).map(|daemon| (share, daemon));
+    runner.virtiofs_shares().into_iter().filter_map(with_daemon).collect()
 }
 
 /// Lists a directory that the calling thread may also enter.
@@ -73,8 +65,8 @@ pub(crate) fn unit(id: &InstanceId) -> String {
 }
 
 /// Starts the service, if the runner has such shares, and waits until their sockets exist.
-pub(crate) fn start(run_dir: &RunDir, id: &InstanceId, runner: &Path) -> Result<(), ShareUnitsError> {
-    if from_runner(runner).is_empty() { Ok(()) } else { UNITS.start(run_dir, id, runner) }
+pub(crate) fn start(run_dir: &RunDir, id: &InstanceId, runner: &Runner) -> Result<(), ShareUnitsError> {
+    if from_runner(runner).is_empty() { Ok(()) } else { UNITS.start(run_dir, id, runner.path()) }
 }
 
 pub(crate) fn stop(run_dir: &RunDir, id: &InstanceId) -> Result<(), ShareUnitsError> {
@@ -82,7 +74,7 @@ pub(crate) fn stop(run_dir: &RunDir, id: &InstanceId) -> Result<(), ShareUnitsEr
 }
 
 /// Checks the shared directories as the VM user. Returns an entry of each in which the guest cannot read everything.
-pub(crate) fn check_access(runner: &Path) -> Result<Vec<PathBuf>, DirectoryShareError> {
+pub(crate) fn check_access(runner: &Runner) -> Result<Vec<PathBuf>, DirectoryShareError> {
     let is_denied = |path: &PathBuf| {
         let access = rustix::fs::accessat(CWD, path, Access::READ_OK, rustix::fs::AtFlags::EACCESS);
         // The guest resolves links itself.
@@ -101,7 +93,7 @@ pub(crate) fn check_access(runner: &Path) -> Result<Vec<PathBuf>, DirectoryShare
 ///
 /// # Errors
 /// `Unconfined`, `Start`, `Wait`.
-pub fn serve(runner: &Path) -> Result<(), DirectoryShareError> {
+pub fn serve(runner: &Runner) -> Result<(), DirectoryShareError> {
     // virtiofsd would silently fall back to `openat`.
     rustix::fs::openat2(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty())
         .map_err(|error| DirectoryShareError::Unconfined(error.into()))?;
@@ -118,20 +110,19 @@ pub fn serve(runner: &Path) -> Result<(), DirectoryShareError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runner::tests::TestRunner;
 
     #[test]
     fn only_a_share_with_a_command_is_checked_and_the_error_names_its_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let runner = dir.path().join("runner");
         let source = dir.path().join("www");
-        let share = runner.join("share/microvm/virtiofs/www");
-        fs::create_dir_all(&share).unwrap();
-        fs::write(share.join("source"), source.to_str().unwrap()).unwrap();
-        fs::write(share.join("socket"), "/run/blixard-shares/web-0/3\n").unwrap();
+        let runner = TestRunner::with(&[
+            ("share/microvm/virtiofs/www/source", source.to_str().unwrap()),
+            ("share/microvm/virtiofs/www/socket", "/run/blixard-shares/web-0/3\n"),
+        ]);
         assert!(check_access(&runner).unwrap().is_empty());
 
-        fs::create_dir(runner.join("bin")).unwrap();
-        fs::write(runner.join("bin/blixard-directory-share-3"), "").unwrap();
+        runner.write("bin/blixard-directory-share-3", "");
         let error = check_access(&runner).unwrap_err().to_string();
         assert!(error.starts_with(&format!("cannot share {}\n", source.display())), "{error}");
         fs::create_dir(source).unwrap();

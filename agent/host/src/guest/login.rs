@@ -6,24 +6,22 @@
 use std::path::Path;
 use std::{fs, io};
 
-use blixard_core::limits;
 use blixard_core::types::InstanceId;
-use blixard_sys::input;
 
 use crate::guest::login_key::LoginKey;
 use crate::run_dir::{self, RunDir};
+use crate::runner::{LOGIN_KEY_FILE, Runner};
 
-/// The public key file and its size. Some hypervisors require a disk to consist of whole sectors.
-pub const PUBLIC_KEY_FILE: &str = "login.pub";
+/// Some hypervisors require a disk to consist of whole sectors.
 const DISK_BYTES: usize = 4096;
 
-/// Generates a key pair for a VM's next run if `program` uses one. Stores the private key and returns the public key.
+/// Generates a key pair for a VM's next run if its runner uses one. Stores the private key and returns the public key.
 ///
 /// # Errors
-/// The program cannot be read, or the key cannot be stored.
-pub fn generate_key(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> io::Result<Option<String>> {
+/// The key cannot be stored.
+pub fn generate_key(run_dir: &RunDir, instance: &InstanceId, runner: &Runner) -> io::Result<Option<String>> {
     let path = run_dir.vm_login(instance);
-    if !String::from_utf8_lossy(&input::read_file(program, limits::RUNNER_FILE)?).contains(PUBLIC_KEY_FILE) {
+    if !runner.expects_login_key() {
         return run_dir::remove(&path).map(|()| None).map_err(io::Error::other);
     }
     let key = LoginKey::generate().map_err(|_| io::Error::other("the random number generator failed"))?;
@@ -40,5 +38,5 @@ pub fn install(work_dir: &Path, public: io::Result<Option<String>>) -> io::Resul
     // Pad with empty lines, which SSH ignores.
     let mut disk = public.into_bytes();
     disk.resize(DISK_BYTES, b'\n');
-    fs::write(work_dir.join(PUBLIC_KEY_FILE), disk)
+    fs::write(work_dir.join(LOGIN_KEY_FILE), disk)
 }

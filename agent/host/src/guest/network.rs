@@ -14,7 +14,6 @@ use tokio::net::TcpStream;
 use crate::guest::exec::GuestStream;
 use crate::net::bridge;
 use crate::run_dir::{self, InstalledVm, RunDir};
-use crate::systemd::UnitsError;
 
 /// Timeout for a TCP connection to one of a guest's addresses. Linux repeats a lost SYN or ARP request after one second,
 /// so this allows for several losses.
@@ -26,6 +25,23 @@ const SYS_CLASS_NET: &str = "/sys/class/net";
 const FDB_ENTRY_BYTES: usize = 16;
 
 type Mac = [u8; 6];
+
+/// Why the host cannot connect to a port of a guest.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    #[error(
+        "the address of {instance} is not known to its host\n\
+         hint: declare the guest's address in `ready` or `live`, or first connect to the guest from its host"
+    )]
+    NoAddress { instance: InstanceId },
+    #[error(
+        "cannot reach {instance} from its host: the VM has no interface of type \"tap\" or \"bridge\"\n\
+         hint: add such an interface, set `microvm.vsock.cid`, or use `blixard console {instance}`"
+    )]
+    NoTap { instance: InstanceId },
+    #[error("cannot connect to {instance} at {at}")]
+    NoPort { instance: InstanceId, at: SocketAddr, source: io::Error },
+}
 
 /// Returns the addresses and files that are needed to reach a local guest.
 pub fn guest_access(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
@@ -55,7 +71,7 @@ pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
 ///
 /// # Errors
 /// Fails if the guest has no known address, or none accepts the connection.
-pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, UnitsError> {
+pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, ConnectError> {
     let mut addresses = addresses(vm);
     for address in &mut addresses {
         address.set_port(port);
@@ -63,9 +79,9 @@ pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, UnitsError> 
     let instance = vm.instance.clone();
     match connect_any(addresses).await {
         Some((_, Ok(connected))) => Ok(Box::new(connected)),
-        Some((at, Err(source))) => Err(UnitsError::NoPort { instance, at, source }),
-        None if bridge::taps(vm).is_empty() => Err(UnitsError::NoTap { instance }),
-        None => Err(UnitsError::NoAddress { instance }),
+        Some((at, Err(source))) => Err(ConnectError::NoPort { instance, at, source }),
+        None if bridge::taps(vm).is_empty() => Err(ConnectError::NoTap { instance }),
+        None => Err(ConnectError::NoAddress { instance }),
     }
 }
 
@@ -160,7 +176,7 @@ mod tests {
     async fn a_vm_without_a_tap_is_reported_as_such() {
         let runner = format!("/nix/store/{}-web", "a".repeat(32)).parse().unwrap();
         let error = connect(&VmUnit::new("web-0".parse().unwrap(), runner), 22).await.err().unwrap();
-        assert!(matches!(error, UnitsError::NoTap { .. }), "{error}");
+        assert!(matches!(error, ConnectError::NoTap { .. }), "{error}");
     }
 
     /// Returns a listener whose queue is full, so that the kernel drops further SYNs, and the connection that fills it.

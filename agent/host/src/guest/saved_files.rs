@@ -11,13 +11,12 @@ use blixard_core::types::{Generation, Hash};
 use rustix::fs::{Mode, OFlags};
 
 use crate::run_dir::{self, FileError};
+use crate::runner::Runner;
 
 /// The disk's file name. It cannot collide with a volume, because volume names do not start with a dot.
 pub const DISK: &str = ".saved-files";
 /// The file next to the disk that holds the generation of the placement that the disk was created for.
 const GENERATION_FILE: &str = ".saved-files.generation";
-/// The script whose presence in a runner indicates that the guest saves files.
-const MARKER_SCRIPT: &str = "bin/blixard-saved-files";
 const MAGIC: &str = "blixard-files";
 const HEADER_BYTES: usize = 4096;
 
@@ -72,13 +71,13 @@ pub fn image(saved: &SavedFiles) -> Vec<u8> {
 /// # Errors
 /// [`FileError::Write`].
 pub fn install(
-    runner: &Path,
+    runner: &Runner,
     work_dir: &Path,
     current_generation: Generation,
     successor: Option<Generation>,
     cluster_copy: Option<SavedFiles>,
 ) -> Result<(), FileError> {
-    if !runner.join(MARKER_SCRIPT).exists() {
+    if !runner.saves_files() {
         return Ok(());
     }
     let disk = work_dir.join(DISK);
@@ -111,7 +110,7 @@ mod tests {
 
     /// Returns the files that a guest sees after a start with `generation`, if the cluster's copy is `given`.
     fn started(dir: &Path, generation: u64, given: Option<SavedFiles>) -> Option<SavedFiles> {
-        install(dir, dir, Generation(generation), None, given).unwrap();
+        install(&Runner::new(dir), dir, Generation(generation), None, given).unwrap();
         read(&dir.join(DISK), 0)
     }
 
@@ -122,7 +121,7 @@ mod tests {
         let dir = dir.path();
         assert!(started(dir, 1, None).is_none() && !disk.exists(), "its guest saves nothing");
         fs::create_dir(dir.join("bin")).unwrap();
-        fs::write(dir.join(MARKER_SCRIPT), "").unwrap();
+        fs::write(dir.join("bin/blixard-saved-files"), "").unwrap();
         assert_eq!(started(dir, 1, None), None, "there is nothing yet");
         fs::write(&disk, image(&saved(2, "two"))).unwrap();
         assert_eq!(started(dir, 1, Some(saved(1, "one"))), Some(saved(2, "two")), "its host lost power");
@@ -144,7 +143,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         fs::create_dir(dir.join("bin")).unwrap();
-        fs::write(dir.join(MARKER_SCRIPT), "").unwrap();
+        fs::write(dir.join("bin/blixard-saved-files"), "").unwrap();
         started(dir, 5, None);
         fs::write(dir.join(DISK), image(&saved(8, "cut off"))).unwrap();
         assert_eq!(started(dir, 7, Some(saved(6, "since then"))), Some(saved(6, "since then")));
@@ -156,11 +155,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         fs::create_dir(dir.join("bin")).unwrap();
-        fs::write(dir.join(MARKER_SCRIPT), "").unwrap();
+        fs::write(dir.join("bin/blixard-saved-files"), "").unwrap();
         for (generation, expected) in [(7, saved(2, "last")), (9, saved(1, "uploaded"))] {
             started(dir, 5, None);
             fs::write(dir.join(DISK), image(&saved(2, "last"))).unwrap();
-            install(dir, dir, Generation(generation), Some(Generation(7)), Some(saved(1, "uploaded"))).unwrap();
+            install(&Runner::new(dir), dir, Generation(generation), Some(Generation(7)), Some(saved(1, "uploaded")))
+                .unwrap();
             assert_eq!(read(&dir.join(DISK), 0), Some(expected));
         }
     }

@@ -1,14 +1,10 @@
 //! Host directories that are shared with a guest over virtiofs. For a pinned VM, the host's own configuration defines a
 //! socket-activated daemon for each share: see `modules/host/pinned.nix`.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use blixard_core::limits;
-use blixard_sys::input;
+use crate::runner::Runner;
 
-/// The runner's list of shares: one directory per share, with the files `socket` and `source`.
-const LIST: &str = "share/microvm/virtiofs";
 /// The directory of the shares' sockets.
 pub const SOCKET_DIR: &str = "/run/blixard-shares";
 
@@ -23,46 +19,29 @@ pub struct UnservedShare {
     source_dir: PathBuf,
 }
 
-/// A virtiofs share that a runner declares.
-pub struct Share {
-    pub source: PathBuf,
-    /// Relative to the VM's working directory, unless it is absolute.
-    pub socket: PathBuf,
-}
-
-/// Returns the virtiofs shares of a runner.
-pub fn from_runner(runner: &Path) -> Vec<Share> {
-    let share = |entry: fs::DirEntry| {
-        let named = |file: &str| {
-            PathBuf::from(input::read_text(entry.path().join(file), limits::RUNNER_FILE).unwrap_or_default().trim())
-        };
-        Share { source: named("source"), socket: named("socket") }
-    };
-    fs::read_dir(runner.join(LIST)).into_iter().flatten().flatten().map(share).collect()
-}
-
 /// Checks that the socket of each of the runner's shares exists. Relative paths are resolved against `work_dir`.
-pub fn check_served(runner: &Path, work_dir: &Path) -> Result<(), UnservedShare> {
-    let unserved = from_runner(runner).into_iter().find(|share| !work_dir.join(&share.socket).exists());
+pub fn check_served(runner: &Runner, work_dir: &Path) -> Result<(), UnservedShare> {
+    let unserved = runner.virtiofs_shares().into_iter().find(|share| !work_dir.join(&share.socket).exists());
     unserved.map_or(Ok(()), |share| Err(UnservedShare { source_dir: share.source }))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+    use crate::runner::tests::TestRunner;
 
     #[test]
     fn the_error_names_the_unserved_share() {
         let dir = tempfile::tempdir().unwrap();
-        let runner = dir.path().join("runner");
+        let runner = TestRunner::with(&[]);
         let work_dir = dir.path().join("web-0");
         assert!(check_served(&runner, &work_dir).is_ok(), "the runner has no shares");
         let socket = dir.path().join("web-0-data.sock");
         for (share, socket) in [("store", "store.sock".as_ref()), ("data", socket.as_path())] {
-            let share = runner.join(LIST).join(share);
-            fs::create_dir_all(&share).unwrap();
-            fs::write(share.join("socket"), format!("{}\n", socket.display())).unwrap();
-            fs::write(share.join("source"), "/persist/git data\n").unwrap();
+            runner.write(&format!("share/microvm/virtiofs/{share}/socket"), &format!("{}\n", socket.display()));
+            runner.write(&format!("share/microvm/virtiofs/{share}/source"), "/persist/git data\n");
         }
         fs::create_dir(&work_dir).unwrap();
         fs::write(work_dir.join("store.sock"), "").unwrap();

@@ -4,15 +4,11 @@
 //! only the store (see `modules/host/store-share.nix`), so a runner gains nothing that it could not already read. The
 //! launcher starts the socket unit before each start, and systemd starts the daemon when the hypervisor connects.
 
-use std::path::Path;
-
 use blixard_core::types::InstanceId;
 
 use super::share_units::{ShareUnits, ShareUnitsError};
 use crate::run_dir::RunDir;
-
-/// The runner's virtiofsd command.
-const DAEMON: &str = "bin/blixard-store-share";
+use crate::runner::Runner;
 
 const UNITS: ShareUnits = ShareUnits {
     template: "blixard-store",
@@ -21,14 +17,9 @@ const UNITS: ShareUnits = ShareUnits {
     variable: "VIRTIOFSD",
 };
 
-/// Returns whether a runner requests the store share.
-pub fn is_requested(runner: &Path) -> bool {
-    runner.join(DAEMON).exists()
-}
-
 /// Opens the share's socket, if the runner requests the share.
-pub(crate) fn start(run_dir: &RunDir, id: &InstanceId, runner: &Path) -> Result<(), ShareUnitsError> {
-    if is_requested(runner) { UNITS.start(run_dir, id, &runner.join(DAEMON)) } else { Ok(()) }
+pub(crate) fn start(run_dir: &RunDir, id: &InstanceId, runner: &Runner) -> Result<(), ShareUnitsError> {
+    runner.store_share_daemon().map_or(Ok(()), |daemon| UNITS.start(run_dir, id, &daemon))
 }
 
 /// Closes the share's socket and stops its daemon, if the VM's last start opened the share.

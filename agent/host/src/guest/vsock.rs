@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use blixard_core::limits;
-use blixard_sys::input;
 use rustix::fs::{Mode, XattrFlags, inotify, setxattr};
 use rustix::process::umask;
+
+use crate::runner::Runner;
 
 /// The lowest CID that a guest can have.
 const MIN_GUEST_CID: u32 = 3;
@@ -32,17 +32,16 @@ pub enum VsockEndpoint {
 }
 
 /// Returns the vsock endpoint of the guest that `runner` starts in `work_dir`, if the guest has one.
-pub fn endpoint(runner: &Path, work_dir: &Path) -> Option<VsockEndpoint> {
-    let metadata = |name| input::read_text(runner.join("share/microvm").join(name), limits::RUNNER_FILE).ok();
-    let cid = metadata("vsock-cid")?.trim().parse().ok().filter(|cid| *cid >= MIN_GUEST_CID)?;
-    match metadata("hypervisor")?.trim() {
+pub fn endpoint(runner: &Runner, work_dir: &Path) -> Option<VsockEndpoint> {
+    let cid = runner.vsock_cid().filter(|cid| *cid >= MIN_GUEST_CID)?;
+    match runner.hypervisor()?.as_str() {
         "cloud-hypervisor" | "firecracker" => Some(VsockEndpoint::Socket(work_dir.join(SOCKET))),
         _ => Some(VsockEndpoint::Kernel(cid)),
     }
 }
 
 /// Grants root access to the Unix socket that the runner will create. Runs as the VM user.
-pub fn grant_root_access(runner: &Path, work_dir: &Path) {
+pub fn grant_root_access(runner: &Runner, work_dir: &Path) {
     if !matches!(endpoint(runner, work_dir), Some(VsockEndpoint::Socket(_))) {
         return;
     }
@@ -52,7 +51,7 @@ pub fn grant_root_access(runner: &Path, work_dir: &Path) {
             // The kernel ignores the umask for files under a default ACL, but not for sockets, so keep the group bits.
             let _ = umask(Mode::RWXO);
         }
-        if !has_acl || crate::launcher::hypervisor_of(runner).is_some_and(|name| name == "cloud-hypervisor") {
+        if !has_acl || runner.uses_hypervisor("cloud-hypervisor") {
             Command::new(std::env::current_exe()?).args(["gate", "vsock"]).arg(work_dir).spawn()?;
         }
         Ok(())
@@ -113,20 +112,19 @@ fn root_acl() -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runner::tests::TestRunner;
 
     #[test]
     fn the_endpoint_type_depends_on_the_hypervisor() {
-        let dir = tempfile::tempdir().unwrap();
-        let metadata = dir.path().join("share/microvm");
-        fs::create_dir_all(&metadata).unwrap();
+        let runner = TestRunner::with(&[]);
         let of = |hypervisor: &str, cid: &str| {
-            fs::write(metadata.join("hypervisor"), format!("{hypervisor}\n")).unwrap();
-            fs::write(metadata.join("vsock-cid"), format!("{cid}\n")).unwrap();
-            endpoint(dir.path(), Path::new("/web-0"))
+            runner.write("share/microvm/hypervisor", &format!("{hypervisor}\n"));
+            runner.write("share/microvm/vsock-cid", &format!("{cid}\n"));
+            endpoint(&runner, Path::new("/web-0"))
         };
         assert_eq!(of("qemu", "10"), Some(VsockEndpoint::Kernel(10)));
         assert_eq!(of("firecracker", "10"), Some(VsockEndpoint::Socket("/web-0/notify.vsock".into())));
         assert_eq!(["2", "", "-1"].map(|cid| of("qemu", cid)), [None, None, None], "2 is this host itself");
-        assert_eq!(super::endpoint(Path::new("/nowhere"), dir.path()), None);
+        assert_eq!(endpoint(&Runner::new("/nowhere"), Path::new("/web-0")), None);
     }
 }

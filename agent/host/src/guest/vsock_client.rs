@@ -11,6 +11,7 @@ use tokio::net::UnixStream;
 use crate::files::pinned::Pinned;
 use crate::guest::exec::GuestStream;
 use crate::guest::vsock::{VsockEndpoint, endpoint};
+use crate::runner::Runner;
 
 /// Timeout for a vsock connection. It is short because the caller then falls back to the network.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -18,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 const MAX_RESPONSE_BYTES: usize = 32;
 
 /// Connects to a port of the guest that `runner` started in `work_dir`. Returns `None` if that fails.
-pub async fn connect(runner: &Path, work_dir: &Path, port: u16) -> Option<GuestStream> {
+pub async fn connect(runner: &Runner, work_dir: &Path, port: u16) -> Option<GuestStream> {
     let vsock = endpoint(runner, work_dir)?;
     let connected = async {
         match vsock {

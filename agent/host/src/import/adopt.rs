@@ -2,8 +2,6 @@
 
 pub mod declaration;
 pub mod record;
-mod runner;
-mod shares;
 pub mod source;
 pub mod stage;
 pub mod unit;

@@ -1,12 +1,11 @@
 //! The host side of a VM's optional devices: macvtap interfaces, and the shares of a VM that is not pinned.
 
-use std::path::Path;
-
 use crate::account::AccountIds;
 use crate::guest::share_units::ShareUnitsError;
 use crate::guest::{directory_shares, store_share};
 use crate::net::macvtap::{self, MacvtapError};
 use crate::run_dir::{InstalledVm, RunDir};
+use crate::runner::Runner;
 
 /// An error setting up or removing a device.
 #[derive(Debug, thiserror::Error)]
@@ -19,7 +18,7 @@ pub enum DeviceError {
 
 /// Sets up the devices that the runner declares. Requires root. After a failure, [`tear_down`] cleans up.
 pub(super) fn set_up(run_dir: &RunDir, installed: &InstalledVm, owner: &AccountIds) -> Result<(), DeviceError> {
-    let runner = Path::new(installed.unit.runner.as_str());
+    let runner = &Runner::of(&installed.unit.runner);
     macvtap::create(runner, owner)?;
     store_share::start(run_dir, &installed.unit.instance, runner)?;
     Ok(directory_shares::start(run_dir, &installed.unit.instance, runner)?)
@@ -27,7 +26,7 @@ pub(super) fn set_up(run_dir: &RunDir, installed: &InstalledVm, owner: &AccountI
 
 /// Removes the devices of a VM that has exited. Continues with the other devices after a failure.
 pub(super) fn tear_down(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), DeviceError> {
-    let macvtaps = macvtap::delete(Path::new(installed.unit.runner.as_str()));
+    let macvtaps = macvtap::delete(&Runner::of(&installed.unit.runner));
     let directories = directory_shares::stop(run_dir, &installed.unit.instance);
     store_share::stop(run_dir, &installed.unit.instance)?;
     directories?;

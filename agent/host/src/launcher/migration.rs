@@ -15,8 +15,8 @@ use super::file_error;
 use crate::account::AccountIds;
 use crate::files::fd_link;
 use crate::migration::Hold;
-use crate::migration::script::QemuScript;
 use crate::run_dir::{self, RunDir, RunRecord};
+use crate::runner::Runner;
 use crate::shell::quoted;
 use crate::volumes::VolumeDir;
 
@@ -73,8 +73,7 @@ impl Reception {
             let name = quoted(&format!("./{name}"));
             _ = writeln!(prelude, "ln -sfn {} {name} || exit", image.display());
         }
-        let program = Path::new(self.incoming.booted.as_str()).join("bin/microvm-run");
-        let script = QemuScript::read(&program).ok_or_else(|| io::Error::other("its runner does not execute QEMU"))?;
-        Ok(script.incoming(&program, &prelude))
+        let script = Runner::of(&self.incoming.booted).qemu_script();
+        Ok(script.ok_or_else(|| io::Error::other("its runner does not execute QEMU"))?.incoming(&prelude))
     }
 }

@@ -4,19 +4,19 @@
 //! SIGSTOP does not, so it is used only if there is no control socket.
 
 use std::io;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use blixard_core::types::InstanceId;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{LauncherError, file_error, hypervisor_of};
+use super::{LauncherError, file_error};
 use crate::account::{self, AccountIds};
 use crate::fence::processes_of;
 use crate::hypervisor::ControlSocket;
 use crate::migration::held_for;
 use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::runner::Runner;
 
 /// How long a request waits for the relay to resume a guest that has started paused.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ pub fn set_paused(run_dir: &RunDir, id: &InstanceId, paused: bool) -> Result<(),
 
 /// Returns the control socket of the VM whose unit has these processes.
 pub fn control(installed: &InstalledVm, processes: &[Pid]) -> Option<ControlSocket> {
-    ControlSocket::find(processes, &hypervisor_of(Path::new(installed.unit.runner.as_str()))?, &installed.work_dir)
+    ControlSocket::find(processes, &Runner::of(&installed.unit.runner).hypervisor()?, &installed.work_dir)
 }
 
 /// Sends a signal to each process, ignoring those that have already exited.

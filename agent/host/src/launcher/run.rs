@@ -2,19 +2,18 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::process::Command;
 
 use blixard_core::types::Generation;
 
-use super::hypervisor_of;
 use crate::console::{serial, service};
 use crate::run_dir::{self, FileError, RunDir, RunFiles, RunRecord};
+use crate::runner::Runner;
 
 /// Records that this process starts `runner`. `has_run` is true if an earlier run left an exit record.
-pub fn begin(files: &RunFiles, generation: Generation, runner: &Path, has_run: bool) -> Result<(), FileError> {
+pub fn begin(files: &RunFiles, generation: Generation, runner: &Runner, has_run: bool) -> Result<(), FileError> {
     let restarts = match run_dir::read::<RunRecord>(&files.run()).unwrap_or_default() {
-        Some(previous) if previous.runner == runner => previous.restarts.saturating_add(1),
+        Some(previous) if previous.runner == runner.path() => previous.restarts.saturating_add(1),
         // A live update replaced the runner, which resets the restart count.
         Some(_) => 1,
         None => has_run.into(),
@@ -23,7 +22,7 @@ pub fn begin(files: &RunFiles, generation: Generation, runner: &Path, has_run: b
     run_dir::remove(&files.console())?;
     run_dir::write(
         &files.run(),
-        &RunRecord { generation, runner: runner.to_owned(), pid: std::process::id(), restarts },
+        &RunRecord { generation, runner: runner.path().to_owned(), pid: std::process::id(), restarts },
     )
 }
 
@@ -33,8 +32,8 @@ pub struct Terminal(Option<io::Result<OwnedFd>>);
 impl Terminal {
     /// Opens a pty and registers it with the console service, which requires root. A runner that declares no
     /// hypervisor gets no pty: it is a script, which might prompt on a terminal.
-    pub fn open(run_dir: &RunDir, unit: &str, runner: &Path) -> Self {
-        Self(hypervisor_of(runner).map(|_| {
+    pub fn open(run_dir: &RunDir, unit: &str, runner: &Runner) -> Self {
+        Self(runner.hypervisor().map(|_| {
             let (master, slave) = serial::open_pty()?;
             service::register_terminal(run_dir, unit, &master).map(|()| slave)
         }))
@@ -65,7 +64,7 @@ mod tests {
         let files = RunDir::new(dir.path()).vm_run(&"web-0".parse().unwrap());
         let start = |runner: &str| {
             run_dir::write(&files.stop(), &()).unwrap();
-            begin(&files, Generation(1), Path::new(runner), false).unwrap();
+            begin(&files, Generation(1), &Runner::new(runner), false).unwrap();
             assert!(!files.stop().exists());
             run_dir::read::<RunRecord>(&files.run()).unwrap().unwrap().restarts
         };

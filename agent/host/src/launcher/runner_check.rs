@@ -1,34 +1,20 @@
-//! Reads a runner's metadata. microvm.nix lists there what the host must set up, not all of which Blixard supports.
-//! Blixard's own modules add lists for the launcher, in the form of scripts that contain only comments.
+//! Finds what a runner requires that its VM's declaration does not give it, for `blixard check-manifest`.
 
 use std::path::Path;
 
-use blixard_core::limits;
 use blixard_core::manifest::VmSpec;
 use blixard_core::types::Need;
-use blixard_sys::input;
 
-use crate::guest::{directory_shares, shares, store_share};
+use crate::guest::shares;
 use crate::net::macvtap;
+use crate::runner::{self, Runner};
 use crate::shared_storage::SharedStorage;
 
-/// Parses the `#: KEY VALUE` lines of a launcher list.
-pub(crate) fn entries(list: &str) -> impl Iterator<Item = (&str, &str)> {
-    list.lines().filter_map(|line| line.strip_prefix("#: ")?.split_once(' '))
-}
-
 /// Returns why a VM with this runner and declaration would not start, or would start without something that it needs.
-pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
-    let metadata_dir = runner.join("share/microvm");
-    let text = |path: &Path| {
-        input::read_file(path, limits::RUNNER_FILE)
-            .map(|text| String::from_utf8_lossy(&text).into_owned())
-            .unwrap_or_default()
-    };
-    let has = |file: &str| !text(&metadata_dir.join(file)).trim().is_empty();
+pub fn unsupported_reason(runner: &Runner, spec: &VmSpec) -> Option<String> {
     let is_pinned = spec.host.is_some();
     // The NixOS module lists host requirements only for a VM that it builds from `config`.
-    if (has("pci-devices") || has("usb-devices")) && (!is_pinned || spec.uses.is_empty()) {
+    if !runner.devices().is_empty() && (!is_pinned || spec.uses.is_empty()) {
         return Some("the runner passes through a host device; declare the VM with `config` and `host`".to_owned());
     }
     // Without the need, the VM would be placed on any host, and fail over while its old host still writes.
@@ -39,24 +25,22 @@ pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
             "the runner uses shared storage at {mount}; declare the VM with `config` and `sharedStorage`"
         ));
     }
-    let is_served = |share: &shares::Share| {
-        let is_store_share = share.source == Path::new("/nix/store") && store_share::is_requested(runner);
+    let is_served = |share: &runner::Share| {
+        let is_store_share = share.source == Path::new("/nix/store") && runner.store_share_daemon().is_some();
         let is_shared = Need::mount_point(&spec.needs).is_some_and(|mount| share.source.starts_with(mount));
         let is_needed = |need: &Need| matches!(need, Need::Directory(path) if share.source.starts_with(path));
-        let is_directory = directory_shares::daemon_of(runner, share).is_some() && spec.needs.iter().any(is_needed);
+        let is_directory = runner.directory_share_daemon(share).is_some() && spec.needs.iter().any(is_needed);
         share.socket.starts_with(shares::SOCKET_DIR)
             && (is_pinned || is_shared || is_directory || (is_store_share && spec.shares_store))
     };
-    if let Some(share) = shares::from_runner(runner).into_iter().find(|share| !is_served(share)) {
+    if let Some(share) = runner.virtiofs_shares().into_iter().find(|share| !is_served(share)) {
         return Some(format!(
             "no host serves the runner's virtiofs share of {}; declare the VM with `config`, and set `host` unless \
              its shares are read-only",
             share.source.display()
         ));
     }
-    if text(&metadata_dir.join("hypervisor")).trim() == "crosvm"
-        && !text(&runner.join("bin/microvm-run")).contains("--disable-sandbox")
-    {
+    if runner.uses_hypervisor("crosvm") && !runner.script().contains("--disable-sandbox") {
         let fix = "set microvm.crosvm.extraArgs = [ \"--disable-sandbox\" ]";
         return Some(format!("the VM's unit does not allow crosvm to create namespaces; {fix}"));
     }
@@ -81,27 +65,14 @@ pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use blixard_core::types::Hypervisor;
 
     use super::*;
+    use crate::runner::tests::TestRunner;
 
-    struct Runner(tempfile::TempDir);
-
-    impl Runner {
-        fn with(files: &[(&str, &str)]) -> Self {
-            let dir = tempfile::tempdir().unwrap();
-            for (file, text) in files {
-                let path = dir.path().join(file);
-                fs::create_dir_all(path.parent().unwrap()).unwrap();
-                fs::write(path, text).unwrap();
-            }
-            Self(dir)
-        }
-
+    impl TestRunner {
         fn unsupported_reason(&self, spec: &VmSpec) -> String {
-            unsupported_reason(self.0.path(), spec).unwrap_or_default()
+            unsupported_reason(self, spec).unwrap_or_default()
         }
     }
 
@@ -113,9 +84,9 @@ mod tests {
         VmSpec { host: Some("alpha".parse().unwrap()), uses: vec!["something".to_owned()], ..portable() }
     }
 
-    fn sharing(source: &str, socket: &str, daemon: &str) -> Runner {
+    fn sharing(source: &str, socket: &str, daemon: &str) -> TestRunner {
         let metadata_dir = [("share/microvm/virtiofs/a/source", source), ("share/microvm/virtiofs/a/socket", socket)];
-        Runner::with(&[metadata_dir[0], metadata_dir[1], (daemon, "")])
+        TestRunner::with(&[metadata_dir[0], metadata_dir[1], (daemon, "")])
     }
 
     #[test]
@@ -144,7 +115,7 @@ mod tests {
     #[test]
     fn a_macvtap_requires_its_link_and_a_device_requires_a_host() {
         let macvtap = |mode| {
-            Runner::with(&[("share/microvm/macvtap-interfaces", &format!("vm 02:00:00:00:00:01 eth0 {mode}\n"))])
+            TestRunner::with(&[("share/microvm/macvtap-interfaces", &format!("vm 02:00:00:00:00:01 eth0 {mode}\n"))])
         };
         let with_link = VmSpec { needs: vec!["link:eth0".parse().unwrap()], ..portable() };
         assert!(macvtap("bridge").unsupported_reason(&portable()).contains("requires the host interface eth0"));
@@ -152,7 +123,7 @@ mod tests {
         assert!(macvtap("passthru").unsupported_reason(&with_link).contains("passthru"));
         assert_eq!(macvtap("passthru").unsupported_reason(&pinned()), "");
         assert!(macvtap("other").unsupported_reason(&pinned()).contains("invalid line"));
-        let device = Runner::with(&[("share/microvm/pci-devices", "0000:01:00.0\n")]);
+        let device = TestRunner::with(&[("share/microvm/pci-devices", "0000:01:00.0\n")]);
         assert!(device.unsupported_reason(&portable()).contains("host device"));
         assert_eq!(device.unsupported_reason(&pinned()), "");
     }
@@ -163,14 +134,14 @@ mod tests {
         let data = sharing("/mnt/www\n", "/run/blixard-shares/web-0-a.sock\n", "bin/microvm-run");
         assert_eq!(data.unsupported_reason(&on("mount:/mnt")), "");
         assert!(data.unsupported_reason(&on("mount:/mn")).contains("virtiofs share of /mnt/www"));
-        let listed = Runner::with(&[("bin/blixard-shared-storage", r#"#: storage {"mountPoint":"/mnt"}"#)]);
+        let listed = TestRunner::with(&[("bin/blixard-shared-storage", r#"#: storage {"mountPoint":"/mnt"}"#)]);
         assert_eq!(listed.unsupported_reason(&on("mount:/mnt")), "");
         assert!(listed.unsupported_reason(&portable()).contains("uses shared storage at /mnt"));
     }
 
     #[test]
     fn crosvm_must_run_without_its_sandbox() {
-        let crosvm = |run| Runner::with(&[("share/microvm/hypervisor", "crosvm\n"), ("bin/microvm-run", run)]);
+        let crosvm = |run| TestRunner::with(&[("share/microvm/hypervisor", "crosvm\n"), ("bin/microvm-run", run)]);
         assert!(crosvm("exec crosvm run -m 512").unsupported_reason(&portable()).contains("--disable-sandbox"));
         assert_eq!(crosvm("exec crosvm run -m 512 --disable-sandbox").unsupported_reason(&portable()), "");
     }

@@ -1,7 +1,5 @@
 //! The admission of a run on shared storage.
 
-use std::path::Path;
-
 use blixard_core::unit::VmUnit;
 
 use super::error::LauncherError;
@@ -9,12 +7,13 @@ use super::{env_var, file_error};
 use crate::account::AccountIds;
 use crate::fence::unsynced;
 use crate::run_dir::RunDir;
+use crate::runner::Runner;
 use crate::shared_storage::start::GRANT_VARIABLE;
 use crate::shared_storage::{SharedStorage, StorageError, claims, identity};
 
 /// Returns what a VM uses of shared storage, if anything.
 pub fn declared(unit: &VmUnit) -> Result<Option<SharedStorage>, LauncherError> {
-    SharedStorage::of_runner(Path::new(unit.runner.as_str()))
+    SharedStorage::of_runner(&Runner::of(&unit.runner))
         .map_err(|source| LauncherError::Storage { name: unit.instance.to_string(), source })
 }
 

@@ -17,11 +17,12 @@ use rustix::process::{
 };
 use sd_notify::NotifyState;
 
-use super::{LauncherError, file_error, hypervisor_of, pause, runner_file};
+use super::{LauncherError, file_error, pause};
 use crate::account::{self, AccountIds};
 use crate::fence::processes_of;
 use crate::migration::held_for;
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
+use crate::runner::Runner;
 
 /// Interval between shutdown requests. They are repeated because a guest that is still booting misses them.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
@@ -119,8 +120,9 @@ fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instan
     }
     // Adopt the processes that microvm-shutdown orphans, so that they can be reaped.
     set_child_subreaper(Some(rustix::process::getpid())).map_err(|error| wait_error(pid)(error.into()))?;
-    let is_qemu = hypervisor_of(Path::new(installed.unit.runner.as_str())).is_some_and(|name| name == "qemu");
-    let program = runner_file(installed, "microvm-shutdown");
+    let runner = Runner::of(&installed.unit.runner);
+    let is_qemu = runner.uses_hypervisor("qemu");
+    let program = runner.shutdown_program();
     let mut command = Command::new(&program);
     command.current_dir(&installed.work_dir).env("MAINPID", pid.as_raw_nonzero().to_string());
     command.env_remove("NOTIFY_SOCKET").process_group(0);

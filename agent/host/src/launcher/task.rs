@@ -16,6 +16,7 @@ use super::run::{self, Terminal};
 use super::{exit, exit_cause, file_error, make_work_dir, record_exit, record_not_started};
 use crate::account::{self, AccountIds};
 use crate::run_dir::{self, InstalledTask, RunDir};
+use crate::runner::Runner;
 use crate::task_output::service::Recording;
 use crate::task_output::{self, retention};
 
@@ -44,6 +45,7 @@ fn unit_name(id: TaskId) -> String {
 fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Terminal>, Outputs), LauncherError> {
     let id = installed.unit.task;
     let runner = runner_of(installed);
+    let runner = runner.as_ref();
     let account_error = |source| LauncherError::Account { name: id.to_string(), source };
     let ids = AccountIds::lookup(&installed.account, runner.map(|_| account::KVM_GROUP)).map_err(account_error)?;
     make_work_dir(&installed.work_dir, &ids)?;
@@ -69,14 +71,14 @@ fn create_recording(run_dir: &RunDir, installed: &InstalledTask) -> Option<Recor
 }
 
 /// Returns the task's command if it is the runner of a microVM.
-fn runner_of(installed: &InstalledTask) -> Option<&Path> {
-    installed.unit.command.first().map(Path::new).filter(|runner| runner.join("bin/microvm-run").exists())
+fn runner_of(installed: &InstalledTask) -> Option<Runner> {
+    installed.unit.command.first().map(Runner::new).filter(Runner::is_runnable)
 }
 
 /// Execs the command. Returns only on failure.
 fn execute(installed: &InstalledTask, terminal: Option<Terminal>, outputs: Outputs) -> LauncherError {
     let program = installed.unit.command.first().map_or("", String::as_str);
-    let program = runner_of(installed).map_or_else(|| PathBuf::from(program), |runner| runner.join("bin/microvm-run"));
+    let program = runner_of(installed).map_or_else(|| PathBuf::from(program), |runner| runner.run_program());
     let mut command = Command::new(&program);
     command.args(installed.unit.command.iter().skip(1)).current_dir(&installed.work_dir);
     command.env("HOME", &installed.work_dir).env_remove("NOTIFY_SOCKET").env_remove("JOURNAL_STREAM");

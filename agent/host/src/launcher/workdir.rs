@@ -11,8 +11,8 @@ use super::error::{LauncherError, RefusedStart};
 use crate::account::AccountIds;
 use crate::files::probe::{Condition, probe};
 use crate::run_dir::{InstalledVm, RunDir};
+use crate::runner::SCRATCH;
 use crate::volumes::VolumeDir;
-use crate::volumes::cleanup::SCRATCH;
 
 /// Deletes all of an instance's files except its volumes, unless the instance has been placed on this host again.
 ///

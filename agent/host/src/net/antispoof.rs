@@ -7,14 +7,13 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv6Addr};
-use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use blixard_core::types::AddressRange;
 use blixard_core::unit::VmUnit;
 
 use super::bridge;
-use crate::guest::credentials;
+use crate::runner::Runner;
 
 /// The table's name, as arguments of `nft list`.
 const TABLE: [&str; 3] = ["table", "netdev", "blixard"];
@@ -84,10 +83,10 @@ pub fn list(object: &[&str]) -> io::Result<String> {
 /// Returns a policy for each existing tap of a VM, or none if the cluster does not manage addresses.
 fn tap_policies(unit: &VmUnit) -> Vec<TapPolicy> {
     let Some(addresses) = &unit.addresses else { return Vec::new() };
-    let macs = credentials::interfaces(Path::new(unit.runner.as_str()));
+    let interfaces = Runner::of(&unit.runner).addressed_interfaces();
     let policy = |tap: String| {
         let number = fs::read_to_string(format!("/sys/class/net/{tap}/ifindex")).ok()?;
-        let mac = macs.iter().find(|(_, of)| *of == tap).map(|(mac, _)| mac.clone());
+        let mac = interfaces.iter().find(|interface| interface.tap == tap).map(|interface| interface.mac.clone());
         Some(TapPolicy { tap, ifindex: number, mac, own: unit.ips(), ranges: addresses.guarded.clone() })
     };
     bridge::taps(unit).into_iter().filter_map(policy).collect()

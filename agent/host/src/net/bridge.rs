@@ -21,6 +21,7 @@ use crate::fence::is_suspended;
 use crate::migration::held_for;
 use crate::net::{firewall, host_addresses};
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
+use crate::runner::Runner;
 
 mod events;
 mod mtu;
@@ -113,7 +114,7 @@ pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
 
 /// Returns the names of a VM's taps.
 pub fn taps(unit: &VmUnit) -> Vec<String> {
-    Taps::from_runner(Path::new(unit.runner.as_str())).map(|taps| taps.names().to_vec()).unwrap_or_default()
+    Taps::from_runner(&Runner::of(&unit.runner)).map(|taps| taps.names().to_vec()).unwrap_or_default()
 }
 
 /// Returns the VMs that are installed on this host.
@@ -138,7 +139,7 @@ fn attach_all(run_dir: &RunDir) -> Result<(TapFaults, Vec<VmUnit>, AttachedTaps)
     let mut units = Vec::new();
     let mut attached = AttachedTaps::new();
     for InstalledVm { unit, bridge, .. } in installed(run_dir)? {
-        let result = Taps::from_runner(Path::new(unit.runner.as_str())).and_then(|taps| {
+        let result = Taps::from_runner(&Runner::of(&unit.runner)).and_then(|taps| {
             let result = taps.reattach(bridge.as_deref());
             for (tap, bridge) in taps.attached(bridge.as_deref()) {
                 attached.entry(bridge.to_owned()).or_default().insert(tap.to_owned());

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::Path;
 use std::{fs, io};
 
 use blixard_core::unit::{VmUnit, ips_in};
@@ -15,7 +14,7 @@ use rustix::io::Errno;
 use rustix::net::addr::{SocketAddrArg, SocketAddrLen, SocketAddrOpaque};
 use rustix::net::{AddressFamily, SendFlags, SocketType, sendto, socket};
 
-use crate::guest::credentials;
+use crate::runner::{Interface, Runner};
 
 const BROADCAST: [u8; 6] = [0xff; 6];
 /// The `EtherType` and header of an ARP request for the MAC address (6 bytes) of an IPv4 address (4 bytes).
@@ -65,8 +64,8 @@ impl GarpAnnouncer {
 /// Returns the IPv4 addresses that the cluster has assigned to a VM.
 fn vm_addresses(unit: &VmUnit) -> Vec<VmAddress> {
     let Some(addresses) = &unit.addresses else { return Vec::new() };
-    let interfaces = credentials::interfaces(Path::new(unit.runner.as_str()));
-    let of_interface = |((mac, tap), own): ((String, String), &String)| {
+    let interfaces = Runner::of(&unit.runner).addressed_interfaces();
+    let of_interface = |(Interface { mac, tap }, own): (Interface, &String)| {
         let number = |of: &str| fs::read_to_string(format!("/sys/class/net/{tap}/{of}")).ok()?.trim().parse().ok();
         let mac = parse_mac(&mac)?;
         let tap = number("ifindex")?;

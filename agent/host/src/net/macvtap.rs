@@ -6,17 +6,13 @@
 //! * `passthru` mode takes the link away from the host, so only the host's own configuration can allow it.
 //! * A link that is not the VM's macvtap is never deleted.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
-
-use blixard_core::limits;
-use blixard_sys::input;
 
 use crate::account::AccountIds;
 use crate::command::{self, CommandError};
+use crate::runner::{Runner, UnreadableFile};
 
-/// microvm.nix lists one interface per line here: name, MAC address, link and mode.
-const LIST: &str = "share/microvm/macvtap-interfaces";
 const SYS_CLASS_NET: &str = "/sys/class/net";
 const MODES: [&str; 5] = ["private", "vepa", "bridge", PASSTHRU, "source"];
 const PASSTHRU: &str = "passthru";
@@ -36,9 +32,9 @@ pub struct Macvtap {
 /// An error creating or deleting a macvtap.
 #[derive(Debug, thiserror::Error)]
 pub enum MacvtapError {
-    #[error("cannot read {}", path.display())]
-    Read { path: PathBuf, source: io::Error },
-    #[error("invalid line in the runner's {LIST}: {line:?}")]
+    #[error(transparent)]
+    Read(#[from] UnreadableFile),
+    #[error("invalid line in the runner's list of macvtaps: {line:?}")]
     Invalid { line: String },
     #[error("cannot create macvtap {name}: this host has no interface {link}")]
     NoLink { name: String, link: String },
@@ -60,12 +56,8 @@ pub enum MacvtapError {
 ///
 /// # Errors
 /// The list is unreadable or malformed.
-pub fn from_runner(runner: &Path) -> Result<Vec<Macvtap>, MacvtapError> {
-    let path = runner.join(LIST);
-    let list = match input::read_text(&path, limits::RUNNER_FILE) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        list => list.map_err(|source| MacvtapError::Read { path, source })?,
-    };
+pub fn from_runner(runner: &Runner) -> Result<Vec<Macvtap>, MacvtapError> {
+    let list = runner.macvtap_lines()?;
     let parse = |line| Macvtap::parse(line).ok_or_else(|| MacvtapError::Invalid { line: excerpt(line) });
     list.lines().filter(|line| !line.trim().is_empty()).map(parse).collect()
 }
@@ -75,7 +67,7 @@ fn excerpt(line: &str) -> String {
 }
 
 /// Creates a runner's macvtaps, and makes the VM user the owner of their character devices.
-pub(crate) fn create(runner: &Path, owner: &AccountIds) -> Result<(), MacvtapError> {
+pub(crate) fn create(runner: &Runner, owner: &AccountIds) -> Result<(), MacvtapError> {
     let passthru_links = std::env::var(PASSTHRU_LINKS).unwrap_or_default();
     from_runner(runner)?.iter().try_for_each(|macvtap| {
         macvtap.check(Path::new(SYS_CLASS_NET), &passthru_links)?;
@@ -86,7 +78,7 @@ pub(crate) fn create(runner: &Path, owner: &AccountIds) -> Result<(), MacvtapErr
 }
 
 /// Deletes a runner's macvtaps. Continues with the others after a failure.
-pub(crate) fn delete(runner: &Path) -> Result<(), MacvtapError> {
+pub(crate) fn delete(runner: &Runner) -> Result<(), MacvtapError> {
     from_runner(runner)?.iter().map(Macvtap::delete).fold(Ok(()), Result::and)
 }
 

@@ -1,6 +1,6 @@
 //! A runner's tap interfaces: created and attached to their bridges before the VM starts, and removed after it exits.
 //!
-//! The runner lists bridges in the comment-only script `bin/blixard-bridges`; unlisted taps use the host's default
+//! The runner lists their bridges; unlisted taps use the host's default
 //! bridge. A tap listed with `/none`, which is not a valid link name, is not attached to any bridge.
 //!
 //! An existing link of the same name is never replaced or removed unless it is an unused tap owned by the VM user.
@@ -15,12 +15,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::{fs, io};
 
-use blixard_core::limits;
-use blixard_sys::input;
 use rustix::ioctl::{IntegerSetter, Opcode, Updater, ioctl};
 use rustix::net::{AddressFamily, SocketType};
 
-use crate::launcher::runner_check;
+use crate::runner::{Runner, UnreadableFile};
 
 /// Maximum length of an interface name (`IFNAMSIZ` without the terminating NUL).
 const MAX_NAME: usize = 15;
@@ -46,12 +44,10 @@ const IFF_NO_PI: u16 = 0x1000;
 const IFF_VNET_HDR: u16 = 0x4000;
 const ARPHRD_ETHER: u16 = 1;
 
-/// The runner's list that maps taps to bridges.
-const BRIDGES: &str = "bin/blixard-bridges";
 /// Placeholder for the bridge of a routed tap.
 const NO_BRIDGE: &str = "/none";
 
-/// A runner's taps, as declared in its `share/microvm` directory.
+/// A runner's taps.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Taps {
     names: Vec<String>,
@@ -63,8 +59,8 @@ pub struct Taps {
 /// An error creating or removing a tap.
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
-    #[error("cannot read {path}\nhint: check the runner with `nix-store --verify-path`")]
-    Read { path: String, source: io::Error },
+    #[error(transparent)]
+    Read(#[from] UnreadableFile),
     #[error(
         "cannot create tap {name:?}: a link name must have 1 to {MAX_NAME} characters from a-z, A-Z, 0-9, '-', '_' \
          and '.'"
@@ -109,18 +105,9 @@ impl Taps {
     ///
     /// # Errors
     /// A file is unreadable, an interface name is invalid, or a flag is unknown.
-    pub fn from_runner(runner: &Path) -> Result<Self, TapError> {
-        let text = |file: &str| {
-            let path = runner.join(file);
-            match input::read_text(&path, limits::RUNNER_FILE) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-                read => read.map_err(|source| TapError::Read { path: path.display().to_string(), source }),
-            }
-        };
-        let bridges = text(BRIDGES)?;
-        let bridges =
-            runner_check::entries(&bridges).map(|(tap, bridge)| (tap.to_owned(), bridge.to_owned())).collect();
-        let taps = Self::parse(&text("share/microvm/tap-interfaces")?, &text("share/microvm/tap-flags")?)?;
+    pub fn from_runner(runner: &Runner) -> Result<Self, TapError> {
+        let bridges = runner.bridges()?;
+        let taps = Self::parse(&runner.tap_names()?, &runner.tap_flags()?)?;
         Ok(Self { bridges, ..taps })
     }
 
@@ -384,6 +371,7 @@ fn ioctl_ifreq(fd: impl AsFd, request: Opcode, argument: &mut Ifreq) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runner::tests::TestRunner;
 
     #[test]
     fn tap_names_and_flags_are_parsed() {
@@ -403,21 +391,16 @@ mod tests {
 
     #[test]
     fn a_runner_without_the_files_has_no_taps() {
-        assert_eq!(Taps::from_runner(Path::new("/nowhere")).unwrap().names, [""; 0]);
+        assert_eq!(Taps::from_runner(&Runner::new("/nowhere")).unwrap().names, [""; 0]);
     }
 
     #[test]
     fn a_tap_uses_its_declared_bridge_or_the_default() {
-        let runner = tempfile::tempdir().unwrap();
-        for (file, text) in [
+        let runner = TestRunner::with(&[
             ("share/microvm/tap-interfaces", "vm-web-0\nvm-web-1\n"),
-            (BRIDGES, "#!/bin/sh\nset -eou pipefail\n#: vm-web-1 br-dmz\n"),
-        ] {
-            let path = runner.path().join(file);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
-        }
-        let taps = Taps::from_runner(runner.path()).unwrap();
+            ("bin/blixard-bridges", "#!/bin/sh\nset -eou pipefail\n#: vm-web-1 br-dmz\n"),
+        ]);
+        let taps = Taps::from_runner(&runner).unwrap();
         let of = |default_bridge| ["vm-web-0", "vm-web-1"].map(|tap| taps.bridge(tap, default_bridge));
         assert_eq!(of(Some("br0")), [Some("br0"), Some("br-dmz")]);
         assert_eq!(of(None), [None, Some("br-dmz")]);

@@ -1,7 +1,6 @@
 //! The error type of unit operations.
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use blixard_core::fence::FenceRefusal;
@@ -12,8 +11,10 @@ use super::BusError;
 use super::switch::LiveSwitchError;
 use crate::console::serial::MAX_VIEWERS;
 use crate::fence;
+use crate::guest::network::ConnectError;
 use crate::nix::NixError;
 use crate::run_dir::FileError;
+use crate::runner::RUN_PROGRAM;
 use crate::volumes::VolumesError;
 
 /// An error while observing or changing units.
@@ -48,7 +49,7 @@ pub enum UnitsError {
     )]
     ConsoleFull { instance: InstanceId },
     #[error(
-        "cannot start {instance}: {runner} has no bin/microvm-run\nhint: check that the store path is a microVM runner"
+        "cannot start {instance}: {runner} has no {RUN_PROGRAM}\nhint: check that the store path is a microVM runner"
     )]
     NotARunner { instance: InstanceId, runner: StorePath },
     #[error("cannot access the files of {unit}")]
@@ -77,18 +78,8 @@ pub enum UnitsError {
     Suspended { instance: InstanceId },
     #[error("cannot read the resource usage of {unit}")]
     Measure { unit: String, source: BusError },
-    #[error(
-        "the address of {instance} is not known to its host\n\
-         hint: declare the guest's address in `ready` or `live`, or first connect to the guest from its host"
-    )]
-    NoAddress { instance: InstanceId },
-    #[error(
-        "cannot reach {instance} from its host: the VM has no interface of type \"tap\" or \"bridge\"\n\
-         hint: add such an interface, set `microvm.vsock.cid`, or use `blixard console {instance}`"
-    )]
-    NoTap { instance: InstanceId },
-    #[error("cannot connect to {instance} at {at}")]
-    NoPort { instance: InstanceId, at: SocketAddr, source: io::Error },
+    #[error(transparent)]
+    GuestPort(#[from] ConnectError),
     /// The VM keeps running unchanged and must be restarted.
     #[error("cannot switch {instance} to its new system without a restart")]
     LiveSwitch { instance: InstanceId, source: LiveSwitchError },

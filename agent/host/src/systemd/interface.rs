@@ -62,7 +62,7 @@ pub trait Units: Send + Sync + 'static {
     /// # Errors
     /// Fails if the guest's address is unknown or the guest does not respond.
     fn connect_port(&self, vm: &VmUnit, port: u16) -> impl Future<Output = Result<GuestStream, UnitsError>> + Send {
-        network::connect(vm, port)
+        async move { Ok(network::connect(vm, port).await?) }
     }
 
     /// Returns the endpoints of a guest on this host.

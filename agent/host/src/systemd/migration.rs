@@ -1,7 +1,6 @@
 //! The units of live migrations: the target's, which waits for a guest, and those whose guests are elsewhere.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -10,9 +9,10 @@ use blixard_core::types::{Attempt, Generation, InstanceId, NodeEpoch, StorePath}
 use blixard_core::unit::{Incoming, Observed, VmUnit};
 
 use super::{Systemd, UnitsError, file_error, runners, vm_unit};
-use crate::migration::{Hold, held_for, script};
+use crate::migration::{Hold, held_for};
 use crate::nix::NixStore;
 use crate::run_dir::{self, InstalledVm};
+use crate::runner::Runner;
 
 /// How long a paused hypervisor may take to exit by itself.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,8 +27,7 @@ impl MobilityCache {
         let known = std::mem::take(&mut *cache);
         let mut found = BTreeMap::new();
         for VmUnit { instance, runner, .. } in observed.vms.values().filter_map(|vm| vm.installed.as_ref()) {
-            if let Some(mobility) = known.get(runner).copied().or_else(|| script::mobility(Path::new(runner.as_str())))
-            {
+            if let Some(mobility) = known.get(runner).copied().or_else(|| Runner::of(runner).mobility()) {
                 cache.insert(runner.clone(), mobility);
                 found.insert(instance.clone(), mobility);
             }

@@ -45,11 +45,12 @@ mod tests {
     use crate::launcher::run::begin;
     use crate::launcher::tests::unit;
     use crate::run_dir::Account;
+    use crate::runner::Runner;
 
     /// Starts a run as the launcher does, and returns its restart count.
     fn start(run_dir: &RunDir, vm: &VmUnit) -> u32 {
         let files = run_dir.vm_run(&vm.instance);
-        begin(&files, vm.generation, Path::new(vm.runner.as_str()), false).unwrap();
+        begin(&files, vm.generation, &Runner::of(&vm.runner), false).unwrap();
         run_dir::read::<RunRecord>(&files.run()).unwrap().unwrap().restarts
     }
 

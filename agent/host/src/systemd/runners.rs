@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 
 use super::UnitsError;
 use crate::nix::{self, NixError, NixStore};
+use crate::runner::Runner;
 
 /// Maximum number of concurrent `nix-store` processes that confirm runners. Each keeps one CPU busy.
 const MAX_CONCURRENT_CONFIRMS: usize = 16;
@@ -88,7 +89,7 @@ impl<N: NixStore> Runners<N> {
 
     /// Adds the GC root for a runner that is in the store.
     pub async fn add_root(&self, vm: &VmUnit) -> Result<(), UnitsError> {
-        if !Path::new(vm.runner.as_str()).join("bin/microvm-run").exists() {
+        if !Runner::of(&vm.runner).is_runnable() {
             return Err(UnitsError::NotARunner { instance: vm.instance.clone(), runner: vm.runner.clone() });
         }
         let added = self.nix.add_root(&vm.instance.to_string(), &vm.runner).await;

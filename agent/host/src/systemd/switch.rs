@@ -3,11 +3,10 @@
 //! | outcome | consequence for the VM |
 //! | --- | --- |
 //! | the switch succeeds | keeps running |
-//! | it is [not possible](crate::guest::live_update), the guest is unreachable, or the result unknown | restart |
+//! | it is [not possible](crate::runner::live_update), the guest is unreachable, or the result unknown | restart |
 //! | it runs and fails | the instance is unready, so the update fails |
 //! | it fails during a rollback | restart |
 
-use std::path::Path;
 use std::time::Duration;
 
 use blixard_core::types::{NodeEpoch, StorePath};
@@ -16,11 +15,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Systemd, UnitsError, file_error, vm_unit};
 use crate::guest::exec::{self, Connection, ExecError};
-use crate::guest::live_update::{self, NeedsRestart, Switch};
 use crate::guest::network;
-use crate::migration::script::memory_max_mib;
 use crate::nix::NixStore;
 use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::runner::Runner;
+use crate::runner::live_update::{self, NeedsRestart, Switch};
 use crate::shell::quoted;
 
 /// Timeout for a switch, which includes stopping and starting the guest's services.
@@ -76,7 +75,7 @@ impl<N: NixStore> Systemd<N> {
                 .map_err(|source| UnitsError::Start { unit: unit.clone(), source })?;
         }
         self.install_vm(vm, epoch).await?;
-        self.services.set_limits(&unit, vm.cpus, memory_max_mib(vm)).await?;
+        self.services.set_limits(&unit, vm.cpus, Runner::of(&vm.runner).memory_max_mib(vm.memory_max_mib)).await?;
         if before.is_some() { self.runners.confirm_kept(vm).await } else { Ok(()) }
     }
 
@@ -95,7 +94,7 @@ impl<N: NixStore> Systemd<N> {
         if !own_addresses(before).eq(own_addresses(vm)) {
             return Err(restart(NeedsRestart::BootOnly("the IP addresses").into()));
         }
-        let switch = live_update::compare(Path::new(booted.as_str()), Path::new(vm.runner.as_str()));
+        let switch = live_update::compare(&Runner::of(&booted), &Runner::of(&vm.runner));
         let command = command(&switch.map_err(|why| restart(why.into()))?);
         let last = last_switch(&self.run_dir, vm);
         let is_rollback = last.as_ref().is_some_and(|last| last.from == vm.runner);

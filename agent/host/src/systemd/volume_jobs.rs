@@ -10,13 +10,12 @@ use super::{Systemd, UnitsError};
 use crate::disk_watch::file_systems::FileSystems;
 use crate::files::probe::Condition;
 use crate::run_dir;
+use crate::runner::Runner;
 use crate::volumes::backup_history::TargetKind;
 use crate::volumes::{VolumeDir, VolumesError};
 
 /// Prefix of the unit that snapshots an instance's volumes before an update.
 const SNAPSHOT_PREFIX: &str = "blixard-snapshot@";
-/// A runner has this file if its VM sets `snapshotBeforeUpdate`.
-const SNAPSHOT_MARKER: &str = "bin/blixard-snapshot-before-update";
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<N> Systemd<N> {
@@ -41,7 +40,7 @@ impl<N> Systemd<N> {
                 tracing::error!(instance = %unit.instance, error = blixard_sys::error_chain(&error), "cannot replace volumes");
                 _ = run_dir::remove(&marker);
             }
-            directory.prepare(&unit.instance, volumes.since, volumes.exist, unit.runner.as_str().as_ref())
+            directory.prepare(&unit.instance, volumes.since, volumes.exist, &Runner::of(&unit.runner))
         })
         .await?;
         self.snapshot_before_update(vm).await
@@ -62,7 +61,7 @@ impl<N> Systemd<N> {
         if note.runner.as_ref() == Some(&vm.runner) {
             return Ok(());
         }
-        if std::path::Path::new(vm.runner.as_str()).join(SNAPSHOT_MARKER).exists() && !note.volumes.is_empty() {
+        if Runner::of(&vm.runner).snapshots_before_update() && !note.volumes.is_empty() {
             self.run_volume_unit(format!("{SNAPSHOT_PREFIX}{name}.service")).await?;
         }
         self.record_runner(vm).await;

@@ -1,31 +1,33 @@
 //! Describes how a new declaration changes an instance's volumes, for `blixard plan`.
 
 use std::cmp::Ordering;
-use std::path::Path;
 
-use super::declared::{self, DeclaredVolume, find};
-use super::runner_script::RunnerScript;
+use crate::runner::Runner;
+use crate::runner::declared_volumes::{DeclaredVolume, find};
 use crate::shell::word;
 
 /// A runner, and the `diskMiB` of its VM.
-pub type Declaration<'a> = (&'a Path, u64);
+pub struct Declaration {
+    pub runner: Runner,
+    pub disk_mib: u64,
+}
 
 /// Returns one phrase for each change. Without both runners in this host's store, only `diskMiB` is known.
-pub fn describe((current, current_mib): Declaration<'_>, (next, next_mib): Declaration<'_>) -> Vec<String> {
-    if let Some(missing) = [current, next].into_iter().find(|runner| !runner.exists()) {
-        let effect = match next_mib.cmp(&current_mib) {
+pub fn describe(current: &Declaration, next: &Declaration) -> Vec<String> {
+    if let Some(missing) = [current.runner.path(), next.runner.path()].into_iter().find(|runner| !runner.exists()) {
+        let effect = match next.disk_mib.cmp(&current.disk_mib) {
             Ordering::Greater => "volumes are added or grow, unless the runner is prebuilt",
             Ordering::Less => "no image is shrunk or deleted",
             Ordering::Equal => "volumes may be renamed",
         };
         return vec![format!("{effect}: copy {} to this host for details", missing.display())];
     }
-    let listed = declared::read(current);
-    let next_listed = declared::read(next);
+    let listed = current.runner.declared_volumes();
+    let next_listed = next.runner.declared_volumes();
     let was_listed = listed.is_some();
     let is_listed = next_listed.is_some();
-    let script = RunnerScript::read(current);
-    let next_script = RunnerScript::read(next);
+    let script = current.runner.script();
+    let next_script = next.runner.script();
     let mut before = listed.unwrap_or_else(|| script.created());
     let mut after = next_listed.unwrap_or_else(|| next_script.created());
     // A script shows only the images that it creates. Others that it mentions are neither added nor removed.
@@ -34,7 +36,8 @@ pub fn describe((current, current_mib): Declaration<'_>, (next, next_mib): Decla
     before.retain(|old| is_listed || find(&all_after, &old.image).is_some() || !next_script.mentions(&old.image));
     after.retain(|new| was_listed || find(&all_before, &new.image).is_some() || !script.mentions(&new.image));
     let mut changes = compare(&before, &after, is_listed);
-    if changes.is_empty() && !is_listed && current_mib != next_mib && current_mib.min(next_mib) > 0 {
+    if changes.is_empty() && !is_listed && current.disk_mib != next.disk_mib && current.disk_mib.min(next.disk_mib) > 0
+    {
         changes.push("only the reservation changes: the images of a prebuilt runner are not resized".to_owned());
     }
     changes
@@ -97,10 +100,14 @@ fn resized(old: &DeclaredVolume, new: &DeclaredVolume, is_listed: bool) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volumes::declared::tests::{listing, runner_with, volume};
+    use crate::runner::tests::{listing, runner_with, volume};
 
-    fn described(before: &tempfile::TempDir, after: &tempfile::TempDir) -> String {
-        describe((before.path(), 8), (after.path(), 8)).join("; ")
+    fn sized(runner: &Runner, disk_mib: u64) -> Declaration {
+        Declaration { runner: runner.clone(), disk_mib }
+    }
+
+    fn described(before: &Runner, after: &Runner) -> String {
+        describe(&sized(before, 8), &sized(after, 8)).join("; ")
     }
 
     #[test]
@@ -142,8 +149,8 @@ mod tests {
         assert!(described(&before, &prebuilt(8, "pg.img")).contains("renamed to pg.img: the VM lacks its data"));
         let own = DeclaredVolume { auto_create: false, ..volume("own", 8, "/own") };
         assert_eq!(described(&before, &listing(&[volume("data.img", 8, "/var"), own])), "", "the upgrade adds a list");
-        assert!(describe((before.path(), 8), (before.path(), 9))[0].starts_with("only the reservation changes"));
-        let absent = describe((before.path(), 8), (Path::new("/absent"), 4));
+        assert!(describe(&sized(&before, 8), &sized(&before, 9))[0].starts_with("only the reservation changes"));
+        let absent = describe(&sized(&before, 8), &sized(&Runner::new("/absent"), 4));
         assert_eq!(absent, ["no image is shrunk or deleted: copy /absent to this host for details"]);
     }
 }

@@ -13,9 +13,8 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::note::Note;
 use super::{BLOCK, GIVEN_UP, IMAGE_EXTENSIONS, VolumeDir, is_image};
+use crate::runner::SCRATCH;
 
-/// The directory in which the runner creates scratch volumes at each start.
-pub const SCRATCH: &str = ".scratch";
 /// Disks that are created for each run, and could otherwise be mistaken for volumes.
 pub(crate) const RUNTIME_DISKS: [&str; 5] =
     [SCRATCH, ".saved-files", ".saved-files.tmp", "credentials.disk", "login.pub"];

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use super::runner_script::RunnerScript;
+use crate::runner::Runner;
 use crate::shell::word;
 
 /// The superblock of ext2, ext3 and ext4, and the offsets of its fields. See `Documentation/filesystems/ext4/super.rst`.
@@ -30,14 +30,14 @@ pub struct LabelError {
 }
 
 /// Labels the ext2, ext3 and ext4 images in `directory` as `runner` would have. The caller must be the VM user.
-pub fn label_images(directory: &Path, runner: &Path) -> Vec<LabelError> {
+pub fn label_images(directory: &Path, runner: &Runner) -> Vec<LabelError> {
     let change = |(image, label): (String, String)| {
         let path = directory.join(image);
         let opened = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&path);
         let source = opened.and_then(|file| set_label(&file, &label)).err()?;
         (source.kind() != io::ErrorKind::NotFound).then_some(LabelError { path, label, source })
     };
-    RunnerScript::read(runner).ext_labels().into_iter().filter_map(change).collect()
+    runner.script().ext_labels().into_iter().filter_map(change).collect()
 }
 
 /// Changes nothing in an image that has the label, or has no intact superblock.

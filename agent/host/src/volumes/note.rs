@@ -13,11 +13,11 @@ use blixard_core::types::{Generation, NodeName, StorePath, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::backup_history::BackupHistory;
-use super::declared::DeclaredVolume;
 use super::set_aside::SetAside;
 use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
 use crate::files::FileIdentity;
+use crate::runner::declared_volumes::DeclaredVolume;
 
 const NOTES: &str = ".volumes";
 const SMALL_DISK_PREFIX: &str = "with:";

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{OFlags, SeekFrom, seek};
 use rustix::io::Errno;
 
-use super::declared::DeclaredVolume;
+use crate::runner::declared_volumes::DeclaredVolume;
 
 /// A failed change of one image. The VM can still start with the image as it is.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-    use crate::volumes::declared::tests::volume;
+    use crate::runner::tests::volume;
 
     const MIB: u64 = 1 << 20;
 

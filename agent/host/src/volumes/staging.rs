@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use blixard_core::types::InstanceId;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use super::cleanup::SCRATCH;
 use super::dedicated::link_or_copy;
 use super::note::Note;
 use super::set_aside::Reason;
@@ -22,6 +21,7 @@ use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
 use crate::account::AccountIds;
 use crate::files::pinned::Pinned;
+use crate::runner::SCRATCH;
 
 pub(super) const STAGED_PREFIX: &str = ".gathered-";
 /// Maximum depth of the subdirectories that are carried over.

@@ -9,12 +9,13 @@ use std::{fs, io};
 
 use blixard_core::types::{Generation, InstanceId};
 
-use super::declared::{self, DeclaredVolume, find};
 use super::note::Note;
-use super::runner_script::RunnerScript;
 use super::set_aside::Reason;
 use super::watch::Event;
 use super::{VolumeDir, VolumesError};
+use crate::runner::Runner;
+use crate::runner::declared_volumes::{DeclaredVolume, find};
+use crate::runner::script::Script;
 use crate::shell::word;
 
 impl VolumeDir {
@@ -28,7 +29,7 @@ impl VolumeDir {
         instance: &InstanceId,
         since: Generation,
         exist: bool,
-        runner: &Path,
+        runner: &Runner,
     ) -> Result<(), VolumesError> {
         let name = instance.to_string();
         self.resume_switch(&name)?;
@@ -40,7 +41,7 @@ impl VolumeDir {
         if let Some(earlier) = note.take_if(|note| is_earlier(note)) {
             self.set_aside_locked(&lock, instance, earlier.since, Reason::Abandoned)?;
         }
-        let declared = declared::read(runner);
+        let declared = runner.declared_volumes();
         let images = self.images_of(&name, note.as_ref(), declared.as_deref())?;
         let is_empty = images.as_ref().is_some_and(BTreeSet::is_empty);
         if exist && is_empty {
@@ -69,10 +70,10 @@ impl VolumeDir {
     ///
     /// # Errors
     /// `Missing`, `Renamed`.
-    pub fn verify(&self, instance: &InstanceId, runner: &Path) -> Result<BTreeSet<String>, VolumesError> {
+    pub fn verify(&self, instance: &InstanceId, runner: &Runner) -> Result<BTreeSet<String>, VolumesError> {
         let name = instance.to_string();
         let note = self.read_note(&name).unwrap_or_default();
-        let declared = declared::read(runner);
+        let declared = runner.declared_volumes();
         if let Some(images) = self.images_of(&name, Some(&note), declared.as_deref())? {
             self.check(&name, &note, &images, runner, declared.as_deref())?;
         }
@@ -84,7 +85,7 @@ impl VolumeDir {
         name: &str,
         note: &Note,
         images: &BTreeSet<String>,
-        runner: &Path,
+        runner: &Runner,
         declared: Option<&[DeclaredVolume]>,
     ) -> Result<(), VolumesError> {
         let mut note = note.clone();
@@ -94,7 +95,7 @@ impl VolumeDir {
         if let (true, Some(image)) = (images.is_empty(), note.images.first()) {
             return Err(self.missing(name, format!("{} not found", word(image))));
         }
-        let script = RunnerScript::read(runner);
+        let script = runner.script();
         match declared {
             Some(declared) => self.check_declared(name, note, images, &script, declared),
             None => self.check_discovered(name, note, images, &script),
@@ -107,7 +108,7 @@ impl VolumeDir {
         name: &str,
         note: &Note,
         images: &BTreeSet<String>,
-        script: &RunnerScript,
+        script: &Script,
     ) -> Result<(), VolumesError> {
         let Some(gone) = note.images.difference(images).find(|image| script.mentions(image)) else { return Ok(()) };
         Err(match images.iter().find(|image| !script.mentions(image)) {
@@ -121,7 +122,7 @@ impl VolumeDir {
         name: &str,
         note: &Note,
         images: &BTreeSet<String>,
-        script: &RunnerScript,
+        script: &Script,
         declared: &[DeclaredVolume],
     ) -> Result<(), VolumesError> {
         let directory = self.path(name);
@@ -165,8 +166,8 @@ impl VolumeDir {
 }
 
 /// Returns the files whose absence is no loss, because the runner itself consumes them.
-fn temporary_files(runner: &Path, declared: Option<&[DeclaredVolume]>) -> BTreeSet<String> {
-    let mut files = RunnerScript::read(runner).temporary_files();
+fn temporary_files(runner: &Runner, declared: Option<&[DeclaredVolume]>) -> BTreeSet<String> {
+    let mut files = runner.script().temporary_files();
     files.retain(|name| find(declared.unwrap_or_default(), name).is_none());
     files
 }

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::limits;
 use blixard_core::types::InstanceId;
-use blixard_host::guest::{login, saved_files};
+use blixard_host::guest::saved_files;
 use blixard_host::run_dir::{self, RunDir};
+use blixard_host::runner::LOGIN_KEY_FILE;
 use blixard_sys::input;
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
@@ -23,7 +24,7 @@ const RUN_FILES: [fn(&RunDir, &InstanceId) -> PathBuf; 6] = [
     RunDir::vm_clock_behind,
 ];
 /// The small disks that the launcher creates in the working directory, likewise.
-const DISKS: [&str; 2] = [saved_files::DISK, login::PUBLIC_KEY_FILE];
+const DISKS: [&str; 2] = [saved_files::DISK, LOGIN_KEY_FILE];
 
 /// The content of each file that exists.
 #[derive(Serialize, Deserialize)]

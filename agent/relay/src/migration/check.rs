@@ -1,6 +1,6 @@
 //! The source's examination of its running hypervisor, which is more exact than that of the runner's script.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use blixard_core::migration::{Failure, Order};
@@ -8,9 +8,11 @@ use blixard_core::types::StorePath;
 use blixard_host::disk_watch::file_systems::PROBE_INTERVAL;
 use blixard_host::files::probe::{Condition, probe};
 use blixard_host::guest::saved_files;
-use blixard_host::hypervisor::{MIN_QEMU_VERSION, drives};
-use blixard_host::migration::boot_files::BootFiles;
+use blixard_host::hypervisor::drives;
 use blixard_host::run_dir;
+use blixard_host::runner::Runner;
+use blixard_host::runner::script::boot_files::BootFiles;
+use blixard_host::runner::script::qemu::MIN_QEMU_VERSION;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
 use serde_json::json;
@@ -54,7 +56,7 @@ impl Migrator {
         if let Some(blocker) = info.blocker() {
             return unsupported(format!("QEMU cannot migrate the guest: {blocker}"));
         }
-        let storage = SharedStorage::of_runner(Path::new(booted.as_str())).map_err(failed)?;
+        let storage = SharedStorage::of_runner(&Runner::of(&booted)).map_err(failed)?;
         let directory = self.directory();
         let follows = |image: &PathBuf| {
             let path = directory.join(image);

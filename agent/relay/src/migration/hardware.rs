@@ -5,6 +5,7 @@ use std::io;
 
 use blixard_core::migration::{Failure, Order};
 use blixard_host::hypervisor::drives;
+use blixard_host::runner::Runner;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
@@ -40,7 +41,7 @@ impl Migrator {
         let images = drives::read_only_images(&mut monitor).map_err(failed)?;
         // QEMU serves one client at a time, and a disk may be large.
         drop(monitor);
-        let storage = SharedStorage::of_runner(guest.booted.as_str().as_ref()).map_err(failed)?;
+        let storage = SharedStorage::of_runner(&Runner::of(&guest.booted)).map_err(failed)?;
         let directory = self.directory();
         for image in images {
             let name = image.to_string_lossy();

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Generation, InstanceId};
 use blixard_host::files::FileIdentity;
+use blixard_host::runner::SCRATCH;
 use blixard_host::shell::word;
 use blixard_host::volumes::checksum::is_zero;
-use blixard_host::volumes::cleanup::SCRATCH;
 use blixard_host::volumes::dedicated::is_reserved;
 use blixard_host::volumes::note::Note;
 use blixard_host::volumes::{VolumeDir, VolumesError};

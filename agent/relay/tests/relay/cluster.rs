@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use blixard_cluster::pki::{Authority, generate_cluster_id};
 use blixard_core::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
 use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
-use blixard_host::relay::{StartMode, diverge, start, verify};
+use blixard_host::relay::{diverge, start, verify};
+use blixard_host::runner::script::qemu::StartMode;
 use blixard_relay::qemu::Activity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 

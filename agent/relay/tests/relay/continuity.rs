@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::replication::{CopyReport, CopyState};
 use blixard_core::types::Hash;
-use blixard_host::relay::StartMode;
+use blixard_host::runner::script::qemu::StartMode;
 use blixard_relay::qemu::Activity;
 
 use crate::cluster::Cluster;

@@ -10,9 +10,10 @@ use blixard_core::migration::{Failure, Order, Report, Step};
 use blixard_core::types::{Attempt, NodeId, StorePath};
 use blixard_core::unit::Incoming;
 use blixard_host::guest::saved_files;
-use blixard_host::migration::boot_files::BootFiles;
 use blixard_host::migration::{Hold, Status, held_for, statuses};
 use blixard_host::run_dir;
+use blixard_host::runner::Runner;
+use blixard_host::runner::script::boot_files::BootFiles;
 use serde_json::json;
 
 use crate::cluster::TIMEOUT;
@@ -300,10 +301,12 @@ fn a_disk_that_the_target_cannot_read_is_named() {
 fn a_guest_does_not_migrate_once_its_disk_has_been_replaced() {
     let source = &mut Pair::new().source;
     let disk = source.volume("store.erofs");
-    let script = source.volume("script");
+    let runner = Runner::new(source.volume("runner"));
+    let script = runner.run_program();
+    fs::create_dir_all(script.parent().unwrap()).unwrap();
     fs::write(&disk, "what the guest has open").unwrap();
     fs::write(&script, format!("#!/bin/sh\nexec qemu-system-x86_64 -cdrom {}", disk.display())).unwrap();
-    run_dir::write(&source.run_dir.vm_boot_files(&instance()), &BootFiles::named_in(&script)).unwrap();
+    run_dir::write(&source.run_dir.vm_boot_files(&instance()), &BootFiles::named_in(&runner)).unwrap();
     source.guest.qemu.machine().read_only_disk = Some(disk.display().to_string().leak());
     fs::rename(script, disk).unwrap();
     source.order_step(Step::Check);

@@ -1,15 +1,13 @@
 //! Plans a manifest. The state determines what changes; the runners determine whether an update can be live, and how
 //! the volumes change.
 
-use std::path::Path;
-
 use blixard_cluster::server::RaftStatus;
 use blixard_core::manifest::Manifest;
 use blixard_core::predict::plan::{self, PlannedAction, PlannedChange, VolumeDeclaration};
 use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
 use blixard_core::types::InstanceId;
-use blixard_host::guest::live_update;
+use blixard_host::runner::{Runner, live_update};
 use blixard_host::volumes::changes;
 use blixard_proto::api as proto;
 use tonic::Status;
@@ -41,22 +39,22 @@ pub(crate) fn manifest_changes(
 }
 
 fn resolve(PlannedChange { instance, action, why, live, volumes }: PlannedChange) -> proto::Planned {
-    let verdict = live.map(|(current, next)| verdict(Path::new(current.as_str()), Path::new(next.as_str())));
+    let verdict = live.map(|(current, next)| verdict(&Runner::of(&current), &Runner::of(&next)));
     let (action, why) = match verdict {
         Some((action, reason)) => (action, format!("{why}; {reason}")),
         None => (action, why),
     };
-    let changes = volumes.map(|[current, next]| changes::describe(declaration(&current), declaration(&next)));
+    let changes = volumes.map(|[current, next]| changes::describe(&declaration(&current), &declaration(&next)));
     let why = [vec![why], changes.unwrap_or_default()].concat().join("; ");
     proto::Planned { instance: instance.to_string(), action: action.as_str().to_owned(), why }
 }
 
-fn declaration(declared: &VolumeDeclaration) -> changes::Declaration<'_> {
-    (Path::new(declared.runner.as_str()), declared.disk_mib)
+fn declaration(declared: &VolumeDeclaration) -> changes::Declaration {
+    changes::Declaration { runner: Runner::of(&declared.runner), disk_mib: declared.disk_mib }
 }
 
-fn verdict(current: &Path, next: &Path) -> (PlannedAction, String) {
-    if let Some(missing) = [current, next].into_iter().find(|runner| !runner.exists()) {
+fn verdict(current: &Runner, next: &Runner) -> (PlannedAction, String) {
+    if let Some(missing) = [current.path(), next.path()].into_iter().find(|runner| !runner.exists()) {
         let reason = format!("may be a live update: copy {} to this host to find out", missing.display());
         return (PlannedAction::Restart, reason);
     }

@@ -2,8 +2,8 @@
 
 use blixard_core::types::{NodeName, VmName};
 
-use super::runner::GuestMachineId;
 use super::source::{PathChange, Share, Source};
+use crate::runner::survey::GuestMachineId;
 
 /// The longest value of the option `hostName`.
 const MAX_HOST_NAME: usize = 63;

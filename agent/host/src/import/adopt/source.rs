@@ -9,8 +9,8 @@ use std::str::FromStr;
 use blixard_core::types::{MAX_VM_NAME, VmName};
 
 use super::AdoptError;
-use super::runner::Runner;
-use super::shares::WritableShare;
+use crate::runner::Runner;
+use crate::runner::survey::{Survey, WritableShare};
 use crate::shell::word;
 use crate::volumes::VolumeDir;
 
@@ -89,7 +89,7 @@ pub struct Source {
     pub directory: PathBuf,
     /// Whether `microvm.vms.NAME.flake` or the `microvm` command installed the VM.
     pub is_from_flake: bool,
-    pub runner: Runner,
+    pub runner: Survey,
     /// By file name.
     pub images: BTreeMap<String, Image>,
     /// The paths and devices that pin the VM to this host.
@@ -110,7 +110,7 @@ impl Source {
         if !directory.join("current").exists() {
             return Err(AdoptError::NoVm(directory));
         }
-        let runner = Runner::read(&directory);
+        let runner = Survey::of(&Runner::new(directory.join("current")), &directory.join("toplevel"));
         let declared_images = runner.images.clone();
         let shares = runner.shares.clone();
         let mut source = Self {
@@ -241,7 +241,7 @@ impl Source {
 }
 
 /// Returns the files in a VM's directory that are images, including those that symbolic links point to.
-fn images(directory: &Path, runner: &Runner) -> Result<BTreeMap<String, Image>, AdoptError> {
+fn images(directory: &Path, runner: &Survey) -> Result<BTreeMap<String, Image>, AdoptError> {
     let unreadable = |path: &Path, source| AdoptError::Read { path: path.to_owned(), source };
     let mut images = BTreeMap::new();
     for entry in fs::read_dir(directory).map_err(|source| unreadable(directory, source))? {

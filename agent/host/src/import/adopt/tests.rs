@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use super::AdoptError;
 use super::declaration::declaration;
-use super::runner::{GuestMachineId, Runner};
 use super::source::{Source, SourceName};
 use super::stage::Adoption;
 use crate::account::AccountIds;
+use crate::runner::Runner;
+use crate::runner::survey::{GuestMachineId, Survey};
 use crate::volumes::VolumeDir;
 use crate::volumes::progress::Progress;
 
@@ -77,7 +78,7 @@ fn volumes_and_9p_shares_are_read_from_the_command_line_of_each_hypervisor() {
         (&firecracker, &[]),
     ] {
         vm.run(arguments);
-        let runner = Runner::read(&vm.path(""));
+        let runner = Survey::of(&Runner::new(vm.path("current")), &vm.path("toplevel"));
         assert_eq!(runner.images, ["a b.img", "/dev/a"], "{arguments}");
         assert_eq!(runner.shares, shares, "{arguments}");
     }

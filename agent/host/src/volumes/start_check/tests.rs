@@ -4,8 +4,9 @@ use blixard_core::types::Timestamp;
 use tempfile::TempDir;
 
 use super::*;
+use crate::runner::Runner;
+use crate::runner::tests::{listing, runner_with, volume};
 use crate::volumes::backup_history::BackupSchedule;
-use crate::volumes::declared::tests::{listing, runner_with, volume};
 use crate::volumes::resize::resize;
 
 struct Host(TempDir);
@@ -48,14 +49,14 @@ impl Host {
         "started".to_owned()
     }
 
-    fn check(&self, runner: &TempDir) -> Result<BTreeSet<String>, String> {
+    fn check(&self, runner: &Runner) -> Result<BTreeSet<String>, String> {
         let db = "db-0".parse().unwrap();
         self.scan();
-        let alone = self.volumes().verify(&db, runner.path()).is_ok();
-        let prepared = self.volumes().prepare(&db, Generation(1), false, runner.path());
+        let alone = self.volumes().verify(&db, runner).is_ok();
+        let prepared = self.volumes().prepare(&db, Generation(1), false, runner);
         assert_eq!(alone, prepared.is_ok(), "the launcher and the agent agree");
         prepared.map_err(|error| error.to_string().replace(self.path("").to_str().unwrap(), ""))?;
-        Ok(self.volumes().verify(&db, runner.path()).expect("the launcher accepts what the agent has prepared"))
+        Ok(self.volumes().verify(&db, runner).expect("the launcher accepts what the agent has prepared"))
     }
 
     fn rename(&self, from: &str, to: &str) {
@@ -150,7 +151,7 @@ fn a_renamed_file_does_not_block_a_prebuilt_runner_that_no_longer_uses_its_name(
     fs::write(host.path("data.img"), "customers").unwrap();
     host.check(&prebuilt("data.img")).unwrap();
     host.rename("data.img", "pgdata.img");
-    host.volumes().verify(&"db-0".parse().unwrap(), prebuilt("pgdata.img").path()).expect("no scan is needed");
+    host.volumes().verify(&"db-0".parse().unwrap(), &prebuilt("pgdata.img")).expect("no scan is needed");
     host.check(&prebuilt("pgdata.img")).unwrap();
     assert_has(&host.check(&prebuilt("data.img")).unwrap_err(), "`mv pgdata.img data.img`");
 }

@@ -2,6 +2,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use super::*;
+use crate::runner::Runner;
 
 type Change = fn(&Host);
 
@@ -174,7 +175,9 @@ fn an_image_that_regains_its_size_was_edited_unless_its_guest_was_running() {
 #[test]
 fn a_runner_may_replace_an_image_at_a_start_without_a_standby() {
     let host = Host::after(Event::Running);
-    host.volumes.prepare(&"db-0".parse().unwrap(), Generation(0), true, &host.volumes.path("runner")).unwrap();
+    host.volumes
+        .prepare(&"db-0".parse().unwrap(), Generation(0), true, &Runner::new(host.volumes.path("runner")))
+        .unwrap();
     host.replace();
     assert_eq!(host.record(Event::Running), None);
     assert_eq!(host.fork(), None);

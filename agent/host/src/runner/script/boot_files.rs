@@ -8,21 +8,22 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::script::QemuScript;
+use super::qemu::QemuScript;
 use crate::files::FileIdentity;
+use crate::runner::Runner;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BootFiles(BTreeMap<PathBuf, FileIdentity>);
 
 impl BootFiles {
-    /// Identifies the regular files whose absolute paths appear only in the QEMU command of `script`. An earlier command
+    /// Identifies the regular files whose absolute paths appear only in the QEMU command of `runner`. An earlier command
     /// that names a file may recreate it.
-    pub fn named_in(script: &Path) -> Self {
-        let Some(script) = QemuScript::read(script) else { return Self::default() };
-        let (preparation, command) = script.split();
-        let words = command.split(|character: char| character.is_whitespace() || "'\",=".contains(character));
+    pub fn named_in(runner: &Runner) -> Self {
+        let Some(QemuScript { script, arguments, .. }) = runner.qemu_script() else { return Self::default() };
+        let is_separator = |letter: char| letter.is_whitespace() || ",=".contains(letter);
+        let words = arguments.iter().flat_map(|argument| argument.split(is_separator));
         let paths = words
-            .filter(|word| !preparation.contains(word))
+            .filter(|word| !script.preparation().contains(word))
             .map(Path::new)
             .filter(|path| path.is_absolute() && path.is_file());
         Self(paths.filter_map(|path| Some((path.to_owned(), FileIdentity::of(path)?))).collect())
@@ -40,6 +41,8 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+    use crate::runner::RUN_PROGRAM;
+    use crate::runner::tests::runner_with;
 
     #[test]
     fn a_rename_or_another_link_target_replaces_a_file() {
@@ -54,8 +57,7 @@ mod tests {
             "#!/bin/sh\ncp x {root}/seed\nexec qemu-system-x86_64 -drive 'file={root}/kept,if=none' -cdrom {root}/renamed \
              -hda \"{root}/link\" -hdb {root}/seed\n"
         );
-        fs::write(path("script"), script).unwrap();
-        let files = BootFiles::named_in(&path("script"));
+        let files = BootFiles::named_in(&runner_with(RUN_PROGRAM, &script));
         fs::rename(path("other"), path("renamed")).unwrap();
         fs::remove_file(path("seed")).unwrap();
         fs::remove_file(path("link")).unwrap();

@@ -7,12 +7,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use blixard_core::limits;
-use blixard_sys::input;
+use super::metadata::SYSTEM;
+use super::{Runner, read_text};
 
-/// The runner's directories, and its link to the guest's system, which exists if the guest uses the host's store.
 const RUNNER_DIRS: [&str; 2] = ["bin", "share"];
-const SYSTEM: &str = "share/microvm/system";
 /// The kernel parameters that contain system-specific paths: the init program and the store registration.
 const SYSTEM_PARAMETERS: [&str; 2] = ["init=/nix/store/", "regInfo=/nix/store/"];
 /// The parts of a NixOS system that `switch-to-configuration` does not apply, and their names for users.
@@ -54,8 +52,8 @@ pub struct Switch {
 ///
 /// # Errors
 /// The first difference that a running guest cannot apply.
-pub fn compare(booted: &Path, next: &Path) -> Result<Switch, NeedsRestart> {
-    let system_of = |runner: &Path| fs::read_link(runner.join(SYSTEM)).map_err(|_| NeedsRestart::OwnStore);
+pub fn compare(booted: &Runner, next: &Runner) -> Result<Switch, NeedsRestart> {
+    let system_of = |runner: &Runner| fs::read_link(runner.path().join(SYSTEM)).map_err(|_| NeedsRestart::OwnStore);
     let before = system_of(booted)?;
     let system = system_of(next)?;
     if !system.join("bin/switch-to-configuration").exists() {
@@ -75,16 +73,15 @@ pub fn compare(booted: &Path, next: &Path) -> Result<Switch, NeedsRestart> {
 }
 
 /// Returns whether the runner indicates that the host can log in to the guest: see `modules/guest/guest.nix`.
-pub fn allows_host_login(runner: &Path) -> bool {
-    let text = |file| input::read_text(runner.join(file), limits::RUNNER_FILE).unwrap_or_default();
-    text("bin/microvm-run").contains("login.pub") && !text("share/microvm/tap-interfaces").is_empty()
+pub fn allows_host_login(runner: &Runner) -> bool {
+    runner.expects_login_key() && runner.tap_names().is_ok_and(|names| !names.is_empty())
 }
 
 type Contents = BTreeMap<PathBuf, String>;
 
 /// Returns the runner's files with the system paths removed, and the path of the system's store registration.
-fn machine_config(runner: &Path) -> io::Result<(Contents, Option<String>)> {
-    let mut files = contents(runner, &RUNNER_DIRS)?;
+fn machine_config(runner: &Runner) -> io::Result<(Contents, Option<String>)> {
+    let mut files = contents(runner.path(), &RUNNER_DIRS)?;
     let mut paths = None;
     files.remove(Path::new(SYSTEM));
     for text in files.values_mut() {
@@ -102,7 +99,7 @@ fn contents(root: &Path, parts: &[&str]) -> io::Result<Contents> {
     while let Some(name) = pending.pop() {
         let path = root.join(&name);
         if path.is_file() {
-            files.insert(name, String::from_utf8_lossy(&input::read_file(&path, limits::RUNNER_FILE)?).into_owned());
+            files.insert(name, read_text(&path)?);
         } else if path.is_symlink() {
             files.insert(name, fs::read_link(&path)?.display().to_string());
         } else if path.is_dir() {
@@ -160,7 +157,7 @@ mod tests {
                 fs::write(root.join(file), text).unwrap();
             }
             symlink(root.join("system"), root.join("runner").join(SYSTEM)).unwrap();
-            root.join("runner")
+            Runner::new(root.join("runner"))
         });
         compare(&booted, &next).map_or_else(|why| why.to_string(), |_| "live".to_owned())
     }

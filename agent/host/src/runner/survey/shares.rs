@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::runner::{field, lines, text};
+use super::field;
+use crate::runner::{Runner, read_lines, read_text};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WritableShare {
@@ -14,7 +15,7 @@ pub struct WritableShare {
 }
 
 /// Returns the writable shares of `runner`, given its hypervisor's arguments and the paths of the guest's system.
-pub fn writable_shares(runner: &Path, arguments: &[(String, String)], systems: &[PathBuf]) -> Vec<WritableShare> {
+pub fn writable_shares(runner: &Runner, arguments: &[(String, String)], systems: &[PathBuf]) -> Vec<WritableShare> {
     let mut found: Vec<(String, String)> = Vec::new();
     for (option, value) in arguments {
         let share = match option.as_str() {
@@ -26,15 +27,14 @@ pub fn writable_shares(runner: &Path, arguments: &[(String, String)], systems: &
         };
         found.extend(share.map(|(source, tag)| (source.to_owned(), tag.to_owned())));
     }
-    for entry in std::fs::read_dir(runner.join("share/microvm/virtiofs")).into_iter().flatten().flatten() {
-        let tag = entry.file_name().to_string_lossy().into_owned();
-        if !is_read_only_virtiofs(runner, &tag) {
-            found.extend(lines(&entry.path().join("source")).pop().map(|source| (source, tag)));
+    for share in runner.virtiofs_shares() {
+        if !share.source.as_os_str().is_empty() && !is_read_only_virtiofs(runner, &share.tag) {
+            found.push((share.source.display().to_string(), share.tag));
         }
     }
     found.retain(|(source, _)| !Path::new(source).starts_with("/nix/store"));
     found.sort();
-    let fstab: Vec<_> = systems.iter().flat_map(|system| lines(&system.join("etc/fstab"))).collect();
+    let fstab: Vec<_> = systems.iter().flat_map(|system| read_lines(&system.join("etc/fstab"))).collect();
     let mount_point = |tag: &str| {
         fstab.iter().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
             [device, path, "9p" | "virtiofs", ..] if device == tag => Some(path.replace(r"\040", " ")),
@@ -53,12 +53,12 @@ fn qemu_9p<'a>(fsdev: &'a str, arguments: &'a [(String, String)]) -> Option<(&'a
 }
 
 /// Follows `virtiofsd-run` to supervisord's configuration, and that to the script that starts the share's daemon.
-fn is_read_only_virtiofs(runner: &Path, tag: &str) -> bool {
+fn is_read_only_virtiofs(runner: &Runner, tag: &str) -> bool {
     let script = || {
-        let start = text(&runner.join("bin/virtiofsd-run"));
-        let config = text(Path::new(start.split_once("--configuration ")?.1.split_whitespace().next()?));
+        let start = runner.text("bin/virtiofsd-run")?;
+        let config = read_text(Path::new(start.split_once("--configuration ")?.1.split_whitespace().next()?)).ok()?;
         let section = config.split_once(&format!("[program:virtiofsd-{tag}]"))?.1;
-        Some(text(Path::new(section.lines().find_map(|line| line.strip_prefix("command="))?)))
+        read_text(Path::new(section.lines().find_map(|line| line.strip_prefix("command="))?)).ok()
     };
     script().is_some_and(|script| script.split_whitespace().any(|word| word == "--readonly"))
 }

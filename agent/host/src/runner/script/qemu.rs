@@ -4,21 +4,16 @@
 //! text with the arguments inserted. That requires the shape that microvm.nix generates, which ends with
 //! `exec [-a NAME] …/qemu-system-ARCH ARGUMENTS`.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::Command;
 
-use blixard_core::limits;
 use blixard_core::migration::{Blocker, Mobility};
-use blixard_core::unit::VmUnit;
-use blixard_sys::input;
 
-use crate::disk_watch::qemu::has_writable_disk;
-use crate::guest::store_share;
-use crate::hypervisor::MIN_QEMU_VERSION;
-use crate::launcher::hypervisor_of;
-use crate::relay::StartMode;
-use crate::volumes::cleanup::SCRATCH;
+use super::{Script, last_line_at, words};
+use crate::runner::{Runner, SCRATCH};
 
+/// The oldest major version of QEMU whose write-blocking mirror and migration have been verified.
+pub const MIN_QEMU_VERSION: u64 = 10;
 const PROGRAM_PREFIX: &str = "qemu-system-";
 /// `-S` keeps the guest paused after it has arrived.
 const INCOMING_ARGUMENTS: &str = " -S -incoming defer";
@@ -29,66 +24,76 @@ const PAUSING_ARGUMENTS: &str = " -global virtio-blk-device.werror=stop";
 const INCOMING_VARIABLE: &str = "BLIXARD_INCOMING";
 /// The text becomes one argument, which the kernel limits to 128 KiB.
 const MAX_BYTES: usize = 100 << 10;
+const MAX_BLANKS_BEFORE_ARGUMENTS: usize = 100;
 
-/// Returns whether a runner can migrate, or `None` if it does not declare QEMU.
-pub fn mobility(runner: &Path) -> Option<Mobility> {
-    hypervisor_of(runner).filter(|name| name == "qemu")?;
-    let script = QemuScript::read(&runner.join("bin/microvm-run"));
-    Some(script.map_or(Mobility::Blocked(Blocker::Script), |script| script.mobility(store_share::is_requested(runner))))
+/// How a launcher must start a hypervisor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StartMode {
+    Running,
+    /// The relay resumes the guest once its mirrors are attached.
+    Paused,
 }
 
-/// Returns the `MemoryMax` of a VM's unit in MiB: its declared limit, and what QEMU needs to mirror and migrate the guest.
-///
-/// A mirror copies each write that is in flight, and those can be all of the guest's memory. Shared memory and the bitmaps
-/// of a migration take less than 1/256 of it.
-pub fn memory_max_mib(vm: &VmUnit) -> u64 {
-    let script = QemuScript::read(&Path::new(vm.runner.as_str()).join("bin/microvm-run"));
-    vm.memory_max_mib.saturating_add(script.map_or(0, |script| script.headroom_mib(vm.memory_max_mib)))
+impl Runner {
+    /// Returns the run program, if it ends by executing QEMU.
+    pub fn qemu_script(&self) -> Option<QemuScript> {
+        QemuScript::parse(self.script(), self.run_program())
+    }
+
+    /// Returns whether the guest can migrate, or `None` if the runner does not declare QEMU.
+    pub fn mobility(&self) -> Option<Mobility> {
+        if !self.uses_hypervisor("qemu") {
+            return None;
+        }
+        let shares_store = self.store_share_daemon().is_some();
+        Some(self.qemu_script().map_or(Mobility::Blocked(Blocker::Script), |script| script.mobility(shares_store)))
+    }
+
+    /// Returns the `MemoryMax` of a VM's unit in MiB: its declared limit, and what QEMU needs to mirror and migrate the guest.
+    ///
+    /// A mirror copies each write that is in flight, and those can be all of the guest's memory. Shared memory and the bitmaps
+    /// of a migration take less than 1/256 of it.
+    pub fn memory_max_mib(&self, limit_mib: u64) -> u64 {
+        limit_mib.saturating_add(self.qemu_script().map_or(0, |script| script.headroom_mib(limit_mib)))
+    }
 }
 
 pub struct QemuScript {
-    text: String,
-    /// The offsets of the last command, and of the end of its program.
-    command: usize,
+    pub(super) script: Script,
+    path: PathBuf,
+    /// The offset of the end of QEMU's path.
     program_end: usize,
+    pub(super) arguments: Vec<String>,
 }
 
 impl QemuScript {
-    /// Returns `None` if the file is unreadable or has another shape.
-    pub fn read(path: &Path) -> Option<Self> {
-        Self::parse(input::read_text(path, limits::RUNNER_FILE).ok()?)
-    }
-
-    fn parse(text: String) -> Option<Self> {
-        if !text.starts_with("#!") || text.len() > MAX_BYTES {
+    fn parse(script: Script, path: PathBuf) -> Option<Self> {
+        let text = &script.text;
+        // The text is executed, so it must be exactly that of the file.
+        let is_exact = !text.contains(char::REPLACEMENT_CHARACTER);
+        if !text.starts_with("#!") || !is_exact || text.len() > MAX_BYTES || script.command_at != last_line_at(text) {
             return None;
         }
-        let mut breaks = text.trim_end().rmatch_indices('\n').map(|(at, _)| at);
-        let command = breaks.find(|at| !text[..*at].ends_with('\\'))? + 1;
-        let first: Vec<_> = words(&text[command..]).take(4).collect();
-        let (["exec", "-a", _, program] | ["exec", program, ..]) = first[..] else { return None };
-        if !program.rsplit('/').next()?.starts_with(PROGRAM_PREFIX) {
-            return None;
-        }
-        // `program` is a part of `text`.
-        let start = program.as_ptr().addr() - text.as_ptr().addr();
-        let program_end = start + text[start..].find(char::is_whitespace)?;
-        Some(Self { text, command, program_end })
-    }
-
-    /// Returns the text before the QEMU command, and that command.
-    pub(super) fn split(&self) -> (&str, &str) {
-        self.text.split_at(self.command)
+        let is_program_end = |end: &usize| {
+            let head = shlex::split(&text[script.command_at..*end]).unwrap_or_default();
+            let head: Vec<_> = head.iter().map(String::as_str).filter(|word| !word.is_empty()).collect();
+            let (["exec", "-a", _, program] | ["exec", program]) = head[..] else { return false };
+            program.rsplit('/').next().is_some_and(|name| name.starts_with(PROGRAM_PREFIX))
+        };
+        let blanks = script.command().match_indices([' ', '\t', '\n']).map(|(at, _)| script.command_at + at);
+        let program_end = blanks.take(MAX_BLANKS_BEFORE_ARGUMENTS).find(is_program_end)?;
+        let arguments = words(&text[program_end..]);
+        Some(Self { script, path, program_end, arguments })
     }
 
     /// Returns QEMU's major version, if the name of its store path ends with a version.
     fn major_version(&self) -> Option<u64> {
-        let (package, _) = self.text[self.command..self.program_end].rsplit_once("/bin/")?;
+        let (package, _) = self.script.text[self.script.command_at..self.program_end].rsplit_once("/bin/")?;
         package.rsplit_once('-')?.1.split_once('.')?.0.parse().ok()
     }
 
     fn mobility(&self, shares_store: bool) -> Mobility {
-        let arguments: Vec<_> = words(&self.text[self.program_end..]).collect();
+        let arguments = &self.arguments;
         let count = |prefix: &str| arguments.iter().filter(|argument| argument.starts_with(prefix)).count();
         let scratch = format!("file={SCRATCH}/");
         let blockers = [
@@ -108,46 +113,46 @@ impl QemuScript {
         }
     }
 
-    /// Returns the command that runs the script, which is at `path`, so that QEMU waits for a guest. The shell commands
+    /// Returns the command that runs the script so that QEMU waits for a guest. The shell commands
     /// in `prelude` run immediately before QEMU.
-    pub fn incoming(&self, path: &Path, prelude: &str) -> Command {
+    pub fn incoming(&self, prelude: &str) -> Command {
         let pausing = if self.lacks_error_policy() { PAUSING_ARGUMENTS } else { "" };
-        let mut shell = self.with_arguments(path, prelude, &[INCOMING_ARGUMENTS, pausing].concat());
+        let mut shell = self.with_arguments(prelude, &[INCOMING_ARGUMENTS, pausing].concat());
         shell.env(INCOMING_VARIABLE, "1");
         shell
     }
 
-    /// Returns the command that runs the script, which is at `path`, in this `mode`, and so that a failed write pauses the
+    /// Returns the command that runs the script in this `mode`, and so that a failed write pauses the
     /// guest. Returns `None` if the script should run as it is.
-    pub fn booting(&self, path: &Path, mode: StartMode) -> Option<Command> {
+    pub fn booting(&self, mode: StartMode) -> Option<Command> {
         let paused = if mode == StartMode::Paused { PAUSED_ARGUMENTS } else { "" };
         let pausing = if self.lacks_error_policy() { PAUSING_ARGUMENTS } else { "" };
         let arguments = [paused, pausing].concat();
-        (self.runs_as_text() && !arguments.is_empty()).then(|| self.with_arguments(path, "", &arguments))
+        (self.runs_as_text() && !arguments.is_empty()).then(|| self.with_arguments("", &arguments))
     }
 
     /// Returns whether the guest can start paused, with a monitor through which the relay can resume it.
     pub fn can_start_paused(&self) -> bool {
-        let arguments: Vec<_> = words(&self.text[self.program_end..]).collect();
-        let monitor = arguments.windows(2).find(|pair| pair[0] == "-qmp").map(|pair| pair[1]);
+        let arguments = &self.arguments;
+        let monitor = arguments.windows(2).find(|pair| pair[0] == "-qmp").map(|pair| &pair[1]);
         let is_server = |option| matches!(option, "server" | "server=on");
         let listens = monitor.is_some_and(|monitor| monitor.starts_with("unix:") && monitor.split(',').any(is_server));
-        self.runs_as_text() && listens && !arguments.contains(&"-S")
+        self.runs_as_text() && listens && !arguments.iter().any(|argument| argument == "-S")
     }
 
     fn runs_as_text(&self) -> bool {
         // That variable is not set for a script that is passed as text.
-        !self.text.contains("BASH_SOURCE")
+        !self.script.contains("BASH_SOURCE")
     }
 
     fn lacks_error_policy(&self) -> bool {
-        self.text[self.program_end..].contains("virtio-blk")
-            && !self.text.contains("werror")
+        self.arguments.iter().any(|argument| argument.contains("virtio-blk"))
+            && !self.script.contains("werror")
             && self.has_writable_disk()
     }
 
     fn has_writable_disk(&self) -> bool {
-        has_writable_disk(&words(&self.text[self.program_end..]).collect::<Vec<_>>())
+        has_writable_disk(&self.arguments.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     fn headroom_mib(&self, limit_mib: u64) -> u64 {
@@ -155,33 +160,42 @@ impl QemuScript {
         for_mirrors.saturating_add(limit_mib / 256)
     }
 
-    fn with_arguments(&self, path: &Path, prelude: &str, arguments: &str) -> Command {
-        let Self { text, command, program_end } = self;
+    fn with_arguments(&self, prelude: &str, arguments: &str) -> Command {
+        let Script { text, command_at } = &self.script;
+        let program_end = self.program_end;
         let line = text["#!".len()..].lines().next().unwrap_or_default().trim();
         // As for the kernel, the rest of the line is a single argument.
         let (interpreter, option) = line.split_once(' ').map_or((line, None), |(one, rest)| (one, Some(rest.trim())));
-        let parts = [&text[..*command], prelude, &text[*command..*program_end], arguments, &text[*program_end..]];
+        let parts = [&text[..*command_at], prelude, &text[*command_at..program_end], arguments, &text[program_end..]];
         let mut shell = Command::new(interpreter);
-        shell.args(option).arg("-c").arg(parts.concat()).arg(path);
+        shell.args(option).arg("-c").arg(parts.concat()).arg(&self.path);
         shell
     }
 }
 
-/// Splits shell text at white space, and strips the quotes at the ends of each part.
-fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split_whitespace().filter(|word| *word != "\\").map(|word| word.trim_matches(['\'', '"']))
+/// Returns whether a command line of QEMU declares a disk that the guest can write.
+pub fn has_writable_disk(arguments: &[&str]) -> bool {
+    let is_read_only = |option: &str| matches!(option, "read-only=on" | "readonly=on" | "media=cdrom");
+    arguments.windows(2).any(|pair| match pair[0] {
+        "-drive" | "-blockdev" => !pair[1].split(',').any(is_read_only),
+        flag => matches!(flag, "-hda" | "-hdb" | "-hdc" | "-hdd"),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn parse(text: String) -> Option<QemuScript> {
+        QemuScript::parse(Script::new(text), "/run".into())
+    }
+
     fn mobility(arguments: &str, shares_store: bool) -> Mobility {
         let text = format!(
             "#!/bin/bash\nset -eou pipefail\n\nexec -a \"microvm@web\" /nix/store/a-qemu/bin/qemu-system-x86_64 -name web \
              -qmp unix:web.sock,server,nowait {arguments} ${{runtime_args:-}}\n\n"
         );
-        QemuScript::parse(text).unwrap().mobility(shares_store)
+        parse(text).unwrap().mobility(shares_store)
     }
 
     #[test]
@@ -205,7 +219,7 @@ mod tests {
     #[test]
     fn the_memory_limit_has_room_for_a_migration_and_for_the_mirror_of_a_writable_disk() {
         let headroom = |drive: &str| {
-            let script = QemuScript::parse(format!("#!/bin/sh\nexec qemu-system-x86_64 -drive '{drive}'\n"));
+            let script = parse(format!("#!/bin/sh\nexec qemu-system-x86_64 -drive '{drive}'\n"));
             script.unwrap().headroom_mib(65_536)
         };
         assert_eq!(["file=a.img,read-only=on", "file=a.img"].map(headroom), [256, 65_792]);
@@ -215,12 +229,9 @@ mod tests {
     fn a_failed_write_pauses_a_guest_unless_its_runner_has_chosen_otherwise() {
         let pauses = |drive: &str| {
             let text = format!("#!/bin/sh\nexec qemu-system-x86_64 -drive '{drive}' -device virtio-blk-pci,drive=a\n");
-            let script = QemuScript::parse(text).unwrap();
+            let script = parse(text).unwrap();
             let is_set = |shell: Command| shell.get_args().any(|text| text.to_str().unwrap().contains("werror=stop"));
-            [
-                script.booting(Path::new("/run"), StartMode::Running).is_some_and(is_set),
-                is_set(script.incoming(Path::new("/run"), "")),
-            ]
+            [script.booting(StartMode::Running).is_some_and(is_set), is_set(script.incoming(""))]
         };
         assert_eq!(pauses("id=a,file=a.img,read-only=off"), [true; 2]);
         assert_eq!(["id=a,file=a.img,read-only=on", "id=a,file=a.img,werror=report"].map(pauses), [[false; 2]; 2]);
@@ -229,7 +240,7 @@ mod tests {
     #[test]
     fn a_guest_starts_paused_only_if_the_relay_can_resume_it() {
         let can_start_paused = |arguments: &str| {
-            QemuScript::parse(format!("#!/bin/sh\nexec qemu-system-x86_64 {arguments}\n")).unwrap().can_start_paused()
+            parse(format!("#!/bin/sh\nexec qemu-system-x86_64 {arguments}\n")).unwrap().can_start_paused()
         };
         assert!(can_start_paused("-qmp 'unix:db.sock,server,nowait'"));
         for arguments in [
@@ -247,7 +258,7 @@ mod tests {
     fn an_old_qemu_is_recognised_by_its_store_path() {
         let of = |package: &str| {
             let text = format!("#!/bin/sh\nexec -a vm-1.0 /nix/store/{package}/bin/qemu-system-x86_64 -qmp x\n");
-            QemuScript::parse(text).unwrap().mobility(false)
+            parse(text).unwrap().mobility(false)
         };
         assert_eq!(of("a-qemu-for-vm-tests-9.2.4"), Mobility::Blocked(Blocker::OldQemu));
         assert_eq!(["a-qemu-10.1.2", "a-qemu"].map(of), [Mobility::NamedCpu; 2]);
@@ -265,7 +276,7 @@ mod tests {
             "#!/bin/sh\nexec qemu-system-x86_64",
             "#!",
         ] {
-            assert!(QemuScript::parse(text.to_owned()).is_none(), "{text:?}");
+            assert!(parse(text.to_owned()).is_none(), "{text:?}");
         }
     }
 
@@ -290,9 +301,9 @@ mod tests {
         for _ in 0..20_000 {
             let parts = (0..random.u8(..8)).filter_map(|_| random.choice(PARTS));
             let text: String = ["#!/bin/sh\nexec "].into_iter().chain(parts).collect();
-            let Some(script) = QemuScript::parse(text.clone()) else { continue };
+            let Some(script) = parse(text.clone()) else { continue };
             assert_eq!(script.mobility(false), Mobility::Blocked(Blocker::Script), "it has no monitor");
-            let command = script.incoming(Path::new("/run"), "");
+            let command = script.incoming("");
             let changed = command.get_args().nth(1).unwrap().to_str().unwrap();
             assert_eq!(changed.replace(INCOMING_ARGUMENTS, ""), text);
             accepted += 1;
@@ -308,7 +319,22 @@ mod tests {
         let install = r#"printf '#!/bin/sh\necho "$@"\n' > "$0" && chmod +x "$0""#;
         assert!(Command::new("sh").args(["-c", install]).arg(&program).status().unwrap().success());
         let text = format!("#!/bin/sh -e\necho $0\nexec '{}' \\\n  -name 'a b' # a comment\n", program.display());
-        let output = QemuScript::parse(text).unwrap().incoming(Path::new("/run"), "echo prelude\n").output().unwrap();
+        let output = parse(text).unwrap().incoming("echo prelude\n").output().unwrap();
         assert_eq!(String::from_utf8(output.stdout).unwrap(), "/run\nprelude\n-S -incoming defer -name a b\n");
+    }
+
+    #[test]
+    fn only_a_writable_disk_is_watched() {
+        let store = "qemu -drive id=store,format=raw,read-only=on,file=/nix/store/a -qmp unix:a";
+        for (more, expected) in [
+            ("", false),
+            ("-drive file=a.iso,media=cdrom", false),
+            ("-drive id=vdb,file=data.img,read-only=off", true),
+            ("-drive file=data.img", true),
+            ("-hda data.img", true),
+        ] {
+            let line = format!("{store} {more}");
+            assert_eq!(has_writable_disk(&line.split(' ').collect::<Vec<_>>()), expected, "{more}");
+        }
     }
 }

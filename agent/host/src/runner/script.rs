@@ -1,0 +1,122 @@
+//! The text of a runner's run program, from which the host learns what the runner's metadata does not say.
+//!
+//! This is not a shell parser. It understands the shape that microvm.nix generates: any preparation, and then
+//! `exec HYPERVISOR ARGUMENTS`.
+
+pub mod boot_files;
+pub mod qemu;
+mod volumes;
+
+use std::path::Path;
+
+use super::read_text;
+
+pub struct Script {
+    text: String,
+    /// The offset of the `exec` that starts the hypervisor, or the end of the text if there is none.
+    command_at: usize,
+}
+
+impl Script {
+    pub(super) fn new(text: String) -> Self {
+        let last_line = last_line_at(&text);
+        let command_at = if text[last_line..].trim_start().starts_with("exec ") {
+            last_line
+        } else {
+            let mut candidates = text.rmatch_indices("exec ").map(|(at, _)| at);
+            candidates.find(|at| !text[..*at].ends_with(char::is_alphanumeric)).unwrap_or(text.len())
+        };
+        Self { text, command_at }
+    }
+
+    /// Returns the text before the hypervisor's command.
+    fn preparation(&self) -> &str {
+        &self.text[..self.command_at]
+    }
+
+    /// Returns the hypervisor's command, and any text after it.
+    fn command(&self) -> &str {
+        &self.text[self.command_at..]
+    }
+
+    /// Returns the values in the hypervisor's command, each with the option that precedes it.
+    pub(super) fn option_values(&self) -> Vec<(String, String)> {
+        let mut option = String::new();
+        let mut values = Vec::new();
+        for word in words(self.command()).into_iter().filter(|word| !word.starts_with('$')) {
+            if word.starts_with('-') {
+                option = word;
+            } else {
+                values.push((option.clone(), word));
+            }
+        }
+        values
+    }
+
+    /// Returns the first value of an option on any line, because a script may collect its arguments before it uses them.
+    fn value_of(&self, option: &str) -> Option<String> {
+        let all: Vec<_> = self.text.lines().flat_map(|line| words(line.trim_end_matches('\\'))).collect();
+        all.windows(2).find(|pair| pair[0].ends_with(option)).map(|pair| pair[1].clone())
+    }
+
+    /// Returns Firecracker's configuration file, which has its drives.
+    fn config_file(&self) -> Option<String> {
+        let path = self.value_of("--config-file").filter(|path| path.starts_with("/nix/store/"))?;
+        read_text(Path::new(&path)).ok()
+    }
+
+    /// Returns the name of QEMU's monitor socket, if that is in the working directory.
+    pub fn monitor_socket(&self) -> Option<String> {
+        let monitor = self.value_of("-qmp")?;
+        let socket = monitor.strip_prefix("unix:")?.split(',').next()?;
+        (!socket.contains('/')).then(|| socket.to_owned())
+    }
+
+    /// Returns whether the text occurs anywhere in the script.
+    pub fn contains(&self, text: &str) -> bool {
+        self.text.contains(text)
+    }
+}
+
+/// Returns the offset of the last line that is neither blank nor a continuation.
+fn last_line_at(text: &str) -> usize {
+    let mut breaks = text.trim_end().rmatch_indices('\n').map(|(at, _)| at);
+    breaks.find(|at| !text[..*at].ends_with('\\')).map_or(0, |at| at + 1)
+}
+
+/// Splits shell text into words, without their quotes. Nothing is expanded, and an unclosed quote ends the list.
+fn words(text: &str) -> Vec<String> {
+    // shlex makes an empty word of a line continuation.
+    shlex::Shlex::new(text).filter(|word| !word.is_empty()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hypervisors_command_is_the_last_exec() {
+        for (text, expected) in [
+            ("exec 3>&1\nexec qemu \\\n -append 'a exec b'\n\n", "exec qemu \\\n -append 'a exec b'\n\n"),
+            ("if true; then exec qemu -o noexec ; fi", "exec qemu -o noexec ; fi"),
+            ("qemu -m 1G", ""),
+        ] {
+            assert_eq!(Script::new(text.to_owned()).command(), expected);
+        }
+    }
+
+    #[test]
+    fn values_lose_their_quotes_and_keep_their_option() {
+        let script = Script::new("exec ch --disk 'path=a b' \\\n \"path=c\" ${extra:-} # --disk d\n".to_owned());
+        let values: Vec<_> = script.option_values().into_iter().filter(|(option, _)| option == "--disk").collect();
+        assert_eq!(values.iter().map(|(_, value)| value).collect::<Vec<_>>(), ["path=a b", "path=c"]);
+    }
+
+    #[test]
+    fn the_monitor_socket_is_found_on_any_line() {
+        let socket = |text: &str| Script::new(text.to_owned()).monitor_socket();
+        assert_eq!(socket("# it's here\nexec qemu -qmp \\\n 'unix:a b.sock,server'").as_deref(), Some("a b.sock"));
+        assert_eq!(socket("set -- -qmp unix:db.sock,server\nqemu \"$@\"").as_deref(), Some("db.sock"));
+        assert_eq!(["exec qemu -qmp unix:/run/a", "exec qemu -qmp tcp::1", ""].map(socket), [None, None, None]);
+    }
+}
