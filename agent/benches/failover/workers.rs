@@ -260,11 +260,11 @@ async fn identity(member: &NodeIdentity, by: &Channel, key: &NodeKey, node: Node
 
 fn register(node: NodeId, address: Address) -> Command {
     let resources = Resources { cpus: 256, memory_mib: 512 << 10, disk_mib: 0 };
-    let worker = Offered { kvm: true, hypervisors: vec![Hypervisor::Qemu], ..Offered::new(resources, "x86_64-linux") };
+    let info = Offered { kvm: true, hypervisors: vec![Hypervisor::Qemu], ..Offered::new(resources, "x86_64-linux") };
     let boot = Hash::of(&random::<16>());
     let role = NodeRole::Worker;
     let understands = Level::NEWEST;
-    Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot }
+    Command::RegisterNode { node, address, understands, role, info, secrets: None, boot }
 }
 
 /// Returns a distinct source address per worker, to stay within the per-address rate limit.

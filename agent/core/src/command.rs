@@ -85,7 +85,7 @@ pub enum Command {
         /// The newest feature level that the agent supports.
         understands: Level,
         role: NodeRole,
-        worker: NodeInfo,
+        info: NodeInfo,
         /// The cluster secrets that the node has; `None` if it joined with a token or a declared key.
         secrets: Option<SecretIds>,
         /// Identifies the current boot of the host.

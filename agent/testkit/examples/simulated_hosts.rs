@@ -137,7 +137,7 @@ impl Host {
 
     fn registration(&self, spec: &HostSpec) -> Command {
         let resources = Resources { cpus: spec.cpus, memory_mib: spec.memory_mib, disk_mib: spec.disk_mib };
-        let worker = NodeInfo {
+        let info = NodeInfo {
             hypervisors: vec![Hypervisor::Qemu],
             labels: spec.labels.clone(),
             no_fence: Some("the host is simulated".to_owned()),
@@ -148,7 +148,7 @@ impl Host {
             address: format!("{}:7420", self.address).parse().expect("this is an address"),
             understands: Level::NEWEST,
             role: NodeRole::Worker,
-            worker,
+            info,
             secrets: None,
             boot: Hash::of(spec.name.as_bytes()),
         }

@@ -110,7 +110,7 @@ pub fn samples() -> Vec<Entry> {
     let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
     let kvm = true;
     let no_fence = Some("it has none".to_owned());
-    let worker =
+    let info =
         NodeInfo { kvm, no_fence, hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") };
     let report = |phase| {
         let instance = instance();
@@ -131,7 +131,7 @@ pub fn samples() -> Vec<Entry> {
             address: joiner(1).address,
             understands: Level::OLDEST,
             role: NodeRole::Server,
-            worker,
+            info,
             secrets: Some(SecretIds { current: SecretId([2; 8]), next: Some(SecretId([3; 8])) }),
             boot: Hash::of(b"a boot"),
         },

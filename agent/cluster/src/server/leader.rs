@@ -310,8 +310,8 @@ impl Server {
             return false;
         }
         let is_ready = |node: &&state::Node| {
-            let worker = node.info.as_ref();
-            worker.is_some_and(|worker| worker.no_fence.is_some() || node.lease.arming().is_some())
+            let info = node.info.as_ref();
+            info.is_some_and(|info| info.no_fence.is_some() || node.lease.arming().is_some())
         };
         let lacks_some = {
             let view = self.view.read();

@@ -63,9 +63,8 @@ impl Cluster {
             Command::Admit(first)
         });
         let labels: Labels = gpu(host.has_gpu).chain([("rack".to_owned(), host.rack.to_string())]).collect();
-        let worker =
-            NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), labels, ..NodeInfo::new(host.resources, SYSTEM) };
-        self.apply(Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot: key });
+        let info = NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), labels, ..NodeInfo::new(host.resources, SYSTEM) };
+        self.apply(Command::RegisterNode { node, address, understands, role, info, secrets: None, boot: key });
         self.apply(Command::Arm { node, expected: NodeEpoch(0), nonce: Nonce([9; 16]), machine: None });
         if host.is_cordoned {
             self.apply(Command::SetAvailability { node, availability: Availability::Cordoned, abandon_volumes: false });

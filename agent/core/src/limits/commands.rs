@@ -25,9 +25,9 @@ pub fn check_proposal(entry: &Entry, is_registered: impl FnOnce(NodeId, &Labels)
         AUDIT_TEXT.check("the audited action", action.description.len())?;
     }
     check_command(&entry.command)?;
-    let Command::RegisterNode { node, worker, .. } = &entry.command else { return Ok(()) };
-    check_labels("node.labels", &worker.labels)
-        .or_else(|excess| if is_registered(*node, &worker.labels) { Ok(()) } else { Err(excess) })
+    let Command::RegisterNode { node, info, .. } = &entry.command else { return Ok(()) };
+    check_labels("node.labels", &info.labels)
+        .or_else(|excess| if is_registered(*node, &info.labels) { Ok(()) } else { Err(excess) })
 }
 
 /// Checks every list and string of a command, except a host's labels: see [`check_proposal`].
@@ -41,8 +41,8 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::Rejoin { host, .. }
         | Command::RedeemToken { host, .. }
         | Command::AdmitDeclared { host, .. } => ADDRESS.check("node.address", host.address.as_str().len()),
-        Command::RegisterNode { address, worker, .. } => {
-            ADDRESS.check("node.address", address.as_str().len()).and_then(|()| check_host(worker))
+        Command::RegisterNode { address, info, .. } => {
+            ADDRESS.check("node.address", address.as_str().len()).and_then(|()| check_host(info))
         }
         Command::OfferManifest { manifest, from: ManifestOrigin::User(from) } => {
             NAME.check("from", from.len()).and_then(|()| check_manifest(manifest))

@@ -137,7 +137,7 @@ impl Forecast {
     ///
     /// # Errors
     /// The host would be refused.
-    pub fn add(&mut self, name: &NodeName, role: NodeRole, worker: NodeInfo) -> Result<(), ForecastError> {
+    pub fn add(&mut self, name: &NodeName, role: NodeRole, info: NodeInfo) -> Result<(), ForecastError> {
         let key = Hash::of(name.as_str().as_bytes());
         let understands = self.state.level().unwrap_or(Level::NEWEST);
         let address = format!("{name}.invalid:1").parse().expect("a host name is a DNS label");
@@ -155,7 +155,7 @@ impl Forecast {
             _ => Command::Admit(host),
         })?;
         let (node, _) = self.state.node_named(name).expect("the host has joined");
-        self.require(Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot: key })?;
+        self.require(Command::RegisterNode { node, address, understands, role, info, secrets: None, boot: key })?;
         self.arm(node);
         Ok(())
     }
@@ -169,14 +169,14 @@ impl Forecast {
     /// Registers a node again, after `change` has been made to its boot or its description.
     fn register(&mut self, node: NodeId, change: impl FnOnce(&mut Hash, &mut NodeInfo)) {
         let member = self.state.nodes()[&node].clone();
-        let Some((mut boot, mut worker)) = member.boot.zip(member.info) else { return };
-        change(&mut boot, &mut worker);
+        let Some((mut boot, mut info)) = member.boot.zip(member.info) else { return };
+        change(&mut boot, &mut info);
         self.execute(Command::RegisterNode {
             node,
             address: member.address,
             understands: self.state.level().unwrap_or(member.supported_level),
             role: member.role,
-            worker,
+            info,
             secrets: member.secrets,
             boot,
         });

@@ -13,11 +13,11 @@ use super::*;
 use crate::command::{InstancePhase, NodeInfo, TaskSpec};
 use crate::manifest::VmSpec;
 use crate::schedule::placement::prefetch;
-use crate::state::tests::{Fixture, id, register, vm, worker};
+use crate::state::tests::{Fixture, id, node_info, register, vm};
 use crate::types::{Availability, Failover, Labels, Priority, Resources, TaskId};
 
 fn update_node_info(fixture: &mut Fixture, node: u64, change: impl FnOnce(&mut NodeInfo)) {
-    let mut offered = worker();
+    let mut offered = node_info();
     change(&mut offered);
     fixture.propose(register(node, offered));
 }
@@ -57,11 +57,11 @@ fn a_pending_instance_is_placed_once_there_is_capacity() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 5))]);
     fixture.settle();
-    update_node_info(&mut fixture, 1, |worker| worker.resources.memory_mib = 8192);
+    update_node_info(&mut fixture, 1, |info| info.resources.memory_mib = 8192);
     fixture.settle();
     assert_eq!(fixture.node_of("web-4"), None);
     assert_eq!(unfit_reasons(&fixture, "web-4"), ["1: 0 of 4 CPUs free, needs 1"]);
-    update_node_info(&mut fixture, 1, |worker| worker.resources = Resources { cpus: 5, memory_mib: 8192, disk_mib: 0 });
+    update_node_info(&mut fixture, 1, |info| info.resources = Resources { cpus: 5, memory_mib: 8192, disk_mib: 0 });
     fixture.settle();
     assert_eq!(fixture.node_of("web-4"), Some(1));
 }
@@ -93,20 +93,20 @@ fn changing_priority_or_failover_leaves_running_instances_unchanged() {
 fn each_unfit_reason_names_what_is_available_and_what_is_needed() {
     let mut fixture = Fixture::of_nodes(7);
     update_node_info(&mut fixture, 1, |worker| worker.system = "aarch64-linux".to_owned());
-    update_node_info(&mut fixture, 2, |worker| worker.kvm = false);
-    update_node_info(&mut fixture, 3, |worker| {
-        worker.kvm = true;
-        worker.hypervisors.clear();
+    update_node_info(&mut fixture, 2, |info| info.kvm = false);
+    update_node_info(&mut fixture, 3, |info| {
+        info.kvm = true;
+        info.hypervisors.clear();
     });
     for node in 4..=7 {
-        update_node_info(&mut fixture, node, |worker| {
-            worker.kvm = true;
+        update_node_info(&mut fixture, node, |info| {
+            info.kvm = true;
             let zone = if node == 4 { "b" } else { "a" };
             if node != 5 {
-                worker.labels.insert("zone".to_owned(), zone.to_owned());
+                info.labels.insert("zone".to_owned(), zone.to_owned());
             }
             if node == 7 {
-                worker.resources.disk_mib = 9;
+                info.resources.disk_mib = 9;
             }
         });
     }
@@ -198,8 +198,8 @@ fn a_changed_vm_leaves_the_others_alone() {
 #[test]
 fn a_vm_that_outgrows_its_node_moves_after_it_has_stopped() {
     let mut fixture = Fixture::of_nodes(2);
-    update_node_info(&mut fixture, 2, |worker| worker.resources.cpus = 8);
-    update_node_info(&mut fixture, 1, |worker| worker.resources.memory_mib = 65536);
+    update_node_info(&mut fixture, 2, |info| info.resources.cpus = 8);
+    update_node_info(&mut fixture, 1, |info| info.resources.memory_mib = 65536);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(1));
@@ -215,8 +215,8 @@ fn a_vm_that_outgrows_its_node_moves_after_it_has_stopped() {
 #[test]
 fn a_vm_with_a_volume_stays_where_its_volume_is() {
     let mut fixture = Fixture::of_nodes(2);
-    update_node_info(&mut fixture, 2, |worker| worker.resources.cpus = 8);
-    update_node_info(&mut fixture, 1, |worker| worker.resources.memory_mib = 65536);
+    update_node_info(&mut fixture, 2, |info| info.resources.cpus = 8);
+    update_node_info(&mut fixture, 1, |info| info.resources.memory_mib = 65536);
     let with_volume = VmSpec { disk_mib: 10, ..vm("web", 1) };
     fixture.declare(&[("web", with_volume.clone())]);
     fixture.settle();
@@ -306,7 +306,7 @@ fn a_change_without_growth_applies_even_on_a_node_that_has_shrunk() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 2))]);
     fixture.settle();
-    update_node_info(&mut fixture, 1, |worker| worker.resources.cpus = 1);
+    update_node_info(&mut fixture, 1, |info| info.resources.cpus = 1);
     fixture.declare(&[("web", vm("other", 2))]);
     fixture.run();
     fixture.settle();
@@ -317,7 +317,7 @@ fn a_change_without_growth_applies_even_on_a_node_that_has_shrunk() {
 #[test]
 fn a_task_is_placed_on_a_node_with_capacity() {
     let mut fixture = Fixture::of_nodes(2);
-    update_node_info(&mut fixture, 2, |worker| worker.resources.cpus = 8);
+    update_node_info(&mut fixture, 2, |info| info.resources.cpus = 8);
     let request = Resources { cpus: 6, memory_mib: 64, disk_mib: 0 };
     fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
     fixture.settle();
@@ -397,7 +397,7 @@ fn no_instance_is_stopped_for_capacity_that_a_moving_instance_needs() {
     let taken = ["a-0", "b-0"].map(|id| fixture.node_of(id).unwrap());
     let free = (1..=3).find(|node| !taken.contains(node)).unwrap();
     let zone = ("zone".to_owned(), "c".to_owned());
-    update_node_info(&mut fixture, free, |worker| _ = worker.labels.insert(zone.0.clone(), zone.1.clone()));
+    update_node_info(&mut fixture, free, |info| _ = info.labels.insert(zone.0.clone(), zone.1.clone()));
     let there = |name: &str| VmSpec { requires: [zone.clone()].into_iter().collect(), ..large(name) };
     fixture.declare(&[("a", there("a")), ("b", there("b"))]);
     fixture.settle();

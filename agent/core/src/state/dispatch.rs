@@ -13,8 +13,8 @@ impl State {
                 self.bootstrap(*cluster, (ca_certificate, sealed_ca_key), first, *listed_servers, at)
             }
             Command::Admit(host) => self.check_undeclared(&host.name).and_then(|()| self.admit(host, at)),
-            Command::RegisterNode { node, address, understands, role, worker, secrets, boot } => {
-                let reply = self.register_node(*node, address, *understands, *role, worker, at);
+            Command::RegisterNode { node, address, understands, role, info, secrets, boot } => {
+                let reply = self.register_node(*node, address, *understands, *role, info, at);
                 reply.inspect(|_| self.record_secrets(*node, *secrets)).inspect(|_| self.record_boot(*node, *boot, at))
             }
             Command::SetNodeAlive { node, alive } => self.set_node_alive(*node, *alive, at),

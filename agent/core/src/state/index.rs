@@ -447,10 +447,10 @@ impl Indexes {
 
     fn set_node(&mut self, id: NodeId, node: Option<&super::Node>) {
         set(&mut self.servers, &id, node.is_some_and(|node| node.raft.is_some()));
-        let worker = node.and_then(|node| node.info.as_ref());
-        set(&mut self.fenced, &id, worker.is_some_and(|worker| worker.no_fence.is_none()));
+        let info = node.and_then(|node| node.info.as_ref());
+        set(&mut self.fenced, &id, info.is_some_and(|info| info.no_fence.is_none()));
         self.unavailable_runners.retain(|_, nodes| !(nodes.remove(&id) && nodes.is_empty()));
-        for runner in worker.iter().flat_map(|worker| &worker.runners).flat_map(|inventory| &inventory.unavailable) {
+        for runner in info.iter().flat_map(|info| &info.runners).flat_map(|inventory| &inventory.unavailable) {
             self.unavailable_runners.entry(runner.clone()).or_default().insert(id);
         }
     }

@@ -302,8 +302,8 @@ fn perform(fixture: &mut Fixture, step: &Step) {
             fixture.decide(Command::SetNodeAlive { node: NodeId(*node), alive: *alive });
         }
         Step::Capacity { node, cpus } => {
-            let worker = NodeInfo { resources: Resources { cpus: *cpus, ..worker().resources }, ..worker() };
-            fixture.propose(register(*node, worker));
+            let info = NodeInfo { resources: Resources { cpus: *cpus, ..node_info().resources }, ..node_info() };
+            fixture.propose(register(*node, info));
         }
         Step::Task { cpus } => {
             let request = Resources { cpus: *cpus, memory_mib: 64, disk_mib: 0 };

@@ -102,8 +102,8 @@ pub fn host(number: u64, role: NodeRole) -> NewNode {
 /// Returns the command that registers a host for `boot`.
 pub fn registration(number: u64, role: NodeRole, boot: Hash) -> Command {
     let resources = Resources { cpus: 16, memory_mib: 64, disk_mib: 0 };
-    let worker = NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") };
+    let info = NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") };
     let NewNode { address, understands, .. } = host(number, role);
     let node = NodeId(number);
-    Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot }
+    Command::RegisterNode { node, address, understands, role, info, secrets: None, boot }
 }

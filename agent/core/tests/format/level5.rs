@@ -29,9 +29,9 @@ fn log() -> Vec<Entry> {
     };
     let saved = SavedFiles { number: 2, archive: vec![1, 2, 3], refused_bytes: 0 };
     let mut registering = samples().remove(1).command;
-    if let Command::RegisterNode { worker, understands, .. } = &mut registering {
+    if let Command::RegisterNode { info, understands, .. } = &mut registering {
         *understands = Level(5);
-        worker.capabilities = ["bridge:br0".parse().expect("a need")].into();
+        info.capabilities = ["bridge:br0".parse().expect("a need")].into();
     }
     let new = [
         Command::RaiseLevel { level: Level(5) },

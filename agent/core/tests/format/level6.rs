@@ -28,9 +28,9 @@ fn log() -> Vec<Entry> {
     let ordered =
         Entry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid"))) };
     let mut faulty = samples().swap_remove(1);
-    let Command::RegisterNode { understands, worker, .. } = &mut faulty.command else { panic!("{faulty:?}") };
+    let Command::RegisterNode { understands, info, .. } = &mut faulty.command else { panic!("{faulty:?}") };
     *understands = Level(6);
-    worker.port_faults = vec!["it is taken".to_owned()];
+    info.port_faults = vec!["it is taken".to_owned()];
     let new = [
         Command::RaiseLevel { level: Level(6) },
         add(UserRole::Viewer),

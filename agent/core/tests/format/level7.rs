@@ -16,11 +16,11 @@ const MANIFEST: &str = r#"{ "version": 1, "networks": { "default": ["10.0.0.0-10
 
 fn log() -> Vec<Entry> {
     let mut registration = samples().swap_remove(1);
-    let Command::RegisterNode { understands, worker, .. } = &mut registration.command else { unreachable!() };
+    let Command::RegisterNode { understands, info, .. } = &mut registration.command else { unreachable!() };
     *understands = Level(7);
-    worker.resources.cpus = 16;
-    worker.max_vcpus = Some(4);
-    worker.addresses = ["10.0.0.2", "fd00::1"].map(|ip| ip.parse().expect("an address")).into();
+    info.resources.cpus = 16;
+    info.max_vcpus = Some(4);
+    info.addresses = ["10.0.0.2", "fd00::1"].map(|ip| ip.parse().expect("an address")).into();
     let place =
         Command::Place { instance: "web-0".parse().expect("a name"), node: NodeId(1), generation: Generation(1) };
     let new = [

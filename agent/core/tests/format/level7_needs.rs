@@ -18,9 +18,9 @@ fn manifest(field: &str) -> Manifest {
 
 fn registration(need: &str) -> Entry {
     let mut registration = samples().swap_remove(1);
-    let Command::RegisterNode { understands, worker, .. } = &mut registration.command else { unreachable!() };
+    let Command::RegisterNode { understands, info, .. } = &mut registration.command else { unreachable!() };
     *understands = Level(7);
-    worker.capabilities = [need.parse().expect("a need")].into();
+    info.capabilities = [need.parse().expect("a need")].into();
     registration
 }
 

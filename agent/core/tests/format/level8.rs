@@ -21,9 +21,9 @@ const OUTAGES: &str = include_str!("golden/8-outages.txt");
 fn registration(mount_points: &[&str]) -> Entry {
     let mut commands = samples().into_iter().map(|entry| entry.command);
     let mut command = commands.find(|command| matches!(command, Command::RegisterNode { .. })).unwrap();
-    if let Command::RegisterNode { worker, understands, .. } = &mut command {
+    if let Command::RegisterNode { info, understands, .. } = &mut command {
         *understands = Level(8);
-        worker.storage_ids = mount_points.iter().map(|path| ((*path).to_owned(), Hash::of(b"nas"))).collect();
+        info.storage_ids = mount_points.iter().map(|path| ((*path).to_owned(), Hash::of(b"nas"))).collect();
     }
     entry(command)
 }
@@ -41,8 +41,8 @@ fn only_a_storage_id_requires_the_level() {
 
 fn offering_directory() -> Entry {
     let mut registered = registration(&[]);
-    if let Command::RegisterNode { worker, .. } = &mut registered.command {
-        worker.capabilities = ["directory:/srv/my films".parse().unwrap()].into();
+    if let Command::RegisterNode { info, .. } = &mut registered.command {
+        info.capabilities = ["directory:/srv/my films".parse().unwrap()].into();
     }
     registered
 }
@@ -92,8 +92,8 @@ fn placement_samples() -> Vec<Entry> {
     let instance: InstanceId = "web-0".parse().unwrap();
     let runner = |name: &str| format!("/nix/store/{}-{name}", "a".repeat(32)).parse().unwrap();
     let mut registered = registration(&[]);
-    if let Command::RegisterNode { worker, .. } = &mut registered.command {
-        worker.runners = Some(Box::new(RunnerInventory {
+    if let Command::RegisterNode { info, .. } = &mut registered.command {
+        info.runners = Some(Box::new(RunnerInventory {
             examined: RunnersDigest(7),
             absent: [runner("db")].into(),
             unavailable: [runner("mail")].into(),
@@ -125,8 +125,8 @@ fn outage_samples() -> Vec<Entry> {
     let instance: InstanceId = "web-0".parse().unwrap();
     let registered = |suspension, boot_name: &[u8]| {
         let mut command = registration(&[]).command;
-        if let Command::RegisterNode { worker, boot, .. } = &mut command {
-            worker.suspension = suspension;
+        if let Command::RegisterNode { info, boot, .. } = &mut command {
+            info.suspension = suspension;
             *boot = Hash::of(boot_name);
         }
         command

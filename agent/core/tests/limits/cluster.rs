@@ -41,13 +41,13 @@ pub fn host(labels: Labels) -> NodeInfo {
     NodeInfo { hypervisors: vec![Hypervisor::Qemu], labels, ..NodeInfo::new(resources, SYSTEM) }
 }
 
-pub fn register(node: u64, worker: NodeInfo) -> Command {
+pub fn register(node: u64, info: NodeInfo) -> Command {
     let address = format!("192.0.2.{node}:1").parse().unwrap();
     let boot = Hash::of(b"a boot");
     let node = NodeId(node);
     let understands = Level::NEWEST;
     let role = NodeRole::Auto;
-    Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot }
+    Command::RegisterNode { node, address, understands, role, info, secrets: None, boot }
 }
 
 impl Cluster {

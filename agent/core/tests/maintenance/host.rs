@@ -200,7 +200,7 @@ impl Host {
         let nonce = Nonce([self.nonce; 16]);
         let has_changed = self.gaps.is_some() && member.info.as_ref() != Some(&self.info(state));
         if member.boot != Some(boot) || !state.is_alive(node) || has_changed {
-            let worker = self.info(state);
+            let info = self.info(state);
             let address = member.address.clone();
             let understands = Level::NEWEST;
             let role = Self::role(node);
@@ -209,7 +209,7 @@ impl Host {
                 address,
                 understands,
                 role,
-                worker,
+                info,
                 secrets: None,
                 boot,
             });

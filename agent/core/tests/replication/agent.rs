@@ -92,7 +92,7 @@ impl World {
         let member = &self.state.nodes()[&node];
         if member.boot != Some(boot) || !self.state.is_alive(node) {
             let resources = Resources { cpus: host.cpus, memory_mib: 4096, disk_mib: 4096 };
-            let worker = NodeInfo {
+            let info = NodeInfo {
                 hypervisors: Hypervisor::ALL.to_vec(),
                 fence: Level::NEWEST,
                 relay: Some(format!("10.0.1.{node}:7424").parse().unwrap()),
@@ -101,7 +101,7 @@ impl World {
             let address = member.address.clone();
             let understands = Level::NEWEST;
             let role = role(node);
-            return Some(Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot });
+            return Some(Command::RegisterNode { node, address, understands, role, info, secrets: None, boot });
         }
         member.lease.arming().is_none_or(|arming| arming.nonce != nonce).then(|| {
             host.lose_lease();

@@ -56,13 +56,13 @@ pub fn host(number: u64, role: NodeRole) -> NewNode {
 pub fn register_with_role(node: NodeId, state: &State, role: NodeRole) -> Command {
     let address = state.nodes()[&node].address.clone();
     let resources = Resources { cpus: 1, memory_mib: 1, disk_mib: 1 };
-    let worker = NodeInfo { no_fence: Some("it has none".to_owned()), ..NodeInfo::new(resources, "") };
+    let info = NodeInfo { no_fence: Some("it has none".to_owned()), ..NodeInfo::new(resources, "") };
     Command::RegisterNode {
         node,
         address,
         understands: Level::NEWEST,
         role,
-        worker,
+        info,
         secrets: None,
         boot: Hash::of(b"a boot"),
     }

@@ -142,13 +142,13 @@ impl Cluster {
 
     /// Registers a host that allows one instance at most `max_vcpus` of its 16 vCPUs.
     pub fn register_with(&mut self, node: NodeId, max_vcpus: Option<u32>) {
-        let worker = NodeInfo::new(Resources { cpus: 16, memory_mib: 16_384, disk_mib: 16_384 }, "x86_64-linux");
+        let info = NodeInfo::new(Resources { cpus: 16, memory_mib: 16_384, disk_mib: 16_384 }, "x86_64-linux");
         self.apply(Command::RegisterNode {
             node,
             address: self.state.nodes()[&node].address.clone(),
             understands: self.level,
             role: NodeRole::Server,
-            worker: NodeInfo { max_vcpus, ..worker },
+            info: NodeInfo { max_vcpus, ..info },
             secrets: Some(SecretIds { current: SecretId([2; 8]), next: None }),
             boot: Hash::of(b"boot"),
         });

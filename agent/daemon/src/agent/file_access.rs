@@ -28,8 +28,8 @@ pub fn met(handle: &Handle, readable: &Readable, run_dir: &RunDir, can_reset: bo
 }
 
 fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {
-    let worker = state.nodes().get(&node).and_then(|node| node.info.as_ref());
-    worker.map(|worker| worker.capabilities.clone()).unwrap_or_default()
+    let info = state.nodes().get(&node).and_then(|node| node.info.as_ref());
+    info.map(|info| info.capabilities.clone()).unwrap_or_default()
 }
 
 /// Checks the files periodically and whenever the set of needed files changes. Returns when the node stops.

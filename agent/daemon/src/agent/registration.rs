@@ -100,7 +100,7 @@ pub fn start_reconciler<U: Units, F>(
         let addresses = NodeInfo::addresses_at(understands, host_addresses::read(&run_dir));
         let relay = (understands >= replication::SINCE).then(|| relay_address.clone());
         let cpu = cpu.clone().filter(|_| understands >= migration::SINCE);
-        let mut worker = NodeInfo {
+        let mut info = NodeInfo {
             no_fence,
             fence,
             capabilities: has,
@@ -115,11 +115,11 @@ pub fn start_reconciler<U: Units, F>(
         };
         let disk = FileSystems::read(&run_dir).root;
         if disk.is_failed() {
-            worker.resources.disk_mib = 0;
+            info.resources.disk_mib = 0;
         }
-        worker.is_disk_full = disk == Condition::Full && understands >= INVENTORY_SINCE;
-        let worker = overcommit.apply(understands, worker);
-        Command::RegisterNode { node, address: address.clone(), understands, role, worker, secrets, boot }
+        info.is_disk_full = disk == Condition::Full && understands >= INVENTORY_SINCE;
+        let info = overcommit.apply(understands, info);
+        Command::RegisterNode { node, address: address.clone(), understands, role, info, secrets, boot }
     };
     let own = handle.clone();
     let holds = held.clone();

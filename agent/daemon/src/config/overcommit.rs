@@ -20,14 +20,14 @@ impl Overcommit {
     /// Applies the ratio to a registration that has one vCPU per CPU, for a cluster at the given feature level.
     ///
     /// An older cluster cannot limit a single instance to the host's CPUs, so it gets no overcommit.
-    pub fn apply(self, cluster: Level, mut worker: NodeInfo) -> NodeInfo {
-        let cpus = worker.resources.cpus;
+    pub fn apply(self, cluster: Level, mut info: NodeInfo) -> NodeInfo {
+        let cpus = info.resources.cpus;
         let vcpus = u32::try_from(u64::from(cpus) * u64::from(self.percent) / 100).unwrap_or(u32::MAX);
         if cluster >= Level(7) && vcpus > cpus {
-            worker.resources.cpus = vcpus;
-            worker.max_vcpus = Some(cpus);
+            info.resources.cpus = vcpus;
+            info.max_vcpus = Some(cpus);
         }
-        worker
+        info
     }
 }
 
@@ -83,17 +83,17 @@ mod tests {
             ("cpus = 16", 16, None),
             ("cpus = 4\ncpu_overcommit = 2", 8, Some(4)),
         ] {
-            let worker = registered(resources, 7).unwrap();
+            let info = registered(resources, 7).unwrap();
             let expected = Resources { cpus, memory_mib: 4096, disk_mib: 1024 };
-            assert_eq!((worker.resources, worker.max_vcpus), (expected, max_vcpus), "{resources}");
+            assert_eq!((info.resources, info.max_vcpus), (expected, max_vcpus), "{resources}");
         }
     }
 
     #[test]
     fn an_older_cluster_gets_the_registration_of_its_own_level() {
         for resources in ["", "cpu_overcommit = 8"] {
-            let worker = registered(resources, 6).unwrap();
-            assert_eq!((worker.resources.cpus, level_of(&worker)), (6, Level::OLDEST), "{resources}");
+            let info = registered(resources, 6).unwrap();
+            assert_eq!((info.resources.cpus, level_of(&info)), (6, Level::OLDEST), "{resources}");
         }
     }
 

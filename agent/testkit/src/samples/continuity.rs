@@ -26,7 +26,7 @@ fn add_host(number: u64) -> [Command; 2] {
         address: host.address.clone(),
         understands: CONTINUITY_SINCE,
         role: host.role,
-        worker: NodeInfo {
+        info: NodeInfo {
             hypervisors: vec![Hypervisor::Qemu],
             relay: Some(format!("10.0.1.{number}:7424").parse().expect("an address")),
             ..NodeInfo::new(Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 }, "x86_64-linux")

@@ -23,7 +23,7 @@ fn web(replica: u8) -> InstanceId {
 /// Returns the commands that add a second host, and run both replicas of `web` on the first.
 fn preparation() -> Vec<Command> {
     let host = NewNode { understands: SINCE, ..joiner(2) };
-    let worker = NodeInfo {
+    let info = NodeInfo {
         hypervisors: vec![Hypervisor::Qemu],
         relay: Some("10.0.1.2:7424".parse().expect("an address")),
         cpu: Some(HostCpu { model: "AuthenticAMD/25/1".to_owned(), level: 3 }),
@@ -47,7 +47,7 @@ fn preparation() -> Vec<Command> {
     vec![
         Command::RaiseLevel { level: SINCE },
         Command::Admit(host),
-        Command::RegisterNode { node: SECOND, address, understands: SINCE, role, worker, secrets: None, boot },
+        Command::RegisterNode { node: SECOND, address, understands: SINCE, role, info, secrets: None, boot },
         offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid")),
         Command::Place { instance: web(0), node: FIRST, generation },
         Command::Place { instance: web(1), node: FIRST, generation },

@@ -25,7 +25,7 @@ fn db() -> InstanceId {
 /// Returns the commands that add a second host, and run `db` with volumes on the first.
 fn preparation() -> Vec<Command> {
     let host = NewNode { understands: SINCE, ..joiner(2) };
-    let worker = NodeInfo {
+    let info = NodeInfo {
         hypervisors: vec![Hypervisor::Qemu],
         relay: Some("10.0.1.2:7424".parse().expect("an address")),
         ..NodeInfo::new(Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 }, "x86_64-linux")
@@ -37,7 +37,7 @@ fn preparation() -> Vec<Command> {
     vec![
         Command::RaiseLevel { level: SINCE },
         Command::Admit(host),
-        Command::RegisterNode { node: SECOND, address, understands: SINCE, role, worker, secrets: None, boot },
+        Command::RegisterNode { node: SECOND, address, understands: SINCE, role, info, secrets: None, boot },
         offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid")),
         Command::Place { instance: db(), node: FIRST, generation: Generation(1) },
         Command::ReportVolumes { node: FIRST, directories: vec![directory] },

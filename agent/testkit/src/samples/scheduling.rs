@@ -26,7 +26,7 @@ pub fn scheduling_samples() -> Vec<Entry> {
     let decide = |name, decision| Command::DecideScheduling { instance: id(name), decision };
     let host = NewNode { understands: RULES_SINCE, ..joiner(2) };
     let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
-    let worker = NodeInfo { hypervisors: vec![Hypervisor::Qemu], ..NodeInfo::new(resources, "x86_64-linux") };
+    let info = NodeInfo { hypervisors: vec![Hypervisor::Qemu], ..NodeInfo::new(resources, "x86_64-linux") };
     let address = host.address.clone();
     let role = host.role;
     let boot = Hash::of(&[2]);
@@ -34,7 +34,7 @@ pub fn scheduling_samples() -> Vec<Entry> {
     let commands = [
         Command::RaiseLevel { level: RULES_SINCE },
         Command::Admit(host),
-        Command::RegisterNode { node: second, address, understands: RULES_SINCE, role, worker, secrets: None, boot },
+        Command::RegisterNode { node: second, address, understands: RULES_SINCE, role, info, secrets: None, boot },
         offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid")),
         Command::Place { instance: id("db-0"), node: first, generation },
         Command::Place { instance: id("web-0"), node: first, generation },

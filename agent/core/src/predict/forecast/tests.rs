@@ -6,7 +6,7 @@ use super::*;
 use crate::manifest::VmSpec;
 use crate::migration::Mobility;
 use crate::schedule::LossEstimator;
-use crate::state::tests::{DB, Fixture, db, id, manifest, register, ruled, vm, worker};
+use crate::state::tests::{DB, Fixture, db, id, manifest, node_info, register, ruled, vm};
 use crate::types::{Failover, Resources};
 
 const SEEDS: u64 = 240;
@@ -63,7 +63,7 @@ fn check_predictions(seed: u64) -> usize {
         let resources =
             Resources { cpus: random.one_of(&[3, 4, 6]).unwrap(), memory_mib: random.between(2000, 5000), disk_mib: 0 };
         let labels = [("rack".to_owned(), (node.0 % 2).to_string())].into_iter().collect();
-        fixture.propose(register(node.0, NodeInfo { resources, labels, ..worker() }));
+        fixture.propose(register(node.0, NodeInfo { resources, labels, ..node_info() }));
     }
     let vms: Vec<_> = NAMES.iter().enumerate().map(|(number, name)| (*name, random_vm(random, number))).collect();
     if Manifest::new(vms.iter().map(|(name, spec)| (name.parse().unwrap(), spec.clone())).collect()).is_err() {
@@ -147,7 +147,7 @@ fn a_new_host_takes_pending_instances_and_a_taken_name_is_refused() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 5))]);
     fixture.converge();
-    let add = |forecast: &mut Forecast, name: &str| forecast.add(&name.parse().unwrap(), NodeRole::Auto, worker());
+    let add = |forecast: &mut Forecast, name: &str| forecast.add(&name.parse().unwrap(), NodeRole::Auto, node_info());
     assert_eq!(changes(&fixture, |forecast| add(forecast, "extra").unwrap()), [("web-4".to_owned(), 0, 2)]);
     forecast(&fixture, |forecast| assert!(matches!(add(forecast, "node1"), Err(ForecastError::Refused(_)))));
 }
@@ -167,7 +167,7 @@ fn a_manifest_is_rolled_out_and_what_does_not_fit_stays_down() {
 
 #[test]
 fn a_cluster_of_declared_hosts_gives_new_volumes_their_standby() {
-    let hosts = ["alpha", "beta", "gamma"].map(|name| (name.parse().unwrap(), NodeRole::Auto, worker()));
+    let hosts = ["alpha", "beta", "gamma"].map(|name| (name.parse().unwrap(), NodeRole::Auto, node_info()));
     let mut forecast = Forecast::of_hosts(hosts.to_vec()).unwrap();
     forecast.apply(manifest(&[("db", db(2))])).unwrap();
     forecast.settle().unwrap();

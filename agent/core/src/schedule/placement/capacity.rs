@@ -131,10 +131,10 @@ impl Capacity {
         let unit = spec.unit(id, placement.unit.generation, placement.unit.failover, placement.sizing_level)?;
         let request = spec.request(placement.sizing_level);
         let constraints = spec.constraints();
-        let worker = node.info.as_ref()?;
+        let info = node.info.as_ref()?;
         let existing = Resources { disk_mib: state.existing_volumes_mib(id, placement.node), ..Resources::default() };
         let growth = request.saturating_sub(placement.reserved.max(existing));
-        if unit.failover == Failover::Automatic && worker.fence < constraints.fence {
+        if unit.failover == Failover::Automatic && info.fence < constraints.fence {
             return Some(PlacementChange::Blocked(UnfitReason::OldFence));
         }
         let failover = state.failover(spec);
@@ -147,7 +147,7 @@ impl Capacity {
         let suits =
             if constraints == placement.constraints { Ok(()) } else { check_constraints(node, &constraints, &mut Err) };
         let free = self.available(placement.node);
-        Some(match suits.and_then(|()| check_capacity(worker, request.cpus, (growth, free), &mut Err)) {
+        Some(match suits.and_then(|()| check_capacity(info, request.cpus, (growth, free), &mut Err)) {
             Err(reason) if placement.request.disk_mib > 0 => PlacementChange::Blocked(reason),
             Err(reason) => PlacementChange::Move(reason),
             Ok(()) if changes_failover => PlacementChange::Replace,
@@ -171,11 +171,11 @@ impl Capacity {
         let Some(member) = state.nodes().get(&node) else { return report(UnfitReason::NotRegistered) };
         check_host(state, (node, member), request.demand(), report)?;
         let request = request.resources;
-        let Some((worker, room)) = member.info.as_ref().zip(self.room(node)) else { return Ok(()) };
+        let Some((info, room)) = member.info.as_ref().zip(self.room(node)) else { return Ok(()) };
         // An instance that is down already may as well try.
         let needs_copy =
             || request.disk_mib > 0 && state.running_placement(id).is_some_and(|placed| placed.node != node);
-        if worker.is_disk_full && needs_copy() {
+        if info.is_disk_full && needs_copy() {
             report(UnfitReason::DiskFull)?;
         }
         let amounts = match state.existing_volumes_mib(id, node) {
@@ -185,7 +185,7 @@ impl Capacity {
             }
         };
         // The limit on vCPUs concerns the whole instance, also where a standby has reserved them.
-        check_capacity(worker, request.cpus, amounts, report)
+        check_capacity(info, request.cpus, amounts, report)
     }
 
     /// Checks a node for a request of which nothing is there yet.
@@ -198,7 +198,7 @@ impl Capacity {
     ) -> Result<(), UnfitReason> {
         let member = state.nodes().get(&node).ok_or(UnfitReason::NotRegistered)?;
         check_host(state, (node, member), needs, &mut Err)?;
-        let worker = member.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
-        check_capacity(worker, request.cpus, (request, self.available(node)), &mut Err)
+        let info = member.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
+        check_capacity(info, request.cpus, (request, self.available(node)), &mut Err)
     }
 }

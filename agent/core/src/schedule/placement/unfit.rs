@@ -184,7 +184,7 @@ pub(crate) fn check_host(
     needs: Demand<'_>,
     report: Report<'_>,
 ) -> Result<(), UnfitReason> {
-    let Some(worker) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
+    let Some(info) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
     unschedulable_reason(node).map_or(Ok(()), &mut *report)?;
     match state.node_liveness(id) {
         Some(status) if status.alive => {}
@@ -192,7 +192,7 @@ pub(crate) fn check_host(
         None => report(UnfitReason::NotRegistered)?,
     }
     let Requirements { constraints, failover, scarce_runner } = match needs {
-        Demand::OfTask(labels) => return check_labels(worker, labels, report),
+        Demand::OfTask(labels) => return check_labels(info, labels, report),
         Demand::OfInstance(requirements) => requirements,
     };
     check_constraints(node, constraints, report)?;
@@ -200,9 +200,9 @@ pub(crate) fn check_host(
         report(UnfitReason::NoRunner(runner.clone()))?;
     }
     if *failover == Failover::Automatic && node.lease.arming().is_none() {
-        report(worker.no_fence.clone().map_or(UnfitReason::NotArmed, |why| UnfitReason::NoFence { why }))?;
+        report(info.no_fence.clone().map_or(UnfitReason::NotArmed, |why| UnfitReason::NoFence { why }))?;
     }
-    if *failover == Failover::Automatic && worker.fence < constraints.fence {
+    if *failover == Failover::Automatic && info.fence < constraints.fence {
         report(UnfitReason::OldFence)?;
     }
     Ok(())
@@ -212,25 +212,25 @@ pub(crate) fn check_constraints(node: &Node, constraints: &Constraints, report: 
     if let Some(on) = constraints.host.as_ref().filter(|host| **host != node.name) {
         report(UnfitReason::Pinned { on: on.clone() })?;
     }
-    let Some(worker) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
-    if worker.system != constraints.system {
-        report(UnfitReason::System { has: worker.system.clone(), needs: constraints.system.clone() })?;
+    let Some(info) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
+    if info.system != constraints.system {
+        report(UnfitReason::System { has: info.system.clone(), needs: constraints.system.clone() })?;
     }
-    if constraints.kvm && !worker.kvm {
+    if constraints.kvm && !info.kvm {
         report(UnfitReason::NoKvm)?;
     }
-    if !worker.hypervisors.contains(&constraints.hypervisor) {
+    if !info.hypervisors.contains(&constraints.hypervisor) {
         report(UnfitReason::Hypervisor { needs: constraints.hypervisor })?;
     }
-    for need in constraints.needs.iter().filter(|need| !worker.capabilities.contains(*need)) {
+    for need in constraints.needs.iter().filter(|need| !info.capabilities.contains(*need)) {
         report(UnfitReason::Lacks(need.clone()))?;
     }
-    check_labels(worker, &constraints.requires, report)
+    check_labels(info, &constraints.requires, report)
 }
 
-pub(crate) fn check_labels(worker: &NodeInfo, requires: &Labels, report: Report<'_>) -> Result<(), UnfitReason> {
+pub(crate) fn check_labels(info: &NodeInfo, requires: &Labels, report: Report<'_>) -> Result<(), UnfitReason> {
     for (key, needs) in requires.iter() {
-        let has = worker.labels.get(key);
+        let has = info.labels.get(key);
         if has != Some(needs) {
             report(UnfitReason::Label { key: key.clone(), has: has.cloned(), needs: needs.clone() })?;
         }
@@ -240,15 +240,15 @@ pub(crate) fn check_labels(worker: &NodeInfo, requires: &Labels, report: Report<
 
 /// Checks that `needs` fits into `free`, and that the node can run an instance with `vcpus` in total.
 pub(crate) fn check_capacity(
-    worker: &NodeInfo,
+    info: &NodeInfo,
     vcpus: u32,
     (needs, free): (Resources, Resources),
     report: Report<'_>,
 ) -> Result<(), UnfitReason> {
-    if let Some(cpus) = worker.exceeded_cpus(vcpus) {
+    if let Some(cpus) = info.exceeded_cpus(vcpus) {
         report(UnfitReason::TooManyVcpus { needs: vcpus, cpus })?;
     }
-    let total = worker.resources;
+    let total = info.resources;
     if needs.memory_mib > free.memory_mib {
         report(UnfitReason::Memory { needs: needs.memory_mib, free: free.memory_mib, total: total.memory_mib })?;
     }
@@ -256,7 +256,7 @@ pub(crate) fn check_capacity(
         let needs = needs.cpus;
         let free = free.cpus;
         let total = total.cpus;
-        report(match worker.max_vcpus {
+        report(match info.max_vcpus {
             Some(cpus) => UnfitReason::OvercommittedCpus { needs, free, total, cpus },
             None => UnfitReason::Cpus { needs, free, total },
         })?;

@@ -281,11 +281,10 @@ fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detai
         if roomiest.is_some() && !is_detailed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     if let Some(room) = roomiest {
-        let worker = state.nodes()[&room.node].info.as_ref();
+        let info = state.nodes()[&room.node].info.as_ref();
         let needs = request.resources;
         let growth = needs.saturating_sub(state.kept_for(id, room.node));
-        let reason =
-            worker.and_then(|worker| check_capacity(worker, needs.cpus, (growth, room.available()), &mut Err).err());
+        let reason = info.and_then(|info| check_capacity(info, needs.cpus, (growth, room.available()), &mut Err).err());
         return Outage::NoCapacity(reason.filter(|_| is_detailed).map(|reason| (room.node, reason)));
     }
     if let Some(node) = excluded {

@@ -3,7 +3,7 @@
 use crate::command::{Command, InstancePhase, NodeInfo, Reply, TaskSpec};
 use crate::manifest::VmSpec;
 use crate::schedule::{Capacity, PlacementChange, UnfitReason};
-use crate::state::tests::{Fixture, register, vm, worker};
+use crate::state::tests::{Fixture, node_info, register, vm};
 use crate::types::{Generation, NodeId, Resources};
 
 /// Returns a cluster of hosts with these numbers of CPUs, each overcommitted four times.
@@ -11,7 +11,7 @@ fn cluster(cpus: &[u32]) -> Fixture {
     let mut fixture = Fixture::of_nodes(cpus.len() as u64);
     for (node, cpus) in (1..).zip(cpus) {
         let resources = Resources { cpus: cpus * 4, memory_mib: 1 << 20, disk_mib: 0 };
-        fixture.propose(register(node, NodeInfo { resources, max_vcpus: Some(*cpus), ..worker() }));
+        fixture.propose(register(node, NodeInfo { resources, max_vcpus: Some(*cpus), ..node_info() }));
     }
     fixture
 }

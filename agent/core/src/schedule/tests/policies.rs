@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::command::{InstancePhase, NodeInfo, RelocationReason};
 use crate::manifest::VmSpec;
 use crate::schedule::*;
-use crate::state::tests::{Fixture, id, register, ruled, vm, worker};
+use crate::state::tests::{Fixture, id, node_info, register, ruled, vm};
 use crate::types::Availability;
 
 fn of(name: &str, replicas: usize, vcpus: u32, priority: u16) -> (&str, VmSpec) {
@@ -147,9 +147,9 @@ fn rebalance_proposes_spread_before_balance_and_nothing_for_an_even_cluster() {
 fn rebalance_separates_busy_guests_but_does_not_move_a_hot_spot() {
     let mut fixture = Fixture::of_nodes(2);
     let larger = NodeInfo {
-        resources: crate::types::Resources { cpus: 8, ..worker().resources },
+        resources: crate::types::Resources { cpus: 8, ..node_info().resources },
         max_vcpus: Some(4),
-        ..worker()
+        ..node_info()
     };
     (1..=2).for_each(|node| _ = fixture.propose(register(node, larger.clone())));
     fixture.declare(&["a", "b", "c", "d"].map(|name| of(name, 1, 2, 500)));

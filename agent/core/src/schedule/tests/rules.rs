@@ -7,7 +7,7 @@ use crate::manifest::VmSpec;
 use crate::predict::forecast::{DrainOutcome, DrainedVolumes};
 use crate::replication::CopyReport;
 use crate::schedule::*;
-use crate::state::tests::{DB, Fixture, NEXT_BOOT, assert_refused, db, id, register, ruled, vm, worker};
+use crate::state::tests::{DB, Fixture, NEXT_BOOT, assert_refused, db, id, node_info, register, ruled, vm};
 use crate::types::{Availability, Labels};
 
 fn reasons(fixture: &Fixture, instance: &str) -> Vec<Vec<String>> {
@@ -283,9 +283,9 @@ fn an_everywhere_vm_has_one_instance_on_each_host_up_to_its_replicas() {
     fixture.converge();
     assert_eq!((fixture.nodes_of("agent"), spare(&fixture)), (vec![1, 0, 3, 0, 0], [1, 3, 4].into()));
     fixture.revive(2);
-    fixture.propose(register(2, NodeInfo { resources: <_>::default(), ..worker() }));
+    fixture.propose(register(2, NodeInfo { resources: <_>::default(), ..node_info() }));
     assert_eq!(spare(&fixture), [3, 4].into(), "a full host is waiting for an instance");
-    fixture.propose(register(2, worker()));
+    fixture.propose(register(2, node_info()));
     (4..=6).for_each(|node| _ = fixture.join(node, crate::types::NodeRole::Worker));
     fixture.converge();
     assert_eq!(fixture.nodes_of("agent"), [1, 2, 3, 4, 5]);

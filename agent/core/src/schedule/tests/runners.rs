@@ -8,7 +8,7 @@ use crate::predict::forecast::{DrainOutcome, DrainedVolumes};
 use crate::schedule::maintenance::reboots;
 use crate::schedule::placement::prefetch::{self, Prefetch};
 use crate::schedule::*;
-use crate::state::tests::{DB, Fixture, db, id, register, ruled, vm, worker};
+use crate::state::tests::{DB, Fixture, db, id, node_info, register, ruled, vm};
 use crate::types::{Availability, Exit};
 
 fn running(nodes: u64, vms: &[(&str, VmSpec)]) -> Fixture {
@@ -171,7 +171,7 @@ fn an_inventory_outlives_the_restart_of_its_agent() {
     let web = vm("web", 1);
     let mut fixture = running(2, &[("web", web.clone())]);
     fixture.lack_runners(2, &web.runners);
-    fixture.propose(register(2, worker()));
+    fixture.propose(register(2, node_info()));
     assert_eq!(*fixture.state.hosts_without(&web.runners[0]), [NodeId(2)].into());
 }
 
@@ -208,11 +208,11 @@ fn an_instance_that_fails_for_lack_of_a_bridge_moves_and_one_that_runs_does_not(
     let web = VmSpec { needs: vec!["bridge:br-dmz".parse().unwrap()], ..vm("web", 1) };
     let mut fixture = Fixture::of_nodes(2);
     for node in [1, 2] {
-        fixture.propose(register(node, NodeInfo { capabilities: web.needs.iter().cloned().collect(), ..worker() }));
+        fixture.propose(register(node, NodeInfo { capabilities: web.needs.iter().cloned().collect(), ..node_info() }));
     }
     fixture.declare(&[("web", web)]);
     fixture.converge();
-    fixture.propose(register(1, worker()));
+    fixture.propose(register(1, node_info()));
     assert_eq!(fixture.decisions(), []);
     fixture.report_exits("web-0", 1);
     fixture.converge();
@@ -299,7 +299,7 @@ fn the_first_host_to_report_a_new_need_does_not_get_all_replicas() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", VmSpec { needs: [need.clone()].into(), ..vm("web", 2) })]);
     let applied = fixture.now();
-    let report = |node| register(node, NodeInfo { capabilities: [need.clone()].into(), ..worker() });
+    let report = |node| register(node, NodeInfo { capabilities: [need.clone()].into(), ..node_info() });
     fixture.apply_at(applied, None, report(1));
     assert_eq!(schedule(&fixture.state, applied), []);
     assert_eq!(schedule(&fixture.state, Timestamp(applied.0 + 1000)).len(), 2);

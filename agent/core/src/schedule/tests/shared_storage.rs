@@ -4,7 +4,7 @@ use crate::command::{Command, InstancePhase, NodeInfo, Reply};
 use crate::lease::Grants;
 use crate::manifest::VmSpec;
 use crate::schedule::{Capacity, UnfitReason};
-use crate::state::tests::{Fixture, id, register, vm, worker};
+use crate::state::tests::{Fixture, id, node_info, register, vm};
 use crate::types::{BootTime, Failover, Need, NodeEpoch, NodeId};
 
 const MOUNT: &str = "mount:/mnt";
@@ -19,7 +19,7 @@ fn db(needs: &[&str]) -> [(&'static str, VmSpec); 1] {
 }
 
 fn offer(fixture: &mut Fixture, node: u64, needs: &[&str]) {
-    assert_eq!(fixture.propose(register(node, NodeInfo { capabilities: parsed(needs), ..worker() })), Reply::Done);
+    assert_eq!(fixture.propose(register(node, NodeInfo { capabilities: parsed(needs), ..node_info() })), Reply::Done);
 }
 
 /// Returns a cluster that runs db-0 on node 1. Node 2 has only the mount, and node 3 can also reset itself.

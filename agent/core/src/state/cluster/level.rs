@@ -37,7 +37,7 @@ impl State {
 mod tests {
     use crate::command::{Command, NewNode, Reply};
     use crate::state::Table;
-    use crate::state::tests::{BOOT, Fixture, address, new_node, vm, worker};
+    use crate::state::tests::{BOOT, Fixture, address, new_node, node_info, vm};
     use crate::types::{Level, NodeId, NodeRole};
 
     const NEXT: Level = Level(Level::NEWEST.0 + 1);
@@ -48,7 +48,7 @@ mod tests {
             address: address(node),
             understands: supported_level,
             role: NodeRole::Auto,
-            worker: worker(),
+            info: node_info(),
             secrets: None,
             boot: BOOT,
         })

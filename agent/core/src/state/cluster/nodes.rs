@@ -68,7 +68,7 @@ impl State {
         address: &Address,
         supported_level: Level,
         role: NodeRole,
-        worker: &NodeInfo,
+        info: &NodeInfo,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
@@ -82,8 +82,8 @@ impl State {
             self.dirty.nodes.insert(node);
         }
         // An agent registers before it has examined its store again.
-        let runners = worker.runners.clone().or_else(|| member.info.as_ref()?.runners.clone());
-        let info = NodeInfo { runners, ..worker.clone() };
+        let runners = info.runners.clone().or_else(|| member.info.as_ref()?.runners.clone());
+        let info = NodeInfo { runners, ..info.clone() };
         if member.info.as_ref() != Some(&info) {
             member.info = Some(info);
             self.dirty.node_infos.insert(node);
@@ -145,7 +145,7 @@ pub(in crate::state) fn not_a_member(node: NodeId) -> Refusal {
 mod tests {
     use super::*;
     use crate::command::Command;
-    use crate::state::tests::{BOOT, Fixture, address, new_node, register, worker};
+    use crate::state::tests::{BOOT, Fixture, address, new_node, node_info, register};
     use crate::types::{Hash, RaftId, Resources};
 
     #[test]
@@ -162,24 +162,24 @@ mod tests {
     #[test]
     fn registration_updates_capacity_address_and_role() {
         let mut fixture = Fixture::of_nodes(1);
-        let larger = NodeInfo { resources: Resources { cpus: 8, ..worker().resources }, ..worker() };
-        let Command::RegisterNode { node, understands: supported_level, worker, .. } = register(1, larger) else {
+        let larger = NodeInfo { resources: Resources { cpus: 8, ..node_info().resources }, ..node_info() };
+        let Command::RegisterNode { node, understands: supported_level, info, .. } = register(1, larger) else {
             unreachable!()
         };
         let role = NodeRole::Worker;
         let moved = address(9);
-        let capacity = worker.clone();
+        let capacity = info.clone();
         fixture.propose(Command::RegisterNode {
             node,
             address: moved,
             understands: supported_level,
             role,
-            worker: capacity,
+            info: capacity,
             secrets: None,
             boot: BOOT,
         });
         let member = &fixture.state.nodes()[&node];
-        assert_eq!((&member.info, &member.address), (&Some(worker), &address(9)), "a changed address, too");
+        assert_eq!((&member.info, &member.address), (&Some(info), &address(9)), "a changed address, too");
         assert_eq!(member.role, role, "and a changed role");
     }
 }

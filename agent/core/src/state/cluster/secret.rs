@@ -80,7 +80,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::Command;
-    use crate::state::tests::{BOOT, Fixture, address, new_node, worker};
+    use crate::state::tests::{BOOT, Fixture, address, new_node, node_info};
     use crate::types::{Level, NodeRole, RaftId};
 
     const OLD: SecretId = SecretId([2; 8]);
@@ -100,10 +100,10 @@ mod tests {
         let secrets = secrets.map(|(current, next)| SecretIds { current, next });
         let address = address(node);
         let node = NodeId(node);
-        let worker = worker();
+        let info = node_info();
         let understands = Level::NEWEST;
         let role = NodeRole::Server;
-        fixture.propose(Command::RegisterNode { node, address, understands, role, worker, secrets, boot: BOOT });
+        fixture.propose(Command::RegisterNode { node, address, understands, role, info, secrets, boot: BOOT });
     }
 
     fn assert_refused(reply: &Reply, about: &str) {

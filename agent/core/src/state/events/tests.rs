@@ -1,6 +1,6 @@
 use proptest::prelude::*;
 
-use super::super::tests::{Fixture, id, manifest, new_node, register, vm, worker};
+use super::super::tests::{Fixture, id, manifest, new_node, node_info, register, vm};
 use super::super::*;
 use super::*;
 use crate::command::{InstancePhase, NodeInfo, VmReport};
@@ -217,7 +217,7 @@ fn each_stop_records_its_reason_and_then_its_completion() {
     assert_eq!(drained, "node3 the host is being drained");
     let unsuitable = stopped(&mut fixture, |fixture| {
         let labels: Labels = [("zone".to_owned(), "a".to_owned())].into_iter().collect();
-        fixture.propose(register(2, NodeInfo { labels: labels.clone(), ..worker() }));
+        fixture.propose(register(2, NodeInfo { labels: labels.clone(), ..node_info() }));
         fixture.propose(put(VmSpec { requires: labels, ..vm("web", 1) }));
     });
     assert_eq!(unsuitable, "node1 the host cannot run the current declaration");

@@ -73,15 +73,15 @@ impl Fixture {
 
     /// Registers a node with `role`.
     pub fn register(&mut self, id: u64, role: NodeRole) {
-        let Command::RegisterNode { node, address, understands, worker, .. } = register(id, worker()) else {
+        let Command::RegisterNode { node, address, understands, info, .. } = register(id, node_info()) else {
             unreachable!()
         };
-        self.propose(Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot: BOOT });
+        self.propose(Command::RegisterNode { node, address, understands, role, info, secrets: None, boot: BOOT });
     }
 
     /// Simulates the start of a node's agent in the given host boot.
     pub fn start_agent(&mut self, id: u64, in_boot: Hash) {
-        let mut registering = register(id, worker());
+        let mut registering = register(id, node_info());
         if let Command::RegisterNode { boot, .. } = &mut registering {
             *boot = in_boot;
         }
@@ -261,7 +261,7 @@ pub fn vm(name: &str, replicas: usize) -> VmSpec {
     }
 }
 
-pub fn worker() -> NodeInfo {
+pub fn node_info() -> NodeInfo {
     let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
     NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") }
 }
@@ -272,11 +272,11 @@ const ROLE: NodeRole = NodeRole::Server;
 pub const BOOT: Hash = Hash::from_bytes([1; 32]);
 pub const NEXT_BOOT: Hash = Hash::from_bytes([2; 32]);
 
-pub fn register(id: u64, worker: NodeInfo) -> Command {
+pub fn register(id: u64, info: NodeInfo) -> Command {
     let node = NodeId(id);
     let address = address(id);
     let understands = Level::NEWEST;
-    Command::RegisterNode { node, address, understands, role: ROLE, worker, secrets: None, boot: BOOT }
+    Command::RegisterNode { node, address, understands, role: ROLE, info, secrets: None, boot: BOOT }
 }
 
 pub fn new_node(id: u64) -> NewNode {
@@ -324,7 +324,7 @@ fn automatic_instances_belong_to_a_live_epoch(state: &State) {
 /// A node whose capacity has shrunk may already be over capacity, and existing volumes take no additional space.
 fn no_entry_exceeds_node_capacity(state: &State, before: &State) {
     for (node, member) in &state.nodes {
-        let has = member.info.as_ref().map_or(Resources::default(), |worker| worker.resources);
+        let has = member.info.as_ref().map_or(Resources::default(), |info| info.resources);
         let placed = state.used(*node);
         let had = before.used(*node);
         let disk_mib = state.placed_on(*node).map(|id| state.existing_volumes_mib(id, *node)).sum();

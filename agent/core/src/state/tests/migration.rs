@@ -4,14 +4,14 @@ use crate::command::{Command, InstancePhase, NodeInfo, Reply, VmReport};
 use crate::manifest::VmSpec;
 use crate::migration::{Failure, Migration, Mobility, Outcome, Phase, Report};
 use crate::replication::CopyReport;
-use crate::state::tests::{Fixture, id, register, worker};
+use crate::state::tests::{Fixture, id, node_info, register};
 use crate::types::{Level, NodeId};
 
 pub const DB: &str = "db-0";
 
 /// Returns a host that can send and receive guests.
 pub fn relay_host() -> NodeInfo {
-    NodeInfo { fence: Level::NEWEST, relay: Some("10.0.1.1:7424".parse().expect("an address")), ..worker() }
+    NodeInfo { fence: Level::NEWEST, relay: Some("10.0.1.1:7424".parse().expect("an address")), ..node_info() }
 }
 
 impl Fixture {

@@ -6,7 +6,7 @@ use crate::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, Reply, Ru
 use crate::manifest::VmSpec;
 use crate::predict::forecast::{Drain, DrainOutcome, DrainedVolumes, Forecast, drain_plan};
 use crate::schedule::{Pass, schedule};
-use crate::state::tests::{Fixture, manifest, register, worker};
+use crate::state::tests::{Fixture, manifest, node_info, register};
 use crate::types::{InstanceId, NodeId, StorePath, Timestamp};
 
 /// Returns `spec` with the rules of a manifest's `placement` field.
@@ -19,7 +19,7 @@ impl Fixture {
     pub fn label(&mut self, key: &str, values: &[&str]) {
         for (node, value) in (1..).zip(values) {
             let labels = [(key.to_owned(), (*value).to_owned())].into_iter().collect();
-            self.propose(register(node, NodeInfo { labels, ..worker() }));
+            self.propose(register(node, NodeInfo { labels, ..node_info() }));
         }
     }
 

@@ -51,7 +51,7 @@ impl State {
     /// Returns the reserved addresses. Those of a host stay reserved while it is unreachable, until it is removed.
     pub fn reserved_addresses(&self) -> ReservedAddresses<'_> {
         let hosts = self.nodes.iter().flat_map(|(id, node)| {
-            let registered = node.info.iter().flat_map(|worker| &worker.addresses).copied();
+            let registered = node.info.iter().flat_map(|info| &info.addresses).copied();
             node.address.ip().into_iter().chain(registered).map(|ip| (ip, *id))
         });
         ReservedAddresses { networks: self.networks(), hosts: hosts.collect() }
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
     use crate::command::{Command, InstancePhase, ManifestOrigin, NewNode, NodeInfo};
     use crate::manifest::Manifest;
-    use crate::state::tests::{Fixture, new_node, register, vm, worker};
+    use crate::state::tests::{Fixture, new_node, node_info, register, vm};
     use crate::types::{Availability, ClusterId, NodeRole};
 
     const OWN: &str = crate::manifest::networks::DEFAULT_NETWORK;
@@ -220,7 +220,7 @@ mod tests {
     fn no_instance_gets_a_network_broadcast_or_host_address() {
         let mut fixture = Fixture::of_nodes(2);
         let of_host = ["10.0.0.4", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
-        fixture.propose(register(2, NodeInfo { addresses: of_host, ..worker() }));
+        fixture.propose(register(2, NodeInfo { addresses: of_host, ..node_info() }));
         for replicas in [3, 4] {
             declare(&mut fixture, "10.0.0.0-10.0.0.7/29", &[("web", replicas)]);
         }

@@ -52,7 +52,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::NodeInfo;
-    use crate::state::tests::{Fixture, register, vm, worker};
+    use crate::state::tests::{Fixture, node_info, register, vm};
 
     #[test]
     fn a_vm_is_placed_on_a_host_that_meets_its_needs() {
@@ -69,7 +69,7 @@ mod tests {
         let one: BTreeSet<Need> = needs.iter().take(1).cloned().collect();
         let both = needs.clone();
         for (node, has) in [(1, one), (3, both)] {
-            fixture.propose(register(node, NodeInfo { capabilities: has, ..worker() }));
+            fixture.propose(register(node, NodeInfo { capabilities: has, ..node_info() }));
         }
         fixture.settle();
         assert_eq!(place(&fixture), Some(3));

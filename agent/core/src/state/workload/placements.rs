@@ -384,14 +384,14 @@ impl State {
     /// Refuses a node that is unknown, unregistered, leaving or unreachable, or has less than `growth` free.
     pub(in crate::state) fn check_capacity(&self, node: NodeId, growth: Resources) -> Result<(), Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
-        let Some(worker) = &member.info else { return Err(Refusal::NodeNotRegistered { node: member.name.clone() }) };
+        let Some(info) = &member.info else { return Err(Refusal::NodeNotRegistered { node: member.name.clone() }) };
         if member.leaving {
             return Err(Refusal::NodeLeaving { node: member.name.clone() });
         }
         if !self.is_alive(node) {
             return Err(Refusal::NodeUnreachable { node: member.name.clone() });
         }
-        if !growth.fits_in(worker.resources.saturating_sub(self.used(node))) {
+        if !growth.fits_in(info.resources.saturating_sub(self.used(node))) {
             return Err(Refusal::InsufficientCapacity { node: member.name.clone() });
         }
         self.check_vcpus(node, growth.cpus)

@@ -18,7 +18,7 @@ pub fn lease(member: &Node) -> LeaseState {
         EpochPhase::ConfirmedDead => LeaseState::Dead,
         EpochPhase::Armed(_) => LeaseState::Armed,
         EpochPhase::Fenced => LeaseState::Fenced,
-        _ if member.info.as_ref().is_some_and(|worker| worker.no_fence.is_some()) => LeaseState::NoFence,
+        _ if member.info.as_ref().is_some_and(|info| info.no_fence.is_some()) => LeaseState::NoFence,
         EpochPhase::Unarmed | EpochPhase::Rebooted(_) => LeaseState::Unarmed,
     }
 }
@@ -259,7 +259,7 @@ mod tests {
                 let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
                 let hypervisors = vec![Hypervisor::Qemu];
                 let no_fence = (!fence).then(|| "it has none".to_owned());
-                let worker = NodeInfo { hypervisors, no_fence, ..NodeInfo::new(resources, "x86_64-linux") };
+                let info = NodeInfo { hypervisors, no_fence, ..NodeInfo::new(resources, "x86_64-linux") };
                 let understands = Level(1);
                 let role = NodeRole::Auto;
                 let secrets = None;
@@ -268,7 +268,7 @@ mod tests {
                     address,
                     understands,
                     role,
-                    worker,
+                    info,
                     secrets,
                     boot: Hash::of(b"a boot"),
                 });

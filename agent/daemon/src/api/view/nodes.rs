@@ -17,19 +17,19 @@ pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) 
         Some(_) => MemberRole::Learner,
     };
     let status = state.node_liveness(id);
-    let worker = member.info.as_ref().map(|worker| {
-        let free = worker.resources.saturating_sub(state.used(id));
-        let total = worker.resources;
+    let worker = member.info.as_ref().map(|info| {
+        let free = info.resources.saturating_sub(state.used(id));
+        let total = info.resources;
         proto::Worker {
             cpus: amount(free.cpus.into(), total.cpus.into()),
-            max_vcpus: worker.max_vcpus.unwrap_or(total.cpus),
+            max_vcpus: info.max_vcpus.unwrap_or(total.cpus),
             memory_mib: amount(free.memory_mib, total.memory_mib),
             disk_mib: amount(free.disk_mib.saturating_sub(state.unreserved_disk_mib(id)), total.disk_mib),
-            system: worker.system.clone(),
-            kvm: worker.kvm,
-            hypervisors: worker.hypervisors.iter().map(ToString::to_string).collect(),
-            labels: worker.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
-            no_fence: worker.no_fence.clone().unwrap_or_default(),
+            system: info.system.clone(),
+            kvm: info.kvm,
+            hypervisors: info.hypervisors.iter().map(ToString::to_string).collect(),
+            labels: info.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
+            no_fence: info.no_fence.clone().unwrap_or_default(),
         }
     });
     proto::Node {

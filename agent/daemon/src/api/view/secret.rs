@@ -111,12 +111,12 @@ mod tests {
                 }
                 _ => apply(None, Command::Admit(host)),
             }
-            let worker = NodeInfo::new(Resources::default(), "x86_64-linux");
+            let info = NodeInfo::new(Resources::default(), "x86_64-linux");
             let node = NodeId(id);
             let secrets = Some(SecretIds { current, next });
             apply(
                 None,
-                Command::RegisterNode { node, address, understands, role, worker, secrets, boot: Hash::of(b"a boot") },
+                Command::RegisterNode { node, address, understands, role, info, secrets, boot: Hash::of(b"a boot") },
             );
         }
         problems(&state).iter().map(Problem::line).collect::<Vec<_>>().join("\n")

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::command::{Command, NodeInfo};
 use crate::manifest::{Manifest, VmSpec};
 use crate::predict::forecast::Forecast;
-use crate::state::tests::{Fixture, register, ruled, vm, worker};
+use crate::state::tests::{Fixture, node_info, register, ruled, vm};
 use crate::types::{Availability, NodeRole, Resources};
 
 const CLUSTERS: u64 = 10_000;
@@ -87,7 +87,7 @@ impl Problem {
             (
                 format!("host{number}").parse().unwrap(),
                 NodeRole::Auto,
-                NodeInfo { resources, labels: gpu(number.is_multiple_of(2)), ..worker() },
+                NodeInfo { resources, labels: gpu(number.is_multiple_of(2)), ..node_info() },
             )
         };
         let name = |number: &usize| format!("vm{number:02}");
@@ -178,7 +178,7 @@ fn what_ran_before_a_power_cut_runs_after_it_in_whichever_order_the_hosts_return
             // Every host is full.
             let mut cpus = 3 + u32::try_from(random.below(6)).unwrap();
             let resources = Resources { cpus, memory_mib: 4096, disk_mib: 0 };
-            fixture.propose(register(node, NodeInfo { resources, ..worker() }));
+            fixture.propose(register(node, NodeInfo { resources, ..node_info() }));
             while cpus > 0 {
                 let vcpus = 1 + u32::try_from(random.below(cpus.into())).unwrap();
                 cpus -= vcpus;

@@ -8,14 +8,14 @@ use crate::reconcile::should_reboot;
 use crate::replication::{CopyReport, CopyState};
 use crate::schedule::maintenance::reboots;
 use crate::schedule::{DrainWait, DrainWaits};
-use crate::state::tests::{Fixture, NEXT_BOOT, db, id, manifest, register, vm, worker};
+use crate::state::tests::{Fixture, NEXT_BOOT, db, id, manifest, node_info, register, vm};
 use crate::types::{Availability, Failover, NodeId, Resources};
 use crate::unit::Observed;
 
 /// Returns three servers of which only two have capacity, with `db-0` on the first and its copy on the second.
 fn two_data_hosts() -> Fixture {
     let mut fixture = Fixture::of_nodes(3);
-    fixture.propose(register(3, NodeInfo { resources: Resources::default(), ..worker() }));
+    fixture.propose(register(3, NodeInfo { resources: Resources::default(), ..node_info() }));
     fixture.start_db(&db(2));
     fixture
 }
@@ -314,8 +314,8 @@ fn an_instance_that_restarts_during_its_move_does_not_wait_for_the_copy() {
 fn a_copy_that_a_former_standby_has_set_aside_does_not_keep_it_from_being_chosen_again() {
     for (name, is_chosen) in [("db-0.given-up-1", true), ("other-0.given-up-1", false)] {
         let mut fixture = Fixture::of_nodes(2);
-        let small = Resources { disk_mib: 150, ..worker().resources };
-        fixture.propose(register(2, NodeInfo { resources: small, ..worker() }));
+        let small = Resources { disk_mib: 150, ..node_info().resources };
+        fixture.propose(register(2, NodeInfo { resources: small, ..node_info() }));
         let directory = VolumeDirectory { name: name.to_owned(), size_mib: 100, ..VolumeDirectory::default() };
         fixture.propose(Command::ReportVolumes { node: NodeId(2), directories: vec![directory] });
         fixture.start_db(&db(2));

@@ -3,7 +3,7 @@
 use crate::command::{Command, InstancePhase, NodeInfo, Reply};
 use crate::manifest::VmSpec;
 use crate::schedule::{Pass, depends_on_time};
-use crate::state::tests::{Fixture, id, new_node, register, vm, worker};
+use crate::state::tests::{Fixture, id, new_node, node_info, register, vm};
 use crate::types::{NodeId, NodeRole, Timestamp};
 
 /// A cluster with the VM `web`, and one leader's scheduler.
@@ -64,7 +64,7 @@ fn a_second_replica_waits_until_the_next_server_has_joined_and_armed() {
     }
     assert_eq!(cluster.run_after(1), "1-");
     for node in [2, 3] {
-        cluster.fixture.propose(register(node, NodeInfo { no_fence: Some("not started".to_owned()), ..worker() }));
+        cluster.fixture.propose(register(node, NodeInfo { no_fence: Some("not started".to_owned()), ..node_info() }));
     }
     assert_eq!(cluster.run_after(1), "1-");
     cluster.fixture.register(2, NodeRole::Auto);

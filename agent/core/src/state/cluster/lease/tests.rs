@@ -1,7 +1,7 @@
 use super::*;
 use crate::command::{Command, InstancePhase, NodeInfo, TaskPhase, TaskReport, TaskSpec};
 use crate::state::InitialNode;
-use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, assert_refused, id, register, vm, worker};
+use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, assert_refused, id, node_info, register, vm};
 use crate::types::{Availability, Exit, NodeRole, Priority, RaftId, Resources, RestartPolicy, TaskId};
 
 fn manual(name: &str) -> VmSpec {
@@ -175,7 +175,7 @@ fn failover_is_manual_if_declared_with_volumes_with_few_servers_or_without_a_fen
     let mut fixture = Fixture::of_nodes(3);
     for node in 1..=3 {
         assert_eq!(fixture.state.manual_failover_reason(&vm("a", 1)), None);
-        fixture.propose(register(node, NodeInfo { no_fence: Some("it has none".to_owned()), ..worker() }));
+        fixture.propose(register(node, NodeInfo { no_fence: Some("it has none".to_owned()), ..node_info() }));
     }
     assert_eq!(fixture.state.manual_failover_reason(&vm("a", 1)), Some(ManualFailoverReason::NoFence));
 }

@@ -1,12 +1,12 @@
 use super::*;
 use crate::command::NodeInfo;
 use crate::manifest::VmSpec;
-use crate::state::tests::{Fixture, register, vm, worker};
+use crate::state::tests::{Fixture, node_info, register, vm};
 
 fn mount(fixture: &mut Fixture, node: u64, storage: Option<&str>) {
     let storage_ids = storage.map(|storage| ("/mnt".to_owned(), Hash::of(storage.as_bytes()))).into_iter().collect();
     let capabilities = [Need::Mount("/mnt".to_owned())].into();
-    fixture.propose(register(node, NodeInfo { capabilities, storage_ids, ..worker() }));
+    fixture.propose(register(node, NodeInfo { capabilities, storage_ids, ..node_info() }));
 }
 
 fn run_db(fixture: &mut Fixture) {

@@ -7,7 +7,7 @@ use crate::reconcile::replication_orders;
 use crate::refusal::InstanceList;
 use crate::replication::Order;
 use crate::state::InitialNode;
-use crate::state::tests::{Fixture, address, assert_refused, db, id, register, vm, worker};
+use crate::state::tests::{Fixture, address, assert_refused, db, id, node_info, register, vm};
 use crate::types::Hypervisor;
 
 const DATE: Timestamp = Timestamp(5);
@@ -250,7 +250,7 @@ fn a_recovered_cluster_trusts_no_copy_and_repeats_no_attempt() {
 #[test]
 fn a_worker_derives_the_same_orders_from_its_assignment() {
     let mut replica = Fixture::with_db(7, &db(2));
-    replica.propose(register(7, NodeInfo { relay: Some(address(7)), ..worker() }));
+    replica.propose(register(7, NodeInfo { relay: Some(address(7)), ..node_info() }));
     replica.move_db(7);
     let mut installed = promoted();
     installed.report_copy(2, CopyReport::Installed);
