@@ -309,7 +309,8 @@ impl State {
     fn bootstrap(
         &mut self,
         id: ClusterId,
-        (ca_certificate, sealed_ca_key): (&[u8], &[u8]),
+        ca_certificate: &[u8],
+        sealed_ca_key: &[u8],
         first: &NewNode,
         listed_servers: usize,
         at: Timestamp,

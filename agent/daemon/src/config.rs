@@ -273,7 +273,7 @@ fn read(path: &Path) -> Result<String, ConfigError> {
         .map_err(|error| failed(std::io::Error::new(std::io::ErrorKind::InvalidData, error)))
 }
 
-fn located(path: &Path, text: &str, (offset, key, reason): Fault) -> ConfigError {
+fn located(path: &Path, text: &str, Fault { offset, key, reason }: Fault) -> ConfigError {
     let line = text[..offset.min(text.len())].matches('\n').count() + 1;
     ConfigError::Invalid { path: path.to_owned(), line, key, reason }
 }

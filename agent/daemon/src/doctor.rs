@@ -35,10 +35,16 @@ pub const CHECKS: [(&str, &str, Check); 17] = [
 ];
 type Check = fn(&Host, &Cluster) -> Vec<Verdict>;
 
-/// Thresholds for a warning and for a fault.
-const SKEW_MS: (u64, u64) = (1000, 60_000);
-const FSYNC_US: (u64, u64) = (20_000, 200_000);
-const DISK_PERCENT: (u64, u64) = (90, 98);
+/// The values from which a check reports a warning, and a fault.
+#[derive(Clone, Copy)]
+struct Thresholds {
+    warns: u64,
+    fails: u64,
+}
+
+const SKEW_MS: Thresholds = Thresholds { warns: 1000, fails: 60_000 };
+const FSYNC_US: Thresholds = Thresholds { warns: 20_000, fails: 200_000 };
+const DISK_PERCENT: Thresholds = Thresholds { warns: 90, fails: 98 };
 /// Warning threshold for certificate expiry. An agent renews its own certificate 30 days before expiry.
 const CERTIFICATE_MS: u64 = 14 * 24 * 3_600_000;
 /// The identity string of the kernel's software watchdog.
@@ -184,7 +190,7 @@ fn fault(found: impl Into<String>, fix: impl Into<String>) -> Verdict {
     Verdict(Severity::Fault, found.into(), fix.into())
 }
 
-fn graded(number: u64, (warns, fails): (u64, u64), found: String, fix: &str) -> Vec<Verdict> {
+fn graded(number: u64, Thresholds { warns, fails }: Thresholds, found: String, fix: &str) -> Vec<Verdict> {
     let severity = if number >= fails {
         Severity::Fault
     } else if number >= warns {

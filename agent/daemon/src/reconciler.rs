@@ -37,7 +37,7 @@ pub mod suspension;
 pub mod upgrade_probe;
 mod volume_scan;
 
-use attempts::{Attempt, Attempts, Outcome};
+use attempts::{Attempt, Attempts, Finished};
 use cleanup::{Cleanup, HasDeparted};
 use forced_stops::ForcedStops;
 use lease::HeldLease;
@@ -94,7 +94,8 @@ pub async fn run<U: Units>(
     order: StartOrder,
     has_departed: HasDeparted,
     forced_stops: ForcedStops,
-    (liveness, relay): (LivenessRestarts, RelayLink),
+    liveness: LivenessRestarts,
+    relay: RelayLink,
 ) {
     loop {
         match handle.barrier().await {
@@ -171,7 +172,7 @@ fn spawn_attempts<U: Units>(
     trace_of: impl Fn(&InstanceId) -> Option<TraceParent>,
     forced_stops: &ForcedStops,
     units: &Arc<U>,
-    changing: &mut JoinSet<(String, Outcome)>,
+    changing: &mut JoinSet<Finished>,
 ) {
     for attempt in chosen {
         let units = Arc::clone(units);
@@ -372,7 +373,7 @@ impl<U: Units> Reconciler<U> {
         &mut self,
         observed: &Observed,
         has_scanned: bool,
-        changing: &mut JoinSet<(String, Outcome)>,
+        changing: &mut JoinSet<Finished>,
         reporting: &mut JoinSet<()>,
     ) {
         let node = self.handle.node();
@@ -404,7 +405,7 @@ impl<U: Units> Reconciler<U> {
             actions.retain(|action| !matches!(action.change, UnitChange::StartVm(..)));
         }
         let priority_of = |id: &InstanceId| self.handle.read(|state, _| state.priority_of(&id.vm)).unwrap_or_default();
-        self.order.hold_back(&mut actions, (observed, &known), priority_of, Instant::now());
+        self.order.hold_back(&mut actions, observed, &known, priority_of, Instant::now());
         let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
         self.resume_restart_counts(&chosen, observed);
         saved_files::pass_on(&self.handle, self.units.as_ref(), observed);

@@ -262,15 +262,11 @@ async fn confirm_dead(args: &ConfirmDeadArgs) -> CliResult {
 /// Starts removing a host once that is confirmed. Returns its node id, or `None` after a dry run.
 async fn begin_removal(
     client: &mut Client,
-    name: &NodeName,
-    dead: bool,
-    abandon_volumes: bool,
+    mut request: proto::RemoveNodeRequest,
     confirm: ConfirmOptions,
     output: OutputFormat,
 ) -> Result<Option<u64>, CliError> {
-    let mut request =
-        proto::RemoveNodeRequest { name: name.to_string(), dead, abandon_volumes, accepted_downtime: None };
-    let what = format!("remove the host {name}");
+    let what = format!("remove the host {}", request.name);
     let operation = Operation::RemoveNode(request.clone());
     let Some(plan) = confirm.confirm(client, &what, operation, output).await? else { return Ok(None) };
     request.accepted_downtime = plan.accepted_downtime();
@@ -280,7 +276,13 @@ async fn begin_removal(
 async fn remove(args: &RemoveArgs) -> CliResult {
     let RemoveArgs { name, dead, abandon_volumes, no_wait, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let removal = begin_removal(&mut client, name, *dead, *abandon_volumes, *confirm, options.output);
+    let request = proto::RemoveNodeRequest {
+        name: name.to_string(),
+        dead: *dead,
+        abandon_volumes: *abandon_volumes,
+        accepted_downtime: None,
+    };
+    let removal = begin_removal(&mut client, request, *confirm, options.output);
     let Some(node) = removal.await? else { return Ok(ExitCode::SUCCESS) };
     if *no_wait {
         return options.output.print_message(&format!("{name} is being removed"));
@@ -298,7 +300,13 @@ async fn remove(args: &RemoveArgs) -> CliResult {
 async fn replace(args: &ReplaceArgs) -> CliResult {
     let ReplaceArgs { name, abandon_volumes, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let removal = begin_removal(&mut client, name, true, *abandon_volumes, *confirm, options.output);
+    let request = proto::RemoveNodeRequest {
+        name: name.to_string(),
+        dead: true,
+        abandon_volumes: *abandon_volumes,
+        accepted_downtime: None,
+    };
+    let removal = begin_removal(&mut client, request, *confirm, options.output);
     let Some(old) = removal.await? else { return Ok(ExitCode::SUCCESS) };
     let progress = |status: &proto::StatusReply| {
         let new = status.nodes.iter().find(|member| member.name == name.as_str() && member.id != old);

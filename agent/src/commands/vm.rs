@@ -351,13 +351,13 @@ pub async fn run(command: VmCommand) -> CliResult {
         VmCommand::Start(args) => start_stop::start(&args).await,
         VmCommand::Stop(args) => start_stop::stop(&args).await,
         VmCommand::Restart(args) => restart::restart(&args).await,
-        VmCommand::Pause { name, options } => pause(&options, &name, true).await,
-        VmCommand::Resume { name, options } => pause(&options, &name, false).await,
-        VmCommand::Update { name, options } => update_or_roll_back(&options, &name, false).await,
+        VmCommand::Pause { name, options } => set_paused(&options, &name, true).await,
+        VmCommand::Resume { name, options } => set_paused(&options, &name, false).await,
+        VmCommand::Update { name, options } => steer_rollout(&options, &name, Direction::Update).await,
         VmCommand::Rollback { name, volumes: true, yes, dry_run, options } => {
             volume::snapshot::undo_update(&name, ConfirmOptions { yes, dry_run }, &options).await
         }
-        VmCommand::Rollback { name, options, .. } => update_or_roll_back(&options, &name, true).await,
+        VmCommand::Rollback { name, options, .. } => steer_rollout(&options, &name, Direction::RollBack).await,
         VmCommand::Move(args) => move_one(&args).await,
         VmCommand::Rm { name, confirm, options } => remove(&options, confirm, &name).await,
     }
@@ -415,7 +415,7 @@ async fn create(args: &CreateArgs) -> CliResult {
 }
 
 /// Sends one request per instance, because each host handles only its own instances.
-async fn pause(options: &WriteOptions, name: &str, paused: bool) -> CliResult {
+async fn set_paused(options: &WriteOptions, name: &str, paused: bool) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {
         let request = proto::SetInstancePausedRequest { instance: instance.clone(), paused };
@@ -425,7 +425,14 @@ async fn pause(options: &WriteOptions, name: &str, paused: bool) -> CliResult {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn update_or_roll_back(options: &WriteOptions, vm: &VmName, back: bool) -> CliResult {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Update,
+    RollBack,
+}
+
+async fn steer_rollout(options: &WriteOptions, vm: &VmName, direction: Direction) -> CliResult {
+    let back = direction == Direction::RollBack;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     client.steer_rollout(proto::SteerRolloutRequest { vm: vm.to_string(), back }).await.map_err(CliError::Rpc)?;
     let to = if back { "rolled back to its previous" } else { "updated to its latest" };

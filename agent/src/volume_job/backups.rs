@@ -15,6 +15,7 @@ use blixard_host::backup::targets::restic::Repository;
 use blixard_host::backup::targets::restic::client::Client;
 use blixard_host::backup::verify::{Selection, Verdict};
 use blixard_host::volumes::backup_history::TargetKind;
+use blixard_host::volumes::mounts::MountCheck;
 use blixard_host::volumes::progress::Step;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
@@ -58,8 +59,10 @@ impl Job {
 
     /// Returns a warning if a store's file system is not mounted. A restore must remain possible even then.
     pub(super) fn mount_warning(&self, store: &dyn Store) -> Option<String> {
-        let error =
-            self.volumes.check_mounts(store.local_path()?, self.config.backups.mount_point.as_deref(), false).err()?;
+        let error = self
+            .volumes
+            .check_mounts(store.local_path()?, self.config.backups.mount_point.as_deref(), MountCheck::All)
+            .err()?;
         Some(ErrorText::of(&error).message)
     }
 

@@ -23,6 +23,14 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 /// How long a job waits for the guest to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Where an instance starts after its volumes were replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum StartAt {
+    ItsHost,
+    /// The instance moves here, and abandons its other volumes.
+    ThisHost,
+}
+
 impl Job {
     /// Has the agent put the staged volumes in place at a restart, or at a rollback to `runner`, and waits for that.
     pub(super) fn replace_at_restart(
@@ -103,8 +111,8 @@ impl Job {
         if self.is_replaced() { Ok(()) } else { Err(JobError::NotReplaced(self.instance.clone())) }
     }
 
-    /// Starts the instance if it is stopped, on this host if it `moves` here, and waits for it. Returns a warning.
-    pub(super) fn start(&self, moves: bool) -> Result<Option<String>, JobError> {
+    /// Starts the instance if it is stopped, on the host of `at`, and waits for it. Returns a warning.
+    pub(super) fn start(&self, at: StartAt) -> Result<Option<String>, JobError> {
         let instance = &self.instance;
         let not_started = |reason| JobError::NotStarted { instance: instance.clone(), reason };
         let refused = |error| not_started(ErrorText::of(&error).message);
@@ -115,7 +123,7 @@ impl Job {
         if shown.state() == Some(InstanceState::Stopped) && self.progress.report().step != Step::Restarting {
             self.cluster.start(instance).map_err(refused)?;
         }
-        if moves {
+        if at == StartAt::ThisHost {
             self.cluster.move_to(instance, self.config.name()).map_err(refused)?;
         }
         self.progress.begin(Step::Starting, 0);
@@ -153,7 +161,7 @@ impl Job {
         self.discard_replacement().and(replaced)?;
         self.release_restored_copy()?;
         let message = format!("the volumes of {} were replaced; the previous ones were set aside", self.instance);
-        Ok(Outcome { message, warnings: self.start(false)?.into_iter().collect(), backups: Vec::new() })
+        Ok(Outcome { message, warnings: self.start(StartAt::ItsHost)?.into_iter().collect(), backups: Vec::new() })
     }
 }
 

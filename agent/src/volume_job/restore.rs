@@ -18,6 +18,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::{InstanceState, JobState, Label as _, LeaseState, RolloutPhase, VolumeState, copy_date};
 
 use super::backups::Target;
+use super::restart::StartAt;
 use super::{Job, JobError, Outcome};
 use crate::error::CliError;
 
@@ -88,7 +89,8 @@ impl Job {
         self.release_restored_copy()?;
         let mut warnings = std::mem::take(&mut staged.warnings);
         if self.spec.restart {
-            warnings.extend(self.start(role == Role::Moved)?);
+            let at = if role == Role::Moved { StartAt::ThisHost } else { StartAt::ItsHost };
+            warnings.extend(self.start(at)?);
         }
         let instance = &self.instance;
         let message = match role {
@@ -143,7 +145,7 @@ impl Job {
         let mut staged = self.stage(&target, snapshot, Role::Own)?;
         self.wait_for_peers()?;
         self.replace_at_restart(&staged, Some(&runner))?;
-        staged.warnings.extend(self.start(false)?);
+        staged.warnings.extend(self.start(StartAt::ItsHost)?);
         let message =
             format!("{} runs its previous configuration with the volumes of {}", self.instance, snapshot.name);
         Ok(Outcome { message, warnings: std::mem::take(&mut staged.warnings), backups: Vec::new() })

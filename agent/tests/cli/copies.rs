@@ -201,7 +201,7 @@ async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirme
         let line = serde_json::to_string(&result).unwrap() + "\n";
         accept(&listener, &Request::Verify(db())).await.write_all(line.as_bytes()).await.unwrap();
         assert_says(&finish(verifying).await, code, &[outcome]);
-        assert_eq!(finish(job).await.0, code);
+        assert_eq!(finish(job).await.code, code);
     }
 
     cluster.stop(ALPHA).await;
@@ -209,7 +209,7 @@ async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirme
     assert_says(&waiting, 1, &["run `blixard node confirm-dead alpha` to start db-0 on beta"]);
     let confirmed = cluster.run("node confirm-dead alpha --abandon-volumes").await;
     assert_says(&confirmed, 0, &["restarts on beta with the in-sync copy of its volumes"]);
-    assert!(!confirmed.1.contains("abandoned"), "{confirmed:?}");
+    assert!(!confirmed.text.contains("abandoned"), "{confirmed:?}");
     cluster.until("status", "waiting for beta to sync and close its copy").await;
     cluster.take_over(BETA).await;
     cluster.until("status", "db-0 on beta, replica on alpha: out of sync").await;
@@ -256,12 +256,12 @@ async fn a_damaged_primary_leads_to_its_copy_and_an_unclean_copy_comes_with_a_wa
     cluster.set_status(BETA, &Status { report, is_unclean: true, ..Status::default() });
     let lost = cluster.until("status", "beta has an unclean copy of 2027-01-15T08:00:00Z").await;
     assert_says(&lost, 1, &["notice copy-unclean", "; unclean copy of"]);
-    assert!(!lost.1.contains("--abandon-volumes"), "{lost:?}");
+    assert!(!lost.text.contains("--abandon-volumes"), "{lost:?}");
     assert_says(&cluster.run("node confirm-dead alpha").await, 0, &[]);
     cluster.until("vm ls", "db-0 pending").await;
     for line in ["node remove alpha --dead", "node remove alpha --dead --dry-run", "status"] {
         let said = cluster.run(line).await;
-        assert!(said.1.contains("accept-copy db-0") && !said.1.contains("--abandon-volumes"), "{line}: {said:?}");
+        assert!(said.text.contains("accept-copy db-0") && !said.text.contains("--abandon-volumes"), "{line}: {said:?}");
     }
     let plan = cluster.run("volume accept-copy db-0 --date 2027-01-15T08:00:00Z --dry-run").await;
     assert_says(&plan, 0, &["the copy of db-0 is unclean", "may be corrupt"]);
@@ -295,7 +295,7 @@ async fn a_worker_that_reaches_no_server_reports_its_waiting_writes() {
     cluster.stop(GAMMA).await;
     cluster.here = ALPHA;
     cluster.set_status(ALPHA, &Status { writes_wait: true, ..Status::default() });
-    let (_, error) = cluster.until("status", "the writes of db-0 on alpha wait").await;
+    let error = cluster.until("status", "the writes of db-0 on alpha wait").await.text;
     assert!(error.contains("no server responded"), "{error}");
 }
 

@@ -7,7 +7,7 @@ use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 use serde_json::{Value, json};
 
-use crate::copies::cluster::{assert_says, finish};
+use crate::copies::cluster::{Output, assert_says, finish};
 use crate::{blixard, run, write};
 
 /// Three hosts with 4 CPUs and 4,000 MiB each. They have no fences, so all VMs have manual failover.
@@ -31,15 +31,15 @@ impl Cluster {
         self.hosts[0].dir.path().join("run/api.sock").display().to_string()
     }
 
-    fn run(&self, line: &str) -> (i32, String) {
+    fn run(&self, line: &str) -> Output {
         let socket = self.socket();
         let (code, out, err) =
             tokio::task::block_in_place(|| run(&line.split(' ').chain(["--socket", &socket]).collect::<Vec<_>>()));
-        (code, out + &err)
+        Output { code, text: out + &err }
     }
 
     fn json(&self, line: &str) -> Value {
-        let (_, output) = self.run(&format!("{line} --json"));
+        let output = self.run(&format!("{line} --json")).text;
         output.lines().next().and_then(|first| serde_json::from_str(first).ok()).unwrap_or_default()
     }
 
@@ -113,7 +113,7 @@ async fn status_and_what_if_predict_outages_and_change_nothing() {
     assert_eq!((&status["survival"]["losses"], host_of(&status, "d")), (&predicted["survival"]["losses"], ""));
 
     assert_says(&cluster.run("what-if add delta"), 0, &["d-0", "starts on delta"]);
-    assert!(!cluster.run("what-if add delta --memory 2G").1.contains("starts on"));
+    assert!(!cluster.run("what-if add delta --memory 2G").text.contains("starts on"));
     assert_eq!(nodes(&cluster.json("status")).map(|node| &node["availability"]).collect::<Vec<_>>(), ["active"; 3]);
 }
 
@@ -209,7 +209,7 @@ fn check_fit_fails_unless_the_loss_of_any_host_is_survived() {
         let manifest = write(dir, "fit.json", declare(vms));
         let hosts = write(dir, "hosts.json", machines.to_string());
         let (code, out, err) = run(&["check-fit", &manifest, &hosts]);
-        (code, out + &err)
+        Output { code, text: out + &err }
     };
     let machines = json!(machines);
     assert_says(&check(&[large("a"), large("b")], &machines), 0, &["2 VMs on 3 hosts fit, and survive"]);
@@ -219,7 +219,7 @@ fn check_fit_fails_unless_the_loss_of_any_host_is_survived() {
     assert_says(&check(&[large("a")], &json!(" ".repeat(2 << 20))), 1, &["hosts.json", "the limit is 1048576 bytes"]);
     let truncated = write(dir, "truncated.json", &machines.to_string()[..40]);
     let (code, _, error) = run(&["check-fit", &write(dir, "fit.json", declare(&[])), &truncated]);
-    assert_says(&(code, error), 1, &["truncated.json: EOF while parsing"]);
+    assert_says(&Output { code, text: error }, 1, &["truncated.json: EOF while parsing"]);
     assert_says(
         &check(&[large("a")], &json!([machines[1], machines[2]])),
         1,
@@ -242,7 +242,7 @@ fn check_fit_fails_unless_the_loss_of_any_host_is_survived() {
     alone["cluster"] = json!({ "servers": 1 });
     let files = [write(dir, "alone.json", alone.to_string()), write(dir, "all.json", machines.to_string())];
     let (code, output, _) = run(&["check-fit", &files[0], &files[1]]);
-    assert_says(&(code, output), 0, &["losing alpha: the cluster loses its quorum"]);
+    assert_says(&Output { code, text: output }, 0, &["losing alpha: the cluster loses its quorum"]);
     assert_says(&check(&[large("a")], &json!([])), 1, &["hosts.json: it has no host"]);
     assert_says(&check(&[large("a")], &json!([{ "cpu": 1 }])), 1, &["unknown field `cpu`"]);
 }

@@ -266,7 +266,7 @@ impl Pass {
         if after.is_none() {
             let waiting = state.unplaced_instances(None).map(|(order, id)| (order, id.clone()));
             let selected = batch::select(&mut slice.search, waiting, Some(self.clock));
-            slice.decisions.extend(selected.into_iter().map(|selected| placing::place(state, selected)));
+            slice.decisions.extend(selected.into_iter().map(|(id, node)| placing::place(state, id, node)));
         }
         let mut queue = state.unplaced_instances(after);
         let Some((order, id)) = queue.next() else { return Cursor::Standbys(None) };
@@ -282,10 +282,10 @@ impl Pass {
             return;
         }
         let is_waiting = |other: &InstanceId| state.is_queued(other) && !state.needs_admission(other);
-        if let Some(group) = placing::select_group(search, id, (Some(self.clock), next), is_waiting) {
-            decisions.extend(group.into_iter().map(|selected| placing::place(state, selected)));
+        if let Some(group) = placing::select_group(search, id, Some(self.clock), next, is_waiting) {
+            decisions.extend(group.into_iter().map(|(id, node)| placing::place(state, id, node)));
         } else if state.settings().scheduling.preemption
-            && let Some(found) = preemption::select(search, &mut stops.budget, id, (&self.nominated, &BTreeSet::new()))
+            && let Some(found) = preemption::select(search, &mut stops.budget, id, &self.nominated, &BTreeSet::new())
         {
             self.nominated.push((found.node, found.request));
             search.take(found.node, found.request);

@@ -1,16 +1,26 @@
 //! Passes each command to the method that applies it.
 
 use super::State;
+use super::storage::volumes::LocalVolumes;
 use crate::command::{Command, Reply};
 use crate::refusal::Refusal;
-use crate::types::Timestamp;
+use crate::replication::Handover;
+use crate::types::{Attempt, Timestamp};
+
+/// What the entry that is being applied gives to the copies and migrations that it begins.
+#[derive(Clone, Copy)]
+pub(super) struct Stamp {
+    pub attempt: Attempt,
+    pub at: Timestamp,
+}
 
 impl State {
     pub(super) fn dispatch(&mut self, index: u64, at: Timestamp, command: &Command) -> Result<Reply, Refusal> {
         let attempt = self.attempt_at(index);
+        let stamp = Stamp { attempt, at };
         match command {
             Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers } => {
-                self.bootstrap(*cluster, (ca_certificate, sealed_ca_key), first, *listed_servers, at)
+                self.bootstrap(*cluster, ca_certificate, sealed_ca_key, first, *listed_servers, at)
             }
             Command::Admit(host) => self.check_undeclared(&host.name).and_then(|()| self.admit(host, at)),
             Command::RegisterNode { node, address, understands, role, info, secrets, boot } => {
@@ -35,16 +45,18 @@ impl State {
             Command::RaiseLevel { level } => self.raise_level(*level),
             Command::CheckState => Ok(self.begin_consistency_check(index)),
             Command::StateHash { node, at, hash } => self.record_state_hash(*node, *at, *hash),
-            Command::RemoveNode { node, dead, abandon_volumes } => self.remove_node(*node, *dead, *abandon_volumes, at),
+            Command::RemoveNode { node, dead, abandon_volumes } => {
+                self.remove_node(*node, *dead, LocalVolumes::abandoned_if(*abandon_volumes), at)
+            }
             Command::ForgetNode { node } => self.forget_node(*node),
             Command::Rejoin { host, was_in } => self.rejoin_by_secret(host, *was_in),
             Command::ReturnNode { node } => self.return_node(*node, at),
             Command::CreateToken { token, secret, ttl_ms, role } => {
-                self.create_token(*token, *secret, (*ttl_ms, *role), at)
+                self.create_token(*token, *secret, *ttl_ms, *role, at)
             }
             Command::RevokeToken { token } => self.revoke_token(*token, at),
             Command::RedeemToken { token, secret, expires, host, was_in } => {
-                self.redeem(*token, (*secret, *expires), (host, *was_in), at)
+                self.redeem(*token, *secret, *expires, host, *was_in, at)
             }
             Command::AddServer { node } => self.add_server(*node),
             Command::AdmitDeclared { key, host, was_in } => self.admit_declared(key, host, *was_in, at),
@@ -52,14 +64,16 @@ impl State {
             Command::ReportRotation { node, step } => self.record_rotation_step(*node, *step),
             Command::Reseal { keys } => self.reseal(keys),
             Command::SetAvailability { node, availability, abandon_volumes } => {
-                self.set_availability(*node, *availability, *abandon_volumes)
+                self.set_availability(*node, *availability, LocalVolumes::abandoned_if(*abandon_volumes))
             }
             Command::Move { instance, to, abandon_volumes, .. } => {
-                self.move_instance(instance, *to, *abandon_volumes, at)
+                self.move_instance(instance, *to, LocalVolumes::abandoned_if(*abandon_volumes), at)
             }
             Command::Arm { node, expected, nonce, machine } => self.arm(*node, *expected, *nonce, *machine, at),
             Command::Fence { node, epoch } => self.fence(*node, *epoch, at),
-            Command::ConfirmDead { node, abandon_volumes } => self.confirm_dead(*node, *abandon_volumes, at),
+            Command::ConfirmDead { node, abandon_volumes } => {
+                self.confirm_dead(*node, LocalVolumes::abandoned_if(*abandon_volumes), at)
+            }
             Command::SetFailoverFrozen { is_frozen } => Ok(self.set_failover_frozen(*is_frozen, at)),
             Command::ResumeFailover => self.resume_failover(),
             Command::ReportVolumes { node, directories } => {
@@ -81,24 +95,22 @@ impl State {
             Command::AcceptDowntime { node, downtime } => Ok(self.accept_downtime(*node, downtime)),
             Command::DecideStandby { instance, decision } => self.decide_standby(instance, *decision, attempt),
             Command::ReportCopy { node, instance, attempt: reported, report } => {
-                Ok(self.report_copy((*node, instance), *reported, report, (attempt, at)))
+                Ok(self.report_copy(*node, instance, *reported, report, stamp))
             }
             Command::MoveVolumes { instance, to, force, bandwidth_mib } => {
-                self.move_volumes(instance, *to, (*force, *bandwidth_mib), (attempt, at))
+                self.move_volumes(instance, *to, Handover::Move { force: *force, bandwidth_mib: *bandwidth_mib }, stamp)
             }
             Command::AcceptCopy { instance, complete_at } => self.accept_copy(instance, *complete_at, attempt),
             Command::DrainVolumes { node } => Ok(self.drain_volumes(*node)),
             Command::Migrate { instance, to, bandwidth_mib } => {
-                self.request_migration((instance, *to), *bandwidth_mib, (attempt, at))
+                self.request_migration(instance, *to, *bandwidth_mib, stamp)
             }
-            Command::DecideMigration { instance, decision } => self.decide_migration(instance, decision, (attempt, at)),
+            Command::DecideMigration { instance, decision } => self.decide_migration(instance, decision, stamp),
             Command::ReportMigration { node, instance, attempt: reported, report } => {
-                Ok(self.report_migration((*node, instance), *reported, report, (attempt, at)))
+                Ok(self.report_migration(*node, instance, *reported, report, stamp))
             }
             Command::DrainLive { node, mode } => Ok(self.set_drain_live_mode(*node, *mode)),
-            Command::DecideScheduling { instance, decision } => {
-                self.decide_scheduling(instance, decision, (attempt, at))
-            }
+            Command::DecideScheduling { instance, decision } => self.decide_scheduling(instance, decision, stamp),
             Command::ForgetChosenNode { instance } => Ok(self.forget_chosen_node(instance)),
             Command::ReportSuspension { node, suspension } => self.report_suspension(*node, suspension, at),
             Command::BeginShutdown { timeout_seconds } => Ok(self.begin_shutdown(*timeout_seconds, at)),

@@ -40,8 +40,8 @@ pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
     let ports = PortServer { api: api.clone(), host: config.name().clone(), configured_tls: watch::Sender::default() };
     let mut tasks = JoinSet::new();
     if let Some(web) = config.web.clone() {
-        if let Some(files) = web.certificate_file.zip(web.key_file) {
-            tasks.spawn(ports.clone().reload_certificate(files));
+        if let Some((certificate, key)) = web.certificate_file.zip(web.key_file) {
+            tasks.spawn(ports.clone().reload_certificate(certificate, key));
         }
         let ports = ports.clone();
         let routes = for_users.clone().merge(metrics::health(api.clone()));
@@ -77,7 +77,7 @@ impl PortServer {
     }
 
     /// Reloads the certificate periodically, so that a renewal requires no restart.
-    async fn reload_certificate(self, (certificate, key): (PathBuf, PathBuf)) {
+    async fn reload_certificate(self, certificate: PathBuf, key: PathBuf) {
         loop {
             let read = user_port::from_pem_files(&certificate, &key);
             let fault = |error| {

@@ -164,12 +164,12 @@ impl Survivor {
         let kept = self.archive_dir();
         let begun =
             self.state.begin_epoch(EpochOrigin::Recovered, InitialNode::Survivor(self.node()), random_tag(), now());
-        let ids = begun.map_err(RecoveryError::Begin)?;
-        adopt_volumes(&mut self.state, &self.config, ids.0)?;
+        let (node, raft) = begun.map_err(RecoveryError::Begin)?;
+        adopt_volumes(&mut self.state, &self.config, node)?;
         let key = self.enrollment.identity.key().map_err(RecoveryError::Identity)?;
         let Self { config, dir, recovered, state, authority, .. } = &self;
-        let enrollment = first_enrollment(state, authority, &key, ids)?;
-        let begun = EpochData { state, enrollment: &enrollment, recovered: recovered.force_new_group(ids.1) };
+        let enrollment = first_enrollment(state, authority, &key, node, raft)?;
+        let begun = EpochData { state, enrollment: &enrollment, recovered: recovered.force_new_group(raft) };
         replace_data(config, dir, &kept, |log, store| begun.write(config, log, store))?;
         Ok(enrollment.identity.epoch)
     }
@@ -265,14 +265,14 @@ impl Restorable {
             role: self.config.role(),
         };
         let beginner = InitialNode::Newcomer { host: &host, replaces };
-        let ids = self
+        let (node, raft) = self
             .state
             .begin_epoch(EpochOrigin::Restored, beginner, random_tag(), now())
             .map_err(RecoveryError::Begin)?;
-        adopt_volumes(&mut self.state, &self.config, ids.0)?;
+        adopt_volumes(&mut self.state, &self.config, node)?;
         let Self { config, data, head, state, authority } = &self;
-        let enrollment = first_enrollment(state, authority, &key, ids)?;
-        let recovered = Recovered { base: head.position, ..Recovered::default() }.force_new_group(ids.1);
+        let enrollment = first_enrollment(state, authority, &key, node, raft)?;
+        let recovered = Recovered { base: head.position, ..Recovered::default() }.force_new_group(raft);
         let blank = data.dir.with_extension("blank");
         let begun = EpochData { state, enrollment: &enrollment, recovered };
         replace_data(config, &data.dir, &blank, |log, store| begun.write(config, log, store))?;
@@ -348,7 +348,8 @@ fn first_enrollment(
     state: &State,
     authority: &Authority,
     key: &NodeKey,
-    (node, raft): (NodeId, RaftId),
+    node: NodeId,
+    raft: RaftId,
 ) -> Result<Enrollment, RecoveryError> {
     let epoch = state.cluster().expect("the new epoch has begun").epoch;
     let request = key.request().map_err(RecoveryError::Identity)?;

@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use super::boot::boot;
 use super::file_access::{self, Readable};
 use super::peer_store::has_departed;
-use super::role::HostContext;
+use super::role::{HostContext, LeaseLink};
 use super::{AgentError, runner_inventory};
 use crate::api::PortStatus;
 use crate::reconciler::lease::HeldLease;
@@ -43,7 +43,8 @@ const FACTS_INTERVAL: Duration = Duration::from_secs(1);
 pub fn start_reconciler<U: Units, F>(
     HostContext { config, secrets, api, .. }: &HostContext<U, F>,
     handle: &Handle,
-    (units, (held, registered)): (Arc<U>, (watch::Receiver<HeldLease>, watch::Sender<bool>)),
+    units: Arc<U>,
+    LeaseLink { held, registered }: LeaseLink,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), AgentError> {
     let machine = inventory::machine(&config.node.data_dir).map_err(AgentError::Inventory)?;
@@ -145,7 +146,7 @@ pub fn start_reconciler<U: Units, F>(
         let again = async { tokio::join!(again, reconciler::upgrade_probe::run(&own)) };
         tokio::join!(
             reconciler::saved_files::upload_periodically(own.clone(), units.clone()),
-            reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops, (liveness, relay)),
+            reconciler::run(own.clone(), units, holds, order, has_departed, forced_stops, liveness, relay),
             failed_disks,
             again
         );

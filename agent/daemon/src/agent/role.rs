@@ -39,6 +39,14 @@ use crate::reconciler::lease::{self, HeldLease};
 use crate::reconciler::manifest_offer::OfferTrigger;
 use crate::reconciler::suspension;
 
+/// What the reconciler shares with the renewal of the lease.
+#[derive(Clone)]
+pub struct LeaseLink {
+    pub held: watch::Receiver<HeldLease>,
+    /// Set once this boot is registered.
+    pub registered: watch::Sender<bool>,
+}
+
 /// The parts of an agent that persist across role changes.
 pub struct HostContext<U, F> {
     pub config: Config,
@@ -247,7 +255,7 @@ where
                     let started = match units {
                         Ok(units) => {
                             self.units = Some(units.clone());
-                            start_reconciler(self, &handle, (units, lease.clone()), &mut tasks)
+                            start_reconciler(self, &handle, units, lease.clone(), &mut tasks)
                         }
                         Err(error) => Err(AgentError::Units(error)),
                     };
@@ -283,18 +291,14 @@ where
         })
     }
 
-    /// Starts lease renewal. Returns the lease state and a sender for signalling that this boot is registered.
-    async fn start_lease_renewal(
-        &self,
-        handle: &Handle,
-        tasks: &mut JoinSet<()>,
-    ) -> (watch::Receiver<HeldLease>, watch::Sender<bool>) {
+    /// Starts lease renewal.
+    async fn start_lease_renewal(&self, handle: &Handle, tasks: &mut JoinSet<()>) -> LeaseLink {
         let (registered, is_registered) = watch::channel(false);
         let machine = self.options.machine.as_ref().map(|machine| Hash::of(machine.as_str().as_bytes()));
         let held = lease::spawn_renewer(handle.clone(), &self.config, machine, is_registered, tasks).await;
         tasks.spawn(suspension::show(held.clone(), self.api.clone()));
         tasks.spawn(suspension::report(held.clone(), handle.clone()));
-        (held, registered)
+        LeaseLink { held, registered }
     }
 }
 

@@ -63,7 +63,7 @@ impl TryFrom<String> for Collector {
 impl Config {
     pub(super) fn validate_ports(&self) -> Result<(), Fault> {
         if let Some(web) = self.web.as_ref().filter(|web| web.certificate_file.is_some() != web.key_file.is_some()) {
-            return Err((
+            return Err(Fault::new(
                 web.listen.span().start,
                 "web",
                 "set both certificate_file and key_file, or neither".to_owned(),
@@ -75,7 +75,7 @@ impl Config {
         for (key, listen) in web.into_iter().chain(metrics) {
             let port = listen.get_ref().port();
             if let Some((other, _)) = taken.iter().find(|(_, other)| *other == port) {
-                return Err((
+                return Err(Fault::new(
                     listen.span().start,
                     key,
                     format!("{other} already uses port {port}; hint: choose another port"),

@@ -4,17 +4,33 @@ use blixard_core::types::{Address, NodeRole};
 
 use super::{ClusterConfig, Config};
 
-/// A validation error: byte offset, key and reason.
-pub type Fault = (usize, &'static str, String);
+/// A validation error.
+pub struct Fault {
+    /// The position in the file, in bytes.
+    pub offset: usize,
+    pub key: &'static str,
+    pub reason: String,
+}
+
+impl Fault {
+    pub const fn new(offset: usize, key: &'static str, reason: String) -> Self {
+        Self { offset, key, reason }
+    }
+}
 
 impl Config {
     /// Returns the first configured address that other hosts cannot connect to.
     pub(super) fn unusable_address(&self) -> Option<Fault> {
         let of = |address: &Address| Some(format!("other hosts cannot connect to {address}: {}", address.fault()?));
         let span = self.cluster.servers.span().start;
-        let listed = self.servers().iter().find_map(|server| Some((span, "cluster.servers", of(&server.address)?)));
-        let own =
-            || self.node.address.as_ref().and_then(|own| Some((own.span().start, "node.address", of(own.get_ref())?)));
+        let listed =
+            self.servers().iter().find_map(|server| Some(Fault::new(span, "cluster.servers", of(&server.address)?)));
+        let own = || {
+            self.node
+                .address
+                .as_ref()
+                .and_then(|own| Some(Fault::new(own.span().start, "node.address", of(own.get_ref())?)))
+        };
         listed.or_else(own)
     }
 
@@ -25,14 +41,18 @@ impl Config {
         for (position, server) in servers.iter().enumerate() {
             let earlier = &servers[..position];
             if earlier.iter().any(|other| other.name == server.name) {
-                return Err((span, "cluster.servers", format!("{} is listed twice", server.name)));
+                return Err(Fault::new(span, "cluster.servers", format!("{} is listed twice", server.name)));
             }
             if earlier.iter().any(|other| other.address == server.address) {
-                return Err((span, "cluster.servers", format!("{} is the address of two hosts", server.address)));
+                return Err(Fault::new(
+                    span,
+                    "cluster.servers",
+                    format!("{} is the address of two hosts", server.address),
+                ));
             }
         }
         if let Some(reason) = self.credential_error() {
-            return Err((span, "cluster", reason.to_owned()));
+            return Err(Fault::new(span, "cluster", reason.to_owned()));
         }
         match (self.listed(), &self.node.address) {
             (None, None) => {
@@ -41,28 +61,28 @@ impl Config {
                      host to cluster.servers on every host",
                     self.name()
                 );
-                return Err((self.node.name.span().start, "node.name", reason));
+                return Err(Fault::new(self.node.name.span().start, "node.name", reason));
             }
             (Some(listed), Some(address)) if listed.address != *address.get_ref() => {
                 let reason = format!(
                     "cluster.servers already sets this host's address to {}; hint: remove node.address",
                     listed.address
                 );
-                return Err((address.span().start, "node.address", reason));
+                return Err(Fault::new(address.span().start, "node.address", reason));
             }
             _ => {}
         }
         if self.role() == NodeRole::Worker && servers.first().is_some_and(|first| first.name == *self.name()) {
             let reason =
                 format!("{} cannot be a worker: the first host in cluster.servers bootstraps the cluster", self.name());
-            return Err((self.node.role.span().start, "node.role", reason));
+            return Err(Fault::new(self.node.role.span().start, "node.role", reason));
         }
         if self.tasks.user.get_ref() == &self.vms.user {
             let reason = format!(
                 "{} also runs the VMs, so a task could send signals to them; hint: choose another user",
                 self.vms.user
             );
-            return Err((self.tasks.user.span().start, "tasks.user", reason));
+            return Err(Fault::new(self.tasks.user.span().start, "tasks.user", reason));
         }
         self.validate_ports()
     }

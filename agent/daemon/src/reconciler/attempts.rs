@@ -180,7 +180,7 @@ impl Attempts {
     }
 
     /// Records the outcome of an attempt.
-    pub fn record(&mut self, (name, outcome): (String, Outcome)) {
+    pub fn record(&mut self, Finished { name, outcome }: Finished) {
         match outcome {
             // Any attempt now in progress under this name is a newer one.
             Outcome::Cancelled => return,
@@ -209,6 +209,12 @@ impl Attempts {
     }
 }
 
+/// How the attempt for the unit `name` has ended.
+pub struct Finished {
+    name: String,
+    outcome: Outcome,
+}
+
 impl Attempt {
     fn begins_with_a_stop(&self) -> bool {
         matches!(&self.work, Work::Change(actions, _) if actions.first().is_some_and(|action| action.change.is_stop()))
@@ -226,7 +232,7 @@ impl Attempt {
     }
 
     /// Runs the attempt as part of `trace`.
-    pub async fn run<U: Units>(self, units: &U, trace: Option<TraceParent>) -> (String, Outcome) {
+    pub async fn run<U: Units>(self, units: &U, trace: Option<TraceParent>) -> Finished {
         let Self { name, work } = self;
         let outcome = match work {
             Work::Prepare(unit, change, dropped) => tokio::select! {
@@ -238,7 +244,7 @@ impl Attempt {
             },
             Work::Change(actions, dropped) => perform(&name, actions, dropped, units, trace).await,
         };
-        (name, outcome)
+        Finished { name, outcome }
     }
 }
 
@@ -390,7 +396,7 @@ mod tests {
             panic!("expected a prepare step first")
         };
         assert_eq!(attempts.known().fetching, attempts.known().in_progress);
-        attempts.record(("web-0".to_owned(), Outcome::Prepared(unit.runner.clone())));
+        attempts.record(Finished { name: "web-0".to_owned(), outcome: Outcome::Prepared(unit.runner.clone()) });
         let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
         assert!(matches!(&chosen[..], [Attempt { work: Work::Change(actions, _), .. }] if actions.len() == 2));
     }
@@ -413,7 +419,7 @@ mod tests {
         assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty));
         assert_eq!(choose(&mut attempts, vec![start("new")]).len(), 1);
         assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Closed));
-        attempts.record(("web-0".to_owned(), Outcome::Cancelled));
+        attempts.record(Finished { name: "web-0".to_owned(), outcome: Outcome::Cancelled });
         assert!(attempts.known().in_progress.contains("web-0"), "the other attempt continues");
     }
 
@@ -457,7 +463,10 @@ mod tests {
         let mut attempts = Attempts::default();
         let id = "web-0".parse::<InstanceId>().unwrap();
         let why = "another kernel".to_owned();
-        attempts.record(("web-0".to_owned(), Outcome::RestartRequired(id.clone(), Generation(1), why)));
+        attempts.record(Finished {
+            name: "web-0".to_owned(),
+            outcome: Outcome::RestartRequired(id.clone(), Generation(1), why),
+        });
         let UnitChange::StartVm(unit, ..) = start("new").change else { unreachable!() };
         let mut seen = |phase, actions| {
             let vm = ObservedVm { phase, installed: Some(unit.clone()), restarts: 0, last_exit: None };

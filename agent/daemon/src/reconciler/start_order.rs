@@ -42,7 +42,8 @@ impl StartOrder {
     pub fn hold_back(
         &mut self,
         actions: &mut Vec<UnitAction>,
-        (observed, attempts): (&Observed, &KnownAttempts),
+        observed: &Observed,
+        attempts: &KnownAttempts,
         priority_of: impl Fn(&InstanceId) -> Priority,
         now: Instant,
     ) {
@@ -105,7 +106,7 @@ mod tests {
         };
         let mut actions = wanted.iter().map(start).collect();
         let priority_of = |id: &InstanceId| id.replica.to_string().parse().unwrap();
-        order.hold_back(&mut actions, (&Observed::default(), attempts), priority_of, now);
+        order.hold_back(&mut actions, &Observed::default(), attempts, priority_of, now);
         actions.iter().filter_map(started).map(ToString::to_string).collect()
     }
 

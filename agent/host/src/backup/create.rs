@@ -10,6 +10,7 @@ use super::catalog::{Backup, BackupMetadata, Catalog};
 use super::error::OperationError;
 use super::operation::{Made, Operation};
 use super::targets::Store;
+use crate::volumes::mounts::MountCheck;
 use crate::volumes::note::Note;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,7 +36,8 @@ impl Operation<'_> {
             }
         })?;
         if let Some(path) = store.local_path() {
-            self.volumes.check_mounts(path, options.mount_point, options.allow_unmounted)?;
+            let check = if options.allow_unmounted { MountCheck::Configured } else { MountCheck::All };
+            self.volumes.check_mounts(path, options.mount_point, check)?;
         }
         let catalog = store.open_for_writing(self.progress);
         self.record_presence(store, &catalog)?;

@@ -80,9 +80,21 @@ mod tests {
 
     const NEVER: u64 = u64::MAX;
 
-    /// Returns the second at which a guest is restarted. The guest responds after `delay` seconds, with success if it
-    /// `passes`, and the agent restarts after every `agent_lifetime` seconds.
-    fn restarted_at(timing: CheckTiming, (delay, passes): (u64, bool), agent_lifetime: u64) -> Option<u64> {
+    /// A guest that responds after `delay` seconds.
+    #[derive(Clone, Copy)]
+    struct Guest {
+        delay: u64,
+        passes: bool,
+    }
+
+    const FAILING: Guest = Guest { delay: 0, passes: false };
+
+    const fn passing_after(delay: u64) -> Guest {
+        Guest { delay, passes: true }
+    }
+
+    /// Returns the second at which a guest is restarted. The agent restarts after every `agent_lifetime` seconds.
+    fn restarted_at(timing: CheckTiming, Guest { delay, passes }: Guest, agent_lifetime: u64) -> Option<u64> {
         let at = |second| BootTime(1).after(Duration::from_secs(second));
         let mut failures = Failures::default();
         let mut now = 0;
@@ -113,7 +125,10 @@ mod tests {
     #[test]
     fn a_failing_or_unresponsive_guest_is_restarted_and_a_slow_one_is_not() {
         let restarted = |guest| restarted_at(CheckTiming::default(), guest, NEVER);
-        assert_eq!([(0, false), (NEVER, true), (3, true), (29, true)].map(restarted), [Some(30), Some(45), None, None]);
+        assert_eq!(
+            [FAILING, passing_after(NEVER), passing_after(3), passing_after(29)].map(restarted),
+            [Some(30), Some(45), None, None]
+        );
     }
 
     #[test]
@@ -131,9 +146,9 @@ mod tests {
     fn repeated_agent_restarts_neither_prevent_nor_cause_a_restart() {
         for lifetime in 6..60 {
             let restarted = |guest| restarted_at(CheckTiming::default(), guest, lifetime);
-            assert!(restarted((0, false)).is_some_and(|at| (30..=35).contains(&at)), "{lifetime}");
-            assert!(restarted((NEVER, true)).is_some_and(|at| (30..=100).contains(&at)), "{lifetime}");
-            assert_eq!(restarted((lifetime.min(29) - 1, true)), None, "{lifetime}");
+            assert!(restarted(FAILING).is_some_and(|at| (30..=35).contains(&at)), "{lifetime}");
+            assert!(restarted(passing_after(NEVER)).is_some_and(|at| (30..=100).contains(&at)), "{lifetime}");
+            assert_eq!(restarted(passing_after(lifetime.min(29) - 1)), None, "{lifetime}");
         }
     }
 
@@ -142,7 +157,7 @@ mod tests {
         let [timeout_seconds, interval_seconds, failure_threshold] = [50, 60, 3].map(|value| value.try_into().ok());
         let timing = CheckTiming { timeout_seconds, interval_seconds, failure_threshold };
         let restarted = |guest| restarted_at(timing, guest, NEVER);
-        assert_eq!([(0, false), (NEVER, true), (49, true)].map(restarted), [Some(120), Some(270), None]);
-        assert_eq!(restarted_at(timing, (0, false), 10), Some(120), "extra checks do not shorten the time");
+        assert_eq!([FAILING, passing_after(NEVER), passing_after(49)].map(restarted), [Some(120), Some(270), None]);
+        assert_eq!(restarted_at(timing, FAILING, 10), Some(120), "extra checks do not shorten the time");
     }
 }

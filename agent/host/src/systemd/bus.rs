@@ -105,13 +105,13 @@ impl Bus {
     /// # Errors
     /// [`BusError::Connect`] when the first attempt fails.
     pub async fn connect(unit_prefixes: &'static [&'static str]) -> Result<Self, BusError> {
-        let first = open().await.map_err(|error| BusError::Connect(Box::new(error)))?;
-        let (connection_tx, connection) = watch::channel(Some(first.0.clone()));
+        let (first, signals) = open().await.map_err(|error| BusError::Connect(Box::new(error)))?;
+        let (connection_tx, connection) = watch::channel(Some(first.clone()));
         let (changes_tx, changes) = watch::channel(0);
         let (jobs, _) = broadcast::channel(MAX_JOB_EVENTS);
         let touched = changes_tx.clone();
         let task = ConnectionTask { connection: connection_tx, changes: changes_tx, jobs: jobs.clone(), unit_prefixes };
-        let task = tokio::spawn(task.run(first)).abort_handle();
+        let task = tokio::spawn(task.run(first, signals)).abort_handle();
         Ok(Self { connection, changes, touched, jobs, calls: Semaphore::new(MAX_CALLS), task })
     }
 
@@ -286,7 +286,7 @@ struct ConnectionTask {
 }
 
 impl ConnectionTask {
-    async fn run(self, (connection, mut signals): (Connection, Signals)) {
+    async fn run(self, connection: Connection, mut signals: Signals) {
         self.drain(&connection, &mut signals).await;
         loop {
             self.connection.send_replace(None);

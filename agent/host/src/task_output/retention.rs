@@ -12,7 +12,8 @@ use super::{EXTENSION, path};
 use crate::run_dir::RunDir;
 
 /// Maximum total size and number of the recordings of finished tasks on one host.
-const MAX_KEPT: (u64, usize) = (1 << 30, 1000);
+const MAX_KEPT_BYTES: u64 = 1 << 30;
+const MAX_KEPT_COUNT: usize = 1000;
 /// How long a recording is kept beyond these limits after it was last written or read, so that clients can finish.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -47,13 +48,14 @@ impl Pruner {
 /// # Errors
 /// The directory cannot be listed.
 pub fn prune(tasks_dir: &Path, run_dir: &RunDir) -> io::Result<usize> {
-    prune_to(tasks_dir, |task| run_dir.task(task).exists(), MAX_KEPT, SystemTime::now())
+    prune_to(tasks_dir, |task| run_dir.task(task).exists(), MAX_KEPT_BYTES, MAX_KEPT_COUNT, SystemTime::now())
 }
 
 fn prune_to(
     dir: &Path,
     is_running: impl Fn(TaskId) -> bool,
-    (max_bytes, max_count): (u64, usize),
+    max_bytes: u64,
+    max_count: usize,
     now: SystemTime,
 ) -> io::Result<usize> {
     // In either direction, so that a wrong clock cannot protect a recording for long.
@@ -107,8 +109,8 @@ mod tests {
     #[test]
     fn pruning_keeps_the_newest_recordings_and_those_of_running_tasks() {
         let dir = recordings();
-        for (limits, expected) in [((1000, 3), vec![1, 3, 4, 5]), ((250, 3), vec![1, 4, 5]), ((0, 3), vec![1, 5])] {
-            prune_to(dir.path(), |task| task == TaskId(1), limits, SystemTime::now()).unwrap();
+        for (max_bytes, expected) in [(1000, vec![1, 3, 4, 5]), (250, vec![1, 4, 5]), (0, vec![1, 5])] {
+            prune_to(dir.path(), |task| task == TaskId(1), max_bytes, 3, SystemTime::now()).unwrap();
             assert_eq!(kept(dir.path()), expected);
         }
     }
@@ -120,7 +122,7 @@ mod tests {
         for task in [4, 5] {
             fs::write(path(dir.path(), TaskId(task)), [0; 100]).unwrap();
         }
-        let prune = |delay| prune_to(dir.path(), |_| false, (100, 9), SystemTime::now() + delay).unwrap();
+        let prune = |delay| prune_to(dir.path(), |_| false, 100, 9, SystemTime::now() + delay).unwrap();
         assert_eq!((prune(Duration::ZERO), kept(dir.path())), (2, vec![2, 4, 5]));
         assert_eq!((prune(GRACE_PERIOD * 2), kept(dir.path())), (0, vec![5]));
     }

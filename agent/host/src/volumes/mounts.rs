@@ -33,18 +33,25 @@ pub enum MountError {
     Remembered(PathBuf),
 }
 
+/// Which mount points above a backup target must be mounted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum MountCheck {
+    All,
+    Configured,
+}
+
 impl VolumeDir {
-    /// Checks that no mount point above `target` is bare. With `is_lenient`, checks only the `configured` one.
+    /// Checks that no mount point above `target` is bare.
     ///
     /// # Errors
     /// Names the mount point.
-    pub fn check_mounts(&self, target: &Path, configured: Option<&Path>, is_lenient: bool) -> Result<(), MountError> {
+    pub fn check_mounts(&self, target: &Path, configured: Option<&Path>, check: MountCheck) -> Result<(), MountError> {
         let target = resolve(target);
         let is_bare = |point: &PathBuf| target.starts_with(point) && !is_mount_point(point);
         if let Some(point) = configured.map(resolve).filter(is_bare) {
             return Err(MountError::Configured(point));
         }
-        if is_lenient {
+        if check == MountCheck::Configured {
             return Ok(());
         }
         // A bind mount within one file system shows only in the mount table.
@@ -183,17 +190,20 @@ mod tests {
         let link = dir.path().join("link");
         fs::create_dir(&point).unwrap();
         std::os::unix::fs::symlink(&point, &link).unwrap();
-        volumes.check_mounts(&target, None, false).unwrap();
-        assert!(matches!(volumes.check_mounts(&target, Some(&point), true), Err(MountError::Configured(_))));
+        volumes.check_mounts(&target, None, MountCheck::All).unwrap();
+        assert!(matches!(
+            volumes.check_mounts(&target, Some(&point), MountCheck::Configured),
+            Err(MountError::Configured(_))
+        ));
         volumes.lock_notes().unwrap().write_json(&volumes.notes_path(REMEMBERED), &[&point]).unwrap();
         for path in [&target, &link.join("other")] {
             assert!(
-                matches!(volumes.check_mounts(path, None, false), Err(MountError::Remembered(found)) if found == point)
+                matches!(volumes.check_mounts(path, None, MountCheck::All), Err(MountError::Remembered(found)) if found == point)
             );
         }
-        volumes.check_mounts(dir.path(), None, false).unwrap();
-        volumes.check_mounts(&target, None, true).unwrap();
+        volumes.check_mounts(dir.path(), None, MountCheck::All).unwrap();
+        volumes.check_mounts(&target, None, MountCheck::Configured).unwrap();
         volumes.remember_mount(&target).unwrap();
-        volumes.check_mounts(&target, None, false).unwrap();
+        volumes.check_mounts(&target, None, MountCheck::All).unwrap();
     }
 }

@@ -84,9 +84,9 @@ impl Migrator {
         let Step::Send { to, address, policy, bandwidth_mib } = &order.step else { return Ok(None) };
         let (pid, guest) = self.check(order)?;
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
-        let mut link = self.connect(order, (*to, address), guest, &hardware)?;
+        let mut link = self.connect(order, *to, address, guest, &hardware)?;
         let bandwidth_mib = bandwidth_mib.unwrap_or(self.settings().migration_bandwidth_mib);
-        if !self.stream(order, &mut link.channel, pid, (*policy, bandwidth_mib))? {
+        if !self.stream(order, &mut link.channel, pid, *policy, bandwidth_mib)? {
             return Ok(None);
         }
         self.confirm_pause(order, &mut link, pid)?;
@@ -96,7 +96,8 @@ impl Migrator {
     fn connect(
         &self,
         order: &Order,
-        (to, address): (NodeId, &Address),
+        to: NodeId,
+        address: &Address,
         guest: Guest,
         hardware: &Hardware,
     ) -> Result<Link, Failure> {
@@ -125,7 +126,8 @@ impl Migrator {
         order: &Order,
         channel: &mut Channel,
         pid: i32,
-        (policy, bandwidth_mib): (MigrationPolicy, NonZeroU32),
+        policy: MigrationPolicy,
+        bandwidth_mib: NonZeroU32,
     ) -> Result<bool, Failure> {
         // The status tells the next process that this one may have left the guest paused.
         self.publish(order, None, None);

@@ -58,12 +58,18 @@ pub async fn find_with_retry(client: &mut Client, name: &str) -> Result<proto::T
     }
 }
 
-/// Waits until a task has finished or, with `or_running`, is running. While it is pending, prints each new reason once.
-async fn wait_for(client: &mut Client, name: &str, or_running: bool) -> Result<proto::Task, CliError> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Until {
+    Running,
+    Finished,
+}
+
+/// Waits until a task has got as far as `until`. While it is pending, prints each new reason once.
+async fn wait_for(client: &mut Client, name: &str, until: Until) -> Result<proto::Task, CliError> {
     let mut last_reason = String::new();
     loop {
         let task = find_with_retry(client, name).await?;
-        if !task.exit.is_empty() || (or_running && task.state() == Some(TaskState::Running)) {
+        if !task.exit.is_empty() || (until == Until::Running && task.state() == Some(TaskState::Running)) {
             return Ok(task);
         }
         let is_about_to_run = task.reason.is_empty() || task.is_about_to_be_placed();
@@ -86,7 +92,7 @@ fn retry_of(task: &proto::Task) -> Option<String> {
 /// Waits until the task with the ID `name` and all its retries have finished.
 pub async fn wait_for_exit(client: &mut Client, mut name: String) -> Result<proto::Task, CliError> {
     loop {
-        let task = wait_for(client, &name, false).await?;
+        let task = wait_for(client, &name, Until::Finished).await?;
         let Some(retry) = retry_of(&task) else { return Ok(task) };
         name = retry;
     }
@@ -113,7 +119,8 @@ pub async fn wait_with_output(client: &mut Client, name: String, retries: u32) -
 async fn follow(client: &mut Client, mut name: String, mut retries: u32, on_output: impl Fn()) -> CliResult {
     // The output of an attempt that may be retried is held back, so that a file gets the output of one attempt only.
     let task = loop {
-        let task = wait_for(client, &name, retries == 0).await?;
+        let until = if retries == 0 { Until::Running } else { Until::Finished };
+        let task = wait_for(client, &name, until).await?;
         let Some(retry) = retry_of(&task) else { break task };
         name = retry;
         retries = retries.saturating_sub(1);
@@ -125,7 +132,7 @@ async fn follow(client: &mut Client, mut name: String, mut retries: u32, on_outp
     if matches!(streamed, Streamed::Closed) {
         return Ok(ExitCode::from(BROKEN_PIPE));
     }
-    let task = wait_for(client, &name, false).await?;
+    let task = wait_for(client, &name, Until::Finished).await?;
     match streamed {
         Streamed::Unsupported => {
             output::print_finished_journal(client, &task).await?;

@@ -13,7 +13,7 @@ use blixard_proto::state::{JobState, VolumeOperation};
 use clap::Args;
 use serde_json::json;
 
-use super::request::{Place, Request, TargetArgs, failure, print_outcome, stale_status};
+use super::request::{Access, Place, Request, TargetArgs, Wait, failure, print_outcome, stale_status};
 use crate::error::CliResult;
 use crate::options::WriteOptions;
 use crate::output::text::current_style;
@@ -101,7 +101,7 @@ pub async fn prune(args: &PruneArgs) -> CliResult {
         None => stale_status(&args.options).await?.cluster.unwrap_or_default().answered_by,
     };
     let request = Request { host, id: JobId::random(), spec: proto::VolumeJobSpec::new(VolumeOperation::Prune, &"") };
-    Place::Units(None, String::new()).run_all(vec![request], args.no_wait, &args.options).await
+    Place::Units(None, String::new()).run_all(vec![request], Wait::from_flag(args.no_wait), &args.options).await
 }
 
 pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
@@ -113,7 +113,9 @@ pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
         spec.allow_unmounted = args.allow_unmounted;
     }
     let count = requests.len();
-    let jobs = place.run(requests, args.no_wait, &args.options, |job| print_outcome(job, output).map(drop)).await?;
+    let jobs = place
+        .run(requests, Wait::from_flag(args.no_wait), &args.options, |job| print_outcome(job, output).map(drop))
+        .await?;
     let made: Vec<_> = jobs.iter().flat_map(|job| &job.backups).map(|backup| &backup.location).collect();
     let has_failed = |job: &&proto::VolumeJob| job.is_finished() && job.state() != Some(JobState::Succeeded);
     let failed = jobs
@@ -135,7 +137,8 @@ pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
 
 pub async fn list_backups(args: &BackupsArgs) -> CliResult {
     let place = args.target.place(args.directory.as_deref(), None)?;
-    let requests = place.requests_for_backups(VolumeOperation::ListBackups, &args.name, false, &args.options).await?;
+    let requests =
+        place.requests_for_backups(VolumeOperation::ListBackups, &args.name, Access::Original, &args.options).await?;
     print_listing(&place, requests, "backups", &args.options).await
 }
 
@@ -144,7 +147,7 @@ pub async fn print_listing(place: &Place, requests: Vec<Request>, field: &str, o
     let mut is_complete = true;
     let report =
         |job: &proto::VolumeJob| print_outcome(job, options.output).map(|is_success| is_complete &= is_success);
-    let jobs = place.run(requests, false, options, report).await?;
+    let jobs = place.run(requests, Wait::UntilFinished, options, report).await?;
     let listed: Vec<_> = jobs.into_iter().flat_map(|job| job.backups).collect();
     if is_complete || !listed.is_empty() {
         let table = volumes::backups(&listed, current_style());
@@ -160,18 +163,18 @@ pub async fn verify(args: &VerifyArgs) -> CliResult {
     let options = &args.options;
     if args.standby {
         let requests = place.requests(VolumeOperation::VerifyStandby, &args.names, options).await?;
-        return place.run_all(requests, args.no_wait, options).await;
+        return place.run_all(requests, Wait::from_flag(args.no_wait), options).await;
     }
     let mut requests = Vec::new();
     if args.names.is_empty() {
         requests = place.requests(VolumeOperation::Verify, &[], options).await?;
     }
     for name in &args.names {
-        requests.extend(place.requests_for_backups(VolumeOperation::Verify, name, false, options).await?);
+        requests.extend(place.requests_for_backups(VolumeOperation::Verify, name, Access::Original, options).await?);
     }
     for Request { spec, .. } in &mut requests {
         spec.name = args.at.clone().unwrap_or_default();
         spec.latest_only = args.latest;
     }
-    place.run_all(requests, args.no_wait, options).await
+    place.run_all(requests, Wait::from_flag(args.no_wait), options).await
 }

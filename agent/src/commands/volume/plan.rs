@@ -6,7 +6,7 @@ use blixard_daemon::volume_jobs::JobId;
 use blixard_proto::api::{self as proto, OperationPlan, PlanStep};
 use blixard_proto::state::{JobState, VolumeOperation, copy_date};
 
-use super::request::{Place, Request, print_outcome};
+use super::request::{Place, Request, Wait, print_outcome};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
@@ -26,7 +26,7 @@ impl Replacement<'_> {
     pub async fn run(mut self, options: &WriteOptions) -> CliResult {
         let mut plan = OperationPlan::default();
         for request in &mut self.requests {
-            let point = match self.place.run(vec![planning(request)], false, options, |_| Ok(())).await {
+            let point = match self.place.run(vec![planning(request)], Wait::UntilFinished, options, |_| Ok(())).await {
                 Ok(mut jobs) => jobs.pop(),
                 Err(error) if error.is_unknown_job() && self.confirm.dry_run => return Err(CliError::NoPlan),
                 Err(error) if error.is_unknown_job() => None,
@@ -47,7 +47,7 @@ impl Replacement<'_> {
         if !self.confirm.confirm_plan(&self.what, &plan, options.output).await? {
             return Ok(ExitCode::SUCCESS);
         }
-        self.place.run_all(self.requests, self.no_wait, options).await
+        self.place.run_all(self.requests, Wait::from_flag(self.no_wait), options).await
     }
 }
 

@@ -68,6 +68,26 @@ impl TargetArgs {
     }
 }
 
+/// How long a command waits for its jobs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Wait {
+    UntilStarted,
+    UntilFinished,
+}
+
+impl Wait {
+    pub const fn from_flag(no_wait: bool) -> Self {
+        if no_wait { Self::UntilStarted } else { Self::UntilFinished }
+    }
+}
+
+/// Whether a job is for an instance itself, or makes a copy of it under another name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    Original,
+    Copy,
+}
+
 impl Place {
     fn host(&self) -> Option<&NodeName> {
         match self {
@@ -109,14 +129,15 @@ impl Place {
     }
 
     /// Like [`Self::requests`] for one name, whose backups can be read even if its volumes or their host are gone. A
-    /// restore must run where the volumes are, unless it `is_copy`.
+    /// restore must run where the volumes are, unless it makes a copy.
     pub async fn requests_for_backups(
         &self,
         operation: VolumeOperation,
         name: &str,
-        is_copy: bool,
+        access: Access,
         options: &WriteOptions,
     ) -> Result<Vec<Request>, CliError> {
+        let is_copy = access == Access::Copy;
         let status = stale_status(options).await?;
         let own = match self {
             Self::Here(config, _) => config.name().to_string(),
@@ -175,11 +196,11 @@ impl Place {
         meant.iter().find(has_backups).or(meant.first()).map(|id| (id.clone(), own.to_owned())).into_iter().collect()
     }
 
-    /// Runs the jobs, and calls `report` with each as it finishes. With `no_wait`, only starts them.
+    /// Runs the jobs, and calls `report` with each as it finishes.
     pub async fn run(
         &self,
         requests: Vec<Request>,
-        no_wait: bool,
+        wait: Wait,
         options: &WriteOptions,
         mut report: impl FnMut(&proto::VolumeJob) -> Result<(), CliError>,
     ) -> Result<Vec<proto::VolumeJob>, CliError> {
@@ -213,7 +234,7 @@ impl Place {
             options.output.print_progress(&format!("started job {} on {}: {}\n", job.id, job.host, job.title()))?;
         }
         for job in &mut jobs {
-            if !no_wait {
+            if wait == Wait::UntilFinished {
                 follow(job, options).await;
             }
             if job.is_finished() {
@@ -251,11 +272,11 @@ impl Place {
     }
 
     /// Runs jobs that succeed or fail as a whole, and prints their outcomes.
-    pub async fn run_all(&self, requests: Vec<Request>, no_wait: bool, options: &WriteOptions) -> CliResult {
+    pub async fn run_all(&self, requests: Vec<Request>, wait: Wait, options: &WriteOptions) -> CliResult {
         let output = options.output;
         let mut has_failed = false;
         let report = |job: &proto::VolumeJob| print_outcome(job, output).map(|is_success| has_failed |= !is_success);
-        let jobs = self.run(requests, no_wait, options, report).await?;
+        let jobs = self.run(requests, wait, options, report).await?;
         if output.json && !(has_failed && jobs.len() == 1) {
             let message = jobs.iter().map(|job| job.message.as_str()).collect::<Vec<_>>().join("\n");
             output.print_result(

@@ -7,7 +7,7 @@ use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
 use super::plan::Replacement;
-use super::request::{TargetArgs, only};
+use super::request::{Access, TargetArgs, only};
 use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;
 use crate::options::WriteOptions;
@@ -41,9 +41,9 @@ pub struct VolumeRestoreArgs {
 
 pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
     let VolumeRestoreArgs { name, directory, at, restart, copy, no_wait, target, confirm, options } = args;
+    let access = if copy.is_some() { Access::Copy } else { Access::Original };
     let place = target.place(directory.as_deref(), None)?;
-    let mut request =
-        only(place.requests_for_backups(VolumeOperation::Restore, name, copy.is_some(), options).await?, name)?;
+    let mut request = only(place.requests_for_backups(VolumeOperation::Restore, name, access, options).await?, name)?;
     request.spec.name = at.clone().unwrap_or_default();
     request.spec.restart = *restart;
     request.spec.restore_as = copy.as_ref().map(ToString::to_string).unwrap_or_default();

@@ -7,7 +7,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
-use super::request::{Place, Request};
+use super::request::{Place, Request, Wait};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 
@@ -40,7 +40,9 @@ impl CopyArgs {
     }
 
     async fn run(&self, request: Request) -> CliResult {
-        Place::Units(Some(self.on.clone()), String::new()).run_all(vec![request], false, &self.options).await
+        Place::Units(Some(self.on.clone()), String::new())
+            .run_all(vec![request], Wait::UntilFinished, &self.options)
+            .await
     }
 }
 

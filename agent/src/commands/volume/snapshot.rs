@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::backup::print_listing;
 use super::plan::Replacement;
-use super::request::{Place, Request, only};
+use super::request::{Access, Place, Request, Wait, only};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
@@ -73,7 +73,7 @@ impl InstanceArgs {
     /// Snapshots remain on a host after the volumes are gone.
     async fn requests(&self, operation: VolumeOperation) -> Result<Vec<Request>, CliError> {
         let place = Place::Units(self.on.clone(), String::new());
-        let mut requests = place.requests_for_backups(operation, &self.name, false, &self.options).await?;
+        let mut requests = place.requests_for_backups(operation, &self.name, Access::Original, &self.options).await?;
         for request in &mut requests {
             request.spec.local_only = self.on.is_some();
         }
@@ -91,7 +91,7 @@ fn named(mut requests: Vec<Request>, snapshot: Option<&String>) -> Vec<Request> 
 pub async fn take(args: &SnapshotArgs) -> CliResult {
     let requests =
         OWN_HOSTS.requests(VolumeOperation::Snapshot, std::slice::from_ref(&args.name), &args.options).await?;
-    OWN_HOSTS.run_all(named(requests, args.snapshot.as_ref()), args.no_wait, &args.options).await
+    OWN_HOSTS.run_all(named(requests, args.snapshot.as_ref()), Wait::from_flag(args.no_wait), &args.options).await
 }
 
 pub async fn list(args: &InstanceArgs) -> CliResult {
@@ -100,11 +100,12 @@ pub async fn list(args: &InstanceArgs) -> CliResult {
 
 pub async fn delete(args: &DeleteSnapshotArgs) -> CliResult {
     let requests = args.instances.requests(VolumeOperation::DeleteSnapshot).await?;
-    OWN_HOSTS.run_all(named(requests, Some(&args.snapshot)), false, &args.instances.options).await
+    OWN_HOSTS.run_all(named(requests, Some(&args.snapshot)), Wait::UntilFinished, &args.instances.options).await
 }
 
 pub async fn roll_back(args: &RollbackArgs) -> CliResult {
-    let requests = OWN_HOSTS.requests_for_backups(VolumeOperation::Rollback, &args.name, false, &args.options).await?;
+    let requests =
+        OWN_HOSTS.requests_for_backups(VolumeOperation::Rollback, &args.name, Access::Original, &args.options).await?;
     let mut request = only(named(requests, args.snapshot.as_ref().or(args.at.as_ref())), &args.name)?;
     request.spec.restart = args.restart;
     let what = format!("roll back the volumes of {}", args.name);

@@ -30,14 +30,14 @@ pub fn db() -> InstanceId {
 }
 
 /// Waits for a command, and returns its exit status and all its output.
-pub async fn finish(mut child: Child) -> (i32, String) {
+pub async fn finish(mut child: Child) -> Output {
     wait_for("the command to exit", async || child.try_wait().unwrap().ok_or_else(String::new)).await;
     let (code, out, err) = decode_output(&child.wait_with_output().unwrap());
-    (code, out + &err)
+    Output { code, text: out + &err }
 }
 
 #[track_caller]
-pub fn assert_says((code, text): &(i32, String), expected: i32, parts: &[&str]) {
+pub fn assert_says(Output { code, text }: &Output, expected: i32, parts: &[&str]) {
     let unwrapped = text.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(*code == expected && parts.iter().all(|part| unwrapped.contains(part)), "{parts:?}: {code}: {text}");
 }
@@ -74,22 +74,22 @@ impl Cluster {
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
-    pub async fn run(&self, line: &str) -> (i32, String) {
+    pub async fn run(&self, line: &str) -> Output {
         finish(self.spawn(line)).await
     }
 
     /// Repeats a command until its output has `part`, whichever way it is wrapped.
-    pub async fn until(&self, line: &str, part: &str) -> (i32, String) {
+    pub async fn until(&self, line: &str, part: &str) -> Output {
         wait_for(part, async || {
-            let (code, text) = self.run(line).await;
+            let Output { code, text } = self.run(line).await;
             let has_part = text.split_whitespace().collect::<Vec<_>>().join(" ").contains(part);
-            if has_part { Ok((code, text)) } else { Err(text) }
+            if has_part { Ok(Output { code, text }) } else { Err(text) }
         })
         .await
     }
 
     pub async fn standby(&self) -> Value {
-        serde_json::from_str::<Value>(&self.run("status --json").await.1).unwrap()["vms"][0]["standby"].take()
+        serde_json::from_str::<Value>(&self.run("status --json").await.text).unwrap()["vms"][0]["standby"].take()
     }
 
     pub async fn wait_until_lost(&self) {
@@ -148,4 +148,11 @@ impl Cluster {
     pub async fn take_over(&self, host: usize) {
         self.report(host, self.seal(host).await, CopyReport::Installed);
     }
+}
+
+/// The exit status of a command, and all that it has printed.
+#[derive(Debug)]
+pub struct Output {
+    pub code: i32,
+    pub text: String,
 }

@@ -210,14 +210,14 @@ async fn a_replayed_admit_is_refused_on_this_and_on_any_other_connection() {
 }
 
 /// Joins with the given (current, next) secrets on each side, and returns the secret that was used.
-async fn joined_by(server_has: (u8, u8), joiner_has: (u8, u8)) -> Result<u8, JoinError> {
+async fn joined_by(server_has: [u8; 2], joiner_has: [u8; 2]) -> Result<u8, JoinError> {
     let authority = Arc::new(Authority::create(generate_cluster_id()).unwrap());
     let cluster = Some(authority.cluster());
-    let (current, next) = server_has;
+    let [current, next] = server_has;
     let listen = "127.0.0.1:0".parse().unwrap();
     let node = Node::listen(0, listen, secrets(current, next), Some(authority), cluster).await;
     let alpha = server(0, node.address());
-    let (current, next) = joiner_has;
+    let [current, next] = joiner_has;
     join(&alpha, &secrets(current, next), &join_params(own_server())).await?;
     let Some(Credential::Secret(proved)) = *node.recorder.credential.lock().unwrap() else { panic!("no secret") };
     let is_proved = |byte: &u8| secret(*byte).current().id() == proved;
@@ -227,16 +227,16 @@ async fn joined_by(server_has: (u8, u8), joiner_has: (u8, u8)) -> Result<u8, Joi
 #[tokio::test]
 async fn during_a_rotation_hosts_use_the_newest_secret_that_both_have() {
     for (server_has, joiner_has, by) in [
-        ((1, 1), (1, 2), 1),
-        ((1, 2), (1, 1), 1),
-        ((1, 2), (2, 2), 2),
-        ((2, 2), (1, 2), 2),
-        ((1, 2), (1, 2), 2),
-        ((2, 3), (1, 2), 2),
+        ([1, 1], [1, 2], 1),
+        ([1, 2], [1, 1], 1),
+        ([1, 2], [2, 2], 2),
+        ([2, 2], [1, 2], 2),
+        ([1, 2], [1, 2], 2),
+        ([2, 3], [1, 2], 2),
     ] {
         assert_eq!(joined_by(server_has, joiner_has).await.unwrap(), by, "{server_has:?} {joiner_has:?}");
     }
-    for (server_has, joiner_has) in [((1, 1), (2, 2)), ((2, 2), (1, 1)), ((1, 2), (3, 3)), ((2, 2), (1, 3))] {
+    for (server_has, joiner_has) in [([1, 1], [2, 2]), ([2, 2], [1, 1]), ([1, 2], [3, 3]), ([2, 2], [1, 3])] {
         let error = blixard_sys::error_chain(&joined_by(server_has, joiner_has).await.unwrap_err());
         assert!(error.contains("cluster.secret_file must have the same content on both hosts"), "{error}");
     }

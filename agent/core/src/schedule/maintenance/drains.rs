@@ -68,7 +68,7 @@ pub(crate) fn next_eviction(
     let mut chosen = None;
     let mut keeps_room = false;
     for (id, placement) in placed {
-        match check(search, budget, (id, placement), clock) {
+        match check(search, budget, id, placement, clock) {
             // An instance that stays down would use up the budget, or take the room, of those that can move.
             Ok(Eviction::Stop(None)) if !budget.is_down(id) => {
                 chosen = chosen.or((!keeps_room).then_some((id, placement, Eviction::Stop(None))));
@@ -126,7 +126,8 @@ enum Eviction {
 fn check(
     search: &mut Search<'_>,
     budget: &mut Budget<'_>,
-    (id, placement): (&InstanceId, &Placement),
+    id: &InstanceId,
+    placement: &Placement,
     clock: Clock,
 ) -> Result<Eviction, DrainWait> {
     let state = search.state;
@@ -224,6 +225,6 @@ impl<'a> DrainWaits<'a> {
             search.ignore_other_moves();
             search
         });
-        check(search, &mut self.budget, (id, placement), self.clock).err()
+        check(search, &mut self.budget, id, placement, self.clock).err()
     }
 }

@@ -89,7 +89,7 @@ impl<'a> Rollouts<'a> {
         };
         if rollout.phase != RolloutPhase::RollingBack {
             for (id, instance) in declared() {
-                if let Some(why) = self.failure(capacity, (id, instance), &vm.spec, rollout.phase) {
+                if let Some(why) = self.failure(capacity, id, instance, &vm.spec, rollout.phase) {
                     return step(RolloutStep::Fail { replica: id.replica, why });
                 }
             }
@@ -120,12 +120,12 @@ impl<'a> Rollouts<'a> {
             }
             match instance.replica_phase() {
                 ReplicaPhase::Ready { .. } => remaining.is_proven = true,
-                ReplicaPhase::Updating(_) if self.is_ready(capacity, (id, instance), &vm.spec, target) => {
+                ReplicaPhase::Updating(_) if self.is_ready(capacity, id, instance, &vm.spec, target) => {
                     return step(RolloutStep::Ready(id.replica));
                 }
                 // The replica was already unplaced before its update, so the rollout does not wait for it.
                 ReplicaPhase::Updating(start) if !start.was_placed && self.is_unplaced_for_long(instance, start) => {}
-                ReplicaPhase::Updating(start) => match self.stall(&mut budget, (id, instance), target, start) {
+                ReplicaPhase::Updating(start) => match self.stall(&mut budget, id, instance, target, start) {
                     Some(wait) => remaining.stalled = Some(wait),
                     None => remaining.active = Some(id),
                 },
@@ -165,7 +165,8 @@ impl<'a> Rollouts<'a> {
     fn stall(
         &self,
         budget: &mut Budget<'_>,
-        (id, instance): (&InstanceId, &Instance),
+        id: &InstanceId,
+        instance: &Instance,
         target: &VmSpec,
         start: UpdateStart,
     ) -> Option<RolloutWait> {
@@ -214,7 +215,8 @@ impl<'a> Rollouts<'a> {
     fn is_ready(
         &self,
         capacity: &Capacity,
-        (id, instance): (&InstanceId, &Instance),
+        id: &InstanceId,
+        instance: &Instance,
         declared: &VmSpec,
         target: &VmSpec,
     ) -> bool {

@@ -120,7 +120,7 @@ fn select_in_order<'a>(
     let dependents = waiting.clone().into_iter().filter(|one| anchors(state, &one.id.vm).next().is_some());
     for one in waiting.into_iter().chain(dependents) {
         if !search.is_selected(&one.id) {
-            let group = placing::select_group(search, &one.id, (clock, None), |other| ids.contains(other));
+            let group = placing::select_group(search, &one.id, clock, None, |other| ids.contains(other));
             selection.extend(group.into_iter().flatten());
         }
     }

@@ -104,7 +104,8 @@ impl<'a> Candidates<'a> {
     pub fn scan(
         &mut self,
         capacity: &Capacity,
-        (needs, vcpus): (Demand<'_>, u32),
+        needs: Demand<'_>,
+        vcpus: u32,
         request: Resources,
         mut visit: impl FnMut(&Room, &'a Node) -> ControlFlow<()>,
     ) -> usize {
@@ -130,7 +131,7 @@ impl<'a> Candidates<'a> {
             }
             checked += 1;
             let member = self.members[slot];
-            let check = || check_host(self.state, (room.node, member), needs, &mut Err).is_ok();
+            let check = || check_host(self.state, room.node, member, needs, &mut Err).is_ok();
             let allows_vcpus = || member.info.as_ref().is_some_and(|info| info.exceeded_cpus(vcpus).is_none());
             if *suits[slot].get_or_insert_with(check) && allows_vcpus() && visit(room, member).is_break() {
                 break;

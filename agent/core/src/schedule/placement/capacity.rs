@@ -147,7 +147,7 @@ impl Capacity {
         let suits =
             if constraints == placement.constraints { Ok(()) } else { check_constraints(node, &constraints, &mut Err) };
         let free = self.available(placement.node);
-        Some(match suits.and_then(|()| check_capacity(info, request.cpus, (growth, free), &mut Err)) {
+        Some(match suits.and_then(|()| check_capacity(info, request.cpus, growth, free, &mut Err)) {
             Err(reason) if placement.request.disk_mib > 0 => PlacementChange::Blocked(reason),
             Err(reason) => PlacementChange::Move(reason),
             Ok(()) if changes_failover => PlacementChange::Replace,
@@ -169,7 +169,7 @@ impl Capacity {
         report: Report<'_>,
     ) -> Result<(), UnfitReason> {
         let Some(member) = state.nodes().get(&node) else { return report(UnfitReason::NotRegistered) };
-        check_host(state, (node, member), request.demand(), report)?;
+        check_host(state, node, member, request.demand(), report)?;
         let request = request.resources;
         let Some((info, room)) = member.info.as_ref().zip(self.room(node)) else { return Ok(()) };
         // An instance that is down already may as well try.
@@ -178,14 +178,14 @@ impl Capacity {
         if info.is_disk_full && needs_copy() {
             report(UnfitReason::DiskFull)?;
         }
-        let amounts = match state.existing_volumes_mib(id, node) {
+        let (needs, free) = match state.existing_volumes_mib(id, node) {
             0 => (request.saturating_sub(state.kept_for(id, node)), room.available()),
             existing_mib => {
                 (Resources { disk_mib: request.disk_mib.saturating_sub(existing_mib), ..request }, room.free)
             }
         };
         // The limit on vCPUs concerns the whole instance, also where a standby has reserved them.
-        check_capacity(info, request.cpus, amounts, report)
+        check_capacity(info, request.cpus, needs, free, report)
     }
 
     /// Checks a node for a request of which nothing is there yet.
@@ -197,8 +197,8 @@ impl Capacity {
         request: Resources,
     ) -> Result<(), UnfitReason> {
         let member = state.nodes().get(&node).ok_or(UnfitReason::NotRegistered)?;
-        check_host(state, (node, member), needs, &mut Err)?;
+        check_host(state, node, member, needs, &mut Err)?;
         let info = member.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
-        check_capacity(info, request.cpus, (request, self.available(node)), &mut Err)
+        check_capacity(info, request.cpus, request, self.available(node), &mut Err)
     }
 }

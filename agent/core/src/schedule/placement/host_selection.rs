@@ -91,7 +91,7 @@ impl<'a> Search<'a> {
         self.reserve_for_evictions();
         let mut found = None;
         self.examined +=
-            self.candidates.scan(&self.capacity, (Demand::OfTask(requires), request.cpus), request, |room, _| {
+            self.candidates.scan(&self.capacity, Demand::OfTask(requires), request.cpus, request, |room, _| {
                 found = Some(room.node);
                 ControlFlow::Break(())
             });
@@ -116,7 +116,7 @@ impl<'a> Search<'a> {
         self.reserve_for_moves();
         let request = Request::of(self.state, id, spec);
         let ranking = self.ranking(id, Role::Free, None);
-        let (_, node) = self.best(&request, (&ranking, &self.spread(&id.vm)), |_| true)?;
+        let (_, node) = self.best(&request, &ranking, &self.spread(&id.vm), |_| true)?;
         self.select(id, node, request.resources);
         Some(node)
     }
@@ -138,10 +138,10 @@ impl<'a> Search<'a> {
             |room: &Room| room.node != primary && state.standby(id).is_none_or(|copy| copy.node != room.node);
         let spread = self.spread(&id.vm).around(primary);
         let mut request = Request::of(state, id, spec);
-        let mut found = self.best(&request, (&ranking, &spread), lacks_copy);
+        let mut found = self.best(&request, &ranking, &spread, lacks_copy);
         // A standby protects the data even if it cannot run the instance yet.
         if found.is_none() && spec.volumes.is_replicated() && request.requirements.scarce_runner.take().is_some() {
-            found = self.best(&request, (&ranking, &spread), lacks_copy);
+            found = self.best(&request, &ranking, &spread, lacks_copy);
         }
         if found.is_some() || !spec.volumes.is_replicated() {
             return found.map(|(_, node)| node);
@@ -151,7 +151,7 @@ impl<'a> Search<'a> {
         state.set_aside_mib(id).into_iter().find_map(|(node, size_mib)| {
             request.resources.disk_mib = disk_mib.saturating_sub(size_mib);
             let reuses = |room: &Room| room.node == node && room.free.disk_mib >= disk_mib && lacks_copy(room);
-            self.best(&request, (&ranking, &spread), reuses).map(|(_, node)| node)
+            self.best(&request, &ranking, &spread, reuses).map(|(_, node)| node)
         })
     }
 
@@ -178,9 +178,9 @@ impl<'a> Search<'a> {
             let request = Request::to_continue(placement);
             let ranking = self.ranking(id, Role::Free, None);
             let spread = self.spread(&id.vm);
-            let compatible = self.best(&request, (&ranking, &spread), |room| reason(room.node).is_none());
+            let compatible = self.best(&request, &ranking, &spread, |room| reason(room.node).is_none());
             // An incompatible node supplies the reason.
-            compatible.or_else(|| self.best(&request, (&ranking, &spread), |_| true)).map(|(_, node)| node)
+            compatible.or_else(|| self.best(&request, &ranking, &spread, |_| true)).map(|(_, node)| node)
         };
         let node = node.ok_or(BlockedReason::NoTarget)?;
         reason(node).map_or(Ok(()), Err)?;
@@ -250,7 +250,7 @@ impl<'a> Search<'a> {
         };
         self.examined += state.scheduling_surcharge(&id.vm) + state.addressing_surcharge(&last.spec);
         let request = Request::of(state, id, &last.spec);
-        let found = self.node((id, instance), &request, &mut last);
+        let found = self.node(id, instance, &request, &mut last);
         if let Some(node) = found {
             if let Some(before) = Spread::counted_node(&self.tentative, id, instance) {
                 last.spread.remove(before);
@@ -273,7 +273,8 @@ impl<'a> Search<'a> {
 
     fn node(
         &mut self,
-        (id, instance): (&InstanceId, &Instance),
+        id: &InstanceId,
+        instance: &Instance,
         request: &Request,
         last: &mut LastVm<'a>,
     ) -> Option<NodeId> {
@@ -297,7 +298,7 @@ impl<'a> Search<'a> {
         }
         let avoided = instance.avoided_node(spec.runners.get(usize::from(id.replica)));
         let ranking = self.ranking(id, Role::Free, avoided);
-        let Some((rank, node)) = self.best(request, (&ranking, &last.spread), |_| true) else {
+        let Some((rank, node)) = self.best(request, &ranking, &last.spread, |_| true) else {
             if ranking.neighbours.is_restrictive() {
                 let is_general = is_typical && is_interchangeable(instance);
                 self.infeasible.vms.extend(is_general.then(|| (id.vm.clone(), last.is_behind)));
@@ -331,7 +332,8 @@ impl<'a> Search<'a> {
     pub fn best(
         &mut self,
         request: &Request,
-        (ranking, spread): (&Ranking<'a>, &Spread<'a>),
+        ranking: &Ranking<'a>,
+        spread: &Spread<'a>,
         accepts: impl Fn(&Room) -> bool,
     ) -> Option<(Rank, NodeId)> {
         let floor = Rank { crowding: spread.floor, ..Rank::default() };
@@ -340,8 +342,7 @@ impl<'a> Search<'a> {
         let choices = self.candidates.choices();
         self.visit_suitable(request, request.resources, |room, member| {
             if accepts(room) && ranking.neighbours.allows(room.node, ranking.role) {
-                let rank =
-                    ranking.rank(spread, (room.node, member), room.available().saturating_sub(request.resources));
+                let rank = ranking.rank(spread, room.node, member, room.available().saturating_sub(request.resources));
                 match &mut best {
                     Some((known, _)) if rank > *known || (rank == *known && ties == choices) => {}
                     Some((known, chosen)) if rank == *known => {
@@ -366,7 +367,7 @@ impl<'a> Search<'a> {
         free: Resources,
         visit: impl FnMut(&Room, &'a Node) -> ControlFlow<()>,
     ) {
-        self.examined += self.candidates.scan(&self.capacity, (request.demand(), request.resources.cpus), free, visit);
+        self.examined += self.candidates.scan(&self.capacity, request.demand(), request.resources.cpus, free, visit);
     }
 }
 

@@ -24,7 +24,8 @@ const REPORT_DELAY_MS: u64 = 1000;
 pub(crate) fn select_group(
     search: &mut Search<'_>,
     id: &InstanceId,
-    (clock, next): (Option<Clock>, Option<Priority>),
+    clock: Option<Clock>,
+    next: Option<Priority>,
     is_waiting: impl Fn(&InstanceId) -> bool,
 ) -> Option<Vec<(InstanceId, NodeId)>> {
     let state = search.state;
@@ -98,13 +99,13 @@ pub(crate) fn place_arrivals(state: &State, examined: &mut BTreeSet<InstanceId>)
         let found = search.try_out(|search| search.for_instance(id));
         if let Some(node) = found.filter(|node| state.instances()[id].next_node() == Some(*node)) {
             search.for_instance(id);
-            decisions.push(place(state, (id.clone(), node)));
+            decisions.push(place(state, id.clone(), node));
         }
     }
     decisions
 }
 
-pub(crate) fn place(state: &State, (instance, node): (InstanceId, NodeId)) -> Command {
+pub(crate) fn place(state: &State, instance: InstanceId, node: NodeId) -> Command {
     let generation = crate::schedule::next(state.instances()[&instance].generation);
     Command::Place { instance, node, generation }
 }

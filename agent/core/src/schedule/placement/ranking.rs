@@ -207,7 +207,7 @@ impl<'a> Ranking<'a> {
     }
 
     /// Ranks a node that would have `left` free with the instance on it.
-    pub fn rank(&self, spread: &Spread<'a>, (node, member): (NodeId, &'a Node), mut left: Resources) -> Rank {
+    pub fn rank(&self, spread: &Spread<'a>, node: NodeId, member: &'a Node, mut left: Resources) -> Rank {
         let mut rank = Rank {
             is_avoided: self.avoided == Some(node),
             stranded_dependents: count(self.companions.iter().filter(|nodes| !nodes.contains(&node))),

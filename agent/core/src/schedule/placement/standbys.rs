@@ -34,7 +34,7 @@ pub(crate) fn decide(
     let (mode, request) = state.standby_terms(id)?;
     let is_lost = is_lost(state, standby, &declared, clock);
     let is_over = match standby.handover {
-        Some(_) => is_lost || !is_handover_possible(search, (id, instance), standby),
+        Some(_) => is_lost || !is_handover_possible(search, id, instance, standby),
         None => mode == CopyMode::Move && state.is_alive(primary),
     };
     let falls_back = state.previous_standby(id).is_some() && instance.placement.is_none() && !state.is_alive(primary);
@@ -88,7 +88,7 @@ pub(crate) fn moves_for_drain(state: &State, id: &InstanceId, spec: &VmSpec) -> 
 
 /// Returns whether a move should continue. A stopped instance does not wait for a standby that cannot run it,
 /// unless its primary cannot run it either.
-fn is_handover_possible(search: &Search<'_>, (id, instance): (&InstanceId, &Instance), standby: &Standby) -> bool {
+fn is_handover_possible(search: &Search<'_>, id: &InstanceId, instance: &Instance, standby: &Standby) -> bool {
     let state = search.state;
     match (instance.placement.as_deref(), standby.handover) {
         (_, Some(Handover::OlderCopy)) => true,

@@ -180,7 +180,8 @@ pub(crate) fn unschedulable_reason(node: &Node) -> Option<UnfitReason> {
 /// Checks everything about a node except its capacity and the placement rules.
 pub(crate) fn check_host(
     state: &State,
-    (id, node): (NodeId, &Node),
+    id: NodeId,
+    node: &Node,
     needs: Demand<'_>,
     report: Report<'_>,
 ) -> Result<(), UnfitReason> {
@@ -242,7 +243,8 @@ pub(crate) fn check_labels(info: &NodeInfo, requires: &Labels, report: Report<'_
 pub(crate) fn check_capacity(
     info: &NodeInfo,
     vcpus: u32,
-    (needs, free): (Resources, Resources),
+    needs: Resources,
+    free: Resources,
     report: Report<'_>,
 ) -> Result<(), UnfitReason> {
     if let Some(cpus) = info.exceeded_cpus(vcpus) {

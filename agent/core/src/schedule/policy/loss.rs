@@ -161,7 +161,7 @@ pub(crate) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
                 waiting.contains(other) || (state.is_queued(other) && !state.needs_admission(other))
             };
             let next = queue.first().map(|(order, _)| order.priority());
-            if let Some(group) = placing::select_group(search, &id, (None, next), is_waiting) {
+            if let Some(group) = placing::select_group(search, &id, None, next, is_waiting) {
                 loss.moved.extend(group.into_iter().filter(|(other, _)| waiting.contains(other)));
                 // As in the next pass, an instance that follows this one may have a node now.
                 for vm in dependents(state, &id.vm) {
@@ -174,7 +174,7 @@ pub(crate) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
                 .settings()
                 .scheduling
                 .preemption
-                .then(|| preemption::select(search, &mut budget, &id, (&[], &victims)));
+                .then(|| preemption::select(search, &mut budget, &id, &[], &victims));
             let Some(preemption) = preemption.flatten() else {
                 failed.push((order, id));
                 continue;
@@ -284,7 +284,7 @@ fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detai
         let info = state.nodes()[&room.node].info.as_ref();
         let needs = request.resources;
         let growth = needs.saturating_sub(state.kept_for(id, room.node));
-        let reason = info.and_then(|info| check_capacity(info, needs.cpus, (growth, room.available()), &mut Err).err());
+        let reason = info.and_then(|info| check_capacity(info, needs.cpus, growth, room.available(), &mut Err).err());
         return Outage::NoCapacity(reason.filter(|_| is_detailed).map(|reason| (room.node, reason)));
     }
     if let Some(node) = excluded {

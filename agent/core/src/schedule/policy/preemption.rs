@@ -37,7 +37,8 @@ pub(crate) fn select<'a>(
     search: &mut Search<'a>,
     budget: &mut Budget<'a>,
     id: &InstanceId,
-    (nominated, gone): (&[(NodeId, Resources)], &BTreeSet<InstanceId>),
+    nominated: &[(NodeId, Resources)],
+    gone: &BTreeSet<InstanceId>,
 ) -> Option<Preemption<'a>> {
     let state = search.state;
     // A standby has its capacity reserved.

@@ -99,14 +99,14 @@ pub(crate) fn find(
     spread.remove(from);
     let request = Request::of(state, id, &spec);
     let source = search.capacity.room(from)?;
-    let rank_on = |room: Room| ranking.rank(&spread, (room.node, &state.nodes()[&room.node]), room.available());
+    let rank_on = |room: Room| ranking.rank(&spread, room.node, &state.nodes()[&room.node], room.available());
     let own = Rank { is_avoided: false, ..rank_on(source) };
     let standby = ready_standby(search, id).map(|room| (rank_on(room), room));
     let may_copy = !matches!(goal, Goal::Rebalance(_)) && (spec.volumes.is_replicated() || spec.volumes.move_on_drain);
     let is_free = placement.request.disk_mib == 0 || (may_copy && state.instances()[id].volumes().exist);
     let mut best = |accepts: &dyn Fn(&Room) -> bool| {
         let is_new = |room: &Room| room.node != from && state.standby(id).is_none_or(|copy| copy.node != room.node);
-        let other = is_free.then(|| search.best(&request, (&ranking, &spread), |room| is_new(room) && accepts(room)));
+        let other = is_free.then(|| search.best(&request, &ranking, &spread, |room| is_new(room) && accepts(room)));
         let standby = standby.filter(|(_, room)| accepts(room)).map(|(rank, room)| (rank, room.node));
         standby.into_iter().chain(other.flatten()).min_by_key(|(rank, _)| *rank)
     };
@@ -119,7 +119,7 @@ pub(crate) fn find(
         (Goal::Rebalance(loads), _) => {
             let equal =
                 |accepts: &dyn Fn(&Room) -> bool| best(accepts).filter(|(rank, _)| *rank <= own).map(|(_, to)| to);
-            even_out(state, (id, placement), source, loads, equal)?
+            even_out(state, id, placement, source, loads, equal)?
         }
     };
     Some(Relocation {
@@ -141,7 +141,8 @@ fn ready_standby(search: &Search<'_>, id: &InstanceId) -> Option<Room> {
 /// Returns a target that relieves the source. `equal` finds an accepted node that suits the instance as well.
 fn even_out(
     state: &State,
-    (id, placement): (&InstanceId, &Placement),
+    id: &InstanceId,
+    placement: &Placement,
     source: Room,
     loads: &Loads,
     mut equal: impl FnMut(&dyn Fn(&Room) -> bool) -> Option<NodeId>,

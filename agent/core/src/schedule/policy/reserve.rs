@@ -55,7 +55,7 @@ impl Reserve {
                     break;
                 }
                 Check::Passed => {
-                    decisions.extend(batch.into_iter().map(|selected| placing::place(state, selected)));
+                    decisions.extend(batch.into_iter().map(|(id, node)| placing::place(state, id, node)));
                     self.is_finished = true;
                 }
                 Check::Failed(_) if self.batch_size > 1 && deferring_node(state, first).is_none() => {
@@ -99,7 +99,7 @@ impl Reserve {
             search.examined += 1;
             last = Some((order, id.clone()));
             if is_new(id) && !search.is_selected(id) {
-                batch.extend(placing::select_group(search, id, (Some(clock), None), is_new).into_iter().flatten());
+                batch.extend(placing::select_group(search, id, Some(clock), None, is_new).into_iter().flatten());
             }
             if batch.len() >= if is_alone { 1 } else { self.batch_size } || search.examined >= budget {
                 break;

@@ -4,6 +4,7 @@ use crate::command::{Downtime, Reply};
 use crate::manifest::LiveMode;
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
+use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{EpochPhase, NodeEvent, State, StopReason};
 use crate::types::{Availability, Failover, Hash, InstanceId, Level, NodeId, Timestamp};
 
@@ -25,7 +26,7 @@ impl State {
         &mut self,
         node: NodeId,
         availability: Availability,
-        abandon_volumes: bool,
+        volumes: LocalVolumes,
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
         if member.leaving {
@@ -47,7 +48,7 @@ impl State {
             self.reset_migration_failures(node);
             self.record_node_event(node, NodeEvent::Availability(availability));
         }
-        if abandon_volumes {
+        if volumes == LocalVolumes::Abandon {
             self.abandon_volumes(node);
         }
         Ok(Reply::Done)
@@ -135,7 +136,7 @@ impl State {
         &mut self,
         id: &InstanceId,
         to: NodeId,
-        abandon_volumes: bool,
+        volumes: LocalVolumes,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let Some(spec) = self.desired_spec(id) else {
@@ -144,7 +145,7 @@ impl State {
         self.check_none_absent()?;
         let instance = self.instances.get(id).expect("every declared replica has an instance");
         let Some(placement) = &instance.placement else {
-            if abandon_volumes && self.has_added_copy(id, to) {
+            if volumes == LocalVolumes::Abandon && self.has_added_copy(id, to) {
                 self.check_schedulable(to)?;
                 self.replace_volumes_with_copy(id, to);
                 return Ok(Reply::Done);
@@ -153,11 +154,11 @@ impl State {
         };
         let from = placement.node;
         // Abandoning the volumes recreates the instance, which is useful even on the same node.
-        let recreates = abandon_volumes && self.tracks_volumes() && self.volumes_on(id).is_some();
+        let recreates = volumes == LocalVolumes::Abandon && self.tracks_volumes() && self.volumes_on(id).is_some();
         if from == to && !recreates {
             return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
         }
-        if self.volumes_on(id).is_some() && !abandon_volumes {
+        if self.volumes_on(id).is_some() && volumes == LocalVolumes::Keep {
             return Err(Refusal::MoveLosesVolumes { instance: id.clone(), node: self.node_ref(from) });
         }
         self.check_schedulable(to)?;
@@ -168,7 +169,7 @@ impl State {
             let name = &self.nodes[&to].name;
             return Err(Refusal::MoveWithoutLease { instance: id.clone(), node: name.clone() });
         }
-        if abandon_volumes || !self.tracks_volumes() {
+        if volumes == LocalVolumes::Abandon || !self.tracks_volumes() {
             self.abandon_instance_volumes(id);
         }
         let instance = self.instances.get_mut(id).expect("the instance was looked up above");

@@ -30,6 +30,7 @@ use crate::command::{InstancePhase, Reply};
 use crate::manifest::VmSpec;
 use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
+use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{
     AbortReason, Admission, ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State,
 };
@@ -205,7 +206,7 @@ impl State {
     pub(in crate::state) fn confirm_dead(
         &mut self,
         node: NodeId,
-        abandon_volumes: bool,
+        volumes: LocalVolumes,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
@@ -223,7 +224,7 @@ impl State {
             self.dirty.leases.insert(node);
             self.record_node_event(node, NodeEvent::ConfirmedDead);
         }
-        if abandon_volumes {
+        if volumes == LocalVolumes::Abandon {
             self.abandon_volumes(node);
         }
         self.release_placements(node, LostReason::ConfirmedDead, |_| true);

@@ -19,6 +19,7 @@ use crate::manifest::LiveMode;
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::state::cluster::nodes::not_a_member;
+use crate::state::storage::volumes::LocalVolumes;
 use crate::types::{Availability, Level, NodeId, Timestamp};
 
 /// The feature level from which a halt withdraws the request to reboot, and resuming renews it.
@@ -90,8 +91,9 @@ impl State {
         if reboots.halted.take().is_some() && resumes {
             reboots.since = at;
             // A node that is being removed does not reboot.
-            if let Some(node) =
-                reboots.current.filter(|node| self.set_availability(*node, Availability::Rebooting, false).is_ok())
+            if let Some(node) = reboots
+                .current
+                .filter(|node| self.set_availability(*node, Availability::Rebooting, LocalVolumes::Keep).is_ok())
             {
                 self.set_reboot_requested(node, true);
             }
@@ -124,7 +126,7 @@ impl State {
             let is_leaving = member.leaving;
             self.dirty.nodes.insert(current);
             if let Some(availability) = restored.filter(|_| !is_leaving || self.level() < Some(RESUME_SINCE)) {
-                self.set_availability(current, availability, false)?;
+                self.set_availability(current, availability, LocalVolumes::Keep)?;
             }
         }
         self.set_rolling_reboot(None);
@@ -138,7 +140,7 @@ impl State {
             return Err(Refusal::RebootOutOfOrder { node: self.node_ref(node) });
         }
         let was_cordoned = self.nodes.get(&node).is_some_and(|member| member.availability == Availability::Cordoned);
-        self.set_availability(node, Availability::Rebooting, false)?;
+        self.set_availability(node, Availability::Rebooting, LocalVolumes::Keep)?;
         let mut reboots = self.rolling_reboot.take().expect("the rolling reboot was checked above");
         reboots.was_cordoned = was_cordoned && self.level() >= Some(RESUME_SINCE);
         reboots.pending.remove(&node);

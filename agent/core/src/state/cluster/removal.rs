@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use crate::command::Reply;
 use crate::refusal::{CopyRefusal, InstanceList, Refusal};
 use crate::state::cluster::nodes::not_a_member;
+use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{AbortReason, Instance, InstanceEvent, LostReason, NodeEvent, State};
 use crate::types::{Exit, InstanceId, Level, NodeId, Timestamp};
 
@@ -45,7 +46,7 @@ impl State {
         &mut self,
         node: NodeId,
         dead: bool,
-        abandon_volumes: bool,
+        volumes: LocalVolumes,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
@@ -81,7 +82,7 @@ impl State {
             with_volumes.extend(own.map(|(id, _)| id.clone()));
         }
         let lost: BTreeSet<_> = with_volumes.iter().chain(self.sole_copies_on(node)).collect();
-        if !lost.is_empty() && !abandon_volumes {
+        if !lost.is_empty() && volumes == LocalVolumes::Keep {
             return Err(Refusal::RemovalLosesVolumes { node: name, instances: InstanceList::new(lost) });
         }
         for id in &with_volumes {

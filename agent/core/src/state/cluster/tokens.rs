@@ -42,7 +42,8 @@ impl State {
         &mut self,
         id: TokenId,
         secret: Hash,
-        (ttl_ms, role): (u64, Option<NodeRole>),
+        ttl_ms: u64,
+        role: Option<NodeRole>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
@@ -85,8 +86,10 @@ impl State {
     pub(in crate::state) fn redeem(
         &mut self,
         id: TokenId,
-        (secret, expires): (Hash, Timestamp),
-        (host, previous_epoch): (&NewNode, Option<ClusterEpoch>),
+        secret: Hash,
+        expires: Timestamp,
+        host: &NewNode,
+        previous_epoch: Option<ClusterEpoch>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let token = self.find_token(id, &secret, expires, at)?;

@@ -8,6 +8,7 @@ use crate::manifest::VmSpec;
 use crate::migration::Failure;
 use crate::refusal::{CopyRefusal, Refusal};
 use crate::replication::{CONTINUITY_SINCE, CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision};
+use crate::state::dispatch::Stamp;
 use crate::state::{CopyEvent, EpochPhase, Instance, InstanceEvent, State, Volumes};
 use crate::types::{Attempt, Generation, InstanceId, NodeId, Resources, Timestamp};
 
@@ -302,10 +303,11 @@ impl State {
     /// Applies a host's report. One that is stale, or not that host's to make, is ignored.
     pub(in crate::state) fn report_copy(
         &mut self,
-        (node, id): (NodeId, &InstanceId),
+        node: NodeId,
+        id: &InstanceId,
         attempt: Attempt,
         report: &CopyReport,
-        (next, at): (Attempt, Timestamp),
+        stamp: Stamp,
     ) -> Reply {
         let Some(instance) = self.instances.get(id) else { return Reply::Done };
         let is_primary = instance.volumes_on() == Some(node);
@@ -315,7 +317,7 @@ impl State {
             return Reply::Done;
         }
         if let Some(previous) = instance.previous_standby().filter(|previous| previous.attempt == attempt) {
-            self.report_previous(node, id, *previous, report, next);
+            self.report_previous(node, id, *previous, report, stamp.attempt);
             return Reply::Done;
         }
         let standby = instance.standby().filter(|standby| standby.attempt == attempt);
@@ -331,31 +333,31 @@ impl State {
                     Some(Standby { copy: CopyState::InSync, complete_at: None, faulty_since: None, ..standby }),
                 );
                 self.drop_previous(id);
-                self.restart_reboot_timeout(node, at);
+                self.restart_reboot_timeout(node, stamp.at);
                 self.release_superseded(id);
             }
             CopyReport::Precopied if is_primary && is_behind => {
                 self.set_standby(id, Some(Standby { copy: CopyState::Precopied, ..standby }));
             }
             CopyReport::Faulty(is_faulty) if is_primary && is_behind => {
-                let faulty_since = is_faulty.then(|| standby.faulty_since.unwrap_or(at));
+                let faulty_since = is_faulty.then(|| standby.faulty_since.unwrap_or(stamp.at));
                 self.set_standby(id, Some(Standby { faulty_since, ..standby }));
             }
-            CopyReport::Invalidate if is_primary || is_standby => self.invalidate_copy(id, standby, next),
+            CopyReport::Invalidate if is_primary || is_standby => self.invalidate_copy(id, standby, stamp.attempt),
             CopyReport::Reopen if is_primary && is_placed && standby.copy.is_current() => {
                 // The hypervisor of a migration may have the sealed copy.
                 if self.migration(id).is_some() {
-                    self.invalidate_copy(id, standby, next);
+                    self.invalidate_copy(id, standby, stamp.attempt);
                 } else {
-                    self.set_standby(id, Some(standby.reopened(next)));
+                    self.set_standby(id, Some(standby.reopened(stamp.attempt)));
                 }
             }
             CopyReport::Failed(why) if is_primary && may_fail => {
                 let why: String = why.chars().take(MAX_MESSAGE_CHARS).collect();
-                self.abort_migration(id, Failure::Error(why.clone()), at);
+                self.abort_migration(id, Failure::Error(why.clone()), stamp.at);
                 self.record_copy_event(id, standby.node, CopyEvent::MoveFailed(why));
                 let mode = standby.mode;
-                self.release_standby(id, standby, mode, next);
+                self.release_standby(id, standby, mode, stamp.attempt);
             }
             CopyReport::Sealed if is_standby && !is_behind => {
                 self.set_standby(id, Some(Standby { copy: CopyState::Sealed, ..standby }));
@@ -383,17 +385,17 @@ impl State {
         &mut self,
         id: &InstanceId,
         to: NodeId,
-        (force, bandwidth_mib): (bool, Option<NonZeroU32>),
-        (next, at): (Attempt, Timestamp),
+        handover: Handover,
+        stamp: Stamp,
     ) -> Result<Reply, Refusal> {
         self.check_none_absent()?;
         let primary = self.primary_of(id)?;
-        let handover = Some(Handover::Move { force, bandwidth_mib });
+        let handover = Some(handover);
         let standby = self.standby(id).copied();
         match standby {
             Some(standby) if to == primary && standby.handover.is_some() => {
                 let mode = standby.mode;
-                self.release_standby(id, standby, mode, next);
+                self.release_standby(id, standby, mode, stamp.attempt);
             }
             _ if to == primary => {
                 return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
@@ -409,9 +411,9 @@ impl State {
                 self.check_capacity(to, Resources::default())?;
                 self.set_standby(id, Some(Standby { handover, ..standby }));
             }
-            _ => self.assign_standby(id, to, handover, next)?,
+            _ => self.assign_standby(id, to, handover, stamp.attempt)?,
         }
-        self.abort_migration(id, Failure::Cancelled, at);
+        self.abort_migration(id, Failure::Cancelled, stamp.at);
         Ok(Reply::Done)
     }
 

@@ -52,6 +52,19 @@ pub struct VolumeLocation {
     pub volumes: Volumes,
 }
 
+/// What a command does with the volumes that tie instances to a node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::state) enum LocalVolumes {
+    Keep,
+    Abandon,
+}
+
+impl LocalVolumes {
+    pub fn abandoned_if(is_abandoned: bool) -> Self {
+        if is_abandoned { Self::Abandon } else { Self::Keep }
+    }
+}
+
 impl State {
     /// Returns whether the feature level supports volume tracking.
     pub fn tracks_volumes(&self) -> bool {

@@ -107,7 +107,7 @@ impl State {
         if let Some(node) = self.waiting_host(hash, from) {
             return Ok(self.hold_manifest(node, StoredManifest { inline: manifest.clone(), content: None }, at));
         }
-        let reply = self.set_current_manifest(index, (manifest, None), from.clone(), at)?;
+        let reply = self.set_current_manifest(index, manifest, None, from.clone(), at)?;
         self.clear_pending_manifests(host);
         Ok(reply)
     }
@@ -134,7 +134,7 @@ impl State {
             if let Some(node) = waiting {
                 self.hold_manifest(node, by_hash(), at)
             } else {
-                let result = self.set_current_manifest(index, (&manifest, Some(hash)), from.clone(), at);
+                let result = self.set_current_manifest(index, &manifest, Some(hash), from.clone(), at);
                 self.known_conflict = KnownConflict(result.clone().err().map(|conflict| (hash, conflict)));
                 result.inspect(|_| self.clear_pending_manifests(host))?
             }
@@ -256,7 +256,7 @@ impl State {
             return Err(Refusal::NoPendingManifest { node: self.node_ref(node) });
         };
         let from = ManifestOrigin::Host { node, activated: true, authority: false, carried: 0 };
-        self.set_current_manifest(index, (&self.load_manifest(stored), stored.content), from, at)
+        self.set_current_manifest(index, &self.load_manifest(stored), stored.content, from, at)
     }
 
     pub(in crate::state) fn roll_back_manifest(
@@ -269,7 +269,7 @@ impl State {
         let earlier = self.manifests.values().rev().find(|record| Some(record.hash) != current);
         let stored = earlier.and_then(|record| record.manifest.as_ref()).ok_or(Refusal::NoEarlierManifest)?;
         let from = ManifestOrigin::User(from.to_owned());
-        self.set_current_manifest(index, (&self.load_manifest(stored), stored.content), from, at)
+        self.set_current_manifest(index, &self.load_manifest(stored), stored.content, from, at)
     }
 
     /// Returns the cluster and host settings in which `manifest` differs from the current manifest.
@@ -294,7 +294,8 @@ impl State {
     fn set_current_manifest(
         &mut self,
         index: u64,
-        (manifest, content): (&Manifest, Option<Hash>),
+        manifest: &Manifest,
+        content: Option<Hash>,
         from: ManifestOrigin,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {

@@ -6,7 +6,8 @@ use crate::command::Reply;
 use crate::manifest::LiveMode;
 use crate::migration::{Decision, Failure, Migration, Migrations, Outcome, Phase, Report, Request};
 use crate::refusal::{MigrationRefusal, Refusal};
-use crate::replication::CopyState;
+use crate::replication::{CopyState, Handover};
+use crate::state::dispatch::Stamp;
 use crate::state::storage::standby::Succession;
 use crate::state::{InstanceEvent, MigrationEvent, Placement, State};
 use crate::types::{Attempt, Failover, Generation, InstanceId, NodeId, Resources, Timestamp};
@@ -98,9 +99,10 @@ impl State {
     /// Records a user's request, and starts copying any volumes. A request for the source cancels a migration.
     pub(in crate::state) fn request_migration(
         &mut self,
-        (id, to): (&InstanceId, NodeId),
+        id: &InstanceId,
+        to: NodeId,
         bandwidth_mib: Option<NonZeroU32>,
-        (next, at): (Attempt, Timestamp),
+        stamp: Stamp,
     ) -> Result<Reply, Refusal> {
         self.check_none_absent()?;
         let placement = self.running_placement(id).ok_or_else(|| refuse(id, MigrationRefusal::NotRunning))?;
@@ -110,7 +112,7 @@ impl State {
             if request.is_none() {
                 return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
             }
-            self.fail_move(id, Failure::Cancelled, (next, at));
+            self.fail_move(id, Failure::Cancelled, stamp);
             return Ok(Reply::Done);
         }
         match request {
@@ -119,7 +121,7 @@ impl State {
             _ => return Err(refuse(id, MigrationRefusal::InProgress)),
         }
         if placement.request.disk_mib > 0 {
-            self.move_volumes(id, to, (false, bandwidth_mib), (next, at))?;
+            self.move_volumes(id, to, Handover::Move { force: false, bandwidth_mib }, stamp)?;
         } else {
             self.check_schedulable(to)?;
             self.check_capacity(to, placement.reserved)?;
@@ -135,20 +137,21 @@ impl State {
         &mut self,
         id: &InstanceId,
         decision: &Decision,
-        (next, at): (Attempt, Timestamp),
+        stamp: Stamp,
     ) -> Result<Reply, Refusal> {
         match decision {
-            Decision::Start { generation, to } => self.start_migration((id, *generation), *to, (next, at))?,
-            Decision::Abort(failure) => self.fail_move(id, failure.clone(), (next, at)),
+            Decision::Start { generation, to } => self.start_migration(id, *generation, *to, stamp)?,
+            Decision::Abort(failure) => self.fail_move(id, failure.clone(), stamp),
         }
         Ok(Reply::Done)
     }
 
     fn start_migration(
         &mut self,
-        (id, generation): (&InstanceId, Generation),
+        id: &InstanceId,
+        generation: Generation,
         to: NodeId,
-        (attempt, at): (Attempt, Timestamp),
+        stamp: Stamp,
     ) -> Result<(), Refusal> {
         self.check_none_absent()?;
         let stale = || refuse(id, MigrationRefusal::Stale);
@@ -175,7 +178,7 @@ impl State {
         let instance = self.instances.get_mut(id).expect("the instance is placed");
         instance.generation = Generation(instance.generation.0 + 1);
         let migration = Migration {
-            attempt,
+            attempt: stamp.attempt,
             from,
             to,
             generation: instance.generation,
@@ -185,8 +188,8 @@ impl State {
             policy: spec.migration,
             booted: None,
             phase: Phase::Checking,
-            phase_since: at,
-            started_at: at,
+            phase_since: stamp.at,
+            started_at: stamp.at,
         };
         self.update_migrations(id, |record| record.current = Some(migration));
         self.record_migration_event(id, MigrationEvent::Started { to: self.nodes[&to].name.clone() });
@@ -196,17 +199,18 @@ impl State {
     /// Applies a host's report. One that is stale, or not that host's to make, is ignored.
     pub(in crate::state) fn report_migration(
         &mut self,
-        (node, id): (NodeId, &InstanceId),
+        node: NodeId,
+        id: &InstanceId,
         attempt: Attempt,
         report: &Report,
-        (next, at): (Attempt, Timestamp),
+        stamp: Stamp,
     ) -> Reply {
         let Some(migration) = self.migration(id).filter(|migration| migration.attempt == attempt).cloned() else {
             return Reply::Done;
         };
         let is_source = node == migration.from;
         let is_target = node == migration.to;
-        let next_phase = |phase| Some(Migration { phase, phase_since: at, ..migration.clone() });
+        let next_phase = |phase| Some(Migration { phase, phase_since: stamp.at, ..migration.clone() });
         match (migration.phase, report) {
             (Phase::Checking, Report::Checked(runner)) if is_source => self.update_migrations(id, |record| {
                 record.current =
@@ -218,12 +222,12 @@ impl State {
             (Phase::Copying, Report::Received | Report::ReceivedMirrored) if is_target => {
                 let succession = if *report == Report::Received { Succession::Resync } else { Succession::InSync };
                 match self.handover_failure(id, &migration) {
-                    Some(failure) => self.fail_move(id, failure, (next, at)),
-                    None => self.hand_over(id, migration, succession, (next, at)),
+                    Some(failure) => self.fail_move(id, failure, stamp),
+                    None => self.hand_over(id, migration, succession, stamp),
                 }
             }
             (Phase::Activating, &Report::Activated { pause_ms }) if is_target => {
-                let total_ms = at.0.saturating_sub(migration.started_at.0);
+                let total_ms = stamp.at.0.saturating_sub(migration.started_at.0);
                 let last = Some(Outcome::Completed { pause_ms, total_ms });
                 self.update_migrations(id, |record| (record.current, record.last) = (None, last));
                 self.record_migration_event(id, MigrationEvent::Completed { pause_ms, total_ms });
@@ -232,47 +236,41 @@ impl State {
                 self.update_migrations(id, |record| record.current = None);
                 // The target may have sealed the copy, or still be about to.
                 if let Some(standby) = self.standby(id).filter(|standby| Some(standby.attempt) == migration.copy) {
-                    self.invalidate_copy(id, *standby, next);
+                    self.invalidate_copy(id, *standby, stamp.attempt);
                 }
             }
-            (_, Report::Failed(failure)) if is_source || is_target => self.fail_move(id, failure.clone(), (next, at)),
+            (_, Report::Failed(failure)) if is_source || is_target => self.fail_move(id, failure.clone(), stamp),
             _ => {}
         }
         Reply::Done
     }
 
-    fn hand_over(
-        &mut self,
-        id: &InstanceId,
-        migration: Migration,
-        succession: Succession,
-        (next, at): (Attempt, Timestamp),
-    ) {
+    fn hand_over(&mut self, id: &InstanceId, migration: Migration, succession: Succession, stamp: Stamp) {
         let Migration { from, to, generation, epoch, copy, .. } = migration;
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
         let placement = placement.expect("a migrating instance is placed");
         placement.node = to;
         placement.epoch = epoch;
         placement.unit.generation = generation;
-        placement.placed_at = at;
+        placement.placed_at = stamp.at;
         placement.is_provisional = false;
         self.update_scheduling(id, |record| *record = record.after_placement(to));
         if copy.is_some() {
-            self.promote(id, generation, next, succession);
+            self.promote(id, generation, stamp.attempt, succession);
         }
         let current =
-            Migration { phase: Phase::Activating, phase_since: at, reserved: Resources::default(), ..migration };
+            Migration { phase: Phase::Activating, phase_since: stamp.at, reserved: Resources::default(), ..migration };
         self.update_migrations(id, |record| *record = Migrations { current: Some(current), ..Migrations::default() });
         self.record_migration_event(id, MigrationEvent::HandedOver { from: self.nodes[&from].name.clone() });
-        self.restart_reboot_timeout(from, at);
+        self.restart_reboot_timeout(from, stamp.at);
     }
 
     /// Like [`Self::abort_migration`], and also ends the move of volumes that a user's request has started.
-    pub(in crate::state) fn fail_move(&mut self, id: &InstanceId, failure: Failure, (next, at): (Attempt, Timestamp)) {
+    pub(in crate::state) fn fail_move(&mut self, id: &InstanceId, failure: Failure, stamp: Stamp) {
         let requested = self.migration_request(id).map(|request| request.to);
-        self.abort_migration(id, failure, at);
+        self.abort_migration(id, failure, stamp.at);
         if let Some(standby) = self.standby(id).filter(|standby| Some(standby.node) == requested) {
-            self.release_standby(id, *standby, standby.mode, next);
+            self.release_standby(id, *standby, standby.mode, stamp.attempt);
         }
     }
 

@@ -119,7 +119,8 @@ impl State {
         }
         let has_volumes = before.spec.disk_mib > 0 || vm.spec.disk_mib > 0;
         let is_rolled_back = known.as_ref().is_some_and(|known| known.phase == RolloutPhase::RolledBack);
-        self.reset_replica_phases(name, has_volumes && !is_rolled_back);
+        let next = if has_volumes && !is_rolled_back { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
+        self.reset_replica_phases(name, next);
         let last_good = known.map_or_else(|| before.spec.clone(), |known| known.last_good);
         let is_restarted = |(id, instance): (&InstanceId, &Instance)| {
             let runner = vm.spec.runners.get(usize::from(id.replica));
@@ -248,9 +249,10 @@ impl State {
         };
         if known.phase != RolloutPhase::Halted {
             let has_volumes = vm.spec.disk_mib > 0 || known.last_good.disk_mib > 0;
+            let is_final = has_volumes && !matches!(known.phase, RolloutPhase::RollingBack | RolloutPhase::RolledBack);
             self.reset_replica_phases(
                 name,
-                has_volumes && !matches!(known.phase, RolloutPhase::RollingBack | RolloutPhase::RolledBack),
+                if is_final { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending },
             );
         }
         self.record_rollout_event(name, RolloutEvent::Started);
@@ -284,7 +286,7 @@ impl State {
     }
 
     fn begin_rollback(&mut self, name: &VmName, rollout: Rollout, at: Timestamp) {
-        self.reset_replica_phases(name, false);
+        self.reset_replica_phases(name, ReplicaPhase::Pending);
         self.record_rollout_event(name, RolloutEvent::RollingBack { why: rollout.reason.clone() });
         self.set_rollout(name, Rollout { started_at: at, phase: RolloutPhase::RollingBack, ..rollout });
     }
@@ -319,7 +321,7 @@ impl State {
         if has_probation && vm.spec.probation_ms() > 0 && !vm.spec.is_same_release(&finished.last_good) {
             self.set_rollout(name, Rollout { phase: RolloutPhase::Probation, ..finished });
         } else {
-            self.reset_replica_phases(name, false);
+            self.reset_replica_phases(name, ReplicaPhase::Pending);
         }
         self.record_rollout_event(name, RolloutEvent::Completed);
     }
@@ -329,7 +331,7 @@ impl State {
         if self.rollouts.get(name).is_some_and(|rollout| rollout.phase == RolloutPhase::Probation) {
             self.rollouts.remove(name);
             self.dirty.rollouts.insert(name.clone());
-            self.reset_replica_phases(name, false);
+            self.reset_replica_phases(name, ReplicaPhase::Pending);
         }
     }
 
@@ -355,10 +357,9 @@ impl State {
         self.dirty.rollouts.insert(name.clone());
     }
 
-    /// Resets all instances of a VM to pending. With `no_rollback`, instances that were already updated never revert
+    /// Resets the instances of a VM that are not pending to `next`. With `PendingNoRollback` they never revert
     /// automatically, because their volumes may have changed.
-    fn reset_replica_phases(&mut self, name: &VmName, no_rollback: bool) {
-        let next = if no_rollback { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
+    fn reset_replica_phases(&mut self, name: &VmName, next: ReplicaPhase) {
         let own = self.instances_of(name).filter(|(_, instance)| instance.replica_phase() != ReplicaPhase::Pending);
         for id in own.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.set_replica_phase(&id, next);

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{InstancePhase, RelocationReason, Reply, SchedulingDecision};
 use crate::refusal::Refusal;
+use crate::replication::Handover;
+use crate::state::dispatch::Stamp;
+use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{EventKind, Instance, InstanceEvent, State, StopReason};
 use crate::types::{Attempt, Failover, Generation, InstanceId, NodeId, Timestamp, VmName};
 
@@ -119,19 +122,19 @@ impl State {
         &mut self,
         id: &InstanceId,
         decision: &SchedulingDecision,
-        (attempt, at): (Attempt, Timestamp),
+        stamp: Stamp,
     ) -> Result<Reply, Refusal> {
         match *decision {
             SchedulingDecision::Relocate { generation, to, reason, is_live } => {
                 let from = self.node_of_generation(id, generation)?;
                 if is_live {
-                    self.request_migration((id, to), None, (attempt, at))?;
+                    self.request_migration(id, to, None, stamp)?;
                 } else if self.volumes_on(id).is_some() {
-                    self.move_volumes(id, to, (false, None), (attempt, at))?;
+                    self.move_volumes(id, to, Handover::Move { force: false, bandwidth_mib: None }, stamp)?;
                 } else {
-                    self.move_instance(id, to, false, at)?;
+                    self.move_instance(id, to, LocalVolumes::Keep, stamp.at)?;
                 }
-                self.update_scheduling(id, |record| record.last_relocation = Some((to, at)));
+                self.update_scheduling(id, |record| record.last_relocation = Some((to, stamp.at)));
                 // The event is the cause of those that the move has recorded.
                 let what = InstanceEvent::Relocating(self.nodes[&to].name.clone(), reason);
                 let node = self.nodes[&from].name.clone();
@@ -139,7 +142,7 @@ impl State {
             }
             SchedulingDecision::Preempt { generation, ref by } => {
                 self.node_of_generation(id, generation)?;
-                self.begin_stop(id, StopReason::Preempted(by.clone()), at);
+                self.begin_stop(id, StopReason::Preempted(by.clone()), stamp.at);
             }
             SchedulingDecision::AllowStart { generation, ref unready } => {
                 let node = self.node_of_generation(id, generation)?;

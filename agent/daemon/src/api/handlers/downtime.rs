@@ -72,7 +72,7 @@ impl Api {
     ) -> Result<proto::RemoveNodeReply, Status> {
         let proto::RemoveNodeRequest { name, dead, abandon_volumes, accepted_downtime } = request;
         let node = self.find_node(&name).await?;
-        let volumes = drained_volumes(false, abandon_volumes);
+        let volumes = if abandon_volumes { DrainedVolumes::Abandon } else { DrainedVolumes::Stay };
         let downtime = if dead {
             Downtime::None
         } else {

@@ -32,7 +32,9 @@ impl Api {
 
     pub(crate) async fn users(&self, request: proto::ListUsersRequest) -> Result<proto::ListUsersReply, Status> {
         self.await_fresh(request.freshness()).await?;
-        self.read(|state, _| proto::ListUsersReply { users: state.users().iter().map(user_view).collect() })
+        self.read(|state, _| proto::ListUsersReply {
+            users: state.users().iter().map(|(name, user)| user_view(name, user)).collect(),
+        })
     }
 
     pub(crate) async fn find_user(&self, request: proto::IdentifyRequest) -> Result<proto::User, Status> {
@@ -43,7 +45,7 @@ impl Api {
             (CredentialHash::Certificate(hash), "certificate")
         };
         self.await_fresh(request.freshness()).await?;
-        match self.read(|state, _| state.user_by_credential(proof).map(user_view))? {
+        match self.read(|state, _| state.user_by_credential(proof).map(|(name, user)| user_view(name, user)))? {
             Some(user) if user.expires > now().0 => Ok(user),
             Some(proto::User { name, role, .. }) => Err(Status::unauthenticated(format!(
                 "the user {name} has expired; hint: an admin must run `blixard user rm {name}`, then `blixard user \
@@ -57,6 +59,6 @@ impl Api {
     }
 }
 
-fn user_view((name, user): (&UserName, &User)) -> proto::User {
+fn user_view(name: &UserName, user: &User) -> proto::User {
     proto::User { name: name.to_string(), role: user.role.to_string(), expires: user.expires.0 }
 }

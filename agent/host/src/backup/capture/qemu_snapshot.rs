@@ -122,7 +122,7 @@ impl Snapshot {
                 return Err(SnapshotError::NotRaw);
             }
             let own = format!("{NAME_PREFIX}{number}");
-            self.add_overlay(&mut monitor, number, &own, (&node, bytes))?;
+            self.add_overlay(&mut monitor, number, &own, &node, bytes)?;
             let save = json!({
                 "job-id": own, "device": node, "target": own, "sync": "none", "auto-dismiss": false
             });
@@ -145,7 +145,8 @@ impl Snapshot {
         monitor: &mut Monitor,
         number: usize,
         own: &str,
-        (node, bytes): (&str, u64),
+        node: &str,
+        bytes: u64,
     ) -> Result<(), SnapshotError> {
         let volumes = self.directory.parent().unwrap_or(&self.directory);
         let overlay = anonymous_file(volumes).map_err(SnapshotError::Overlay)?;

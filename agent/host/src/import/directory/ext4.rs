@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 
@@ -40,8 +41,8 @@ pub struct Ext4<'a> {
 pub struct Inode(Vec<u8>);
 
 impl Inode {
-    fn field(&self, low: (usize, usize), high: (usize, usize)) -> u64 {
-        le(&self.0, low.0, low.1) | (le(&self.0, high.0, high.1) << (8 * low.1))
+    fn field(&self, low: Range<usize>, high: Range<usize>) -> u64 {
+        le(&self.0, low.start, low.len()) | (le(&self.0, high.start, high.len()) << (8 * low.len()))
     }
 
     pub fn mode(&self) -> u64 {
@@ -50,11 +51,11 @@ impl Inode {
 
     /// Returns the UID and the GID.
     pub fn owner(&self) -> (u64, u64) {
-        (self.field((2, 2), (120, 2)), self.field((24, 2), (122, 2)))
+        (self.field(2..4, 120..122), self.field(24..26, 122..124))
     }
 
     pub fn bytes(&self) -> u64 {
-        self.field((4, 4), (108, 4))
+        self.field(4..8, 108..112)
     }
 
     /// Returns the low 32 bits of the modification time in seconds.
@@ -138,7 +139,7 @@ impl<'a> Ext4<'a> {
         if le(&inode.0, inline_at, 4) == ATTRIBUTES_MAGIC {
             self.add_attributes(slice(&inode.0, inline_at + 4, usize::MAX), 0, &mut all)?;
         }
-        let block = inode.field((104, 4), (118, 2));
+        let block = inode.field(104..108, 118..120);
         if block != 0 {
             self.add_attributes(&read(self.image, block * BLOCK_BYTES, BLOCK_BYTES)?, 32, &mut all)?;
         }

@@ -21,7 +21,8 @@ impl Rollouts<'_> {
     pub(super) fn failure(
         &self,
         capacity: &Capacity,
-        (id, instance): (&InstanceId, &Instance),
+        id: &InstanceId,
+        instance: &Instance,
         spec: &VmSpec,
         phase: RolloutPhase,
     ) -> Option<String> {
@@ -32,7 +33,7 @@ impl Rollouts<'_> {
         };
         let placement = instance.placement.as_deref();
         let Some(placement) = placement.filter(|placement| placement.matches_spec(id, spec)) else {
-            let fits_nowhere = self.fits_nowhere(capacity, (id, instance), spec, start?);
+            let fits_nowhere = self.fits_nowhere(capacity, id, instance, spec, start?);
             return fits_nowhere.then(|| "does not fit on any host".to_owned());
         };
         if placement.stopping || !self.state.is_alive(placement.node) {
@@ -72,7 +73,8 @@ impl Rollouts<'_> {
     fn fits_nowhere(
         &self,
         capacity: &Capacity,
-        (id, instance): (&InstanceId, &Instance),
+        id: &InstanceId,
+        instance: &Instance,
         spec: &VmSpec,
         start: UpdateStart,
     ) -> bool {

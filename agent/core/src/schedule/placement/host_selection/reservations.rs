@@ -7,22 +7,29 @@ use crate::types::{InstanceId, NodeId, Resources};
 /// Maximum number of unplaced instances whose capacity a move leaves free. More would take most of each slice.
 const MAX_RESERVED_UNPLACED: usize = 100;
 
+/// Whether a node stays a candidate after its room has changed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Candidacy {
+    Unchanged,
+    Withdrawn,
+}
+
 impl Search<'_> {
     /// Excludes a node from all further searches, as if it were drained.
     pub fn close(&mut self, node: NodeId) {
-        self.change(node, |room| room, false);
+        self.change(node, |room| room, Candidacy::Withdrawn);
         self.tentative.closed.insert(node);
         self.last = None;
     }
 
     /// Reserves capacity on a node.
     pub fn take(&mut self, node: NodeId, request: Resources) {
-        self.change(node, |room| room.taken(request), true);
+        self.change(node, |room| room.taken(request), Candidacy::Unchanged);
     }
 
     /// Frees the CPUs and memory of an instance that will leave a node.
     pub fn release(&mut self, node: NodeId, reserved: Resources) {
-        self.change(node, |room| room.released(reserved), true);
+        self.change(node, |room| room.released(reserved), Candidacy::Unchanged);
         self.infeasible = InfeasibleCache::default();
         self.last = None;
     }
@@ -33,7 +40,7 @@ impl Search<'_> {
         let covered_mib = self.state.existing_volumes_mib(id, node).min(growth.disk_mib);
         let cover =
             |room: Room| Room { unreserved_disk_mib: room.unreserved_disk_mib.saturating_sub(covered_mib), ..room };
-        self.change(node, |room| cover(room.taken(growth)), true);
+        self.change(node, |room| cover(room.taken(growth)), Candidacy::Unchanged);
         self.expect_on(id, node);
     }
 
@@ -47,11 +54,11 @@ impl Search<'_> {
         self.tentative.nodes.contains_key(id)
     }
 
-    fn change(&mut self, node: NodeId, change: impl FnOnce(Room) -> Room, stays_candidate: bool) {
+    fn change(&mut self, node: NodeId, change: impl FnOnce(Room) -> Room, candidacy: Candidacy) {
         let Some(slot) = self.capacity.slot(node) else { return };
         let before = self.capacity.rooms[slot];
         let was_candidate = self.candidates.remove(slot, &before);
-        self.set_room(slot, change(before), was_candidate && stays_candidate);
+        self.set_room(slot, change(before), was_candidate && candidacy == Candidacy::Unchanged);
         if let Some(undo) = &mut self.undo {
             undo.push((slot, before, was_candidate));
         }
