@@ -92,7 +92,8 @@ fn exit_with_usage(mut error: clap::Error) -> ! {
 enum Command {
     /// Show the status of the cluster, its hosts and VMs
     ///
-    /// The exit status is 0 if the cluster is healthy, 1 if there is a problem, and 2 if the agent is unreachable.
+    /// The exit status is 0 if the cluster is healthy, 1 if there is an error, and 2 if the agent is unreachable.
+    /// Notices do not affect the exit status.
     #[command(after_long_help = "\
 Examples:
   blixard status
@@ -157,9 +158,9 @@ Examples:
     Console(console::ConsoleArgs),
     /// Log in to a VM or run a command in it over SSH
     ///
-    /// A guest that imports Blixard's guest module accepts the cluster's login key. Other guests must run an SSH server
-    /// that accepts your credentials. The connection is tunnelled through the cluster to the VM's host, so this host
-    /// needs no route to the guest.
+    /// A guest that imports Blixard's guest module accepts root logins with a key that its host generates, which
+    /// requires the admin role. Other logins require an SSH server that accepts your credentials. The connection is
+    /// tunnelled through the cluster to the VM's host, so this host needs no route to the guest.
     #[command(after_long_help = "\
 Examples:
   blixard ssh web-0
@@ -184,8 +185,9 @@ Examples:
     Web(web::WebArgs),
     /// Diagnose problems on all hosts and suggest fixes
     ///
-    /// Checks clocks, watchdogs, KVM, bridges, MTUs, disks, ports, certificates, versions, leases, and orphaned units
-    /// and volumes. The exit status is 1 if there is a fault. Warnings do not affect the exit status.
+    /// Checks clocks, watchdogs, KVM, bridges, MTUs, firewalls, disks, ports, relays, certificates, versions, leases,
+    /// and orphaned units and volumes. The exit status is 1 if there is a fault. Warnings do not affect the exit
+    /// status.
     #[command(after_long_help = "\
 Examples:
   blixard doctor
@@ -218,8 +220,10 @@ Examples:
     },
     /// Apply a manifest to the cluster
     ///
-    /// `nixos-rebuild switch` applies a host's manifest in the same way. The command prints its plan and what it changed
-    /// to standard error. On a terminal, it asks before it removes a VM or a replica.
+    /// The manifest replaces the current one at once, and VMs that only the current one declares are removed. The
+    /// command prints its plan and what it changed to standard error. On a terminal, it asks before it removes a VM or
+    /// a replica, or leaves a running one down. `nixos-rebuild switch` applies a host's manifest without asking, unless
+    /// that manifest stays pending.
     #[command(after_long_help = "\
 Examples:
   blixard plan manifest.json    # preview the changes
@@ -300,7 +304,8 @@ Examples:
     },
     /// Check that a manifest's VMs survive the loss of any host
     ///
-    /// The scheduler places the VMs on the described hosts. `lib.mkFitCheck` runs this command.
+    /// The scheduler places the VMs on the described hosts. The check fails if a VM or its standby would find no host.
+    /// A loss of quorum and VMs with manual failover are only reported. `lib.mkFitCheck` runs this command.
     #[command(after_long_help = "\
 Examples:
   blixard check-fit manifest.json hosts.json")]

@@ -115,7 +115,8 @@ in
         description = ''
           Number of servers, the hosts that replicate the cluster state and vote. Three servers tolerate one failure,
           and five tolerate two. More servers make every change slower. A cluster with fewer hosts has fewer servers.
-          The number is part of the manifest, so it changes for all hosts at once.
+          Automatic failover requires at least three. The number is part of the manifest, so it changes for all hosts at
+          once.
         '';
       };
       lease = mkOption {

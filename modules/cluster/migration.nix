@@ -32,10 +32,11 @@ in
     default = null;
     example = "x86-64-v3";
     description = ''
-      CPU model of all QEMU guests that do not set `microvm.cpu`, so that they can migrate between hosts with different CPUs.
-      Unlike `microvm.cpu`, it keeps KVM. Use the highest of `"x86-64-v2"`, `"x86-64-v3"` and `"x86-64-v4"` that all hosts
-      support, or an argument for QEMU's `-cpu`, such as `"EPYC-Rome"`. Either can be followed by QEMU's flags, as in
-      `"x86-64-v3,host-phys-bits-limit=39"`. If null, guests see their host's CPU. A change restarts these VMs.
+      CPU model of all QEMU guests that do not set `microvm.cpu`, so that they can migrate between hosts with different
+      CPUs. Unlike `microvm.cpu`, it keeps KVM. Use the highest of `"x86-64-v2"`, `"x86-64-v3"` and `"x86-64-v4"` that
+      all hosts support, or an argument for QEMU's `-cpu`, such as `"EPYC-Rome"`. Either can be followed by QEMU's
+      flags, as in `"x86-64-v3,host-phys-bits-limit=39"`. If null, guests see their host's CPU. A change restarts these
+      VMs. The option is part of the manifest, so set it alongside {option}`services.blixard.vms`.
     '';
   };
 

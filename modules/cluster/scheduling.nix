@@ -19,13 +19,15 @@ in
       ];
       default = "balance";
       description = ''
-        Choice among hosts that suit a VM equally well. `"balance"` takes the least utilised host. `"pack"` fills one host
-        after another, and hosts with more labels last. Any scheduling option other than its default requires feature
-        level 7.
+        Choice among hosts that suit a VM equally well. `"balance"` takes the least utilised host. `"pack"` fills one
+        host after another, and hosts with more labels last. All scheduling options are part of the manifest, so set
+        them alongside {option}`services.blixard.vms`.
       '';
     };
     preemption = switch ''
-      Whether an instance that fits on no host may stop instances with a lower priority, within their disruption budgets.
+      Whether an instance that fits on no host may stop instances with a lower priority, within their disruption
+      budgets. The budget does not protect a VM with a single replica. A preempted instance is down until a host has
+      capacity for it.
     '';
     rebalance = switch ''
       Whether running instances are moved automatically to restore spread, preferences and the balance of reserved

@@ -24,7 +24,10 @@ let
     command = mkOption {
       type = types.nonEmptyListOf types.str;
       example = literalExpression ''[ "''${pkgs.restic}/bin/restic" "backup" "/srv" ]'';
-      description = "Program and its arguments. They are not interpreted by a shell.";
+      description = ''
+        Program and its arguments. They are not interpreted by a shell. The program runs as
+        {option}`services.blixard.settings.tasks.user`, and can write only to temporary directories.
+      '';
     };
     schedule = mkOption {
       type = types.str;
@@ -49,12 +52,12 @@ let
     cpus = mkOption {
       type = types.ints.positive;
       default = 1;
-      description = "Number of CPUs allocated to the task.";
+      description = "Number of CPUs allocated to the task, which also limits its CPU time.";
     };
     memoryMiB = mkOption {
       type = types.ints.positive;
       example = 256;
-      description = "Memory allocated to the task, in MiB.";
+      description = "Memory allocated to the task, in MiB. The task is killed if it needs more.";
     };
     timeoutSeconds = mkOption {
       type = types.nullOr types.ints.positive;

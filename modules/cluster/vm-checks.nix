@@ -7,7 +7,7 @@ let
       type = lib.types.nullOr (lib.types.ints.between 1 65535);
       default = null;
       inherit example;
-      description = "${description} Changing it does not restart the VM. Requires feature level 7.";
+      description = "${description} Changing it does not restart the VM.";
     };
   timing = check: threshold: {
     timeoutSeconds = number 60 "Time in seconds that one {option}`${check}` check may take. If null, it is 30.";

@@ -45,9 +45,9 @@ in
       default = [ ];
       example = [ "nix-store-overlay.img" ];
       description = ''
-        Images in `config.microvm.volumes` that hold only disposable data, such as a writable store overlay or a cache. They are
-        empty at every start and are not backed up. They do not count towards {option}`diskMiB`, so they do not keep the VM on
-        its host.
+        Images in `config.microvm.volumes` that hold only disposable data, such as a writable store overlay or a cache.
+        They are empty at every start and are not backed up. They do not count towards {option}`diskMiB`, so they do not
+        keep the VM on its host. They prevent live migration, so a move or a drain restarts the VM.
       '';
     };
     snapshotBeforeUpdate = mkOption {
@@ -55,7 +55,8 @@ in
       default = false;
       description = ''
         Whether to take a snapshot of each replica's volumes before it first runs a changed configuration, so that
-        `blixard vm rollback --volumes` can undo the update. Without reflinks, the update waits for a copy of the volumes.
+        `blixard vm rollback --volumes` can undo the update. Without reflinks, a replica that restarts is down while its
+        volumes are copied. The update fails if the host has no room for the snapshot.
       '';
     };
     keepInterfaceNames = mkOption {

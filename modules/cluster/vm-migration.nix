@@ -19,9 +19,9 @@ in
         ];
         default = "auto";
         description = ''
-          Whether a move, drain or reboot migrates the running guest instead of restarting it. `"auto"` does so where that
-          is possible, and `"always"` waits or fails otherwise. `--live` and `--no-live` override this option. Any other
-          value than the default requires feature level 7.
+          Whether a move, drain or reboot migrates the running guest instead of restarting it. `"auto"` does so where
+          that is possible, and `"always"` waits or fails otherwise. `--live` and `--no-live` override this option. A
+          host that shuts down restarts or stops the guest if it cannot migrate in time, even with `"always"`.
         '';
       };
       maxPauseMs = mkOption {

@@ -22,7 +22,7 @@ in
     placement = {
       affinity = vms ''
         VMs that this VM must share a host with. Its instances run only where an instance of each of them is, and follow
-        them when they move. The rule does not apply to a VM that is stopped. Any placement rule requires feature level 7.
+        them when they move. The rule does not apply to a VM that is stopped.
       '';
       antiAffinity = vms ''
         VMs that this VM must never share a host with. The rule binds both VMs. Name the VM itself to keep its replicas on
@@ -48,7 +48,9 @@ in
         default = false;
         description = ''
           Whether a running instance moves once a host that suits its preferences or its spread better has been up for a
-          minute, for example after a failover. It migrates live if it can, and restarts otherwise.
+          minute, for example after a failover. It migrates live if it can, and restarts otherwise. An instance stays if
+          an operator has moved it to its host, or if it has volumes with neither {option}`volumes.replicas` = 2 nor
+          {option}`volumes.moveOnDrain`.
         '';
       };
       spread = mkOption {
@@ -69,7 +71,7 @@ in
 
     after = vms ''
       VMs of which one replica must be ready before an instance of this VM starts on a host, for example after a power
-      cut. Requires feature level 7.
+      cut. A stopped VM is not waited for.
     '';
     afterTimeoutSeconds = mkOption {
       type = types.ints.between 1 65535;

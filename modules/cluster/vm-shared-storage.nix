@@ -19,10 +19,10 @@ in
         default = null;
         example = "/mnt/vms";
         description = ''
-          Mount point of a file system that several hosts share, such as NFS or CephFS. The VM's volumes are then kept in
-          {file}`MOUNT/blixard/INSTANCE`, its shares may be below the mount point, and it runs on any host that lists the
-          path in {option}`services.blixard.sharedStorage.mountPoints`. Blixard does not back up these volumes. Requires
-          {option}`config` and feature level 7.
+          Mount point of a file system that several hosts share, such as NFS or CephFS. The VM's volumes are then kept
+          in {file}`MOUNT/blixard/INSTANCE`, its shares may be below the mount point, and it runs on any host that lists
+          the path in {option}`services.blixard.sharedStorage.mountPoints`. Blixard makes no backups or snapshots of
+          these volumes. Requires {option}`config`.
         '';
       };
       fencing = mkOption {
@@ -32,10 +32,11 @@ in
         ];
         default = "none";
         description = ''
-          What stops the writes that the kernel of an unreachable host still holds. With "none", nothing does, so failover
-          is manual. With "reset", {option}`failover` applies: a host that loses its lease and cannot sync the VM's writes
-          within seconds is reset by its watchdog, together with all of its other VMs. The VM then runs only on hosts with
-          a watchdog device.
+          What stops the writes that the kernel of an unreachable host still holds. With "none", nothing does, so
+          failover is manual. With "reset", {option}`failover` applies: a host that loses its lease and cannot sync the
+          VM's writes within seconds is reset by its watchdog, together with all of its other VMs. The VM then runs only
+          on hosts with a watchdog device. If its host loses its lease, it kills all of its VMs with automatic failover
+          instead of suspending them, and their failover takes longer.
         '';
       };
     };

@@ -16,9 +16,11 @@ in
         default = 1;
         example = 2;
         description = ''
-          Number of hosts that have each instance's volumes. With 2, every write also goes to a standby host before the guest
-          sees it complete, and the VM can fail over to that host. The standby reserves the VM's disk space, memory and CPUs.
-          Requires QEMU 10.0 or newer, raw images with plain file names, and feature level 7.
+          Number of hosts that have each instance's volumes. With 2, every write also goes to a standby host before the
+          guest sees it complete, and the VM can fail over to that host. While the standby is out of sync, for example
+          because it is unreachable, the VM runs with one copy and cannot fail over. The standby reserves the VM's disk
+          space, memory and CPUs. Requires QEMU 10.0 or newer, and raw images with plain file names. A change can
+          restart the VM.
         '';
       };
       syncEveryWrite = mkOption {
@@ -34,16 +36,16 @@ in
         type = types.bool;
         default = false;
         description = ''
-          Whether a drain, rolling reboot or shutdown of the host copies unreplicated volumes to another host and moves the
-          VM there, as `--with-volumes` does. Otherwise the VM waits for its host. Requires feature level 7.
+          Whether a drain, rolling reboot or shutdown of the host copies unreplicated volumes to another host and moves
+          the VM there, as `--with-volumes` does. Otherwise the VM is down until its host is back.
         '';
       };
       standbyTimeoutSeconds = mkOption {
         type = types.ints.between 1 65535;
         default = 300;
         description = ''
-          Time in seconds after which an unreachable standby host is replaced by another host, which needs a full copy. If
-          this is shorter than a reboot, every reboot of the standby causes such a copy. Requires feature level 7.
+          Time in seconds after which an unreachable standby host is replaced by another host, which needs a full copy.
+          If this is shorter than a reboot, every reboot of the standby causes such a copy.
         '';
       };
     };

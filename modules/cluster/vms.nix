@@ -233,9 +233,9 @@ let
           example = "alpha";
           description = ''
             Host that the VM is pinned to ({option}`services.blixard.settings.node.name`). A pinned VM can use that
-            host's directories, disks, interfaces and devices: writable shares, volumes whose image is a
-            path such as {file}`/dev/zvol/tank/web`, macvtaps in `passthru` mode, and `microvm.devices`. The VM waits
-            while the host is drained or lost.
+            host's directories, disks, interfaces and devices: writable shares, volumes whose image is a path such as
+            {file}`/dev/zvol/tank/web`, macvtaps in `passthru` mode, and `microvm.devices`. The VM never migrates or
+            fails over, so it is down while the host is drained or lost.
           '';
         };
         credentials = mkOption {
@@ -261,9 +261,10 @@ let
           ];
           description = ''
             Guest files and directories, such as host keys and certificates, that are restored wherever the VM next
-            starts, before activation and without a volume. Each replica has its own copy. They are saved every minute and when the guest
-            stops, and are limited to 28 KiB in total after compression. The cluster's servers store them, readable by
-            root.
+            starts, before activation and without a volume. Each replica has its own copy. They are saved every minute
+            and when the guest stops, and are limited to 28 KiB in total after compression. The cluster's servers store
+            them, readable by root, and {command}`blixard backup` includes them unencrypted. They are deleted when the
+            replica is removed.
           '';
         };
         restart = mkOption {
@@ -296,11 +297,13 @@ let
           ];
           default = "automatic";
           description = ''
-            Failover policy for when the VM's host is partitioned or lost. With "automatic", the host fences the VM and
-            another host then starts it. With "manual", the VM keeps running where it is, and starts on another host
-            only after {command}`blixard node confirm-dead`. Failover is always manual for VMs with {option}`diskMiB`
-            unless {option}`volumes.replicas` is 2, on shared storage without {option}`sharedStorage.fencing`, and in
-            clusters with fewer than three servers.
+            Failover policy for when the VM's host is partitioned or lost. With "automatic", a host that loses its lease
+            suspends or kills the VM, and another host then starts it. A loss of quorum therefore interrupts the VM too.
+            With "manual", the VM keeps running where it is, and starts on another host only after
+            {command}`blixard node confirm-dead`. Failover is always manual on shared storage without
+            {option}`sharedStorage.fencing`, and in clusters with fewer than three servers. A VM with {option}`host`, or
+            with {option}`diskMiB` and unreplicated volumes, waits for its host even after that confirmation. A change
+            takes effect at the next {command}`blixard vm restart`.
           '';
         };
         priority = mkOption {
@@ -319,8 +322,9 @@ let
           example = 3;
           description = ''
             Number of replicas that stay ready during updates, drains, reboots, moves and restarts. It must be less than
-            {option}`replicas`. A replica is stopped only while this many others are ready, so a lower number speeds
-            up drains and updates. If null, all replicas but one stay ready.
+            {option}`replicas`. A replica is stopped only while this many others are ready, so a lower number speeds up
+            drains and updates. If null, all replicas but one stay ready. A drain does not wait for replicas that can
+            run only on the drained host.
           '';
         };
         updatePolicy = mkOption {
@@ -329,9 +333,11 @@ let
           example = "manual";
           description = ''
             How a change that requires a restart is applied to running replicas. "rolling" replaces them one at a time,
-            waits for each to become ready, and rolls back if one does not. "live" does the same, but a guest that
-            shares its host's store is updated without a restart if only its system has changed. "onRestart" waits until
-            a replica restarts for another reason. "manual" waits for {command}`blixard vm update`. If null,
+            and waits for each to become ready. If one does not, the update is rolled back, or only halted if the VM has
+            {option}`diskMiB`. "live" does the same, but a guest that shares its host's store and imports the guest
+            module is updated without a restart if only its system has changed. "onRestart" waits until the cluster
+            starts a replica again, as after {command}`blixard vm restart` or a failover; a guest's reboot or crash does
+            not count. "manual" waits for {command}`blixard vm update`. If null,
             {option}`services.blixard.cluster.updatePolicy` applies.
           '';
         };
@@ -345,7 +351,8 @@ let
             `http://ADDRESS:PORT/PATH` passes on a status from 200 to 399. `exec:COMMAND` runs in a shell in the guest
             and passes on exit status 0; it requires {option}`config` to import the flake's `nixosModules.guest`. For
             replica K, K is added to the address. If ADDRESS is omitted, as in `tcp://:22`, the host discovers it. If
-            null, a replica counts as running as soon as its hypervisor is running.
+            null, a replica counts as running as soon as its hypervisor is running or, with {option}`notifies`, the
+            guest has booted.
           '';
         };
         live = mkOption {
@@ -353,10 +360,10 @@ let
           default = null;
           example = "tcp://192.168.1.21:22";
           description = ''
-            Liveness check, in the same format as {option}`ready`. After the check has passed once, the VM is restarted
-            if it fails for 30 seconds, or as {option}`checks.live.failureThreshold` says. No VM is restarted while the
-            checks of all such guests on a host fail, because that indicates a network fault. If null, a guest is
-            restarted only when its hypervisor exits.
+            Liveness check, in the same format as {option}`ready`. After the check has passed once, the VM is killed if
+            it fails for 30 seconds, or as {option}`checks.live.failureThreshold` says. Its {option}`restart` policy
+            then applies. No VM is killed while a host has several such guests and all of their checks fail, because
+            that indicates a network fault. If null, a guest that hangs is not restarted.
           '';
         };
         minHealthySeconds = mkOption {
@@ -375,7 +382,7 @@ let
           example = 1800;
           description = ''
             Time in seconds after an updated replica has become ready during which a crash still fails the update. It
-            does not delay the next replica. If null, it is 300; 0 disables it. Requires feature level 7.
+            does not delay the next replica. If null, it is 300; 0 disables it.
           '';
         };
         startTimeoutSeconds = mkOption {
@@ -385,7 +392,7 @@ let
           description = ''
             Time in seconds that the guest may take to become ready before it is killed. A guest that passes its check
             is never killed by this timeout. If null, a guest with {option}`notifies` has 900 seconds to notify, and no
-            guest is killed for failing its check. Changing it does not restart the VM. Requires feature level 7.
+            guest is killed for failing its check. Changing it does not restart the VM.
           '';
         };
         stopTimeoutSeconds = mkOption {
@@ -393,8 +400,8 @@ let
           default = null;
           example = 600;
           description = ''
-            Time in seconds that the guest may take to shut down before it is killed. If null, it is 150. Changing it does
-            not restart the VM. Requires feature level 7.
+            Time in seconds that the guest may take to shut down before it is killed. If null, it is 150. Changing it
+            does not restart the VM.
           '';
         };
         stated = mkOption {
@@ -498,8 +505,9 @@ in
       description = ''
         VMs that the cluster runs, by name. The option is cluster-wide, so every host that sets it must declare the same
         VMs: a host that declares different VMs replaces them for the whole cluster. A host may omit it if a substituter
-        has the runners. A VM that is removed here is stopped and removed from the cluster. If null, this host submits
-        no manifest and the cluster is unchanged. To remove the last VM, set `{ }`.
+        has the runners. A VM that is removed here is stopped and removed from the cluster; its volumes are kept on
+        their host, but its saved files are deleted. If null, this host submits no manifest and the cluster is
+        unchanged. To remove the last VM, set `{ }`.
       '';
     };
   };

@@ -83,7 +83,7 @@ let
       };
     };
 
-  # The host grows images and detects changed names by this list; see agent/host/src/volumes/declared.rs.
+  # The host grows images and detects changed names by this list; see docs/reference/runner-contract.md.
   withVolumeList =
     vm: microvm:
     let

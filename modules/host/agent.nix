@@ -70,9 +70,9 @@ in
       default = false;
       description = ''
         Whether to open the TCP ports of {option}`services.blixard.settings.node.listen` and
-        {option}`services.blixard.settings.relay.port` in this host's firewall. Agents communicate over the first. While it
-        is closed, the hosts cannot bootstrap a cluster, and this host cannot become a server. Volumes are moved and
-        replicated over the second.
+        {option}`services.blixard.settings.relay.port` in this host's firewall. Agents communicate over the first. While
+        it is closed, the hosts cannot bootstrap a cluster, and this host cannot become a server. Live migrations, and
+        moves and replication of volumes, require the second.
       '';
     };
 
@@ -82,10 +82,11 @@ in
       default = 300;
       description = ''
         Maximum time in seconds that a shutdown or reboot waits for this host's VMs to move to other hosts.
-        `blixard-drain.service` drains the host, and `blixard.service` uncordons it after the next boot. VMs that remain
-        after the timeout are stopped with the host. If the value is 0, or the cluster has no quorum, no VM is moved and
-        all are stopped immediately. Servers that reboot at the same time wait for each other, up to this timeout, to
-        preserve quorum.
+        `blixard-drain.service` drains the host, and `blixard.service` uncordons it after the next boot, unless it was
+        already cordoned or drained. Guests migrate live only in the first half of this time, and restart on other hosts
+        afterwards. If the value is 0, or the cluster has no quorum, no VM is moved. Remaining VMs stop with the host:
+        those with automatic failover are killed without a guest shutdown. Servers that reboot at the same time wait for
+        each other, up to this timeout, to preserve quorum.
       '';
     };
 

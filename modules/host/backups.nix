@@ -109,8 +109,9 @@ in
       default = null;
       example = "/mnt/backup";
       description = ''
-        Directory to which all volumes on this host are backed up, or null for none. It must exist. If it is below a mount
-        point, that file system is mounted first. Backups are written as root.
+        Directory to which the volumes of this host's VMs are backed up, or null for none. It must exist. If it is below
+        a mount point, that file system is mounted first. Backups are written as root. Scratch volumes, passed-through
+        disks, shares and volumes on shared storage are not backed up.
       '';
     };
     mountPoint = mkOption {
@@ -142,8 +143,8 @@ in
       type = types.ints.positive;
       default = 7;
       description = ''
-        Number of backups to keep per instance and target. Older backups are removed once a new backup is verified, except
-        for the last backup of each volume.
+        Number of backups to keep per instance and target. Older backups are removed after a new backup has succeeded,
+        except for the last backup of each volume.
       '';
     };
     nextWithinHours = mkOption {

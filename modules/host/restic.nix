@@ -60,8 +60,8 @@ in
       default = restic.repository != null || restic.repositoryFile != null;
       defaultText = literalMD "whether {option}`repository` or {option}`repositoryFile` is set";
       description = ''
-        Whether to back up all volumes on this host to a restic repository. Set it if {option}`environmentFile` names the
-        repository.
+        Whether to back up the volumes of this host's VMs to a restic repository, with the same exceptions as for
+        {option}`services.blixard.backups.directory`. Set it if {option}`environmentFile` names the repository.
       '';
     };
     package = mkOption {

@@ -116,8 +116,9 @@ in
               type = types.strMatching "/.+";
               default = "/var/lib/blixard";
               description = ''
-                Directory for the cluster state, this host's identity and the volumes of its VMs. If it is lost, the
-                VMs' data is lost, and the host can rejoin only as a new member, with {command}`blixard node replace`.
+                Directory for the cluster state, this host's identity and the volumes of its VMs. If it is lost, so are
+                its snapshots and any volumes without a standby or a backup, and the host can rejoin only as a new
+                member, with {command}`blixard node replace`.
               '';
             };
             labels = mkOption {
@@ -185,14 +186,14 @@ in
               type = types.either (types.enum [ "none" ]) (types.strMatching "/dev/.+");
               default = "/dev/watchdog";
               description = ''
-                Watchdog device that resets this host if `blixard-fence.service` hangs, so that no VM keeps running here
-                after failover. The default selects the first device that can reset the host and supports a timeout
-                short enough for the cluster's lease. Hardware often cannot support the "fast" lease; the host then uses
-                the kernel's software watchdog, which does not protect against kernel hangs. While another program, such
-                as watchdogd ({option}`services.watchdogd.enable`), has the device open, this host runs no VMs with
-                automatic failover. With "none", the host runs such VMs, but nothing stops them if both systemd and the
-                fence hang. A device that cannot be disarmed (`nowayout`) resets the host whenever
-                `blixard-fence.service` is stopped.
+                Watchdog device that resets this host if `blixard-fence.service` cannot suspend or kill its VMs in time,
+                so that no VM keeps running here after failover. The default selects the first device that can reset the
+                host and supports a timeout short enough for the cluster's lease. Hardware often cannot support the
+                "fast" lease; the host then uses the kernel's software watchdog, which does not protect against kernel
+                hangs. While another program, such as watchdogd ({option}`services.watchdogd.enable`), has the device
+                open, this host runs no VMs with automatic failover. With "none", the host runs such VMs, but nothing
+                stops them if both systemd and the fence hang. A device that cannot be disarmed (`nowayout`) resets the
+                host whenever `blixard-fence.service` is stopped.
               '';
             };
             allow_virtual_hosts = mkOption {
@@ -210,8 +211,10 @@ in
               example = 900;
               description = ''
                 How long VMs with automatic failover stay suspended after this host's lease has expired. They resume if
-                the lease is renewed in that time, and are killed otherwise. If null, the limit is 300 seconds. With 0,
-                they are killed as soon as the lease expires. The limit does not affect when they start on other hosts.
+                the host reaches the cluster in that time and has not been fenced, and are killed otherwise. If null,
+                the limit is 300 seconds. They are killed as soon as the lease expires if the limit is 0, if one of them
+                uses shared storage, or if the kernel is older than 6.12. The limit does not affect when they start on
+                other hosts.
               '';
             };
           };
@@ -231,8 +234,8 @@ in
               example = 1.5;
               description = ''
                 Number of vCPUs that this host offers for each CPU that is not reserved; 1 disables overcommit. If null,
-                the ratio is 4, or 1 if {option}`services.blixard.settings.resources.cpus` is set. A single VM never gets
-                more vCPUs than the host has unreserved CPUs. Takes effect once the cluster is at feature level 7.
+                the ratio is 4, or 1 if {option}`services.blixard.settings.resources.cpus` is set. A single VM never
+                gets more vCPUs than the host has unreserved CPUs.
               '';
             };
             memory_mib = amount "Memory in MiB" "VMs are killed when memory runs out";
@@ -282,9 +285,9 @@ in
               default = null;
               example = "br0";
               description = ''
-                Bridge on this host to which VM interfaces are attached. VMs with an interface of type "tap" do not
-                start until the bridge exists. If null, the interfaces are not bridged, and the host must route their
-                traffic.
+                Default bridge on this host, for VM interfaces of type "tap" that name no other bridge and are not in
+                {option}`unbridgedInterfaces`. VMs with such an interface do not start until the bridge exists. If null,
+                these interfaces are not bridged, and the host must route their traffic.
               '';
             };
           };

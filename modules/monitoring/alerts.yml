@@ -81,7 +81,7 @@ groups:
           increase((max by (job, vm, replica) (blixard_vm_suspensions_total + blixard_vm_fence_kills_total))[30m:30s]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.vm }}-{{ $labels.replica }} was suspended or killed, because its host had lost its lease"
+          summary: "{{ $labels.vm }}-{{ $labels.replica }} was suspended or killed: its host lost its lease or failed"
           description: "Run `blixard events --vm {{ $labels.vm }}`."
 
       - alert: BlixardStandbyOutOfSync
@@ -125,8 +125,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The cluster lacks the capacity to run all VMs after the loss of one host"
-          description: "Run `blixard status`. Add a host or stop VMs."
+          summary: "The loss of one host would leave VMs without capacity or without an eligible host"
+          description: "Run `blixard status`. Add a host, stop VMs, or relax their requirements."
 
       - alert: BlixardVmWouldNotFailOver
         expr: >-

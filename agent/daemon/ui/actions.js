@@ -13,14 +13,15 @@ const ACTIONS = {
     title: "Cordon",
     call: "SetAvailability",
     of: "host",
-    effect: "No new VMs will be placed on this host. Its VMs keep running.",
+    effect: "No new VMs will be placed on this host. Its VMs keep running, but Restart is refused for them.",
   },
   drain: {
     title: "Drain",
     call: "SetAvailability",
     of: "host",
     effect:
-      "No new VMs will be placed on this host. Its VMs will migrate live if they can; the others will stop one at a time.",
+      "No new VMs will be placed on this host. Its VMs will migrate live if they can. " +
+      "The others will restart on another host, one at a time, or stay down if they cannot leave.",
     hasPlan: true,
   },
   uncordon: {

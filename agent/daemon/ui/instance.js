@@ -24,7 +24,7 @@ const MAX_NAMED = 8;
 const HEALTH = {
   running: "running, no failing checks",
   starting: "not ready yet",
-  unready: "running, but the guest is not responding",
+  unready: "running, but its readiness check fails",
   suspended: "suspended, because the host has no lease",
   unknown: "unknown, because the host is unreachable",
 };

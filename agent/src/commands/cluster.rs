@@ -36,8 +36,8 @@ Examples:
     },
     /// Resume failover after it was frozen because many hosts became unreachable
     ///
-    /// VMs on unreachable hosts fail over again. No VM runs twice, because an unreachable host suspends or kills its
-    /// VMs when its lease expires. The override lasts until fewer hosts are unreachable.
+    /// VMs with automatic failover then start on other hosts. No VM runs twice, because an unreachable host suspends or
+    /// kills these VMs when its lease expires. The override lasts until fewer hosts are unreachable.
     #[command(after_long_help = "\
 Examples:
   blixard cluster resume")]
@@ -111,8 +111,10 @@ Examples:
     /// Recover the cluster on this host after a permanent loss of quorum
     ///
     /// Stop the agent first. This host becomes the only server, using its local state. Changes that were not replicated
-    /// to this host are lost. VMs on this host keep running. The command describes its effects and prompts for
-    /// confirmation. See docs/how-to/recover-a-cluster.md for the full procedure.
+    /// to this host are lost. VMs with manual failover on this host keep running, and those with automatic failover
+    /// must restart. No VM starts until every other host has rejoined or is declared dead, and all standbys count as
+    /// out of sync. The command describes its effects and prompts for confirmation. See
+    /// docs/how-to/recover-a-cluster.md for the full procedure.
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard
@@ -121,8 +123,9 @@ Examples:
     Recover(RecoverArgs),
     /// Rejoin a cluster that was recovered or restored
     ///
-    /// Stop the agent first. The host's old state is archived, and the host rejoins when the agent starts. Its VMs keep
-    /// running, except those that the cluster runs on other hosts.
+    /// Stop the agent first. The host's old state is archived, and the host rejoins when the agent starts. Its VMs with
+    /// manual failover keep running, except those that the cluster runs on other hosts. Those with automatic failover
+    /// must restart.
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard
@@ -250,7 +253,8 @@ fn warning(survivor: &Survivor) -> String {
     text += &absent_hosts_warning(state, |id, _| id != node);
     let _ = writeln!(
         text,
-        "\nVMs and tasks on {name} keep running. Its current data will be archived in {}.",
+        "\nVMs and tasks on {name} keep running, except VMs with automatic failover. \
+         Its current data will be archived in {}.",
         survivor.archive_dir().display()
     );
     text

@@ -21,8 +21,9 @@ use crate::output::{json, text};
 pub enum ManifestCommand {
     /// List applied manifests, oldest first, and pending manifests
     ///
-    /// The most recently applied manifest is the current manifest. If a host offers a manifest that was current
-    /// earlier, that manifest remains pending until an operator accepts it.
+    /// The most recently applied manifest is the current manifest. A host's manifest stays pending until an operator
+    /// accepts it if it was current earlier, unless the host rolls back from the current manifest. With
+    /// `cluster.adopt = "most-hosts"`, a new manifest is pending until more than half of the hosts declare it.
     #[command(after_long_help = "\
 Examples:
   blixard manifest ls
@@ -47,6 +48,9 @@ Examples:
         options: WriteOptions,
     },
     /// Roll back to the previous manifest
+    ///
+    /// VMs that only the current manifest declares are removed. Volumes keep their current data. A second rollback
+    /// undoes the first.
     #[command(after_long_help = "\
 Examples:
   blixard manifest rollback")]

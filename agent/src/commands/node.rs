@@ -49,6 +49,8 @@ Examples:
         options: ReadOptions,
     },
     /// Mark a host as unschedulable; its VMs keep running
+    ///
+    /// Until the host is uncordoned, `blixard vm restart` is refused for its VMs, and a stopped VM cannot start there.
     #[command(after_long_help = "\
 Examples:
   blixard node cordon alpha
@@ -61,7 +63,8 @@ Examples:
     },
     /// Mark a cordoned or drained host as schedulable
     ///
-    /// VMs with volumes on the host restart there. Other VMs are not moved back.
+    /// Any drain is cancelled, and VMs that were waiting for the host start there. VMs that have left are not moved
+    /// back, unless `placement.failback` or `scheduling.rebalance` is set.
     #[command(after_long_help = "\
 Examples:
   blixard node uncordon alpha")]
@@ -74,10 +77,10 @@ Examples:
     /// Drain a host: evacuate its VMs and wait until it is empty
     ///
     /// Guests migrate live if they can. The others are stopped one at a time, and each then starts on another host, or
-    /// waits for capacity. At least `minAvailable` replicas of a VM keep running (by default all but one). A VM with
-    /// replicated volumes moves to its standby.
-    /// Other VMs with volumes remain stopped, unless they have `volumes.moveOnDrain` or --with-volumes is given. Tasks
-    /// run to completion. The host remains drained until `blixard node uncordon`.
+    /// waits for capacity. A VM with replicated volumes moves to its standby. Pinned VMs stay down. So do VMs with
+    /// unreplicated volumes on the host, unless they have `volumes.moveOnDrain` or --with-volumes is given. At least
+    /// `minAvailable` replicas of a VM keep running (by default all but one), but the drain does not wait for replicas
+    /// that can run only on this host. Tasks run to completion. The host remains drained until `blixard node uncordon`.
     ///
     /// The command prints its plan first. On a terminal, it asks if a VM would stay down or lose its volumes.
     #[command(after_long_help = "\
@@ -90,8 +93,9 @@ Examples:
     Drain(DrainArgs),
     /// Drain and reboot the specified hosts, one at a time
     ///
-    /// Starts a rolling reboot, like `blixard rollout reboot`, and returns immediately. `blixard status` shows the
-    /// progress, and `blixard rollout end` cancels the rolling reboot. To restart a VM, use `blixard vm restart`.
+    /// Starts a rolling reboot, like `blixard rollout reboot`, and returns immediately. VMs that cannot leave a host
+    /// are down while it reboots. `blixard status` shows the progress, and `blixard rollout end` cancels the rolling
+    /// reboot. To restart a VM, use `blixard vm restart`.
     #[command(after_long_help = "\
 Examples:
   blixard node reboot alpha
@@ -112,7 +116,8 @@ Examples:
     },
     /// Confirm that an unreachable host is down, so that its VMs fail over
     ///
-    /// Only VMs with manual failover require confirmation. Make sure that the host is powered off: if it is still
+    /// Only VMs with manual failover require confirmation. Pinned VMs, and VMs without an in-sync copy of their
+    /// volumes, keep waiting for the host. Its tasks fail. Make sure that the host is powered off: if it is still
     /// running its VMs, they will run twice. The command is refused while the host is reachable or may hold a lease.
     /// The host remains a cluster member and becomes schedulable when it returns.
     #[command(after_long_help = "\
@@ -122,7 +127,9 @@ Examples:
     /// Remove a host from the cluster and wait for completion
     ///
     /// The host is drained first, as with `blixard node drain`. It then loses its vote, and its agent exits. Another
-    /// host can then join with the same name.
+    /// host can then join with the same name. The command is refused while the host has the volumes of a VM, even
+    /// replicated ones: move those VMs first, or abandon unreplicated volumes. Snapshots on the host can no longer be
+    /// used.
     #[command(after_long_help = "\
 Examples:
   blixard node remove delta
@@ -132,7 +139,8 @@ Examples:
     /// Replace a lost host with a newly installed host of the same name
     ///
     /// The old host is removed as with `blixard node remove --dead`. Make sure that it is powered off, or its VMs will
-    /// run twice. The command then waits for the new host to join.
+    /// run twice. The command then waits for the new host to join. It is refused until VMs with an in-sync standby have
+    /// failed over, which `blixard node confirm-dead` allows for those with manual failover.
     #[command(after_long_help = "\
 Examples:
   blixard node replace gamma")]
@@ -143,7 +151,8 @@ Examples:
 pub struct ConfirmDeadArgs {
     /// Name of the host
     name: NodeName,
-    /// Also start VMs with volumes on other hosts, without their data
+    /// Abandon the host's volumes that have no in-sync copy: their VMs, including stopped ones, lose their data and
+    /// next start with empty volumes
     #[arg(long)]
     abandon_volumes: bool,
     #[command(flatten)]

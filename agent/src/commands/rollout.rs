@@ -16,9 +16,10 @@ use crate::options::WriteOptions;
 pub enum RolloutCommand {
     /// Reboot all hosts, or the specified hosts, one at a time
     ///
-    /// Each host is drained first. The next host waits until the previous host is back and the VMs are running. The
-    /// command returns immediately, and the rolling reboot continues even when the leader reboots. `blixard status`
-    /// shows the progress. The command prints its plan first, and asks on a terminal.
+    /// Each host is drained first, and VMs that cannot leave it are down while it reboots. The next host waits until
+    /// the previous host is back, and up to ten minutes for the VMs to become ready. The command returns immediately,
+    /// and the rolling reboot continues even when the leader reboots. `blixard status` shows the progress. The command
+    /// prints its plan first, and asks on a terminal.
     #[command(after_long_help = "\
 Examples:
   blixard rollout reboot
@@ -40,7 +41,7 @@ Examples:
     },
     /// Cancel a rolling reboot
     ///
-    /// A host that is still draining is uncordoned and does not reboot.
+    /// A host that is still draining does not reboot. It is uncordoned, unless it was already cordoned or drained.
     #[command(after_long_help = "\
 Examples:
   blixard rollout end")]

@@ -111,10 +111,10 @@ pub struct OneTask {
 /// A task's command and requirements.
 #[derive(Args, Debug)]
 pub struct TaskArgs {
-    /// Number of CPUs to reserve
+    /// Number of CPUs to reserve, which also limits the task's CPU time
     #[arg(long, value_name = "N", default_value_t = 1)]
     cpu: u32,
-    /// Memory to reserve, such as 256M or 1G; the default unit is MiB
+    /// Memory to reserve, such as 256M or 1G; the default unit is MiB. The task is killed if it needs more
     #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
     memory: u64,
     /// Maximum run time, such as 10m or 2h

@@ -30,8 +30,8 @@ pub enum UserCommand {
     /// Add a user and write their identity file
     ///
     /// The file contains a certificate for `blixard --host` and a password for the web UI. The cluster stores only
-    /// their hashes. A viewer has read-only access, an operator can also drain, move and restart, and an admin has the
-    /// same permissions as root.
+    /// their hashes. A viewer has read-only access, including the logs of VMs and tasks. An operator can also stop,
+    /// move and restart VMs, use their consoles, and drain and reboot hosts. An admin has the same permissions as root.
     #[command(after_long_help = "\
 Examples:
   blixard user add oncall --role operator

@@ -91,7 +91,8 @@ Examples:
     },
     /// Adopt a VM and its volumes from the microvm.nix host module
     ///
-    /// Run this command on the VM's host. Without --yes, it only prints the plan. The VM's original directory is never
+    /// Run this command on the VM's host. Without --yes, it only prints the plan. With --yes, it stops the VM and
+    /// copies its volumes; the VM is down until you declare it in the cluster. The VM's original directory is never
     /// modified. Afterwards, microvm.nix cannot start the VM until you undo the adoption.
     #[command(after_long_help = "\
 Examples:
@@ -101,8 +102,9 @@ Examples:
     Adopt(AdoptArgs),
     /// Create a VM without a manifest
     ///
-    /// Manifests never change or remove this VM. Manage it with `blixard vm start`, `stop` and `rm`. The runner must be
-    /// in the host's Nix store or available from a substituter.
+    /// Manifests never change or remove this VM, and a manifest that uses its name is rejected. Manage it with
+    /// `blixard vm start`, `stop` and `rm`. It runs only on hosts that have the runner in their Nix store or can fetch
+    /// it from a substituter.
     #[command(after_long_help = "\
 Examples:
   nix build .#nixosConfigurations.scratch.config.microvm.declaredRunner
@@ -117,8 +119,8 @@ Examples:
     Start(start_stop::StartArgs),
     /// Stop a VM
     ///
-    /// The guest is shut down, and is killed if it exceeds its stop timeout. The VM stays stopped until
-    /// `blixard vm start`, even if a manifest changes its configuration.
+    /// All instances shut down at the same time. A guest is killed if it exceeds its stop timeout. The VM stays stopped
+    /// until `blixard vm start`, even if a manifest changes its configuration.
     #[command(after_long_help = "\
 Examples:
   blixard vm stop web
@@ -137,8 +139,8 @@ Examples:
     /// Pause a running VM
     ///
     /// A paused VM keeps its memory and uses no CPU time. It stays paused until `blixard vm resume` or until it is
-    /// restarted, for example on another host. On resume, the host sets the guest's clock if the VM imports the
-    /// guest module.
+    /// restarted, for example by a failover. A live migration keeps it paused. On resume, the host sets the guest's
+    /// clock if the VM imports the guest module.
     #[command(after_long_help = "\
 Examples:
   blixard vm pause web-0
@@ -174,15 +176,17 @@ Examples:
     },
     /// Roll back a VM to its previous configuration
     ///
-    /// The instances are restarted one at a time. The rollback stays in effect until the VM's runners, resources or
-    /// checks change, or you run `blixard vm update`.
+    /// The instances are rolled back one at a time, in the same way as they are updated. Volumes keep their current
+    /// data, unless --volumes is given. The rollback stays in effect until the VM's runners, resources or checks
+    /// change, or you run `blixard vm update`.
     #[command(after_long_help = "\
 Examples:
   blixard vm rollback web")]
     Rollback {
         /// Name of the VM
         name: VmName,
-        /// Also return the volumes to their snapshot from before the update (see snapshotBeforeUpdate)
+        /// Also return the volumes to their snapshot from before the update (see snapshotBeforeUpdate); the VM loses
+        /// all later writes
         #[arg(long)]
         volumes: bool,
         /// Do not ask for confirmation on a terminal
@@ -212,6 +216,7 @@ Examples:
     /// Remove a VM, stopping it first
     ///
     /// This applies to VMs created with `blixard vm create`. To remove any other VM, delete it from the manifest.
+    /// Volumes are kept on their host, but saved files are deleted.
     #[command(visible_aliases = ["delete", "remove"])]
     #[command(after_long_help = "\
 Examples:
@@ -247,7 +252,8 @@ pub struct CreateArgs {
     /// Memory that can be hotplugged into the running guest, such as 512M
     #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
     hotplug: u64,
-    /// Disk space for the volumes, such as 10G; a bare number is MiB
+    /// Disk space for the volumes, such as 10G; a bare number is MiB. With 0, the VM can start on another host without
+    /// its data
     #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
     disk: u64,
     /// Hypervisor that the runner starts
@@ -276,7 +282,8 @@ pub struct CreateArgs {
     /// Readiness check, such as `tcp://192.168.1.21:5432` or `http://192.168.1.21/health`
     #[arg(long, value_name = "CHECK")]
     ready: Option<HealthCheck>,
-    /// Liveness check, such as `tcp://192.168.1.21:22`; the VM is restarted if the check fails
+    /// Liveness check, such as `tcp://192.168.1.21:22`; if it keeps failing, the VM is killed and its restart policy
+    /// applies
     #[arg(long, value_name = "CHECK")]
     live: Option<HealthCheck>,
     #[command(flatten)]
@@ -287,11 +294,12 @@ pub struct CreateArgs {
     /// Kill a guest that has not shut down after this time [default: 150s]
     #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
     stop_timeout: Option<NonZeroU16>,
-    /// Failover policy; with manual, an operator must first confirm that the lost host is dead
+    /// Failover policy; manual requires `blixard node confirm-dead`, and a VM with --disk or --host waits for its host
     #[arg(long, value_name = "POLICY", default_value = "automatic")]
     #[arg(value_parser = one_of::<Failover>(["automatic", "manual"]))]
     failover: Failover,
-    /// Priority from 0 to 1000; VMs with a higher priority are placed first
+    /// Priority from 0 to 1000; VMs with a higher priority are placed first, and can preempt others if the cluster
+    /// enables preemption
     #[arg(long, value_name = "N", default_value_t)]
     priority: Priority,
     /// Minimum number of replicas that stay ready during updates, drains, moves and restarts [default: all but one]

@@ -64,9 +64,10 @@ Examples:
     Import(import::ImportArgs),
     /// Back up the volumes of running or stopped VMs
     ///
-    /// All volumes of an instance are copied from the same point in time. The backup runs as
-    /// a job on the host that has the volumes, and continues if this command is interrupted. With --to, it runs in this
-    /// process instead. A VM under a hypervisor other than QEMU is paused while its volumes are copied locally.
+    /// All volumes of an instance are copied from the same point in time. The backup runs as a job on the host that has
+    /// the volumes, and continues if this command is interrupted. With --to, it runs in this process instead. Unless a
+    /// VM uses QEMU with raw images, it is paused while its volumes are copied locally, or for the whole backup if the
+    /// host has no room for that copy. Volumes on shared storage are not backed up.
     #[command(after_long_help = "\
 Examples:
   blixard volume backup db
@@ -107,17 +108,19 @@ Examples:
 Examples:
   blixard volume accept-copy db --date 2026-12-21T02:00:05Z")]
     AcceptCopy(standby::AcceptCopyArgs),
-    /// Make a copy that was set aside the volumes of its VM again
+    /// Restore the volumes of a VM from a copy that was set aside
     ///
-    /// The copy must be on the host that has the VM's volumes, unless that host is confirmed dead; move the VM there
-    /// first. The current volumes are set aside and remain on disk. The VM must be stopped, unless --restart is given.
+    /// The copy must be on the host that has the VM's volumes, unless that host is confirmed dead. Otherwise, move the
+    /// VM to the copy's host first. The current volumes are set aside and remain on disk. The VM must be stopped,
+    /// unless --restart is given. The command does not ask for confirmation.
     #[command(after_long_help = "\
 Examples:
   blixard volume restore-copy db-0.given-up-1 --on beta --restart")]
     RestoreCopy(set_aside::RestoreCopyArgs),
     /// Delete a copy that was set aside
     ///
-    /// `blixard volume ls` lists these copies as given-up, each with its size, date and reason.
+    /// `blixard volume ls` lists these copies as given-up, each with its size, date and reason. The deletion is
+    /// permanent, and the command does not ask for confirmation.
     #[command(after_long_help = "\
 Examples:
   blixard volume delete-copy db-0.given-up-1 --on alpha")]
@@ -135,8 +138,9 @@ Examples:
     Restore(restore::VolumeRestoreArgs),
     /// Take a snapshot of the volumes of a running or stopped VM
     ///
-    /// A snapshot stays on the disk that holds the volumes, so it is not a backup. It is instant on a file system with
-    /// reflinks, and a sparse copy elsewhere.
+    /// A snapshot stays on the disk that held the volumes, even if the VM moves, so it is not a backup. It is a clone
+    /// on a file system with reflinks, and a sparse copy elsewhere. The guest is paused while its volumes are cloned,
+    /// and also during a copy unless it uses QEMU with raw images. Volumes on shared storage have no snapshots.
     #[command(after_long_help = "\
 Examples:
   blixard volume snapshot db

@@ -36,7 +36,8 @@ const NO_QUORUM: &str = "cannot move VMs: the cluster has no quorum";
 pub struct DrainArgs {
     /// Name of the host
     name: NodeName,
-    /// Also start VMs with volumes on other hosts, without their data
+    /// Abandon the host's volumes that have no in-sync copy: their VMs, including stopped ones, lose their data and
+    /// next start with empty volumes
     #[arg(long)]
     abandon_volumes: bool,
     /// Copy unreplicated volumes to other hosts, so that their VMs move too

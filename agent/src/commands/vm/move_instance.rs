@@ -43,7 +43,7 @@ pub struct MoveArgs {
     /// Leave the volumes behind, and start the instance with empty ones
     #[arg(long)]
     abandon_volumes: bool,
-    /// Move the instance even if that leaves fewer than minAvailable replicas ready
+    /// Move the instance even if that leaves fewer than minAvailable replicas ready, or if its volumes are damaged
     #[arg(long)]
     force: bool,
     /// Return once the target host has the runner, without waiting for the move

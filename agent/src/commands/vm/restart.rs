@@ -23,7 +23,7 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(30);
 pub struct RestartArgs {
     /// Name of a VM or an instance, such as web or web-0
     name: String,
-    /// Restart an instance even if that leaves fewer than minAvailable replicas ready
+    /// Restart an instance even if that leaves fewer than minAvailable replicas ready, or if it could not start again
     #[arg(long)]
     force: bool,
     #[command(flatten)]
