@@ -5,35 +5,29 @@ pub mod handover;
 pub mod lookup;
 pub mod remote;
 pub mod wait;
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::OnceLock;
 
 use blixard_core::command::TraceParent;
 use blixard_daemon::telemetry::traces;
-use blixard_proto::api::api_client::ApiClient;
-use blixard_proto::api::{MAX_REPLY_BYTES, SUDO_USER};
+use blixard_proto::api::SUDO_USER;
+pub use blixard_proto::client::{Client, Connection};
+use blixard_proto::client::{Interceptor, SocketError, connect_local, new_client};
 use remote::{Remote, RemoteError};
-use tokio::net::UnixStream;
+use tonic::Request;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
-use tonic::{Request, Status};
 
 /// The default path of the local agent's socket.
 pub const SOCKET: &str = "/run/blixard/api.sock";
 
+/// Adds the headers of this process to each request.
+pub const HEADERS: Interceptor = |request| Ok(add_headers(request));
+
 /// An error while connecting to an agent.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error(
-        "cannot connect to the agent at {path}\n\
-         hint: see `journalctl -u blixard`, start the agent with `systemctl start blixard`, or specify its socket with --socket"
-    )]
-    Absent { path: PathBuf, source: std::io::Error },
-    #[error("cannot access the agent's socket {path}\nhint: run as root, or as a member of the group blixard")]
-    Denied { path: PathBuf, source: std::io::Error },
-    #[error("cannot communicate with the agent at {path}")]
-    Transport { path: PathBuf, source: tonic::transport::Error },
+    #[error(transparent)]
+    Local(#[from] SocketError),
     #[error("--socket cannot be combined with --host or BLIXARD_HOST\nhint: omit one of them")]
     TwoAgents,
     #[error(transparent)]
@@ -68,15 +62,12 @@ impl Route {
     }
 }
 
-pub type Connection = InterceptedService<Channel, fn(Request<()>) -> Result<Request<()>, Status>>;
-pub type Client = ApiClient<Connection>;
-
 /// Returns a client for the agent at `socket`, or for the remote host if the route has one.
 ///
 /// # Errors
 /// Fails if the agent cannot be reached. The message suggests a fix.
 pub async fn connect(socket: &Path) -> Result<Client, ConnectError> {
-    Ok(ApiClient::new(connection(socket).await?).max_decoding_message_size(MAX_REPLY_BYTES))
+    Ok(new_client(connection(socket).await?))
 }
 
 /// Like [`connect`], but for arbitrary HTTP requests. The connection is re-established after an agent restart.
@@ -84,9 +75,9 @@ pub async fn connection(socket: &Path) -> Result<Connection, ConnectError> {
     let channel = match &Route::current().remote {
         Some(_) if socket != Path::new(SOCKET) => return Err(ConnectError::TwoAgents),
         Some(remote) => remote.channel().await.map_err(ConnectError::Remote)?,
-        None => local(socket).await?,
+        None => connect_local(socket).await?,
     };
-    Ok(InterceptedService::new(channel, |request| Ok(add_headers(request))))
+    Ok(InterceptedService::new(channel, HEADERS))
 }
 
 /// Adds the trace context and the user who invoked sudo to a request.
@@ -99,14 +90,4 @@ fn add_headers(mut request: Request<()>) -> Request<()> {
         }
     }
     request
-}
-
-async fn local(path: &Path) -> Result<Channel, ConnectError> {
-    let own = || path.to_owned();
-    // Connect once directly, because tonic hides the OS error.
-    UnixStream::connect(path).await.map_err(|source| match source.kind() {
-        ErrorKind::PermissionDenied => ConnectError::Denied { path: own(), source },
-        _ => ConnectError::Absent { path: own(), source },
-    })?;
-    blixard_proto::unix::connect(path).await.map_err(|source| ConnectError::Transport { path: own(), source })
 }

@@ -13,9 +13,8 @@ use blixard_daemon::config::ConfigError;
 use blixard_host::fence::{self, FenceError};
 use blixard_host::import::ImportError;
 use blixard_host::import::adopt::AdoptError;
-use blixard_host::run_dir::FileError;
-use blixard_proto::compat::is_outdated_agent;
-use blixard_proto::state::VolumeOperation;
+use blixard_proto::client::{self, rpc_message};
+use blixard_volume_job::{DivergeError, RecordError, StartError};
 
 use crate::client::{ConnectError, Route};
 use crate::commands::fit::FitError;
@@ -66,8 +65,8 @@ pub enum CliError {
     Import(ImportError),
     #[error(transparent)]
     NotLocal(NotLocal),
-    #[error("cannot record the volume job\nhint: check that you are running as root")]
-    JobRecord(#[source] FileError),
+    #[error(transparent)]
+    JobRecord(RecordError),
     #[error("there is no volume job {id}\nhint: see `blixard volume jobs`")]
     UnknownJob { id: String },
     #[error(transparent)]
@@ -102,8 +101,8 @@ pub enum CliError {
     CannotCopy,
     #[error("cannot migrate live: the agent is too old; nothing was changed\nhint: upgrade Blixard on all hosts")]
     CannotMigrate,
-    #[error("the volumes of {instance} were changed, but its standby may still have the previous ones")]
-    Diverge { instance: String, source: blixard_host::relay::RelayError },
+    #[error(transparent)]
+    Diverge(#[from] DivergeError),
     #[error(
         "{name} is not empty after {seconds} s; the drain continues\n\
          hint: wait again with `blixard node drain {name}`, or cancel it with \
@@ -122,6 +121,15 @@ pub enum CliError {
 
 pub type CliResult = Result<ExitCode, CliError>;
 
+impl From<StartError> for CliError {
+    fn from(error: StartError) -> Self {
+        match error {
+            StartError::Record(error) => Self::JobRecord(error),
+            StartError::InvalidInstance(name) => Self::UnknownVm { name },
+        }
+    }
+}
+
 impl CliError {
     /// Returns 2 if the agent is unreachable or not a cluster member, and 1 otherwise.
     pub fn exit_code(&self) -> ExitCode {
@@ -132,35 +140,20 @@ impl CliError {
     pub fn is_unreachable(&self) -> bool {
         match self {
             Self::Connect(_) | Self::AgentStopped { .. } => true,
-            Self::Rpc(status) => is_transport_error(status) || status.code() == tonic::Code::Unavailable,
+            Self::Rpc(status) => client::is_unreachable(status),
             _ => false,
         }
     }
 
     /// Returns whether a host has refused a volume job because its release does not have that operation.
     pub fn is_unknown_job(&self) -> bool {
-        matches!(self, Self::Rpc(status) if status.message().contains(VolumeOperation::UNKNOWN) || is_outdated_agent(status))
+        matches!(self, Self::Rpc(status) if client::is_unknown_job(status))
     }
 
     /// Like [`Self::is_unknown_job`], or because it does not have the job's target.
     pub fn is_unsupported_job(&self) -> bool {
-        self.is_unknown_job() || matches!(self, Self::Rpc(status) if status.code() == tonic::Code::FailedPrecondition)
+        matches!(self, Self::Rpc(status) if client::is_unsupported_job(status))
     }
-}
-
-/// Returns whether the connection broke. A status sent by the agent has no local error source.
-fn is_transport_error(status: &tonic::Status) -> bool {
-    std::error::Error::source(status).is_some()
-}
-
-fn rpc_message(status: &tonic::Status) -> &str {
-    if is_transport_error(status) {
-        return "the connection to the agent was lost, so the outcome is unknown\nhint: check `blixard status` before you retry";
-    }
-    if status.code() == tonic::Code::Unimplemented && status.message().is_empty() {
-        return "the agent is too old to support this command\nhint: upgrade the agent";
-    }
-    status.message()
 }
 
 /// An error from `blixard backup`. No backup file was created.

@@ -17,4 +17,3 @@ mod services;
 mod suggest;
 mod trace;
 mod values;
-mod volume_job;

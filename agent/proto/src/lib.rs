@@ -1,11 +1,11 @@
 //! The gRPC protocols of Blixard. The generated code is committed, so a build needs no protobuf compiler.
 
 pub mod api;
+pub mod client;
 pub mod compat;
 pub mod problem;
 pub mod rpc;
 pub mod state;
-pub mod unix;
 
 /// The protocol between hosts, generated from `peer.proto`.
 #[allow(clippy::all, clippy::pedantic, reason = "generated code")]

@@ -10,6 +10,7 @@ use blixard_core::state::BeginEpochError;
 use blixard_core::types::Level;
 use blixard_daemon::agent::recovery::{self, RecoveryError, Restorable};
 use blixard_proto::api as proto;
+use blixard_sys::amounts;
 use blixard_sys::duration::age;
 use clap::Args;
 use rustix::fs::{CWD, RenameFlags};
@@ -18,7 +19,6 @@ use super::offline::{OfflineArgs, absent_hosts_warning, confirm, short_id};
 use crate::client::connect;
 use crate::error::{BackupError, CliError, CliResult};
 use crate::options::ReadOptions;
-use crate::output::text;
 use crate::output::text::current_style;
 
 #[derive(Args, Debug)]
@@ -133,7 +133,7 @@ fn warning(restorable: &Restorable) -> String {
         head.by,
         age(current_style().now.saturating_sub(head.taken_at.0)),
         head.position.index,
-        text::count(state.instances().len(), "instance"),
+        amounts::count(state.instances().len(), "instance"),
     );
     text += &absent_hosts_warning(state, |_, member| member.name != *name);
     if state.node_named(name).is_some() {

@@ -7,15 +7,15 @@ use blixard_core::manifest::ManifestError;
 use blixard_daemon::config::Config;
 use blixard_host::launcher;
 use blixard_host::runner::Runner;
+use blixard_sys::amounts;
 
 use crate::error::CliError;
 use crate::manifest_file::read_manifest;
 use crate::options::OutputFormat;
-use crate::output::text;
 
 pub fn check_config(file: &Path, output: OutputFormat) -> Result<ExitCode, CliError> {
     let config = Config::check(file).map_err(CliError::Config)?;
-    let servers = text::count(config.servers().len(), "server");
+    let servers = amounts::count(config.servers().len(), "server");
     output.print_message(&format!("{}: configures {}, one of {servers}", file.display(), config.name()))
 }
 
@@ -33,8 +33,8 @@ pub fn check_manifest(file: &Path, output: OutputFormat) -> Result<ExitCode, Cli
     output.print_message(&format!(
         "{}: {}, {}, {}",
         file.display(),
-        text::count(manifest.vms.len(), "VM"),
-        text::count(manifest.instances().count(), "instance"),
+        amounts::count(manifest.vms.len(), "VM"),
+        amounts::count(manifest.instances().count(), "instance"),
         manifest.hash().short()
     ))
 }

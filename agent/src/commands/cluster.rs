@@ -168,7 +168,7 @@ pub async fn run(command: &ClusterCommand) -> CliResult {
         }
         ClusterCommand::RotateCa { certificate, key, options } => {
             let given = certificate.as_ref().zip(key.as_ref()).map(|(certificate, key)| {
-                Ok(proto::GivenAuthority { certificate: read(certificate)?, key: read(key)? })
+                Ok::<_, CliError>(proto::GivenAuthority { certificate: read(certificate)?, key: read(key)? })
             });
             let given = given.transpose()?;
             let mut client = connect(options.path()).await.map_err(CliError::Connect)?;

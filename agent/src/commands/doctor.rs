@@ -17,7 +17,7 @@ use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 use crate::output::table::{Colour, paint, wants_colour};
-use crate::output::text::count;
+use blixard_sys::amounts::count;
 
 const MAX_CONCURRENT_HOSTS: usize = 16;
 /// Timeout for one host, whose disk may hang.

@@ -22,7 +22,7 @@ use crate::error::{CliError, CliResult};
 use crate::manifest_file::read_manifest;
 use crate::options::OutputFormat;
 use crate::output::plan::write_err;
-use crate::output::text::count;
+use blixard_sys::amounts::count;
 
 mod formation;
 mod idle_rules;

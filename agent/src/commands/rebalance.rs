@@ -67,7 +67,7 @@ pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
             Err(error) => return Err(error),
         }
     }
-    options.output.print_message(&format!("moved {}", crate::output::text::count(completed, "instance")))
+    options.output.print_message(&format!("moved {}", blixard_sys::amounts::count(completed, "instance")))
 }
 
 fn plan(moves: &[proto::ProposedMove]) -> proto::OperationPlan {

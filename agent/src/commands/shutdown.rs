@@ -13,8 +13,8 @@ use crate::client::wait::{WaitState, watch};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
-use crate::output::text::count;
 use crate::values::duration;
+use blixard_sys::amounts::count;
 
 const WHAT: &str = "shut down the cluster";
 

@@ -16,10 +16,7 @@ mod undo_adoption;
 use std::time::{Duration, Instant};
 
 use blixard_core::types::{InstanceId, NodeName};
-use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::JobId;
-use blixard_host::relay;
-use blixard_host::run_dir::RunDir;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeState;
 use clap::Subcommand;
@@ -253,12 +250,6 @@ async fn volumes_of(options: &WriteOptions, instance: &InstanceId) -> Result<Vec
     let name = instance.to_string();
     known.retain(|volumes| volumes.instance == name);
     Ok(known)
-}
-
-/// Has the cluster record any copy of an instance's volumes as out of sync, after they have changed without a start.
-pub fn invalidate_copy(config: &Config, instance: &InstanceId) -> Result<(), CliError> {
-    relay::diverge(&RunDir::new(&config.node.run_dir), instance)
-        .map_err(|source| CliError::Diverge { instance: instance.to_string(), source })
 }
 
 /// Waits for the agent to report an instance's volumes on this host. Returns `false` after `REPORT_TIMEOUT`.

@@ -1,8 +1,9 @@
 //! The stable codes of CLI errors.
 
+use blixard_proto::client::{SocketError, is_transport_error, refusal_code};
 use tonic::Code;
 
-use super::{BackupError, CliError, NotLocal, is_transport_error};
+use super::{BackupError, CliError, NotLocal};
 use crate::client::ConnectError;
 use crate::client::remote::RemoteError;
 use crate::commands::fit::FitError;
@@ -62,7 +63,7 @@ impl CliError {
     /// Returns the code that the agent sent with a refusal, which is more specific than [`Self::code`].
     pub fn refusal_code(&self) -> Option<&str> {
         let Self::Rpc(status) = self else { return None };
-        status.metadata().get(blixard_proto::api::ERROR_CODE)?.to_str().ok().filter(|code| !code.is_empty())
+        refusal_code(status)
     }
 
     pub fn code(&self) -> ErrorCode {
@@ -97,7 +98,7 @@ impl CliError {
             Self::NoWebUi { .. } | Self::NoPlan | Self::CannotCopy | Self::CannotMigrate => ErrorCode::Unsupported,
             Self::NotConfirmed { .. } | Self::Declined { .. } => ErrorCode::NotConfirmed,
             Self::NotDrained { .. } => ErrorCode::Timeout,
-            Self::Diverge { .. } => ErrorCode::Unavailable,
+            Self::Diverge(_) => ErrorCode::Unavailable,
             Self::Aborted(_) => ErrorCode::Aborted,
             Self::ReadManifest { .. }
             | Self::Fit(FitError::Read { .. })
@@ -119,13 +120,12 @@ impl CliError {
 fn connect_code(error: &ConnectError) -> ErrorCode {
     match error {
         ConnectError::TwoAgents => ErrorCode::Usage,
-        ConnectError::Denied { .. } => ErrorCode::PermissionDenied,
+        ConnectError::Local(SocketError::Denied { .. }) => ErrorCode::PermissionDenied,
         ConnectError::Remote(RemoteError::Identity(_)) => ErrorCode::IdentityFailed,
         ConnectError::Remote(
             RemoteError::OtherCluster { .. } | RemoteError::OtherAuthority { .. } | RemoteError::Untrusted { .. },
         ) => ErrorCode::AgentUntrusted,
-        ConnectError::Absent { .. }
-        | ConnectError::Transport { .. }
+        ConnectError::Local(SocketError::Absent { .. } | SocketError::Transport { .. })
         | ConnectError::Remote(
             RemoteError::Unreachable { .. } | RemoteError::Handshake { .. } | RemoteError::Transport { .. },
         ) => ErrorCode::AgentUnreachable,

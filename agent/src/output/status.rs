@@ -8,10 +8,11 @@ use blixard_sys::duration::age;
 
 use super::format::Layout;
 use super::table::{Colour, paint};
-use super::text::{Style, count, instance_table, node_table};
+use super::text::{Style, instance_table, node_table};
 use super::volumes::{active_job, standby};
 use super::wrap::wrap;
 use super::{migrations, survival};
+use blixard_sys::amounts::count;
 
 const WIDTH: usize = 80;
 

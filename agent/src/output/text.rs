@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use blixard_core::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_proto::state::{Availability, InstanceState, LeaseState, TaskState, TokenState, VolumeState};
+use blixard_sys::amounts::count;
 use blixard_sys::duration::age;
 use blixard_sys::wall_clock::now;
 
@@ -147,11 +148,6 @@ pub fn node(node: &proto::Node, instances: &[proto::Instance], style: Style) -> 
         let _ = write!(text, "\n{}", self::instances(&here, style));
     }
     text
-}
-
-/// Formats a count with its noun: `1 CPU`, `2 CPUs`.
-pub fn count(of: usize, thing: &str) -> String {
-    format!("{of} {thing}{}", if of == 1 { "" } else { "s" })
 }
 
 pub fn vm(named: &[proto::Instance], usage: &[InstanceUsage], style: Style) -> String {
@@ -348,7 +344,7 @@ pub fn tokens(reply: &proto::ListTokensReply, style: Style) -> String {
 pub fn volumes(volumes: &[proto::Volumes], style: Style) -> String {
     let row = |volumes: &proto::Volumes| -> Vec<Cell> {
         let colour = if volumes.state() == Some(VolumeState::Used) { Colour::Good } else { Colour::Faint };
-        let size = (volumes.size_mib > 0).then(|| super::volumes::size(volumes.size_mib.saturating_mul(1 << 20)));
+        let size = (volumes.size_mib > 0).then(|| blixard_sys::amounts::size(volumes.size_mib.saturating_mul(1 << 20)));
         let set_aside = volumes.set_aside.as_ref().map(super::volumes::set_aside);
         vec![
             volumes.directory.as_str().into(),

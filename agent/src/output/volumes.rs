@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, StandbyPurpose, SyncState, copy_date};
+use blixard_sys::amounts::size;
 use blixard_sys::duration::age;
 use serde_json::{Value, json};
 
@@ -16,13 +17,6 @@ const SHORT_ID_CHARS: usize = 8;
 /// Replaces the control characters in text from a backup's metadata or another program.
 pub fn plain(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
-}
-
-pub fn size(bytes: u64) -> String {
-    let (unit, shift) =
-        [("TiB", 40), ("GiB", 30)].into_iter().find(|(_, shift)| bytes >> shift > 0).unwrap_or(("MiB", 20));
-    let tenths = (u128::from(bytes) * 10) >> shift;
-    format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
 /// Describes progress, such as `copying 1.2 GiB of 4.0 GiB, 310.0 MiB/s, 9s left`.

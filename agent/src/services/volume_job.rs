@@ -8,13 +8,14 @@ use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::JobId;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
+use blixard_volume_job::{AgentSocket, LocalOptions, PreparedJob};
 use clap::{Args, Subcommand};
 
+use crate::client::HEADERS;
+use crate::commands::volume::meter::run_job;
 use crate::commands::volume::request::print_outcome;
-use crate::error::CliError;
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::options::OutputFormat;
-use crate::volume_job::{LocalOptions, run_new, run_recorded};
 
 #[derive(Args, Debug)]
 pub struct VolumeJobArgs {
@@ -41,20 +42,19 @@ enum JobCommand {
 
 pub async fn run(args: VolumeJobArgs) -> CliResult {
     let config = Config::load(&args.config).map_err(CliError::Config)?;
-    let socket = config.node.run_dir.join("api.sock");
+    let socket = AgentSocket { path: config.node.run_dir.join("api.sock"), interceptor: HEADERS };
     let job = match args.command {
         // The agent learns the outcome from the job's record, and needs only to know that the job runs.
         JobCommand::Run { id } => {
-            run_recorded(&config, &socket, id, || drop(sd_notify::notify(&[sd_notify::NotifyState::Ready]))).await?
+            PreparedJob::recorded(&config, &socket, id, || drop(sd_notify::notify(&[sd_notify::NotifyState::Ready])))?
         }
         JobCommand::BeforeUpdate { instance } => {
             let spec = proto::VolumeJobSpec::new(VolumeOperation::Snapshot, &instance);
-            Some(
-                run_new(&config, &socket, spec, LocalOptions { before_update: true, ..LocalOptions::default() })
-                    .await?,
-            )
+            let local = LocalOptions { before_update: true, ..LocalOptions::default() };
+            Some(PreparedJob::new(&config, &socket, spec, local)?)
         }
     };
-    let has_succeeded = job.map_or(Ok(true), |job| print_outcome(&job, OutputFormat::TEXT))?;
+    let Some(job) = job else { return Ok(ExitCode::SUCCESS) };
+    let has_succeeded = print_outcome(&run_job(job).await?, OutputFormat::TEXT)?;
     Ok(if has_succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -1,6 +1,7 @@
-//! Process-level utilities for all crates that do IO: clocks, background threads, bounded reads, heap trimming and
-//! error chains.
+//! Process-level utilities for all crates that do IO: clocks, background threads, bounded reads, heap trimming, and
+//! the text of errors and amounts.
 
+pub mod amounts;
 pub mod background;
 pub mod boot_time;
 pub mod duration;

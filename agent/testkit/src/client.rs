@@ -9,5 +9,5 @@ use tonic::transport::{Channel, Error};
 pub type Client = ApiClient<Channel>;
 
 pub async fn connect(socket: &Path) -> Result<Client, Error> {
-    Ok(ApiClient::new(blixard_proto::unix::connect(socket).await?).max_decoding_message_size(MAX_REPLY_BYTES))
+    Ok(ApiClient::new(blixard_proto::client::connect_unix(socket).await?).max_decoding_message_size(MAX_REPLY_BYTES))
 }

@@ -1,8 +1,7 @@
 //! `blixard node drain`, and the drain of a host that is shutting down.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
@@ -12,6 +11,7 @@ use blixard_core::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::state::{Availability, InstanceState, StandbyPurpose};
+use blixard_sys::amounts;
 use clap::Args;
 
 use super::set_availability;
@@ -19,10 +19,8 @@ use crate::client::connect;
 use crate::client::wait::{WaitState, watch, watch_with_meter};
 use crate::confirm::{ConfirmOptions, Confirmed};
 use crate::error::{CliError, CliResult};
-use crate::options::LiveOptions;
-use crate::options::{OutputFormat, WriteOptions};
+use crate::options::{LiveOptions, OutputFormat, WriteOptions};
 use crate::output::migrations;
-use crate::output::text;
 use crate::output::volumes::copy_progress;
 use crate::values::duration;
 
@@ -188,7 +186,7 @@ fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
 pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusReply) -> Option<String> {
     let there: Vec<_> = status.instances.iter().filter(|instance| instance.node == member.name).collect();
     let tasks = (member.held as usize).saturating_sub(there.len());
-    let held = format!("{} and {}", text::count(there.len(), "instance"), text::count(tasks, "task"));
+    let held = format!("{} and {}", amounts::count(there.len(), "instance"), amounts::count(tasks, "task"));
     let mut text = format!("{} still has {held}", member.name);
     // An instance that has stopped still needs the host of its volumes, until its standby has closed a complete copy.
     let is_copying = |instance: &proto::Instance| {

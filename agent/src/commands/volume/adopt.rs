@@ -16,11 +16,12 @@ use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::progress::Progress;
 use blixard_sys::error_chain;
+use blixard_volume_job::invalidate_copy;
 use clap::Args;
 
 use super::import::ensure_unused;
 use super::meter::with_meter;
-use super::{invalidate_copy, wait_until_reported};
+use super::wait_until_reported;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 
@@ -61,7 +62,7 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
     let source = read_source(args).map_err(CliError::Adopt)?;
     let vm = name.clone().map_or_else(|| old.in_cluster(), Ok).map_err(CliError::Adopt)?;
     let instance = InstanceId { vm: vm.clone(), replica: 0 };
-    ensure_unused(options, &instance, config.name().as_str()).await?;
+    ensure_unused(options, &instance, config.name()).await?;
     let volumes = VolumeDir::new(&config.node.data_dir);
     let record = AdoptionRecord::of(&volumes, old);
     if let Some(other) = record.read().map_err(CliError::Adopt)?.filter(|adopted| *adopted != vm) {
@@ -148,7 +149,7 @@ async fn commit(
         return Ok(source);
     }
     // The VM may have been declared in the meantime.
-    ensure_unused(options, instance, own.as_str()).await?;
+    ensure_unused(options, instance, own).await?;
     let previous = adoption.commit().map_err(CliError::Adopt)?;
     invalidate_copy(config, instance)?;
     let moved = previous.map(|to| format!("the earlier volumes of {instance} were moved to {}", word(&to)));

@@ -2,18 +2,17 @@
 
 use std::path::PathBuf;
 
-use blixard_core::types::{InstanceId, VmName};
+use blixard_core::types::{InstanceId, NodeName, VmName};
 use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
 use blixard_host::import::adopt::declaration::volume_declaration;
 use blixard_host::import::{ImportError, ImportRequest, prepare_import};
 use blixard_host::volumes::VolumeDir;
-use blixard_proto::api as proto;
-use blixard_proto::state::VolumeState;
+use blixard_volume_job::{invalidate_copy, obstacle_to_new_volumes};
 use clap::Args;
 
 use super::meter::with_meter;
-use super::{invalidate_copy, volumes_of, wait_until_reported};
+use super::wait_until_reported;
 use crate::client::connect;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
@@ -49,8 +48,8 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     let ImportArgs { vm, source, image, partition, size, replica, config, options } = args;
     let instance = InstanceId { vm: vm.clone(), replica: *replica };
     let config = Config::load(config).map_err(CliError::Config)?;
-    let own = config.name().to_string();
-    ensure_unused(options, &instance, &own).await?;
+    let own = config.name();
+    ensure_unused(options, &instance, own).await?;
     let owner = AccountIds::lookup(&config.vm_account(), None)
         .map_err(|error| CliError::Import(ImportError::Account(error)))?;
     let request =
@@ -60,7 +59,7 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     let prepared = with_meter(move |progress| prepare_import(&volumes, &id, &owner, &request, progress)).await;
     let prepared = prepared.map_err(CliError::Import)?;
     // The VM may have been declared in the meantime, and may be running or expect its volumes elsewhere.
-    ensure_unused(options, &instance, &own).await?;
+    ensure_unused(options, &instance, own).await?;
     let contents = prepared.contents.clone();
     let target = prepared.target.clone();
     prepared.commit().map_err(CliError::Import)?;
@@ -71,7 +70,7 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     if !wait_until_reported(options, &instance, config.name()).await? {
         return Err(CliError::Import(ImportError::NotReported(target)));
     }
-    ensure_unused(options, &instance, &own).await?;
+    ensure_unused(options, &instance, own).await?;
     let size_mib = contents.bytes.div_ceil(1 << 20);
     let advice = match contents.file_system.as_deref() {
         _ if source.is_dir() => format!(":\n  microvm.volumes = [ {} ];", volume_declaration(image, None, size_mib)),
@@ -84,21 +83,8 @@ pub async fn import(args: &ImportArgs) -> CliResult {
 }
 
 /// Checks that an instance has never run and has no volumes on another host.
-pub async fn ensure_unused(options: &WriteOptions, instance: &InstanceId, own: &str) -> Result<(), CliError> {
-    let taken = |node: String| Err(CliError::Import(ImportError::Taken { instance: instance.to_string(), node }));
-    let is_other = |volumes: &proto::Volumes| volumes.node != own || volumes.state() != Some(VolumeState::Kept);
-    if let Some(other) = volumes_of(options, instance).await?.into_iter().find(is_other) {
-        return taken(other.node);
-    }
+pub async fn ensure_unused(options: &WriteOptions, instance: &InstanceId, own: &NodeName) -> Result<(), CliError> {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
-    let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
-    if status.cluster.is_some_and(|cluster| cluster.feature_level < 2) {
-        return Err(CliError::Import(ImportError::FeatureLevelTooLow));
-    }
-    let name = instance.to_string();
-    match status.instances.into_iter().find(|shown| shown.name == name && !shown.node.is_empty()) {
-        Some(placed) => taken(placed.node),
-        None => Ok(()),
-    }
+    let obstacle = obstacle_to_new_volumes(&mut client, instance, own).await.map_err(CliError::Rpc)?;
+    obstacle.map_or(Ok(()), |obstacle| Err(CliError::Import(obstacle)))
 }

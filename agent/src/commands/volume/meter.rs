@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use blixard_core::untrusted::escape;
 use blixard_host::volumes::progress::{Progress, Step};
+use blixard_proto::api as proto;
+use blixard_volume_job::{PreparedJob, progress_of};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::error::CliError;
 use crate::output::volumes;
-use crate::volume_job::progress_of;
 
 pub const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum length of the line, which must not wrap.
@@ -50,8 +52,14 @@ pub async fn with_meter<T: Send + 'static>(work: impl FnOnce(&Progress) -> T + S
     supervise(&progress, move || work(&own), || {}).await
 }
 
+/// Runs a volume job in this process, with a meter, and returns it when it has finished.
+pub async fn run_job(PreparedJob { recorder, work }: PreparedJob) -> Result<proto::VolumeJob, CliError> {
+    let result = supervise(&recorder.progress, work, || recorder.refresh()).await;
+    recorder.finish(result).map_err(CliError::JobRecord)
+}
+
 /// Like [`with_meter`], for work that has its own `progress`. Calls `on_refresh` regularly.
-pub async fn supervise<T: Send + 'static>(
+async fn supervise<T: Send + 'static>(
     progress: &Progress,
     work: impl FnOnce() -> T + Send + 'static,
     on_refresh: impl Fn(),

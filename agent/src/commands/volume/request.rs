@@ -12,19 +12,19 @@ use blixard_host::volumes::backup_history::TargetKind;
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::state::{JobState, LeaseState, VolumeOperation, VolumeState};
 use blixard_sys::ErrorText;
+use blixard_volume_job::{AgentSocket, LocalOptions, PreparedJob, is_configured};
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use super::list_volumes;
-use super::meter::{Meter, REFRESH_INTERVAL};
-use crate::client::{Client, connect};
+use super::meter::{Meter, REFRESH_INTERVAL, run_job};
+use crate::client::{Client, HEADERS, connect};
 use crate::error::code::ErrorCode;
 use crate::error::{CliError, CliResult, NotLocal};
 use crate::options::{OutputFormat, WriteOptions};
 use crate::output::error::ErrorReport;
 use crate::output::plan::write_err;
 use crate::output::volumes::{active_job, job_json, plain};
-use crate::volume_job::{LocalOptions, is_configured, run_new};
 
 /// How long a job's host may be unreachable, for example while its agent restarts, before the command stops waiting.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -208,7 +208,8 @@ impl Place {
         let is_single = requests.len() == 1;
         if let Self::Here(config, local) = self {
             for Request { spec, .. } in requests {
-                let job = run_new(config, options.path(), spec, local.clone()).await?;
+                let socket = AgentSocket { path: options.path().to_owned(), interceptor: HEADERS };
+                let job = run_job(PreparedJob::new(config, &socket, spec, local.clone())?).await?;
                 report(&job)?;
                 let is_cancelled = job.state() == Some(JobState::Cancelled);
                 jobs.push(job);

@@ -26,7 +26,7 @@ pub struct Proxy {
 
 impl Proxy {
     pub async fn start(host: &Host, unimplemented: &'static [&'static str]) -> Self {
-        let agent = blixard_proto::unix::connect(&host.dir.path().join("run/api.sock")).await.unwrap();
+        let agent = blixard_proto::client::connect_unix(&host.dir.path().join("run/api.sock")).await.unwrap();
         let proxy = Self { socket: host.dir.path().join("proxy.sock"), requests: Arc::default() };
         let listener = UnixListener::bind(&proxy.socket).unwrap();
         let requests = proxy.requests.clone();

@@ -1,8 +1,6 @@
 //! The cluster's record of standbys: their assignment, the reports on their copies, and their promotion. The protocol
 //! is described in [`crate::replication`].
 
-use std::num::NonZeroU32;
-
 use crate::command::{MAX_MESSAGE_CHARS, Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
 use crate::migration::Failure;

@@ -10,7 +10,7 @@ use crate::replication::Handover;
 use crate::state::dispatch::Stamp;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{EventKind, Instance, InstanceEvent, State, StopReason};
-use crate::types::{Attempt, Failover, Generation, InstanceId, NodeId, Timestamp, VmName};
+use crate::types::{Failover, Generation, InstanceId, NodeId, Timestamp, VmName};
 
 impl fmt::Display for RelocationReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -3,11 +3,61 @@
 use blixard_core::types::InstanceId;
 use blixard_host::account::AccountError;
 use blixard_host::backup::error::OperationError;
+use blixard_host::import::ImportError;
 use blixard_host::relay::RelayError;
 use blixard_host::run_dir::FileError;
 use blixard_host::volumes::VolumesError;
+use blixard_proto::client::{self, SocketError};
 
-use crate::error::CliError;
+/// Why a job has not begun.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error("{0:?} is not the name of an instance")]
+    InvalidInstance(String),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot record the volume job\nhint: check that you are running as root")]
+pub struct RecordError(#[source] pub(crate) FileError);
+
+#[derive(Debug, thiserror::Error)]
+#[error("the volumes of {instance} were changed, but its standby may still have the previous ones")]
+pub struct DivergeError {
+    pub(crate) instance: InstanceId,
+    pub(crate) source: RelayError,
+}
+
+/// A failed request to the local agent.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    #[error(transparent)]
+    Connect(SocketError),
+    #[error("{}", client::rpc_message(.0))]
+    Rpc(tonic::Status),
+}
+
+impl CallError {
+    pub fn is_unreachable(&self) -> bool {
+        self.status().is_none_or(client::is_unreachable)
+    }
+
+    pub fn is_unsupported_job(&self) -> bool {
+        self.status().is_some_and(client::is_unsupported_job)
+    }
+
+    pub fn refusal_code(&self) -> Option<&str> {
+        client::refusal_code(self.status()?)
+    }
+
+    const fn status(&self) -> Option<&tonic::Status> {
+        match self {
+            Self::Connect(_) => None,
+            Self::Rpc(status) => Some(status),
+        }
+    }
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum JobError {
@@ -108,17 +158,15 @@ pub enum JobError {
     #[error(transparent)]
     Account(#[from] AccountError),
     #[error(transparent)]
-    Cluster(Box<CliError>),
+    Cluster(#[from] CallError),
+    #[error(transparent)]
+    Diverge(#[from] DivergeError),
+    #[error(transparent)]
+    Import(ImportError),
     #[error(transparent)]
     Operation(#[from] OperationError),
     #[error(transparent)]
     Record(FileError),
-}
-
-impl From<CliError> for JobError {
-    fn from(error: CliError) -> Self {
-        Self::Cluster(Box::new(error))
-    }
 }
 
 impl From<VolumesError> for JobError {

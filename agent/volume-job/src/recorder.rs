@@ -3,14 +3,13 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blixard_daemon::volume_jobs::{JobDir, JobId, JobLock, JobRecord};
-use blixard_host::volumes::progress::{Progress, Step};
+use blixard_host::volumes::progress::{Progress, ProgressReport, Step};
 use blixard_proto::api as proto;
 use blixard_proto::state::JobState;
 use blixard_sys::ErrorText;
 
-use super::{JobError, Outcome, progress_of};
-use crate::commands::volume::meter;
-use crate::error::CliError;
+use crate::error::{JobError, RecordError};
+use crate::job::Outcome;
 
 pub struct Recorder {
     pub progress: Arc<Progress>,
@@ -21,8 +20,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    pub fn new(jobs: JobDir, id: JobId, lock: JobLock, record: JobRecord) -> Result<Arc<Self>, CliError> {
-        lock.write(&record).map_err(CliError::JobRecord)?;
+    pub(crate) fn new(jobs: JobDir, id: JobId, lock: JobLock, record: JobRecord) -> Result<Arc<Self>, RecordError> {
+        lock.write(&record).map_err(RecordError)?;
         let progress = Arc::<Progress>::default();
         if record.job.progress.as_ref().is_some_and(|progress| progress.step == Step::Restarting.as_str()) {
             progress.begin(Step::Restarting, 0);
@@ -30,19 +29,20 @@ impl Recorder {
         Ok(Arc::new(Self { progress, jobs, id, lock, record: Mutex::new(record) }))
     }
 
-    /// Runs `work` on another thread, publishes its progress, and records its outcome.
-    pub async fn supervise(
-        &self,
-        work: impl FnOnce() -> Result<Outcome, JobError> + Send + 'static,
-    ) -> Result<proto::VolumeJob, CliError> {
-        let publish = || {
-            if self.jobs.is_cancelled(&self.id) {
-                self.progress.cancel();
-            }
-            // Only the display depends on this.
-            _ = self.publish_progress();
-        };
-        let result = meter::supervise(&self.progress, work, publish).await;
+    /// Publishes the progress, and passes on a cancellation. It must be called regularly while the job runs.
+    pub fn refresh(&self) {
+        if self.jobs.is_cancelled(&self.id) {
+            self.progress.cancel();
+        }
+        // Only the display depends on this.
+        _ = self.publish_progress();
+    }
+
+    /// Records the job's outcome, and returns the finished job.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub fn finish(&self, result: Result<Outcome, JobError>) -> Result<proto::VolumeJob, RecordError> {
         let mut record = self.record();
         match result {
             Ok(Outcome { message, warnings, backups }) => {
@@ -55,22 +55,30 @@ impl Recorder {
         }
         // A record that still says "running" makes the agent start a cleanup, which resumes the guest.
         if !record.has_paused_guest {
-            self.lock.write(&record).map_err(CliError::JobRecord)?;
+            self.lock.write(&record).map_err(RecordError)?;
         }
         Ok(record.job.clone())
     }
 
-    pub fn record(&self) -> MutexGuard<'_, JobRecord> {
+    pub(crate) fn record(&self) -> MutexGuard<'_, JobRecord> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn update(&self, change: impl FnOnce(&mut JobRecord)) -> Result<(), JobError> {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut JobRecord)) -> Result<(), JobError> {
         let mut record = self.record();
         change(&mut record);
         self.lock.write(&record).map_err(JobError::Record)
     }
 
-    pub fn publish_progress(&self) -> Result<(), JobError> {
+    pub(crate) fn publish_progress(&self) -> Result<(), JobError> {
         self.update(|record| record.job.progress = Some(progress_of(self.progress.report())))
     }
+}
+
+/// Converts the progress of an operation for the API.
+pub fn progress_of(report: ProgressReport) -> proto::VolumeJobProgress {
+    let ProgressReport { step, done_bytes, total_bytes, bytes_per_second, seconds_left, detail } = report;
+    let step = step.as_str().to_owned();
+    let seconds_left = seconds_left.unwrap_or_default();
+    proto::VolumeJobProgress { step, done_bytes, total_bytes, bytes_per_second, seconds_left, detail }
 }

@@ -14,9 +14,9 @@ use blixard_host::volumes::progress::{Progress, Step};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 
-use super::cluster::Cluster;
 use super::waiting::{LOCK_TIMEOUT, when_unobstructed};
 use super::{JobError, Outcome, POLL_INTERVAL};
+use crate::cluster::Cluster;
 
 pub struct RepositoryJob<'a> {
     pub config: &'a Config,

@@ -4,10 +4,10 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::relay::{self, Comparison};
 use blixard_host::volumes::progress::{Cancelled, Step};
 use blixard_proto::state::{StandbyPurpose, SyncState};
+use blixard_sys::amounts::size;
 
 use super::{Job, JobError, Outcome};
-use crate::commands::volume::invalidate_copy;
-use crate::output::volumes::size;
+use crate::invalidate_copy;
 
 impl Job {
     pub(super) fn verify_standby(&self) -> Result<Outcome, JobError> {

@@ -1,21 +1,20 @@
 //! A job's requests to the local agent. Each has its own connection, because a job may outlive the agent.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_core::types::{ClusterId, InstanceId, NodeName};
 use blixard_daemon::volume_jobs::JobId;
+use blixard_host::import::ImportError;
 use blixard_proto::api::{self as proto, Freshness};
+use blixard_proto::client::{Client, Connection, Interceptor, connect_local, new_client};
 use blixard_proto::state::VolumeState;
 use tokio::runtime::Handle;
 use tonic::{Response, Status};
 
-use super::{JobError, POLL_INTERVAL};
-use crate::client::{Client, connect};
-use crate::commands::volume::import::ensure_unused;
-use crate::error::CliError;
-use crate::options::{OutputFormat, Socket, WriteOptions};
+use crate::error::{CallError, JobError};
+use crate::job::POLL_INTERVAL;
 
 /// How long a request waits for an agent that is unreachable.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,9 +22,17 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a listing of snapshots waits for a host.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How a job reaches the local agent.
+#[derive(Clone)]
+pub struct AgentSocket {
+    pub path: PathBuf,
+    /// Adds the headers that identify the user in the audit trail.
+    pub interceptor: Interceptor,
+}
+
 /// A blocking client, for a thread outside the runtime.
 pub struct Cluster {
-    socket: PathBuf,
+    socket: AgentSocket,
     runtime: Handle,
 }
 
@@ -51,14 +58,15 @@ impl Overview {
 }
 
 impl Cluster {
-    pub fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned(), runtime: Handle::current() }
+    pub fn new(socket: &AgentSocket) -> Self {
+        Self { socket: socket.clone(), runtime: Handle::current() }
     }
 
-    fn call<T>(&self, request: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>) -> Result<T, CliError> {
+    fn call<T>(&self, request: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>) -> Result<T, CallError> {
         self.runtime.block_on(async {
-            let mut client = connect(&self.socket).await.map_err(CliError::Connect)?;
-            request(&mut client).await.map(Response::into_inner).map_err(CliError::Rpc)
+            let channel = connect_local(&self.socket.path).await.map_err(CallError::Connect)?;
+            let mut client = new_client(Connection::new(channel, self.socket.interceptor));
+            request(&mut client).await.map(Response::into_inner).map_err(CallError::Rpc)
         })
     }
 
@@ -66,7 +74,7 @@ impl Cluster {
     fn call_until_answered<T>(
         &self,
         request: &impl AsyncFn(&mut Client) -> Result<Response<T>, Status>,
-    ) -> Result<T, CliError> {
+    ) -> Result<T, CallError> {
         let began = Instant::now();
         loop {
             match self.call(request) {
@@ -78,7 +86,7 @@ impl Cluster {
         }
     }
 
-    pub fn status(&self) -> Result<proto::StatusReply, CliError> {
+    pub fn status(&self) -> Result<proto::StatusReply, CallError> {
         self.call_until_answered(&async |api| {
             api.status(proto::StatusRequest { freshness: Freshness::Linearizable.into() }).await
         })
@@ -92,43 +100,36 @@ impl Cluster {
     }
 
     /// Returns the instance, unless it is not declared.
-    pub fn instance(&self, id: &InstanceId) -> Result<Option<proto::Instance>, CliError> {
+    pub fn instance(&self, id: &InstanceId) -> Result<Option<proto::Instance>, CallError> {
         Ok(self.status()?.instances.into_iter().find(|shown| shown.name == id.to_string()))
     }
 
     /// Returns the instance's volume directories on all hosts, except abandoned ones and other copies.
-    pub fn volumes(&self, id: &InstanceId) -> Result<Vec<proto::Volumes>, CliError> {
-        let request = proto::ListVolumesRequest { freshness: Freshness::Linearizable.into() };
-        let mut volumes = self.call_until_answered(&async |api| api.list_volumes(request).await)?.volumes;
-        volumes.retain(|found| {
-            found.instance == id.to_string() && found.state() != Some(VolumeState::Abandoned) && !found.is_copy()
-        });
-        Ok(volumes)
+    pub fn volumes(&self, id: &InstanceId) -> Result<Vec<proto::Volumes>, CallError> {
+        self.call_until_answered(&async |api| volumes_of(api, id).await.map(Response::new))
     }
 
-    /// Checks that an instance has never run and has no volumes on another host.
-    pub fn ensure_unused(&self, id: &InstanceId, own: &NodeName) -> Result<(), CliError> {
-        let options = WriteOptions { output: OutputFormat::TEXT, socket: Socket { socket: self.socket.clone() } };
-        self.runtime.block_on(ensure_unused(&options, id, own.as_str()))
+    pub fn obstacle_to_new_volumes(&self, id: &InstanceId, own: &NodeName) -> Result<Option<ImportError>, CallError> {
+        self.call(async |api| obstacle_to_new_volumes(api, id, own).await.map(Response::new))
     }
 
-    pub fn set_paused(&self, id: &InstanceId, paused: bool) -> Result<(), CliError> {
+    pub fn set_paused(&self, id: &InstanceId, paused: bool) -> Result<(), CallError> {
         let request = proto::SetInstancePausedRequest { instance: id.to_string(), paused };
         self.call_until_answered(&async |api| api.set_instance_paused(request.clone()).await).map(drop)
     }
 
-    pub fn start(&self, id: &InstanceId) -> Result<(), CliError> {
+    pub fn start(&self, id: &InstanceId) -> Result<(), CallError> {
         let request = proto::SetVmRunningRequest { name: id.vm.to_string(), running: true };
         self.call(async |api| api.set_vm_running(request).await).map(drop)
     }
 
-    pub fn restart(&self, id: &InstanceId) -> Result<(), CliError> {
+    pub fn restart(&self, id: &InstanceId) -> Result<(), CallError> {
         let request = proto::RestartInstanceRequest { instance: id.to_string(), force: false };
         self.call(async |api| api.restart_instance(request).await).map(drop)
     }
 
     /// Abandons the instance's volumes on their host, in favour of the copy on `to`.
-    pub fn move_to(&self, id: &InstanceId, to: &NodeName) -> Result<(), CliError> {
+    pub fn move_to(&self, id: &InstanceId, to: &NodeName) -> Result<(), CallError> {
         let request = proto::MoveRequest {
             instance: id.to_string(),
             to: to.to_string(),
@@ -139,7 +140,7 @@ impl Cluster {
     }
 
     /// Rolls the instance's VM back, unless that has already been requested.
-    pub fn roll_back(&self, id: &InstanceId) -> Result<(), CliError> {
+    pub fn roll_back(&self, id: &InstanceId) -> Result<(), CallError> {
         let request = proto::SteerRolloutRequest { vm: id.vm.to_string(), back: true };
         match self.call(async |api| api.steer_rollout(request).await) {
             Err(error) if error.refusal_code() != Some("already-rolled-back") => Err(error),
@@ -152,7 +153,7 @@ impl Cluster {
         &self,
         hosts: &[NodeName],
         id: &InstanceId,
-    ) -> Result<Vec<Result<Vec<u8>, Status>>, CliError> {
+    ) -> Result<Vec<Result<Vec<u8>, Status>>, CallError> {
         self.call(async |api| {
             let list = async |host: &NodeName| {
                 let request = proto::ListHostSnapshotsRequest { host: host.to_string(), instance: id.to_string() };
@@ -164,21 +165,54 @@ impl Cluster {
         })
     }
 
-    pub fn read_snapshot(&self, request: &proto::ReadSnapshotRequest) -> Result<proto::ReadSnapshotReply, CliError> {
+    pub fn read_snapshot(&self, request: &proto::ReadSnapshotRequest) -> Result<proto::ReadSnapshotReply, CallError> {
         self.call_until_answered(&async |api| api.read_snapshot(request.clone()).await)
     }
 
-    pub fn start_job(&self, host: &str, spec: proto::VolumeJobSpec) -> Result<proto::VolumeJob, CliError> {
+    pub fn start_job(&self, host: &str, spec: proto::VolumeJobSpec) -> Result<proto::VolumeJob, CallError> {
         let id = JobId::random().as_str().to_owned();
         let request = proto::StartVolumeJobRequest { host: host.to_owned(), id, spec: Some(spec) };
         self.call_until_answered(&async |api| api.start_volume_job(request.clone()).await)
     }
 
-    pub fn job(&self, job: &proto::VolumeJobRef) -> Result<proto::VolumeJob, CliError> {
+    pub fn job(&self, job: &proto::VolumeJobRef) -> Result<proto::VolumeJob, CallError> {
         Ok(self
             .call_until_answered(&async |api| api.list_volume_jobs(job.clone()).await)?
             .jobs
             .pop()
             .unwrap_or_default())
     }
+}
+
+async fn volumes_of(client: &mut Client, id: &InstanceId) -> Result<Vec<proto::Volumes>, Status> {
+    let request = proto::ListVolumesRequest { freshness: Freshness::Linearizable.into() };
+    let mut volumes = client.list_volumes(request).await?.into_inner().volumes;
+    volumes.retain(|found| {
+        found.instance == id.to_string() && found.state() != Some(VolumeState::Abandoned) && !found.is_copy()
+    });
+    Ok(volumes)
+}
+
+/// Returns why the host `own` may not create an instance's volumes: it has already run, or has volumes elsewhere.
+///
+/// # Errors
+/// A request has failed.
+pub async fn obstacle_to_new_volumes(
+    client: &mut Client,
+    id: &InstanceId,
+    own: &NodeName,
+) -> Result<Option<ImportError>, Status> {
+    let name = id.to_string();
+    let is_other =
+        |volumes: &proto::Volumes| volumes.node != own.as_str() || volumes.state() != Some(VolumeState::Kept);
+    if let Some(other) = volumes_of(client, id).await?.into_iter().find(is_other) {
+        return Ok(Some(ImportError::Taken { instance: name, node: other.node }));
+    }
+    let request = proto::StatusRequest { freshness: Freshness::Linearizable.into() };
+    let status = client.status(request).await?.into_inner();
+    if status.cluster.is_some_and(|cluster| cluster.feature_level < 2) {
+        return Ok(Some(ImportError::FeatureLevelTooLow));
+    }
+    let placed = status.instances.into_iter().find(|shown| shown.name == name && !shown.node.is_empty());
+    Ok(placed.map(|placed| ImportError::Taken { instance: name, node: placed.node }))
 }

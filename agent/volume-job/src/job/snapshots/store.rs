@@ -16,8 +16,8 @@ use blixard_host::volumes::progress::Progress;
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
 
-use crate::volume_job::Job;
-use crate::volume_job::cluster::Cluster;
+use crate::cluster::Cluster;
+use crate::job::Job;
 
 /// Changes apply to this host's snapshots only.
 pub struct AllSnapshots<'a> {

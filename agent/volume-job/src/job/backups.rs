@@ -19,12 +19,12 @@ use blixard_host::volumes::mounts::MountCheck;
 use blixard_host::volumes::progress::Step;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
+use blixard_sys::amounts::count;
 use blixard_sys::{ErrorText, wall_clock};
 
 use super::repository::RepositoryJob;
 use super::waiting::{LOCK_TIMEOUT, when_unobstructed};
 use super::{BRIEF_WAIT, Job, JobError, Outcome};
-use crate::output::text::count;
 
 /// A store, and the operation that works on it.
 pub struct Target<'a> {

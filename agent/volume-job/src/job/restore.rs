@@ -20,7 +20,6 @@ use blixard_proto::state::{InstanceState, JobState, Label as _, LeaseState, Roll
 use super::backups::Target;
 use super::restart::StartAt;
 use super::{Job, JobError, Outcome};
-use crate::error::CliError;
 
 /// Timeout for an instance that is stopping.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -184,9 +183,10 @@ impl Job {
         let instance = self.instance.clone();
         let own = self.config.name();
         if !self.spec.restore_as.is_empty() {
-            match self.cluster.ensure_unused(&instance, own) {
-                Err(CliError::Import(ImportError::Taken { .. })) => return Err(JobError::Taken(instance)),
-                checked => checked?,
+            match self.cluster.obstacle_to_new_volumes(&instance, own)? {
+                Some(ImportError::Taken { .. }) => return Err(JobError::Taken(instance)),
+                Some(obstacle) => return Err(JobError::Import(obstacle)),
+                None => {}
             }
             let is_new = self.volumes.images(&instance.to_string())?.is_some_and(|images| images.is_empty());
             return if is_new { Ok(Role::Copy) } else { Err(JobError::Exists(instance)) };
