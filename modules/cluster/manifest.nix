@@ -71,8 +71,12 @@ let
       name: value: value != options.services.blixard.scheduling.${name}.default
     ) cfg.scheduling
   );
-  # The agent uses its own default for an omitted field. Every option added by a later feature level belongs here, null
-  # by default, so that a manifest that does not use it is unchanged and older agents still accept it.
+  settings =
+    vm:
+    filterAttrs (_: value: value != null) (
+      builtins.intersectAttrs (import ./vm-settings.nix { inherit lib; }) vm
+    );
+  # The fields that are computed. As for the settings, the agent uses its own default for one that is null.
   optional =
     vm:
     filterAttrs (_: value: value != null) {
@@ -90,12 +94,7 @@ let
       sharesStore = if vm.storeShare == null then null else true;
       inherit (vm)
         memoryOverheadMiB
-        minAvailable
         hotplugMiB
-        updatePolicy
-        probationSeconds
-        startTimeoutSeconds
-        stopTimeoutSeconds
         ready
         live
         host
@@ -296,7 +295,7 @@ in
             version = 1;
             inherit (cfg) nodes;
             cluster = filterAttrs (_: value: value != null) (cfg.cluster // { inherit scheduling; });
-            vms = mapAttrs (_: vm: entry vm // optional vm) cfg.vms;
+            vms = mapAttrs (_: vm: entry vm // optional vm // settings vm) cfg.vms;
           }
           // lib.optionalAttrs (cfg.networks != { }) {
             inherit (cfg.rendered) networks;

@@ -2,23 +2,21 @@
 
 mod budget;
 mod check_options;
+mod create;
 pub(super) mod move_instance;
 mod power_off;
 mod restart;
 mod start_stop;
 
-use std::num::NonZeroU16;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_core::manifest::VmSpec;
-use blixard_core::types::{
-    Failover, HealthCheck, Hypervisor, Labels, NodeName, Priority, RestartPolicy, StorePath, VmName,
-};
+use blixard_core::types::VmName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::state::InstanceState;
-use clap::{Args, Subcommand};
+use clap::Subcommand;
+use create::CreateArgs;
 use move_instance::{MoveArgs, move_one};
 
 use super::volume::adopt::{AdoptArgs, adopt};
@@ -33,7 +31,6 @@ use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::usage::InstanceUsage;
 use crate::output::{json, text};
-use crate::values::{duration, label, one_of, size_mib};
 
 /// Timeout for measuring an instance's resource usage.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -229,122 +226,6 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
-}
-
-/// The fields of a VM in a manifest; see docs/reference/formats.md.
-#[derive(Args, Debug)]
-#[command(override_usage = "blixard vm create <NAME> --runner <PATH>... --vcpus <N> --memory <SIZE> [OPTIONS]")]
-pub struct CreateArgs {
-    /// Name of the VM
-    name: VmName,
-    /// Store path of a microvm.nix runner; one for each replica
-    #[arg(long = "runner", value_name = "PATH", required = true, num_args = 1..)]
-    runners: Vec<StorePath>,
-    /// Number of virtual CPUs, up to the host's CPU count
-    #[arg(long, value_name = "N")]
-    vcpus: u32,
-    /// Guest memory, such as 512M or 1.5G; a bare number is MiB, and 1G is 1024M
-    #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
-    memory: u64,
-    /// Additional memory for the hypervisor, such as 64M [default: depends on the hypervisor]
-    #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
-    memory_overhead: Option<u64>,
-    /// Memory that can be hotplugged into the running guest, such as 512M
-    #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
-    hotplug: u64,
-    /// Disk space for the volumes, such as 10G; a bare number is MiB. With 0, the VM can start on another host without
-    /// its data
-    #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
-    disk: u64,
-    /// Hypervisor that the runner starts
-    #[arg(long, value_name = "NAME", default_value = "qemu")]
-    #[arg(value_parser = one_of::<Hypervisor>(Hypervisor::ALL.map(Hypervisor::as_str)))]
-    hypervisor: Hypervisor,
-    /// Nix system type of the host, such as `x86_64-linux`
-    #[arg(long, value_name = "NAME", default_value_t = blixard_host::inventory::system())]
-    system: String,
-    /// Allow hosts without /dev/kvm
-    #[arg(long)]
-    no_kvm: bool,
-    /// Label that a host must have; may be repeated
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
-    labels: Vec<(String, String)>,
-    /// Pin the VM to this host
-    #[arg(long, value_name = "HOST")]
-    host: Option<NodeName>,
-    /// Restart policy for when the VM exits
-    #[arg(long, value_name = "POLICY", default_value = "always")]
-    #[arg(value_parser = one_of::<RestartPolicy>(["always", "on-failure", "never"]))]
-    restart: RestartPolicy,
-    /// Wait for the runner to notify systemd that the guest has booted
-    #[arg(long)]
-    notifies: bool,
-    /// Readiness check, such as `tcp://192.168.1.21:5432` or `http://192.168.1.21/health`
-    #[arg(long, value_name = "CHECK")]
-    ready: Option<HealthCheck>,
-    /// Liveness check, such as `tcp://192.168.1.21:22`; if it keeps failing, the VM is killed and its restart policy
-    /// applies
-    #[arg(long, value_name = "CHECK")]
-    live: Option<HealthCheck>,
-    #[command(flatten)]
-    checks: check_options::CheckOptions,
-    /// Kill a guest that is not ready after this time [default: 15m for --notifies, unlimited for --ready]
-    #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
-    start_timeout: Option<NonZeroU16>,
-    /// Kill a guest that has not shut down after this time [default: 150s]
-    #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
-    stop_timeout: Option<NonZeroU16>,
-    /// Failover policy; manual requires `blixard node confirm-dead`, and a VM with --disk or --host waits for its host
-    #[arg(long, value_name = "POLICY", default_value = "automatic")]
-    #[arg(value_parser = one_of::<Failover>(["automatic", "manual"]))]
-    failover: Failover,
-    /// Priority from 0 to 1000; VMs with a higher priority are placed first, and can preempt others if the cluster
-    /// enables preemption
-    #[arg(long, value_name = "N", default_value_t)]
-    priority: Priority,
-    /// Minimum number of replicas that stay ready during updates, drains, moves and restarts [default: all but one]
-    #[arg(long, value_name = "N")]
-    min_available: Option<u16>,
-    /// Create the VM without starting it
-    #[arg(long)]
-    stopped: bool,
-    #[command(flatten)]
-    options: WriteOptions,
-}
-
-fn timeout_seconds(text: &str) -> Result<NonZeroU16, String> {
-    let seconds = u16::try_from(duration(text)?.as_secs()).ok().and_then(NonZeroU16::new);
-    seconds.ok_or_else(|| format!("the time must be between 1 and {} seconds", u16::MAX))
-}
-
-impl CreateArgs {
-    fn spec(&self) -> Result<VmSpec, CliError> {
-        let mut requires = Labels::new();
-        for (key, value) in &self.labels {
-            if requires.insert(key.clone(), value.clone()).is_some() {
-                return Err(CliError::DuplicateLabel { key: key.clone() });
-            }
-        }
-        Ok(VmSpec {
-            memory_overhead_mib: self.memory_overhead,
-            disk_mib: self.disk,
-            kvm: !self.no_kvm,
-            requires,
-            restart: self.restart,
-            notifies: self.notifies,
-            failover: self.failover,
-            priority: self.priority,
-            min_available: self.min_available,
-            hotplug_mib: self.hotplug,
-            ready: self.ready.clone(),
-            live: self.live.clone(),
-            checks: self.checks.timings(),
-            host: self.host.clone(),
-            start_timeout_seconds: self.start_timeout,
-            stop_timeout_seconds: self.stop_timeout,
-            ..VmSpec::new(self.runners.clone(), &self.system, self.hypervisor, self.vcpus, self.memory)
-        })
-    }
 }
 
 pub async fn run(command: VmCommand) -> CliResult {

@@ -10,7 +10,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AdoptionPolicy, STORED_SIZING, SchedulingPolicy, UpdatePolicy, VmSpec};
+use super::{AdoptionPolicy, SchedulingPolicy, UpdatePolicy, VmSpec};
 use crate::types::{Failover, LeaseTerms, NodeName, Priority, VmName};
 
 /// A changed setting, host key or VM. It is displayed as one line.
@@ -133,47 +133,6 @@ fn update_name(policy: UpdatePolicy) -> &'static str {
         UpdatePolicy::OnRestart => "onRestart",
         UpdatePolicy::Manual => "manual",
         UpdatePolicy::Live => "live",
-    }
-}
-
-impl VmSpec {
-    /// Returns the differences between this declaration and `after`. If `replica` is given, the runners of other
-    /// replicas are ignored.
-    ///
-    /// Without `replica`, the result is stored with each manifest, so servers of all releases must compute the same.
-    pub fn differences(&self, after: &Self, replica: Option<u16>) -> Vec<VmDifference> {
-        let runners = match replica.map(usize::from) {
-            Some(replica) => (self.runners.get(replica) != after.runners.get(replica)).then_some(VmDifference::Runner),
-            None => changed(self.runners.len(), after.runners.len())
-                .map(VmDifference::Replicas)
-                .or_else(|| (self.runners != after.runners).then_some(VmDifference::Runners)),
-        };
-        let memory = |spec: &Self| spec.request(STORED_SIZING).memory_mib;
-        let is_supervision_changed = (self.restart, self.notifies, &self.ready, &self.live, self.checks)
-            != (after.restart, after.notifies, &after.ready, &after.live, after.checks);
-        let updates = |spec: &Self| (spec.update_policy, spec.min_healthy_seconds, spec.probation_seconds);
-        let least = |spec: &Self| spec.runners.len() - spec.max_unavailable();
-        let timeouts = |spec: &Self| (spec.start_timeout_seconds, spec.stop_timeout_seconds);
-        let parts = [
-            runners,
-            changed(self.vcpus, after.vcpus).map(VmDifference::Vcpus),
-            changed(memory(self), memory(after)).map(VmDifference::MemoryMib),
-            changed(self.disk_mib, after.disk_mib).map(VmDifference::DiskMib),
-            is_supervision_changed.then_some(VmDifference::Supervision),
-            (self.constraints() != after.constraints()).then_some(VmDifference::Constraints),
-            changed(self.failover, after.failover).map(VmDifference::Failover),
-            changed(self.priority, after.priority).map(VmDifference::Priority),
-            (updates(self) != updates(after)).then_some(VmDifference::UpdateSettings),
-            (self.min_available != after.min_available)
-                .then(|| VmDifference::MinAvailable([least(self), least(after)])),
-            (timeouts(self) != timeouts(after)).then_some(VmDifference::Timeouts),
-            changed(self.volumes.replicas, after.volumes.replicas)
-                .map(VmDifference::VolumeReplicas)
-                .or_else(|| (self.volumes != after.volumes).then_some(VmDifference::VolumeSettings)),
-            (self.migration != after.migration).then_some(VmDifference::MigrationSettings),
-            (self.placement != after.placement).then_some(VmDifference::PlacementRules),
-        ];
-        parts.into_iter().flatten().collect()
     }
 }
 

@@ -54,11 +54,8 @@ impl VmDifference {
             Self::Priority([before, after]) => format!("priority {before} → {after}"),
             Self::UpdateSettings => "another way to update".to_owned(),
             Self::MinAvailable([before, after]) => format!("minimum available {before} → {after}"),
-            // These cannot occur below level 7.
-            Self::Timeouts => "timeouts".to_owned(),
-            Self::VolumeReplicas(_) | Self::VolumeSettings => "volumes".to_owned(),
-            Self::MigrationSettings => "migration".to_owned(),
-            Self::PlacementRules => "placement".to_owned(),
+            // Later variants cannot occur below level 7.
+            _ => self.to_string(),
         }
     }
 }
@@ -97,13 +94,8 @@ impl Violation {
             Self::LabelKey(key) => format!("{key:?} is not a label's key: 1 to 253 bytes"),
             Self::UsesTooLarge => "more than 64 entries, or one of more than 1,024 bytes".to_owned(),
             Self::TooManyNeeds => "more than 64 entries".to_owned(),
-            // These cannot occur below level 7.
-            Self::StopTimeout
-            | Self::VolumeReplicas(_)
-            | Self::ReplicationNeedsQemu(_)
-            | Self::NothingToReplicate
-            | Self::PinnedReplication
-            | Self::Rule(_) => "out-of-range".to_owned(),
+            // Later variants cannot occur below level 7.
+            _ => "out-of-range".to_owned(),
         }
     }
 }

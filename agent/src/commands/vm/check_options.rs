@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use blixard_core::types::{CheckTiming, CheckTimings};
 use clap::Args;
 
-use super::timeout_seconds;
+use super::create::timeout_seconds;
 
 #[derive(Args, Debug)]
 pub struct CheckOptions {
