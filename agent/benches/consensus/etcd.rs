@@ -72,7 +72,10 @@ impl Etcd {
                 statuses.push(status);
             }
             let is_agreed = statuses.iter().all(|status| status.leader == statuses[0].leader);
-            if let (true, Some(leader)) = (is_agreed && statuses.len() * 2 > self.hosts.len(), leader) {
+            if is_agreed
+                && statuses.len() * 2 > self.hosts.len()
+                && let Some(leader) = leader
+            {
                 return (leader, statuses);
             }
             assert!(started.elapsed() < MAX_WAIT, "etcd has no leader after {MAX_WAIT:?}: {statuses:?}");

@@ -1126,7 +1126,7 @@ pub struct SetAsideCopy {
     /// When a standby's copy was last current, or when a primary's volumes were set aside, as Unix time in milliseconds.
     #[prost(uint64, tag = "2")]
     pub at: u64,
-    /// Such as abandoned, former-standby or copies-differed. docs/how-to/use-volumes.md lists all.
+    /// Such as abandoned, former-standby or copies-differed. docs/reference/volumes.md lists all.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
     /// Whether a power loss or a disk error may have cost the copy some of its last writes.

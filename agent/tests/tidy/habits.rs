@@ -140,6 +140,21 @@ pub fn switched_off(sources: &[Source]) -> Vec<String> {
     found
 }
 
+/// Several bindings in one `let`, each with a value of its own.
+pub fn packed_bindings(sources: &[Source]) -> Vec<String> {
+    let is_packed = |line: &str| {
+        let value = line.trim().strip_prefix("let (").and_then(|rest| rest.split_once(") = ("));
+        // `(1..).zip(all)` is no tuple.
+        value.is_some_and(|(_, value)| value.contains(", ") && !value.contains("..).") || value.is_empty())
+    };
+    let mut found = Vec::new();
+    for source in sources.iter().filter(|source| source.has_extension("rs")) {
+        let packed = numbered(&source.code).filter(|(_, line)| is_packed(line));
+        found.extend(packed.map(|(number, _)| source.at(number, "use one `let` for each binding")));
+    }
+    found
+}
+
 /// Prose ends with a full stop, or with a word; code with what closes it.
 fn is_code(comment: &str) -> bool {
     let ends = [";", "{", "}", "),", "};", "],"];
@@ -203,6 +218,15 @@ mod tests {
         assert_eq!(unexplained(&of("a.nix", &format!("# {mark}"))).len(), 1);
         assert_eq!(unexplained(&of("a.rs", &format!("// {mark}: later"))).len(), 1);
         assert!(unexplained(&of("a.rs", &format!("// {mark}: remove it once systemd 258 is everywhere"))).is_empty());
+    }
+
+    #[test]
+    fn a_packed_binding_is_found() {
+        let packed = |code: &str| packed_bindings(&of("a.rs", code)).len();
+        assert_eq!(
+            ["let (a, b) = (1, 2);", "let (a, b) = pair();", "let (a, b) = (1..).zip(c, d);"].map(packed),
+            [1, 0, 0]
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 mod addresses;
 mod habits;
+mod layers;
 mod pages;
 mod source;
 mod stored_text;
@@ -21,7 +22,11 @@ const RULES: &[Rule] = &[
     habits::sleeping_tests,
     habits::unexplained,
     habits::switched_off,
+    habits::packed_bindings,
+    layers::upward_imports,
+    layers::runner_files,
     pages::lost_links,
+    pages::long_guides,
     pages::unlisted_pages,
     pages::unexplained_fields,
     pages::unsaid_messages,

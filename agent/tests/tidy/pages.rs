@@ -5,6 +5,8 @@ use serde_json::Value;
 use super::source::{Source, numbered};
 
 const SUMMARY: &str = "docs/SUMMARY.md";
+const GUIDES: &str = "docs/how-to/";
+const MAX_GUIDE_LINES: usize = 100;
 const FORMATS: &str = "docs/reference/formats.md";
 const FAILURES: &str = "docs/reference/troubleshooting.md";
 
@@ -39,6 +41,16 @@ pub fn lost_links(sources: &[Source]) -> Vec<String> {
         }
     }
     found
+}
+
+/// A how-to guide that does not fit on two screens.
+pub fn long_guides(sources: &[Source]) -> Vec<String> {
+    let guides: Vec<_> = sources.iter().filter(|source| source.below(GUIDES).is_some()).collect();
+    if guides.is_empty() {
+        return missing(GUIDES);
+    }
+    let long = guides.into_iter().filter(|guide| guide.text.lines().count() > MAX_GUIDE_LINES);
+    long.map(|guide| guide.at(MAX_GUIDE_LINES, "split this guide, or move its edge cases to the reference")).collect()
 }
 
 /// A page of `docs/` that the book leaves out.
@@ -242,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_rule_fails_if_its_files_are_missing() {
-        for rule in [unlisted_pages, unexplained_fields, unsaid_messages] {
+        for rule in [long_guides, unlisted_pages, unexplained_fields, unsaid_messages] {
             assert_eq!(rule(&[]).len(), 1);
         }
         assert_eq!(unexplained_fields(&[Source::new(FORMATS, "")]), missing(FIELDS[0].0));
@@ -261,6 +273,12 @@ mod tests {
         for link in ["b.md", "#three", "a.md#three", "../hosts/c.nix", "../host"] {
             assert_eq!(lost(link), 1, "{link}");
         }
+    }
+
+    #[test]
+    fn a_long_guide_is_found() {
+        let long = |lines: usize| long_guides(&[Source::new("docs/how-to/a.md", "text\n".repeat(lines))]).len();
+        assert_eq!([MAX_GUIDE_LINES, MAX_GUIDE_LINES + 1].map(long), [0, 1]);
     }
 
     #[test]

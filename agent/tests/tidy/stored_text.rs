@@ -16,7 +16,7 @@ const STATE: &str = "impl State {";
 /// Functions whose text `apply` stores, although their signatures do not show it.
 const STORED: &[&str] = &["validate", "differences", "legacy_text"];
 /// Code that `apply` never runs, although it returns a refusal or has a function that is named in [`STORED`].
-const OUTSIDE_APPLY: &[&str] = &["agent/core/src/plan.rs", "agent/core/src/driver/"];
+const OUTSIDE_APPLY: &[&str] = &["agent/core/src/predict/plan.rs", "agent/core/src/driver/"];
 /// The text of a panic is not stored.
 const PANICS: &[&str] = &["expect(", "unreachable!(", "panic!("];
 

@@ -6,11 +6,8 @@ use super::{InvalidField, Violation, VmSpec};
 use crate::types::{AddressRange, VmName};
 
 /// The address ranges of each network, keyed by bridge name: at most one IPv4 and one IPv6 range. The network of the
-/// hosts' own bridges is named [`DEFAULT_NETWORK`].
+/// hosts' own bridges is named `default`.
 pub type Networks = BTreeMap<String, Vec<AddressRange>>;
-
-/// The network of the hosts' own bridges.
-pub const DEFAULT_NETWORK: &str = "default";
 
 /// Maximum number of interfaces per VM that get addresses from the cluster.
 pub(crate) const MAX_INTERFACES: usize = 16;

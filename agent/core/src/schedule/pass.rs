@@ -147,7 +147,9 @@ impl Pass {
                 cursor => Stage::Unsettled(cursor),
             };
         }
-        if let (Stage::Reserve(reserve), true) = (&mut self.stage, decisions.is_empty()) {
+        if let Stage::Reserve(reserve) = &mut self.stage
+            && decisions.is_empty()
+        {
             decisions = reserve.decide(&mut search(state, &self.nominated), self.clock, budget);
             if reserve.is_finished {
                 self.stage = last_stage;

@@ -43,7 +43,9 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, run_dir: RunDir, volum
         if (has_volumes || file_systems.has_fault()) && probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
             probed_at = Some(Instant::now());
             let requested = disk_watch::request_probes(&run_dir, &root);
-            if let (Err(error), false) = (&requested, is_unreachable) {
+            if let Err(error) = &requested
+                && !is_unreachable
+            {
                 tracing::warn!(%error, "cannot have the disks probed; see blixard-disk-watch.socket");
             }
             is_unreachable = requested.is_err();

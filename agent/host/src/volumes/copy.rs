@@ -168,7 +168,7 @@ pub fn reflink(source: &File, target: &File) -> bool {
         _ = ioctl_setflags(target, flags.difference(IFlags::NOCOW) | (wanted & IFlags::NOCOW));
     }
     let is_cloned = ioctl_ficlone(target, source).is_ok();
-    if let (false, Some(flags)) = (is_cloned, flags) {
+    if !is_cloned && let Some(flags) = flags {
         _ = ioctl_setflags(target, flags);
     }
     is_cloned

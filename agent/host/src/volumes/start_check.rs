@@ -92,7 +92,9 @@ impl VolumeDir {
         let temporary = temporary_files(runner, declared);
         note.images.retain(|image| !temporary.contains(image));
         let note = &note;
-        if let (true, Some(image)) = (images.is_empty(), note.images.first()) {
+        if images.is_empty()
+            && let Some(image) = note.images.first()
+        {
             return Err(self.missing(name, format!("{} not found", word(image))));
         }
         let script = runner.script();

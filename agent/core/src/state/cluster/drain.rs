@@ -64,7 +64,9 @@ impl State {
     pub(in crate::state) fn drain_volumes(&mut self, node: Option<NodeId>) -> Reply {
         match node {
             Some(node) => {
-                if let (true, Some(member)) = (self.is_evacuating(node), self.nodes.get_mut(&node)) {
+                if self.is_evacuating(node)
+                    && let Some(member) = self.nodes.get_mut(&node)
+                {
                     member.moves_volumes = true;
                     self.dirty.nodes.insert(node);
                 }

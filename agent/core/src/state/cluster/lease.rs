@@ -312,7 +312,9 @@ impl State {
             });
             // An instance that a user moves should run again on the target.
             let stays_finished = is_recorded && instance.target_node().is_none() && placement.is_finished();
-            if let (InstancePhase::Ended(exit), true) = (placement.phase, stays_finished) {
+            if let InstancePhase::Ended(exit) = placement.phase
+                && stays_finished
+            {
                 let end = FinalExit { exit, at: placement.phase_since, runner: placement.unit.runner.clone() };
                 instance.update_extras(|extras| extras.history.final_exit = Some(end));
             }

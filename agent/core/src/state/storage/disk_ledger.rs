@@ -33,7 +33,9 @@ impl DiskLedger {
         let mut disk = NodeDisk::default();
         for directory in directories.iter().filter(|directory| directory.size_mib > 0) {
             disk.unreserved_mib += u128::from(directory.size_mib);
-            if let (Ok(id), false) = (directory.name.parse(), directory.abandoned) {
+            if let Ok(id) = directory.name.parse()
+                && !directory.abandoned
+            {
                 disk.sizes_mib.insert(id, directory.size_mib);
             }
             if let Some(id) = directory.set_aside_from() {

@@ -142,7 +142,9 @@ impl State {
     /// Retains the volumes of an instance that is being removed.
     pub(in crate::state) fn retain_volumes(&mut self, id: &InstanceId) {
         let own = self.instances.get(id).filter(|instance| instance.volumes_on().is_some());
-        if let (Some(location), true) = (own.and_then(|_| self.volume_location(id)), self.tracks_volumes()) {
+        if let Some(location) = own.and_then(|_| self.volume_location(id))
+            && self.tracks_volumes()
+        {
             self.set_retained_volumes(id, location);
         }
     }

@@ -150,7 +150,7 @@ mod tests {
     use crate::state::tests::{Fixture, new_node, node_info, register, vm};
     use crate::types::{Availability, ClusterId, NodeRole};
 
-    const OWN: &str = crate::manifest::networks::DEFAULT_NETWORK;
+    const OWN: &str = "default";
 
     fn declare(fixture: &mut Fixture, range: &str, vms: &[(&str, usize)]) {
         let with_addresses = |(name, replicas): &(&str, usize)| {

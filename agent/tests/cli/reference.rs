@@ -8,7 +8,7 @@ use blixard_host::inventory::system;
 use clap::{Arg, ArgAction, Command};
 
 const MARKER: &str =
-    "<!-- Written by `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`: change agent/src instead. -->\n";
+    "<!-- Written by `BLIXARD_WRITE=1 cargo test -p blixard --test cli reference`: change agent/src instead. -->\n";
 /// An option shared by at least this many commands is documented once, under "Common options".
 const COMMON_OPTION_THRESHOLD: usize = 10;
 
@@ -23,7 +23,7 @@ fn the_cli_reference_is_up_to_date() {
         return;
     }
     let differs = generated.lines().zip(written.lines()).find(|(generated, written)| generated != written);
-    let text = "docs/reference/command-line.md is out of date: regenerate it with `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`";
+    let text = "docs/reference/command-line.md is out of date: regenerate it with `BLIXARD_WRITE=1 cargo test -p blixard --test cli reference`";
     assert!(generated == written, "{text}\n{differs:#?}");
 }
 
