@@ -2,11 +2,12 @@
 
 #![allow(clippy::missing_errors_doc, reason = "errors here only fail a test")]
 
+pub mod fixture;
 pub mod fuzz;
 pub mod log_image;
 pub mod random;
 pub mod samples;
-pub mod seeds;
+pub mod sim;
 
 #[cfg(feature = "cluster")]
 pub mod faulty_disk;

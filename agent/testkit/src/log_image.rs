@@ -1,6 +1,8 @@
 //! An in-memory model of a WAL on a disk that never fails.
 
-use blixard_core::driver::Position;
+use std::convert::Infallible;
+
+use blixard_core::driver::{LogStore, Position};
 use raft::eraftpb::{Entry, HardState};
 
 /// The entries after `base`, and the hard state.
@@ -38,11 +40,28 @@ impl Image {
 
     pub fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) {
         if let Some(first) = entries.first() {
-            self.entries.retain(|entry| entry.index < first.index);
+            self.entries.truncate(self.entries.partition_point(|entry| entry.index < first.index));
             self.entries.extend_from_slice(entries);
         }
         if let Some(hard_state) = hard_state {
             self.hard_state = hard_state.clone();
         }
+    }
+}
+
+impl LogStore for Image {
+    type Error = Infallible;
+
+    fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), Infallible> {
+        if let Some(first) = entries.first() {
+            assert!(first.index > self.base.index && first.index <= self.last() + 1, "{} leaves a gap", first.index);
+        }
+        Self::write(self, entries, hard_state);
+        Ok(())
+    }
+
+    fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), Infallible> {
+        Self::restart(self, base, hard_state);
+        Ok(())
     }
 }

@@ -6,9 +6,11 @@ use blixard_core::command::{
 };
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{
-    Availability, ClientId, ClusterEpoch, ClusterId, Exit, Generation, Hash, Hypervisor, Level, NodeEpoch, NodeId,
-    NodeRole, Nonce, PublicKey, Resources, RotationStep, SecretId, SecretIds, TaskId, Term, Timestamp, TokenId,
+    Availability, ClientId, ClusterEpoch, Exit, Generation, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole,
+    Nonce, PublicKey, Resources, RotationStep, SecretId, SecretIds, TaskId, Term, Timestamp, TokenId,
 };
+
+use crate::fixture::{self, SEALED_KEY};
 
 mod continuity;
 mod migration;
@@ -37,14 +39,11 @@ pub fn offer(manifest: Manifest) -> Command {
 }
 
 pub fn entry(command: Command) -> Entry {
-    let decided_in = command.is_decision().then_some(TERM);
-    Entry { at: Timestamp(1_700_000_000_000), decided_in, request: None, command }
+    fixture::entry(command, TERM, Timestamp(1_700_000_000_000))
 }
 
 pub fn joiner(id: u64) -> NewNode {
-    let address = format!("10.0.0.{id}:7420").parse().expect("an address");
-    let name = format!("node{id}").parse().expect("a name");
-    NewNode { name, address, key: Hash::of(&[7]), understands: Level::OLDEST, role: NodeRole::Auto }
+    NewNode { key: Hash::of(&[7]), understands: Level::OLDEST, role: NodeRole::Auto, ..fixture::lan_host(NodeId(id)) }
 }
 
 /// Returns the membership commands: joining, removal and roles.
@@ -69,7 +68,7 @@ fn of_members() -> Vec<Command> {
         Command::ReturnNode { node },
         Command::AddServer { node },
         Command::AdmitDeclared { key: PublicKey::from_bytes([3; 32]), host: joiner(3), was_in: None },
-        Command::Reseal { keys: vec![ResealedKey { was: Hash::of(&[2; 9]), sealed: vec![3; 9] }] },
+        Command::Reseal { keys: vec![ResealedKey { was: Hash::of(&SEALED_KEY), sealed: vec![3; 9] }] },
         Command::RemoveNode { node, dead: false, abandon_volumes: true },
         Command::ForgetNode { node },
         Command::RotateAuthority { certificate: vec![4], sealed_key: vec![5; 9] },
@@ -119,13 +118,7 @@ pub fn samples() -> Vec<Entry> {
     };
     let task = TaskId(1);
     let commands = [
-        Command::Bootstrap {
-            cluster: ClusterId::from_bytes([7; 16]),
-            ca_certificate: vec![1],
-            sealed_ca_key: vec![2; 9],
-            first: joiner(1),
-            listed_servers: 3,
-        },
+        fixture::bootstrap(joiner(1), 3, &SEALED_KEY),
         Command::RegisterNode {
             node,
             address: joiner(1).address,

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
+use blixard_core::command::{Command, ManifestOrigin, NodeInfo};
 use blixard_core::manifest::{Manifest, PlacementRules, SchedulingPolicy, VmSpec};
 use blixard_core::schedule::{Capacity, Pass, SLICE_BUDGET};
 use blixard_core::state::State;
 use blixard_core::types::{
-    Availability, ClusterId, Hash, Hypervisor, Labels, Level, NodeEpoch, NodeId, NodeRole, Nonce, Term, Timestamp,
-    VmName,
+    Availability, Hypervisor, Labels, NodeEpoch, NodeId, NodeRole, Nonce, Term, Timestamp, VmName,
 };
+use blixard_testkit::fixture::{self, ANONYMOUS_KEY, store_path};
 
 use crate::workload::{Host, Vm};
 
@@ -39,32 +39,23 @@ fn gpu(is_set: bool) -> impl Iterator<Item = (String, String)> {
 impl Cluster {
     fn apply(&mut self, command: Command) {
         self.index += 1;
-        let decided_in = command.is_decision().then_some(TERM);
-        let entry = Entry { at: Timestamp(self.index), decided_in, request: None, command };
+        let entry = fixture::entry(command, TERM, Timestamp(self.index));
         let reply = self.state.apply(self.index, TERM, &entry).answer.reply;
         assert!(reply.refusal().is_none(), "{reply:?}");
     }
 
     pub fn add(&mut self, host: Host) {
         let node = NodeId(self.state.nodes().len() as u64 + 1);
-        let name = format!("node{node}");
-        let address = format!("10.0.0.1:{node}").parse().expect("an address");
-        let key = Hash::of(name.as_bytes());
-        let understands = Level::NEWEST;
-        let role = NodeRole::Auto;
-        let first = NewNode { name: name.parse().expect("a name"), address, key, understands, role };
-        let address = first.address.clone();
+        let new = fixture::host(node.0, NodeRole::Auto);
+        let boot = new.key;
         self.apply(if node.0 == 1 {
-            let cluster = ClusterId::from_bytes([7; 16]);
-            let ca_certificate = vec![1];
-            let sealed_ca_key = vec![2];
-            Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 3 }
+            fixture::bootstrap(new.clone(), 3, &ANONYMOUS_KEY)
         } else {
-            Command::Admit(first)
+            Command::Admit(new.clone())
         });
         let labels: Labels = gpu(host.has_gpu).chain([("rack".to_owned(), host.rack.to_string())]).collect();
         let info = NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), labels, ..NodeInfo::new(host.resources, SYSTEM) };
-        self.apply(Command::RegisterNode { node, address, understands, role, info, secrets: None, boot: key });
+        self.apply(fixture::register(node, new, info, boot));
         self.apply(Command::Arm { node, expected: NodeEpoch(0), nonce: Nonce([9; 16]), machine: None });
         if host.is_cordoned {
             self.apply(Command::SetAvailability { node, availability: Availability::Cordoned, abandon_volumes: false });
@@ -77,8 +68,7 @@ impl Cluster {
         hosts.into_iter().for_each(|host| cluster.add(host));
         let spec = |(number, vm): (usize, &Vm)| {
             let name: VmName = format!("vm{number:06}").parse().expect("a name");
-            let runner =
-                |replica| format!("/nix/store/{}-{name}-{replica}", "a".repeat(32)).parse().expect("a store path");
+            let runner = |replica| store_path(&format!("{name}-{replica}"));
             let rules = || PlacementRules {
                 anti_affinity: [name.clone()].into(),
                 spread: Some("rack".to_owned()),

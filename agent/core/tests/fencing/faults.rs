@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use blixard_core::command::Command;
 use blixard_core::state::FailoverState;
 use blixard_core::types::{Availability, Failover, InstanceId, LeaseTerms, NodeId, NodeRole};
+use blixard_testkit::fixture;
+use blixard_testkit::sim::network::Network;
 
-use super::cluster::{self, Declared};
+use super::cluster::Declared;
 use super::host::{Host, UnitName};
 use super::mutations::Mutation;
-use super::world::{Backup, HostId, MILLISECOND, Network, SECOND, World};
+use super::world::{Backup, HostId, MILLISECOND, SECOND, World};
 
 /// Duration of the fault phase.
 const FAULT_DURATION: u64 = 70 * SECOND;
@@ -101,12 +103,10 @@ fn inject_fault(world: &mut World) {
         22..32 => world.network.cut.retain(|(from, to)| *from != id && *to != id),
         32..36 => world.network.cut.clear(),
         36..42 => {
-            let Network { drop_percent, duplicate_percent: twice_percent, latency, duplicate_latency: late, .. } =
-                &mut world.network;
-            *drop_percent = world.random.below(25);
-            *twice_percent = world.random.below(25);
-            *latency = world.random.between(MILLISECOND, 300 * MILLISECOND);
-            *late = world.random.between(SECOND, 20 * SECOND);
+            world.network.drop_percent = world.random.below(25);
+            world.network.duplicate_percent = world.random.below(25);
+            world.network.latency = world.random.between(MILLISECOND, 300 * MILLISECOND);
+            world.network.duplicate_latency = world.random.between(SECOND, 20 * SECOND);
         }
         42..52 if is_on => world.host(id).agent_paused_until = now + time,
         52..58 if is_on => world.pause_fence(id, time),
@@ -302,7 +302,7 @@ fn recovery_action(world: &mut World, backups: &mut Vec<Backup>) {
 fn join(world: &mut World, leader: HostId) {
     let id = HostId(world.hosts.keys().filter(|id| id.0 <= 100).count() as u64 + 1);
     if id.0 <= HOSTS + 3 && world.truth.newest_node().0 + 1 == id.0 {
-        world.propose(leader, Command::Admit(cluster::host(id.0, NodeRole::Auto)));
+        world.propose(leader, Command::Admit(fixture::host(id.0, NodeRole::Auto)));
     }
 }
 
@@ -334,7 +334,7 @@ pub fn repair(world: &mut World) {
 
 /// Heals all faults, undoes all operator actions that keep instances from running, and waits for recovery.
 fn heal_and_converge(world: &mut World) {
-    world.network = Network::default();
+    world.network = Network::healthy(SECOND);
     let ids: Vec<HostId> = world.hosts.keys().copied().collect();
     for id in ids {
         if id.0 > 100 {

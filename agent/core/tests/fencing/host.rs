@@ -8,8 +8,9 @@ use blixard_core::reconcile::UnitChange;
 use blixard_core::state::State;
 use blixard_core::types::{BootTime, ClusterEpoch, Failover, Generation, Hash, InstanceId, NodeEpoch, NodeId, RaftId};
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase, VmUnit};
+use blixard_testkit::log_image::Image;
 
-use super::server::{EpochStart, Server, Wal};
+use super::server::{EpochStart, Server};
 use super::world::{HostId, Time};
 
 /// A unit's name: the instance, and the failover policy that selects the unit template.
@@ -52,7 +53,7 @@ pub struct Disk {
     pub rejoins: bool,
     /// The server's log lacks acknowledged entries, so no agent may start from this disk.
     pub is_forbidden: bool,
-    pub log: Option<(RaftId, Wal)>,
+    pub log: Option<(RaftId, Image)>,
     /// The last Raft id that the host used as a server.
     pub last_raft_id: RaftId,
 }
@@ -184,7 +185,9 @@ impl Agent {
     /// Returns the latest cluster state that the agent knows, with its log index.
     pub fn known(&self) -> (u64, &State) {
         match &self.server {
-            Some(server) if server.applied.index >= self.assignment.0 => (server.applied.index, &server.state),
+            Some(server) if server.replica.applied.index >= self.assignment.0 => {
+                (server.replica.applied.index, &server.state)
+            }
             _ => (self.assignment.0, &self.assignment.1),
         }
     }

@@ -8,91 +8,57 @@ use blixard_core::types::{BootTime, Failover, InstanceId};
 use super::host::{Host, UnitName};
 use super::world::{HostId, SECOND, Time};
 
-/// Coverage counters for events that the runs must contain.
-#[derive(Default, Debug)]
+blixard_testkit::counters! {
+    /// Coverage counters for events that the runs must contain.
+    pub struct Counts {
+        pub boots: u64,
+        pub starts: u64,
+        /// Starts refused by a fence, hosts reset by their hardware watchdog, and fences that systemd considered hung.
+        pub refused: u64,
+        pub resets: u64,
+        pub hung: u64,
+        pub stops: u64,
+        pub armed: u64,
+        pub fenced: u64,
+        pub confirmed: u64,
+        pub frozen: u64,
+        /// Clusters recovered from a server's data, and restored from a backup.
+        pub recovered: u64,
+        pub restored: u64,
+        /// Graceful shutdowns: fully drained, and with units left to stop.
+        pub emptied: u64,
+        pub stopped: u64,
+        /// Servers that detected a lost log.
+        pub lost_logs: u64,
+        /// Suspended instances that have resumed.
+        pub resumed: u64,
+    }
+}
+
 pub struct Checker {
     seed: u64,
-    pub boots: u64,
-    pub starts: u64,
-    /// Starts refused by a fence, hosts reset by their hardware watchdog, and fences that systemd considered hung.
-    pub refused: u64,
-    pub resets: u64,
-    pub hung: u64,
-    pub stops: u64,
-    pub armed: u64,
-    pub fenced: u64,
-    pub confirmed: u64,
-    pub frozen: u64,
-    /// Clusters recovered from a server's data, and restored from a backup.
-    pub recovered: u64,
-    pub restored: u64,
-    /// Graceful shutdowns: fully drained, and with units left to stop.
-    pub emptied: u64,
-    pub stopped: u64,
-    /// Servers that detected a lost log.
-    pub lost_logs: u64,
-    /// Suspended instances that have resumed.
-    pub resumed: u64,
+    pub counts: Counts,
 }
 
 impl Checker {
     pub fn new(seed: u64) -> Self {
-        Self { seed, ..Self::default() }
-    }
-
-    /// Adds the counters of another run.
-    pub fn add(&mut self, other: &Self) {
-        let Self {
-            seed: _,
-            boots,
-            starts,
-            refused,
-            resets,
-            hung,
-            stops,
-            armed,
-            fenced,
-            confirmed,
-            frozen,
-            recovered,
-            restored,
-            emptied,
-            stopped,
-            lost_logs,
-            resumed,
-        } = other;
-        self.boots += boots;
-        self.starts += starts;
-        self.refused += refused;
-        self.resets += resets;
-        self.hung += hung;
-        self.stops += stops;
-        self.armed += armed;
-        self.fenced += fenced;
-        self.confirmed += confirmed;
-        self.frozen += frozen;
-        self.recovered += recovered;
-        self.restored += restored;
-        self.emptied += emptied;
-        self.stopped += stopped;
-        self.lost_logs += lost_logs;
-        self.resumed += resumed;
+        Self { seed, counts: Counts::default() }
     }
 
     /// Records an entry that was applied for the first time.
     pub fn applied(&mut self, command: &Command, reply: &Reply) {
         if *reply == Reply::Done {
-            self.armed += u64::from(matches!(command, Command::Arm { .. }));
-            self.fenced += u64::from(matches!(command, Command::Fence { .. }));
-            self.confirmed += u64::from(matches!(command, Command::ConfirmDead { .. }));
-            self.frozen += u64::from(matches!(command, Command::SetFailoverFrozen { is_frozen: true }));
+            self.counts.armed += u64::from(matches!(command, Command::Arm { .. }));
+            self.counts.fenced += u64::from(matches!(command, Command::Fence { .. }));
+            self.counts.confirmed += u64::from(matches!(command, Command::ConfirmDead { .. }));
+            self.counts.frozen += u64::from(matches!(command, Command::SetFailoverFrozen { is_frozen: true }));
         }
     }
 
     /// Records a graceful shutdown with `units` units left.
     pub fn record_shutdown(&mut self, units: usize) {
-        self.emptied += u64::from(units == 0);
-        self.stopped += u64::from(units > 0);
+        self.counts.emptied += u64::from(units == 0);
+        self.counts.stopped += u64::from(units > 0);
     }
 
     pub fn no_instance_has_two_live_units(
@@ -122,7 +88,7 @@ impl Checker {
 
     /// Checks that an agent does not stop a unit whose current generation is placed on its host.
     pub fn stops(&mut self, truth: &State, host: &Host, name: &UnitName) {
-        self.stops += 1;
+        self.counts.stops += 1;
         let Some(installed) = host.installed.get(&name.0) else { return };
         let Some(unit) = host.units.get(name) else { return };
         let placement = truth.instances().get(&name.0).and_then(|instance| instance.placement.as_ref());

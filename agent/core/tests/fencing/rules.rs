@@ -1,10 +1,9 @@
 //! One scenario per safety rule. Each scenario must pass, and must fail with the mutation that breaks its rule.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use blixard_core::command::Command;
 use blixard_core::state::FailoverState;
 use blixard_core::types::{Availability, Failover, InstanceId, LeaseTerms, NodeEpoch, NodeId};
+use blixard_testkit::sim::seeds::assert_panics;
 
 use super::cluster::Declared;
 use super::host::UnitName;
@@ -31,10 +30,7 @@ type Scenario = fn(u64, Mutation);
 #[track_caller]
 fn assert_rule(scenario: Scenario, mutation: Mutation, expected: &[&str]) {
     (0..SEEDS).for_each(|seed| scenario(seed, Mutation::None));
-    let caught = (0..SEEDS_TO_CATCH).find_map(|seed| catch_unwind(AssertUnwindSafe(|| scenario(seed, mutation))).err());
-    let cause = caught.unwrap_or_else(|| panic!("{mutation:?} was not seen in {SEEDS_TO_CATCH} histories"));
-    let text = cause.downcast_ref::<String>().map(String::as_str).unwrap_or_default();
-    assert!(expected.iter().any(|expected| text.contains(expected)), "{mutation:?} was seen as: {text}");
+    assert_panics(scenario, SEEDS_TO_CATCH, mutation, expected);
 }
 
 const TWICE: &str = "two live units";
@@ -118,7 +114,7 @@ fn transfer(world: &mut World, to: HostId) {
             let raft = world.server(to).expect("the host is a server").id;
             let server = world.server(leader).expect("the leader is running");
             // The result is ignored, because the loop retries.
-            let _ = server.driver.transfer_leader(raft);
+            let _ = server.replica.driver.transfer_leader(raft);
         }
         world.run_for(200 * MILLISECOND);
     }
@@ -187,7 +183,7 @@ fn leader_waits_until_the_fence_has_stopped_an_unkillable_instance() {
         let now = world.now;
         world.host(HERE).stuck_until = now + 60 * SECOND;
         wait_for_failover(&mut world);
-        assert!(world.facts.resets > 0, "its watchdog has reset the host");
+        assert!(world.facts.counts.resets > 0, "its watchdog has reset the host");
     };
     assert_rule(scenario, Mutation::WaitsForTheLeaseOnly, &[TWICE]);
 }
@@ -254,7 +250,7 @@ fn stale_epoch_is_not_renewed_under_the_nodes_current_epoch() {
         world.install(HostId(104), NodeId(HERE.0), disk);
         let epoch = world.truth.nodes()[&NodeId(HERE.0)].lease.epoch;
         world.until("arming of the copy", |world| world.truth.nodes()[&NodeId(HERE.0)].lease.epoch > epoch);
-        world.network.drops_assignments.insert(HERE);
+        world.drops_assignments.insert(HERE);
         world.run_for(8 * SECOND);
     };
     assert_rule(scenario, Mutation::GrantsAnyEpoch, &[TWICE]);
@@ -381,7 +377,7 @@ fn watchdog_resets_the_host_if_neither_fence_nor_systemd_stops_an_instance() {
         world.kill_fence(HERE);
         world.isolate(HERE);
         wait_for_failover(&mut world);
-        assert!(world.facts.resets > 0, "its watchdog has reset the host");
+        assert!(world.facts.counts.resets > 0, "its watchdog has reset the host");
     };
     assert_rule(scenario, Mutation::LacksWatchdog, &[TWICE]);
 }
@@ -473,11 +469,11 @@ fn failover_freezes_when_many_hosts_become_unreachable_even_with_short_leases() 
         (1..=7).for_each(|host| world.kill_fence(HostId(host)));
         world.run_for(3 * SECOND);
         world.until("leases", World::all_are_armed);
-        let fenced = world.facts.fenced;
-        let frozen = world.facts.frozen;
+        let fenced = world.facts.counts.fenced;
+        let frozen = world.facts.counts.frozen;
         (4..=6).for_each(|host| world.isolate(HostId(host)));
         world.run_for(20 * SECOND);
-        assert_eq!((world.facts.fenced, world.facts.frozen), (fenced, frozen + 1), "seed {seed}");
+        assert_eq!((world.facts.counts.fenced, world.facts.counts.frozen), (fenced, frozen + 1), "seed {seed}");
         world.network.cut.clear();
         world.until("return", |world| world.truth.failover_state() == FailoverState::Enabled && world.all_are_armed());
     }

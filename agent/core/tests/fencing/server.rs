@@ -1,18 +1,18 @@
 //! A simulated server: the driver, the replicated state and the leader's in-memory state.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use blixard_core::command::{Command, Entry};
 use blixard_core::driver::{
-    Committed, Content, Driver, LogStore, MembershipChange, Message, Position, ReadId, Recovered, Role, Settings, Write,
+    Committed, Content, MembershipChange, Message, Position, ReadId, Recovered, Role, Settings,
 };
 use blixard_core::lease::{Grants, Liveness};
 use blixard_core::membership::{self, MembershipStep};
 use blixard_core::schedule::schedule;
 use blixard_core::state::{Arming, State};
 use blixard_core::types::{BootTime, ClusterEpoch, NodeEpoch, NodeId, RaftId, Term, Timestamp};
-use raft::eraftpb::{Entry as RaftEntry, HardState};
+use blixard_testkit::log_image::Image;
+use blixard_testkit::sim::raft::Replica;
 
 use super::mutations::Mutation;
 use super::world::{HostId, TICK};
@@ -31,6 +31,11 @@ pub struct EpochStart {
 impl EpochStart {
     pub fn epoch(&self) -> ClusterEpoch {
         self.state.cluster().expect("there is one").epoch
+    }
+
+    /// Returns the WAL of an uninitialised server.
+    pub fn empty_log(&self) -> Image {
+        Image { base: self.start.base, entries: Vec::new(), hard_state: self.start.hard_state.clone() }
     }
 }
 
@@ -72,10 +77,10 @@ pub struct Server {
     pub id: RaftId,
     pub node: NodeId,
     pub mutation: Mutation,
-    pub driver: Driver,
+    pub replica: Replica,
     pub state: State,
-    pub applied: Position,
-    log: Wal,
+    /// The WAL never fails, has no latency and is never compacted. The Raft simulation covers all that.
+    log: Image,
     reads: BTreeMap<ReadId, Waiting>,
     pub grants: Grants,
     liveness: Liveness,
@@ -91,61 +96,22 @@ pub struct Server {
     pub forwards: Vec<Command>,
 }
 
-/// A WAL that never fails and has no latency. The Raft simulation covers disk faults.
-#[derive(Clone)]
-pub struct Wal {
-    entries: Vec<RaftEntry>,
-    hard_state: HardState,
-}
-
-impl Wal {
-    pub fn uninitialised(epoch_start: &EpochStart) -> Self {
-        Self { entries: Vec::new(), hard_state: epoch_start.start.hard_state.clone() }
-    }
-
-    /// Returns the data that the server starts from. All entries are replayed, because the log is never compacted.
-    pub fn recovered(&self, epoch_start: &EpochStart) -> Recovered {
-        let entries = self.entries.clone();
-        let hard_state = self.hard_state.clone();
-        Recovered { entries, hard_state, ..epoch_start.start.clone() }
-    }
-}
-
-impl LogStore for Wal {
-    type Error = Infallible;
-
-    fn write(&mut self, entries: &[RaftEntry], hard_state: Option<&HardState>) -> Result<(), Infallible> {
-        if let Some(first) = entries.first() {
-            self.entries.retain(|entry| entry.index < first.index);
-            self.entries.extend_from_slice(entries);
-        }
-        if let Some(hard_state) = hard_state {
-            self.hard_state = hard_state.clone();
-        }
-        Ok(())
-    }
-
-    fn restart(&mut self, _: Position, _: &HardState) -> Result<(), Infallible> {
-        unreachable!("no log is ever cut")
-    }
-}
-
 impl Server {
     /// Starts a server from its log.
     pub fn start(
-        (id, node): (RaftId, NodeId),
-        (seed, mutation): (u64, Mutation),
-        log: Wal,
+        id: RaftId,
+        node: NodeId,
+        seed: u64,
+        mutation: Mutation,
+        log: Image,
         epoch_start: &EpochStart,
     ) -> Self {
-        let driver = Driver::new(Settings::new(id, seed), log.recovered(epoch_start)).expect("its log is whole");
         Self {
             id,
             node,
             mutation,
-            driver,
+            replica: Replica::start(Settings::new(id, seed), &log, epoch_start.start.checkpoint()),
             state: epoch_start.state.clone(),
-            applied: epoch_start.start.base,
             log,
             reads: BTreeMap::new(),
             grants: Grants::default(),
@@ -160,26 +126,26 @@ impl Server {
     }
 
     /// Returns the server's WAL.
-    pub fn log(&self) -> &Wal {
+    pub fn log(&self) -> &Image {
         &self.log
     }
 
-    pub fn into_log(self) -> Wal {
+    pub fn into_log(self) -> Image {
         self.log
     }
 
     pub fn leads(&self) -> bool {
-        self.driver.soft_state().role == Role::Leader
+        self.replica.driver.soft_state().role == Role::Leader
     }
 
     /// Returns whether this server is the leader and has applied all entries of earlier terms.
     fn is_caught_up_leader(&self) -> bool {
-        self.leads() && self.applied.term == self.driver.term()
+        self.leads() && self.replica.applied.term == self.replica.driver.term()
     }
 
     pub fn tick(&mut self, now: BootTime) {
         self.ticks += 1;
-        self.driver.tick();
+        self.replica.driver.tick();
         self.begin_to_lead(now);
         if self.is_caught_up_leader() && self.ticks.is_multiple_of(CHECK_INTERVAL_TICKS) {
             self.lead(now);
@@ -187,8 +153,8 @@ impl Server {
     }
 
     fn begin_to_lead(&mut self, now: BootTime) {
-        if self.leads() && self.led != self.driver.term() {
-            self.led = self.driver.term();
+        if self.leads() && self.led != self.replica.driver.term() {
+            self.led = self.replica.driver.term();
             self.liveness.restart(self.ticks);
             if self.mutation != Mutation::KeepsGrants {
                 self.grants.restart(now);
@@ -198,10 +164,10 @@ impl Server {
 
     /// Runs the leader's periodic work.
     fn lead(&mut self, now: BootTime) {
-        if self.applied.index < self.decided {
+        if self.replica.applied.index < self.decided {
             return;
         }
-        let Self { state, liveness, ticks, node, driver, .. } = self;
+        let Self { state, liveness, ticks, node, replica: Replica { driver, .. }, .. } = self;
         let mut decisions = liveness.decide(state, *node, *ticks, UNREACHABLE_TIMEOUT_TICKS);
         let status = driver.status();
         let own = self.id;
@@ -260,9 +226,9 @@ impl Server {
     }
 
     fn append(&mut self, command: Command, now: BootTime) {
-        let decided_in = Some(Term(self.driver.term()));
+        let decided_in = Some(Term(self.replica.driver.term()));
         let entry = Entry { at: Timestamp(now.0 / 1_000_000), decided_in, request: None, command };
-        if let Ok(position) = self.driver.propose(entry.encode()) {
+        if let Ok(position) = self.replica.driver.propose(entry.encode()) {
             self.decided = position.index;
         }
     }
@@ -286,13 +252,14 @@ impl Server {
         }
         let entry = Entry { at: Timestamp(now.0 / 1_000_000), decided_in: None, request: None, command };
         // A refused proposal is retried.
-        let _ = self.driver.propose(entry.encode());
+        let _ = self.replica.driver.propose(entry.encode());
     }
 
     /// Handles a node's heartbeat, which may request a lease renewal.
     pub fn heartbeat(
         &mut self,
-        (from, request): (HostId, u64),
+        from: HostId,
+        request: u64,
         node: NodeId,
         epoch: Option<NodeEpoch>,
         now: BootTime,
@@ -304,21 +271,15 @@ impl Server {
         self.liveness.record_contact(node, self.ticks);
         let epoch = epoch?;
         if self.mutation == Mutation::GrantsWithoutQuorum {
-            return self.grant((from, request), node, epoch, now);
+            return self.grant(from, request, node, epoch, now);
         }
         // If the driver cannot read yet, the request is dropped and the node retries.
-        let read = self.driver.read_index().ok()?;
+        let read = self.replica.driver.read_index().ok()?;
         self.reads.insert(read, Waiting::Heartbeat { from, request, node, epoch });
         None
     }
 
-    fn grant(
-        &mut self,
-        (to, request): (HostId, u64),
-        node: NodeId,
-        epoch: NodeEpoch,
-        now: BootTime,
-    ) -> Option<Response> {
+    fn grant(&mut self, to: HostId, request: u64, node: NodeId, epoch: NodeEpoch, now: BootTime) -> Option<Response> {
         self.begin_to_lead(now);
         let is_ready =
             self.is_caught_up_leader() || (self.leads() && self.mutation == Mutation::GrantsBeforeCatchingUp);
@@ -335,7 +296,7 @@ impl Server {
 
     /// Handles an agent's request for the index that it must reach before it acts.
     pub fn barrier(&mut self, from: HostId, request: u64) {
-        if let Ok(read) = self.driver.read_index() {
+        if let Ok(read) = self.replica.driver.read_index() {
             self.reads.insert(read, Waiting::Barrier { from, request });
         }
     }
@@ -343,22 +304,19 @@ impl Server {
     /// Processes all pending batches.
     pub fn process_batches(&mut self, now: BootTime) -> Output {
         let mut output = Output::default();
-        while let Some(batch) = self.driver.next_batch() {
-            assert!(batch.install.is_none(), "no log is ever cut");
+        while let Some(batch) = self.replica.next_batch() {
+            assert!(self.replica.installing.is_none(), "no log is ever cut");
             output.messages.extend(batch.send);
-            let mut writes: Vec<Write> = batch.write.into_iter().collect();
             self.committed.extend(batch.committed);
             if self.apply(&mut output) {
                 // Without this write, the server would use the earlier voters after a crash.
-                writes.push(self.driver.record_commit());
+                self.replica.record_commit();
             }
-            if let Ok(Some(durable)) = Write::write_all(writes, &mut self.log) {
-                output.messages.extend(self.driver.persisted(durable));
-            }
+            output.messages.extend(self.replica.persist(&mut self.log));
             for (read, index) in batch.reads {
                 match self.reads.remove(&read) {
                     Some(Waiting::Heartbeat { from, request, node, epoch }) => {
-                        output.responses.extend(self.grant((from, request), node, epoch, now));
+                        output.responses.extend(self.grant(from, request, node, epoch, now));
                     }
                     Some(Waiting::Barrier { from, request }) => {
                         output.responses.push(Response::Index { to: from, request, index });
@@ -376,26 +334,17 @@ impl Server {
         let committed = if self.is_behind { Vec::new() } else { std::mem::take(&mut self.committed) };
         for committed in committed {
             let index = committed.position.index;
-            match committed.content {
-                Content::Membership { change, .. } => {
-                    let is_done = self.driver.apply_membership(index, change).is_ok();
-                    has_changed |= is_done;
-                    if let MembershipChange::Remove(raft) = change
-                        && is_done
-                    {
-                        self.state.apply_removal(index, raft);
-                        output.removed.push((index, raft));
-                    }
-                }
-                Content::Command(bytes) => {
-                    let entry = Entry::decode(&bytes).expect("the test encoded this entry");
-                    self.mutation.apply(&mut self.state, committed.position, &entry);
-                    output.applied.push((committed.position, entry));
-                }
-                Content::Empty => {}
+            let change = self.replica.apply(&committed);
+            has_changed |= change.is_some();
+            if let Some(MembershipChange::Remove(raft)) = change {
+                self.state.apply_removal(index, raft);
+                output.removed.push((index, raft));
             }
-            self.applied = committed.position;
-            self.driver.applied(index);
+            if let Content::Command(bytes) = committed.content {
+                let entry = Entry::decode(&bytes).expect("the test encoded this entry");
+                self.mutation.apply(&mut self.state, committed.position, &entry);
+                output.applied.push((committed.position, entry));
+            }
         }
         has_changed
     }

@@ -7,13 +7,16 @@ use blixard_core::driver::{Membership, Recovered};
 use blixard_core::fence::{FenceReply, FenceRequest, Stage};
 use blixard_core::state::State;
 use blixard_core::types::{ClusterEpoch, Failover, Hash, InstanceId, NodeId, RaftId};
+use blixard_testkit::log_image::Image;
 use blixard_testkit::random::Random;
+use blixard_testkit::sim::network::Network;
+pub use blixard_testkit::sim::network::{MILLISECOND, SECOND, Time};
 
 use super::cluster::{self, Declared};
 use super::host::{Agent, Disk, Host, UnitName};
 use super::invariants::Checker;
 use super::mutations::Mutation;
-use super::server::{EpochStart, Server, Wal};
+use super::server::{EpochStart, Server};
 
 mod agent;
 mod freezer;
@@ -22,14 +25,9 @@ mod power;
 mod recovery;
 mod units;
 
-pub use network::Network;
 use network::Sent;
 pub use recovery::Backup;
 
-/// Microseconds of global virtual time, which no host's clock shows exactly.
-pub type Time = u64;
-pub const MILLISECOND: Time = 1_000;
-pub const SECOND: Time = 1_000 * MILLISECOND;
 pub const TICK: Time = 20 * MILLISECOND;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -162,7 +160,9 @@ pub struct World {
     rafts: BTreeMap<(u32, RaftId), HostId>,
     /// The initial state of the latest cluster epoch. Members of earlier epochs may not know of it.
     epoch_start: Rc<EpochStart>,
-    pub network: Network,
+    pub network: Network<HostId>,
+    /// Hosts that do not receive their assignments.
+    pub drops_assignments: BTreeSet<HostId>,
     pub declared: Declared,
     /// How long all fences may suspend.
     pub suspension_limit_seconds: u32,
@@ -194,7 +194,8 @@ impl World {
             rafts: BTreeMap::new(),
             epoch_start: epoch_start.clone(),
             truth: state,
-            network: Network::default(),
+            network: Network::healthy(SECOND),
+            drops_assignments: BTreeSet::new(),
             declared,
             suspension_limit_seconds: 300,
             truth_at: 0,
@@ -204,7 +205,7 @@ impl World {
         for number in 1..=hosts {
             let node = NodeId(number);
             let raft = servers.iter().find(|(_, id)| *id == node).map(|(raft, _)| *raft);
-            let log = raft.map(|raft| (raft, Wal::uninitialised(&epoch_start)));
+            let log = raft.map(|raft| (raft, epoch_start.empty_log()));
             let disk = Disk { log, last_raft_id: raft.unwrap_or_default(), ..Disk::of(&epoch_start) };
             world.install(HostId(number), node, disk);
         }
@@ -271,11 +272,11 @@ impl World {
         self.schedule(TICK, id, Event::Tick { boot });
     }
 
-    fn start_server(&mut self, id: HostId, raft: RaftId, log: Wal) {
+    fn start_server(&mut self, id: HostId, raft: RaftId, log: Image) {
         let seed = self.seed ^ (self.number() << 32);
         let mutation = self.mutation;
         let host = &self.hosts[&id];
-        let server = Server::start((raft, host.node), (seed, mutation), log, &host.disk.epoch_start);
+        let server = Server::start(raft, host.node, seed, mutation, log, &host.disk.epoch_start);
         self.rafts.insert((host.epoch().tag, raft), id);
         let host = self.host(id);
         host.disk.last_raft_id = raft;
@@ -293,7 +294,7 @@ impl World {
         let members = self.hosts.values().filter(|host| host.epoch() == self.epoch());
         let servers = members.filter_map(|host| Some((host.id, host.agent.as_ref()?.server.as_ref()?)));
         let leaders = servers.filter(|(_, server)| server.leads());
-        leaders.max_by_key(|(_, server)| server.driver.term()).map(|(id, _)| id)
+        leaders.max_by_key(|(_, server)| server.replica.driver.term()).map(|(id, _)| id)
     }
 
     /// Returns the host's server, if it runs one.

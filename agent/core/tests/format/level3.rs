@@ -43,7 +43,8 @@ fn log() -> Vec<Entry> {
     };
     let step =
         |step| Command::StepRollout { vm: "web".parse().expect("a name"), began: Timestamp(1_700_000_000_000), step };
-    let steer = |back| Command::ControlRollout { vm: "web".parse().expect("a name"), back };
+    let roll_back = || Command::ControlRollout { vm: "web".parse().expect("a name"), back: true };
+    let resume = || Command::ControlRollout { vm: "web".parse().expect("a name"), back: false };
     let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
     let run = Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request));
     let new = [
@@ -59,9 +60,9 @@ fn log() -> Vec<Entry> {
         report(2, InstancePhase::Running),
         step(RolloutStep::Ready(0)),
         step(RolloutStep::End),
-        steer(true),
+        roll_back(),
         step(RolloutStep::End),
-        steer(false),
+        resume(),
         step(RolloutStep::Update(0)),
         step(RolloutStep::Fail { replica: 0, why: "has ended 3 times".to_owned() }),
         manifest("c"),

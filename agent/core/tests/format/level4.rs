@@ -11,6 +11,12 @@ use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::assert_golden_encoding;
 
+/// What becomes of a scheduled run while the previous one is active.
+enum Overlap {
+    Skip,
+    Queue,
+}
+
 const FOURTH: &str = include_str!("golden/4.txt");
 
 fn log() -> Vec<Entry> {
@@ -36,7 +42,8 @@ fn log() -> Vec<Entry> {
         };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };
-    let run = |at, waits| {
+    let run = |at, overlap| {
+        let waits = matches!(overlap, Overlap::Queue);
         let terms = TaskOptions {
             name: Some("backup".parse().expect("a name")),
             requires: [("zone".to_owned(), "a".to_owned())].into_iter().collect(),
@@ -61,9 +68,9 @@ fn log() -> Vec<Entry> {
         report(InstancePhase::Starting, 8),
         Command::Unplace { instance: web(), generation: Generation(1), to: None },
         report(InstancePhase::Stopped, 0),
-        run(1, false),
-        run(2, false),
-        run(3, true),
+        run(1, Overlap::Skip),
+        run(2, Overlap::Skip),
+        run(3, Overlap::Queue),
         Command::PlaceTask { task: TaskId(1), node },
         ended(TaskPhase::Running),
         ended(TaskPhase::Ended(Exit::Exited(3))),

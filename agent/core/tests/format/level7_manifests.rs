@@ -20,8 +20,8 @@ fn manifest(variant: u8) -> Manifest {
     Manifest::parse(MANIFEST.replacen(r#""version": 1,"#, &cluster, 1).as_bytes()).unwrap()
 }
 
-fn from(node: u64, authority: bool) -> ManifestOrigin {
-    ManifestOrigin::Host { node: NodeId(node), activated: true, authority, carried: 0 }
+fn from(node: u64) -> ManifestOrigin {
+    ManifestOrigin::Host { node: NodeId(node), activated: true, authority: false, carried: 0 }
 }
 
 /// Returns the log of two hosts, in which manifest 0 has been replaced by manifest 1.
@@ -48,7 +48,7 @@ fn upload(manifest: &Manifest) -> [Command; 3] {
 
 #[test]
 fn the_encoding_of_uploads_is_stable() {
-    let offer = |variant, node| Command::OfferManifestHash { hash: manifest(variant).hash(), from: from(node, false) };
+    let offer = |variant, node| Command::OfferManifestHash { hash: manifest(variant).hash(), from: from(node) };
     let applied = [[offer(2, 1), offer(2, 2)].as_slice(), &upload(&manifest(2)), &[offer(2, 1), offer(2, 2)]].concat();
     let pending = [[offer(3, 1)].as_slice(), &upload(&manifest(3)), &[offer(3, 1)]].concat();
     let unfinished = [[offer(4, 2)].as_slice(), &upload(&manifest(4))[..2]].concat();
@@ -63,13 +63,14 @@ fn an_offer_by_hash_has_the_effect_of_the_full_offer() {
         full.apply(index, TERM, &entry);
     }
     let mut by_hash = full.clone();
+    let authority = ManifestOrigin::Host { node: NodeId(2), activated: true, authority: true, carried: 0 };
     let offers = [
-        (1, from(1, false), ManifestReply::Equal),
-        (0, from(1, false), ManifestReply::Held),
-        (1, from(1, false), ManifestReply::Equal),
-        (0, from(2, true), ManifestReply::Applied),
-        (2, from(1, false), ManifestReply::Held),
-        (2, from(2, false), ManifestReply::Applied),
+        (1, from(1), ManifestReply::Equal),
+        (0, from(1), ManifestReply::Held),
+        (1, from(1), ManifestReply::Equal),
+        (0, authority, ManifestReply::Applied),
+        (2, from(1), ManifestReply::Held),
+        (2, from(2), ManifestReply::Applied),
     ];
     let other_rows = |state: &State| {
         let is_manifest =

@@ -2,20 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport};
+use blixard_core::command::{Command, InstancePhase, NodeInfo, VmReport};
 use blixard_core::limits::BACKGROUND_APPLY_BYTES;
 use blixard_core::manifest::VmSpec;
 use blixard_core::schedule::{Pass, SLICE_BUDGET};
 use blixard_core::state::State;
-use blixard_core::types::{
-    ClusterId, Failover, Hash, Hypervisor, Labels, Level, NodeId, NodeRole, Resources, Term, Timestamp,
-};
+use blixard_core::types::{Failover, Hash, Hypervisor, Labels, NodeId, NodeRole, Resources, Term, Timestamp};
+use blixard_testkit::fixture::{self, ANONYMOUS_KEY, store_path};
 
 use crate::allocations::measure;
 
 const TERM: Term = Term(1);
 const SYSTEM: &str = "x86_64-linux";
-pub const HOSTS: u64 = 3;
+const HOSTS: u64 = 3;
 
 #[derive(Default)]
 pub struct Cluster {
@@ -31,7 +30,7 @@ pub fn labels(count: usize, value_bytes: usize) -> Labels {
 
 /// Returns a VM that fits on any host. Each `name` has its own runners.
 pub fn vm(name: &str, replicas: usize) -> VmSpec {
-    let runner = |replica| format!("/nix/store/{}-{name}-{replica}", "a".repeat(32)).parse().unwrap();
+    let runner = |replica| store_path(&format!("{name}-{replica}"));
     let spec = VmSpec::new((0..replicas).map(runner).collect(), SYSTEM, Hypervisor::Qemu, 1, 1);
     VmSpec { kvm: false, failover: Failover::Manual, min_healthy_seconds: Some(0), ..spec }
 }
@@ -42,30 +41,15 @@ pub fn host(labels: Labels) -> NodeInfo {
 }
 
 pub fn register(node: u64, info: NodeInfo) -> Command {
-    let address = format!("192.0.2.{node}:1").parse().unwrap();
-    let boot = Hash::of(b"a boot");
-    let node = NodeId(node);
-    let understands = Level::NEWEST;
-    let role = NodeRole::Auto;
-    Command::RegisterNode { node, address, understands, role, info, secrets: None, boot }
+    fixture::register(NodeId(node), fixture::host(node, NodeRole::Auto), info, Hash::of(b"a boot"))
 }
 
 impl Cluster {
     pub fn new(info: &NodeInfo) -> Self {
         let mut cluster = Self::default();
-        for id in 1..=HOSTS {
-            let name = format!("host{id}").parse().unwrap();
-            let address = format!("192.0.2.{id}:1").parse().unwrap();
-            let key = Hash::of(&id.to_be_bytes());
-            let first = NewNode { name, address, key, understands: Level::NEWEST, role: NodeRole::Auto };
-            cluster.apply(if id == 1 {
-                let cluster = ClusterId::from_bytes([7; 16]);
-                let ca_certificate = vec![1];
-                let sealed_ca_key = vec![2];
-                Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
-            } else {
-                Command::Admit(first)
-            });
+        let hosts = (1..=HOSTS).map(|id| fixture::host(id, NodeRole::Auto));
+        for (id, admission) in (1..).zip(fixture::found(hosts, 1, &ANONYMOUS_KEY)) {
+            cluster.apply(admission);
             cluster.apply(register(id, info.clone()));
         }
         cluster
@@ -74,11 +58,10 @@ impl Cluster {
     /// Applies a command, which must succeed unless it is a decision. Counts the work that the event loop would do.
     pub fn apply(&mut self, command: Command) {
         self.index += 1;
-        let decided_in = command.is_decision().then_some(TERM);
-        let entry = Entry { at: Timestamp(self.index), decided_in, request: None, command };
+        let entry = fixture::entry(command, TERM, Timestamp(self.index));
         let is_inline = entry.encode().len() <= BACKGROUND_APPLY_BYTES && !self.state.is_expensive(&entry.command);
         let (outcome, work) = measure(|| self.state.apply(self.index, TERM, &entry));
-        assert!(decided_in.is_some() || outcome.answer.reply.refusal().is_none(), "{:?}", outcome.answer.reply);
+        assert!(entry.decided_in.is_some() || outcome.answer.reply.refusal().is_none(), "{:?}", outcome.answer.reply);
         if is_inline && work > self.longest.0 {
             self.longest = (work, format!("{:?}", entry.command).chars().take(80).collect());
         }

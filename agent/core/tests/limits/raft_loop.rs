@@ -8,7 +8,7 @@ use blixard_core::predict::plan::plan;
 use blixard_core::types::{Availability, Hash, Level, Need, NodeId, VmName};
 use blixard_testkit::random::Random;
 use blixard_testkit::samples::offer;
-use blixard_testkit::seeds::run_seeds;
+use blixard_testkit::sim::seeds::run_seeds;
 
 use crate::allocations::measure;
 use crate::cluster::{Cluster, host, labels, register, vm};

@@ -6,6 +6,7 @@ use blixard_core::command::Command;
 use blixard_core::manifest::UpdatePolicy;
 use blixard_core::types::{Availability, RestartPolicy};
 use blixard_testkit::random::Random;
+use blixard_testkit::sim::seeds::Tracing;
 
 use super::invariants::{Counts, Invariant};
 use super::mutations::Mutation;
@@ -34,10 +35,17 @@ static STARTS: LazyLock<Vec<World>> = LazyLock::new(|| {
     (0..256).map(start).collect()
 });
 
+/// Whether the VMs of a history have placement rules.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rules {
+    Absent,
+    Changing,
+}
+
 /// Runs the history of `seed`. The result has the first violation, if there was one.
-pub fn simulate(seed: u64, mutation: Mutation, traces: bool) -> World {
+pub fn simulate(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
     let random = &mut Random::new(seed);
-    let mut world = disturbed(random, (mutation, traces), false);
+    let mut world = disturbed(random, mutation, tracing, Rules::Absent);
     if random.percent(20) {
         world.repair(random);
         world.check_converged();
@@ -51,9 +59,9 @@ pub fn simulate(seed: u64, mutation: Mutation, traces: bool) -> World {
 }
 
 /// Like [`simulate`], with placement rules and scheduling policies that change along the way.
-pub fn simulate_with_rules(seed: u64, mutation: Mutation, traces: bool) -> World {
+pub fn simulate_with_rules(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
     let random = &mut Random::new(seed);
-    let mut world = disturbed(random, (mutation, traces), true);
+    let mut world = disturbed(random, mutation, tracing, Rules::Changing);
     world.check_rules();
     if world.checker.declared[1].rule == Some(Rule::After) {
         world.repair(random);
@@ -65,11 +73,11 @@ pub fn simulate_with_rules(seed: u64, mutation: Mutation, traces: bool) -> World
 }
 
 /// Runs operations one after another on hosts that lack runners, bridges and secrets, and checks the plan of each.
-pub fn simulate_plans(seed: u64, mutation: Mutation, traces: bool) -> World {
+pub fn simulate_plans(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
     let random = &mut Random::new(seed);
     let mut world = STARTS[random.index(STARTS.len())].clone();
     world.mutation = mutation;
-    world.trace = traces.then(|| format!("{:?}\n", world.declared));
+    world.trace = tracing.begin(|| format!("{:?}\n", world.declared));
     world.open_gaps(random);
     for _ in 0..random.between(1, 4) {
         world.check_plan(random);
@@ -79,14 +87,14 @@ pub fn simulate_plans(seed: u64, mutation: Mutation, traces: bool) -> World {
 }
 
 /// Returns a cluster that has come to rest after some operations and faults.
-fn disturbed(random: &mut Random, (mutation, traces): (Mutation, bool), has_rules: bool) -> World {
+fn disturbed(random: &mut Random, mutation: Mutation, tracing: Tracing, rules: Rules) -> World {
     let mut world = STARTS[random.index(STARTS.len())].clone();
     world.mutation = mutation;
-    world.trace = traces.then(|| format!("{:?}\n", world.declared));
+    world.trace = tracing.begin(|| format!("{:?}\n", world.declared));
     world.checker.ignores_retries = mutation == Mutation::RetriesAfterAnyChange;
     world.slice_budget = if random.percent(30) { 2 } else { usize::MAX };
     for step in 0..random.between(2, 8) {
-        if has_rules && world.has_quorum() && (step == 0 || random.percent(10)) {
+        if rules == Rules::Changing && world.has_quorum() && (step == 0 || random.percent(10)) {
             world.change_rules(random);
         }
         world.disturb(random);
@@ -129,7 +137,7 @@ impl World {
                 self.advance_to(at);
             }
         }
-        self.checker.require(false, Invariant::Progress, || "the cluster does not come to rest".to_owned());
+        self.checker.violate(Invariant::Progress, || "the cluster does not come to rest".to_owned());
     }
 
     /// Removes every cause for which an operation may wait, and declares good releases.

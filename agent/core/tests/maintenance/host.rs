@@ -6,10 +6,10 @@ use blixard_core::command::{Command, NodeInfo, RunnerInventory};
 use blixard_core::reconcile::{self, KnownAttempts, UnitAction, UnitChange};
 use blixard_core::state::State;
 use blixard_core::types::{
-    Exit, Failover, Hash, Hypervisor, InstanceId, Level, Need, NodeId, NodeRole, Nonce, Resources, RestartPolicy,
-    StorePath,
+    Exit, Failover, Hash, Hypervisor, InstanceId, Need, NodeId, Nonce, Resources, RestartPolicy, StorePath,
 };
 use blixard_core::unit::{ExitRecord, Observed, ObservedVm, UnitPhase, Unready, VmUnit};
+use blixard_testkit::fixture;
 
 use super::releases::{Behaviour, CPUS};
 use super::rules::rack;
@@ -153,11 +153,6 @@ impl Host {
         }
     }
 
-    /// The first three hosts are servers.
-    pub fn role(id: NodeId) -> NodeRole {
-        if id.0 <= 3 { NodeRole::Server } else { NodeRole::Worker }
-    }
-
     pub fn is_up(&self) -> bool {
         self.down_until.is_none()
     }
@@ -200,19 +195,7 @@ impl Host {
         let nonce = Nonce([self.nonce; 16]);
         let has_changed = self.gaps.is_some() && member.info.as_ref() != Some(&self.info(state));
         if member.boot != Some(boot) || !state.is_alive(node) || has_changed {
-            let info = self.info(state);
-            let address = member.address.clone();
-            let understands = Level::NEWEST;
-            let role = Self::role(node);
-            return AgentStep::Propose(Command::RegisterNode {
-                node,
-                address,
-                understands,
-                role,
-                info,
-                secrets: None,
-                boot,
-            });
+            return AgentStep::Propose(fixture::register(node, fixture::lan_host(node), self.info(state), boot));
         }
         if member.lease.arming().is_none_or(|arming| arming.nonce != nonce) {
             self.guests.retain(|_, guest| guest.unit.failover == Failover::Manual);

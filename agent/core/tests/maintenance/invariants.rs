@@ -45,26 +45,27 @@ pub enum Invariant {
     Plan,
 }
 
-/// How often each kind of event has happened.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
-    pub operations: u64,
-    pub entries: u64,
-    /// Voluntary stops of a replica that was serving.
-    pub stops: u64,
-    pub evictions: u64,
-    /// Moves and restarts that the leader refused.
-    pub refused: u64,
-    pub reboots: u64,
-    pub failed_releases: u64,
-    pub probation_crashes: u64,
-    pub power_cycles: u64,
-    pub relocations: u64,
-    pub preemptions: u64,
-    pub predicted_outages: u64,
-    pub checked_plans: u64,
-    /// The instances that a checked plan has announced as down.
-    pub planned_outages: u64,
+blixard_testkit::counters! {
+    /// How often each kind of event has happened.
+    pub struct Counts {
+        pub operations: u64,
+        pub entries: u64,
+        /// Voluntary stops of a replica that was serving.
+        pub stops: u64,
+        pub evictions: u64,
+        /// Moves and restarts that the leader refused.
+        pub refused: u64,
+        pub reboots: u64,
+        pub failed_releases: u64,
+        pub probation_crashes: u64,
+        pub power_cycles: u64,
+        pub relocations: u64,
+        pub preemptions: u64,
+        pub predicted_outages: u64,
+        pub checked_plans: u64,
+        /// The instances that a checked plan has announced as down.
+        pub planned_outages: u64,
+    }
 }
 
 /// What the cluster could know when an entry was appended.
@@ -154,9 +155,14 @@ impl Checker {
     }
 
     pub fn require(&mut self, holds: bool, invariant: Invariant, what: impl FnOnce() -> String) {
-        if !holds && self.violation.is_none() {
-            self.violation = Some((invariant, what()));
+        if !holds {
+            self.violate(invariant, what);
         }
+    }
+
+    /// Records a violation, if it is the first.
+    pub fn violate(&mut self, invariant: Invariant, what: impl FnOnce() -> String) {
+        self.violation.get_or_insert_with(|| (invariant, what()));
     }
 
     pub fn announce(&mut self, nodes: &[NodeId], vms: &BTreeSet<VmName>) {

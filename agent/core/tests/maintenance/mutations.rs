@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use blixard_core::command::{Command, Entry, RolloutStep, SchedulingDecision};
 use blixard_core::state::{RolloutPhase, StartBlocker, State};
 use blixard_core::types::{Generation, InstanceId};
+use blixard_testkit::sim::seeds::assert_violates;
 
 use super::history::{simulate, simulate_with_rules};
 use super::invariants::{Invariant, free_cpus, placement};
@@ -14,8 +15,9 @@ use super::releases::NAMES;
 const SEEDS: u64 = 20_000;
 
 /// An injected bug.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Mutation {
+    #[default]
     None,
     /// A jump of the wall clock makes a replica ready.
     TrustsWallClock,
@@ -141,9 +143,7 @@ fn place_despite_runner_user(state: &State) -> Option<Command> {
 }
 
 fn assert_detected(mutation: Mutation, expected: Invariant) {
-    let violates =
-        |seed: u64| simulate(seed, mutation, false).checker.violation.is_some_and(|(found, _)| found == expected);
-    assert!((0..SEEDS).any(violates), "{mutation:?} does not violate {expected:?} in {SEEDS} histories");
+    assert_violates(simulate, SEEDS, mutation, expected);
 }
 
 #[test]
@@ -191,7 +191,6 @@ fn broken_placement_rules_are_detected() {
         (Mutation::RelocatesAll, Invariant::MinAvailable),
         (Mutation::IgnoresStartOrder, Invariant::StartOrder),
     ] {
-        let violation = |seed| simulate_with_rules(seed, mutation, false).checker.violation;
-        assert!((0..SEEDS).filter_map(violation).any(|(found, _)| found == expected), "{mutation:?}, {expected:?}");
+        assert_violates(simulate_with_rules, SEEDS, mutation, expected);
     }
 }

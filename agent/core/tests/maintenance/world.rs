@@ -3,18 +3,20 @@
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 
-use blixard_core::command::{Command, Entry, NewNode};
+use blixard_core::command::{Command, Entry};
 use blixard_core::manifest::SchedulingPolicy;
 use blixard_core::predict::forecast::Forecast;
 use blixard_core::schedule::maintenance::admission::{InFlight, check_request};
 use blixard_core::schedule::maintenance::reboots;
 use blixard_core::schedule::{self, Clock, ClockMonitor, Pass};
 use blixard_core::state::State;
-use blixard_core::types::{ClusterId, Hash, Level, NodeId, Term, Timestamp};
+use blixard_core::types::{NodeId, Term, Timestamp};
+use blixard_testkit::fixture::{self, SEALED_KEY};
 use blixard_testkit::random::Random;
+use blixard_testkit::sim::seeds::History;
 
 use super::host::{AgentStep, Host};
-use super::invariants::{Checker, Knowledge};
+use super::invariants::{Checker, Invariant, Knowledge};
 use super::mutations::Mutation;
 use super::releases::Declaration;
 
@@ -77,6 +79,18 @@ pub struct World {
     last_change: u64,
 }
 
+impl History for World {
+    type Invariant = Invariant;
+
+    fn violation(&self) -> Option<&(Invariant, String)> {
+        self.checker.violation.as_ref()
+    }
+
+    fn trace(&self) -> Option<&str> {
+        self.trace.as_deref()
+    }
+}
+
 impl World {
     /// Returns a cluster whose hosts are admitted and have yet to register.
     pub fn new(hosts: u64, declared: [Declaration; 2]) -> Self {
@@ -99,18 +113,9 @@ impl World {
             down_since: (0..hosts).map(|_| 0).collect(),
             last_change: 0,
         };
-        let node = |id: u64| NewNode {
-            name: format!("node{id}").parse().unwrap(),
-            address: format!("10.0.0.{id}:7420").parse().unwrap(),
-            key: Hash::of(&id.to_be_bytes()),
-            understands: Level::NEWEST,
-            role: Host::role(NodeId(id)),
-        };
-        let cluster = ClusterId::from_bytes([7; 16]);
-        let ca_certificate = vec![1];
-        let sealed_ca_key = vec![2; 9];
-        world.append(Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first: node(1), listed_servers: 3 });
-        (2..=hosts).for_each(|id| world.append(Command::Admit(node(id))));
+        for command in fixture::found((1..=hosts).map(NodeId).map(fixture::lan_host), 3, &SEALED_KEY) {
+            world.append(command);
+        }
         while !world.log.is_empty() {
             world.commit();
         }
@@ -142,13 +147,12 @@ impl World {
         if self.mutation != Mutation::IgnoresUnappliedEntries {
             self.leader.in_flight.record(index, &command);
         }
-        let decided_in = command.is_decision().then_some(self.term);
-        if decided_in.is_some() || matches!(command, Command::HaltReboots { why: Some(_) }) {
+        if command.is_decision() || matches!(command, Command::HaltReboots { why: Some(_) }) {
             self.leader.awaited = index;
         }
         let declared = matches!(command, Command::OfferManifest { .. }).then_some(self.declared);
         let knowledge = self.checker.knowledge(&self.state, &self.hosts, &command, self.now);
-        let entry = Entry { at: Timestamp(self.wall_offset + self.now), decided_in, request: None, command };
+        let entry = fixture::entry(command, self.term, Timestamp(self.wall_offset + self.now));
         self.log.push_back(Appended { entry, knowledge, declared });
     }
 

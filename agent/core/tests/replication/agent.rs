@@ -9,12 +9,13 @@ use blixard_core::replication::CopyReport;
 use blixard_core::state::{Absence, State, Volumes};
 use blixard_core::types::{ClusterEpoch, Failover, Hypervisor, Level, Nonce, Resources};
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase};
+use blixard_testkit::fixture;
 
 use super::guest::{Process, Stage};
 use super::host::{Host, Part};
 use super::migration::Hold;
 use super::mutations::Mutation;
-use super::world::{DB, World, new_node, role};
+use super::world::{DB, World};
 
 impl World {
     pub fn run_agent(&mut self, host: usize) {
@@ -23,7 +24,7 @@ impl World {
             return;
         }
         if self.state.absent().get(&node) == Some(&Absence::Away) {
-            self.log.push_back(Command::Rejoin { host: new_node(node), was_in: ClusterEpoch::FIRST });
+            self.log.push_back(Command::Rejoin { host: fixture::lan_host(node), was_in: ClusterEpoch::FIRST });
             return self.commit_all();
         }
         self.update_view(host);
@@ -98,10 +99,7 @@ impl World {
                 relay: Some(format!("10.0.1.{node}:7424").parse().unwrap()),
                 ..NodeInfo::new(resources, "x86_64-linux")
             };
-            let address = member.address.clone();
-            let understands = Level::NEWEST;
-            let role = role(node);
-            return Some(Command::RegisterNode { node, address, understands, role, info, secrets: None, boot });
+            return Some(fixture::register(node, fixture::lan_host(node), info, boot));
         }
         member.lease.arming().is_none_or(|arming| arming.nonce != nonce).then(|| {
             host.lose_lease();

@@ -7,10 +7,11 @@ use blixard_core::manifest::{VmSpec, VolumePolicy};
 use blixard_core::predict::forecast::DrainedVolumes;
 use blixard_core::types::{Failover, NodeId};
 use blixard_testkit::random::Random;
-use blixard_testkit::seeds::run_seeds;
+use blixard_testkit::sim::seeds::{Tracing, assert_coverage, check};
 
 use super::host::Part;
 use super::invariants::Invariant;
+use super::mutations::Mutation;
 use super::operator::vm;
 use super::world::{DB, World, index_of};
 
@@ -20,12 +21,13 @@ const OPERATIONS: u64 = 3;
 /// More than any operation takes.
 const OPERATION_ROUNDS: u64 = 90;
 
-fn simulate(seed: u64, is_traced: bool) -> World {
+fn simulate(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
     let volumes = VolumePolicy { replicas: 2, standby_timeout_seconds: NonZeroU16::new(15), ..VolumePolicy::default() };
     let spec =
         VmSpec { volumes, failover: Failover::Automatic, disk_mib: 100, min_healthy_seconds: Some(1), ..vm("db") };
     let mut world = World::new(&[2, 2, 2], spec, Random::new(seed));
-    world.trace = is_traced.then(String::new);
+    world.mutation = mutation;
+    world.trace = tracing.begin(String::new);
     world.stops_gracefully = true;
     world.migrations.is_enabled = true;
     (0..10).for_each(|_| world.run_round());
@@ -78,19 +80,13 @@ impl World {
     }
 }
 
-fn check(seed: u64) -> u64 {
-    let world = simulate(seed, false);
-    if let Some((invariant, what)) = world.checker.violation {
-        panic!("{}\n{invariant:?}: {what}", simulate(seed, true).trace.unwrap_or_default());
-    }
-    let counts = world.checker.counts;
-    counts.swaps.min(counts.reopenings).min(counts.replacements)
-}
-
 fn run_shard(part: u64) {
-    let mut complete = 0;
-    let Some(seeds) = run_seeds(part, SEEDS, check, |one| complete += one) else { return };
-    assert!(complete >= seeds / 10, "only {complete} of {seeds} histories had a swap, a reopening and a replacement");
+    // A history counts only if it has a swap, a reopening and a replacement.
+    let count = |seed| {
+        let counts = check(simulate, seed).checker.counts;
+        counts.swaps.min(counts.reopenings).min(counts.replacements)
+    };
+    assert_coverage(part, SEEDS, count, |complete, seeds| *complete >= seeds / 10);
 }
 
 blixard_testkit::shard_tests!(run_shard);

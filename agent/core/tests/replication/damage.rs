@@ -7,6 +7,7 @@ use blixard_core::command::Command;
 use blixard_core::replication::{CopyState, Fate, Guard};
 use blixard_core::state::Instance;
 use blixard_core::types::Failover;
+use blixard_testkit::sim::seeds::Tracing;
 
 use super::disk::BLOCKS;
 use super::history::{DISTURBANCES, QUIET_ROUNDS, SETTLE_ROUNDS, healthy_world};
@@ -19,8 +20,8 @@ mod hints;
 mod seeds;
 pub mod survival;
 
-pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
-    let mut world = healthy_world(seed, mutation, is_traced);
+pub fn simulate(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
+    let mut world = healthy_world(seed, mutation, tracing);
     world.checker.has_damage = true;
     world.slowness = world.random.one_of(&[5, 25, 50]).unwrap();
     for _ in 0..DISTURBANCES {
@@ -140,7 +141,7 @@ impl World {
             self.follow_hint();
             self.declare();
         }
-        self.require(false, Invariant::Progress, Self::describe);
+        self.violate(Invariant::Progress, Self::describe);
     }
 
     /// Fails the primary's disk for good. The VM must continue on its standby.

@@ -9,6 +9,7 @@ use blixard_core::reconcile::replication_orders;
 use blixard_core::replication::{CopyState, Fate, Guard};
 use blixard_core::types::{Failover, Hypervisor, NodeId};
 use blixard_testkit::random::Random;
+use blixard_testkit::sim::seeds::Tracing;
 
 use super::host::{Host, Part};
 use super::invariants::Invariant;
@@ -24,21 +25,21 @@ pub const SETTLE_ROUNDS: u64 = 500;
 pub const QUIET_ROUNDS: u64 = 10;
 
 /// Returns a cluster in which the VM runs, with any copy in sync.
-pub fn healthy_world(seed: u64, mutation: Mutation, is_traced: bool) -> World {
+pub fn healthy_world(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
     let mut random = Random::new(seed);
     let layout = random.one_of(&LAYOUTS).unwrap();
     let spec = declaration(&mut random);
     let mut world = World::new(layout, spec, random);
     world.mutation = mutation;
-    world.trace = is_traced.then(String::new);
+    world.trace = tracing.begin(String::new);
     (0..10).for_each(|_| world.run_round());
     world.declare();
     world.settle(None);
     world
 }
 
-pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
-    let mut world = healthy_world(seed, mutation, is_traced);
+pub fn simulate(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
+    let mut world = healthy_world(seed, mutation, tracing);
     world.slowness = world.random.one_of(&[5, 25, 50]).unwrap();
     for _ in 0..DISTURBANCES {
         if world.checker.violation.is_some() {
@@ -56,8 +57,8 @@ pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
 }
 
 /// Kills hypervisors during resyncs, and relays while they prepare a claim. Random faults rarely hit that moment.
-pub fn simulate_claims(seed: u64, mutation: Mutation, is_traced: bool) -> World {
-    let mut world = healthy_world(seed, mutation, is_traced);
+pub fn simulate_claims(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
+    let mut world = healthy_world(seed, mutation, tracing);
     world.slowness = 25;
     for _ in 0..DISTURBANCES {
         world.provoke_resync();
@@ -140,7 +141,7 @@ impl World {
                 return;
             }
         }
-        self.require(false, Invariant::Progress, Self::describe);
+        self.violate(Invariant::Progress, Self::describe);
     }
 
     pub fn is_settled(&self, left: Option<NodeId>) -> bool {

@@ -49,22 +49,23 @@ pub struct CopyLocations {
     previous: Option<Standby>,
 }
 
-/// What has happened in histories, which shows that they test something.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
-    pub entries: u64,
-    pub writes: u64,
-    pub syncs: u64,
-    pub promotions: u64,
-    pub swaps: u64,
-    pub reopenings: u64,
-    pub replacements: u64,
-    pub older_copies: u64,
-    pub abandoned: u64,
-    pub restores: u64,
-    pub recoveries: u64,
-    pub damaged: u64,
-    pub hints: u64,
+blixard_testkit::counters! {
+    /// What has happened in histories, which shows that they test something.
+    pub struct Counts {
+        pub entries: u64,
+        pub writes: u64,
+        pub syncs: u64,
+        pub promotions: u64,
+        pub swaps: u64,
+        pub reopenings: u64,
+        pub replacements: u64,
+        pub older_copies: u64,
+        pub abandoned: u64,
+        pub restores: u64,
+        pub recoveries: u64,
+        pub damaged: u64,
+        pub hints: u64,
+    }
 }
 
 #[derive(Default)]

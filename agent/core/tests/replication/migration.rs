@@ -124,14 +124,14 @@ impl World {
         let position = migrator.position;
         let result = match order.step {
             Step::Check => self.check(host).map(|booted| self.finish(host, Report::Checked(booted))),
-            Step::Send { to, .. } => self.send(host, position, (order.attempt, to)),
+            Step::Send { to, .. } => self.send(host, position, order.attempt, to),
             Step::Release => {
                 self.release(host);
                 Ok(())
             }
             Step::Receive { from, .. } => self.receive_guest(host, position, &order, from),
             Step::Activate { is_installed } => {
-                self.activate(host, position, (order.attempt, is_installed));
+                self.activate(host, position, order.attempt, is_installed);
                 Ok(())
             }
         };

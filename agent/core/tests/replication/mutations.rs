@@ -1,21 +1,21 @@
 //! Mutations: bugs injected into single components, each of which the simulation must detect.
 
-use std::fmt::Debug;
-
 use blixard_core::command::Command;
 use blixard_core::replication::{CopyReport, CopyState, Fate, Guard, Order};
 use blixard_core::state::State;
+use blixard_testkit::sim::seeds::{assert_violates, check};
 
 use super::history::{simulate, simulate_claims};
 use super::invariants::Invariant;
-use super::world::{DB, World};
+use super::world::DB;
 
 /// The number of histories within which each mutation must be detected.
-const SEEDS: u64 = 5_000;
+pub const SEEDS: u64 = 5_000;
 
 /// An injected bug.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Mutation {
+    #[default]
     None,
     /// The primary acknowledges writes alone whenever it has no connection.
     IgnoresGuard,
@@ -107,23 +107,7 @@ impl Mutation {
 
 /// Asserts that under `mutation` some history violates `invariant`.
 fn assert_detected(mutation: Mutation, invariant: Invariant) {
-    assert_detected_by(simulate, mutation, invariant);
-}
-
-pub fn assert_detected_by(simulate: fn(u64, Mutation, bool) -> World, mutation: Mutation, invariant: Invariant) {
-    assert_violated(mutation, invariant, |seed| simulate(seed, mutation, false));
-}
-
-/// One bug can violate several invariants, and a history ends at its first violation.
-pub fn assert_violated(mutation: impl Debug, invariant: Invariant, simulate: impl Fn(u64) -> World) {
-    let mut others = Vec::new();
-    for (violated, _) in (0..SEEDS).filter_map(|seed| simulate(seed).checker.violation) {
-        if violated == invariant {
-            return;
-        }
-        others.push(violated);
-    }
-    panic!("{mutation:?} does not violate {invariant:?}, only {others:?}");
+    assert_violates(simulate, SEEDS, mutation, invariant);
 }
 
 #[test]
@@ -138,9 +122,9 @@ fn a_claim_that_misses_a_start_is_detected() {
     for mutation in [Mutation::SkipsProcessCheck, Mutation::SkipsStartGate] {
         assert_detected(mutation, Invariant::CopyIsCurrent);
     }
-    assert_detected_by(simulate_claims, Mutation::TrustsPreparedClaim, Invariant::CopyIsCurrent);
+    assert_violates(simulate_claims, SEEDS, Mutation::TrustsPreparedClaim, Invariant::CopyIsCurrent);
     for seed in 0..100 {
-        assert_eq!(simulate_claims(seed, Mutation::None, false).checker.violation, None, "seed {seed}");
+        check(simulate_claims, seed);
     }
 }
 

@@ -5,13 +5,17 @@ use std::collections::{BTreeMap, VecDeque};
 use blixard_core::replication::Denial;
 use blixard_core::types::{Attempt, NodeId};
 
+/// The first request on a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Hello {
+    pub attempt: Attempt,
+    pub resumes: bool,
+    pub fork: u32,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub enum Request {
-    Hello {
-        attempt: Attempt,
-        resumes: bool,
-        fork: u32,
-    },
+    Hello(Hello),
     /// A block of a resync.
     Block(usize, u32),
     /// A write of the guest, which the standby confirms.
@@ -46,8 +50,8 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn connect(&mut self, primary: NodeId, standby: NodeId, hello: Request) -> u32 {
-        let requests = [hello].into();
+    pub fn connect(&mut self, primary: NodeId, standby: NodeId, hello: Hello) -> u32 {
+        let requests = [Request::Hello(hello)].into();
         let responses = VecDeque::new();
         self.opened += 1;
         self.connections.insert(self.opened, Connection { primary, standby, requests, responses, is_accepted: false });

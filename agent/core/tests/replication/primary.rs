@@ -7,7 +7,7 @@ use super::disk::BLOCKS;
 use super::guest::{Process, RunState};
 use super::host::Part;
 use super::mutations::Mutation;
-use super::network::{Request, Response};
+use super::network::{Hello, Request, Response};
 use super::world::{World, index_of};
 
 /// The number of steps without a response after which the primary gives up on the standby.
@@ -103,9 +103,9 @@ impl World {
             let known = before.iter().position(|primary| primary.standby == order.standby).map(|at| before.remove(at));
             let primary = match known {
                 Some(primary) if primary.attempt == order.attempt => primary,
-                Some(Primary { guard, is_equal, .. }) => self.new_primary(order, guard, is_equal),
+                Some(Primary { guard, is_equal, .. }) => Primary { is_equal, ..self.new_primary(order, guard) },
                 None if is_new_role => self.recover_primary(host, order),
-                None => self.new_primary(order, Guard::Free, false),
+                None => self.new_primary(order, Guard::Free),
             };
             self.hosts[host].relay.primaries.push(primary);
         }
@@ -113,13 +113,22 @@ impl World {
         Some(order)
     }
 
-    fn new_primary(&self, order: &PrimaryOrder, mut guard: Guard, is_equal: bool) -> Primary {
+    fn new_primary(&self, order: &PrimaryOrder, mut guard: Guard) -> Primary {
         guard.observe(order);
         if self.mutation == Mutation::DropsClaimWhenContinued && order.continues.is_some() {
             guard = Guard::Free;
         }
         let PrimaryOrder { standby, attempt, .. } = *order;
-        Primary { guard, link: None, standby, attempt, is_equal, is_sealed: false, outcome: None, silent_steps: 0 }
+        Primary {
+            guard,
+            link: None,
+            standby,
+            attempt,
+            is_equal: false,
+            is_sealed: false,
+            outcome: None,
+            silent_steps: 0,
+        }
     }
 
     fn recover_primary(&mut self, host: usize, order: &PrimaryOrder) -> Primary {
@@ -129,7 +138,7 @@ impl World {
         let stored = own.run.guards.iter().copied().map(Some).chain(own.run.guards.is_empty().then_some(None));
         let mut recovered = stored.map(|stored| Guard::recover(self.mutation.change_stored_guard(stored), order));
         let guard = recovered.find(|guard| !guard.may_diverge()).unwrap_or(Guard::Free);
-        self.new_primary(order, guard, is_equal)
+        Primary { is_equal, ..self.new_primary(order, guard) }
     }
 
     fn end_primary_role(&mut self, host: usize) {
@@ -252,8 +261,7 @@ impl World {
         let own = &self.hosts[host];
         let stamp = own.stamp;
         let fork = own.directory.expect("the host has the volumes").fork;
-        let connection =
-            self.network.connect(own.id, order.standby, Request::Hello { attempt: order.attempt, resumes, fork });
+        let connection = self.network.connect(own.id, order.standby, Hello { attempt: order.attempt, resumes, fork });
         self.primary(feed).link = Some(Link { connection, process, stamp, phase: Phase::Connecting });
         self.send_waiting_writes(feed);
     }

@@ -8,7 +8,7 @@ use blixard_core::types::{Attempt, Generation, NodeId, Timestamp};
 use super::disk::{BLOCKS, Directory, StandbyCopy};
 use super::host::Part;
 use super::mutations::Mutation;
-use super::network::{Request, Response};
+use super::network::{Hello, Request, Response};
 use super::world::{World, index_of};
 
 /// The standby's end of a connection.
@@ -174,7 +174,7 @@ impl World {
                 self.network.connections.get_mut(&number).expect("it was just listed").requests.clear();
             }
             for _ in 0..2 {
-                self.read_request(host, (number, from), order);
+                self.read_request(host, number, from, order);
             }
             if !is_open && self.network.connections[&number].requests.is_empty() {
                 if self.hosts[host].relay.session.is_some_and(|session| session.connection == number) {
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    fn read_request(&mut self, host: usize, (number, from): (u32, NodeId), order: Option<&StandbyOrder>) {
+    fn read_request(&mut self, host: usize, number: u32, from: NodeId, order: Option<&StandbyOrder>) {
         let connection = self.network.connections.get_mut(&number).expect("the connection exists");
         let Some(request) = connection.requests.pop_front() else { return };
         connection.is_accepted = true;
@@ -198,8 +198,8 @@ impl World {
             session.syncs_writes
         });
         let response = match (request, syncs_writes) {
-            (Request::Hello { attempt, resumes, fork }, _) => {
-                let admitted = self.admit(host, (number, from), (attempt, resumes), fork, order);
+            (Request::Hello(hello), _) => {
+                let admitted = self.admit(host, number, from, hello, order);
                 admitted.map_or_else(Response::Denied, |()| Response::Admitted)
             }
             (_, None) => return,
@@ -235,11 +235,12 @@ impl World {
     fn admit(
         &mut self,
         host: usize,
-        (connection, from): (u32, NodeId),
-        (attempt, resumes): (Attempt, bool),
-        fork: u32,
+        connection: u32,
+        from: NodeId,
+        hello: Hello,
         order: Option<&StandbyOrder>,
     ) -> Result<(), Denial> {
+        let Hello { attempt, resumes, fork } = hello;
         let order = order.ok_or(Denial::Unexpected)?;
         self.copy(host).record.admit(order, from, attempt, resumes)?;
         self.end_session(host);

@@ -4,13 +4,15 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::sync::LazyLock;
 
-use blixard_core::command::{Command, Entry, NewNode};
+use blixard_core::command::Command;
 use blixard_core::manifest::VmSpec;
 use blixard_core::schedule::maintenance::admission::InFlight;
 use blixard_core::schedule::schedule;
 use blixard_core::state::State;
-use blixard_core::types::{ClusterId, Hash, InstanceId, Level, NodeId, NodeRole, Term, Timestamp};
+use blixard_core::types::{InstanceId, NodeId, Term, Timestamp};
+use blixard_testkit::fixture::{self, SEALED_KEY};
 use blixard_testkit::random::Random;
+use blixard_testkit::sim::seeds::History;
 
 use super::host::{Host, Part};
 use super::invariants::{Checker, Invariant};
@@ -59,22 +61,20 @@ pub struct World {
     is_dirty: bool,
 }
 
-pub fn role(node: NodeId) -> NodeRole {
-    if node.0 <= 3 { NodeRole::Server } else { NodeRole::Worker }
-}
-
-pub fn new_node(node: NodeId) -> NewNode {
-    NewNode {
-        name: format!("node{node}").parse().unwrap(),
-        address: format!("10.0.0.{node}:7420").parse().unwrap(),
-        key: Hash::of(&node.0.to_be_bytes()),
-        understands: Level::NEWEST,
-        role: role(node),
-    }
-}
-
 pub fn index_of(node: NodeId) -> usize {
     usize::try_from(node.0 - 1).unwrap()
+}
+
+impl History for World {
+    type Invariant = Invariant;
+
+    fn violation(&self) -> Option<&(Invariant, String)> {
+        self.checker.violation.as_ref()
+    }
+
+    fn trace(&self) -> Option<&str> {
+        self.trace.as_deref()
+    }
 }
 
 impl World {
@@ -102,12 +102,7 @@ impl World {
             serial: 0,
             is_dirty: true,
         };
-        let cluster = ClusterId::from_bytes([7; 16]);
-        let ca_certificate = vec![1];
-        let sealed_ca_key = vec![2; 9];
-        let first = new_node(NodeId(1));
-        world.log.push_back(Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 3 });
-        world.log.extend(world.hosts[1..].iter().map(|host| Command::Admit(new_node(host.id))));
+        world.log.extend(fixture::found(world.hosts.iter().map(|host| fixture::lan_host(host.id)), 3, &SEALED_KEY));
         world.commit_all();
         world
     }
@@ -200,7 +195,7 @@ impl World {
         let Some(command) = self.log.pop_front() else { return };
         let command = self.mutation.change_command(&self.state, command);
         let command = self.migrations.mutation.change_command(&self.state, command);
-        let entry = Entry { at: self.now(), decided_in: command.is_decision().then_some(TERM), request: None, command };
+        let entry = fixture::entry(command, TERM, self.now());
         let before = self.copy_locations();
         let phase = self.migration_phase();
         self.applied += 1;
@@ -262,7 +257,14 @@ impl World {
     }
 
     pub fn require(&mut self, holds: bool, invariant: Invariant, what: impl FnOnce(&Self) -> String) {
-        if !holds && self.checker.violation.is_none() {
+        if !holds {
+            self.violate(invariant, what);
+        }
+    }
+
+    /// Records a violation, if it is the first.
+    pub fn violate(&mut self, invariant: Invariant, what: impl FnOnce(&Self) -> String) {
+        if self.checker.violation.is_none() {
             self.checker.violation = Some((invariant, what(self)));
         }
     }

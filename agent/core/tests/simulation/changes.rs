@@ -75,19 +75,26 @@ fn responsive_peers_are_always_active_and_unreachable_peers_become_inactive() {
     assert_eq!(active(&world), 1);
 }
 
+/// The servers whose disks hold an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Holders {
+    All,
+    Leader,
+}
+
 /// Returns three servers whose leader crashed with a membership change that is on its disk but not applied.
-fn with_a_pending_change(reaches_others: bool) -> (World, RaftId, usize) {
+fn with_a_pending_change(holders: Holders) -> (World, RaftId, usize) {
     let mut world = three(12);
     let leader = world.elect();
     applied_everywhere(&mut world, leader);
     world.run_for(SECOND);
     let from = world.trace.len();
-    if !reaches_others {
+    if holders == Holders::Leader {
         world.isolate(leader);
     }
     world.change(leader, MembershipChange::AddLearner(RaftId(9))).unwrap();
     let last = world.status(leader).last_index;
-    let holders = if reaches_others { world.ids() } else { vec![leader] };
+    let holders = if holders == Holders::All { world.ids() } else { vec![leader] };
     world.until("the entry on disk", |world| holders.iter().all(|id| world.servers[id].log.durable.last() == last));
     assert!(world.status(leader).membership.learners.is_empty(), "the change is not applied yet");
     world.crash(leader);
@@ -96,7 +103,7 @@ fn with_a_pending_change(reaches_others: bool) -> (World, RaftId, usize) {
 
 #[test]
 fn replicated_change_is_applied_by_the_crashed_leaders_successor() {
-    let (mut world, old, from) = with_a_pending_change(true);
+    let (mut world, old, from) = with_a_pending_change(Holders::All);
     let learners = BTreeSet::from([RaftId(9)]);
     world.until("the change", |world| {
         world.running().iter().all(|id| world.status(*id).membership.learners == learners)
@@ -108,7 +115,7 @@ fn replicated_change_is_applied_by_the_crashed_leaders_successor() {
 
 #[test]
 fn unreplicated_change_is_superseded_and_does_not_block_the_next() {
-    let (mut world, old, from) = with_a_pending_change(false);
+    let (mut world, old, from) = with_a_pending_change(Holders::Leader);
     world.heal();
     world.until("a successor", |world| world.leader().is_some());
     let new = world.elect();

@@ -8,7 +8,8 @@ use blixard_core::lease::Liveness;
 use blixard_core::manifest::Manifest;
 use blixard_core::membership::{self, MembershipStep};
 use blixard_core::state::State;
-use blixard_core::types::{ClusterId, Hash, Level, NodeId, NodeRole, RaftId, Resources, Term, Timestamp};
+use blixard_core::types::{Hash, NodeId, NodeRole, RaftId, Resources, Term, Timestamp};
+use blixard_testkit::fixture::{self, ANONYMOUS_KEY};
 
 use super::mutations::Mutation;
 use super::server::Server;
@@ -24,32 +25,11 @@ const REPLACE_TIMEOUT_TICKS: u64 = 300;
 pub fn bootstrapped(size: u64, seed: u64) -> State {
     let first_host = |number: u64| {
         let is_declared = (seed / 5 + number).is_multiple_of(4);
-        host(number, if is_declared { NodeRole::Server } else { NodeRole::Auto })
+        fixture::host(number, if is_declared { NodeRole::Server } else { NodeRole::Auto })
     };
-    let mut state = State::default();
-    let bootstrap = Command::Bootstrap {
-        cluster: ClusterId::from_bytes([7; 16]),
-        ca_certificate: vec![1],
-        sealed_ca_key: vec![2],
-        first: first_host(1),
-        listed_servers: 1,
-    };
-    let servers = if size > 3 { 5 } else { 3 };
-    let admitted = (2..=size).map(|number| Command::Admit(first_host(number)));
-    for command in [bootstrap, set_server_count(servers)].into_iter().chain(admitted) {
-        state.apply(0, Term(0), &entry(Position::default(), command));
-    }
-    state
-}
-
-pub fn host(number: u64, role: NodeRole) -> NewNode {
-    NewNode {
-        name: format!("node{number}").parse().expect("the name is valid"),
-        address: format!("127.0.0.1:{number}").parse().expect("the address is valid"),
-        key: Hash::of(&number.to_be_bytes()),
-        understands: Level::NEWEST,
-        role,
-    }
+    let mut commands = fixture::found((1..=size).map(first_host), 1, &ANONYMOUS_KEY);
+    commands.insert(1, set_server_count(if size > 3 { 5 } else { 3 }));
+    fixture::initial_state(commands)
 }
 
 /// Returns the command with which a host registers with a different role.
@@ -57,15 +37,7 @@ pub fn register_with_role(node: NodeId, state: &State, role: NodeRole) -> Comman
     let address = state.nodes()[&node].address.clone();
     let resources = Resources { cpus: 1, memory_mib: 1, disk_mib: 1 };
     let info = NodeInfo { no_fence: Some("it has none".to_owned()), ..NodeInfo::new(resources, "") };
-    Command::RegisterNode {
-        node,
-        address,
-        understands: Level::NEWEST,
-        role,
-        info,
-        secrets: None,
-        boot: Hash::of(b"a boot"),
-    }
+    fixture::register(node, NewNode { address, ..fixture::host(node.0, role) }, info, Hash::of(b"a boot"))
 }
 
 /// Returns the command that sets the desired number of servers.
@@ -75,16 +47,12 @@ pub fn set_server_count(servers: usize) -> Command {
     Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) }
 }
 
-fn entry(at: Position, command: Command) -> Entry {
-    let decided_in = command.is_decision().then_some(Term(at.term));
-    // The timestamp makes each proposal unique.
-    Entry { at: Timestamp(at.term << 32 | at.index), decided_in, request: None, command }
-}
-
 /// Proposes a cluster command, and returns whether the server accepted it.
 pub fn propose(server: &mut Server, command: Command) -> bool {
     let Status { term, last_index, .. } = server.status();
-    server.propose(&entry(Position { index: last_index + 1, term }, command).encode())
+    // The timestamp makes each proposal unique.
+    let at = Timestamp(term << 32 | (last_index + 1));
+    server.propose(&fixture::entry(command, Term(term), at).encode())
 }
 
 /// Applies `command` to `state` if it is a cluster command, and returns whether it is.

@@ -149,6 +149,12 @@ impl StoreDisk {
     }
 }
 
+/// The durable contents of a server's disks.
+pub struct Disks {
+    pub log: Image,
+    pub store: StoreDisk,
+}
+
 /// A write that was reported as done but has not reached the WAL yet.
 pub enum DeferredWrite {
     Write(Vec<Entry>, Option<HardState>),

@@ -12,8 +12,10 @@ use super::disk::Failed;
 use super::members::Action;
 use super::output::Output;
 use super::server::Server;
+use super::tally::Tally;
 
-/// The observations so far, and coverage counters for events that the runs must contain.
+/// The observations so far.
+#[derive(Default)]
 pub struct Checker {
     seed: u64,
     /// The leader of each term, and its log when it was elected.
@@ -28,56 +30,44 @@ pub struct Checker {
     /// The membership after each index that changed it.
     memberships: BTreeMap<u64, Membership>,
     pub acknowledged: BTreeMap<Vec<u8>, Position>,
-    pub crashes: u64,
-    /// Failures that stopped a server, by kind.
-    pub failed: BTreeMap<Failed, u64>,
-    /// Clock jumps: bursts of more than one tick.
-    pub jumps: u64,
-    pub elections: u64,
-    pub snapshots: u64,
-    pub changes: u64,
-    pub actions: BTreeMap<Action, u64>,
-    pub reads: u64,
-    /// Processes that were notified of a newer incarnation of their server.
-    pub superseded: u64,
-    pub after_install: AfterInstall,
+    pub counts: Counts,
     /// Servers that were asked for a snapshot before they could offer it, with the snapshot's index.
     early_snapshot_requests: BTreeSet<(RaftId, u64)>,
 }
 
-/// Counters for events on servers with a newly installed snapshot that was not readable yet.
-#[derive(Clone, Copy, Default, Debug)]
-pub struct AfterInstall {
-    pub elections: u64,
-    /// The server was the leader, and a follower needed a snapshot.
-    pub snapshot_requests: u64,
-    pub crashes: u64,
+blixard_testkit::counters! {
+    /// Coverage counters for events that the runs must contain.
+    pub struct Counts {
+        pub acknowledged: u64,
+        pub elections: u64,
+        pub crashes: u64,
+        /// Failures that stopped a server, by kind.
+        pub failed: Tally<Failed>,
+        /// Clock jumps: bursts of more than one tick.
+        pub jumps: u64,
+        pub snapshots: u64,
+        pub changes: u64,
+        pub actions: Tally<Action>,
+        pub reads: u64,
+        /// Processes that were notified of a newer incarnation of their server.
+        pub superseded: u64,
+        pub after_install: AfterInstall,
+    }
+}
+
+blixard_testkit::counters! {
+    /// Counters for events on servers with a newly installed snapshot that was not readable yet.
+    pub struct AfterInstall {
+        pub elections: u64,
+        /// The server was the leader, and a follower needed a snapshot.
+        pub snapshot_requests: u64,
+        pub crashes: u64,
+    }
 }
 
 impl Checker {
     pub fn new(seed: u64) -> Self {
-        Self {
-            seed,
-            leaders: BTreeMap::new(),
-            votes: BTreeMap::new(),
-            terms: BTreeMap::new(),
-            commits: BTreeMap::new(),
-            entries: BTreeMap::new(),
-            committed: BTreeMap::new(),
-            memberships: BTreeMap::new(),
-            acknowledged: BTreeMap::new(),
-            crashes: 0,
-            failed: BTreeMap::new(),
-            jumps: 0,
-            elections: 0,
-            snapshots: 0,
-            changes: 0,
-            actions: BTreeMap::new(),
-            reads: 0,
-            superseded: 0,
-            after_install: AfterInstall::default(),
-            early_snapshot_requests: BTreeSet::new(),
-        }
+        Self { seed, ..Self::default() }
     }
 
     pub fn record_bootstrap(&mut self, membership: &Membership) {
@@ -85,7 +75,7 @@ impl Checker {
     }
 
     pub fn count(&mut self, action: Action) {
-        *self.actions.entry(action).or_default() += 1;
+        self.counts.actions.record(action);
     }
 
     pub fn last_acknowledged(&self) -> u64 {
@@ -125,7 +115,7 @@ impl Checker {
         let leads = server.status().soft.role == Role::Leader;
         if leads && server.store.installed && server.wants_checkpoint() {
             let is_new = self.early_snapshot_requests.insert((server.id, server.store.checkpoint.position.index));
-            self.after_install.snapshot_requests += u64::from(is_new);
+            self.counts.after_install.snapshot_requests += u64::from(is_new);
         }
     }
 
@@ -135,8 +125,8 @@ impl Checker {
         // A single voter leads before its term is on disk. No other server has seen that term, and a crash reverts it.
         if status.soft.role == Role::Leader && image.hard_state.term >= status.term {
             let (leader, _) = self.leaders.entry(status.term).or_insert_with(|| {
-                self.elections += 1;
-                self.after_install.elections += u64::from(server.store.installed);
+                self.counts.elections += 1;
+                self.counts.after_install.elections += u64::from(server.store.installed);
                 (server.id, image.clone())
             });
             assert_eq!(*leader, server.id, "seed {}: two servers lead term {}", self.seed, status.term);
@@ -201,7 +191,7 @@ impl Checker {
             let enough = voters.iter().any(is_quorum);
             assert!(enough, "seed {}: {index} committed on the disks of no quorum of {voters:?}", self.seed);
             if let Content::Membership { change, .. } = &entry.content {
-                self.changes += 1;
+                self.counts.changes += 1;
                 self.change(index, *change);
             }
         }
@@ -249,7 +239,7 @@ impl Checker {
             assert_eq!(known, entry, "seed {}: two entries committed at one index", self.seed);
         }
         let Some(state) = &output.installed else { return };
-        self.snapshots += 1;
+        self.counts.snapshots += 1;
         for (index, command) in &state.applied {
             let known = self.committed.get(index).map(|entry| &entry.content);
             let is_known = known == Some(&Content::Command(command.clone()));
@@ -269,7 +259,7 @@ impl Checker {
     fn reads_are_linearizable(&mut self, output: &Output) {
         for (index, known) in &output.reads {
             assert!(index >= known, "seed {}: read at {index} what was acknowledged up to {known}", self.seed);
-            self.reads += 1;
+            self.counts.reads += 1;
         }
     }
 

@@ -14,4 +14,5 @@ mod output;
 mod scripts;
 mod seeds;
 mod server;
+mod tally;
 mod world;

@@ -7,6 +7,7 @@ use blixard_core::driver::Status;
 use blixard_core::membership;
 use blixard_core::state::Node;
 use blixard_core::types::{NodeId, NodeRole, RaftId};
+use blixard_testkit::fixture;
 use blixard_testkit::log_image::Image;
 use raft::eraftpb::{Entry, EntryType};
 
@@ -97,7 +98,7 @@ fn nodes(world: &World, at: RaftId) -> Vec<NodeId> {
 pub fn join(world: &mut World, leader: RaftId, role: NodeRole) {
     if nodes(world, leader).len() < MAX_MEMBERS {
         world.hosts += 1;
-        let host = cluster::host(world.hosts, role);
+        let host = fixture::host(world.hosts, role);
         if world.propose_cluster_command(leader, Command::Admit(host)) {
             world.facts.count(Action::Join);
         }
@@ -166,7 +167,7 @@ fn replace(world: &mut World, leader: RaftId) {
 /// counts as the loss of one server. The server must either stop or catch up, and one of two clones must stop. Images
 /// in which the server was the only voter are excluded: it would contact no peer, and continue as the old cluster.
 pub fn change_disks(world: &mut World) {
-    if [Action::RollBack, Action::Wipe, Action::Clone].iter().any(|action| world.facts.actions.contains_key(action)) {
+    if [Action::RollBack, Action::Wipe, Action::Clone].iter().any(|action| world.facts.counts.actions.of(*action) > 0) {
         return;
     }
     let Some(leader) = stabilise(world) else { return };
@@ -174,8 +175,9 @@ pub fn change_disks(world: &mut World) {
     let others: Vec<RaftId> = voters.into_iter().filter(|id| *id != leader).collect();
     let Some(id) = world.random.one_of(&others) else { return };
     let image = world.images.remove(&id);
-    let image = image
-        .filter(|(log, store)| is_from_another_term(log, &world.servers[&leader]) && world.voters_on(store).len() > 1);
+    let image = image.filter(|disks| {
+        is_from_another_term(&disks.log, &world.servers[&leader]) && world.voters_on(&disks.store).len() > 1
+    });
     match (world.random.below(4), image) {
         (0, image) => {
             let disks = image.unwrap_or_else(|| world.servers[&id].disks());
@@ -274,7 +276,7 @@ pub fn replace_dead_nodes(world: &mut World, leader: RaftId) {
         world.propose_cluster_command(leader, Command::SetNodeAlive { node, alive: false });
         if world.propose_cluster_command(leader, Command::RemoveNode { node, dead: true, abandon_volumes: false }) {
             world.hosts += 1;
-            let replacement = blixard_core::command::NewNode { name, ..cluster::host(world.hosts, role) };
+            let replacement = blixard_core::command::NewNode { name, ..fixture::host(world.hosts, role) };
             world.propose_cluster_command(leader, Command::Admit(replacement));
         }
     }

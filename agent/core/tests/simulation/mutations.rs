@@ -1,6 +1,6 @@
 //! Mutation tests: the simulation must detect each injected bug.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use blixard_testkit::sim::seeds::assert_panics;
 
 use super::faults::simulate;
 
@@ -42,26 +42,9 @@ pub enum Mutation {
     ReadsWithoutQuorum,
 }
 
-/// Returns the first seed that fails with `mutation`, and its panic message.
-fn first_failure(mutation: Mutation, seeds: u64) -> (u64, String) {
-    for seed in 0..seeds {
-        if let Err(cause) = catch_unwind(AssertUnwindSafe(|| simulate(seed, mutation))) {
-            let text = cause.downcast_ref::<String>().cloned();
-            return (seed, text.or_else(|| cause.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_default());
-        }
-    }
-    panic!("{mutation:?} was not seen in {seeds} histories");
-}
-
 #[track_caller]
 fn assert_caught(mutation: Mutation, expected: &str) {
-    assert_caught_within(60, mutation, expected);
-}
-
-#[track_caller]
-fn assert_caught_within(seeds: u64, mutation: Mutation, expected: &str) {
-    let (seed, text) = first_failure(mutation, seeds);
-    assert!(text.contains(expected), "{mutation:?} was seen in seed {seed}, but as: {text}");
+    assert_panics(simulate, 60, mutation, &[expected]);
 }
 
 #[test]
@@ -103,7 +86,7 @@ fn log_reset_before_snapshot_is_durable_is_caught() {
 fn a_snapshot_that_is_offered_before_it_can_be_read_is_caught() {
     // Detected in 13 of 400 runs. During the 400 ms in which a server loads a snapshot into its tables, it must be the
     // leader, and another server must need that same snapshot.
-    assert_caught_within(240, Mutation::OffersUnreadableSnapshot, "offers what it cannot read yet");
+    assert_panics(simulate, 240, Mutation::OffersUnreadableSnapshot, &["offers what it cannot read yet"]);
 }
 
 #[test]

@@ -115,7 +115,7 @@ fn lagging_follower_gets_a_snapshot_and_later_entries_after_compaction() {
     let (mut world, leader, laggard) = with_a_laggard();
     let from = world.trace.len();
     world.start(laggard);
-    world.until("a snapshot", |world| world.facts.snapshots > 0);
+    world.until("a snapshot", |world| world.facts.counts.snapshots > 0);
     world
         .until("catch-up of the lagging server", |world| world.status(laggard).applied == world.facts.last_committed());
     assert_golden_trace(&world, from, include_str!("traces/laggard.txt"));
@@ -127,7 +127,7 @@ fn lagging_follower_gets_a_snapshot_and_later_entries_after_compaction() {
 fn snapshot_survives_a_crash_and_is_checkpointed_without_further_entries() {
     let (mut world, _, laggard) = with_a_laggard();
     world.start(laggard);
-    world.until("a snapshot", |world| world.facts.snapshots > 0);
+    world.until("a snapshot", |world| world.facts.counts.snapshots > 0);
     world.isolate(laggard);
     let held = world.servers[&laggard].store.checkpoint.clone();
     for _ in 0..2 {
@@ -157,7 +157,7 @@ fn leader_retains_entries_for_an_active_lagging_follower() {
     assert!(!world.status(leader).peers.iter().any(is_missed), "the lagging peer was unreachable for too long");
     assert!(world.status(other).first_index > lacks, "nothing is retained for a lagging peer");
     world.until("catch-up of the lagging server", |world| world.servers[&laggard].commands() == commands);
-    assert_eq!(world.facts.snapshots, 0);
+    assert_eq!(world.facts.counts.snapshots, 0);
 }
 
 #[test]
@@ -360,7 +360,7 @@ fn learner_replicates_the_log_and_is_promoted_only_once_caught_up() {
     let keeps_up = |world: &World| world.status(FOUNDER).peers.iter().all(|peer| peer.caught_up);
     world.until("a learner that keeps up", keeps_up);
     world.until("catch-up of the new server", |world| world.servers[&joiner].commands().len() == 40);
-    assert_eq!(world.facts.snapshots, 1, "the log's beginning was cut");
+    assert_eq!(world.facts.counts.snapshots, 1, "the log's beginning was cut");
     world.change(FOUNDER, MembershipChange::Promote(joiner)).unwrap();
     let both = BTreeSet::from([FOUNDER, joiner]);
     world.until("two voters", |world| world.ids().iter().all(|id| world.status(*id).membership.voters == both));
@@ -432,7 +432,7 @@ fn reads_are_answered_on_the_leader_and_on_a_follower() {
     applied_everywhere(&mut world, leader);
     for (id, answered) in [(leader, 1), (follower, 2)] {
         world.read(id);
-        world.until("an answer", |world| world.facts.reads == answered);
+        world.until("an answer", |world| world.facts.counts.reads == answered);
     }
 }
 

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 
 use blixard_core::driver::{
-    Checkpoint, Committed, Content, Driver, Install, LogStore, Membership, MembershipChange, Message, Position,
-    ProposalOutcome, Proposals, ReadId, Recovered, RefusedMessage, Role, Settings, Status, Write,
-    hard_state_after_snapshot,
+    Checkpoint, Committed, Content, Driver, Install, LogStore, Membership, MembershipChange, Message, ProposalOutcome,
+    Proposals, ReadId, RefusedMessage, Role, Settings, Status, Write, hard_state_after_snapshot,
 };
 use blixard_core::state;
 use blixard_core::types::{NodeId, RaftId};
-use blixard_testkit::log_image::Image;
+use blixard_testkit::sim::raft::{Replica, Stage};
 
 use super::cluster::{self, FailureDetector};
-use super::disk::{DeferredWrite, DeferringLog, DiskFault, Failed, LogDisk, State, StoreDisk};
+use super::disk::{DeferredWrite, DeferringLog, DiskFault, Disks, Failed, LogDisk, State, StoreDisk};
 use super::incarnations::{Incarnations, Verdict};
 use super::mutations::Mutation;
 use super::output::Output;
@@ -46,19 +45,16 @@ pub struct Server {
 
 /// A server's in-memory state, which a crash loses.
 struct Node {
-    driver: Driver,
+    replica: Replica,
     state: State,
-    applied: Position,
-    waiting: Vec<Write>,
     writing: Option<Vec<Write>>,
     /// With [`Mutation::SendsBeforeWriting`], the writes that have not reached the WAL yet.
     deferred_writes: Vec<DeferredWrite>,
     /// The failure that requires the server to stop.
     failed: Option<Failed>,
-    checkpointing: Option<(Checkpoint, State)>,
-    stage: Stage,
+    /// The state as of the pending checkpoint.
+    checkpoint_state: Option<State>,
     incoming: Option<(Checkpoint, State)>,
-    installing: Option<Install>,
     proposals: Proposals<Vec<u8>>,
     /// For each read, the last index that any server had acknowledged when the read was requested.
     reads: BTreeMap<ReadId, u64>,
@@ -71,24 +67,17 @@ struct Node {
     last_checkpoint: Option<u64>,
 }
 
-/// The progress of a checkpoint.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// The WAL must hold the commit index first.
-    Recording,
-    Recorded,
-    Storing,
-}
-
 impl Server {
-    /// Returns an uninitialised server of a group with the given bootstrap membership and state.
-    pub fn uninitialised(
-        (id, member): (RaftId, NodeId),
+    /// Returns a server that has not started, on the disk with the id `disk` and these contents.
+    pub fn new(
+        id: RaftId,
+        member: NodeId,
         bootstrap_membership: &Membership,
-        cluster: &state::State,
+        disk: u64,
+        contents: Disks,
         mutation: Mutation,
     ) -> Self {
-        let flaw = match mutation {
+        let fault = match mutation {
             Mutation::ForgetsSyncs => DiskFault::ForgetsSyncs,
             Mutation::ForgetsVotes => DiskFault::ForgetsVotes,
             Mutation::ForgetsRestarts => DiskFault::ForgetsRestarts,
@@ -100,9 +89,9 @@ impl Server {
             mutation,
             bootstrap_membership: bootstrap_membership.clone(),
             boot: 0,
-            disk: 0,
-            log: LogDisk { fault: flaw, ..LogDisk::default() },
-            store: StoreDisk::bootstrapped(cluster),
+            disk,
+            log: LogDisk { fault, live: contents.log.clone(), durable: contents.log, writes_left: None },
+            store: contents.store,
             node: None,
             sync_time: 0,
             clock_percent: 100,
@@ -120,35 +109,23 @@ impl Server {
         if let Some(hard_state) = behind.filter(|_| installed) {
             self.log.restart(at, &hard_state).expect("a disk that fails is a later one's");
         }
-        let image = self.log.durable.clone();
         let forgets = at.index == 0 || self.mutation == Mutation::ForgetsChanges;
         let membership = if forgets { self.bootstrap_membership.clone() } else { checkpoint.membership.clone() };
-        let recovered = Recovered {
-            base: image.base,
-            entries: image.entries,
-            hard_state: image.hard_state,
-            membership,
-            applied: at.index,
-        };
         // Small limits force log compaction and snapshots.
         let keep = Settings { cache_bytes: 1_500, max_cache_bytes: 6_000, ..Settings::new(self.id, 0) };
         let settings = Settings { seed: seed ^ (self.boot << 32), max_committed_bytes: 600, ..keep };
-        let mut driver = Driver::new(settings, recovered).expect("its own log and store fit each other");
+        let mut replica = Replica::start(settings, &self.log.durable, Checkpoint { position: at, membership });
         if at.index > 0 && !installed {
-            driver.checkpointed(checkpoint);
+            replica.driver.checkpointed(checkpoint);
         }
         self.node = Some(Node {
-            driver,
+            replica,
             state,
-            applied: at,
-            waiting: Vec::new(),
             writing: None,
             deferred_writes: Vec::new(),
             failed: None,
-            checkpointing: None,
-            stage: Stage::Recording,
+            checkpoint_state: None,
             incoming: None,
-            installing: None,
             proposals: Proposals::default(),
             reads: BTreeMap::new(),
             output: Output::default(),
@@ -160,15 +137,8 @@ impl Server {
     }
 
     /// Returns copies of the server's disks.
-    pub fn disks(&self) -> (Image, StoreDisk) {
-        (self.log.durable.clone(), self.store.image())
-    }
-
-    /// Returns the same server on a different disk with the given contents.
-    #[must_use]
-    pub fn on_disk(self, disk: u64, (log, store): (Image, StoreDisk)) -> Self {
-        let log = LogDisk { live: log.clone(), durable: log, ..self.log };
-        Self { disk, log, store, ..self }
+    pub fn disks(&self) -> Disks {
+        Disks { log: self.log.durable.clone(), store: self.store.image() }
     }
 
     /// Drops all in-memory state. An in-flight write is either kept entirely or lost.
@@ -187,12 +157,12 @@ impl Server {
     }
 
     pub fn status(&self) -> Status {
-        self.node.as_ref().expect("the server is running").driver.status()
+        self.node.as_ref().expect("the server is running").replica.driver.status()
     }
 
     /// Returns whether a peer needs a snapshot that this server cannot offer yet.
     pub fn wants_checkpoint(&self) -> bool {
-        self.node.as_ref().expect("the server is running").driver.wants_checkpoint()
+        self.node.as_ref().expect("the server is running").replica.driver.wants_checkpoint()
     }
 
     /// Returns the cluster state as of the last applied entry.
@@ -202,8 +172,8 @@ impl Server {
 
     /// Returns the applied index and the membership at that index, or `None` while a snapshot is being installed.
     pub fn servers(&self) -> Option<(u64, Membership)> {
-        let node = self.node.as_ref().filter(|node| node.installing.is_none())?;
-        Some((node.applied.index, node.driver.membership()))
+        let node = self.node.as_ref().filter(|node| node.replica.installing.is_none())?;
+        Some((node.replica.applied.index, node.replica.driver.membership()))
     }
 
     /// Returns the cluster state and the server's failure detector.
@@ -215,7 +185,7 @@ impl Server {
     /// Returns whether this server would notify server `id` of its removal.
     pub fn notifies_removal(&self, member: NodeId, id: RaftId) -> bool {
         let node = self.node.as_ref().expect("the server is running");
-        let is_on_disk = node.driver.commit_on_disk().index() >= node.members_at;
+        let is_on_disk = node.replica.driver.commit_on_disk().index() >= node.members_at;
         let is_sure = is_on_disk || self.mutation == Mutation::NotifiesRemovalEarly;
         is_sure && node.state.cluster.is_demoted(member, id)
     }
@@ -223,8 +193,8 @@ impl Server {
     /// Returns whether this server is the leader, has applied all entries of earlier terms, and is due for a check.
     pub fn decides(&mut self) -> bool {
         self.node.as_mut().is_some_and(|node| {
-            let is_due = node.failure_detector.tick(node.driver.soft_state().role == Role::Leader);
-            is_due && node.applied.term == node.driver.term()
+            let is_due = node.failure_detector.tick(node.replica.driver.soft_state().role == Role::Leader);
+            is_due && node.replica.applied.term == node.replica.driver.term()
         })
     }
 
@@ -234,7 +204,7 @@ impl Server {
     }
 
     pub fn driver(&mut self) -> &mut Driver {
-        &mut self.node().driver
+        &mut self.node().replica.driver
     }
 
     fn node(&mut self) -> &mut Node {
@@ -259,7 +229,7 @@ impl Server {
         let mutation = self.mutation;
         let node = self.node();
         node.failure_detector.heard(RaftId(message.from), &node.state.cluster);
-        let stepped = node.driver.step(message);
+        let stepped = node.replica.driver.step(message);
         if matches!(stepped, Err(RefusedMessage::LostLog(_))) {
             node.failed = (mutation != Mutation::IgnoresLostLog).then_some(Failed::LostLog);
         } else if let Err(error) = stepped {
@@ -273,7 +243,7 @@ impl Server {
     pub fn propose(&mut self, command: &[u8]) -> bool {
         let mutation = self.mutation;
         let node = self.node();
-        let Ok(position) = node.driver.propose(command.to_vec()) else { return false };
+        let Ok(position) = node.replica.driver.propose(command.to_vec()) else { return false };
         node.proposals.track(position, command.to_vec());
         if mutation == Mutation::AcknowledgesAtAppend {
             node.output.acknowledged.push((command.to_vec(), position));
@@ -285,10 +255,10 @@ impl Server {
         let mutation = self.mutation;
         let node = self.node();
         if mutation == Mutation::ReadsWithoutQuorum {
-            if node.driver.soft_state().role == Role::Leader {
-                node.output.reads.push((node.driver.status().commit, known));
+            if node.replica.driver.soft_state().role == Role::Leader {
+                node.output.reads.push((node.replica.driver.status().commit, known));
             }
-        } else if let Ok(read) = node.driver.read_index() {
+        } else if let Ok(read) = node.replica.driver.read_index() {
             node.reads.insert(read, known);
         }
     }
@@ -319,26 +289,27 @@ impl Server {
     pub fn store_done(&mut self) {
         let Self { log, store, node, .. } = self;
         let node = node.as_mut().expect("the server is running");
-        let (checkpoint, state) = node.checkpointing.take().expect("a checkpoint is in progress");
+        let (checkpoint, _) = node.replica.checkpointing.take().expect("a checkpoint is in progress");
+        let state = node.checkpoint_state.take().expect("it was saved when the checkpoint began");
         let failed = store.checkpoint(checkpoint.clone(), state).err();
         if failed.is_some() && self.mutation != Mutation::IgnoresCheckpointFailure {
             node.failed = failed;
             return;
         }
         node.last_checkpoint = Some(checkpoint.position.index);
-        let needed = node.driver.checkpointed(checkpoint);
+        let needed = node.replica.driver.checkpointed(checkpoint);
         let cuts_too_much = self.mutation == Mutation::CompactsTooFar;
-        log.live.release_before(if cuts_too_much { node.applied.index + 1 } else { needed });
+        log.live.release_before(if cuts_too_much { node.replica.applied.index + 1 } else { needed });
         log.sync();
     }
 
     /// Processes a completely fetched snapshot.
     pub fn fetched(&mut self, message: Message, checkpoint: Checkpoint, state: State) {
         let node = self.node();
-        if node.installing.is_some() {
+        if node.replica.installing.is_some() {
             return;
         }
-        if matches!(node.driver.step_snapshot(message), Ok(true)) {
+        if matches!(node.replica.driver.step_snapshot(message), Ok(true)) {
             node.incoming = Some((checkpoint, state));
         }
     }
@@ -355,30 +326,26 @@ impl Server {
             return Err(failed);
         }
         loop {
-            if let Some(install) = node.installing.take() {
-                if node.writing.is_some() || !node.waiting.is_empty() || node.checkpointing.is_some() {
-                    node.installing = Some(install);
-                    break;
-                }
+            if node.writing.is_none()
+                && let Some(install) = node.replica.take_install()
+            {
                 node.install(install, store, mutation)?;
             }
-            let Some(batch) = node.driver.next_batch() else { break };
+            let Some(batch) = node.replica.next_batch() else { break };
             node.output.messages.extend(batch.send);
             node.output.soft = batch.soft.or(node.output.soft);
-            node.waiting.extend(batch.write);
             for (read, index) in batch.reads {
                 if let Some(known) = node.reads.remove(&read) {
                     node.output.reads.push((index, known));
                 }
             }
             node.apply(batch.committed, mutation);
-            node.installing = batch.install;
         }
         node.begin_checkpoint(mutation);
         let mut output = std::mem::take(&mut node.output);
         fates.append(&mut output.outcomes);
-        if node.writing.is_none() && !node.waiting.is_empty() {
-            let mut writes = std::mem::take(&mut node.waiting);
+        if node.writing.is_none() && !node.replica.writes.is_empty() {
+            let mut writes = std::mem::take(&mut node.replica.writes);
             if mutation == Mutation::SendsBeforeWriting {
                 let durable =
                     Write::write_all(std::mem::take(&mut writes), &mut DeferringLog(&mut node.deferred_writes));
@@ -388,8 +355,8 @@ impl Server {
             node.writing = Some(writes);
             output.log_latency = Some(100 + self.sync_time);
         }
-        if node.checkpointing.is_some() && node.stage == Stage::Recorded {
-            node.stage = Stage::Storing;
+        if let Some((_, stage @ Stage::Recorded)) = &mut node.replica.checkpointing {
+            *stage = Stage::Storing;
             let filling = if store.installed { SNAPSHOT_LOAD_TIME } else { 0 };
             output.store_latency = Some(MILLISECOND + self.sync_time * 2 + filling);
         }
@@ -399,40 +366,24 @@ impl Server {
 
 impl Node {
     fn persisted(&mut self, durable: blixard_core::driver::Durable) {
-        let commit = durable.commit().index();
-        self.output.messages.extend(self.driver.persisted(durable));
-        let is_recorded = |(checkpoint, _): &(Checkpoint, State)| checkpoint.position.index <= commit;
-        if self.stage == Stage::Recording && self.checkpointing.as_ref().is_some_and(is_recorded) {
-            self.stage = Stage::Recorded;
-        }
+        self.output.messages.extend(self.replica.persisted(durable));
     }
 
     fn apply(&mut self, committed: Vec<Committed>, mutation: Mutation) {
         for entry in committed {
             let index = entry.position.index;
-            let mut is_recorded = false;
-            assert_eq!(index, self.applied.index + 1, "an entry was skipped or came twice");
-            match &entry.content {
-                Content::Membership { change, .. } => {
-                    // All servers refuse the same changes.
-                    let is_done = self.driver.apply_membership(index, *change).is_ok();
-                    is_recorded |= is_done;
-                    if let MembershipChange::Remove(raft) = *change
-                        && is_done
-                    {
-                        self.members_at = index;
-                        self.state.cluster.apply_removal(index, raft);
-                    }
+            let change = self.replica.apply(&entry);
+            if let Some(MembershipChange::Remove(raft)) = change {
+                self.members_at = index;
+                self.state.cluster.apply_removal(index, raft);
+            }
+            if let Content::Command(command) = &entry.content {
+                if cluster::apply(&mut self.state.cluster, entry.position, command) {
+                    self.members_at = index;
+                    let servers = self.state.cluster.servers();
+                    self.output.added_servers = servers.filter_map(|(id, node)| Some((*id, node.raft?))).collect();
                 }
-                Content::Command(command) => {
-                    if cluster::apply(&mut self.state.cluster, entry.position, command) {
-                        self.members_at = index;
-                        let servers = self.state.cluster.servers();
-                        self.output.added_servers = servers.filter_map(|(id, node)| Some((*id, node.raft?))).collect();
-                    }
-                    self.state.applied.insert(index, command.clone());
-                }
-                Content::Empty => {}
+                self.state.applied.insert(index, command.clone());
             }
             for (command, outcome) in self.proposals.resolve(&entry) {
                 self.output.outcomes.push((command.clone(), outcome));
@@ -445,43 +396,33 @@ impl Node {
                     self.output.acknowledged.push((command, entry.position));
                 }
             }
-            self.applied = entry.position;
-            self.driver.applied(index);
             self.output.committed.push(entry);
-            if is_recorded || self.members_at == index {
-                self.waiting.push(self.driver.record_commit());
+            if change.is_some() || self.members_at == index {
+                self.replica.record_commit();
             }
         }
     }
 
     fn begin_checkpoint(&mut self, mutation: Mutation) {
-        let applied = self.applied.index;
+        let applied = self.replica.applied.index;
         let is_behind = self.last_checkpoint.is_none_or(|held| held < applied);
         let is_due = self.last_checkpoint.is_none_or(|held| applied >= held + CHECKPOINT_INTERVAL_ENTRIES)
-            || self.driver.wants_checkpoint();
-        if !is_behind || !is_due || self.checkpointing.is_some() || self.installing.is_some() {
-            return;
-        }
-        let checkpoint = Checkpoint { position: self.applied, membership: self.driver.membership() };
-        self.checkpointing = Some((checkpoint, self.state.clone()));
-        if mutation == Mutation::CheckpointsBeforeCommitIsDurable {
-            self.stage = Stage::Recorded;
-        } else {
-            self.stage = Stage::Recording;
-            self.waiting.push(self.driver.record_commit());
+            || self.replica.driver.wants_checkpoint();
+        if is_behind && is_due && self.replica.can_checkpoint() {
+            self.checkpoint_state = Some(self.state.clone());
+            let is_early = mutation == Mutation::CheckpointsBeforeCommitIsDurable;
+            self.replica.begin_checkpoint(if is_early { Stage::Recorded } else { Stage::Recording });
         }
     }
 
     fn install(&mut self, install: Install, store: &mut StoreDisk, mutation: Mutation) -> Result<(), Failed> {
         let (checkpoint, state) = self.incoming.take().expect("Raft was notified of it");
-        assert_eq!(checkpoint, install.checkpoint);
         store.install(checkpoint.clone(), state.clone(), mutation == Mutation::ForgetsSnapshots)?;
-        self.waiting.push(install.installed(&checkpoint));
-        self.applied = checkpoint.position;
+        self.replica.installed(install, &checkpoint);
         self.last_checkpoint = None;
         self.proposals.abandon_up_to(checkpoint.position.index);
         if mutation == Mutation::OffersUnreadableSnapshot {
-            self.driver.checkpointed(checkpoint);
+            self.replica.driver.checkpointed(checkpoint);
         }
         self.output.installed = Some(state.clone());
         self.state = state;

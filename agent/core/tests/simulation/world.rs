@@ -8,9 +8,11 @@ use blixard_core::state;
 use blixard_core::types::{NodeId, RaftId};
 use blixard_testkit::log_image::Image;
 use blixard_testkit::random::Random;
+use blixard_testkit::sim::network::Network;
+pub use blixard_testkit::sim::network::{MILLISECOND, SECOND, Time};
 
 use super::cluster;
-use super::disk::{Failed, State, StoreDisk};
+use super::disk::{Disks, Failed, State, StoreDisk};
 use super::invariants::Checker;
 use super::mutations::Mutation;
 use super::output::Output;
@@ -18,17 +20,14 @@ use super::server::Server;
 
 mod network;
 
+use network::Sent;
 pub use network::format_message;
-use network::{Network, Sent};
 
 pub const FOUNDER: RaftId = RaftId(1);
 
-/// Microseconds of virtual time.
-pub type Time = u64;
-pub const MILLISECOND: Time = 1_000;
-pub const SECOND: Time = 1_000 * MILLISECOND;
 /// The length of a tick on an accurate clock.
 pub const TICK: Time = 10 * MILLISECOND;
+const DUPLICATE_LATENCY: Time = 50 * MILLISECOND;
 
 enum Event {
     Tick {
@@ -91,13 +90,13 @@ pub struct World {
     pub retired: BTreeSet<RaftId>,
     pub dead: BTreeSet<NodeId>,
     /// Earlier disk images of some servers.
-    pub images: BTreeMap<RaftId, (Image, StoreDisk)>,
+    pub images: BTreeMap<RaftId, Disks>,
     /// The number of hosts created so far.
     pub hosts: u64,
     /// Whether leaders change the membership towards the desired servers.
     pub is_managed: bool,
     bootstrap: (Membership, state::State),
-    pub network: Network,
+    pub network: Network<RaftId>,
     pub facts: Checker,
     /// The events so far, in order: messages delivered, writes started and entries applied.
     pub trace: Vec<String>,
@@ -145,7 +144,7 @@ impl World {
             hosts: size,
             is_managed: false,
             bootstrap: (membership, cluster::bootstrapped(size, seed)),
-            network: Network { latency: 2 * MILLISECOND, ..Network::default() },
+            network: Network::healthy(DUPLICATE_LATENCY),
             facts,
             trace: Vec::new(),
             commands: 0,
@@ -159,16 +158,15 @@ impl World {
 
     fn install_on(&mut self, node: NodeId, id: RaftId) {
         let disks = self.uninitialised_disks();
-        let server = self.new_server((id, node), disks);
+        let server = self.new_server(id, node, disks);
         self.servers.insert(id, server);
         self.start(id);
     }
 
     /// Returns a server with the given disk contents, not yet started.
-    fn new_server(&mut self, of: (RaftId, NodeId), disks: (Image, StoreDisk)) -> Server {
-        let (membership, cluster) = &self.bootstrap;
+    fn new_server(&mut self, id: RaftId, node: NodeId, disks: Disks) -> Server {
         self.disks += 1;
-        Server::uninitialised(of, membership, cluster, self.mutation).on_disk(self.disks, disks)
+        Server::new(id, node, &self.bootstrap.0, self.disks, disks, self.mutation)
     }
 
     /// Stops a server permanently.
@@ -195,8 +193,8 @@ impl World {
     }
 
     /// Starts a second process of a running server from the given disk contents.
-    pub fn start_twin(&mut self, id: RaftId, disks: (Image, StoreDisk)) {
-        let mut twin = self.new_server((id, self.servers[&id].member), disks);
+    pub fn start_twin(&mut self, id: RaftId, disks: Disks) {
+        let mut twin = self.new_server(id, self.servers[&id].member, disks);
         self.boots += 1;
         let boot = self.boots;
         twin.start(self.seed, boot);
@@ -206,9 +204,9 @@ impl World {
     }
 
     /// Restarts a server with different disks.
-    pub fn change_disk(&mut self, id: RaftId, disks: (Image, StoreDisk)) {
+    pub fn change_disk(&mut self, id: RaftId, disks: Disks) {
         self.crash(id);
-        let server = self.new_server((id, self.servers[&id].member), disks);
+        let server = self.new_server(id, self.servers[&id].member, disks);
         self.servers.insert(id, server);
         self.start(id);
     }
@@ -229,15 +227,15 @@ impl World {
 
     fn tick_of(&mut self, id: RaftId, boot: u64, late: Time) {
         let ticks = self.act(id, boot, |server| server.tick(late));
-        self.facts.jumps += u64::from(ticks > 1);
+        self.facts.counts.jumps += u64::from(ticks > 1);
     }
 
     /// Crashes a server, leaving only its disks. An in-flight write is either kept entirely or lost.
     pub fn crash(&mut self, id: RaftId) {
         let keeps = self.random.percent(50);
         let server = self.servers.get_mut(&id).unwrap();
-        self.facts.crashes += 1;
-        self.facts.after_install.crashes += u64::from(server.is_up() && server.store.installed);
+        self.facts.counts.crashes += 1;
+        self.facts.counts.after_install.crashes += u64::from(server.is_up() && server.store.installed);
         server.crash(keeps);
         self.facts.check_disks(server);
     }
@@ -263,13 +261,11 @@ impl World {
 
     /// Cuts the connections between `id` and all others, in both directions.
     pub fn isolate(&mut self, id: RaftId) {
-        for other in self.ids().into_iter().filter(|other| *other != id) {
-            self.network.cut.extend([(id, other), (other, id)]);
-        }
+        self.network.isolate(id, self.servers.keys().copied());
     }
 
     pub fn heal(&mut self) {
-        self.network = Network { latency: 2 * MILLISECOND, ..Network::default() };
+        self.network = Network::healthy(DUPLICATE_LATENCY);
         for server in self.servers.values_mut() {
             server.log.writes_left = None;
             server.store.writes_left = None;
@@ -280,8 +276,8 @@ impl World {
     }
 
     /// Returns disks that hold only the bootstrap state.
-    pub fn uninitialised_disks(&self) -> (Image, StoreDisk) {
-        (Image::default(), StoreDisk::bootstrapped(&self.bootstrap.1))
+    pub fn uninitialised_disks(&self) -> Disks {
+        Disks { log: Image::default(), store: StoreDisk::bootstrapped(&self.bootstrap.1) }
     }
 
     /// Returns the voters as of a store's checkpoint.
@@ -324,7 +320,7 @@ impl World {
         match server.process_batches() {
             Ok(output) => self.handle_output(id, boot, output),
             Err(failed) => {
-                *self.facts.failed.entry(failed).or_default() += 1;
+                self.facts.counts.failed.record(failed);
                 if failed != Failed::LostLog {
                     self.crash(id);
                 } else if self.stop_process(id, boot) {
@@ -442,7 +438,7 @@ impl World {
             Event::StoreDone { .. } => self.act(id, boot, Server::store_done),
             Event::Fetched { sent, state, arrived } => {
                 if arrived && self.accepts(id, boot, &sent) {
-                    self.fetched((id, boot), sent.message, *state);
+                    self.fetched(id, boot, sent.message, *state);
                 }
             }
             Event::OfferExpires { peer, .. } => {

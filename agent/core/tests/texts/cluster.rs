@@ -8,17 +8,15 @@ use blixard_core::manifest::VmSpec;
 use blixard_core::refusal::RefusalReason;
 use blixard_core::state::{EpochOrigin, InitialNode, RowChange, State, Table};
 use blixard_core::types::{
-    ClientId, ClusterId, Generation, Hash, Level, NodeId, NodeRole, Nonce, Resources, SecretId, SecretIds, Term,
-    Timestamp,
+    ClientId, Generation, Hash, Level, NodeId, NodeRole, Nonce, Resources, SecretId, SecretIds, Term, Timestamp,
 };
+use blixard_testkit::fixture::{self, SEALED_KEY};
 use serde_json::{Value, json};
 
 pub const ALPHA: NodeId = NodeId(1);
 pub const BETA: NodeId = NodeId(2);
 pub const GAMMA: NodeId = NodeId(3);
 pub const TERM: Term = Term(1);
-/// The authority's key, sealed with the cluster secret whose id it begins with.
-pub const SEALED_KEY: [u8; 9] = [2; 9];
 
 fn is_stored(bytes: &[u8], rows: &[RowChange]) -> bool {
     let mut values = rows.iter().filter_map(|row| row.value.as_deref());
@@ -104,7 +102,7 @@ impl Cluster {
     }
 
     pub fn entry(&self, command: Command) -> Entry {
-        Entry { at: self.now, decided_in: command.is_decision().then_some(TERM), request: None, command }
+        fixture::entry(command, TERM, self.now)
     }
 
     /// Copies the last row of a table under each of these keys: a faster way to a limit than one entry per row.
@@ -117,13 +115,7 @@ impl Cluster {
     }
 
     pub fn bootstrap_command(&self) -> Command {
-        Command::Bootstrap {
-            cluster: ClusterId::from_bytes([7; 16]),
-            ca_certificate: vec![1],
-            sealed_ca_key: SEALED_KEY.to_vec(),
-            first: self.host("alpha"),
-            listed_servers: 3,
-        }
+        fixture::bootstrap(self.host("alpha"), 3, &SEALED_KEY)
     }
 
     pub fn host(&self, name: &str) -> NewNode {

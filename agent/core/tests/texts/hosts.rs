@@ -8,9 +8,10 @@ use blixard_core::types::{
     Availability, ClusterEpoch, Hash, Level, NodeEpoch, NodeId, NodeRole, Nonce, PublicKey, Term, Timestamp, TokenId,
     UserRole,
 };
+use blixard_testkit::fixture::SEALED_KEY;
 use serde_json::json;
 
-use super::cluster::{ALPHA, BETA, Cluster, GAMMA, SEALED_KEY, offer, parse, put};
+use super::cluster::{ALPHA, BETA, Cluster, GAMMA, offer, parse, put};
 use super::tasks::{report, run_on};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -107,14 +108,15 @@ pub fn recovery(cluster: &mut Cluster) {
 }
 
 pub fn removal(cluster: &mut Cluster) {
-    let remove = |node, dead| Command::RemoveNode { node, dead, abandon_volumes: false };
-    cluster.refusal("remove a live host as dead", remove(BETA, true));
+    let remove = |node| Command::RemoveNode { node, dead: false, abandon_volumes: false };
+    let remove_dead = |node| Command::RemoveNode { node, dead: true, abandon_volumes: false };
+    cluster.refusal("remove a live host as dead", remove_dead(BETA));
     cluster.refusal("forget a host that stays", Command::ForgetNode { node: BETA });
     for name in ["a", "b", "c", "d", "e"] {
         cluster.apply(put(name, json!({ "diskMiB": 10 })));
         cluster.place(&format!("{name}-0"), BETA);
         if name == "b" {
-            cluster.refusal("remove a host with volumes", remove(BETA, false));
+            cluster.refusal("remove a host with volumes", remove(BETA));
         }
     }
     let task = run_on(cluster, GAMMA);
@@ -122,14 +124,14 @@ pub fn removal(cluster: &mut Cluster) {
     for node in [BETA, GAMMA] {
         cluster.apply(Command::SetNodeAlive { node, alive: false });
     }
-    cluster.refusal("remove an unreachable host with VMs", remove(BETA, false));
-    cluster.refusal("remove an unreachable host with a task", remove(GAMMA, false));
-    cluster.apply(remove(GAMMA, true));
+    cluster.refusal("remove an unreachable host with VMs", remove(BETA));
+    cluster.refusal("remove an unreachable host with a task", remove(GAMMA));
+    cluster.apply(remove_dead(GAMMA));
 
     cluster.apply(Command::SetNodeAlive { node: BETA, alive: true });
     cluster.apply(Command::RemoveNode { node: BETA, dead: false, abandon_volumes: true });
-    cluster.refusal("remove two hosts", remove(ALPHA, false));
-    cluster.refusal("remove the last host", remove(ALPHA, true));
+    cluster.refusal("remove two hosts", remove(ALPHA));
+    cluster.refusal("remove the last host", remove_dead(ALPHA));
     cluster.refusal("forget a busy host", Command::ForgetNode { node: BETA });
     let uncordon = Command::SetAvailability { node: BETA, availability: Availability::Active, abandon_volumes: false };
     cluster.refusal("uncordon a leaving host", uncordon);

@@ -105,18 +105,19 @@ pub fn moves(cluster: &mut Cluster) {
 }
 
 pub fn rollouts(cluster: &mut Cluster) {
-    let steer = |back| Command::ControlRollout { vm: parse("web"), back };
+    let roll_back = || Command::ControlRollout { vm: parse("web"), back: true };
+    let resume = || Command::ControlRollout { vm: parse("web"), back: false };
     let step = |began, step| Command::StepRollout { vm: parse("web"), began, step };
     cluster.apply(put("web", json!({})));
     cluster.place("web-0", ALPHA);
     cluster.refusal("rollout step after the end", step(Timestamp(1), RolloutStep::End));
-    cluster.refusal("rollout resumed without an update", steer(false));
-    cluster.refusal("rollback without an earlier declaration", steer(true));
+    cluster.refusal("rollout resumed without an update", resume());
+    cluster.refusal("rollback without an earlier declaration", roll_back());
     cluster.apply(put("web", json!({ "runners": [runner("next")] })));
     cluster.apply(step(cluster.now, RolloutStep::Fail { replica: 0, why: "REASON".to_owned() }));
     let why = cluster.state.rollouts().next().expect("the update is rolled back").1.reason.clone();
     cluster.text("rollout reason", &why);
-    cluster.refusal("rollback twice", steer(true));
+    cluster.refusal("rollback twice", roll_back());
 }
 
 pub fn saved_files(cluster: &mut Cluster) {

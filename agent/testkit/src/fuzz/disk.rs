@@ -1,8 +1,6 @@
 //! The fuzzed server's storage: a WAL that never fails, and the last checkpoint.
 
-use std::convert::Infallible;
-
-use blixard_core::driver::{Checkpoint, LogStore, Membership, Position, Recovered, hard_state_after_snapshot};
+use blixard_core::driver::{Checkpoint, Membership, Position, hard_state_after_snapshot};
 use raft::eraftpb::{Entry, HardState};
 
 use crate::log_image::Image;
@@ -32,32 +30,12 @@ impl Disk {
         Self { checkpoint: Checkpoint { membership, ..Checkpoint::default() }, ..Self::default() }
     }
 
-    /// Returns the data that the server recovers at startup.
-    pub fn recovered(&mut self) -> Recovered {
+    /// Resets the WAL if a crash has interrupted the installation of a snapshot.
+    pub fn recover(&mut self) {
         let at = self.checkpoint.position;
         let behind = hard_state_after_snapshot(at, self.log.term_at(at.index), &self.log.hard_state);
         if let Some(hard_state) = behind.filter(|_| self.installed) {
             self.log.restart(at, &hard_state);
         }
-        let Image { base, entries, hard_state } = self.log.clone();
-        Recovered { base, entries, hard_state, membership: self.checkpoint.membership.clone(), applied: at.index }
-    }
-}
-
-impl LogStore for Disk {
-    type Error = Infallible;
-
-    fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), Infallible> {
-        if let Some(first) = entries.first() {
-            let fits = first.index > self.log.base.index && first.index <= self.log.last() + 1;
-            assert!(fits, "{} leaves a gap", first.index);
-        }
-        self.log.write(entries, hard_state);
-        Ok(())
-    }
-
-    fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), Infallible> {
-        self.log.restart(base, hard_state);
-        Ok(())
     }
 }

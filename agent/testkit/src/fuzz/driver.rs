@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::driver::{
-    Checkpoint, Content, Driver, Install, Membership, MembershipChange, Message, Position, ReadyBatch, RefusedMessage,
-    Role, Settings, Write, announced_snapshot,
+    Checkpoint, Membership, MembershipChange, Message, ReadyBatch, RefusedMessage, Role, Settings, announced_snapshot,
 };
 use blixard_core::types::RaftId;
 use raft::eraftpb::MessageType;
@@ -13,6 +12,7 @@ use super::bytes::Bytes;
 use super::disk::Disk;
 use super::invariants::Invariants;
 use super::malformed::{self, OWN, View};
+use crate::sim::raft::{Replica, Stage};
 
 /// Maximum number of steps per case. Longer cases are slower and find nothing more.
 const MAX_STEPS: usize = 300;
@@ -30,18 +30,12 @@ pub struct Counts {
 }
 
 struct Server {
-    driver: Driver,
+    replica: Replica,
     disk: Disk,
     facts: Invariants,
-    waiting: Vec<Write>,
-    /// A pending checkpoint. The store accepts it only once its commit index is durable in the WAL (`recorded`).
-    recording: Option<Checkpoint>,
-    recorded: bool,
     /// The snapshot being fetched. `incoming` is the one already fetched.
     fetching: Option<Message>,
     incoming: Option<Checkpoint>,
-    installing: Option<Install>,
-    applied: Position,
     contexts: Vec<Vec<u8>>,
     boots: u64,
     counts: Counts,
@@ -106,24 +100,18 @@ impl Server {
     }
 
     fn start(mut disk: Disk, mut facts: Invariants, boots: u64) -> Self {
-        let recovered = disk.recovered();
+        disk.recover();
         facts.started(&disk);
-        let mut driver = Driver::new(settings(boots), recovered).expect("the driver wrote this log");
-        let applied = disk.checkpoint.position;
-        if applied.index > 0 && !disk.installed {
-            driver.checkpointed(disk.checkpoint.clone());
+        let mut replica = Replica::start(settings(boots), &disk.log, disk.checkpoint.clone());
+        if replica.applied.index > 0 && !disk.installed {
+            replica.driver.checkpointed(disk.checkpoint.clone());
         }
         Self {
-            driver,
+            replica,
             disk,
             facts,
-            waiting: Vec::new(),
-            recording: None,
-            recorded: false,
             fetching: None,
             incoming: None,
-            installing: None,
-            applied,
             contexts: Vec::new(),
             boots,
             counts: Counts::default(),
@@ -134,7 +122,7 @@ impl Server {
     fn campaign(&mut self, role: usize) {
         let kinds = [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse];
         if role > 3 {
-            (0..10).for_each(|_| self.driver.tick());
+            (0..10).for_each(|_| self.replica.driver.tick());
             self.settle();
         }
         // The last role wins the election. Role 2 becomes the leader because it is the only voter.
@@ -144,11 +132,11 @@ impl Server {
             self.settle();
         }
         if role == 2 {
-            self.driver.campaign_if_sole_voter();
+            self.replica.driver.campaign_if_sole_voter();
             self.settle();
         }
-        let leads = self.driver.soft_state().role == Role::Leader;
-        assert_eq!(leads, role == 2 || role == 6, "{:?} as {role}", self.driver.status());
+        let leads = self.replica.driver.soft_state().role == Role::Leader;
+        assert_eq!(leads, role == 2 || role == 6, "{:?} as {role}", self.replica.driver.status());
     }
 
     fn settle(&mut self) {
@@ -173,53 +161,53 @@ impl Server {
         }
         match bytes.below(32) {
             0..=15 => {
-                let status = self.driver.status();
+                let status = self.replica.driver.status();
                 let view = View { status: &status, disk: &self.disk, contexts: &self.contexts };
                 if let Some(message) = malformed::message(bytes, &view) {
                     self.step(message);
                 }
             }
-            16..=18 => (0..=bytes.below(12)).for_each(|_| self.driver.tick()),
+            16..=18 => (0..=bytes.below(12)).for_each(|_| self.replica.driver.tick()),
             19 => self.process_ready(),
             20..=22 => self.persist(),
             23 => self.write_checkpoint(),
-            24 => drop(self.driver.propose(vec![5; 1 + bytes.below(100)])),
-            25 => drop(self.driver.read_index()),
+            24 => drop(self.replica.driver.propose(vec![5; 1 + bytes.below(100)])),
+            25 => drop(self.replica.driver.read_index()),
             26 => self.begin_checkpoint(),
             27 => {
                 let id = bytes.one_of(&[OWN, 2, 3, 4, 5]);
                 let changes = [MembershipChange::AddLearner, MembershipChange::Promote, MembershipChange::Remove];
-                drop(self.driver.propose_membership(bytes.one_of(&changes)(RaftId(id)), Vec::new()));
+                drop(self.replica.driver.propose_membership(bytes.one_of(&changes)(RaftId(id)), Vec::new()));
             }
-            28 => drop(self.driver.transfer_leader(RaftId(bytes.one_of(&[OWN, 2, 3, 4, 9])))),
-            29 => self.driver.snapshot_failed(RaftId(bytes.one_of(&[2, 3, 4, 9]))),
-            30 => self.driver.report_unreachable(RaftId(bytes.one_of(&[2, 3, 4, 9]))),
+            28 => drop(self.replica.driver.transfer_leader(RaftId(bytes.one_of(&[OWN, 2, 3, 4, 9])))),
+            29 => self.replica.driver.snapshot_failed(RaftId(bytes.one_of(&[2, 3, 4, 9]))),
+            30 => self.replica.driver.report_unreachable(RaftId(bytes.one_of(&[2, 3, 4, 9]))),
             _ if bytes.chance(64) => self.restart(),
-            _ => self.driver.campaign_if_sole_voter(),
+            _ => self.replica.driver.campaign_if_sole_voter(),
         }
         // Several messages may arrive before the next ready batch is processed.
         if !bytes.chance(64) {
             self.process_ready();
         }
-        self.facts.check(&self.driver.status());
+        self.facts.check(&self.replica.driver.status());
     }
 
     fn step(&mut self, message: Message) {
-        let before = self.driver.status();
+        let before = self.replica.driver.status();
         if announced_snapshot(&message).is_some() {
-            if self.driver.check_snapshot(&message).is_ok() {
+            if self.replica.driver.check_snapshot(&message).is_ok() {
                 self.fetching = Some(message);
             }
             return;
         }
-        match self.driver.step(message.clone()) {
+        match self.replica.driver.step(message.clone()) {
             Ok(()) => {
                 self.counts.taken += 1;
                 self.facts.received(&before, &self.disk, &message);
             }
             Err(refused) => {
                 self.counts.refused += 1;
-                Invariants::check_rejection_has_no_effect(&before, &self.driver.status(), &refused);
+                Invariants::check_rejection_has_no_effect(&before, &self.replica.driver.status(), &refused);
                 if matches!(refused, RefusedMessage::LostLog(_)) {
                     self.counts.lost += 1;
                     self.restart();
@@ -231,49 +219,34 @@ impl Server {
     /// Completes the fetch of the announced snapshot.
     fn fetched(&mut self) {
         let Some(message) = self.fetching.take() else { return };
-        if self.installing.is_some() {
+        if self.replica.installing.is_some() {
             return;
         }
-        let before = self.driver.status();
+        let before = self.replica.driver.status();
         let checkpoint = announced_snapshot(&message);
-        match self.driver.step_snapshot(message) {
+        match self.replica.driver.step_snapshot(message) {
             Ok(is_installed) => {
-                let status = self.driver.status();
+                let status = self.replica.driver.status();
                 self.facts.fetched(&status);
                 if is_installed {
                     self.incoming = checkpoint;
                     self.facts.replaced(&status);
                 }
             }
-            Err(refused) => Invariants::check_rejection_has_no_effect(&before, &self.driver.status(), &refused),
+            Err(refused) => Invariants::check_rejection_has_no_effect(&before, &self.replica.driver.status(), &refused),
         }
     }
 
     fn process_ready(&mut self) {
         loop {
-            if let Some(install) = self.installing.take() {
-                if !self.waiting.is_empty() || self.recording.is_some() {
-                    self.installing = Some(install);
-                    return;
-                }
-                self.install(install);
-            }
-            let Some(ReadyBatch { send, install, write, committed, .. }) = self.driver.next_batch() else { break };
+            self.install();
+            let Some(ReadyBatch { send, committed, .. }) = self.replica.next_batch() else { break };
             self.send(&send);
-            self.waiting.extend(write);
             Invariants::check_committed_is_durable(&committed, &self.disk);
             for entry in committed {
-                let index = entry.position.index;
-                assert_eq!(index, self.applied.index + 1, "an entry was skipped or applied twice");
-                if let Content::Membership { change, .. } = entry.content {
-                    // Every server rejects an invalid membership change.
-                    drop(self.driver.apply_membership(index, change));
-                }
-                self.applied = entry.position;
+                self.replica.apply(&entry);
                 self.counts.committed += 1;
-                self.driver.applied(index);
             }
-            self.installing = install;
         }
         if self.disk.installed {
             self.begin_checkpoint();
@@ -288,38 +261,31 @@ impl Server {
 
     /// Writes the queued writes to disk.
     fn persist(&mut self) {
-        let written = Write::write_all(std::mem::take(&mut self.waiting), &mut self.disk);
-        let Ok(Some(durable)) = written else { return };
-        let commit = durable.commit().index();
-        let after = self.driver.persisted(durable);
-        self.send(&after);
-        self.recorded |= self.recording.as_ref().is_some_and(|checkpoint| checkpoint.position.index <= commit);
+        let messages = self.replica.persist(&mut self.disk.log);
+        self.send(&messages);
     }
 
     fn begin_checkpoint(&mut self) {
-        if self.applied.index > 0 && self.recording.is_none() && self.installing.is_none() {
-            self.recording = Some(Checkpoint { position: self.applied, membership: self.driver.membership() });
-            self.recorded = false;
-            self.waiting.push(self.driver.record_commit());
+        if self.replica.applied.index > 0 && self.replica.can_checkpoint() {
+            self.replica.begin_checkpoint(Stage::Recording);
         }
     }
 
     /// Writes the pending checkpoint to the store if its commit index is durable.
     fn write_checkpoint(&mut self) {
-        if let Some(checkpoint) = self.recording.take_if(|_| self.recorded) {
+        if let Some((checkpoint, _)) = self.replica.checkpointing.take_if(|(_, stage)| *stage == Stage::Recorded) {
             self.disk.checkpoint = checkpoint.clone();
             self.disk.installed = false;
-            let needed = self.driver.checkpointed(checkpoint);
+            let needed = self.replica.driver.checkpointed(checkpoint);
             self.disk.log.release_before(needed);
         }
     }
 
-    fn install(&mut self, install: Install) {
+    fn install(&mut self) {
+        let Some(install) = self.replica.take_install() else { return };
         let checkpoint = self.incoming.take().expect("Raft accepts only a snapshot that was received");
-        assert_eq!(checkpoint, install.checkpoint);
         self.counts.installed += 1;
-        self.waiting.push(install.installed(&checkpoint));
-        self.applied = checkpoint.position;
+        self.replica.installed(install, &checkpoint);
         self.disk.checkpoint = checkpoint;
         self.disk.installed = true;
     }

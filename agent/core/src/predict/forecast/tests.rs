@@ -1,5 +1,5 @@
 use blixard_testkit::random::Random;
-use blixard_testkit::seeds::run_seeds;
+use blixard_testkit::sim::seeds::run_seeds;
 use serde_json::json;
 
 use super::*;

@@ -63,7 +63,7 @@ fn fence_ensures_that_nothing_runs_after_shutdown() {
         world.host(HERE).stuck_until = now + 60 * SECOND;
         world.shut_down(HERE, 30 * SECOND);
         wait_for_failover(&mut world);
-        assert!(world.facts.resets > 0, "its watchdog has reset the host");
+        assert!(world.facts.counts.resets > 0, "its watchdog has reset the host");
         world.run_for(40 * SECOND);
         assert_eq!(world.alive(&web()), [THERE], "and when it is back it starts nothing");
     };
@@ -79,7 +79,7 @@ fn drained_instance_stops_before_it_starts_elsewhere() {
             wait_for_failover(&mut world);
             world.until("end", |world| !world.hosts[&HERE].is_on);
             if mutation == Mutation::None {
-                assert_eq!(world.facts.emptied, 1, "the fence waited until the cgroup was empty");
+                assert_eq!(world.facts.counts.emptied, 1, "the fence waited until the cgroup was empty");
             }
         }
     };
@@ -93,7 +93,7 @@ fn host_that_shuts_down_without_quorum_stops_instances_and_keeps_their_placement
         world.isolate(HERE);
         world.reboot(HERE, 10 * SECOND);
         world.until("end", |world| !world.hosts[&HERE].is_on);
-        assert_eq!(world.facts.stopped, 1);
+        assert_eq!(world.facts.counts.stopped, 1);
         // The instance cannot be placed elsewhere.
         world.until("boot", |world| world.hosts[&HERE].is_on);
         world.run_for(5 * SECOND);
@@ -152,12 +152,12 @@ fn instances_fail_over_from_a_rebooted_host_that_does_not_arm() {
 fn agent_restart_stops_no_correctly_placed_instance() {
     let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
-        let stops = world.facts.stops;
+        let stops = world.facts.counts.stops;
         for _ in 0..4 {
             world.crash_agent(HERE, Some(2 * SECOND));
             world.run_for(6 * SECOND);
         }
-        assert_eq!((world.alive(&web()), world.facts.stops), (vec![HERE], stops));
+        assert_eq!((world.alive(&web()), world.facts.counts.stops), (vec![HERE], stops));
     };
     assert_rule(scenario, Mutation::ActsOnStaleState, &["which is placed there"]);
 }

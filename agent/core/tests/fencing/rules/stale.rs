@@ -38,7 +38,7 @@ fn server_with_a_rolled_back_disk_does_not_vote_after_detecting_the_lost_log() {
         world.crash_agent(server, None);
         world.host(server).disk = image;
         world.wake(server);
-        world.until("word of the leader", |world| world.facts.lost_logs > 0);
+        world.until("word of the leader", |world| world.facts.counts.lost_logs > 0);
         // The remaining servers lack the move, and must not form a quorum.
         world.power_off(leader, None);
         world.network.cut.clear();

@@ -25,7 +25,7 @@ fn stuck(seed: u64, mutation: Mutation) {
     world.isolate(HERE);
     world.host(HERE).stuck_until = world.now + 60 * SECOND;
     wait_for_failover(&mut world);
-    assert!(world.facts.resets > 0, "its watchdog has reset the host");
+    assert!(world.facts.counts.resets > 0, "its watchdog has reset the host");
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn a_suspension_does_not_delay_a_failover() {
         world.isolate(HERE);
         let wait = Time::try_from(LeaseTerms::FAST.wait().as_micros()).unwrap();
         world.run_for(wait + 100 * MILLISECOND);
-        assert_eq!(world.facts.fenced, 1, "seed {seed}");
+        assert_eq!(world.facts.counts.fenced, 1, "seed {seed}");
     }
 }
 

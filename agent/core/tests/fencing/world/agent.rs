@@ -14,7 +14,6 @@ use super::{Caller, Event, HostId, MILLISECOND, SECOND, TICK, World};
 use crate::cluster;
 use crate::host::{Agent, Job, RunPhase};
 use crate::mutations::Mutation;
-use crate::server::Wal;
 
 /// Timeout for a job that waits for a response.
 const JOB_TIMEOUT: u64 = 5 * SECOND;
@@ -111,7 +110,7 @@ impl World {
             return self.demote(id, raft);
         }
         if let Some(raft) = agent.known().1.new_raft_id_of(host.node, host.disk.last_raft_id) {
-            let log = Wal::uninitialised(&host.disk.epoch_start);
+            let log = host.disk.epoch_start.empty_log();
             self.start_server(id, raft, log);
         }
     }

@@ -74,7 +74,7 @@ impl World {
     pub(super) fn thaw_unit(&mut self, id: HostId, name: &UnitName) {
         let Some(unit) = self.host(id).units.get_mut(name).filter(|unit| unit.is_frozen) else { return };
         unit.is_frozen = false;
-        self.facts.resumed += 1;
+        self.facts.counts.resumed += 1;
         self.note(|| format!("{id:?} resumes {}", name.0));
         self.facts.no_instance_has_two_live_units(&name.0, &self.alive(&name.0), self.now, || self.describe());
     }

@@ -1,13 +1,11 @@
 //! The simulated network between the hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use blixard_core::command::{Command, NewNode};
 use blixard_core::driver::{Message as RaftMessage, RefusedMessage};
 use blixard_core::state::Assignment;
 use blixard_core::types::{ClusterEpoch, NodeEpoch, NodeId, RaftId};
 
-use super::{Event, HostId, MILLISECOND, SECOND, Time, World};
+use super::{Event, HostId, SECOND, World};
 use crate::server::{Output, Response};
 
 #[derive(Clone)]
@@ -58,42 +56,10 @@ pub enum Message {
     Rejoined,
 }
 
-/// The current network faults.
-pub struct Network {
-    /// Cut connections, one direction each.
-    pub cut: BTreeSet<(HostId, HostId)>,
-    pub drop_percent: u64,
-    pub duplicate_percent: u64,
-    /// Maximum latency of a message, and of a duplicate.
-    pub latency: Time,
-    pub duplicate_latency: Time,
-    /// Hosts that do not receive their assignments.
-    pub drops_assignments: BTreeSet<HostId>,
-    /// Slow connections, and the latency that each adds.
-    pub slow: BTreeMap<(HostId, HostId), Time>,
-}
-
-impl Default for Network {
-    fn default() -> Self {
-        Self {
-            cut: BTreeSet::new(),
-            drop_percent: 0,
-            duplicate_percent: 0,
-            latency: 2 * MILLISECOND,
-            duplicate_latency: SECOND,
-            drops_assignments: BTreeSet::new(),
-            slow: BTreeMap::new(),
-        }
-    }
-}
-
 impl World {
     /// Cuts the connections between a host and all others, in both directions.
     pub fn isolate(&mut self, id: HostId) {
-        let others: Vec<HostId> = self.hosts.keys().copied().filter(|other| *other != id).collect();
-        for other in others {
-            self.network.cut.extend([(id, other), (other, id)]);
-        }
+        self.network.isolate(id, self.hosts.keys().copied());
     }
 
     pub(super) fn send(&mut self, from: HostId, to: HostId, message: Message) {
@@ -101,19 +67,14 @@ impl World {
         if from == to {
             return self.schedule(0, to, Event::Deliver(sent));
         }
-        if matches!(sent.message, Message::Assigned(_)) && self.network.drops_assignments.contains(&to) {
+        if matches!(sent.message, Message::Assigned(_)) && self.drops_assignments.contains(&to) {
             return;
         }
-        if self.network.cut.contains(&(from, to)) || self.random.percent(self.network.drop_percent) {
-            return;
-        }
-        if self.random.percent(self.network.duplicate_percent) {
-            let late = self.random.below(self.network.duplicate_latency);
+        let Some(delivery) = self.network.transmit(from, to, &mut self.random) else { return };
+        if let Some(late) = delivery.duplicate_latency {
             self.schedule(late, to, Event::Deliver(sent.clone()));
         }
-        let slow = self.network.slow.get(&(from, to)).copied().unwrap_or_default();
-        let latency = self.random.between(200, self.network.latency) + slow;
-        self.schedule(latency, to, Event::Deliver(sent));
+        self.schedule(delivery.latency, to, Event::Deliver(sent));
     }
 
     /// Sends a command to a server, which forwards it to the leader if it knows one.
@@ -175,13 +136,13 @@ impl World {
                     return self.send(id, from, Message::Demoted(raft));
                 }
                 if let Some(server) = self.server(id).filter(|server| server.id.0 == message.to)
-                    && let Err(RefusedMessage::LostLog(_)) = server.driver.step(message)
+                    && let Err(RefusedMessage::LostLog(_)) = server.replica.driver.step(message)
                 {
                     return self.handle_lost_log(id);
                 }
             }
             Message::Heartbeat { request, node, epoch } => {
-                let response = self.server(id).and_then(|server| server.heartbeat((from, request), node, epoch, at));
+                let response = self.server(id).and_then(|server| server.heartbeat(from, request, node, epoch, at));
                 if let Some(Response::Granted { to, request }) = response {
                     self.send(id, to, Message::Granted { request });
                 }
@@ -192,8 +153,10 @@ impl World {
                 }
             }
             Message::GetAssignment { node, known } => {
-                let news = self.server(id).filter(|server| server.applied.index > known);
-                if let Some(bytes) = news.map(|server| server.state.assignment(node, server.applied.index).encode()) {
+                let news = self.server(id).filter(|server| server.replica.applied.index > known);
+                if let Some(bytes) =
+                    news.map(|server| server.state.assignment(node, server.replica.applied.index).encode())
+                {
                     self.send(id, from, Message::Assigned(bytes));
                 }
             }
@@ -214,7 +177,7 @@ impl World {
         let Some(server) = self.server(id) else { return };
         if server.leads() {
             server.propose(command, at);
-        } else if let Some(leader) = server.driver.soft_state().leader.filter(|_| hops < 2) {
+        } else if let Some(leader) = server.replica.driver.soft_state().leader.filter(|_| hops < 2) {
             let to = self.rafts[&(self.hosts[&id].epoch().tag, leader)];
             self.send(id, to, Message::Propose { command, hops: hops + 1 });
         }

@@ -35,7 +35,7 @@ impl World {
         }
         host.is_on = true;
         host.clock = Clock::new(now, rate);
-        self.facts.boots += 1;
+        self.facts.counts.boots += 1;
         let fence = self.random.below(SECOND);
         let agent = self.random.below(SECOND);
         self.schedule(fence, id, Event::StartFence);
@@ -167,7 +167,7 @@ impl World {
     /// Stops the agent of a server whose log lacks acknowledged entries, and blocks restarts from that disk.
     pub(super) fn handle_lost_log(&mut self, id: HostId) {
         self.note(|| format!("{id:?} has lost its log"));
-        self.facts.lost_logs += 1;
+        self.facts.counts.lost_logs += 1;
         let again = (self.mutation == Mutation::IgnoresLostLog).then_some(2 * SECOND);
         self.crash_agent(id, again);
         self.host(id).disk.is_forbidden = again.is_none();

@@ -6,12 +6,13 @@ use blixard_core::command::{Command, Entry, NewNode};
 use blixard_core::driver::{Position, Recovered};
 use blixard_core::state::{Absence, EpochOrigin, InitialNode, State};
 use blixard_core::types::{ClusterEpoch, NodeId, NodeRole, RaftId, Term, Timestamp};
+use blixard_testkit::fixture;
+use blixard_testkit::sim::raft;
 
 use super::network::Message;
 use super::{Event, HostId, World};
-use crate::cluster;
 use crate::host::{Disk, Host};
-use crate::server::{EpochStart, Wal};
+use crate::server::EpochStart;
 
 /// A server's state at one log position.
 pub struct Backup {
@@ -36,7 +37,7 @@ impl World {
     /// Returns a backup of the leader's applied state.
     pub fn back_up(&mut self, leader: HostId) -> Backup {
         let server = self.server(leader).expect("the leader is running");
-        Backup { state: server.state.clone(), position: server.applied }
+        Backup { state: server.state.clone(), position: server.replica.applied }
     }
 
     /// Recovers the cluster on one server, from all entries in its log.
@@ -44,29 +45,30 @@ impl World {
         self.crash_agent(id, None);
         let host = &self.hosts[&id];
         let (_, log) = host.disk.log.as_ref().expect("the host is a server");
-        let recovered = log.recovered(&host.disk.epoch_start);
+        let recovered = raft::recovered(log, host.disk.epoch_start.start.checkpoint());
         let node = host.node;
         let mut state = host.disk.epoch_start.state.clone();
         for (Position { index, term }, command) in recovered.unapplied() {
             state.apply(index, Term(term), &Entry::decode(command).expect("the test encoded this entry"));
         }
-        self.begin_epoch(id, (EpochOrigin::Recovered, InitialNode::Survivor(node)), &recovered, state);
+        self.begin_epoch(id, EpochOrigin::Recovered, InitialNode::Survivor(node), &recovered, state);
     }
 
     /// Restores a backup on a host that was not a member.
     pub fn restore(&mut self, id: HostId, backup: &Backup) {
         let node = backup.newcomer();
-        let host = cluster::host(node.0, NodeRole::Server);
+        let host = fixture::host(node.0, NodeRole::Server);
         let recovered = Recovered { base: backup.position, ..Recovered::default() };
         self.admit(id, node);
         let beginner = InitialNode::Newcomer { host: &host, replaces: false };
-        self.begin_epoch(id, (EpochOrigin::Restored, beginner), &recovered, backup.state.clone());
+        self.begin_epoch(id, EpochOrigin::Restored, beginner, &recovered, backup.state.clone());
     }
 
     fn begin_epoch(
         &mut self,
         id: HostId,
-        (how, beginner): (EpochOrigin, InitialNode),
+        how: EpochOrigin,
+        beginner: InitialNode,
         recovered: &Recovered,
         mut state: State,
     ) {
@@ -79,11 +81,11 @@ impl World {
         self.truth = state.clone();
         self.epoch_start = Rc::new(EpochStart { start, state });
         match how {
-            EpochOrigin::Recovered => self.facts.recovered += 1,
-            EpochOrigin::Restored => self.facts.restored += 1,
+            EpochOrigin::Recovered => self.facts.counts.recovered += 1,
+            EpochOrigin::Restored => self.facts.counts.restored += 1,
         }
         self.note(|| format!("{id:?} restarts the cluster from its state"));
-        let log = Some((raft, Wal::uninitialised(&self.epoch_start)));
+        let log = Some((raft, self.epoch_start.empty_log()));
         self.host(id).disk = Disk { log, last_raft_id: raft, ..Disk::of(&self.epoch_start) };
         self.schedule(0, id, Event::StartAgent);
     }
@@ -115,7 +117,7 @@ impl World {
         let servers = self.servers_of(self.epoch());
         let role = self.epoch_start.state.nodes().get(&node).map_or(NodeRole::Auto, |member| member.role);
         if let Some(to) = self.random.one_of(&servers) {
-            self.send(id, to, Message::Rejoin(cluster::host(node.0, role)));
+            self.send(id, to, Message::Rejoin(fixture::host(node.0, role)));
         }
     }
 

@@ -40,7 +40,7 @@ impl World {
             Event::FenceHangs { life } => {
                 let process = self.hosts[&id].fence.as_ref();
                 if process.is_some_and(|process| process.life == life && process.hangs_at <= self.now) {
-                    self.facts.hung += 1;
+                    self.facts.counts.hung += 1;
                     self.kill_fence(id);
                 }
             }
@@ -48,7 +48,7 @@ impl World {
             Event::FenceIsLost => self.kill_slice(id, BOUND_KILL),
             Event::WatchdogFires => {
                 if self.hosts[&id].watchdog.fires_at.is_some_and(|time| time <= self.now) {
-                    self.facts.resets += 1;
+                    self.facts.counts.resets += 1;
                     let boots = self.random.between(SECOND, 10 * SECOND);
                     self.power_off(id, Some(boots));
                 }
@@ -287,7 +287,7 @@ impl World {
             self.facts.check_start_allowed(&self.hosts[&id], name, at);
             self.schedule(soon, id, Event::Executes { name: name.clone(), run });
         } else {
-            self.facts.refused += 1;
+            self.facts.counts.refused += 1;
             self.host(id).units.remove(name);
         }
     }
@@ -299,7 +299,7 @@ impl World {
             return;
         };
         unit.phase = RunPhase::Running;
-        self.facts.starts += 1;
+        self.facts.counts.starts += 1;
         self.note(|| format!("{id:?} runs {} ({})", name.0, name.1));
         let alive = self.alive(&name.0);
         let shown = || self.describe();

@@ -1,31 +1,17 @@
 //! Runs the histories with damage, with and without injected bugs.
 
-use blixard_testkit::seeds::run_seeds;
+use blixard_testkit::sim::seeds::{assert_coverage, assert_violates, check};
 
 use super::simulate;
-use crate::invariants::{Counts, Invariant};
-use crate::mutations::{Mutation, assert_detected_by};
+use crate::invariants::Invariant;
+use crate::mutations::{self, Mutation};
 
 /// Default number of seeds, across all shards.
 const SEEDS: u64 = 400;
 
-fn check(seed: u64) -> Counts {
-    let world = simulate(seed, Mutation::None, false);
-    if let Some((invariant, what)) = world.checker.violation {
-        panic!("{}\n{invariant:?}: {what}", simulate(seed, Mutation::None, true).trace.unwrap_or_default());
-    }
-    world.checker.counts
-}
-
 fn run_shard(part: u64) {
-    let mut all = Counts::default();
-    let add = |one: Counts| {
-        all.damaged += one.damaged;
-        all.hints += one.hints;
-        all.recoveries += one.recoveries;
-    };
-    let Some(seeds) = run_seeds(part, SEEDS, check, add) else { return };
-    assert!(all.damaged > seeds && all.hints.min(all.recoveries) > seeds / 10, "too little happened: {all:?}");
+    let count = |seed| check(simulate, seed).checker.counts;
+    assert_coverage(part, SEEDS, count, |all, seeds| all.damaged > seeds && all.hints.min(all.recoveries) > seeds / 10);
 }
 
 blixard_testkit::shard_tests!(run_shard);
@@ -33,18 +19,18 @@ blixard_testkit::shard_tests!(run_shard);
 #[test]
 fn the_destruction_of_the_last_good_copy_is_detected() {
     for mutation in [Mutation::DeletesFormerCopy, Mutation::CopiesShortenedImage, Mutation::RepairsDifference] {
-        assert_detected_by(simulate, mutation, Invariant::DataSurvives);
+        assert_violates(simulate, mutations::SEEDS, mutation, Invariant::DataSurvives);
     }
 }
 
 #[test]
 fn a_silent_start_with_other_data_is_detected() {
     for mutation in [Mutation::TrustsCopyRecord, Mutation::IgnoresNewerVolumes, Mutation::HintAbandonsFirst] {
-        assert_detected_by(simulate, mutation, Invariant::NoSilentLoss);
+        assert_violates(simulate, mutations::SEEDS, mutation, Invariant::NoSilentLoss);
     }
 }
 
 #[test]
 fn a_vm_that_stays_on_a_failed_disk_is_detected() {
-    assert_detected_by(simulate, Mutation::StaysOnFailedDisk, Invariant::Progress);
+    assert_violates(simulate, mutations::SEEDS, Mutation::StaysOnFailedDisk, Invariant::Progress);
 }

@@ -9,6 +9,7 @@ use blixard_core::migration::{Phase, Report};
 use blixard_core::predict::forecast::DrainedVolumes;
 use blixard_core::types::{Availability, Failover, NodeId};
 use blixard_testkit::random::Random;
+use blixard_testkit::sim::seeds::Tracing;
 
 use super::{Mutation, Position};
 use crate::history::{LAYOUTS, QUIET_ROUNDS, SETTLE_ROUNDS};
@@ -40,14 +41,14 @@ const MILESTONES: [fn(&World) -> bool; 10] = [
     |world| world.has_relay_at(Position::Installing),
 ];
 
-pub fn simulate(seed: u64, mutation: Mutation, is_traced: bool) -> World {
+pub fn simulate(seed: u64, mutation: Mutation, tracing: Tracing) -> World {
     let mut random = Random::new(seed);
     let layout = random.one_of(&LAYOUTS).unwrap();
     let spec = declaration(&mut random);
     let mut world = World::new(layout, spec, random);
     world.migrations.is_enabled = true;
     world.migrations.mutation = mutation;
-    world.trace = is_traced.then(String::new);
+    world.trace = tracing.begin(String::new);
     world.run_rounds(10);
     world.declare();
     world.come_to_rest();
@@ -277,6 +278,6 @@ impl World {
                 return self.check_leftovers();
             }
         }
-        self.require(false, Invariant::Progress, Self::describe);
+        self.violate(Invariant::Progress, Self::describe);
     }
 }

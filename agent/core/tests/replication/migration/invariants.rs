@@ -7,19 +7,20 @@ use crate::guest::Memory;
 use crate::invariants::Invariant;
 use crate::world::{DB, World, index_of};
 
-/// What has happened in histories, which shows that they test something.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Counts {
-    pub handovers: u64,
-    pub handovers_with_volumes: u64,
-    pub handovers_in_drains: u64,
-    /// The migrations that have failed before the copy, during it, and with the source on hold.
-    pub early_aborts: u64,
-    pub aborts: u64,
-    pub aborts_on_hold: u64,
-    /// The handovers from or to a host that has lost the guest.
-    pub lost_sources: u64,
-    pub lost_targets: u64,
+blixard_testkit::counters! {
+    /// What has happened in histories, which shows that they test something.
+    pub struct Counts {
+        pub handovers: u64,
+        pub handovers_with_volumes: u64,
+        pub handovers_in_drains: u64,
+        /// The migrations that have failed before the copy, during it, and with the source on hold.
+        pub early_aborts: u64,
+        pub aborts: u64,
+        pub aborts_on_hold: u64,
+        /// The handovers from or to a host that has lost the guest.
+        pub lost_sources: u64,
+        pub lost_targets: u64,
+    }
 }
 
 #[derive(Default)]

@@ -5,11 +5,12 @@ use blixard_core::migration::{Order, Phase, Report, Step};
 use blixard_core::reconcile::{Reason, UnitAction, UnitChange};
 use blixard_core::state::State;
 use blixard_core::types::NodeId;
+use blixard_testkit::sim::seeds::assert_violates;
 
 use super::history::simulate;
 use crate::host::Host;
 use crate::invariants::Invariant;
-use crate::mutations::assert_violated;
+use crate::mutations::SEEDS;
 use crate::world::DB;
 
 /// An injected bug, in the order of the protocol's steps.
@@ -99,7 +100,7 @@ impl Mutation {
 /// Asserts that under each mutation some history violates `invariant`.
 fn assert_detected(mutations: &[Mutation], invariant: Invariant) {
     for &mutation in mutations {
-        assert_violated(mutation, invariant, |seed| simulate(seed, mutation, false));
+        assert_violates(simulate, SEEDS, mutation, invariant);
     }
 }
 

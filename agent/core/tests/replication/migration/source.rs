@@ -26,7 +26,13 @@ impl World {
         Ok(if is_wrong { vm("other").runners[0].clone() } else { guest.booted.clone() })
     }
 
-    pub(super) fn send(&mut self, host: usize, position: Position, order: (Attempt, NodeId)) -> Result<(), Failure> {
+    pub(super) fn send(
+        &mut self,
+        host: usize,
+        position: Position,
+        attempt: Attempt,
+        to: NodeId,
+    ) -> Result<(), Failure> {
         let mutation = self.migrations.mutation;
         let is_held = self.hosts[host].run.hold.is_some();
         let result = match position {
@@ -39,7 +45,7 @@ impl World {
                 Ok(())
             }
             Position::AwaitingDecision => self.await_decision(host),
-            _ => self.transfer(host, position, order),
+            _ => self.transfer(host, position, attempt, to),
         };
         if result.is_err() && (position != Position::AwaitingDecision || mutation == Mutation::ResumesOnHold) {
             self.resume(host);
@@ -47,7 +53,7 @@ impl World {
         result
     }
 
-    fn transfer(&mut self, host: usize, position: Position, (attempt, to): (Attempt, NodeId)) -> Result<(), Failure> {
+    fn transfer(&mut self, host: usize, position: Position, attempt: Attempt, to: NodeId) -> Result<(), Failure> {
         match position {
             Position::Start => self.open_stream(host, attempt, to)?,
             Position::Connecting => {

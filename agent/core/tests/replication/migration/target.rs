@@ -132,7 +132,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn activate(&mut self, host: usize, position: Position, (attempt, is_installed): (Attempt, bool)) {
+    pub(super) fn activate(&mut self, host: usize, position: Position, attempt: Attempt, is_installed: bool) {
         let is_held = self.hosts[host].run.hold.as_ref().map(Hold::attempt) == Some(attempt);
         let report = Report::Activated { pause_ms: None };
         match position {

@@ -1,7 +1,5 @@
 //! The simulated network between the servers.
 
-use std::collections::BTreeSet;
-
 use blixard_core::driver::{Checkpoint, Message};
 use blixard_core::types::RaftId;
 use raft::eraftpb::MessageType;
@@ -21,32 +19,17 @@ pub struct Sent {
     pub at: Time,
 }
 
-/// The current network faults.
-#[derive(Default)]
-pub struct Network {
-    /// Cut connections, one direction each.
-    pub cut: BTreeSet<(RaftId, RaftId)>,
-    pub drop_percent: u64,
-    pub duplicate_percent: u64,
-    /// Maximum message latency.
-    pub latency: Time,
-}
-
 impl World {
     pub(super) fn send(&mut self, sent: Sent) {
-        let link = (RaftId(sent.message.from), RaftId(sent.message.to));
         if sent.message.msg_type == i32::from(MessageType::MsgSnapshot) {
             return self.send_snapshot(sent);
         }
-        if self.network.cut.contains(&link) || self.random.percent(self.network.drop_percent) {
-            return;
-        }
-        if self.random.percent(self.network.duplicate_percent) {
-            let late = self.random.below(50 * MILLISECOND);
+        let from = RaftId(sent.message.from);
+        let Some(delivery) = self.network.transmit(from, RaftId(sent.message.to), &mut self.random) else { return };
+        if let Some(late) = delivery.duplicate_latency {
             self.schedule(late, Event::Deliver(sent.clone()));
         }
-        let latency = self.random.between(200, self.network.latency);
-        self.schedule(latency, Event::Deliver(sent));
+        self.schedule(delivery.latency, Event::Deliver(sent));
     }
 
     /// Transfers a snapshot's rows separately, which takes longer and sometimes fails.
@@ -90,7 +73,7 @@ impl World {
                 if is_reachable && lives {
                     let is_twin = self.cloned == Some(from);
                     assert!(is_twin, "seed {}: {from} is told that it runs twice", self.seed);
-                    self.facts.superseded += 1;
+                    self.facts.counts.superseded += 1;
                     // If this is the server's last process, an operator restarts it.
                     self.stop_process(from, sent.boot);
                 }
@@ -99,7 +82,7 @@ impl World {
         }
     }
 
-    pub(super) fn fetched(&mut self, (id, boot): (RaftId, u64), message: Message, state: State) {
+    pub(super) fn fetched(&mut self, id: RaftId, boot: u64, message: Message, state: State) {
         self.trace.push(format_message(&message));
         let checkpoint = blixard_core::driver::announced_snapshot(&message).expect("the message announces a snapshot");
         self.act(id, boot, |server| server.fetched(message, checkpoint, state));
