@@ -10,11 +10,18 @@ let
   pages = [
     ../../README.md
     ../../docs/how-to/back-up-volumes.md
+    ../../docs/how-to/check-vm-health.md
+    ../../docs/how-to/connect-vms.md
+    ../../docs/how-to/provide-secrets-and-files.md
+    ../../docs/how-to/run-vms.md
+    ../../docs/how-to/share-host-resources.md
+    ../../docs/how-to/store-fewer-runners.md
+    ../../docs/how-to/take-snapshots.md
+    ../../docs/how-to/update-vms.md
+    ../../docs/how-to/use-other-networks.md
+    ../../docs/how-to/use-volumes.md
     ../../docs/tutorials/existing-flake.md
     ../../docs/tutorials/migrate-existing-vms.md
-    ../../docs/how-to/connect-vms.md
-    ../../docs/how-to/run-vms.md
-    ../../docs/how-to/use-volumes.md
   ];
   blocks =
     page:

@@ -43,7 +43,13 @@ let
 
   isOfVms = hasPrefix "services.blixard.vms";
   isOfCluster =
-    name: hasPrefix "services.blixard.cluster." name || hasPrefix "services.blixard.nodes" name;
+    name:
+    lib.any (prefix: hasPrefix "services.blixard.${prefix}" name) [
+      "cluster."
+      "cpuModel"
+      "nodes"
+      "scheduling."
+    ];
   isOfSettings = hasPrefix "services.blixard.settings";
   isOfHost = name: !(isOfVms name || isOfCluster name || isOfSettings name);
 

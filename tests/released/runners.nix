@@ -89,7 +89,7 @@ let
     let
       cfg = (hostWith (released + "/guest")).services.blixard;
       guests = import (released + "/guest/guests.nix") { inherit cfg lib; };
-      # The changes that docs/how-to/upgrade.md announces.
+      # The changes that CHANGELOG.md announces.
       withAnnouncedChange =
         vm:
         vm

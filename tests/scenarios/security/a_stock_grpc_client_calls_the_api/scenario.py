@@ -1,11 +1,11 @@
-"""Python's grpcio (BoringSSL) and curl (OpenSSL) verify the API's certificate and call it, as docs/how-to/manage-users.md shows."""
+"""Python's grpcio (BoringSSL) and curl (OpenSSL) verify the API's certificate and call it, as docs/reference/api.md shows."""
 
 import re
 import subprocess
 
 from install import TARGET, TESTS
 
-DOCS = (TESTS.parent / "docs/how-to/manage-users.md").read_text()
+DOCS = (TESTS.parent / "docs/reference/api.md").read_text()
 
 
 def python_client(ca):
