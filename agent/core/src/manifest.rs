@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format;
 use crate::limits::{self, Excess};
-use crate::types::{Failover, Hash, InstanceId, Level, NodeName, Resources, RestartPolicy, VmName};
+use crate::types::{Hash, InstanceId, Level, NodeName, Resources, VmName};
 
 mod cluster;
 mod difference;

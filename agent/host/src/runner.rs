@@ -19,8 +19,8 @@ use blixard_core::limits;
 use blixard_core::types::StorePath;
 use blixard_sys::input;
 
-pub use extensions::Interface;
-pub use metadata::Share;
+pub use extensions::{Interface, SHARED_STORAGE};
+pub use metadata::{MACVTAPS, Share};
 use script::Script;
 
 /// The only file that every runner has.
@@ -72,7 +72,7 @@ impl Runner {
 
     /// Returns the text of the run program, which is empty if that cannot be read.
     pub fn script(&self) -> Script {
-        Script::new(self.text(RUN_PROGRAM).unwrap_or_default())
+        Script::new(read_text(&self.run_program()).unwrap_or_default())
     }
 
     /// Returns whether the guest takes the key with which its host logs in.
@@ -83,7 +83,7 @@ impl Runner {
     /// Returns the text of a file, or `None` if the runner does not have it.
     fn read(&self, file: &str) -> Result<Option<String>, UnreadableFile> {
         let path = self.0.join(file);
-        match read_text(&path) {
+        match read_bytes(&path).and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other)) {
             Ok(text) => Ok(Some(text)),
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
             Err(source) => Err(UnreadableFile { path, source }),
@@ -97,11 +97,16 @@ impl Runner {
 }
 
 /// Reads a file of a runner, or one that it refers to. A symlink to a FIFO or a device must not block the caller.
-fn read_text(path: &Path) -> io::Result<String> {
+fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     if !path.metadata()?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    Ok(String::from_utf8_lossy(&input::read_file(path, limits::RUNNER_FILE)?).into_owned())
+    input::read_file(path, limits::RUNNER_FILE)
+}
+
+/// Like [`read_bytes`], for a script, which need not be UTF-8.
+fn read_text(path: &Path) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&read_bytes(path)?).into_owned())
 }
 
 /// Returns the lines of a file that are not blank, or none if it cannot be read.

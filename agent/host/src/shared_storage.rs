@@ -30,7 +30,7 @@ use blixard_core::types::Hash;
 use rustix::fs::{Access, AtFlags, CWD};
 use serde::{Deserialize, Serialize};
 
-use crate::runner::Runner;
+use crate::runner::{Runner, SHARED_STORAGE};
 use crate::shell::word;
 
 /// The directory below a mount point that has one directory for each instance. An operator creates it.
@@ -60,7 +60,7 @@ pub struct Image {
 /// Why shared storage cannot be used on this host.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    #[error("the runner's declaration of shared storage is damaged\nhint: build the runner again")]
+    #[error("the runner's {SHARED_STORAGE} is damaged\nhint: build the runner again")]
     Damaged,
     #[error(
         "this host's configuration does not give the VM access to {}\n\

@@ -1,4 +1,5 @@
 use super::*;
+use crate::types::{Failover, Hypervisor, Priority, RestartPolicy};
 
 const GOOD: &str = r#"{ "version": 1, "vms": { "web": {
     "runners": ["/nix/store/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-web-0", "/nix/store/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-web-1"],

@@ -2,7 +2,7 @@
 //! decide. The hosts are ideal: every guest stops and becomes ready, and every copy and migration succeeds. They lack only
 //! what they are known to lack.
 //!
-//! Every plan takes its outcome from here. Only the survival check has a faster way; see `schedule::loss`.
+//! Every plan takes its outcome from here. Only the survival check has a faster way; see `schedule::policy::loss`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

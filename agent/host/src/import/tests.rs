@@ -161,7 +161,7 @@ fn compressed_data_is_unpacked_unless_it_is_truncated_or_damaged() {
 #[test]
 fn a_truncated_file_system_of_each_type_is_refused() {
     let host = Host::new();
-    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/volumes/import/superblocks");
+    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/import/superblocks");
     let whole_disk = ["xfs", "btrfs", "f2fs", "exfat"].map(|kind| (kind, 320 * MIB));
     let smaller = [("vfat", 335_526_912), ("ntfs", 320 * MIB - 512), ("squashfs", 210_807), ("erofs", 593_920)];
     for (kind, bytes) in whole_disk.into_iter().chain(smaller) {

@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use crate::account::AccountIds;
 use crate::command::{self, CommandError};
-use crate::runner::{Runner, UnreadableFile};
+use crate::runner::{MACVTAPS, Runner, UnreadableFile};
 
 const SYS_CLASS_NET: &str = "/sys/class/net";
 const MODES: [&str; 5] = ["private", "vepa", "bridge", PASSTHRU, "source"];
@@ -34,7 +34,7 @@ pub struct Macvtap {
 pub enum MacvtapError {
     #[error(transparent)]
     Read(#[from] UnreadableFile),
-    #[error("invalid line in the runner's list of macvtaps: {line:?}")]
+    #[error("invalid line in the runner's {MACVTAPS}: {line:?}")]
     Invalid { line: String },
     #[error("cannot create macvtap {name}: this host has no interface {link}")]
     NoLink { name: String, link: String },

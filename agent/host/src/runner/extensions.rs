@@ -14,7 +14,7 @@ const CREDENTIALS: &str = "bin/blixard-credentials";
 /// The rest of the name is that of the share's socket.
 const DIRECTORY_SHARE_PREFIX: &str = "bin/blixard-directory-share-";
 const SAVED_FILES: &str = "bin/blixard-saved-files";
-const SHARED_STORAGE: &str = "bin/blixard-shared-storage";
+pub const SHARED_STORAGE: &str = "bin/blixard-shared-storage";
 const SNAPSHOT_BEFORE_UPDATE: &str = "bin/blixard-snapshot-before-update";
 const STORE_SHARE: &str = "bin/blixard-store-share";
 const VOLUMES: &str = "bin/blixard-volumes";

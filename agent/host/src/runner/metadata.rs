@@ -9,7 +9,7 @@ const HYPERVISOR: &str = "share/microvm/hypervisor";
 const VSOCK_CID: &str = "share/microvm/vsock-cid";
 const TAPS: &str = "share/microvm/tap-interfaces";
 const TAP_FLAGS: &str = "share/microvm/tap-flags";
-const MACVTAPS: &str = "share/microvm/macvtap-interfaces";
+pub const MACVTAPS: &str = "share/microvm/macvtap-interfaces";
 const DEVICES: [&str; 2] = ["share/microvm/pci-devices", "share/microvm/usb-devices"];
 /// One directory for each share, with the files `socket` and `source`.
 const VIRTIOFS: &str = "share/microvm/virtiofs";

@@ -53,23 +53,18 @@ impl Script {
         values
     }
 
-    /// Returns the first value of an option on any line, because a script may collect its arguments before it uses them.
-    fn value_of(&self, option: &str) -> Option<String> {
-        let all: Vec<_> = self.text.lines().flat_map(|line| words(line.trim_end_matches('\\'))).collect();
-        all.windows(2).find(|pair| pair[0].ends_with(option)).map(|pair| pair[1].clone())
-    }
-
     /// Returns Firecracker's configuration file, which has its drives.
     fn config_file(&self) -> Option<String> {
-        let path = self.value_of("--config-file").filter(|path| path.starts_with("/nix/store/"))?;
-        read_text(Path::new(&path)).ok()
+        let (_, rest) = self.text.split_once("--config-file")?;
+        let path = fragments(rest).next().filter(|path| path.starts_with("/nix/store/"))?;
+        read_text(Path::new(path)).ok()
     }
 
     /// Returns the name of QEMU's monitor socket, if that is in the working directory.
     pub fn monitor_socket(&self) -> Option<String> {
-        let monitor = self.value_of("-qmp")?;
-        let socket = monitor.strip_prefix("unix:")?.split(',').next()?;
-        (!socket.contains('/')).then(|| socket.to_owned())
+        let (_, rest) = self.text.split_once("-qmp")?;
+        let address = fragments(rest).find_map(|fragment| fragment.strip_prefix("unix:"))?;
+        address.split(',').next().filter(|socket| !socket.contains('/')).map(str::to_owned)
     }
 
     /// Returns whether the text occurs anywhere in the script.
@@ -84,7 +79,14 @@ fn last_line_at(text: &str) -> usize {
     breaks.find(|at| !text[..*at].ends_with('\\')).map_or(0, |at| at + 1)
 }
 
-/// Splits shell text into words, without their quotes. Nothing is expanded, and an unclosed quote ends the list.
+/// Splits shell text at white space, even within quotes, and strips the quotes at the ends of each part.
+///
+/// This finds what a script may use: options in a variable or in a command substitution are fragments too.
+fn fragments(text: &str) -> impl Iterator<Item = &str> {
+    text.split_whitespace().filter(|part| *part != "\\").map(|part| part.trim_matches(['\'', '"']))
+}
+
+/// Splits shell text into exact words, without their quotes. Nothing is expanded, and an unclosed quote ends the list.
 fn words(text: &str) -> Vec<String> {
     // shlex makes an empty word of a line continuation.
     shlex::Shlex::new(text).filter(|word| !word.is_empty()).collect()
@@ -115,8 +117,8 @@ mod tests {
     #[test]
     fn the_monitor_socket_is_found_on_any_line() {
         let socket = |text: &str| Script::new(text.to_owned()).monitor_socket();
-        assert_eq!(socket("# it's here\nexec qemu -qmp \\\n 'unix:a b.sock,server'").as_deref(), Some("a b.sock"));
-        assert_eq!(socket("set -- -qmp unix:db.sock,server\nqemu \"$@\"").as_deref(), Some("db.sock"));
+        assert_eq!(socket("# it's here\nexec qemu -qmp \\\n 'unix:a.sock,server'").as_deref(), Some("a.sock"));
+        assert_eq!(socket("ARGS=\"-qmp unix:db.sock,server\"\nqemu $ARGS").as_deref(), Some("db.sock"));
         assert_eq!(["exec qemu -qmp unix:/run/a", "exec qemu -qmp tcp::1", ""].map(socket), [None, None, None]);
     }
 }

@@ -80,6 +80,13 @@ fn a_fifo_is_unreadable_and_does_not_block() {
 }
 
 #[test]
+fn a_list_that_is_not_utf_8_is_unreadable() {
+    let runner = runner_with(RUN_PROGRAM, "");
+    fs::write(runner.path().join(SHARED_STORAGE), b"#: storage {\"mountPoint\":\"/\xff\"}").unwrap();
+    assert_eq!(runner.shared_storage_json().as_deref(), Some(""));
+}
+
+#[test]
 fn the_contract_names_every_file_that_is_read() {
     let contract = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/runner-contract.md");
     let contract = fs::read_to_string(contract).unwrap();

@@ -22,7 +22,7 @@ const METADATA_CSUM: u32 = 0x400;
 const LABEL_BYTES: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
-#[error("cannot give {} the label {}", word(path), word(label))]
+#[error("cannot give {} the label {label:?}", word(path))]
 pub struct LabelError {
     path: PathBuf,
     label: String,

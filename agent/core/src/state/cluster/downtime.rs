@@ -1,7 +1,7 @@
 //! The downtime that an operator has accepted for a drain or a rolling reboot.
 //!
 //! The plan of such an operation names the VMs that will be down because no other host can run them. The cluster may
-//! change after the plan was shown, so the scheduler leaves only those VMs down; see `schedule::drains`.
+//! change after the plan was shown, so the scheduler leaves only those VMs down; see `schedule::maintenance::drains`.
 
 use crate::command::{Downtime, Reply};
 use crate::state::State;

@@ -6,7 +6,7 @@
 //!                     └──────────────────────── next, until none is pending ───────────────────────────────────┘
 //! ```
 //!
-//! The leader drives the steps; see `schedule::reboots`. Progress is replicated, so a new leader continues when the old
+//! The leader drives the steps; see `schedule::maintenance::reboots`. Progress is replicated, so a new leader continues when the old
 //! leader's host reboots. Requires feature level 3.
 
 use std::collections::BTreeSet;

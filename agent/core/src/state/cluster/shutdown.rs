@@ -1,4 +1,4 @@
-//! The shutdown of the whole cluster. The leader's steps are in `schedule::shutdown`.
+//! The shutdown of the whole cluster. The leader's steps are in `schedule::maintenance::shutdown`.
 //!
 //! ```text
 //!   operator ──▶ Stopping ── all stopped, or timeout ──▶ PoweringOff

@@ -46,7 +46,7 @@ pub struct Placement {
     /// Whether the guest keeps running while the node applies this generation.
     #[serde(default, with = "format::since_7")]
     pub keeps_running: bool,
-    /// Whether the instance joined another replica on a host that had just booted; see `schedule::spread`.
+    /// Whether the instance joined another replica on a host that had just booted; see `schedule::policy::spread`.
     #[serde(default, with = "format::since_7")]
     pub is_provisional: bool,
     /// Whether the spec had replicated volumes, on which the failover mode depends.
@@ -55,7 +55,7 @@ pub struct Placement {
     /// Whether the runner can migrate, once the node has reported that.
     #[serde(default, with = "format::since_7")]
     pub mobility: Option<Mobility>,
-    /// Whether the node must not start the instance yet, because of its `after` list; see `schedule::start_order`.
+    /// Whether the node must not start the instance yet, because of its `after` list; see `schedule::placement::start_order`.
     #[serde(default, with = "format::since_7")]
     pub is_held: bool,
 }

@@ -12,7 +12,7 @@
 //! is never rolled back automatically, because the newer guest may have changed its data. After a rollout completes,
 //! the previous spec is kept for manual rollback.
 //!
-//! The leader drives the steps; see `schedule::rollouts`. Rollouts require feature level 3. At earlier levels, all
+//! The leader drives the steps; see `schedule::maintenance::rollouts`. Rollouts require feature level 3. At earlier levels, all
 //! instances of a VM are replaced at once.
 
 use crate::command::{Reply, RolloutStep};

@@ -20,7 +20,7 @@ impl BootFiles {
     /// that names a file may recreate it.
     pub fn named_in(runner: &Runner) -> Self {
         let Some(QemuScript { script, arguments, .. }) = runner.qemu_script() else { return Self::default() };
-        let is_separator = |letter: char| letter.is_whitespace() || ",=".contains(letter);
+        let is_separator = |letter: char| "'\",=".contains(letter);
         let words = arguments.iter().flat_map(|argument| argument.split(is_separator));
         let paths = words
             .filter(|word| !script.preparation().contains(word))

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use blixard_core::migration::{Blocker, Mobility};
 
-use super::{Script, last_line_at, words};
+use super::{Script, fragments, last_line_at};
 use crate::runner::{Runner, SCRATCH};
 
 /// The oldest major version of QEMU whose write-blocking mirror and migration have been verified.
@@ -24,7 +24,6 @@ const PAUSING_ARGUMENTS: &str = " -global virtio-blk-device.werror=stop";
 const INCOMING_VARIABLE: &str = "BLIXARD_INCOMING";
 /// The text becomes one argument, which the kernel limits to 128 KiB.
 const MAX_BYTES: usize = 100 << 10;
-const MAX_BLANKS_BEFORE_ARGUMENTS: usize = 100;
 
 /// How a launcher must start a hypervisor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,15 +73,15 @@ impl QemuScript {
         if !text.starts_with("#!") || !is_exact || text.len() > MAX_BYTES || script.command_at != last_line_at(text) {
             return None;
         }
-        let is_program_end = |end: &usize| {
-            let head = shlex::split(&text[script.command_at..*end]).unwrap_or_default();
-            let head: Vec<_> = head.iter().map(String::as_str).filter(|word| !word.is_empty()).collect();
-            let (["exec", "-a", _, program] | ["exec", program]) = head[..] else { return false };
-            program.rsplit('/').next().is_some_and(|name| name.starts_with(PROGRAM_PREFIX))
-        };
-        let blanks = script.command().match_indices([' ', '\t', '\n']).map(|(at, _)| script.command_at + at);
-        let program_end = blanks.take(MAX_BLANKS_BEFORE_ARGUMENTS).find(is_program_end)?;
-        let arguments = words(&text[program_end..]);
+        let head: Vec<_> = fragments(script.command()).take(4).collect();
+        let (["exec", "-a", _, program] | ["exec", program, ..]) = head[..] else { return None };
+        if !program.rsplit('/').next()?.starts_with(PROGRAM_PREFIX) {
+            return None;
+        }
+        // `program` is a part of `text`.
+        let start = program.as_ptr().addr() - text.as_ptr().addr();
+        let program_end = start + text[start..].find(char::is_whitespace)?;
+        let arguments = fragments(&text[program_end..]).map(str::to_owned).collect();
         Some(Self { script, path, program_end, arguments })
     }
 
@@ -209,6 +208,7 @@ mod tests {
             (&format!("{store} {store}"), true, Mobility::Blocked(Blocker::HostShare)),
             ("-device 'virtio-9p-pci,fsdev=fs0'", false, Mobility::Blocked(Blocker::NinePShare)),
             ("-device vfio-pci,host=0000:01:00.0", false, Mobility::Blocked(Blocker::Passthrough)),
+            ("$(echo \"-device vfio-pci\")", false, Mobility::Blocked(Blocker::Passthrough)),
             ("-drive 'id=vda,file=.scratch/a.img'", false, Mobility::Blocked(Blocker::ScratchVolume)),
             ("-incoming fd:9", false, Mobility::Blocked(Blocker::Script)),
         ] {

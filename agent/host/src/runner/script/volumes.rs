@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{Script, words};
+use super::{Script, fragments, words};
 use crate::runner::SCRATCH;
 use crate::runner::declared_volumes::DeclaredVolume;
 
@@ -18,8 +18,7 @@ impl Script {
         let hypervisor = format!("{}\n{}", self.command(), self.config_file().unwrap_or_default());
         let mut files = BTreeSet::new();
         for command in self.text.split(['\n', ';', '&', '|', '{', '}', '(', ')']) {
-            let words = words(command);
-            let mut words = words.iter().map(String::as_str).skip_while(|word| ["then", "else", "do"].contains(word));
+            let mut words = fragments(command).skip_while(|word| ["then", "else", "do"].contains(word));
             let program = words.next().and_then(|path| path.rsplit('/').next());
             let operands: Vec<_> = words.filter(|word| !word.starts_with('-')).collect();
             let consumed = match (program, &operands[..]) {
@@ -85,6 +84,13 @@ mod tests {
         let script = "[ -e data.img ] || { truncate -s 2M .new; /bin/mv -f './.new' data.img; }\n\
                       if true; then rm -f root.img unpacked.raw /tmp/a; fi\nexec qemu -drive file=root.img,if=none\n";
         assert_eq!(Vec::from_iter(Script::new(script.into()).temporary_files()), [".new", "unpacked.raw"]);
+    }
+
+    #[test]
+    fn a_command_within_quotes_or_with_a_variable_consumes_its_file() {
+        for script in ["mv new.img \"${IMAGE}\"", "trap 'sync; rm -f new.img' EXIT"] {
+            assert_eq!(Vec::from_iter(Script::new(script.into()).temporary_files()), ["new.img"], "{script}");
+        }
     }
 
     #[test]
