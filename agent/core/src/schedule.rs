@@ -2,7 +2,7 @@
 //!
 //! Unplaced instances are tried in their [`QueueOrder`](crate::state::QueueOrder), so equal states give equal decisions.
 //! `unfit` and `neighbours` say which nodes are feasible. Among them, the scheduler takes the node that was chosen before
-//! the instance stopped, or else the best by `ranking`, then by the strategy in `candidates`, then by ID. If that would
+//! the instance stopped, or else the best by `ranking`, then by the `strategy`, then by ID. If that would
 //! leave an instance without a node, `batch` looks for a better arrangement.
 //!
 //! Every decision that stops an instance passes the disruption budget; see `budget`. The reasons for such a stop are in

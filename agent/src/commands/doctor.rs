@@ -8,6 +8,7 @@ use blixard_core::types::NodeName;
 use blixard_core::untrusted::escape;
 use blixard_daemon::doctor::{CHECKS, Cluster, Finding, Host, Severity};
 use blixard_proto::api as proto;
+use blixard_sys::amounts::count;
 use blixard_sys::wall_clock::now;
 use clap::Args;
 use futures_util::stream::{self, StreamExt as _};
@@ -17,7 +18,6 @@ use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 use crate::output::table::{Colour, paint, wants_colour};
-use blixard_sys::amounts::count;
 
 const MAX_CONCURRENT_HOSTS: usize = 16;
 /// Timeout for one host, whose disk may hang.

@@ -15,6 +15,7 @@ use blixard_daemon::api::view::unknowns::Unknowns;
 use blixard_daemon::api::view::{forecast, survival};
 use blixard_daemon::config::Config;
 use blixard_proto::api::PlanStep;
+use blixard_sys::amounts::count;
 use blixard_sys::input;
 use serde::Deserialize;
 
@@ -22,7 +23,6 @@ use crate::error::{CliError, CliResult};
 use crate::manifest_file::read_manifest;
 use crate::options::OutputFormat;
 use crate::output::plan::write_err;
-use blixard_sys::amounts::count;
 
 mod formation;
 mod idle_rules;

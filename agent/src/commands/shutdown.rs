@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blixard_proto::api as proto;
 use blixard_proto::state::{Label as _, ShutdownPhase};
+use blixard_sys::amounts::count;
 use clap::Args;
 
 use crate::client::connect;
@@ -14,7 +15,6 @@ use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 use crate::values::duration;
-use blixard_sys::amounts::count;
 
 const WHAT: &str = "shut down the cluster";
 

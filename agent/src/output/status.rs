@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use blixard_proto::api as proto;
 use blixard_proto::state::RolloutPhase;
+use blixard_sys::amounts::count;
 use blixard_sys::duration::age;
 
 use super::format::Layout;
@@ -12,7 +13,6 @@ use super::text::{Style, instance_table, node_table};
 use super::volumes::{active_job, standby};
 use super::wrap::wrap;
 use super::{migrations, survival};
-use blixard_sys::amounts::count;
 
 const WIDTH: usize = 80;
 

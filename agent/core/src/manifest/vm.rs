@@ -34,6 +34,7 @@ const DEFAULT_PROBATION_SECONDS: u16 = 300;
 /// One declared VM. Its fields are documented in docs/reference/formats.md.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools, reason = "each is an independent option")]
 pub struct VmSpec {
     /// One runner per replica, in replica order. Names, taps and sockets are baked into a runner.
     pub runners: Vec<StorePath>,

@@ -1,7 +1,6 @@
 //! Where an instance runs: which nodes are feasible, and which of them is best.
 
 pub(super) mod batch;
-pub(super) mod candidates;
 pub(super) mod capacity;
 pub(super) mod explain;
 pub(super) mod failed_starts;
@@ -13,4 +12,5 @@ pub mod prefetch;
 pub(super) mod ranking;
 pub(super) mod standbys;
 pub(super) mod start_order;
+pub(super) mod strategy;
 pub(super) mod unfit;

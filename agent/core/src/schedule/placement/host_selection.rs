@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use super::candidates::Candidates;
 use super::capacity::{Capacity, Room};
 use super::neighbours::{Neighbours, Role, Tentative};
 use super::ranking::{Rank, Ranking, Spread};
 use super::standbys;
+use super::strategy::Candidates;
 use super::unfit::{Demand, Request, Requirements};
 use crate::command::TaskSpec;
 use crate::manifest::VmSpec;
