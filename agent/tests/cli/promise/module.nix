@@ -45,6 +45,7 @@ let
     "float"
     "int"
     "lines"
+    "nonEmptyStr"
     "number"
     "package"
     "path"
@@ -80,15 +81,25 @@ let
         below = [
           {
             prefix = "";
-            inherit (inner) options;
+            options = optionsOf inner;
           }
         ];
       };
   };
 
+  # The options of a submodule, with those of its imports.
+  optionsOf =
+    module:
+    let
+      loaded = if builtins.isPath module then import module else module;
+      inner = if isFunction loaded then loaded nobody else loaded;
+    in
+    builtins.foldl' (all: other: all // optionsOf other) (inner.options or { }) (inner.imports or [ ]);
+
   mkOption = declared: declared // { _type = "option"; };
   lib = {
     inherit genAttrs mkOption types;
+    inherit (builtins) mapAttrs;
     literalExpression = text: text;
     mkEnableOption =
       _:
