@@ -30,12 +30,12 @@ use std::time::Duration;
 use crate::types::{BootTime, Generation, InstanceId, LeaseTerms, Level, NodeEpoch, Nonce};
 
 mod protocol;
-mod suspension;
+mod suspension_record;
 #[cfg(test)]
 mod tests;
 
 pub use protocol::{FenceRefusal, FenceReply, FenceRequest, FenceStatus, Stage, Unable};
-pub use suspension::{
+pub use suspension_record::{
     SUSPENSION_SINCE, SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy,
 };
 

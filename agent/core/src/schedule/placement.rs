@@ -6,7 +6,6 @@ pub(super) mod explain;
 pub(super) mod failed_starts;
 pub(super) mod host_selection;
 pub(super) mod neighbours;
-pub(super) mod packing;
 pub(super) mod placing;
 pub mod prefetch;
 pub(super) mod ranking;

@@ -88,7 +88,7 @@ impl Times {
         let mut events: Vec<_> = calls.chain(responses).collect();
         events.sort_unstable();
         let mut before = vec![(0, None); operations.len()];
-let mut highest = (0, None);
+        let mut highest = (0, None);
         for (_, is_response, at) in &events {
             match operations[*at].index().filter(|_| *is_response) {
                 Some(index) if index > highest.0 => highest = (index, Some(*at)),
@@ -97,7 +97,7 @@ let mut highest = (0, None);
             }
         }
         let mut latest = vec![u64::MAX; operations.len()];
-let mut lowest = u64::MAX;
+        let mut lowest = u64::MAX;
         for (_, is_response, at) in events.iter().rev() {
             match operations[*at].index().filter(|_| !is_response) {
                 Some(index) => lowest = lowest.min(index - u64::from(is_change(&operations[*at]))),
@@ -111,7 +111,7 @@ let mut lowest = u64::MAX;
     fn out_of_order<'a>(&'a self, operations: &'a [Operation]) -> impl Iterator<Item = Violation> + 'a {
         self.before.iter().zip(operations).filter_map(move |((highest, by), operation)| {
             let index = operation.index()?;
-let other = &operations[(*by)?];
+            let other = &operations[(*by)?];
             // A change needs a new entry, while a read may see the same index.
             if index >= highest + u64::from(is_change(operation)) {
                 return None;
@@ -174,7 +174,7 @@ impl Register<'_> {
     fn replay(&self) -> Result<Option<Vec<Interval>>, Violation> {
         let mut branches = vec![Branch { cell: None, taken: BTreeSet::new() }];
         let mut timeline = Vec::new();
-let mut from = 0;
+        let mut from = 0;
         for (at, (index, seen, _)) in self.facts.iter().enumerate() {
             let to = if matches!(seen, Observation::Read(_)) { *index } else { index - 1 };
             if !self.spread(&mut branches, to) {
@@ -189,7 +189,7 @@ let mut from = 0;
                 return Err(self.violation(at, &branches));
             }
             branches = after;
-from = *index;
+            from = *index;
         }
         if !self.spread(&mut branches, u64::MAX) {
             return Ok(None);
@@ -229,7 +229,7 @@ from = *index;
         let known = self.facts[..=at].iter().map(|(_, _, operation)| *operation);
         let unknown_changes = self.unknown_changes.iter().map(|(_, _, operation)| *operation);
         let known = known.rev().take(MAX_SHOWN / 2);
-let unknown_changes = unknown_changes.rev().take(MAX_SHOWN / 2);
+        let unknown_changes = unknown_changes.rev().take(MAX_SHOWN / 2);
         let mut operations: Vec<_> =
             known.chain(unknown_changes).map(|operation| operation.narrowed(self.name)).collect();
         operations.reverse();
@@ -283,7 +283,7 @@ fn check_unindexed(
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut placed = vec![0; operations.len()];
-let mut earliest = 0;
+    let mut earliest = 0;
     for (is_response, at) in &times.events {
         let operation = &operations[*at];
         if *is_response {

@@ -32,7 +32,7 @@ impl History {
     ) -> Self {
         let id = self.0.len() as u64;
         let returned = returned.into();
-let client = u32::try_from(id).unwrap();
+        let client = u32::try_from(id).unwrap();
         self.0.push(Operation { id, client, called, returned, request, responses: responses.to_vec() });
         self.0.sort_by_key(|operation| operation.called);
         self
@@ -62,14 +62,14 @@ let client = u32::try_from(id).unwrap();
     /// Returns the number of violations found by the replay and by the search.
     fn check(&self) -> (usize, usize) {
         let replay = replay::check(&self.0);
-let search = search::check(&self.0);
+        let search = search::check(&self.0);
         assert_eq!((replay.given_up, search.unknown), (0, 0));
         (replay.violations.len(), search.violations.len())
     }
 
     fn is_linearizable(&self) {
         let replay = replay::check(&self.0);
-let search = search::check(&self.0);
+        let search = search::check(&self.0);
         assert!(replay.violations.is_empty(), "{:#?}", replay.violations);
         assert!(search.violations.is_empty(), "{:#?}", search.violations);
     }

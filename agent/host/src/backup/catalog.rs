@@ -1,6 +1,6 @@
-//! The backups of one instance in one target, and the decisions about them: which to restore, and which to remove.
+//! The backups of one instance in one target, their order, and which of them to restore.
 //!
-//! These depend only on volume ids and sequence numbers. Names and times are for people. A backup whose metadata is
+//! Both depend only on volume ids and sequence numbers. Names and times are for people. A backup whose metadata is
 //! unreadable is never removed, and matters to a restore only if it may be the latest.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -260,42 +260,6 @@ impl Catalog {
         };
         let latest = rivals.iter().take(MAX_LISTED).map(describe);
         Err(ChoiceError::Ambiguous { location: self.location.clone(), latest: latest.collect() })
-    }
-
-    /// Returns the backups that retention removes after `made`, which has been verified.
-    ///
-    /// Only backups that share a volume with `made` are considered. Of these, the latest `keep` that are not `damaged`
-    /// stay. So does one with any other volume, unless `is_intact` confirms that image in a backup that stays.
-    pub fn surplus(
-        &self,
-        made: Backup<'_>,
-        keep: usize,
-        damaged: &BTreeSet<String>,
-        mut is_intact: impl FnMut(Backup<'_>, &str) -> bool,
-    ) -> Vec<String> {
-        let mut safe = made.metadata.volume_ids();
-        let current = made.metadata.volume_ids();
-        let mut good = vec![made];
-        let mut surplus = Vec::new();
-        let is_related =
-            |backup: &Backup<'_>| backup.name != made.name && !backup.metadata.volume_ids().is_disjoint(&current);
-        for backup in self.backups().rev().filter(is_related) {
-            let mut has_other_copy = |id: VolumeId| {
-                let mut copies =
-                    good.iter().flat_map(|kept| kept.metadata.images.keys().map(move |image| (*kept, image)));
-                let is_safe = safe.contains(&id)
-                    || copies.any(|(kept, image)| kept.metadata.id_of(image) == id && is_intact(kept, image));
-                safe.extend(is_safe.then_some(id));
-                is_safe
-            };
-            if good.len() >= keep && backup.metadata.volume_ids().into_iter().all(&mut has_other_copy) {
-                surplus.push(backup.name.to_owned());
-            } else if !damaged.contains(backup.name) {
-                good.push(backup);
-            }
-        }
-        surplus.reverse();
-        surplus
     }
 }
 

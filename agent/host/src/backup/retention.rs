@@ -1,4 +1,4 @@
-//! Removes an instance's surplus backups.
+//! Decides which of an instance's backups stay, and removes the others.
 //!
 //! Only backups of this cluster are removed, and one that has been read back always stays.
 
@@ -13,6 +13,7 @@ use super::operation::Operation;
 use super::targets::Store;
 use crate::volumes::VolumesError;
 use crate::volumes::backup_history::{BackupHistory, Failure};
+use crate::volumes::note::VolumeId;
 use crate::volumes::progress::Step;
 
 impl Operation<'_> {
@@ -99,4 +100,42 @@ fn is_covered(history: &BackupHistory, catalog: &Catalog, latest: Backup<'_>, ex
     let name = history.verified.get(&catalog.location).filter(|name| !excluded.contains(*name));
     let verified = name.and_then(|name| catalog.get(name)?.readable().ok());
     verified.is_some_and(|kept| kept.metadata.volume_ids().is_superset(&latest.metadata.volume_ids()))
+}
+
+impl Catalog {
+    /// Returns the backups that retention removes after `made`, which has been verified.
+    ///
+    /// Only backups that share a volume with `made` are considered. Of these, the latest `keep` that are not `damaged`
+    /// stay. So does one with any other volume, unless `is_intact` confirms that image in a backup that stays.
+    pub(super) fn surplus(
+        &self,
+        made: Backup<'_>,
+        keep: usize,
+        damaged: &BTreeSet<String>,
+        mut is_intact: impl FnMut(Backup<'_>, &str) -> bool,
+    ) -> Vec<String> {
+        let mut safe = made.metadata.volume_ids();
+        let current = made.metadata.volume_ids();
+        let mut good = vec![made];
+        let mut surplus = Vec::new();
+        let is_related =
+            |backup: &Backup<'_>| backup.name != made.name && !backup.metadata.volume_ids().is_disjoint(&current);
+        for backup in self.backups().rev().filter(is_related) {
+            let mut has_other_copy = |id: VolumeId| {
+                let mut copies =
+                    good.iter().flat_map(|kept| kept.metadata.images.keys().map(move |image| (*kept, image)));
+                let is_safe = safe.contains(&id)
+                    || copies.any(|(kept, image)| kept.metadata.id_of(image) == id && is_intact(kept, image));
+                safe.extend(is_safe.then_some(id));
+                is_safe
+            };
+            if good.len() >= keep && backup.metadata.volume_ids().into_iter().all(&mut has_other_copy) {
+                surplus.push(backup.name.to_owned());
+            } else if !damaged.contains(backup.name) {
+                good.push(backup);
+            }
+        }
+        surplus.reverse();
+        surplus
+    }
 }

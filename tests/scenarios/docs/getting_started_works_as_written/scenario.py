@@ -1,4 +1,4 @@
-"""Runs the commands of docs/tutorials/getting-started.md verbatim, on a workstation and three hosts, and checks their output.
+"""Runs the commands of docs/tutorials/getting-started.md on a workstation and three hosts, and checks their output.
 
 `nixos-rebuild` is a stand-in: it installs on a host the files that the module rendered from the template.
 tests/lib/check_install.py follows the first steps with the real Nix and Git.

@@ -1,4 +1,4 @@
-"""Python's grpcio (BoringSSL) and curl (OpenSSL) verify the API's certificate and call it, as docs/reference/api.md shows."""
+"""Python's grpcio (BoringSSL) and curl (OpenSSL) verify the API's certificate and call it, as the API reference shows."""
 
 import re
 import subprocess

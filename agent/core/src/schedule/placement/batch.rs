@@ -9,12 +9,14 @@
 //!
 //! Large clusters and queues are left to the usual order, because this work cannot be split into slices.
 
+mod arrangement;
+
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::arrangement::{Anchor, Item, MAX_SIZE, set_of};
 use super::capacity::Room;
 use super::host_selection::Search;
 use super::neighbours::{Neighbours, Role, anchors};
-use super::packing::{self, Anchor, Item, MAX_SIZE, set_of};
 use super::placing;
 use super::unfit::Request;
 use crate::schedule::Clock;
@@ -199,7 +201,7 @@ fn arrange<'a>(
     let rooms: Vec<Room> = search.open_rooms().collect();
     let items: Vec<_> =
         all.iter().map(|one| item(search, one, all, &rooms, usual.get(&one.waiting.id).copied())).collect();
-    let hosts = packing::pack(&items, &rooms.iter().map(Room::available).collect::<Vec<_>>(), checks)?;
+    let hosts = arrangement::pack(&items, &rooms.iter().map(Room::available).collect::<Vec<_>>(), checks)?;
     let wanted = all.iter().zip(hosts.into_iter().map(|host| rooms[host].node)).collect();
     Some(search.try_out(|search| select_where_possible(search, wanted))).filter(|order| order.len() == all.len())
 }

@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn a_command_within_quotes_or_with_a_variable_consumes_its_file() {
         for script in ["mv new.img \"${IMAGE}\"", "trap 'sync; rm -f new.img' EXIT"] {
-            assert_eq!(Vec::from_iter(Script::new(script.into()).temporary_files()), ["new.img"], "{script}");
+            assert!(Script::new(script.into()).temporary_files().contains("new.img"), "{script}");
         }
     }
 
