@@ -7,7 +7,8 @@ use blixard_core::command::VolumeDirectory;
 use blixard_core::reconcile::UnitChange;
 use blixard_core::types::{Exit, Generation};
 use blixard_core::unit::{ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Usage, VmUnit};
-use blixard_host::systemd::{Units, UnitsError};
+use blixard_host::nix::NixError;
+use blixard_host::systemd::{AbsentRunners, ClusterRunners, Units, UnitsError};
 use blixard_host::volumes::backup_history::TargetKind;
 use tokio::sync::watch;
 
@@ -44,6 +45,8 @@ pub struct FakeUnitsState {
     pub directories: Vec<VolumeDirectory>,
     /// When a volume directory was last added or removed.
     pub directories_changed_at: Option<SystemTime>,
+    /// How often the agent has passed on a listing of the cluster's runners.
+    pub runner_listings: u128,
     /// The ids of the volume jobs whose units were started. They stay queued until a test runs them.
     pub volume_jobs: Vec<String>,
 }
@@ -169,6 +172,11 @@ impl Units for FakeUnits {
 
     async fn directories(&self) -> Result<Vec<VolumeDirectory>, UnitsError> {
         Ok(self.state().directories.clone())
+    }
+
+    async fn keep_runners(&self, _: &ClusterRunners) -> Result<AbsentRunners, NixError> {
+        self.state().runner_listings += 1;
+        Ok(AbsentRunners::new())
     }
 
     fn directories_changed_at(&self) -> Option<SystemTime> {

@@ -24,6 +24,8 @@ use crate::config::Config;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The same while a runner is unavailable, so that an operator's copy is noticed soon, or while no server responds.
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The least time between two listings. Each covers all instances, so one for every change would slow a series of them down.
+const MIN_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay after a failed fetch. It doubles up to the maximum, unless the instance is down.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
@@ -63,11 +65,13 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
             publish(&outputs.inventory, Some(inventory.unwrap_or_default()));
             publish(&outputs.problems, problems(host, &missing));
         }
+        let earliest = Instant::now() + MIN_INTERVAL;
         tokio::select! {
             () = tokio::time::sleep(if is_settled { POLL_INTERVAL } else { FAST_POLL_INTERVAL }) => {}
             () = other_runners(&handle, digest) => {}
             Some(tried) = fetching.join_next() => retries.record(tried.unwrap_or_default(), Instant::now()),
         }
+        tokio::time::sleep_until(earliest.into()).await;
     }
 }
 

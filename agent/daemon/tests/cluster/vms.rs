@@ -107,3 +107,21 @@ async fn an_invalid_vm_is_an_invalid_argument_that_names_the_field() {
     let refused = client.put_vm(PutVmRequest { name: "../x".to_owned(), ..good }).await.unwrap_err();
     assert!(refused.code() == Code::InvalidArgument && refused.message().contains("../x"), "{refused}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_series_of_new_vms_does_not_cause_a_listing_of_all_runners_for_each() {
+    let hosts = Host::uninitialised(["alpha"]);
+    let [agent] = start(&hosts).await;
+    let listings = || hosts[0].units.state().runner_listings;
+    wait_for("the first listing", async || (listings() > 0).then_some(()).ok_or_else(String::new)).await;
+    let mut client = agent.client().await;
+    let began = std::time::Instant::now();
+    let before = listings();
+    for number in 0..100 {
+        let name = format!("vm{number}");
+        let json = String::from_utf8(scratch(Presence::Absent).json).unwrap().replace("scratch", &name).into_bytes();
+        client.put_vm(PutVmRequest { name, json, running: false, must: Presence::Absent.into() }).await.unwrap();
+    }
+    let count = listings() - before;
+    assert!(count <= began.elapsed().as_millis() / 250 + 1, "{count} listings in {:?}", began.elapsed());
+}
