@@ -1,4 +1,4 @@
-//! Benchmarks of the scheduler beside reference algorithms. docs/reference/benchmarks.md describes each part.
+//! Benchmarks of the scheduler beside reference algorithms. tests/measure/README.md describes each part.
 
 #![allow(
     clippy::disallowed_types,
