@@ -67,7 +67,7 @@ with subtest("the overview shows an unhealthy VM, and one click leads to its rea
     expect(viewer.get_by_role("log")).to_contain_text(f"cannot parse {MARKUP} in aliases")
     expect(region(viewer, "History")).to_contain_text("root@alpha: declare mail")
     assert viewer.locator("main img").count() == 0
-    photograph(viewer, "sick-vm")
+    photograph(viewer, "unhealthy-vm")
 
 with subtest("a viewer has no buttons, and the agent refuses their requests"):
     assert viewer.get_by_role("main").get_by_role("button").count() == 0
