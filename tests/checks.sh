@@ -18,7 +18,7 @@ check() {
   else
     # The failure may be far from the end of the output.
     report "FAILED  $name ($(($(date +%s) - began)) s)
-$(grep -n -A 8 -e ' \.\.\. FAILED$' -e ' panicked at ' "$log" | head -n 100 | sed 's/^/        /')
+$(grep -n -A 8 -e ' \.\.\. FAILED$' -e ' panicked at ' -e '^[^ ]*timeout: sending signal' "$log" | head -n 100 | sed 's/^/        /')
 $(tail -n 150 "$log" | sed 's/^/        /')"
     return 1
   fi

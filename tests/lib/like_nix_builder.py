@@ -6,6 +6,7 @@
 As in a Nix builder, the program has no capabilities, no /sys, only a loopback interface and only sh in /bin. It cannot use
 setuid bits or extended attributes. Its PATH has the programs of stdenv and of test-programs.json.
 The flake skips the tests named as_root_*. Here they run at the same time, without restrictions.
+A program that hangs is killed, and its output names the unfinished tests.
 """
 
 import ctypes
@@ -22,6 +23,8 @@ from pathlib import Path
 LIB = Path(__file__).resolve().parent
 ROOT = LIB.parent.parent
 AS_ROOT = "as_root_"
+# Several times what the slowest program takes on two busy cores.
+TIMEOUT = [shutil.which("timeout") or "timeout", "--verbose", "--signal=KILL", "--foreground", "15m"]
 STDENV = """
     [ awk base64 basename bash bzip2 cat chmod chown cksum cmp comm cp cut date dd df diff dirname du echo env expr false
     find grep gzip head id install kill ln ls mkdir mkfifo mktemp mv nice nohup od printf readlink realpath rm rmdir sed seq
@@ -112,7 +115,7 @@ def run_restricted(program: Path, arguments: list[str]) -> int:
     rules = seccomp_filter()
     with tempfile.TemporaryDirectory(prefix="blixard-builder-") as scratch:
         command = [
-            bwrap, "--unshare-user", "--unshare-ipc", "--unshare-net", "--unshare-pid", "--unshare-uts",
+            *TIMEOUT, bwrap, "--unshare-user", "--unshare-ipc", "--unshare-net", "--unshare-pid", "--unshare-uts",
             "--uid", "1000", "--gid", "100", "--cap-drop", "ALL", "--hostname", "localhost", "--seccomp", str(rules),
             "--die-with-parent", "--new-session", *mounts(Path(scratch), program), str(program), *arguments,
         ]
@@ -131,7 +134,7 @@ def main(program: Path, arguments: list[str]) -> int:
     names = [] if "--list" in arguments else root_tests(program, arguments)
     if not names:
         return run_restricted(program, arguments)
-    with subprocess.Popen([program, "--exact", *names], stdout=subprocess.PIPE, text=True) as unrestricted:
+    with subprocess.Popen([*TIMEOUT, program, "--exact", *names], stdout=subprocess.PIPE, text=True) as unrestricted:
         status = run_restricted(program, [*arguments, *(f"--skip={name}" for name in names)])
         print(unrestricted.communicate()[0])
     return status or unrestricted.returncode

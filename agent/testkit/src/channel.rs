@@ -17,6 +17,10 @@ use tonic::transport::{Channel, Endpoint};
 /// Keepalive interval and timeout, the same as between members.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
 
+/// Timeout of a unary call, which exceeds that of any proposal. The keepalive is not enough: hyper loses a request that
+/// is sent while its connection closes, and fails it only when the channel is used again (hyperium/hyper#4122).
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Returns a channel that connects on first use and reconnects after a failure.
 pub fn connect(address: SocketAddr, config: Arc<ClientConfig>) -> Channel {
     connect_from(Ipv4Addr::UNSPECIFIED, address, config)
@@ -50,7 +54,8 @@ where
 {
     let mut client = ready(channel).await?;
     let codec = tonic_prost::ProstCodec::<Q, R>::default();
-    let reply = client.unary(tonic::Request::new(request), PathAndQuery::from_static(path), codec).await;
+    let reply = client.unary(tonic::Request::new(request), PathAndQuery::from_static(path), codec);
+    let reply = tokio::time::timeout(CALL_TIMEOUT, reply).await.map_err(|_| format!("{path} timed out"))?;
     reply.map(tonic::Response::into_inner).map_err(|status| status.to_string())
 }
 

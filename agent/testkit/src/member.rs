@@ -15,7 +15,7 @@ use blixard_core::unit::{Observed, Usage, VmUnit};
 use blixard_daemon::agent::AgentOptions;
 use blixard_daemon::enrollment::Enrollment;
 use blixard_host::systemd::{Units, UnitsError};
-use blixard_proto::api::{StatusReply, StatusRequest};
+use blixard_proto::api::StatusReply;
 use blixard_proto::peer as proto;
 use rustls::ClientConfig;
 use tokio::sync::watch;
@@ -170,10 +170,7 @@ impl Member {
 
     /// Returns the server's status, or the error message.
     pub async fn status(&self) -> Result<StatusReply, String> {
-        let client = client::connect(&self.dir.join("run/api.sock")).await;
-        let mut client = client.map_err(|error| blixard_sys::error_chain(&error))?;
-        let status = client.status(StatusRequest::default()).await;
-        status.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
+        client::status(&self.dir.join("run/api.sock")).await
     }
 
     fn identity(&self) -> NodeIdentity {

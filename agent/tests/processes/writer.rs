@@ -9,7 +9,7 @@ use blixard_cluster::pki::NodeIdentity;
 use blixard_core::command::{Command, CommandResponse, Presence, Reply, Request};
 use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::ClientId;
-use blixard_proto::api::{Freshness, StatusReply, StatusRequest};
+use blixard_proto::api::StatusReply;
 use blixard_testkit::channel::connect;
 use blixard_testkit::client;
 use blixard_testkit::member::{MAX_WAIT, Member, POLL, credentials, encode, forward};
@@ -202,9 +202,7 @@ impl Writer {
 
 /// Returns the status from a linearizable read, or the reason the read failed.
 async fn linearizable_status(socket: &Path) -> Result<StatusReply, String> {
-    let mut client = client::connect(socket).await.map_err(|error| blixard_sys::error_chain(&error))?;
-    let request = StatusRequest { freshness: Freshness::Linearizable.into() };
-    let status = client.status(request).await.map_err(|status| status.message().to_owned())?.into_inner();
+    let status = client::status(socket).await?;
     let is_confirmed = status.cluster.as_ref().is_some_and(|cluster| cluster.confirmed);
     if is_confirmed { Ok(status) } else { Err("no quorum confirmed the status".to_owned()) }
 }
