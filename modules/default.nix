@@ -31,6 +31,7 @@
     ./host/vm-files.nix
     ./cluster/vms.nix
     ./cluster/warnings.nix
+    ./monitoring/notifications.nix
     ./monitoring/watching.nix
   ];
 }

@@ -61,7 +61,7 @@ has_component() {
 install_programs() (
   need_build
   need_rig
-  need nix-instantiate=nix-bin ssh-keygen=openssh-client openssl=openssl git=git bwrap=bubblewrap
+  need nix-instantiate=nix-bin ssh-keygen=openssh-client openssl=openssl git=git curl=curl bwrap=bubblewrap
   # For the tests of volumes.
   need qemu-img=qemu-utils mke2fs=e2fsprogs xz=xz-utils zstd=zstd bzip2=bzip2 lz4=lz4 strace=strace \
     mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs

@@ -17,6 +17,32 @@ in
       run only on the drained host.
     '';
   };
+  diskLimits = mkOption {
+    type = types.nullOr (
+      types.submodule {
+        options.bandwidthMiB = mkOption {
+          type = types.nullOr (types.ints.between 1 1000000);
+          default = null;
+          description = "Maximum rate of reads and writes together, in MiB per second. If null, it is unlimited.";
+        };
+        options.iops = mkOption {
+          type = types.nullOr (types.ints.between 1 100000000);
+          default = null;
+          description = "Maximum number of reads and writes per second. If null, it is unlimited.";
+        };
+      }
+    );
+    default = null;
+    example = {
+      bandwidthMiB = 50;
+      iops = 1000;
+    };
+    description = ''
+      Limits on the IO of each replica, which all of its writable disks share. They require QEMU, and work on any
+      file system. They do not apply to read-only disks, shares, backups or resyncs. Changing them does not restart
+      the VM.
+    '';
+  };
   updatePolicy = mkOption {
     type = types.nullOr (types.enum (import ../lib/update-policies.nix));
     default = null;

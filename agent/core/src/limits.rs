@@ -70,6 +70,9 @@ limits! {
     HOST_NAME = types::MAX_LABEL, "characters", "host or user name";
     ADDRESS = 300, "bytes", "host address";
 
+    NOTIFICATION_TARGETS = 16, "targets", "`notifications.targets`";
+    NOTIFICATION_SECRET = 4096, "bytes", "URL file or token file of a notification target";
+
     SECRET_FILE = 64 << 10, "bytes", "cluster secret";
     KEY_FILE = 64 << 10, "bytes", "join token, host key, user identity, restic repository file";
     PEM_FILE = 1 << 20, "bytes", "certificate or key of the web UI or of a CA";
@@ -82,6 +85,7 @@ limits! {
     REQUEST = 4160 << 10, "bytes", "API request";
     MANIFEST_REQUEST = manifest::MAX_BYTES + (64 << 10), "bytes", "API request with a manifest, from an operator or admin";
     NAME = 256, "bytes", "name, filter or origin in a request";
+    USER_VMS = 100, "VMs", "VMs to which a user is limited";
     REBOOT_HOSTS = 10_000, "hosts", "hosts of a rolling reboot";
     TASK_ARGUMENTS = 10_000, "arguments", "arguments of a task";
     TASK_COMMAND = command::MAX_TASK_COMMAND_BYTES, "bytes", "command line of a task";

@@ -11,6 +11,7 @@ use crate::types::{Hash, InstanceId, Level, NodeName, Resources, VmName};
 
 mod cluster;
 mod difference;
+mod disk_limits;
 mod encoding;
 mod json;
 mod legacy;
@@ -27,6 +28,7 @@ pub use cluster::{
 };
 use difference::changed;
 pub use difference::{Difference, VmDifference, differences};
+pub use disk_limits::DiskLimits;
 pub use encoding::strip_bom;
 pub use json::with_upgrade_hint;
 use json::{ROOT_PATH, from_json, unique_keys};

@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::format;
+use crate::manifest::DiskLimits;
 use crate::migration::Mobility;
 use crate::types::{
     AddressRange, Attempt, CheckTimings, Exit, ExitCause, Failover, Generation, HealthCheck, InstanceId, NodeEpoch,
@@ -54,6 +55,8 @@ pub struct VmUnit {
     /// See [`Self::stop_timeout`].
     #[serde(default, with = "format::since_7")]
     pub stop_timeout_seconds: Option<NonZeroU16>,
+    #[serde(default, with = "format::since_8")]
+    pub disk_limits: DiskLimits,
 }
 
 /// The address configuration of a VM in a cluster that assigns addresses.
@@ -83,6 +86,7 @@ impl VmUnit {
             checks: CheckTimings::default(),
             start_timeout_seconds: None,
             stop_timeout_seconds: None,
+            disk_limits: DiskLimits::default(),
         }
     }
 
@@ -91,7 +95,7 @@ impl VmUnit {
         let generation = other.generation;
         let failover = other.failover;
         let addresses = other.addresses.clone();
-        Self { generation, failover, addresses, ..self.clone() } == *other
+        Self { generation, failover, addresses, disk_limits: other.disk_limits, ..self.clone() } == *other
     }
 
     /// Returns how long the guest may take to become ready before it is killed.
@@ -169,9 +173,38 @@ pub struct Usage {
     /// Network traffic of the guest since the last start.
     pub received_bytes: Option<u64>,
     pub sent_bytes: Option<u64>,
-    /// IO on the host's disks since the last start.
-    pub read_bytes: Option<u64>,
-    pub written_bytes: Option<u64>,
+    /// Disk IO since the last start.
+    pub disk_io: Option<DiskIo>,
+    /// When `disk_io` was read, in nanoseconds since the host's boot. `None` if it is current.
+    pub disk_io_at_ns: Option<u64>,
+    pub pressure: Pressure,
+}
+
+/// Counters of disk IO.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct DiskIo {
+    pub read_bytes: u64,
+    pub written_bytes: u64,
+    /// Reads and writes.
+    pub operations: u64,
+}
+
+impl std::iter::Sum for DiskIo {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |sum, part| Self {
+            read_bytes: sum.read_bytes.saturating_add(part.read_bytes),
+            written_bytes: sum.written_bytes.saturating_add(part.written_bytes),
+            operations: sum.operations.saturating_add(part.operations),
+        })
+    }
+}
+
+/// The time in which at least one task has waited for each resource, in microseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Pressure {
+    pub cpu_us: Option<u64>,
+    pub memory_us: Option<u64>,
+    pub io_us: Option<u64>,
 }
 
 /// A host's resources and their usage. Time and traffic counters have an arbitrary origin.
@@ -187,6 +220,8 @@ pub struct HostUsage {
     pub free_disk_bytes: u64,
     pub received_bytes: u64,
     pub sent_bytes: u64,
+    pub disk_io: Option<DiskIo>,
+    pub pressure: Pressure,
 }
 
 /// The exit of a unit's last run, and that run's generation (always 0 for a task).

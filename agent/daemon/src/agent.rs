@@ -12,6 +12,7 @@
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::pki::{Clock, SecretError, Secrets};
@@ -35,6 +36,7 @@ use tokio::sync::{mpsc, watch};
 use crate::api::{self, ApiError, Stage};
 use crate::config::{Config, ConfigError};
 use crate::enrollment::EnrollmentError;
+use crate::notifications::Notifier;
 use crate::reconciler::manifest_offer::OfferTrigger;
 use crate::telemetry::traces;
 use crate::{reconciler, telemetry, web};
@@ -319,13 +321,16 @@ where
     let socket = api::listen(&config.node.run_dir.join("api.sock")).map_err(AgentError::Api)?;
     let (stop_api, api_stopped) = tokio::sync::oneshot::channel::<()>();
     let service = api::Service::new(stages, secrets.clone());
+    let notifier = Arc::new(Notifier::new(&config));
+    service.set_notifier(Arc::clone(&notifier));
     let routes = web::routes(service.clone(), config.name().clone());
     let mut ports = ports::open(&config, &service, &routes);
     let api = tokio::spawn(api::serve(socket, routes.into(), async {
         let _ = api_stopped.await;
     }));
     let watchdog = watchdog::start();
-    let mut host = HostContext { config, options, secrets, stage, api: service, connect, units: None, watchdog };
+    let mut host =
+        HostContext { config, options, secrets, stage, api: service, notifier, connect, units: None, watchdog };
     let mut result = host.run(data, control).await;
     if let Err(AgentError::Node(NodeError::Removed { own, .. })) = &result {
         host.stop_all_units(*own, control).await;

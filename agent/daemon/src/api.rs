@@ -14,6 +14,7 @@ use blixard_core::limits::{self, Limit};
 use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
 use blixard_core::types::{InvalidValue, NodeId, NodeName};
+use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::net::UnixListener;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -38,8 +39,10 @@ use handlers::volume_reports::VolumeReports;
 pub use middleware::auth::{AuthenticatedApi, Credential};
 pub use middleware::caller::Caller;
 pub use middleware::routing::ApiRouter;
+use middleware::scope::VmScope;
 use middleware::{concurrency, routing};
 
+use crate::notifications::Notifier;
 use crate::reconciler::forced_stops::ForcedStops;
 
 /// Why the API cannot be served.
@@ -95,6 +98,7 @@ pub async fn serve(
 pub struct Service {
     stage: watch::Receiver<Stage>,
     instances: Arc<OnceLock<Box<dyn Instances>>>,
+    notifier: Arc<OnceLock<Arc<Notifier>>>,
     ports: watch::Sender<PortStatus>,
     suspension: watch::Sender<Option<proto::Suspension>>,
     forced_stops: ForcedStops,
@@ -108,6 +112,7 @@ impl Service {
     /// Must be called within a tokio runtime, which is used for slow work.
     pub fn new(stage: watch::Receiver<Stage>, secrets: Option<Secrets>) -> Self {
         let instances = Arc::<OnceLock<_>>::default();
+        let notifier = Arc::<OnceLock<_>>::default();
         let runtime = tokio::runtime::Handle::current();
         let examining = Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS));
         let ports = watch::Sender::default();
@@ -118,6 +123,7 @@ impl Service {
             stage: stage.clone(),
             secrets,
             instances: instances.clone(),
+            notifier: notifier.clone(),
             ports: ports.subscribe(),
             forced_stops: forced_stops.clone(),
             volume_reports: volume_reports.clone(),
@@ -129,7 +135,29 @@ impl Service {
         let inner = proto::api_server::ApiServer::new(api);
         let limiter = concurrency::RequestLimiter::default();
         let suspension = watch::Sender::default();
-        Self { stage, instances, ports, suspension, forced_stops, volume_reports, volume_job_added, limiter, inner }
+        Self {
+            stage,
+            instances,
+            notifier,
+            ports,
+            suspension,
+            forced_stops,
+            volume_reports,
+            volume_job_added,
+            limiter,
+            inner,
+        }
+    }
+
+    /// Returns a client for the agent's own requests, which need no role.
+    pub fn client(&self) -> ApiClient<ApiRouter> {
+        ApiClient::new(ApiRouter::new(self.clone())).max_decoding_message_size(proto::MAX_REPLY_BYTES)
+    }
+
+    /// Enables requests about notifications.
+    pub(crate) fn set_notifier(&self, notifier: Arc<Notifier>) {
+        // A second value would have the same configuration.
+        let _ = self.notifier.set(notifier);
     }
 
     /// Returns the forced stops that this API has accepted, for the reconciler.
@@ -221,6 +249,7 @@ pub struct Api {
     secrets: Option<Secrets>,
     /// Unset until the agent has connected to systemd.
     instances: Arc<OnceLock<Box<dyn Instances>>>,
+    notifier: Arc<OnceLock<Arc<Notifier>>>,
     ports: watch::Receiver<PortStatus>,
     forced_stops: ForcedStops,
     volume_reports: watch::Sender<VolumeReports>,
@@ -274,7 +303,7 @@ impl Api {
                 "try again; if this persists, check the network and the disks of the servers",
             )]);
         }
-        Ok(reply)
+        Ok(VmScope::current().filter_status(reply))
     }
 
     async fn find_node(&self, name: &str) -> Result<NodeId, Status> {

@@ -14,6 +14,7 @@ use toml::Spanned;
 
 mod backups;
 mod limits;
+pub mod notifications;
 mod overcommit;
 mod ports;
 mod relay;
@@ -21,6 +22,7 @@ mod validation;
 
 pub use backups::Backups;
 use blixard_host::run_dir::Account;
+use notifications::Notifications;
 use overcommit::Overcommit;
 pub use ports::{Collector, Metrics, Traces, Web};
 pub use relay::Relay;
@@ -47,6 +49,8 @@ pub struct Config {
     pub backups: Backups,
     #[serde(default)]
     pub relay: Relay,
+    #[serde(default)]
+    pub notifications: Notifications,
     /// Absent on a host that declares no manifest.
     pub manifest: Option<ManifestFile>,
     /// The web UI, metrics and traces are each disabled if their section is absent.

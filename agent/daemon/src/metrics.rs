@@ -13,7 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use blixard_core::types::NodeName;
 use blixard_proto::api::api_client::ApiClient;
-use blixard_proto::api::{self as proto, Freshness, MAX_REPLY_BYTES};
+use blixard_proto::api::{self as proto, Freshness};
 use http::{StatusCode, header};
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -59,7 +59,7 @@ async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
     let _turn = scraped.permit.acquire().await;
     let own = scraped.api.member_status().ok();
     let name = scraped.host.as_str();
-    let client = || ApiClient::new(ApiRouter::new(scraped.api.clone())).max_decoding_message_size(MAX_REPLY_BYTES);
+    let client = || scraped.api.client();
     let leads = own.as_ref().is_some_and(|own| own.is_leader);
     let (usage, cluster) = tokio::join!(
         with_timeout(async {

@@ -9,6 +9,8 @@
 //! A job that is running according to its record, but is not locked, was killed. The agent then starts its unit again,
 //! which cleans up. Neither a closed terminal nor an agent restart affects a job.
 
+pub mod plan;
+
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;

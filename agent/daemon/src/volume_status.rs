@@ -53,7 +53,7 @@ pub async fn run<U: Units>(
     units: Arc<U>,
     config: Config,
     api: Service,
-    mut other_problems: [watch::Receiver<Vec<proto::Problem>>; 2],
+    mut other_problems: [watch::Receiver<Vec<proto::Problem>>; 3],
 ) {
     let run_dir = RunDir::new(&config.node.run_dir);
     let volumes = VolumeDir::new(&config.node.data_dir);

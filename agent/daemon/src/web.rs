@@ -24,8 +24,11 @@ mod actions;
 mod console;
 mod details;
 mod document;
+mod hosts;
 mod json_lines;
 mod status_stream;
+mod usage;
+mod volumes;
 
 /// Maximum size of a web UI request. The largest is text pasted into a console.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
@@ -47,6 +50,13 @@ pub fn routes(api: Service, host: NodeName) -> Router {
         .route("/page/instances/{name}", get(details::instance))
         .route("/page/instances/{name}/log", get(details::log))
         .route("/page/instances/{name}/console", get(console::open))
+        .route("/page/instances/{name}/usage", get(usage::of_instance))
+        .route("/page/instances/{name}/restore-points", get(volumes::restore_points))
+        .route("/page/hosts/{name}/usage", get(usage::of_host))
+        .route("/page/usage", get(usage::current))
+        .route("/page/tasks", get(details::tasks))
+        .route("/page/tasks/{name}/log", get(details::task_log))
+        .route("/page/volume-jobs", get(volumes::jobs))
         .route("/page/consoles/{id}", post(console::send_input))
         .route("/page/actions", post(actions::act))
         .route("/page/plans", post(actions::plan))
@@ -92,12 +102,9 @@ async fn authenticate(State((api, host)): State<(Service, NodeName)>, mut reques
 }
 
 async fn add_security_headers(mut response: Response) -> Response {
-    let headers = [
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (header::REFERRER_POLICY, "no-referrer"),
-        (header::CACHE_CONTROL, "no-store"),
-    ];
+    let headers = [(header::X_CONTENT_TYPE_OPTIONS, "nosniff"), (header::REFERRER_POLICY, "no-referrer")];
     response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response
 }
 

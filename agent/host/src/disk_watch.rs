@@ -1,4 +1,5 @@
 //! The disk watch service, which detects full, failed and hanging disks, and resumes the guests that QEMU paused for them.
+//! It also counts and limits the disk IO of these guests.
 //!
 //! ```text
 //!   launcher ── disk-watch.sock ──▶ gate disk-watch ──▶ INSTANCE.disk-full, INSTANCE.disk-error ──▶ agent
@@ -12,6 +13,7 @@
 
 pub mod file_systems;
 mod guest;
+pub mod guest_io;
 pub(crate) mod qemu;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +30,7 @@ use std::time::{Duration, Instant};
 use blixard_core::types::InstanceId;
 use blixard_core::unit::{DiskFault, VmUnit};
 use file_systems::Prober;
+use guest_io::IoRecord;
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
 
@@ -84,6 +87,12 @@ impl GuestFaults {
 pub fn errors(run_dir: &RunDir) -> BTreeMap<InstanceId, DiskError> {
     let error = |instance: InstanceId| GuestFaults::read(run_dir, &instance).error.map(|error| (instance, error));
     instances(run_dir, ".disk-error").filter_map(error).collect()
+}
+
+/// Returns the guests whose disk limits QEMU has refused, with the cause.
+pub fn limit_errors(run_dir: &RunDir) -> BTreeMap<InstanceId, String> {
+    let error = |instance: InstanceId| Some((instance.clone(), IoRecord::read(run_dir, &instance)?.limit_error?));
+    instances(run_dir, ".disk-io").filter_map(error).collect()
 }
 
 /// Returns the guests that wait for space, except those that would stay paused anyway.

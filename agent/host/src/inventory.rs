@@ -12,6 +12,7 @@ pub mod persistence;
 mod usage;
 
 pub use cpu::cpu;
+pub(crate) use usage::pressure;
 pub use usage::usage;
 
 /// The files in which firmware exposes the machine's id: DMI and the device tree.

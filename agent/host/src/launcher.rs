@@ -250,6 +250,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
         RunDir::vm_awaits_mirror,
         RunDir::vm_disk_full,
         RunDir::vm_disk_error,
+        RunDir::vm_disk_io,
         RunDir::vm_clock_behind,
     ] {
         run_dir::remove(&pause_file(run_dir, id)).map_err(file_error(&id))?;

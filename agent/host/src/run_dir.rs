@@ -178,7 +178,11 @@ impl RunDir {
     pub fn vm_disk_error(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.disk-error"))
     }
-    /// Exists from the end of such a pause until the agent sets the guest's clock.
+    /// Holds an [`IoRecord`](crate::disk_watch::guest_io::IoRecord) while QEMU runs a guest with a writable disk.
+    pub fn vm_disk_io(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.disk-io"))
+    }
+    /// Exists from the end of a pause for a disk fault until the agent sets the guest's clock.
     pub fn vm_clock_behind(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.clock-behind"))
     }

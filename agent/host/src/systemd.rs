@@ -47,6 +47,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 use crate::console::service;
+use crate::disk_watch::guest_io::IoRecord;
 use crate::fence;
 use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
@@ -212,6 +213,7 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_pausing,
             RunDir::vm_disk_full,
             RunDir::vm_disk_error,
+            RunDir::vm_disk_io,
             RunDir::vm_clock_behind,
             RunDir::vm_login,
             RunDir::vm_booted,
@@ -366,8 +368,12 @@ impl<N: NixStore> Units for Systemd<N> {
     }
 
     async fn usage(&self, vm: &VmUnit) -> Result<Usage, UnitsError> {
-        let unit = vm_unit(&vm.instance, vm.failover);
-        let usage = self.services.usage(&unit).await.map_err(|source| UnitsError::Measure { unit, source })?;
+        let mut usage = counters::of(&vm.instance);
+        // The cgroup is not charged for the IO of some file systems, such as ZFS and NFS.
+        if let Some(record) = IoRecord::read(&self.run_dir, &vm.instance) {
+            usage.disk_io = Some(record.counters);
+            usage.disk_io_at_ns = Some(record.at_ns);
+        }
         let (received_bytes, sent_bytes) = network::traffic(vm);
         let disk_bytes = self.disk_usage(&vm.instance).await;
         Ok(Usage { disk_bytes, received_bytes, sent_bytes, ..usage })

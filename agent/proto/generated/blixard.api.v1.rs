@@ -336,6 +336,11 @@ pub struct Instance {
     /// When a suspended instance is killed unless its host's lease is renewed, as Unix time in milliseconds. Otherwise 0.
     #[prost(uint64, tag = "29")]
     pub suspended_until: u64,
+    /// The declared limits of the instance's disk IO, in MiB/s and in operations per second. 0 for none.
+    #[prost(uint32, tag = "30")]
+    pub disk_bandwidth_mib: u32,
+    #[prost(uint32, tag = "31")]
+    pub disk_iops: u32,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1358,6 +1363,7 @@ pub struct TaskOutputChunk {
     #[prost(bytes = "vec", tag = "3")]
     pub data: ::prost::alloc::vec::Vec<u8>,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Task {
     #[prost(string, tag = "1")]
@@ -1586,6 +1592,25 @@ pub struct MeasureHostReply {
     pub sent_bytes: u64,
     #[prost(message, repeated, tag = "10")]
     pub instances: ::prost::alloc::vec::Vec<InstanceUse>,
+    /// IO on the physical disks.
+    #[prost(uint64, optional, tag = "11")]
+    pub read_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "12")]
+    pub written_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "13")]
+    pub disk_operations: ::core::option::Option<u64>,
+    #[prost(message, optional, tag = "14")]
+    pub pressure: ::core::option::Option<Pressure>,
+}
+/// The time in which at least one task has waited for a resource, in microseconds. Absent without kernel support.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Pressure {
+    #[prost(uint64, optional, tag = "1")]
+    pub cpu_us: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "2")]
+    pub memory_us: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "3")]
+    pub io_us: ::core::option::Option<u64>,
 }
 /// A field is absent if the host does not measure it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1604,11 +1629,124 @@ pub struct InstanceUse {
     /// Space that the instance's volumes occupy on the host's disk.
     #[prost(uint64, optional, tag = "6")]
     pub disk_bytes: ::core::option::Option<u64>,
-    /// IO on the host's disks.
+    /// The guest's disk IO if QEMU counts it, and otherwise the hypervisor's IO on the host's disks.
     #[prost(uint64, optional, tag = "7")]
     pub read_bytes: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "8")]
     pub written_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "9")]
+    pub disk_operations: ::core::option::Option<u64>,
+    /// When QEMU's counters were read, in nanoseconds since the host's boot. Absent for other counters, which are current.
+    #[prost(uint64, optional, tag = "10")]
+    pub disk_at_ns: ::core::option::Option<u64>,
+    #[prost(message, optional, tag = "11")]
+    pub pressure: ::core::option::Option<Pressure>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadUsageRequest {
+    /// The name of the host.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// Such as web-0. Empty for the host itself, and with USAGE_RANGE_NOW for the host and all of its instances.
+    #[prost(string, tag = "2")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(enumeration = "UsageRange", tag = "3")]
+    pub range: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadUsageReply {
+    #[prost(message, repeated, tag = "1")]
+    pub series: ::prost::alloc::vec::Vec<UsageSeries>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsageSeries {
+    /// Empty for the host itself.
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    /// Oldest first.
+    #[prost(message, repeated, tag = "2")]
+    pub samples: ::prost::alloc::vec::Vec<UsageSample>,
+}
+/// Averages over an interval. A field is absent if the host does not measure it.
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct UsageSample {
+    /// The start of the interval as Unix time in milliseconds, and its length.
+    #[prost(uint64, tag = "1")]
+    pub at: u64,
+    #[prost(uint32, tag = "2")]
+    pub seconds: u32,
+    /// The number of busy CPUs.
+    #[prost(float, optional, tag = "3")]
+    pub cpus: ::core::option::Option<f32>,
+    #[prost(float, optional, tag = "4")]
+    pub memory_bytes: ::core::option::Option<f32>,
+    #[prost(float, optional, tag = "5")]
+    pub read_bytes_per_second: ::core::option::Option<f32>,
+    #[prost(float, optional, tag = "6")]
+    pub written_bytes_per_second: ::core::option::Option<f32>,
+    #[prost(float, optional, tag = "7")]
+    pub disk_operations_per_second: ::core::option::Option<f32>,
+    #[prost(float, optional, tag = "8")]
+    pub received_bytes_per_second: ::core::option::Option<f32>,
+    #[prost(float, optional, tag = "9")]
+    pub sent_bytes_per_second: ::core::option::Option<f32>,
+    /// The share of the time in which at least one task has waited for the resource, from 0 to 1.
+    #[prost(float, optional, tag = "10")]
+    pub cpu_pressure: ::core::option::Option<f32>,
+    #[prost(float, optional, tag = "11")]
+    pub memory_pressure: ::core::option::Option<f32>,
+    #[prost(float, optional, tag = "12")]
+    pub io_pressure: ::core::option::Option<f32>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TestNotificationsRequest {
+    /// The name of the host.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// Only list the targets, and send nothing.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TestNotificationsReply {
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<NotificationResult>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NotificationResult {
+    /// The target's name, or "heartbeat".
+    #[prost(string, tag = "1")]
+    pub target: ::prost::alloc::string::String,
+    /// webhook, ntfy, command or heartbeat.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// Why the delivery has failed. Empty if it has succeeded.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExchangeNotificationsRequest {
+    /// JSON. The server keeps it, unless it has a later revision.
+    #[prost(bytes = "vec", tag = "1")]
+    pub ledger: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExchangeNotificationsReply {
+    /// The server's own record if that is later. Empty otherwise.
+    #[prost(bytes = "vec", tag = "1")]
+    pub ledger: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WhoAmIRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WhoAmIReply {
+    /// For an account on a host, the name is like root@alpha. `expires` is 0 for an account.
+    #[prost(message, optional, tag = "1")]
+    pub user: ::core::option::Option<User>,
+    /// Name of the responding host.
+    #[prost(string, tag = "2")]
+    pub host: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetInstancePausedRequest {
@@ -1789,6 +1927,9 @@ pub struct AddUserRequest {
     pub certificate: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub password: ::prost::alloc::string::String,
+    /// Replaces `user` for a user with `vms`. An earlier release would ignore that limit, and so must refuse the request.
+    #[prost(message, optional, tag = "4")]
+    pub limited_user: ::core::option::Option<User>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddUserReply {}
@@ -1802,6 +1943,9 @@ pub struct User {
     /// Unix time in milliseconds.
     #[prost(uint64, tag = "3")]
     pub expires: u64,
+    /// The VMs to which a viewer or operator is limited. Empty for no limit.
+    #[prost(string, repeated, tag = "4")]
+    pub vms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListUsersRequest {
@@ -1829,6 +1973,9 @@ pub struct IdentifyRequest {
     pub hash: ::prost::alloc::string::String,
     #[prost(bool, tag = "3")]
     pub is_password: bool,
+    /// Whether the host enforces `User.vms`. Otherwise a limited user is refused.
+    #[prost(bool, tag = "4")]
+    pub enforces_limits: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForeseeLossRequest {
@@ -2279,6 +2426,39 @@ impl Availability {
             "CORDONED" => Some(Self::Cordoned),
             "DRAINING" => Some(Self::Draining),
             "REBOOTING" => Some(Self::Rebooting),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum UsageRange {
+    /// The latest sample.
+    Now = 0,
+    Hour = 1,
+    Day = 2,
+    Week = 3,
+}
+impl UsageRange {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Now => "USAGE_RANGE_NOW",
+            Self::Hour => "USAGE_RANGE_HOUR",
+            Self::Day => "USAGE_RANGE_DAY",
+            Self::Week => "USAGE_RANGE_WEEK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "USAGE_RANGE_NOW" => Some(Self::Now),
+            "USAGE_RANGE_HOUR" => Some(Self::Hour),
+            "USAGE_RANGE_DAY" => Some(Self::Day),
+            "USAGE_RANGE_WEEK" => Some(Self::Week),
             _ => None,
         }
     }
@@ -3837,6 +4017,99 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadSnapshot"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the resource usage that one host has recorded. Routed to that host.
+        pub async fn read_usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadUsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadUsageReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ReadUsage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadUsage"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the caller.
+        pub async fn who_am_i(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WhoAmIRequest>,
+        ) -> std::result::Result<tonic::Response<super::WhoAmIReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/WhoAmI",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "WhoAmI"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sends a test message to each notification target of one host, and requests its heartbeat URL. Routed to that host.
+        pub async fn test_notifications(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TestNotificationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TestNotificationsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/TestNotifications",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "TestNotifications"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Offers the leader's record of notifications to a server. Only for hosts.
+        pub async fn exchange_notifications(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExchangeNotificationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExchangeNotificationsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ExchangeNotifications",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ExchangeNotifications"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4288,6 +4561,32 @@ pub mod api_server {
             request: tonic::Request<super::ReadSnapshotRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReadSnapshotReply>,
+            tonic::Status,
+        >;
+        /// Returns the resource usage that one host has recorded. Routed to that host.
+        async fn read_usage(
+            &self,
+            request: tonic::Request<super::ReadUsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadUsageReply>, tonic::Status>;
+        /// Returns the caller.
+        async fn who_am_i(
+            &self,
+            request: tonic::Request<super::WhoAmIRequest>,
+        ) -> std::result::Result<tonic::Response<super::WhoAmIReply>, tonic::Status>;
+        /// Sends a test message to each notification target of one host, and requests its heartbeat URL. Routed to that host.
+        async fn test_notifications(
+            &self,
+            request: tonic::Request<super::TestNotificationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TestNotificationsReply>,
+            tonic::Status,
+        >;
+        /// Offers the leader's record of notifications to a server. Only for hosts.
+        async fn exchange_notifications(
+            &self,
+            request: tonic::Request<super::ExchangeNotificationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExchangeNotificationsReply>,
             tonic::Status,
         >;
     }
@@ -7070,6 +7369,182 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadSnapshotSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ReadUsage" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadUsageSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::ReadUsageRequest>
+                    for ReadUsageSvc<T> {
+                        type Response = super::ReadUsageReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadUsageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::read_usage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadUsageSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/WhoAmI" => {
+                    #[allow(non_camel_case_types)]
+                    struct WhoAmISvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::WhoAmIRequest>
+                    for WhoAmISvc<T> {
+                        type Response = super::WhoAmIReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WhoAmIRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::who_am_i(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WhoAmISvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/TestNotifications" => {
+                    #[allow(non_camel_case_types)]
+                    struct TestNotificationsSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::TestNotificationsRequest>
+                    for TestNotificationsSvc<T> {
+                        type Response = super::TestNotificationsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TestNotificationsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::test_notifications(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TestNotificationsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ExchangeNotifications" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExchangeNotificationsSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::ExchangeNotificationsRequest>
+                    for ExchangeNotificationsSvc<T> {
+                        type Response = super::ExchangeNotificationsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExchangeNotificationsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::exchange_notifications(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExchangeNotificationsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -65,6 +65,10 @@ pub enum Rpc {
     ListGuestRunners,
     ListHostSnapshots,
     ReadSnapshot,
+    ReadUsage,
+    WhoAmI,
+    TestNotifications,
+    ExchangeNotifications,
 }
 
 impl Rpc {
@@ -132,6 +136,10 @@ impl Rpc {
         Self::ListGuestRunners,
         Self::ListHostSnapshots,
         Self::ReadSnapshot,
+        Self::ReadUsage,
+        Self::WhoAmI,
+        Self::TestNotifications,
+        Self::ExchangeNotifications,
     ];
 
     /// Returns the RPC's name in `api.proto`.
@@ -199,6 +207,10 @@ impl Rpc {
             Self::ListGuestRunners => "ListGuestRunners",
             Self::ListHostSnapshots => "ListHostSnapshots",
             Self::ReadSnapshot => "ReadSnapshot",
+            Self::ReadUsage => "ReadUsage",
+            Self::WhoAmI => "WhoAmI",
+            Self::TestNotifications => "TestNotifications",
+            Self::ExchangeNotifications => "ExchangeNotifications",
         }
     }
 

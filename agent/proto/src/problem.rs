@@ -127,6 +127,8 @@ problem_codes! {
     SavedFilesTooLarge = "saved-files-too-large", Error;
     TaskStuck = "task-stuck", Error;
     TaskClockSkew = "task-clock-skew", Notice;
+    DiskLimitFailed = "disk-limit-failed", Error;
+    NotificationFailed = "notification-failed", Notice;
     Unclassified = "unclassified", Error;
 }
 

@@ -12,9 +12,25 @@ include!("../generated/rpc.rs");
 pub struct Policy {
     /// The minimum role of the caller. `None` if no user may call the RPC; hosts may call every RPC.
     pub role: Option<UserRole>,
+    pub scope: Scope,
     pub routing: Routing,
     pub retry: Retry,
     pub audit: Audit,
+}
+
+/// What a user who is limited to some VMs may do with an RPC.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Scope {
+    /// Nothing, because the RPC concerns hosts, tasks or the whole cluster.
+    Denied,
+    /// Field 1 of the request must name one of the VMs.
+    Vm,
+    /// Field 1 of the request must name an instance of one of the VMs.
+    Instance,
+    /// Other fields of the request must do so; the daemon's `middleware/scope.rs` has a check for each such RPC.
+    Checked,
+    /// The RPC's implementation leaves all other VMs out of its response.
+    Filtered,
 }
 
 /// The host that handles an RPC.
@@ -54,8 +70,13 @@ pub enum Audit {
 
 impl Policy {
     /// The policy for a name that is not an [`Rpc`]. A newer server may implement it, so workers forward it.
-    pub const UNKNOWN: Self =
-        Self { role: None, routing: Routing::Server, retry: Retry::Unsafe, audit: Audit::NotAudited };
+    pub const UNKNOWN: Self = Self {
+        role: None,
+        scope: Scope::Denied,
+        routing: Routing::Server,
+        retry: Retry::Unsafe,
+        audit: Audit::NotAudited,
+    };
 
     /// Returns the policy for the RPC with this name.
     pub fn of(name: &str) -> Self {
@@ -86,74 +107,79 @@ impl Rpc {
         use Audit::{ByCommand, ByRequest, NotAudited, Text};
         use Retry::{Safe, Unsafe};
         use Routing::{AnyHost, InstanceHost, Leader, NamedHost, Server};
+        use Scope::{Checked, Denied, Filtered, Instance, Vm};
         use UserRole::{Admin, Operator, Viewer};
 
-        let (role, routing, retry, audit) = match self {
-            Self::Status => (Some(Viewer), Server, Safe, NotAudited),
-            Self::WatchStatus => (Some(Viewer), Server, Safe, NotAudited),
-            Self::Plan => (Some(Operator), Server, Safe, NotAudited),
+        let (role, scope, routing, retry, audit) = match self {
+            Self::Status => (Some(Viewer), Filtered, Server, Safe, NotAudited),
+            Self::WatchStatus => (Some(Viewer), Filtered, Server, Safe, NotAudited),
+            Self::Plan => (Some(Operator), Denied, Server, Safe, NotAudited),
             // The handler also requires the role of the planned RPC.
-            Self::PlanOperation => (Some(Viewer), Server, Safe, NotAudited),
-            Self::Apply => (Some(Admin), AnyHost, Unsafe, ByCommand),
-            Self::ListManifests => (Some(Viewer), Server, Safe, NotAudited),
-            Self::AcceptManifest => (Some(Admin), Server, Unsafe, ByCommand),
-            Self::RollBackManifest => (Some(Admin), AnyHost, Unsafe, ByCommand),
-            Self::Explain => (Some(Viewer), Server, Safe, NotAudited),
-            Self::Events => (Some(Viewer), Server, Safe, NotAudited),
-            Self::PutVm => (Some(Admin), AnyHost, Unsafe, ByCommand),
-            Self::SetVmRunning => (Some(Operator), AnyHost, Unsafe, ByCommand),
-            Self::RestartInstance => (Some(Operator), Server, Unsafe, ByCommand),
-            Self::BeginReboots => (Some(Operator), Server, Unsafe, ByCommand),
-            Self::EndReboots => (Some(Operator), AnyHost, Unsafe, ByCommand),
-            Self::SteerRollout => (Some(Operator), AnyHost, Unsafe, ByCommand),
-            Self::RemoveVm => (Some(Admin), AnyHost, Unsafe, ByCommand),
-            Self::RemoveNode => (Some(Admin), Server, Unsafe, ByCommand),
-            Self::SetAvailability => (Some(Operator), Server, Unsafe, ByCommand),
-            Self::Move => (Some(Operator), Server, Unsafe, ByCommand),
-            Self::ConfirmDead => (Some(Admin), Server, Unsafe, ByCommand),
-            Self::ResumeTakeover => (Some(Operator), AnyHost, Unsafe, ByCommand),
-            Self::ShutDownCluster => (Some(Admin), Server, Unsafe, ByCommand),
-            Self::CreateToken => (Some(Admin), AnyHost, Unsafe, ByCommand),
-            Self::ListTokens => (Some(Admin), Server, Safe, NotAudited),
-            Self::RevokeToken => (Some(Admin), AnyHost, Unsafe, ByCommand),
-            Self::RotateSecret => (Some(Admin), Server, Unsafe, ByCommand),
-            Self::Backup => (Some(Admin), Server, Safe, Text("back up the cluster")),
-            Self::TransferLeader => (Some(Operator), Leader, Unsafe, Text("transfer leadership")),
-            Self::RotateAuthority => (Some(Admin), AnyHost, Unsafe, ByCommand),
-            Self::RunTask => (Some(Admin), AnyHost, Unsafe, ByCommand),
-            Self::ListTasks => (Some(Viewer), Server, Safe, NotAudited),
-            Self::CancelTask => (Some(Operator), AnyHost, Unsafe, ByCommand),
-            Self::RemoveTask => (Some(Operator), AnyHost, Unsafe, ByCommand),
-            Self::ReadTaskOutput => (Some(Viewer), NamedHost, Safe, NotAudited),
-            Self::Measure => (Some(Viewer), InstanceHost, Safe, NotAudited),
-            Self::MeasureHost => (Some(Viewer), NamedHost, Safe, NotAudited),
-            Self::ListVolumes => (Some(Viewer), Server, Safe, NotAudited),
-            Self::Logs => (Some(Viewer), NamedHost, Safe, NotAudited),
-            Self::SetInstancePaused => (Some(Operator), InstanceHost, Safe, ByRequest),
-            Self::ReadStore => (None, NamedHost, Safe, NotAudited),
-            Self::BringRunner => (Some(Operator), NamedHost, Safe, ByRequest),
-            Self::LoginKey => (Some(Admin), InstanceHost, Safe, Text("fetch the login key for")),
-            Self::Attach => (Some(Operator), InstanceHost, Unsafe, ByRequest),
-            Self::AddUser => (Some(Admin), AnyHost, Unsafe, ByCommand),
-            Self::ListUsers => (Some(Admin), Server, Safe, NotAudited),
-            Self::RemoveUser => (Some(Admin), Server, Unsafe, ByCommand),
-            Self::Identify => (None, Server, Safe, NotAudited),
-            Self::ForeseeLoss => (Some(Viewer), Server, Safe, NotAudited),
-            Self::Examine => (Some(Viewer), NamedHost, Safe, NotAudited),
-            Self::PowerOffInstance => (Some(Operator), NamedHost, Safe, Text("power off")),
-            Self::StartVolumeJob => (Some(Operator), NamedHost, Safe, ByRequest),
-            Self::ListVolumeJobs => (Some(Viewer), NamedHost, Safe, NotAudited),
-            Self::CancelVolumeJob => (Some(Admin), NamedHost, Safe, ByRequest),
-            Self::ReportVolumeStatus => (None, Server, Safe, NotAudited),
-            Self::CancelMove => (Some(Operator), Server, Unsafe, ByCommand),
-            Self::AcceptCopy => (Some(Admin), Server, Unsafe, ByCommand),
-            Self::WhatIf => (Some(Operator), Server, Safe, NotAudited),
-            Self::PlanRebalance => (Some(Operator), Server, Safe, NotAudited),
-            Self::ListGuestRunners => (None, Server, Safe, NotAudited),
-            Self::ListHostSnapshots => (None, NamedHost, Safe, NotAudited),
-            Self::ReadSnapshot => (None, NamedHost, Safe, NotAudited),
+            Self::PlanOperation => (Some(Viewer), Checked, Server, Safe, NotAudited),
+            Self::Apply => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::ListManifests => (Some(Viewer), Denied, Server, Safe, NotAudited),
+            Self::AcceptManifest => (Some(Admin), Denied, Server, Unsafe, ByCommand),
+            Self::RollBackManifest => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::Explain => (Some(Viewer), Filtered, Server, Safe, NotAudited),
+            Self::Events => (Some(Viewer), Filtered, Server, Safe, NotAudited),
+            Self::PutVm => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::SetVmRunning => (Some(Operator), Vm, AnyHost, Unsafe, ByCommand),
+            Self::RestartInstance => (Some(Operator), Instance, Server, Unsafe, ByCommand),
+            Self::BeginReboots => (Some(Operator), Denied, Server, Unsafe, ByCommand),
+            Self::EndReboots => (Some(Operator), Denied, AnyHost, Unsafe, ByCommand),
+            Self::SteerRollout => (Some(Operator), Vm, AnyHost, Unsafe, ByCommand),
+            Self::RemoveVm => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::RemoveNode => (Some(Admin), Denied, Server, Unsafe, ByCommand),
+            Self::SetAvailability => (Some(Operator), Denied, Server, Unsafe, ByCommand),
+            Self::Move => (Some(Operator), Instance, Server, Unsafe, ByCommand),
+            Self::ConfirmDead => (Some(Admin), Denied, Server, Unsafe, ByCommand),
+            Self::ResumeTakeover => (Some(Operator), Denied, AnyHost, Unsafe, ByCommand),
+            Self::ShutDownCluster => (Some(Admin), Denied, Server, Unsafe, ByCommand),
+            Self::CreateToken => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::ListTokens => (Some(Admin), Denied, Server, Safe, NotAudited),
+            Self::RevokeToken => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::RotateSecret => (Some(Admin), Denied, Server, Unsafe, ByCommand),
+            Self::Backup => (Some(Admin), Denied, Server, Safe, Text("back up the cluster")),
+            Self::TransferLeader => (Some(Operator), Denied, Leader, Unsafe, Text("transfer leadership")),
+            Self::RotateAuthority => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::RunTask => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::ListTasks => (Some(Viewer), Denied, Server, Safe, NotAudited),
+            Self::CancelTask => (Some(Operator), Denied, AnyHost, Unsafe, ByCommand),
+            Self::RemoveTask => (Some(Operator), Denied, AnyHost, Unsafe, ByCommand),
+            Self::ReadTaskOutput => (Some(Viewer), Denied, NamedHost, Safe, NotAudited),
+            Self::Measure => (Some(Viewer), Instance, InstanceHost, Safe, NotAudited),
+            Self::MeasureHost => (Some(Viewer), Filtered, NamedHost, Safe, NotAudited),
+            Self::ListVolumes => (Some(Viewer), Filtered, Server, Safe, NotAudited),
+            Self::Logs => (Some(Viewer), Checked, NamedHost, Safe, NotAudited),
+            Self::SetInstancePaused => (Some(Operator), Instance, InstanceHost, Safe, ByRequest),
+            Self::ReadStore => (None, Denied, NamedHost, Safe, NotAudited),
+            Self::BringRunner => (Some(Operator), Denied, NamedHost, Safe, ByRequest),
+            Self::LoginKey => (Some(Admin), Denied, InstanceHost, Safe, Text("fetch the login key for")),
+            Self::Attach => (Some(Operator), Instance, InstanceHost, Unsafe, ByRequest),
+            Self::AddUser => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::ListUsers => (Some(Admin), Denied, Server, Safe, NotAudited),
+            Self::RemoveUser => (Some(Admin), Denied, Server, Unsafe, ByCommand),
+            Self::Identify => (None, Denied, Server, Safe, NotAudited),
+            Self::ForeseeLoss => (Some(Viewer), Denied, Server, Safe, NotAudited),
+            Self::Examine => (Some(Viewer), Denied, NamedHost, Safe, NotAudited),
+            Self::PowerOffInstance => (Some(Operator), Checked, NamedHost, Safe, Text("power off")),
+            Self::StartVolumeJob => (Some(Operator), Checked, NamedHost, Safe, ByRequest),
+            Self::ListVolumeJobs => (Some(Viewer), Filtered, NamedHost, Safe, NotAudited),
+            Self::CancelVolumeJob => (Some(Admin), Denied, NamedHost, Safe, ByRequest),
+            Self::ReportVolumeStatus => (None, Denied, Server, Safe, NotAudited),
+            Self::CancelMove => (Some(Operator), Instance, Server, Unsafe, ByCommand),
+            Self::AcceptCopy => (Some(Admin), Denied, Server, Unsafe, ByCommand),
+            Self::WhatIf => (Some(Operator), Denied, Server, Safe, NotAudited),
+            Self::PlanRebalance => (Some(Operator), Denied, Server, Safe, NotAudited),
+            Self::ListGuestRunners => (None, Denied, Server, Safe, NotAudited),
+            Self::ListHostSnapshots => (None, Denied, NamedHost, Safe, NotAudited),
+            Self::ReadSnapshot => (None, Denied, NamedHost, Safe, NotAudited),
+            Self::ReadUsage => (Some(Viewer), Filtered, NamedHost, Safe, NotAudited),
+            Self::WhoAmI => (Some(Viewer), Filtered, Server, Safe, NotAudited),
+            Self::TestNotifications => (Some(Admin), Denied, NamedHost, Unsafe, Text("test the notifications")),
+            Self::ExchangeNotifications => (None, Denied, Server, Safe, NotAudited),
         };
-        Policy { role, routing, retry, audit }
+        Policy { role, scope, routing, retry, audit }
     }
 
     /// Returns the text of an RPC whose row has [`Audit::Text`].

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 31] = [
+const SHOWN: [&str; 33] = [
     "Amount",
     "BackupVolume",
     "Cluster",
@@ -29,7 +29,9 @@ const SHOWN: [&str; 31] = [
     "Reboots",
     "Rollout",
     "Standby",
+    "Task",
     "Upgrade",
+    "UsageSample",
     "Verdict",
     "VolumeBackup",
     "VolumeJob",

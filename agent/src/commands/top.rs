@@ -252,6 +252,7 @@ mod tests {
             processor_ns,
             received_bytes: Some(received),
             sent_bytes: None,
+            ..<_>::default()
         };
         let reply = proto::MeasureHostReply {
             at_ns: at * 1_000_000_000,

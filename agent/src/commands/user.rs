@@ -104,8 +104,9 @@ async fn add(AddArgs { name, role, ttl, out, options }: AddArgs) -> CliResult {
     written.map_err(|source| CliError::WriteIdentity { path: path.clone(), source })?;
 
     let expires = now() + ttl.as_secs() * 1000;
-    let user = Some(proto::User { name: name.to_string(), role: role.to_string(), expires });
+    let user = Some(proto::User { name: name.to_string(), role: role.to_string(), expires, vms: Vec::new() });
     let request = proto::AddUserRequest {
+        limited_user: None,
         user,
         certificate: certificate.to_string(),
         password: password_hash(&password).to_string(),

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use blixard_proto::api::{MAX_REPLY_BYTES, StatusReply, StatusRequest};
 use blixard_proto::api::api_client::ApiClient;
+use blixard_proto::api::{MAX_REPLY_BYTES, StatusReply, StatusRequest};
 use tonic::transport::{Channel, Error};
 
 use crate::channel::CALL_TIMEOUT;

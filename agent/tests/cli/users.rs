@@ -114,7 +114,7 @@ async fn each_rpc_is_denied_to_insufficient_roles_and_unauthenticated_clients() 
         let channel = channel(alpha.port, user::client(Path::new(&alpha.add_user(role.as_str()))).unwrap());
         for call in &calls {
             let is_refused = probe_rpc(&channel, call).await == Code::PermissionDenied;
-            assert_eq!(is_refused, !permissions::allowed_rpcs(role).contains(call), "{role}: {call}");
+            assert_eq!(is_refused, !permissions::allowed_rpcs(role, &<_>::default()).contains(call), "{role}: {call}");
         }
         alpha.run_local(&format!("user rm {role}"));
         for call in &calls {

@@ -1,8 +1,11 @@
 //! User records. The cluster stores only hashes of credentials.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Hash, Timestamp, UserRole};
+use crate::format;
+use crate::types::{Hash, Timestamp, UserRole, VmName};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct User {
@@ -12,4 +15,7 @@ pub struct User {
     /// SHA-256 of the web UI password. The password is randomly generated, so a slow hash is unnecessary.
     pub password: Hash,
     pub expires: Timestamp,
+    /// The VMs to which the user is limited. Empty for no limit.
+    #[serde(default, with = "format::since_8")]
+    pub vms: BTreeSet<VmName>,
 }

@@ -44,6 +44,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         Command::RegisterNode { address, info, .. } => {
             ADDRESS.check("node.address", address.as_str().len()).and_then(|()| check_host(info))
         }
+        Command::AddUser { user, .. } => super::USER_VMS.check("vms", user.vms.len()),
         Command::OfferManifest { manifest, from: ManifestOrigin::User(from) } => {
             NAME.check("from", from.len()).and_then(|()| check_manifest(manifest))
         }
@@ -115,7 +116,6 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::RebootNode { .. }
         | Command::Restart { .. }
         | Command::ExpireTask { .. }
-        | Command::AddUser { .. }
         | Command::RemoveUser { .. }
         | Command::AcceptDowntime { .. }
         | Command::DecideStandby { .. }

@@ -56,6 +56,7 @@ pub enum VmDifference {
     VolumeSettings,
     MigrationSettings,
     PlacementRules,
+    DiskLimits,
 }
 
 impl VmDifference {
@@ -114,6 +115,7 @@ impl fmt::Display for VmDifference {
             Self::VolumeSettings => f.write_str("new volume settings"),
             Self::MigrationSettings => f.write_str("new migration settings"),
             Self::PlacementRules => f.write_str("new placement rules"),
+            Self::DiskLimits => f.write_str("new disk limits"),
         }
     }
 }

@@ -58,6 +58,7 @@ pub enum Violation {
     NothingToReplicate,
     PinnedReplication,
     Rule(RuleViolation),
+    DiskLimitsNeedQemu(Hypervisor),
 }
 
 impl Violation {
@@ -118,6 +119,7 @@ impl fmt::Display for Violation {
             Self::NothingToReplicate => f.write_str("must be 1 for a VM without volumes"),
             Self::PinnedReplication => f.write_str("must be 1 for a VM that is pinned to a host"),
             Self::Rule(violation) => violation.fmt(f),
+            Self::DiskLimitsNeedQemu(hypervisor) => write!(f, "disk limits require QEMU, but the VM uses {hypervisor}"),
         }
     }
 }

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::difference::changed;
 use super::json::{from_json, unique_keys};
 use super::{
-    InvalidField, MAX_LABEL_KEY_BYTES, MAX_REPLICAS, MAX_USE_BYTES, MAX_USES, ManifestError, MigrationPolicy,
-    PlacementRules, STORED_SIZING, UpdatePolicy, Violation, VmDifference, VolumePolicy,
+    DiskLimits, InvalidField, MAX_LABEL_KEY_BYTES, MAX_REPLICAS, MAX_USE_BYTES, MAX_USES, ManifestError,
+    MigrationPolicy, PlacementRules, STORED_SIZING, UpdatePolicy, Violation, VmDifference, VolumePolicy,
 };
 use crate::format;
 use crate::types::{
@@ -118,6 +118,8 @@ pub struct VmSpec {
     /// Boxed, because most VMs have no rules.
     #[serde(default, with = "format::since_7")]
     pub placement: Option<Box<PlacementRules>>,
+    #[serde(default, with = "format::since_8")]
+    pub disk_limits: DiskLimits,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
     #[serde(default, with = "format::since_9")]
@@ -175,6 +177,7 @@ impl VmSpec {
             volumes: VolumePolicy::default(),
             migration: MigrationPolicy::default(),
             placement: None,
+            disk_limits: DiskLimits::default(),
             #[cfg(feature = "next-level")]
             motto: None,
         }
@@ -257,6 +260,7 @@ impl VmSpec {
             checks: self.checks,
             start_timeout_seconds: self.start_timeout_seconds,
             stop_timeout_seconds: self.stop_timeout_seconds,
+            disk_limits: self.disk_limits,
         })
     }
 
@@ -295,6 +299,7 @@ impl VmSpec {
                 .or_else(|| (self.volumes != after.volumes).then_some(VmDifference::VolumeSettings)),
             (self.migration != after.migration).then_some(VmDifference::MigrationSettings),
             (self.placement != after.placement).then_some(VmDifference::PlacementRules),
+            (self.disk_limits != after.disk_limits).then_some(VmDifference::DiskLimits),
         ];
         parts.into_iter().flatten().collect()
     }
@@ -317,6 +322,7 @@ impl VmSpec {
             volumes: other.volumes,
             migration: other.migration,
             placement: other.placement.clone(),
+            disk_limits: other.disk_limits,
             ..self.clone()
         }
     }
@@ -363,6 +369,9 @@ impl VmSpec {
         }
         if self.needs.len() > MAX_USES {
             return wrong("needs", Violation::TooManyNeeds);
+        }
+        if !self.disk_limits.is_unlimited() && self.hypervisor != Hypervisor::Qemu {
+            return wrong("diskLimits", Violation::DiskLimitsNeedQemu(self.hypervisor));
         }
         self.volumes.violation(self).map_or(Ok(()), |violation| wrong("volumes.replicas", violation))
     }

@@ -1,13 +1,16 @@
 //! Golden encoding of level 8: the identities of shared storage, copies that stay in sync through maintenance, runner
-//! inventories, the nodes of instances in transit, suspensions, shutdowns and shared directories.
+//! inventories, the nodes of instances in transit, suspensions, shutdowns, shared directories, disk
+//! limits and limited users.
 
-use blixard_core::command::{Command, Entry, RunnerInventory, RunnersDigest, ShutdownStep};
+use blixard_core::command::{Command, Entry, RunnerInventory, RunnersDigest, ShutdownStep, User};
 use blixard_core::fence::{SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy};
 use blixard_core::format::level_of_entry;
-use blixard_core::manifest::{Manifest, VmSpec};
+use blixard_core::manifest::{DiskLimits, Manifest, VmSpec};
 use blixard_core::replication::CopyState;
 use blixard_core::state::State;
-use blixard_core::types::{BootTime, Failover, Generation, Hash, Hypervisor, InstanceId, Level, NodeEpoch, NodeId};
+use blixard_core::types::{
+    BootTime, Failover, Generation, Hash, Hypervisor, InstanceId, Level, NodeEpoch, NodeId, Timestamp, UserRole,
+};
 use blixard_testkit::samples::{MANIFEST, TERM, continuity_samples, entry, offer, samples};
 
 use super::assert_golden_encoding;
@@ -16,6 +19,7 @@ const GOLDEN: &str = include_str!("golden/8.txt");
 const CONTINUITY: &str = include_str!("golden/8-continuity.txt");
 const PLACEMENT: &str = include_str!("golden/8-placement.txt");
 const DIRECTORIES: &str = include_str!("golden/8-directories.txt");
+const LIMITS: &str = include_str!("golden/8-limits.txt");
 const OUTAGES: &str = include_str!("golden/8-outages.txt");
 
 fn registration(mount_points: &[&str]) -> Entry {
@@ -166,4 +170,32 @@ fn outage_samples() -> Vec<Entry> {
 #[test]
 fn outage_encoding_is_stable() {
     assert_golden_encoding(OUTAGES, Level(8), 0, &outage_samples());
+}
+
+/// Returns entries that declare a VM with disk limits, and a user who is limited to it.
+fn limit_samples() -> Vec<Entry> {
+    let runner = format!("/nix/store/{}-limited", "a".repeat(32)).parse().unwrap();
+    let spec = VmSpec {
+        disk_limits: DiskLimits { bandwidth_mib: 50.try_into().ok(), iops: 400.try_into().ok() },
+        ..VmSpec::new(vec![runner], "x86_64-linux", Hypervisor::Qemu, 1, 128)
+    };
+    let user = User {
+        role: UserRole::Operator,
+        certificate: Hash::of(b"certificate"),
+        password: Hash::of(b"password"),
+        expires: Timestamp(9),
+        vms: ["limited".parse().unwrap()].into(),
+    };
+    let new = [
+        Command::PutVm { name: "limited".parse().unwrap(), spec, running: true, must: None },
+        Command::AddUser { name: "tenant".parse().unwrap(), user },
+    ];
+    let new = new.map(entry);
+    assert!(new.iter().all(|entry| level_of_entry(&entry.encode()) == Level(8)), "earlier agents must not ignore them");
+    placement_samples().into_iter().chain(new).collect()
+}
+
+#[test]
+fn limit_encoding_is_stable() {
+    assert_golden_encoding(LIMITS, Level(8), 0, &limit_samples());
 }

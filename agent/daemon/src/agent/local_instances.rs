@@ -24,6 +24,7 @@ use crate::api::{GuestStream, HostFuture, Instances, TaskFiles};
 use crate::config::Backups;
 use crate::config::Config;
 use crate::reconciler::lease;
+use crate::usage::History;
 use crate::volume_jobs::JobDir;
 
 pub struct LocalInstances<U> {
@@ -72,6 +73,10 @@ impl<U: Units> Instances for LocalInstances<U> {
     fn task_files(&self) -> TaskFiles {
         let node = &self.config.node;
         TaskFiles { run_dir: RunDir::new(&node.run_dir), tasks_dir: node.data_dir.join("tasks") }
+    }
+
+    fn usage_history(&self) -> History {
+        History::of(&self.config)
     }
 
     fn volumes(&self) -> VolumeDir {

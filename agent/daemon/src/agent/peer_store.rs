@@ -6,9 +6,7 @@ use blixard_cluster::server::RunnerFetcher;
 use blixard_core::types::{InstanceId, NodeName, StorePath};
 use blixard_host::nix::{self, Archives, PeerFuture};
 use blixard_proto::api::api_client::ApiClient;
-use blixard_proto::api::{
-    BringRunnerRequest, ExplainRequest, Freshness, MAX_REPLY_BYTES, ReadStoreRequest, StatusRequest,
-};
+use blixard_proto::api::{BringRunnerRequest, ExplainRequest, Freshness, ReadStoreRequest, StatusRequest};
 use blixard_proto::compat::is_outdated_agent;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -25,7 +23,7 @@ pub struct PeerStore {
 impl PeerStore {
     /// Creates a client for all hosts except `own`.
     pub fn new(own: &NodeName, api: &Service) -> Self {
-        let api = ApiClient::new(ApiRouter::new(api.clone())).max_decoding_message_size(MAX_REPLY_BYTES);
+        let api = api.client();
         Self { own: own.to_string(), api }
     }
 }

@@ -31,6 +31,7 @@ use crate::api::PortStatus;
 use crate::reconciler::lease::HeldLease;
 use crate::reconciler::relay::RelayLink;
 use crate::reconciler::start_order::StartOrder;
+use crate::usage::{self, History};
 use crate::{reconciler, volume_status};
 
 /// Interval between checks of whether this host meets the needs of VMs.
@@ -41,7 +42,7 @@ const FENCE_RESETS_SINCE: Level = Level(7);
 const FACTS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn start_reconciler<U: Units, F>(
-    HostContext { config, secrets, api, .. }: &HostContext<U, F>,
+    HostContext { config, secrets, api, notifier, .. }: &HostContext<U, F>,
     handle: &Handle,
     units: Arc<U>,
     LeaseLink { held, registered }: LeaseLink,
@@ -85,8 +86,9 @@ pub fn start_reconciler<U: Units, F>(
         Arc::clone(&units),
         config.clone(),
         api.clone(),
-        [liveness.problems(), missing_runners],
+        [liveness.problems(), missing_runners, notifier.problems()],
     ));
+    tasks.spawn(usage::record(api.clone(), config.name().clone(), History::of(config)));
     tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
     let checked = readable.clone();
     let has_departed = has_departed(config.name(), api);

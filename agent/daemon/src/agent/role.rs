@@ -34,6 +34,7 @@ use super::{AgentError, AgentOptions, Control, notify, offer, stop, wait_for_sto
 use crate::api::{self, Stage};
 use crate::config::Config;
 use crate::enrollment::Enrollment;
+use crate::notifications::Notifier;
 use crate::reconciler;
 use crate::reconciler::lease::{self, HeldLease};
 use crate::reconciler::manifest_offer::OfferTrigger;
@@ -56,6 +57,7 @@ pub struct HostContext<U, F> {
     pub stage: watch::Sender<Stage>,
     /// This host's API, as served to other hosts.
     pub api: api::Service,
+    pub notifier: Arc<Notifier>,
     pub connect: F,
     /// `None` until the first connection to systemd.
     pub units: Option<Arc<U>>,
@@ -225,6 +227,7 @@ where
         let config = self.config.clone();
         let connect = &self.connect;
         let lease = self.start_lease_renewal(&handle, &mut tasks).await;
+        tasks.spawn(Arc::clone(&self.notifier).run(handle.clone(), self.api.clone()));
         let founded = handle.wait_for_cluster();
         let connected = connect_units(self.units.clone(), connect, &config, &self.api);
         let current = enrollment.clone();

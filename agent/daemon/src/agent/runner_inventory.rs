@@ -11,14 +11,13 @@ use blixard_cluster::server::Handle;
 use blixard_core::command::{RunnerInventory, RunnersDigest};
 use blixard_core::types::{NodeName, StorePath};
 use blixard_host::systemd::{AbsentRunners, ClusterRunners, GuestRunners, Units};
-use blixard_proto::api::api_client::ApiClient;
-use blixard_proto::api::{self as proto, MAX_REPLY_BYTES, Problem};
+use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::error_chain;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::api::{ApiRouter, Service};
+use crate::api::Service;
 use crate::config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,7 +42,7 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
     let host = config.name();
     let omits_runners = config.manifest.as_ref().is_some_and(|manifest| manifest.store_paths.is_some());
     let request = proto::ListGuestRunnersRequest { host: host.to_string(), omits_runners };
-    let mut api = ApiClient::new(ApiRouter::new(api)).max_decoding_message_size(MAX_REPLY_BYTES);
+    let mut api = api.client();
     let mut retries = Retries::default();
     let mut fetching = JoinSet::new();
     loop {

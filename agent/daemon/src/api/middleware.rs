@@ -6,3 +6,4 @@ pub(super) mod caller;
 pub(super) mod concurrency;
 pub mod permissions;
 pub(super) mod routing;
+pub mod scope;

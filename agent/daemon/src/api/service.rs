@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::handlers::status::status;
 use super::handlers::volume_reports;
+use super::middleware::scope::VmScope;
 use super::middleware::{audit, routing};
 use super::{Api, check_size, parse, to_status, view};
 
@@ -40,12 +41,15 @@ impl proto::api_server::Api for Api {
         let ports = self.ports.clone();
         let reports = self.volume_reports.clone();
         let survival = self.survival.clone();
+        let scope = VmScope::current();
         let replies = changes.then(move |()| {
             let handle = handle.clone();
             let ports = ports.clone();
             let reports = reports.clone();
             let survival = survival.clone();
-            let replied = runtime.spawn(async move { status(&handle, &ports, &reports, &survival).await });
+            let scope = scope.clone();
+            let replied = runtime
+                .spawn(async move { Ok(scope.filter_status(status(&handle, &ports, &reports, &survival).await?)) });
             async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent is stopping"))) }
         });
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(first)).chain(replies))))
@@ -59,7 +63,11 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::PlanOperationRequest>,
     ) -> Result<Response<proto::OperationPlan>, Status> {
-        self.plan_request(request.into_inner()).await.map(Response::new)
+        let mut plan = self.plan_request(request.into_inner()).await?;
+        let scope = VmScope::current();
+        plan.steps.retain(|step| scope.has_instance(&step.instance));
+        plan.down_vms.retain(|vm| scope.has_vm(vm));
+        Ok(Response::new(plan))
     }
 
     async fn apply(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::ApplyReply>, Status> {
@@ -99,6 +107,8 @@ impl proto::api_server::Api for Api {
         while self.read(|state, _| view::explain(state, &relays, &name, &mut instances))? {
             tokio::task::yield_now().await;
         }
+        let scope = VmScope::current();
+        instances.retain(|explained| explained.instance.as_ref().is_some_and(|instance| scope.has_vm(&instance.vm)));
         if instances.is_empty() {
             return Err(Status::not_found(format!("{}; hint: {LIST_VMS_HINT}", vm_not_found(&name))));
         }
@@ -287,6 +297,8 @@ impl proto::api_server::Api for Api {
     ) -> Result<Response<proto::ListVolumesReply>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
         let mut volumes = self.read(|state, _| view::volumes(state))?;
+        let scope = VmScope::current();
+        volumes.retain(|directory| scope.has_instance(&directory.instance));
         super::handlers::volume_reports::describe_set_aside(&self.volume_reports.borrow(), &mut volumes);
         Ok(Response::new(proto::ListVolumesReply { volumes }))
     }
@@ -529,5 +541,30 @@ impl proto::api_server::Api for Api {
     ) -> Result<Response<proto::ReportVolumeStatusReply>, Status> {
         self.receive_volume_report(request.into_inner())?;
         Ok(Response::new(proto::ReportVolumeStatusReply {}))
+    }
+
+    async fn read_usage(
+        &self,
+        request: Request<proto::ReadUsageRequest>,
+    ) -> Result<Response<proto::ReadUsageReply>, Status> {
+        self.recorded_usage(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn who_am_i(&self, _: Request<proto::WhoAmIRequest>) -> Result<Response<proto::WhoAmIReply>, Status> {
+        self.describe_caller().map(Response::new)
+    }
+
+    async fn test_notifications(
+        &self,
+        request: Request<proto::TestNotificationsRequest>,
+    ) -> Result<Response<proto::TestNotificationsReply>, Status> {
+        self.test_targets(request.get_ref()).await.map(Response::new)
+    }
+
+    async fn exchange_notifications(
+        &self,
+        request: Request<proto::ExchangeNotificationsRequest>,
+    ) -> Result<Response<proto::ExchangeNotificationsReply>, Status> {
+        self.exchange_ledger(request.into_inner()).await.map(Response::new)
     }
 }

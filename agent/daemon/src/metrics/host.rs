@@ -2,7 +2,7 @@
 
 use blixard_proto::api as proto;
 
-use super::scrape::{Scrape, host_labels, instance_labels, number};
+use super::scrape::{Labels, Scrape, host_labels, instance_labels, number};
 use crate::api::MemberStatus;
 
 /// Adds the agent's metrics. `own` is `None` while the host is not a member.
@@ -55,7 +55,34 @@ pub fn usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
         })
         .add("blixard_machine_disk_free_bytes", "Free space on the data directory's file system.", |usage| {
             number(usage.free_disk_bytes)
+        })
+        .add("blixard_machine_disk_read_bytes_total", "Bytes read from the physical disks.", |usage| {
+            usage.read_bytes.map(number)
+        })
+        .add("blixard_machine_disk_written_bytes_total", "Bytes written to the physical disks.", |usage| {
+            usage.written_bytes.map(number)
+        })
+        .add("blixard_machine_disk_operations_total", "Reads and writes on the physical disks.", |usage| {
+            usage.disk_operations.map(number)
+        })
+        .add("blixard_machine_network_received_bytes_total", "Bytes received on the external links.", |usage| {
+            number(usage.received_bytes)
+        })
+        .add("blixard_machine_network_sent_bytes_total", "Bytes sent on the external links.", |usage| {
+            number(usage.sent_bytes)
         });
+    scrape.rows(stalls(&host_labels(host), usage.pressure), |(labels, _)| labels.clone()).add(
+        "blixard_machine_pressure_seconds_total",
+        "Time in which at least one task of the machine has waited for the resource.",
+        |(_, seconds)| *seconds,
+    );
+    let of_instance =
+        |vm: &proto::InstanceUse| stalls(&[instance_labels(&vm.instance), host_labels(host)].concat(), vm.pressure);
+    scrape.rows(usage.instances.iter().flat_map(of_instance), |(labels, _)| labels.clone()).add(
+        "blixard_vm_pressure_seconds_total",
+        "Time in which at least one thread of the instance has waited for the resource.",
+        |(_, seconds)| *seconds,
+    );
     scrape
         .rows(&usage.instances, |vm| [instance_labels(&vm.instance), host_labels(host)].concat())
         .add("blixard_vm_cpu_seconds_total", "CPU time used by the instance.", |vm| {
@@ -65,10 +92,19 @@ pub fn usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
         .add("blixard_vm_disk_bytes", "Disk space used by the instance's volumes.", |vm| vm.disk_bytes.map(number))
         .add("blixard_vm_disk_read_bytes_total", "Bytes read from disk.", |vm| vm.read_bytes.map(number))
         .add("blixard_vm_disk_written_bytes_total", "Bytes written to disk.", |vm| vm.written_bytes.map(number))
+        .add("blixard_vm_disk_operations_total", "Disk reads and writes.", |vm| vm.disk_operations.map(number))
         .add("blixard_vm_network_received_bytes_total", "Bytes received by the guest.", |vm| {
             vm.received_bytes.map(number)
         })
         .add("blixard_vm_network_sent_bytes_total", "Bytes sent by the guest.", |vm| vm.sent_bytes.map(number));
+}
+
+/// Returns the stall time of each resource in seconds, with `labels` and the resource's own.
+fn stalls(labels: &[(&'static str, String)], pressure: Option<proto::Pressure>) -> [(Labels, Option<f64>); 3] {
+    let proto::Pressure { cpu_us, memory_us, io_us } = pressure.unwrap_or_default();
+    [("cpu", cpu_us), ("memory", memory_us), ("io", io_us)].map(|(resource, micros)| {
+        ([labels, &[("resource", resource.to_owned())]].concat(), micros.map(|micros| number(micros) / 1e6))
+    })
 }
 
 /// Adds what must be known even without a leader about the copies of this host's volumes.

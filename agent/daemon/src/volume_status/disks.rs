@@ -20,6 +20,7 @@ pub struct DiskFaults {
     file_systems: FileSystems,
     errors: BTreeMap<InstanceId, DiskError>,
     full: BTreeMap<InstanceId, DiskFull>,
+    limit_errors: BTreeMap<InstanceId, String>,
 }
 
 impl DiskFaults {
@@ -28,6 +29,7 @@ impl DiskFaults {
             file_systems: FileSystems::read(run_dir),
             errors: disk_watch::errors(run_dir),
             full: disk_watch::waiting(run_dir),
+            limit_errors: disk_watch::limit_errors(run_dir),
         }
     }
 
@@ -58,6 +60,14 @@ impl DiskFaults {
             ));
         }
         problems.extend(self.full.iter().map(|(id, full)| of_full_guest(&host, &id.to_string(), full)));
+        problems.extend(self.limit_errors.iter().map(|(id, error)| {
+            Problem::new(
+                ProblemCode::DiskLimitFailed,
+                Subject::Instance(&id.to_string()),
+                format!("cannot apply the disk limits of {id} on {host}: {error}"),
+                format!("the host keeps retrying; if this persists, run `blixard vm restart {id}`"),
+            )
+        }));
         problems
     }
 }

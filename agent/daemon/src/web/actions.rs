@@ -3,15 +3,17 @@
 use axum::{Extension, Json};
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::api::{self as proto, Availability};
+use blixard_proto::state::VolumeOperation;
 use serde::Deserialize;
 use tonic::Status;
 
+use super::volumes::{self, Point};
 use super::{WebError, details};
 use crate::api::AuthenticatedApi;
 
 /// A web UI action. None abandons volumes; that requires the CLI.
 #[derive(Deserialize)]
-#[serde(tag = "action", rename_all = "lowercase")]
+#[serde(tag = "action", rename_all = "kebab-case")]
 pub(super) enum Action {
     Cordon {
         host: String,
@@ -37,6 +39,18 @@ pub(super) enum Action {
     Stop {
         vm: String,
     },
+    Snapshot(Point),
+    Backup(Point),
+    Verify(Point),
+    Restore(Point),
+    DeleteSnapshot(Point),
+    CancelJob {
+        host: String,
+        id: String,
+    },
+    CancelTask {
+        task: String,
+    },
 }
 
 /// Responds once the cluster has accepted the action. The web UI sees its effect through live updates.
@@ -54,6 +68,17 @@ pub(super) async fn act(
         Action::Move { instance, to } => move_instance(&api, instance, to).await,
         Action::Start { vm } => api.client().set_vm_running(set_running(vm, true)).await.map(drop),
         Action::Stop { vm } => api.client().set_vm_running(set_running(vm, false)).await.map(drop),
+        Action::Snapshot(point) => volumes::start(&api, point.job(VolumeOperation::Snapshot)).await.map(drop),
+        Action::Backup(point) => volumes::start(&api, point.job(VolumeOperation::Backup)).await.map(drop),
+        Action::Verify(point) => volumes::start(&api, point.job(VolumeOperation::Verify)).await.map(drop),
+        Action::Restore(point) => volumes::start(&api, point.restore()).await.map(drop),
+        Action::DeleteSnapshot(point) => {
+            volumes::start(&api, point.job(VolumeOperation::DeleteSnapshot)).await.map(drop)
+        }
+        Action::CancelJob { host, id } => {
+            api.client().cancel_volume_job(proto::VolumeJobRef { host, id }).await.map(drop)
+        }
+        Action::CancelTask { task } => api.client().cancel_task(proto::CancelTaskRequest { task }).await.map(drop),
     }?)
 }
 
@@ -68,9 +93,8 @@ pub(super) async fn plan(
             Operation::Move(proto::MoveRequest { instance, to, ..proto::MoveRequest::default() })
         }
         Action::Stop { vm } => Operation::SetVmRunning(set_running(vm, false)),
-        Action::Cordon { .. } | Action::Uncordon { .. } | Action::Restart { .. } | Action::Start { .. } => {
-            return Err(Status::invalid_argument("only drain, move and stop have a plan").into());
-        }
+        Action::Restore(point) => return Ok(Json(volumes::plan(&api, &point.restore()).await?)),
+        _ => return Err(Status::invalid_argument("only drain, move, stop and restore have a plan").into()),
     };
     let request = proto::PlanOperationRequest { operation: Some(operation) };
     Ok(Json(api.client().plan_operation(request).await?.into_inner()))

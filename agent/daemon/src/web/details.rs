@@ -1,4 +1,4 @@
-//! The web UI's detail endpoints for a single host or instance.
+//! The web UI's detail endpoints for a single host or instance, for tasks, and for logs.
 
 use anstream::adapter::strip_str;
 use axum::extract::{Path, Query};
@@ -10,23 +10,31 @@ use futures_util::StreamExt as _;
 use http::HeaderMap;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::WebError;
 use super::json_lines::{self, line};
 use crate::api::AuthenticatedApi;
+use crate::api::middleware::permissions;
 
 /// Maximum events in a history, and the initial number of log lines.
 const MAX_HISTORY_EVENTS: usize = 100;
 const LOG_LINES: u32 = 300;
+/// Maximum number of tasks listed.
+const MAX_TASKS: u32 = 500;
 
 pub(super) async fn host(
     Extension(api): Extension<AuthenticatedApi>,
     Path(name): Path<NodeName>,
 ) -> Result<Json<Value>, WebError> {
     let history = history(&api, EventsRequest { node: name.to_string(), ..EventsRequest::default() }, |_| true).await?;
-    let foreseen = api.client().foresee_loss(proto::ForeseeLossRequest { node: name.to_string() }).await?;
-    Ok(Json(json!({ "history": history, "loss": foreseen.into_inner().losses.pop() })))
+    let loss = match api.client().foresee_loss(proto::ForeseeLossRequest { node: name.to_string() }).await {
+        Ok(foreseen) => foreseen.into_inner().losses.pop(),
+        // The user is limited to some VMs.
+        Err(refusal) if refusal.code() == Code::PermissionDenied => None,
+        Err(error) => return Err(error.into()),
+    };
+    Ok(Json(json!({ "history": history, "loss": loss })))
 }
 
 pub(super) async fn instance(
@@ -65,32 +73,56 @@ async fn history(
     Ok(events)
 }
 
+pub(super) async fn tasks(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<Vec<proto::Task>>, WebError> {
+    let request =
+        proto::ListTasksRequest { freshness: Freshness::Stale.into(), task: String::new(), newest: MAX_TASKS };
+    Ok(Json(api.client().list_tasks(request).await?.into_inner().tasks))
+}
+
 #[derive(Deserialize)]
 pub(super) struct Journal {
     host: String,
     follow: bool,
+    /// Searches as many recent lines as a viewer may read, and keeps those with this text, in any case.
+    #[serde(default)]
+    search: String,
 }
 
-/// Streams an instance's log from one host's journal, with terminal escape sequences removed.
 pub(super) async fn log(
     Extension(api): Extension<AuthenticatedApi>,
     Path(name): Path<String>,
-    Query(Journal { host, follow }): Query<Journal>,
+    Query(journal): Query<Journal>,
     headers: HeaderMap,
 ) -> Result<Response, WebError> {
-    let request = proto::LogsRequest {
-        host,
-        instances: vec![name],
-        newest: Some(LOG_LINES),
-        follow,
-        ..proto::LogsRequest::default()
-    };
-    let replies = api.client().logs(request).await?.into_inner().map(|reply| {
+    lines(&api, proto::LogsRequest { instances: vec![name], ..<_>::default() }, journal, &headers).await
+}
+
+pub(super) async fn task_log(
+    Extension(api): Extension<AuthenticatedApi>,
+    Path(name): Path<String>,
+    Query(journal): Query<Journal>,
+    headers: HeaderMap,
+) -> Result<Response, WebError> {
+    lines(&api, proto::LogsRequest { tasks: vec![name], ..<_>::default() }, journal, &headers).await
+}
+
+/// Streams the log of the `sources` from one host's journal, with terminal escape sequences removed.
+async fn lines(
+    api: &AuthenticatedApi,
+    sources: proto::LogsRequest,
+    Journal { host, follow, search }: Journal,
+    headers: &HeaderMap,
+) -> Result<Response, WebError> {
+    let newest = Some(if search.is_empty() { LOG_LINES } else { permissions::MANY_LINES.1 });
+    let search = search.to_lowercase();
+    let replies = api.client().logs(proto::LogsRequest { host, newest, follow, ..sources }).await?.into_inner();
+    let replies = replies.map(move |reply| {
         let mut lines = reply?.lines;
         for line in &mut lines {
             line.text = strip_str(&line.text).to_string();
         }
+        lines.retain(|line| line.text.to_lowercase().contains(&search));
         Ok(line(&json!({ "lines": lines })))
     });
-    Ok(json_lines::response(&headers, replies.boxed()))
+    Ok(json_lines::response(headers, replies.boxed()))
 }

@@ -68,7 +68,7 @@ pub(super) async fn follow(
     headers: HeaderMap,
 ) -> Result<Response, WebError> {
     let caller = api.caller(Freshness::Stale).await?;
-    let visitor = json!({ "visitor": { "name": caller.person, "role": caller.role, "calls": permissions::allowed_rpcs(caller.role) } });
+    let visitor = json!({ "visitor": { "name": caller.person, "role": caller.role, "vms": caller.scope.names(), "calls": permissions::allowed_rpcs(caller.role, &caller.scope), "changes_volumes": caller.role >= permissions::WORK_ON_VOLUMES } });
     let freshness = Freshness::Stale.into();
     let request =
         proto::EventsRequest { follow: true, newest: INITIAL_EVENTS, freshness, ..proto::EventsRequest::default() };

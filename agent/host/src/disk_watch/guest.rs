@@ -4,12 +4,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
+use blixard_core::manifest::DiskLimits;
 use blixard_core::types::InstanceId;
-use blixard_sys::error_chain;
+use blixard_core::unit::DiskIo;
+use blixard_core::untrusted::abbreviate;
+use blixard_sys::{boot_time, error_chain};
 use rustix::process::Pid;
 use serde::Serialize;
 use serde_json::json;
 
+use super::guest_io::{self, IoRecord};
 use super::qemu::{self, Cause};
 use super::{DiskError, DiskFull, GuestFaults, is_held, notify_agent};
 use crate::account::{AccountIds, KVM_GROUP};
@@ -24,7 +28,7 @@ use crate::runner::script::qemu::has_writable_disk;
 
 /// Interval between polls. QEMU sends events only to its one client, and a permanent connection would block all others.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The counters of failed requests cost QEMU more than its status, so only every few polls read them.
+/// The IO counters cost QEMU more than its status, so only every few polls read them.
 const POLLS_PER_COUNT: u64 = 5;
 /// Timeout for each response of QEMU. The next poll tries again.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,6 +39,7 @@ const MIN_RESUME_DELAY: Duration = Duration::from_secs(4);
 const MAX_RESUME_DELAY: Duration = Duration::from_secs(32);
 /// Maximum length of an image's path in a record.
 const MAX_PATH_CHARS: usize = 300;
+const MAX_ERROR_BYTES: usize = 300;
 
 /// Watches the current run of a VM until it exits. Returns early if the guest has no writable disk.
 pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
@@ -54,12 +59,15 @@ pub fn watch(run_dir: &RunDir, installed: &InstalledVm) {
                     has_retried: false,
                     retried_requests: 0,
                     failed_image: None,
+                    limits: None,
+                    limit_error: None,
                 };
                 guest.poll_while(main);
             }
             Err(error) => eprintln!("blixard gate: cannot watch the disks of {id}: {}", error_chain(&error)),
         }
     }
+    let _ = fs::remove_file(run_dir.vm_disk_io(id));
     let removed = [run_dir.vm_disk_full(id), run_dir.vm_disk_error(id)].map(|record| fs::remove_file(record).is_ok());
     if removed.contains(&true) {
         notify_agent();
@@ -97,6 +105,9 @@ struct Guest<'a> {
     retried_requests: u64,
     /// An image whose errors the guest has seen.
     failed_image: Option<String>,
+    /// The limits that QEMU is known to enforce.
+    limits: Option<DiskLimits>,
+    limit_error: Option<String>,
 }
 
 /// An image whose writes QEMU holds back.
@@ -126,9 +137,15 @@ impl Guest<'_> {
     fn poll(&mut self, counts_failures: bool) -> io::Result<GuestFaults> {
         let mut monitor = self.connect()?;
         let stalled = qemu::stalled_images(&mut monitor).map_err(io::Error::other)?;
+        // A change of the limits waits for the requests in flight.
+        if stalled.is_empty() {
+            self.apply_limits(&mut monitor);
+        }
         let mut failures = None;
         if counts_failures || !stalled.is_empty() {
-            failures = qemu::failed_requests(&mut monitor).map_err(io::Error::other)?;
+            let statistics = monitor.execute("query-blockstats", &json!({})).map_err(io::Error::other)?;
+            failures = qemu::failed_requests(&mut monitor, &statistics).map_err(io::Error::other)?;
+            self.record_io(guest_io::counters(&statistics));
         }
         // A file system may hang.
         drop(monitor);
@@ -162,6 +179,24 @@ impl Guest<'_> {
             self.has_retried = !stall.is_full;
         }
         Ok(faults)
+    }
+
+    /// Applies the installed limits if they have changed. A failure is retried at the next poll.
+    fn apply_limits(&mut self, monitor: &mut Monitor) {
+        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(&self.installed.unit.instance)).ok().flatten();
+        let Some(limits) = installed.map(|installed| installed.unit.disk_limits) else { return };
+        if self.limits != Some(limits) {
+            let result = guest_io::set_limits(monitor, limits);
+            self.limits = result.is_ok().then_some(limits);
+            self.limit_error = result.err().map(|error| abbreviate(&error_chain(&error), MAX_ERROR_BYTES));
+        }
+    }
+
+    fn record_io(&self, counters: DiskIo) {
+        let record = IoRecord { at_ns: boot_time::now().0, counters, limit_error: self.limit_error.clone() };
+        if let Err(error) = run_dir::write(&self.run_dir.vm_disk_io(&self.installed.unit.instance), &record) {
+            eprintln!("blixard gate: {}", error_chain(&error));
+        }
     }
 
     /// Makes QEMU retry the writes, unless the guest must stay paused. Returns whether it has.

@@ -29,13 +29,13 @@ pub fn stalled_images(monitor: &mut Monitor) -> Result<Vec<(PathBuf, Cause)>, Mo
 }
 
 /// Returns the writable image with the most failed requests, and their number on all writable images, if any has failed.
-pub fn failed_requests(monitor: &mut Monitor) -> Result<Option<(PathBuf, u64)>, MonitorError> {
-    let statistics = monitor.execute("query-blockstats", &json!({}))?;
+/// `statistics` is the response to `query-blockstats`.
+pub fn failed_requests(monitor: &mut Monitor, statistics: &Value) -> Result<Option<(PathBuf, u64)>, MonitorError> {
     let failures = |device: &Value| {
         let counters = ["failed_rd_operations", "failed_wr_operations", "failed_flush_operations"];
         counters.iter().filter_map(|counter| device["stats"][counter].as_u64()).fold(0, u64::saturating_add)
     };
-    if all(&statistics).all(|device| failures(device) == 0) {
+    if all(statistics).all(|device| failures(device) == 0) {
         return Ok(None);
     }
     let disks = monitor.execute("query-block", &json!({}))?;
@@ -44,12 +44,12 @@ pub fn failed_requests(monitor: &mut Monitor) -> Result<Option<(PathBuf, u64)>, 
         let disk = all(&disks).find(|disk| disk["device"] == device["device"] && disk["qdev"] == device["qdev"])?;
         (disk["inserted"]["ro"] == false).then(|| (image_of(disk), failures(device)))
     };
-    let images: Vec<_> = all(&statistics).filter_map(of_writable).filter(|(_, count)| *count > 0).collect();
+    let images: Vec<_> = all(statistics).filter_map(of_writable).filter(|(_, count)| *count > 0).collect();
     let total = images.iter().map(|(_, count)| *count).fold(0, u64::saturating_add);
     Ok(images.into_iter().max_by_key(|(_, count)| *count).map(|(image, _)| (image, total)))
 }
 
-fn all(list: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn all(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
@@ -105,7 +105,7 @@ mod tests {
                 { "device": "store", "inserted": { "file": "/nix/store/a", "ro": true } },
                 { "device": "vdb", "inserted": { "file": "data.img", "ro": false } },
             ]);
-            failed_requests(&mut monitor(&[statistics, disks]).0).unwrap()
+            failed_requests(&mut monitor(&[disks]).0, &statistics).unwrap()
         };
         assert_eq!([0, 2].map(failed), [None, Some(("data.img".into(), 2))]);
     }

@@ -3,12 +3,15 @@
 use std::fs;
 use std::path::Path;
 
-use blixard_core::unit::HostUsage;
+use blixard_core::unit::{DiskIo, HostUsage, Pressure};
 
 use super::{InventoryError, kib, read_text, stat_disk};
 
 /// The kernel counts CPU time in hundredths of a second (`USER_HZ`).
 const TICK_NS: u64 = 10_000_000;
+/// The unit of a block device's statistics, whatever its sector size.
+const SECTOR_BYTES: u64 = 512;
+const DISKS: &str = "/sys/block";
 const LINKS: &str = "/sys/class/net";
 
 /// Returns the usage of CPUs, memory, the network, and the disk that contains `data_dir`.
@@ -34,7 +37,37 @@ pub fn usage(data_dir: &Path) -> Result<HostUsage, InventoryError> {
         free_disk_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
         received_bytes: traffic("rx_bytes"),
         sent_bytes: traffic("tx_bytes"),
+        disk_io: disk_io(Path::new(DISKS)),
+        pressure: pressure(|resource| fs::read_to_string(format!("/proc/pressure/{resource}")).ok()),
     })
+}
+
+/// Returns the stall times in the pressure files that `read` returns for `cpu`, `memory` and `io`.
+pub(crate) fn pressure(read: impl Fn(&str) -> Option<String>) -> Pressure {
+    let total = |resource| {
+        let text = read(resource)?;
+        text.lines().find_map(|line| line.strip_prefix("some "))?.rsplit_once("total=")?.1.parse().ok()
+    };
+    Pressure { cpu_us: total("cpu"), memory_us: total("memory"), io_us: total("io") }
+}
+
+/// Returns the IO of the disks that are backed by a device. The hidden paths to a multipath disk would count it twice.
+fn disk_io(disks: &Path) -> Option<DiskIo> {
+    let of_disk = |disk: &Path| {
+        let is_hidden = fs::read_to_string(disk.join("hidden")).is_ok_and(|hidden| hidden.trim() == "1");
+        if is_hidden || !disk.join("device").exists() {
+            return None;
+        }
+        let stat = fs::read_to_string(disk.join("stat")).ok()?;
+        let fields: Vec<u64> = stat.split_whitespace().map_while(|field| field.parse().ok()).collect();
+        let [reads, _, read_sectors, _, writes, _, written_sectors, ..] = fields[..] else { return None };
+        Some(DiskIo {
+            read_bytes: read_sectors.saturating_mul(SECTOR_BYTES),
+            written_bytes: written_sectors.saturating_mul(SECTOR_BYTES),
+            operations: reads.saturating_add(writes),
+        })
+    };
+    Some(fs::read_dir(disks).ok()?.filter_map(|entry| of_disk(&entry.ok()?.path())).sum())
 }
 
 /// Returns the external links: those backed by a device or with a peer (veth).
@@ -66,6 +99,25 @@ fn busy(stat: &str) -> (u32, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_visible_physical_disks_are_counted() {
+        let disks = tempfile::tempdir().unwrap();
+        for (name, files) in [("sda", "device"), ("sdb", "device"), ("md0", ""), ("nvme0c0n1", "device hidden")] {
+            let disk = disks.path().join(name);
+            fs::create_dir(&disk).unwrap();
+            fs::write(disk.join("stat"), "  3 9 10 9 4 9 20 9 0 9 9\n").unwrap();
+            files.split_whitespace().for_each(|file| fs::write(disk.join(file), "1\n").unwrap());
+        }
+        assert_eq!(disk_io(disks.path()), Some(DiskIo { read_bytes: 10_240, written_bytes: 20_480, operations: 14 }));
+    }
+
+    #[test]
+    fn pressure_is_the_time_in_which_some_task_has_waited() {
+        let text = "some avg10=0.00 avg60=0.10 avg300=0.00 total=42\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=7\n";
+        let read = pressure(|resource| (resource == "io").then(|| text.to_owned()));
+        assert_eq!(read, Pressure { io_us: Some(42), ..Pressure::default() });
+    }
 
     #[test]
     fn busy_time_excludes_idle_and_iowait() {

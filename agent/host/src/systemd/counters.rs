@@ -1,41 +1,57 @@
-//! The counters of a unit's cgroup. They are read from the kernel, because each would otherwise cost one call to
-//! systemd per VM and scrape.
+//! The counters of an instance's cgroup. They are read from the kernel, because each would otherwise cost one call to
+//! systemd per VM and sample.
 
-use blixard_core::unit::Usage;
+use std::fs;
+use std::path::Path;
 
-use crate::fence::cgroup_root;
+use blixard_core::types::InstanceId;
+use blixard_core::unit::{DiskIo, Usage};
 
-/// Returns the counters of the cgroup at `group`. An exited unit has an empty path and no counters.
-pub fn for_cgroup(group: &str) -> Usage {
-    let Some(group) = group.strip_prefix('/').map(|group| cgroup_root().join(group)) else {
-        return Usage::default();
-    };
-    let [cpu, io] = ["cpu.stat", "io.stat"].map(|file| std::fs::read_to_string(group.join(file)).ok());
-    read(cpu.as_deref().unwrap_or_default(), io.as_deref(), is_stacked)
+use crate::fence::{cgroup_root, unit_groups};
+use crate::inventory::pressure;
+
+/// The memory controller's own tree in the hybrid hierarchy.
+const HYBRID_MEMORY_ROOT: &str = "/sys/fs/cgroup/memory";
+
+/// Returns the counters of an instance's unit. A unit that has exited has none.
+pub fn of(instance: &InstanceId) -> Usage {
+    let groups = unit_groups(&cgroup_root(), instance).into_iter();
+    let mut groups = groups.zip(unit_groups(Path::new(HYBRID_MEMORY_ROOT), instance));
+    let Some((group, memory_group)) = groups.find(|(group, _)| group.exists()) else { return Usage::default() };
+    let read = |file: &str| fs::read_to_string(group.join(file)).ok();
+    let memory = read("memory.current").or_else(|| fs::read_to_string(memory_group.join("memory.usage_in_bytes")).ok());
+    Usage {
+        memory_bytes: memory.and_then(|bytes| bytes.trim().parse().ok()),
+        cpu_ns: read("cpu.stat").and_then(|stat| cpu_ns(&stat)),
+        disk_io: read("io.stat").map(|stat| disk_io(&stat, is_stacked)),
+        pressure: pressure(|resource| read(&format!("{resource}.pressure"))),
+        ..Usage::default()
+    }
 }
 
 /// Returns whether the block device `MAJOR:MINOR` is built on others, as with LVM, LUKS and md.
 fn is_stacked(device: &str) -> bool {
-    std::fs::read_dir(format!("/sys/dev/block/{device}/slaves")).is_ok_and(|mut below| below.next().is_some())
+    fs::read_dir(format!("/sys/dev/block/{device}/slaves")).is_ok_and(|mut below| below.next().is_some())
 }
 
-/// `io` has a line for each device layer, and is `None` if the controller is off. Only the lowest layer is counted.
-fn read(cpu: &str, io: Option<&str>, is_stacked: impl Fn(&str) -> bool) -> Usage {
-    let physical = |line: &&str| !line.split(' ').next().is_some_and(&is_stacked);
-    let io = io.map(|io| io.lines().filter(physical).collect::<Vec<_>>().join("\n"));
-    let io = io.as_deref();
-    let micros = cpu.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse::<u64>().ok());
-    let sum = |key: &str| {
-        Some(
-            io?.split_whitespace().filter_map(|pair| pair.strip_prefix(key)?.parse().ok()).fold(0, u64::saturating_add),
-        )
+fn cpu_ns(stat: &str) -> Option<u64> {
+    let micros: u64 = stat.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok())?;
+    Some(micros.saturating_mul(1000))
+}
+
+/// `stat` has a line for each device layer. Only the lowest layer is counted.
+fn disk_io(stat: &str, is_stacked: impl Fn(&str) -> bool) -> DiskIo {
+    let of_device = |line: &str| {
+        let value = |key: &str| {
+            line.split_whitespace().find_map(|pair| pair.strip_prefix(key)?.parse::<u64>().ok()).unwrap_or_default()
+        };
+        DiskIo {
+            read_bytes: value("rbytes="),
+            written_bytes: value("wbytes="),
+            operations: value("rios=").saturating_add(value("wios=")),
+        }
     };
-    Usage {
-        cpu_ns: micros.map(|micros| micros.saturating_mul(1000)),
-        read_bytes: sum("rbytes="),
-        written_bytes: sum("wbytes="),
-        ..Usage::default()
-    }
+    stat.lines().filter(|line| !line.split(' ').next().is_some_and(&is_stacked)).map(of_device).sum()
 }
 
 #[cfg(test)]
@@ -44,11 +60,11 @@ mod tests {
 
     #[test]
     fn the_traffic_of_all_physical_devices_is_added_up() {
-        let io =
+        let stat =
             "8:16 rbytes=100 wbytes=7 rios=1 wios=2 dbytes=9 dios=1\n7:0 \n8:0 rbytes=20 wbytes=0\n254:0 rbytes=20\n";
-        let Usage { cpu_ns: processor_ns, read_bytes, written_bytes, .. } =
-            read("usage_usec 5\nuser_usec 3\n", Some(io), |device| device == "254:0");
-        assert_eq!([processor_ns, read_bytes, written_bytes], [5000, 120, 7].map(Some));
-        assert_eq!([read("", None, is_stacked), for_cgroup("")], [Usage::default(); 2]);
+        let expected = DiskIo { read_bytes: 120, written_bytes: 7, operations: 3 };
+        assert_eq!(disk_io(stat, |device| device == "254:0"), expected);
+        assert_eq!(cpu_ns("usage_usec 5\nuser_usec 3\n"), Some(5000));
+        assert_eq!(of(&"absent-0".parse().unwrap()), Usage::default());
     }
 }

@@ -76,8 +76,6 @@ pub enum UnitsError {
     PowerOffHost { source: BusError },
     #[error("{instance} is suspended, because its host has no lease\nhint: see `blixard status` on that host")]
     Suspended { instance: InstanceId },
-    #[error("cannot read the resource usage of {unit}")]
-    Measure { unit: String, source: BusError },
     #[error(transparent)]
     GuestPort(#[from] ConnectError),
     /// The VM keeps running unchanged and must be restarted.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use std::{fs, io};
 
 use blixard_core::types::InstanceId;
-use blixard_core::unit::{UnitPhase, Usage};
+use blixard_core::unit::UnitPhase;
 use zbus::{OwnedObjectPath, Variant};
 
 use super::bus::{Bus, BusError, Job};
-use super::observe::{self, SERVICE_INTERFACE};
-use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError, counters};
+use super::observe::{self};
+use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError};
 
 /// Timeout for a task's cleanup, after which its exit record is read anyway.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -148,19 +148,6 @@ impl Services {
         sent.map_err(|source| UnitsError::Signal { unit: unit.to_owned(), source })
     }
 
-    /// Returns a unit's current memory usage, and its CPU time and disk I/O since its last start.
-    pub async fn usage(&self, unit: &str) -> Result<Usage, BusError> {
-        let Some(path) = self.find(unit).await? else { return Ok(Usage::default()) };
-        let (memory, group) = tokio::try_join!(
-            self.bus.property(&path, SERVICE_INTERFACE, "MemoryCurrent"),
-            self.bus.property(&path, SERVICE_INTERFACE, "ControlGroup"),
-        )?;
-        Ok(Usage {
-            memory_bytes: measured(&memory),
-            ..counters::for_cgroup(<&str>::try_from(&*group).unwrap_or_default())
-        })
-    }
-
     /// Sends `SIGTERM` to a unit's main process, and waits until the unit is no longer running. A stop job would send the
     /// unit's own signal, which may be `SIGKILL`.
     pub async fn terminate(&self, unit: &str) -> Result<(), BusError> {
@@ -183,11 +170,6 @@ impl Services {
             path => path.map(Some),
         }
     }
-}
-
-/// Decodes a systemd counter, which is `u64::MAX` if accounting is off.
-fn measured(value: &Variant<'_>) -> Option<u64> {
-    u64::try_from(value).ok().filter(|number| *number != u64::MAX)
 }
 
 /// Waits for a unit's start job to finish.

@@ -66,7 +66,7 @@ mod tests {
     fn user(secret: &str) -> User {
         let certificate = Hash::of(secret.as_bytes());
         let password = Hash::of(format!("{secret}!").as_bytes());
-        User { role: UserRole::Viewer, certificate, password, expires: Timestamp(9) }
+        User { role: UserRole::Viewer, certificate, password, expires: Timestamp(9), vms: <_>::default() }
     }
 
     fn add(fixture: &mut Fixture, name: &str, secret: &str) -> Reply {

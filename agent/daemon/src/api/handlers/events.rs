@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio_stream::Stream;
 use tonic::Status;
 
+use crate::api::middleware::scope::VmScope;
 use crate::api::{Api, check_size, to_status};
 
 /// Maximum events scanned per state read, which blocks applying entries.
@@ -21,6 +22,7 @@ struct EventFilter {
     /// The name of a VM or of an instance.
     vm: String,
     node: String,
+    scope: VmScope,
 }
 
 /// A cursor that has delivered all events up to `after`.
@@ -54,7 +56,7 @@ impl Api {
             handle,
             after,
             follow,
-            filter: Arc::new(EventFilter { vm, node }),
+            filter: Arc::new(EventFilter { vm, node, scope: VmScope::current() }),
             runtime: self.runtime.clone(),
         };
         Ok(stream::unfold(Some(reader), |reader| async move { reader?.next().await }))
@@ -89,7 +91,9 @@ impl EventFilter {
         let is_of_instance = event.instance().is_some_and(|id| id.vm.as_str() == self.vm || id.to_string() == self.vm);
         let is_of_vm = is_of_instance || event.vm().is_some_and(|vm| vm.as_str() == self.vm);
         let is_of_node = event.node().is_some_and(|node| node.as_str() == self.node);
-        (self.vm.is_empty() || is_of_vm) && (self.node.is_empty() || is_of_node)
+        let subject = event.instance().map(|id| &id.vm).or(event.vm());
+        let is_visible = subject.map_or(!self.scope.is_limited(), |vm| self.scope.has_vm(vm.as_str()));
+        is_visible && (self.vm.is_empty() || is_of_vm) && (self.node.is_empty() || is_of_node)
     }
 }
 
@@ -131,7 +135,9 @@ mod tests {
 
     use super::*;
 
-    const ALL: EventFilter = EventFilter { vm: String::new(), node: String::new() };
+    fn all() -> EventFilter {
+        EventFilter { vm: String::new(), node: String::new(), scope: VmScope::default() }
+    }
 
     /// Returns a state with the given number of events, one per entry.
     fn after(events: u64) -> State {
@@ -160,22 +166,22 @@ mod tests {
         let state = after(1200);
         let mut numbers = Vec::new();
         let mut until = 0;
-        while let Some(page) = Some(page(&state, until, &ALL).unwrap()).filter(|page| page.until > until) {
+        while let Some(page) = Some(page(&state, until, &all()).unwrap()).filter(|page| page.until > until) {
             assert!(page.events.len() <= PAGE_SIZE);
             numbers.extend(page.events.iter().map(|event| event.number));
             until = page.until;
         }
         assert_eq!(numbers, (1..=1200).collect::<Vec<_>>());
-        let nobody = page(&state, 0, &EventFilter { node: "beta".to_owned(), ..ALL }).unwrap();
+        let nobody = page(&state, 0, &EventFilter { node: "beta".to_owned(), ..all() }).unwrap();
         assert_eq!((nobody.events.len(), nobody.until), (0, PAGE_SIZE as u64), "the whole page was scanned");
     }
 
     #[test]
     fn a_missed_event_is_an_error_and_a_new_reader_starts_at_the_oldest() {
         let state = after(MAX_EVENTS as u64 + 10);
-        assert_eq!(page(&state, 0, &ALL).unwrap().events[0].number, 11);
-        assert_eq!(page(&state, 10, &ALL).unwrap().events[0].number, 11);
-        let missed = page(&state, 9, &ALL).unwrap_err();
+        assert_eq!(page(&state, 0, &all()).unwrap().events[0].number, 11);
+        assert_eq!(page(&state, 10, &all()).unwrap().events[0].number, 11);
+        let missed = page(&state, 9, &all()).unwrap_err();
         assert_eq!(missed.code(), tonic::Code::OutOfRange);
         assert!(
             missed.message().contains("10 to 10 are no longer retained; hint: request the events after 10"),

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_cluster::transport::{ApiResponse, ProxyError, ReplayRequest, mark_for_host};
+use blixard_cluster::transport::{API, ApiResponse, ProxyError, ReplayBody, ReplayRequest, mark_for_host};
 use blixard_core::limits;
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
@@ -25,6 +25,7 @@ use blixard_proto::rpc::{Routing, Rpc};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use http_body_util::BodyExt as _;
 use prost::Message as _;
 use tonic::Status;
 
@@ -32,10 +33,13 @@ use super::prefetch;
 use crate::api::middleware::routing::{forward_to_server, method, routing_of};
 use crate::api::{Api, Service, check_size, parse, to_status};
 use crate::config::Backups;
+use crate::usage::History;
 use crate::volume_jobs::JobDir;
 
 /// Timeout for a usage query. Displays poll all hosts, and omit a slow one instead of waiting for it.
 const USAGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a query of the usage history, which is read from disk.
+const HISTORY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for every other request. The host may have to wait for systemd or a guest before it responds.
 const ACTION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much longer a worker waits than the server, so that the server's more specific error arrives first.
@@ -83,12 +87,15 @@ pub trait Instances: Send + Sync {
     fn volumes(&self) -> VolumeDir;
     /// Returns the locations of this host's task files.
     fn task_files(&self) -> crate::api::TaskFiles;
+    /// Returns the resource usage that this host has recorded.
+    fn usage_history(&self) -> History;
 }
 
 /// Returns how long a server waits for the target host to start its response to `request`.
 fn host_response_timeout(request: &ReplayRequest) -> Duration {
     match Rpc::from_name(method(request)) {
         Some(Rpc::Measure | Rpc::MeasureHost) => USAGE_RESPONSE_TIMEOUT,
+        Some(Rpc::ReadUsage) => HISTORY_RESPONSE_TIMEOUT,
         _ => ACTION_RESPONSE_TIMEOUT,
     }
 }
@@ -107,6 +114,31 @@ pub async fn forward_with_timeout(
 ) -> Result<ApiResponse, ProxyError> {
     let late = |_| Err(ProxyError::NoResponse { to, reason: format!("timed out after {} s", limit.as_secs_f32()) });
     tokio::time::timeout(limit, handle.proxy(to, request)).await.unwrap_or_else(late)
+}
+
+/// Makes a unary call to one particular server, whatever the routing of `rpc`.
+pub(crate) async fn call_server<R: prost::Message + Default>(
+    handle: &Handle,
+    server: NodeId,
+    rpc: Rpc,
+    request: &impl prost::Message,
+    limit: Duration,
+) -> Result<R, String> {
+    // A gRPC message starts with a flag for compression and its length.
+    let length = u32::try_from(request.encoded_len()).unwrap_or(u32::MAX);
+    let frame = [&[0][..], &length.to_be_bytes(), &request.encode_to_vec()].concat();
+    let request = http::Request::post(format!("{API}{}", rpc.name()))
+        .header(http::header::CONTENT_TYPE, "application/grpc")
+        .body(ReplayBody::complete(frame.into()))
+        .expect("the path is a valid URI");
+    let call = async {
+        let response = handle.proxy(server, request).await.map_err(|error| error.to_string())?;
+        let refusal = Status::from_header_map(response.headers());
+        let body = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
+        let message = body.get(5..).ok_or_else(|| refusal.map(|status| status.to_string()).unwrap_or_default())?;
+        R::decode(message).map_err(|error| error.to_string())
+    };
+    tokio::time::timeout(limit, call).await.map_err(|_| format!("timed out after {} s", limit.as_secs_f32()))?
 }
 
 /// The target of a host-scoped request.
@@ -200,52 +232,6 @@ impl Api {
     pub(crate) async fn usage(&self, instance: &str) -> Result<Usage, Status> {
         let unit = self.local_unit(instance)?;
         self.instances()?.measure(unit).await.map_err(Status::unavailable)
-    }
-
-    /// Returns the resource usage of this host and its instances.
-    pub(crate) async fn host_usage(&self) -> Result<proto::MeasureHostReply, Status> {
-        let units = self.read(|state, raft_status| {
-            let here = state.placed_on(raft_status.node).filter_map(|id| state.instances().get(id)?.placement.as_ref());
-            here.filter(|placement| !placement.stopping).map(|placement| placement.unit.clone()).collect::<Vec<_>>()
-        })?;
-        let instances = self.instances()?;
-        let names: Vec<_> = units.iter().map(|unit| unit.instance.to_string()).collect();
-        let usages = futures_util::future::join_all(units.into_iter().map(|unit| instances.measure(unit))).await;
-        let uses = names.into_iter().zip(usages).map(|(instance, usage)| {
-            // An instance that has disappeared meanwhile reports no usage.
-            let Usage {
-                memory_bytes,
-                cpu_ns: processor_ns,
-                disk_bytes,
-                received_bytes,
-                sent_bytes,
-                read_bytes,
-                written_bytes,
-            } = usage.unwrap_or_default();
-            proto::InstanceUse {
-                instance,
-                memory_bytes,
-                processor_ns,
-                received_bytes,
-                sent_bytes,
-                disk_bytes,
-                read_bytes,
-                written_bytes,
-            }
-        });
-        let host = instances.host_usage().await.map_err(Status::unavailable)?;
-        Ok(proto::MeasureHostReply {
-            at_ns: host.at_ns,
-            cpus: host.cpus,
-            busy_ns: host.busy_ns,
-            memory_bytes: host.memory_bytes,
-            free_memory_bytes: host.free_memory_bytes,
-            disk_bytes: host.disk_bytes,
-            free_disk_bytes: host.free_disk_bytes,
-            received_bytes: host.received_bytes,
-            sent_bytes: host.sent_bytes,
-            instances: uses.collect(),
-        })
     }
 
     /// Streams the archives of store paths in a runner's closure.

@@ -35,8 +35,7 @@ impl Api {
         // An operation that is newer than this agent decodes as none.
         let operation = request.operation.ok_or_else(|| Status::unimplemented("cannot plan an unknown operation"))?;
         if let Some(caller) = Caller::current() {
-            let rpc = rpc_of(&operation);
-            caller.require_role(rpc.policy().role, format_args!("the call {}", rpc.name()))?;
+            caller.require_role(rpc_of(&operation).policy().role, "this operation")?;
         }
         match operation {
             Operation::Apply(request) => {

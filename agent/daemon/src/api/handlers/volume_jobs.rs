@@ -11,6 +11,7 @@ use blixard_sys::error_chain;
 use tonic::Status;
 
 use crate::api::middleware::caller::Caller;
+use crate::api::middleware::scope::VmScope;
 use crate::api::middleware::{audit, permissions};
 use crate::api::{Api, Service, check_size, parse};
 use crate::config::Backups;
@@ -36,6 +37,9 @@ impl Api {
         let target = operation.uses_target().then(|| choose_target(&host, &spec, backups)).transpose()?;
         spec.target = target.map(|target| target.as_str().to_owned()).unwrap_or_default();
         if let Some(known) = jobs.read(&id) {
+            if !VmScope::current().has_job(&known.job) {
+                return Err(Status::already_exists("another job has this id"));
+            }
             return Ok(known.job);
         }
         let active: Vec<_> =
@@ -65,7 +69,9 @@ impl Api {
     pub(crate) fn list_jobs(&self, id: &str) -> Result<Vec<proto::VolumeJob>, Status> {
         let (jobs, _) = self.instances()?.volume_jobs();
         if id.is_empty() {
-            return Ok(jobs.all().into_iter().map(|job| job.record.job).filter(|job| !job.is_listing()).collect());
+            let scope = VmScope::current();
+            let all = jobs.all().into_iter().map(|job| job.record.job);
+            return Ok(all.filter(|job| !job.is_listing() && scope.has_job(job)).collect());
         }
         Ok(vec![find(&jobs, &parse_id(id)?)?])
     }
@@ -97,7 +103,7 @@ fn parse_id(id: &str) -> Result<JobId, Status> {
 
 fn find(jobs: &JobDir, id: &JobId) -> Result<proto::VolumeJob, Status> {
     let gone = || Status::not_found(format!("job {} is unknown; its host may have rebooted", id.as_str()));
-    jobs.read(id).map(|record| record.job).ok_or_else(gone)
+    jobs.read(id).map(|record| record.job).filter(|job| VmScope::current().has_job(job)).ok_or_else(gone)
 }
 
 fn validate(spec: &proto::VolumeJobSpec) -> Result<(VolumeOperation, Option<InstanceId>), Status> {

@@ -4,18 +4,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
-use blixard_cluster::transport::{API, ReplayBody};
 use blixard_core::limits;
 use blixard_core::types::{InstanceId, NodeName};
 use blixard_proto::api as proto;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::rpc::Rpc;
 use futures_util::future::join_all;
-use prost::Message as _;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::instance::forward_with_timeout;
+use super::instance::call_server;
 use crate::api::view::standbys::Relays;
 use crate::api::view::suspension;
 use crate::api::{Api, Service, parse};
@@ -167,14 +165,14 @@ impl Service {
         if let Ok(host) = report.host.parse() {
             store(&self.volume_reports, host, report.clone());
         }
-        // A gRPC message starts with a flag for compression and its length.
-        let length = u32::try_from(report.encoded_len()).unwrap_or(u32::MAX);
-        let frame = hyper::body::Bytes::from([&[0][..], &length.to_be_bytes(), &report.encode_to_vec()].concat());
         let send = async |server| {
-            let request = http::Request::post(format!("{API}{}", Rpc::ReportVolumeStatus.name()))
-                .header(http::header::CONTENT_TYPE, "application/grpc")
-                .body(ReplayBody::complete(frame.clone()));
-            let sent = forward_with_timeout(handle, server, request.expect("the path is a valid URI"), SEND_TIMEOUT);
+            let sent = call_server::<proto::ReportVolumeStatusReply>(
+                handle,
+                server,
+                Rpc::ReportVolumeStatus,
+                report,
+                SEND_TIMEOUT,
+            );
             if let Err(error) = sent.await {
                 tracing::debug!(%error, "cannot send this host's volume report to a server");
             }

@@ -7,6 +7,7 @@ use blixard_core::command::{AuditAction, Command, CommandResponse};
 use blixard_core::limits;
 use blixard_core::state::State;
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
+use blixard_core::untrusted::abbreviate;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -15,6 +16,8 @@ use super::permissions;
 use crate::api::{Api, refusal_status_in, to_status};
 use crate::telemetry::traces::Span;
 
+/// Maximum length of a list of names in a record.
+const MAX_LIST_BYTES: usize = 200;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Limits the records that wait for a quorum. Any further one is tried once.
@@ -178,7 +181,14 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         }
         Command::CancelTask { task } => cluster_action(format!("cancel {task}")),
         Command::RemoveTask { task } => cluster_action(format!("remove {task}")),
-        Command::AddUser { name, user } => cluster_action(format!("add the user {name} as {}", user.role)),
+        Command::AddUser { name, user } if user.vms.is_empty() => {
+            cluster_action(format!("add the user {name} as {}", user.role))
+        }
+        Command::AddUser { name, user } => {
+            let vms = user.vms.iter().map(VmName::as_str).collect::<Vec<_>>().join(", ");
+            let vms = abbreviate(&vms, MAX_LIST_BYTES);
+            cluster_action(format!("add the user {name} as {} of {vms}", user.role))
+        }
         Command::RemoveUser { name } => cluster_action(format!("remove the user {name}")),
         Command::Bootstrap { .. }
         | Command::ListManifestParts { .. }

@@ -13,7 +13,7 @@ use blixard_core::state::CredentialHash;
 use blixard_core::types::{NodeName, UserRole};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{Freshness, IdentifyRequest, MAX_REPLY_BYTES};
-use blixard_proto::rpc::Policy;
+use blixard_proto::rpc::{Policy, Rpc};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Bytes, Frame};
@@ -26,6 +26,7 @@ use tonic::{Code, Status};
 use super::caller::Caller;
 use super::concurrency::RequestLimiter;
 use super::routing::{buffer_request, size_limit};
+use super::scope::VmScope;
 use crate::api::{ApiRouter, Service, parse};
 use crate::telemetry::traces::{self, Span};
 
@@ -77,7 +78,8 @@ impl AuthenticatedApi {
             Credential::User(CredentialHash::Certificate(hash)) => (hash, false),
             Credential::User(CredentialHash::Password(hash)) => (hash, true),
         };
-        let request = IdentifyRequest { freshness: freshness.into(), hash: hash.to_string(), is_password };
+        let request =
+            IdentifyRequest { freshness: freshness.into(), hash: hash.to_string(), is_password, enforces_limits: true };
         let user = timeout(IDENTIFY_TIMEOUT, ApiClient::new(self.router.clone()).identify(request)).await;
         let user = user
             .map_err(|_| {
@@ -86,7 +88,8 @@ impl AuthenticatedApi {
                 )
             })??
             .into_inner();
-        Ok(Caller { role: parse(&user.role)?, person: user.name, trace: None })
+        let scope = VmScope::parse(user.vms.iter().map(String::as_str))?;
+        Ok(Caller { role: parse(&user.role)?, person: user.name, scope, trace: None })
     }
 
     /// Authorises and handles a request, or returns the rejection.
@@ -101,13 +104,15 @@ impl AuthenticatedApi {
         // Viewers cannot submit manifests, so they must not make the agent buffer one.
         let limit = if caller.role == UserRole::Viewer { limits::REQUEST } else { size_limit(&request) };
         let (mut request, permit) = if let Credential::User(_) = self.credential {
-            caller.require_role(least, format_args!("the call {}", rpc_name(&request)))?;
+            caller.require_role(least, "this operation")?;
+            let rpc = Rpc::from_name(rpc_name(&request)).expect("no role may call an unknown RPC");
             let permit = self.limiter.acquire(&caller.person).await?;
             let buffered =
                 timeout(REQUEST_BODY_TIMEOUT, buffer_request(request.map(|body| self.until_revoked(body, Err)), limit))
                     .await;
             let buffered = buffered
                 .map_err(|_| Status::deadline_exceeded("timed out receiving the request; nothing was changed"))??;
+            caller.scope.check(rpc, buffered.body().message())?;
             // Check after reading the body: a request could otherwise be completed after its user's removal.
             if !is_read_only {
                 self.caller(Freshness::Linearizable).await?;

@@ -8,10 +8,12 @@ use blixard_core::types::{NodeName, UserRole};
 use http::{HeaderMap, HeaderValue};
 use tonic::Status;
 
+use super::scope::VmScope;
 use crate::telemetry::traces;
 
 const USER_HEADER: &str = "blixard-person";
 const ROLE_HEADER: &str = "blixard-role";
+const VMS_HEADER: &str = "blixard-vms";
 
 tokio::task_local! {
     /// The caller of the current request; `None` for a host's own requests.
@@ -23,6 +25,7 @@ pub struct Caller {
     /// A user name, or a host account such as `root@alpha`.
     pub person: String,
     pub role: UserRole,
+    pub scope: VmScope,
     pub trace: Option<TraceParent>,
 }
 
@@ -36,7 +39,7 @@ impl Caller {
             (0, _) => "root".to_owned(),
             _ => listed().unwrap_or_else(|| uid.to_string()),
         };
-        Self { person: format!("{name}@{host}"), role: UserRole::Admin, trace: None }
+        Self { person: format!("{name}@{host}"), role: UserRole::Admin, scope: VmScope::default(), trace: None }
     }
 
     /// Rejects a caller whose role is below `least`. If `least` is `None`, rejects every caller.
@@ -59,6 +62,7 @@ impl Caller {
         headers.remove(http::header::AUTHORIZATION);
         headers.insert(USER_HEADER, value(&self.person));
         headers.insert(ROLE_HEADER, HeaderValue::from_static(self.role.as_str()));
+        headers.insert(VMS_HEADER, value(&self.scope.names().join(" ")));
         match self.trace {
             Some(trace) => headers.insert(traces::HEADER, value(&traces::header(trace))),
             None => headers.remove(traces::HEADER),
@@ -68,7 +72,9 @@ impl Caller {
     pub(crate) fn read(headers: &HeaderMap) -> Option<Self> {
         let header = |name| headers.get(name)?.to_str().ok();
         let trace = header(traces::HEADER).and_then(traces::read_header);
-        Some(Self { person: header(USER_HEADER)?.to_owned(), role: header(ROLE_HEADER)?.parse().ok()?, trace })
+        // An earlier release passes on a client's own header. An invalid one must not make the caller count as a host.
+        let scope = VmScope::parse(header(VMS_HEADER).unwrap_or_default().split_whitespace()).unwrap_or_default();
+        Some(Self { person: header(USER_HEADER)?.to_owned(), role: header(ROLE_HEADER)?.parse().ok()?, scope, trace })
     }
 
     /// Runs a future with [`Self::current`] set to `caller`.

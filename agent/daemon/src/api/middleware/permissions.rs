@@ -3,6 +3,8 @@
 use blixard_core::types::UserRole::{self, Admin};
 use blixard_proto::rpc::Rpc;
 
+use super::scope::VmScope;
+
 /// The minimum role for abandoning volumes through any RPC.
 pub const ABANDON_VOLUMES: UserRole = Admin;
 
@@ -12,9 +14,11 @@ pub const WORK_ON_VOLUMES: UserRole = Admin;
 /// The minimum role for requesting more than this many recent log lines, which the agent may have to buffer.
 pub const MANY_LINES: (UserRole, u32) = (Admin, 10_000);
 
-/// Returns the RPCs that `role` may call, ordered by minimum role and name.
-pub fn allowed_rpcs(role: UserRole) -> Vec<&'static str> {
-    UserRole::ALL.into_iter().filter(|least| *least <= role).flat_map(|least| rpcs_requiring(Some(least))).collect()
+/// Returns the RPCs that a user may call, ordered by minimum role and name.
+pub fn allowed_rpcs(role: UserRole, scope: &VmScope) -> Vec<&'static str> {
+    let roles = UserRole::ALL.into_iter().filter(|least| *least <= role);
+    let names = roles.flat_map(|least| rpcs_requiring(Some(least)));
+    names.filter(|name| Rpc::from_name(name).is_some_and(|rpc| scope.may_call(rpc))).collect()
 }
 
 /// Returns the sorted names of the RPCs whose minimum role is `least`.

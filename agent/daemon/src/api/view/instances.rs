@@ -1,6 +1,7 @@
 //! Instance views: paged for status, and with per-node placement verdicts for `explain`.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::ops::Bound;
 
 use blixard_cluster::server;
@@ -141,6 +142,8 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         Owner::Manifest => "manifest",
         Owner::Cli => "cli",
     });
+    let disk_limits = placement.map(|placement| placement.unit.disk_limits);
+    let disk_limits = disk_limits.or(vm.map(|vm| vm.spec.disk_limits)).unwrap_or_default();
     proto::Instance {
         name: id.to_string(),
         vm: id.vm.to_string(),
@@ -172,6 +175,8 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         suspensions: inner.fencing().suspensions,
         fence_kills: inner.fencing().kills,
         suspended_until: 0,
+        disk_bandwidth_mib: disk_limits.bandwidth_mib.map_or(0, NonZeroU32::get),
+        disk_iops: disk_limits.iops.map_or(0, NonZeroU32::get),
     }
 }
 

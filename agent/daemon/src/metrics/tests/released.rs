@@ -30,6 +30,9 @@ fn scrape() -> String {
     let lease = Some(Margin { left: Duration::ZERO, usual: Duration::ZERO });
     let own = MemberStatus { raft_status, is_leader: true, certificate_expires: Some(Timestamp(1)), lease };
     let instances = vec![proto::InstanceUse {
+        disk_operations: Some(1),
+        disk_at_ns: None,
+        pressure: Some(proto::Pressure { cpu_us: Some(1), memory_us: Some(1), io_us: Some(1) }),
         instance: "web-0".to_owned(),
         processor_ns: Some(1),
         memory_bytes: Some(1),

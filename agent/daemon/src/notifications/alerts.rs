@@ -1,0 +1,276 @@
+//! Decides how soon each problem of a status is reported.
+//!
+//! A status calls every deviation an error, also that of a normal start or reboot, and scripts rely on that.
+//! Notifications therefore have their own notion of what is expected.
+
+use std::collections::BTreeMap;
+
+use blixard_core::types::Availability;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::ProblemCode;
+use blixard_proto::state::{RolloutPhase, StandbyPurpose};
+use serde::{Deserialize, Serialize};
+
+/// The identity of a problem, whose message may change.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Key {
+    pub code: String,
+    /// The kind and the name of the subject.
+    pub kind: String,
+    pub name: String,
+}
+
+impl Key {
+    pub fn of(problem: &Problem) -> Self {
+        let subject = problem.subject.clone().unwrap_or_default();
+        Self { code: problem.code.clone(), kind: subject.kind, name: subject.name }
+    }
+
+    pub fn is(&self, code: ProblemCode) -> bool {
+        self.code == code.as_str()
+    }
+
+    fn class(&self) -> Option<Class> {
+        ProblemCode::ALL.iter().find(|code| self.is(**code)).map(|code| class(*code))
+    }
+
+    /// Returns whether the loss of a host causes this problem too, so that one message covers both.
+    pub fn follows_host_loss(&self) -> bool {
+        matches!(self.class(), Some(Class::Consequence | Class::SlowConsequence))
+    }
+}
+
+/// How long a problem may last before it is reported.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Urgency {
+    /// The configured delay.
+    Prompt,
+    /// Until the VMs of a lost host have failed over, so that the message has the outcome.
+    AwaitsFailover,
+    /// The configured time of a transition.
+    Transitional,
+    /// Indefinitely. If the problem was reported earlier, it is not resolved either.
+    Expected,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub struct Alert {
+    pub problem: Problem,
+    pub urgency: Urgency,
+}
+
+#[derive(Clone, Copy)]
+enum Class {
+    /// No normal operation causes it.
+    Fault,
+    /// Normal operations cause it for a while.
+    Transient,
+    /// The loss of a host causes it, and so does maintenance.
+    Consequence,
+    /// Likewise, and normal operations cause it for a while.
+    SlowConsequence,
+    /// It describes a choice of the operator, or each host reports it for itself.
+    Ignored,
+}
+
+#[deny(clippy::wildcard_enum_match_arm)]
+fn class(code: ProblemCode) -> Class {
+    use ProblemCode as Code;
+    match code {
+        Code::NoLeader
+        | Code::QuorumLost
+        | Code::StatusUnconfirmed
+        | Code::NoRedundancy
+        | Code::HostDead
+        | Code::LivenessPaused
+        | Code::SecretRotationReady
+        | Code::VolumeSizeMismatch => Class::Ignored,
+        Code::FailoverWithoutHost
+        | Code::FailoverFrozen
+        | Code::ServerLagging
+        | Code::InstancePending
+        | Code::InstanceUnknown
+        | Code::InstancesSuspended
+        | Code::PlacementRuleViolated
+        | Code::StandbyUnavailable
+        | Code::StandbyUnreserved
+        | Code::PrimaryLost
+        | Code::FailoverUnconfirmed
+        | Code::WritesWaiting => Class::Consequence,
+        Code::RedundancyLost
+        | Code::HostRebootPending
+        | Code::UpdateWaiting
+        | Code::StandbyMissing
+        | Code::StandbyOutOfSync
+        | Code::CopyUnclean => Class::SlowConsequence,
+        Code::ClusterShutdown
+        | Code::RejoinPending
+        | Code::HostRemovalPending
+        | Code::HostUnregistered
+        | Code::FenceUnavailable
+        | Code::ManifestOutdated
+        | Code::ManifestPending
+        | Code::UpgradeRequired
+        | Code::CaRotationPending
+        | Code::SecretMismatch
+        | Code::SecretRotationBlocked
+        | Code::SecretRotationIncomplete
+        | Code::DrainBlocked
+        | Code::InstanceDown
+        | Code::RunnerMissing => Class::Transient,
+        Code::HostUnreachable
+        | Code::ServerDiverged
+        | Code::PortFault
+        | Code::RollingRebootHalted
+        | Code::CertificateRenewalFailed
+        | Code::UpdateHalted
+        | Code::UpdateRolledBack
+        | Code::UpdateBlocked
+        | Code::InstanceFailed
+        | Code::InstanceUnready
+        | Code::InstanceDisconnected
+        | Code::InstanceCrashLoop
+        | Code::InstanceFencedRepeatedly
+        | Code::LivenessSuppressed
+        | Code::DiskFull
+        | Code::DiskFailed
+        | Code::DiskHanging
+        | Code::DiskLimitFailed
+        | Code::SharedStorageUnavailable
+        | Code::SharedStorageMismatch
+        | Code::ShareUnavailable
+        | Code::AddressConflict
+        | Code::BackupOverdue
+        | Code::BackupFailed
+        | Code::BackupDamaged
+        | Code::BackupMissing
+        | Code::BackupRetentionFailed
+        | Code::VolumeUnused
+        | Code::VolumeTooSmall
+        | Code::VolumeUnreserved
+        | Code::VolumeDamaged
+        | Code::VolumeConflict
+        | Code::MoveStuck
+        | Code::MigrationStuck
+        | Code::SavedFilesTooLarge
+        | Code::TaskStuck
+        | Code::TaskClockSkew
+        | Code::NotificationFailed
+        | Code::Unclassified => Class::Fault,
+    }
+}
+
+/// A status, indexed by the subjects of problems.
+pub struct Situation<'a> {
+    status: &'a proto::StatusReply,
+    hosts: BTreeMap<&'a str, &'a proto::Node>,
+    instances: BTreeMap<&'a str, &'a proto::Instance>,
+    /// Whether an operation is under way that takes hosts or VMs away for a while.
+    is_changing: bool,
+}
+
+impl<'a> Situation<'a> {
+    pub fn new(status: &'a proto::StatusReply) -> Self {
+        let is_forming = status.nodes.iter().all(|node| node.alive)
+            && status.problem_details.iter().any(|problem| problem.code == ProblemCode::RedundancyLost.as_str());
+        let is_leaving = |node: &proto::Node| match node.availability() {
+            Some(Availability::Rebooting) => true,
+            Some(Availability::Draining) => node.held > 0 || !node.alive,
+            _ => node.leaving || node.worker.is_none(),
+        };
+        let is_updating = |rollout: &proto::Rollout| {
+            matches!(rollout.state(), Some(RolloutPhase::Progressing | RolloutPhase::RollingBack))
+        };
+        let is_changing = is_forming
+            || !status.shutdown.is_empty()
+            || status.nodes.iter().any(is_leaving)
+            || status.rollouts.iter().any(is_updating)
+            || status.instances.iter().any(is_moving);
+        Self {
+            status,
+            hosts: status.nodes.iter().map(|node| (node.name.as_str(), node)).collect(),
+            instances: status.instances.iter().map(|instance| (instance.name.as_str(), instance)).collect(),
+            is_changing,
+        }
+    }
+
+    pub fn alerts(&self) -> BTreeMap<Key, Alert> {
+        let alert = |problem: &Problem| {
+            let key = Key::of(problem);
+            let urgency = self.urgency(&key, problem);
+            (key, Alert { problem: problem.clone(), urgency })
+        };
+        // Of several problems with one key, the first is kept.
+        self.status.problem_details.iter().rev().map(alert).collect()
+    }
+
+    fn host(&self, key: &Key) -> Option<&proto::Node> {
+        self.hosts.get(key.name.as_str()).copied().filter(|_| key.kind == "host")
+    }
+
+    fn instance(&self, key: &Key) -> Option<&proto::Instance> {
+        self.instances.get(key.name.as_str()).copied().filter(|_| key.kind == "instance")
+    }
+
+    fn urgency(&self, key: &Key, problem: &Problem) -> Urgency {
+        if let Some(host) = self.host(key).filter(|_| key.is(ProblemCode::HostUnreachable)) {
+            return self.urgency_of_loss(host);
+        }
+        let instance = self.instance(key);
+        let is_copying =
+            instance.and_then(|instance| instance.standby.as_ref()).is_some_and(|copy| copy.progress.is_some());
+        let is_draining = self.host(key).is_some_and(|host| host.alive && host.held > 0);
+        let is_progressing = key.is(ProblemCode::StandbyOutOfSync) && is_copying
+            || key.is(ProblemCode::HostRebootPending) && is_draining;
+        // A rolling reboot of many hosts outlasts any fixed time. A host that does not return is reported itself.
+        let is_rebooting = self.status.reboots.as_ref().is_some_and(|reboots| !reboots.halted);
+        match key.class() {
+            Some(Class::Ignored) => Urgency::Expected,
+            _ if is_progressing => Urgency::Expected,
+            _ if is_rebooting && key.kind == "cluster" && key.follows_host_loss() => Urgency::Expected,
+            Some(Class::Consequence) if self.is_changing => Urgency::Transitional,
+            Some(Class::Consequence) if instance.is_some_and(proto::Instance::about_to_be_placed) => {
+                Urgency::Transitional
+            }
+            Some(Class::Fault | Class::Consequence) => Urgency::Prompt,
+            // A host with a later release has reported it.
+            None if problem.is_error() => Urgency::Prompt,
+            Some(Class::Transient | Class::SlowConsequence) | None => Urgency::Transitional,
+        }
+    }
+
+    fn urgency_of_loss(&self, host: &proto::Node) -> Urgency {
+        let is_planned = match host.availability() {
+            Some(Availability::Rebooting) => true,
+            Some(Availability::Draining) => host.held == 0,
+            _ => !self.status.shutdown.is_empty(),
+        };
+        let is_frozen = self.status.cluster.as_ref().is_some_and(|cluster| cluster.takeover == "frozen");
+        let fails_over = |instance: &&proto::Instance| instance.node == host.name && instance.failover == "automatic";
+        if is_planned {
+            Urgency::Transitional
+        } else if !is_frozen && self.instances.values().any(fails_over) {
+            Urgency::AwaitsFailover
+        } else {
+            Urgency::Prompt
+        }
+    }
+
+    /// Returns whether the absence of a problem from the status proves nothing, because its host cannot report it, or
+    /// because the instance is only between two failed runs.
+    pub fn is_uncertain(&self, key: &Key) -> bool {
+        let is_away = |name: &str| self.hosts.get(name).is_some_and(|host| !host.alive);
+        let is_about_state = key.code.starts_with("instance-");
+        match self.instance(key) {
+            Some(instance) => {
+                is_away(&instance.node) || is_away(&instance.volumes_host) || is_about_state && instance.is_down()
+            }
+            None => self.host(key).is_some_and(|host| !host.alive),
+        }
+    }
+}
+
+fn is_moving(instance: &proto::Instance) -> bool {
+    instance.migration.is_some()
+        || instance.standby.as_ref().is_some_and(|copy| copy.purpose() == Some(StandbyPurpose::Move))
+}

@@ -1,0 +1,109 @@
+//! The problems that each host reports itself, because the leader cannot.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use blixard_cluster::server::Handle;
+use blixard_proto::api::{Problem, TestNotificationsRequest};
+use blixard_proto::compat::is_outdated_agent;
+use blixard_proto::problem::{ProblemCode, Subject};
+
+use super::Notifier;
+use super::alerts::{Alert, Key, Urgency};
+use super::ledger::Ledger;
+use super::tracker::{Observation, Tracker};
+use crate::api::Service;
+use crate::api::view::suspension;
+use crate::config::notifications::{HEARTBEAT, Notifications};
+
+/// The interval at which a host checks that the leader has targets, and the timeout for that.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct LocalWatch {
+    tracker: Tracker,
+    /// Whether this agent has had a quorum yet. After a power cut, some host is the first to boot.
+    has_had_quorum: bool,
+    next_leader_check: Instant,
+    /// The leader, if it has no targets although this host has.
+    mute_leader: Option<String>,
+}
+
+impl LocalWatch {
+    pub fn new(settings: &Notifications) -> Self {
+        Self {
+            tracker: Tracker::new(settings),
+            has_had_quorum: false,
+            next_leader_check: Instant::now(),
+            mute_leader: None,
+        }
+    }
+
+    /// Returns the problem of a leader without targets.
+    pub fn problem(&self) -> Option<Problem> {
+        self.mute_leader.as_ref().map(|leader| {
+            Problem::new(
+                ProblemCode::NotificationFailed,
+                Subject::Cluster,
+                format!("problems are not reported, because the leader {leader} has no notification targets"),
+                "set services.blixard.notifications on every host",
+            )
+        })
+    }
+
+    /// Queues the messages about this host that are due.
+    pub async fn check(&mut self, notifier: &Notifier, handle: &Handle, api: &Service, cluster: &str) {
+        let read = handle.read(|state, raft_status| {
+            let leader = raft_status.leader.and_then(|raft| state.node_of_raft(raft));
+            (raft_status.has_quorum(), state.shutdown().is_some(), leader.map(|(_, node)| node.name.to_string()))
+        });
+        let Ok((has_quorum, is_shutting_down, leader)) = read else { return };
+        self.has_had_quorum |= has_quorum;
+        if Instant::now() >= self.next_leader_check && !notifier.settings.targets.is_empty() {
+            self.next_leader_check = Instant::now() + LEADER_CHECK_INTERVAL;
+            self.check_leader(api, leader).await;
+        }
+        let mut alerts =
+            Vec::from_iter(self.problem().map(|problem| Alert { problem, urgency: Urgency::Transitional }));
+        if !has_quorum {
+            let is_planned = is_shutting_down || !self.has_had_quorum;
+            let urgency = if is_planned { Urgency::Transitional } else { Urgency::Prompt };
+            alerts.push(Alert { problem: no_quorum(notifier.host.as_str(), api), urgency });
+        }
+        let seen = Observation {
+            now: Instant::now(),
+            origin: notifier.origin(cluster.to_owned()),
+            alerts: alerts.into_iter().map(|alert| (Key::of(&alert.problem), alert)).collect::<BTreeMap<_, _>>(),
+            is_uncertain: &|_: &Key| false,
+        };
+        let step = |ledger: &mut Ledger| {
+            self.tracker.step(ledger, &seen);
+            ledger.retain_deliveries(|_, target| notifier.settings.targets.contains_key(target));
+        };
+        notifier.local.update(step).await;
+    }
+
+    /// Keeps the last result if the leader does not respond.
+    async fn check_leader(&mut self, api: &Service, leader: Option<String>) {
+        let Some(leader) = leader else { return };
+        let request = TestNotificationsRequest { host: leader.clone(), dry_run: true };
+        let has_targets =
+            match tokio::time::timeout(LEADER_CHECK_TIMEOUT, api.client().test_notifications(request)).await {
+                Ok(Ok(reply)) => reply.into_inner().results.iter().any(|listed| listed.target != HEARTBEAT),
+                Ok(Err(status)) if is_outdated_agent(&status) => false,
+                Ok(Err(_)) | Err(_) => return,
+            };
+        self.mute_leader = (!has_targets).then_some(leader);
+    }
+}
+
+fn no_quorum(host: &str, api: &Service) -> Problem {
+    let fenced = api.suspension().borrow().as_ref().map(|suspended| suspension::problem(host, suspended).message);
+    let fenced = fenced.map(|effect| format!("; {effect}")).unwrap_or_default();
+    Problem::new(
+        ProblemCode::NoLeader,
+        Subject::Host(host),
+        format!("{host} cannot reach a majority of the servers{fenced}"),
+        format!("check the network of {host}, and start a majority of the servers"),
+    )
+}

@@ -1,0 +1,164 @@
+//! Turns alerts into messages: waits out their delays, groups them, and notices when they are resolved.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use blixard_proto::problem::ProblemCode;
+
+use super::alerts::{Alert, Key, Urgency};
+use super::failovers::Failover;
+use super::ledger::{Incident, Ledger};
+use super::message::{Item, Message, Origin, Status};
+use crate::config::notifications::Notifications;
+
+/// How long the message about a lost host waits for its failovers, which the slowest watchdog may delay.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// What is known at one time.
+pub struct Observation<'a> {
+    pub now: Instant,
+    pub origin: Origin,
+    pub alerts: BTreeMap<Key, Alert>,
+    /// Returns whether a problem may still exist although it is not among the alerts.
+    pub is_uncertain: &'a (dyn Fn(&Key) -> bool + Sync),
+}
+
+/// An alert that has not been reported yet.
+#[derive(Clone, Copy)]
+struct Waiting {
+    since: Instant,
+    /// Since when it has been [`Urgency::Prompt`].
+    prompt_since: Option<Instant>,
+}
+
+/// The clocks are monotonic and only in memory, so a new leader starts the delays again.
+pub struct Tracker {
+    delay: Duration,
+    transition: Duration,
+    targets: BTreeSet<String>,
+    waiting: BTreeMap<Key, Waiting>,
+    /// Since when each reported problem has been absent.
+    absent: BTreeMap<Key, Instant>,
+    /// The failovers that have not been reported, and when the first was found.
+    failovers: Vec<Failover>,
+    failovers_since: Option<Instant>,
+}
+
+impl Tracker {
+    pub fn new(settings: &Notifications) -> Self {
+        Self {
+            delay: Duration::from_secs(settings.delay_seconds.into()),
+            transition: Duration::from_secs(settings.transition_seconds.into()),
+            targets: settings.targets.keys().cloned().collect(),
+            waiting: BTreeMap::new(),
+            absent: BTreeMap::new(),
+            failovers: Vec::new(),
+            failovers_since: None,
+        }
+    }
+
+    pub fn add_failovers(&mut self, failovers: Vec<Failover>, now: Instant) {
+        if !failovers.is_empty() {
+            self.failovers_since.get_or_insert(now);
+            self.failovers.extend(failovers);
+        }
+    }
+
+    pub fn has_unreported_failovers(&self) -> bool {
+        !self.failovers.is_empty()
+    }
+
+    /// Queues the messages that are due.
+    pub fn step(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
+        self.resolve(ledger, seen);
+        self.update_waiting(ledger, seen);
+        while let Some(key) = self.next_due(seen) {
+            self.report(ledger, seen, &key);
+        }
+        let is_due = self.failovers_since.is_some_and(|since| seen.now >= since + self.delay);
+        if is_due && !self.awaits_lost_host(seen) {
+            let message = Message::failover(&seen.origin, ledger.sequence, &self.take_failovers());
+            ledger.enqueue(message, &self.targets);
+        }
+    }
+
+    fn take_failovers(&mut self) -> Vec<Failover> {
+        self.failovers_since = None;
+        std::mem::take(&mut self.failovers)
+    }
+
+    fn resolve(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
+        let reported = ledger.incidents.iter().flat_map(|incident| &incident.keys);
+        let absent = reported.filter(|key| !seen.alerts.contains_key(*key) && !(seen.is_uncertain)(key));
+        self.absent = absent.map(|key| (key.clone(), self.absent.get(key).copied().unwrap_or(seen.now))).collect();
+        for mut incident in std::mem::take(&mut ledger.incidents) {
+            incident.keys.retain(|key| self.absent.get(key).is_none_or(|since| seen.now < *since + self.delay));
+            if incident.keys.iter().any(|key| key.code == incident.main.key.code) {
+                ledger.incidents.push(incident);
+            } else {
+                // Any consequence that is left starts to wait again, and gets a message of its own.
+                let message = Message::new(Status::Resolved, &seen.origin, ledger.sequence, incident.main);
+                ledger.enqueue(Message { incident: incident.id, ..message }, &self.targets);
+            }
+        }
+    }
+
+    fn update_waiting(&mut self, ledger: &Ledger, seen: &Observation<'_>) {
+        let reported: BTreeSet<_> = ledger.incidents.iter().flat_map(|incident| &incident.keys).collect();
+        let new =
+            seen.alerts.iter().filter(|(key, alert)| alert.urgency != Urgency::Expected && !reported.contains(key));
+        let waiting = new.map(|(key, alert)| {
+            let known = self.waiting.get(key);
+            let prompt_since = known.and_then(|known| known.prompt_since).unwrap_or(seen.now);
+            let waiting = Waiting {
+                since: known.map_or(seen.now, |known| known.since),
+                prompt_since: (alert.urgency == Urgency::Prompt).then_some(prompt_since),
+            };
+            (key.clone(), waiting)
+        });
+        self.waiting = waiting.collect();
+    }
+
+    /// Returns whether an unplanned loss of a host is about to be reported.
+    fn awaits_lost_host(&self, seen: &Observation<'_>) -> bool {
+        let is_unplanned = |key: &Key| seen.alerts[key].urgency != Urgency::Transitional;
+        self.waiting.keys().any(|key| key.is(ProblemCode::HostUnreachable) && is_unplanned(key))
+    }
+
+    fn next_due(&self, seen: &Observation<'_>) -> Option<Key> {
+        let awaits_lost_host = self.awaits_lost_host(seen);
+        let is_due = |key: &Key, waiting: &Waiting| {
+            let limit = match seen.alerts[key].urgency {
+                Urgency::AwaitsFailover => FAILOVER_TIMEOUT.max(self.delay),
+                Urgency::Prompt | Urgency::Transitional | Urgency::Expected => self.transition.max(self.delay),
+            };
+            let has_lasted = waiting.prompt_since.is_some_and(|since| seen.now >= since + self.delay);
+            let is_held = awaits_lost_host && key.follows_host_loss();
+            has_lasted && !is_held || seen.now >= waiting.since + limit
+        };
+        let due = self.waiting.iter().filter(|(key, waiting)| is_due(key, waiting)).map(|(key, _)| key);
+        // The message about a host covers its consequences.
+        due.min_by_key(|key| !key.is(ProblemCode::HostUnreachable)).cloned()
+    }
+
+    /// Reports `due`, with the waiting alerts that are of its kind or follow from it.
+    fn report(&mut self, ledger: &mut Ledger, seen: &Observation<'_>, due: &Key) {
+        let main = &seen.alerts[due];
+        let is_host_loss = due.is(ProblemCode::HostUnreachable);
+        let is_covered = |key: &&Key| {
+            let is_alike = key.code == due.code && seen.alerts[*key].urgency == main.urgency;
+            is_alike || is_host_loss && key.follows_host_loss()
+        };
+        let keys: BTreeSet<_> = self.waiting.keys().filter(is_covered).cloned().collect();
+        self.waiting.retain(|key, _| !keys.contains(key));
+        let mut related: Vec<_> = keys.iter().filter(|key| *key != due).map(|key| &seen.alerts[key].problem).collect();
+        related.sort_by_key(|problem| (problem.code != due.code, !problem.is_error()));
+        let failovers = if is_host_loss { self.take_failovers() } else { Vec::new() };
+        let message = Message::new(Status::Firing, &seen.origin, ledger.sequence, Item::of(&main.problem));
+        ledger.incidents.push(Incident { id: message.id.clone(), main: message.main.clone(), keys });
+        ledger.enqueue(message.with_related(&related).with_failovers(&failovers), &self.targets);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,175 @@
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::ProblemCode as Code;
+use blixard_proto::problem::Subject;
+
+use super::*;
+use crate::config::notifications::Target;
+use crate::notifications::alerts::Situation;
+use crate::notifications::message::tests::origin;
+
+/// A leader with the default delays, whose cluster has the hosts alpha and beta, and 50 instances on beta.
+struct Leader {
+    tracker: Tracker,
+    ledger: Ledger,
+    now: Instant,
+    status: proto::StatusReply,
+}
+
+fn tracker() -> Tracker {
+    let targets = [("mail".to_owned(), Target::Command(Vec::new()))].into();
+    Tracker::new(&Notifications { targets, ..Notifications::default() })
+}
+
+impl Leader {
+    fn new() -> Self {
+        let host = |name: &str| proto::Node {
+            name: name.to_owned(),
+            alive: true,
+            availability: "active".to_owned(),
+            worker: Some(proto::Worker::default()),
+            ..proto::Node::default()
+        };
+        let instance = |replica| proto::Instance {
+            name: format!("web-{replica}"),
+            node: "beta".to_owned(),
+            state: "running".to_owned(),
+            failover: "automatic".to_owned(),
+            ..proto::Instance::default()
+        };
+        let nodes = vec![host("alpha"), host("beta")];
+        let status = proto::StatusReply { nodes, instances: (0..50).map(instance).collect(), ..<_>::default() };
+        Self { tracker: tracker(), ledger: Ledger::default(), now: Instant::now(), status }
+    }
+
+    /// Lets `seconds` pass with these problems, and returns the messages of that time.
+    fn messages(&mut self, seconds: u64, problems: &[(Code, Subject<'_>)]) -> Vec<Message> {
+        self.status.problem_details =
+            problems.iter().map(|(code, subject)| Problem::new(*code, *subject, "text", "hint")).collect();
+        let situation = Situation::new(&self.status);
+        for _ in 0..seconds / 2 {
+            self.now += Duration::from_secs(2);
+            let is_uncertain = &|key: &Key| situation.is_uncertain(key);
+            let seen = Observation { now: self.now, origin: origin(), alerts: situation.alerts(), is_uncertain };
+            self.tracker.step(&mut self.ledger, &seen);
+        }
+        self.ledger.queue.drain(..).map(|queued| queued.message).collect()
+    }
+
+    fn titles(&mut self, seconds: u64, problems: &[(Code, Subject<'_>)]) -> String {
+        let titles: Vec<_> = self.messages(seconds, problems).iter().map(Message::title).collect();
+        titles.join(", ").replace("[Blixard] ", "")
+    }
+
+    fn fail_over(&mut self) {
+        let moved = |instance: &mut proto::Instance| {
+            instance.node = "alpha".to_owned();
+            Failover { instance: instance.name.clone(), from: "beta".to_owned(), to: "alpha".to_owned() }
+        };
+        self.tracker.add_failovers(self.status.instances.iter_mut().map(moved).collect(), self.now);
+    }
+}
+
+const LOST: (Code, Subject<'_>) = (Code::HostUnreachable, Subject::Host("beta"));
+const NO_SPARE_SERVER: (Code, Subject<'_>) = (Code::RedundancyLost, Subject::Cluster);
+const NO_SPARE_HOST: (Code, Subject<'_>) = (Code::FailoverWithoutHost, Subject::Cluster);
+const WEB: Subject<'_> = Subject::Instance("web-0");
+
+#[test]
+fn a_lost_host_with_fifty_vms_is_one_message_and_its_return_another() {
+    let mut leader = Leader::new();
+    leader.status.nodes[1].alive = false;
+    let names: Vec<_> = leader.status.instances.iter().map(|instance| instance.name.clone()).collect();
+    let with_all = |code| {
+        let of_instances = names.iter().map(move |name| (code, Subject::Instance(name)));
+        [LOST, NO_SPARE_SERVER, NO_SPARE_HOST].into_iter().chain(of_instances).collect::<Vec<_>>()
+    };
+    assert_eq!(leader.titles(100, &with_all(Code::InstanceUnknown)), "", "a slow watchdog delays the failover");
+    leader.fail_over();
+    let [firing] = leader.messages(120, &with_all(Code::InstanceDown)).try_into().unwrap();
+    assert_eq!((&*firing.main.key.code, firing.related_count, firing.failover_count), ("host-unreachable", 2, 50));
+    assert!(firing.text().starts_with("error host-unreachable: text\n  hint: hint\n"), "{}", firing.text());
+    // A new leader has only the ledger.
+    leader.tracker = tracker();
+    assert_eq!(leader.titles(3600, &[LOST, NO_SPARE_SERVER, NO_SPARE_HOST]), "");
+    leader.status.nodes[1].alive = true;
+    let [resolved] = leader.messages(3600, &[]).try_into().unwrap();
+    assert_eq!((resolved.status, &resolved.incident), (Status::Resolved, &firing.id));
+    assert_ne!(resolved.id, firing.id);
+}
+
+#[test]
+fn a_failover_is_reported_even_if_its_host_is_back_at_once() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.titles(20, &[LOST]), "");
+    leader.fail_over();
+    assert_eq!(leader.titles(3600, &[]), "failover");
+}
+
+#[test]
+fn a_consequence_that_outlasts_the_loss_gets_its_own_message() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.titles(200, &[LOST, NO_SPARE_HOST]), "host-unreachable beta");
+    assert_eq!(leader.titles(100, &[NO_SPARE_HOST]), "resolved: host-unreachable beta, failover-without-host");
+}
+
+#[test]
+fn a_start_is_reported_only_if_it_does_not_end() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.titles(590, &[(Code::InstanceDown, WEB)]), "");
+    assert_eq!(leader.titles(20, &[(Code::InstanceDown, WEB)]), "instance-down web-0");
+}
+
+#[test]
+fn a_long_rolling_reboot_is_reported_only_if_a_host_does_not_return() {
+    let mut leader = Leader::new();
+    leader.status.reboots = Some(proto::Reboots::default());
+    let pending = (Code::HostRebootPending, Subject::Host("beta"));
+    for _ in 0..30 {
+        leader.status.nodes[1].availability = "rebooting".to_owned();
+        leader.status.nodes[1].held = 1;
+        assert_eq!(leader.titles(900, &[pending, NO_SPARE_HOST]), "", "a large guest is migrating");
+        leader.status.nodes[1].alive = false;
+        assert_eq!(
+            leader.titles(400, &[LOST, pending, NO_SPARE_SERVER, NO_SPARE_HOST, (Code::StandbyUnavailable, WEB)]),
+            ""
+        );
+        leader.status.nodes[1].alive = true;
+        leader.status.nodes[1].availability = "active".to_owned();
+        assert_eq!(leader.titles(10, &[NO_SPARE_HOST]), "");
+    }
+    leader.status.nodes[1].availability = "rebooting".to_owned();
+    leader.status.nodes[1].alive = false;
+    assert_eq!(leader.titles(3600, &[LOST, pending, NO_SPARE_SERVER]), "host-unreachable beta");
+}
+
+#[test]
+fn a_copy_that_makes_progress_is_expected() {
+    let mut leader = Leader::new();
+    let copying = proto::Standby { progress: Some(proto::CopyProgress::default()), ..proto::Standby::default() };
+    leader.status.instances[0].standby = Some(copying);
+    assert_eq!(leader.titles(3600, &[(Code::StandbyOutOfSync, WEB)]), "");
+    leader.status.instances[0].standby = Some(proto::Standby::default());
+    assert_eq!(leader.titles(610, &[(Code::StandbyOutOfSync, WEB)]), "standby-out-of-sync web-0");
+}
+
+#[test]
+fn rollbacks_failed_backups_and_a_lack_of_spare_capacity_are_reported_promptly() {
+    for problem in [(Code::UpdateRolledBack, Subject::Vm("web")), (Code::BackupFailed, WEB), NO_SPARE_HOST] {
+        let mut leader = Leader::new();
+        assert_eq!(leader.titles(28, &[problem]), "");
+        assert!(leader.titles(6, &[problem]).starts_with(problem.0.as_str()));
+        assert_eq!(leader.titles(20, &[]) + &leader.titles(100, &[problem]), "", "a short gap is no resolution");
+        assert!(leader.titles(34, &[]).starts_with("resolved: "));
+    }
+}
+
+#[test]
+fn a_problem_is_not_resolved_while_its_host_cannot_report_it() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.titles(40, &[(Code::BackupFailed, WEB)]), "backup-failed web-0");
+    leader.status.nodes[1].alive = false;
+    assert_eq!(leader.titles(3600, &[LOST]), "host-unreachable beta");
+    assert_eq!(leader.titles(3600, &[(Code::HostDead, Subject::Host("beta"))]), "");
+    leader.status.nodes[1].alive = true;
+    assert_eq!(leader.titles(40, &[]), "resolved: backup-failed web-0, resolved: host-unreachable beta");
+}

@@ -1,0 +1,54 @@
+//! The plan of a restore or rollback, as the CLI and the web UI show it.
+
+use blixard_proto::api::{self as proto, OperationPlan, PlanStep};
+use blixard_proto::state::{VolumeOperation, copy_date};
+
+/// Returns the job that finds out which backup or snapshot `spec` would use.
+pub fn planning(spec: &proto::VolumeJobSpec) -> proto::VolumeJobSpec {
+    let operation = match spec.operation() {
+        Some(VolumeOperation::Rollback) => VolumeOperation::PlanRollback,
+        Some(VolumeOperation::UndoUpdate) => VolumeOperation::PlanUndoUpdate,
+        _ => VolumeOperation::PlanRestore,
+    };
+    proto::VolumeJobSpec { operation: operation.to_string(), ..spec.clone() }
+}
+
+/// Adds what `spec` does on `host`, according to the job that has `planned` it. An earlier release cannot plan.
+pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, planned: Option<&proto::VolumeJob>) {
+    let noun = if spec.operation() == Some(VolumeOperation::Restore) { "backup" } else { "snapshot" };
+    let point = planned.map(|job| job.backups.last());
+    let mut why = match point {
+        Some(Some(backup)) if backup.created_at == 0 => format!("from {noun} {}", backup.name),
+        Some(Some(backup)) => {
+            format!("from {noun} {}, made on {} at {}", backup.name, backup.host, copy_date(backup.created_at))
+        }
+        Some(None) => "keeps its volumes, which the update has not used".to_owned(),
+        None if spec.name.is_empty() => {
+            format!("from the {noun} that its host chooses; its agent is too old to say which")
+        }
+        None => format!("from {noun} {}", spec.name),
+    };
+    if !spec.restore_as.is_empty() {
+        why = format!("{why}, as {}-0", spec.restore_as);
+    } else if spec.restart {
+        why.push_str(", with a restart");
+    } else if spec.operation() == Some(VolumeOperation::UndoUpdate) {
+        why.push_str("; returns to its previous configuration, with a restart");
+    }
+    if let Some(backup) = point.flatten() {
+        let name = &backup.name;
+        let doubts = [
+            (!backup.other_cluster.is_empty()).then(|| format!("{name} is from cluster {:.8}", backup.other_cluster)),
+            (!backup.damage.is_empty()).then(|| format!("{name} is damaged: {}", backup.damage)),
+            backup.unverified.then(|| format!("{name} has not been read since damage was found in its repository")),
+        ];
+        plan.warnings.extend(doubts.into_iter().flatten());
+    }
+    plan.warnings.extend(planned.iter().flat_map(|job| job.warnings.clone()));
+    if !plan.destructive && spec.restore_as.is_empty() && point != Some(None) {
+        plan.destructive = true;
+        plan.notes.push("The VM loses all later writes. Its current volumes are set aside, and stay on disk.".into());
+    }
+    let action = PlanStep::RESTORE.to_owned();
+    plan.steps.push(PlanStep { instance: spec.instance.clone(), action, host: host.to_owned(), why });
+}

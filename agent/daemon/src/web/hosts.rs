@@ -1,0 +1,47 @@
+//! Requests that the web UI makes to all hosts.
+
+use blixard_proto::api::{self as proto, Freshness};
+use futures_util::{StreamExt as _, stream};
+use tonic::Status;
+
+use crate::api::AuthenticatedApi;
+
+/// Stays well below the number of calls that one user may have open.
+const MAX_CONCURRENT_CALLS: usize = 8;
+
+/// The responses of all hosts.
+pub struct Responses<T> {
+    pub replies: Vec<(String, T)>,
+    /// The hosts that are unreachable or have failed to respond, sorted.
+    pub missing: Vec<String>,
+}
+
+pub async fn status(api: &AuthenticatedApi) -> Result<proto::StatusReply, Status> {
+    Ok(api.client().status(proto::StatusRequest { freshness: Freshness::Stale.into() }).await?.into_inner())
+}
+
+/// Calls `request` with the name of each reachable host.
+///
+/// # Errors
+/// The list of hosts is unavailable, or the user may not make the request.
+pub async fn call_all<T, F>(api: &AuthenticatedApi, request: impl Fn(String) -> F) -> Result<Responses<T>, Status>
+where
+    F: Future<Output = Result<tonic::Response<T>, Status>>,
+{
+    let (alive, away): (Vec<_>, Vec<_>) = status(api).await?.nodes.into_iter().partition(|node| node.alive);
+    let mut responses = Responses { replies: Vec::new(), missing: away.into_iter().map(|node| node.name).collect() };
+    let calls = alive.into_iter().map(|node| {
+        let reply = request(node.name.clone());
+        async { (node.name, reply.await) }
+    });
+    let mut results = stream::iter(calls.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CALLS);
+    while let Some((host, result)) = results.next().await {
+        match result {
+            Ok(reply) => responses.replies.push((host, reply.into_inner())),
+            Err(refusal) if refusal.code() == tonic::Code::PermissionDenied => return Err(refusal),
+            Err(_) => responses.missing.push(host),
+        }
+    }
+    responses.missing.sort();
+    Ok(responses)
+}

@@ -1,0 +1,137 @@
+//! The web UI's backups, snapshots and volume jobs. Each is a volume job of the user, as with the CLI.
+
+use std::time::Duration;
+
+use axum::extract::Path;
+use axum::{Extension, Json};
+use blixard_core::types::InstanceId;
+use blixard_host::volumes::backup_history::TargetKind;
+use blixard_proto::api::{self as proto, OperationPlan};
+use blixard_proto::client::is_unsupported_job;
+use blixard_proto::state::{JobState, LeaseState, VolumeOperation};
+use futures_util::future::join_all;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use super::{WebError, hosts};
+use crate::api::AuthenticatedApi;
+use crate::volume_jobs::JobId;
+use crate::volume_jobs::plan::{add_step, planning};
+
+/// Timeout for a listing or a plan, and the interval at which its job is polled.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The backup or snapshot that an action concerns.
+#[derive(Deserialize)]
+pub(super) struct Point {
+    pub instance: InstanceId,
+    /// The backup target. Empty for a snapshot, and for the default target of a new backup.
+    #[serde(default)]
+    pub target: String,
+    /// Empty for a new one.
+    #[serde(default)]
+    pub name: String,
+}
+
+impl Point {
+    pub fn job(&self, operation: VolumeOperation) -> proto::VolumeJobSpec {
+        proto::VolumeJobSpec {
+            target: self.target.clone(),
+            name: self.name.clone(),
+            ..proto::VolumeJobSpec::new(operation, &self.instance)
+        }
+    }
+
+    /// Returns the job that restarts the instance from this point.
+    pub fn restore(&self) -> proto::VolumeJobSpec {
+        let operation = if self.target.is_empty() { VolumeOperation::Rollback } else { VolumeOperation::Restore };
+        proto::VolumeJobSpec { restart: true, ..self.job(operation) }
+    }
+}
+
+/// Returns the host for a job: that of the volumes, or this one if that is dead, or is down and the job only reads.
+async fn host_for(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) -> Result<String, Status> {
+    let status = hosts::status(api).await?;
+    let instance = status.instances.iter().find(|instance| instance.name == spec.instance);
+    let instance = instance.ok_or_else(|| Status::not_found(format!("instance {} not found", spec.instance)))?;
+    let only_reads = matches!(
+        spec.operation(),
+        Some(VolumeOperation::ListBackups | VolumeOperation::ListSnapshots | VolumeOperation::Verify)
+    );
+    let host = [&instance.volumes_host, &instance.node]
+        .into_iter()
+        .find_map(|name| status.nodes.iter().find(|node| node.name == *name));
+    let usable = host.filter(|host| host.lease() != Some(LeaseState::Dead) && (host.alive || !only_reads));
+    Ok(usable.map_or_else(|| status.cluster.clone().unwrap_or_default().answered_by, |host| host.name.clone()))
+}
+
+/// Queues a job, and returns it.
+pub(super) async fn start(api: &AuthenticatedApi, spec: proto::VolumeJobSpec) -> Result<proto::VolumeJob, Status> {
+    let host = host_for(api, &spec).await?;
+    let request = proto::StartVolumeJobRequest { host, id: JobId::random().as_str().to_owned(), spec: Some(spec) };
+    Ok(api.client().start_volume_job(request).await?.into_inner())
+}
+
+/// Waits for a job that only reads, and returns it if it has succeeded.
+async fn finish(api: &AuthenticatedApi, mut job: proto::VolumeJob) -> Result<proto::VolumeJob, Status> {
+    let polling = async {
+        while !job.is_finished() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let request = proto::VolumeJobRef { host: job.host.clone(), id: job.id.clone() };
+            job = api.client().list_volume_jobs(request).await?.into_inner().jobs.pop().unwrap_or_default();
+        }
+        Ok::<_, Status>(())
+    };
+    let late = |_| Status::deadline_exceeded(format!("the host has not responded in {} s", LISTING_TIMEOUT.as_secs()));
+    tokio::time::timeout(LISTING_TIMEOUT, polling).await.map_err(late)??;
+    match job.state() {
+        Some(JobState::Succeeded) => Ok(job),
+        _ if job.hint.is_empty() => Err(Status::failed_precondition(job.message)),
+        _ => Err(Status::failed_precondition(format!("{}; hint: {}", job.message, job.hint))),
+    }
+}
+
+pub(super) async fn plan(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) -> Result<OperationPlan, Status> {
+    let planned = finish(api, start(api, planning(spec)).await?).await?;
+    let mut plan = OperationPlan::default();
+    add_step(&mut plan, &planned.host, spec, Some(&planned));
+    Ok(plan)
+}
+
+/// Responds with the snapshots of an instance, and with its backups in each target that its host has.
+pub(super) async fn restore_points(
+    Extension(api): Extension<AuthenticatedApi>,
+    Path(instance): Path<InstanceId>,
+) -> Result<Json<Value>, WebError> {
+    let list = async |target: &'static str| {
+        let operation = if target.is_empty() { VolumeOperation::ListSnapshots } else { VolumeOperation::ListBackups };
+        let spec =
+            proto::VolumeJobSpec { target: target.to_owned(), ..proto::VolumeJobSpec::new(operation, &instance) };
+        let listed = match start(&api, spec).await {
+            Ok(job) => finish(&api, job).await,
+            Err(refusal) if !target.is_empty() && is_unsupported_job(&refusal) => return Ok(None),
+            Err(refusal) => return Err(refusal),
+        };
+        Ok(Some(match listed {
+            Ok(job) => json!({ "target": target, "points": job.backups, "warnings": job.warnings }),
+            Err(error) => json!({ "target": target, "points": [], "warnings": [error.message()] }),
+        }))
+    };
+    let targets = std::iter::once("").chain(TargetKind::ALL.map(TargetKind::as_str));
+    let listings = join_all(targets.map(list).collect::<Vec<_>>()).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+    Ok(Json(listings.into_iter().flatten().collect()))
+}
+
+/// Responds with the running and recent jobs of all hosts, oldest first.
+pub(super) async fn jobs(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<Value>, WebError> {
+    let list = |host| {
+        let mut client = api.client();
+        async move { client.list_volume_jobs(proto::VolumeJobRef { host, id: String::new() }).await }
+    };
+    let responses = hosts::call_all(&api, list).await?;
+    let mut jobs: Vec<_> = responses.replies.into_iter().flat_map(|(_, reply)| reply.jobs).collect();
+    jobs.sort_by_key(|job| job.started_at);
+    Ok(Json(json!({ "jobs": jobs, "missing": responses.missing })))
+}
