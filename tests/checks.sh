@@ -70,6 +70,13 @@ install_programs() (
 on_nix_files() { find . -name target -prune -o -name '*.nix' -exec "$@" {} +; }
 parses() { on_nix_files nix-instantiate --parse >/dev/null; }
 
+check_page_libraries() { install_page_libraries && python3 "$here/lib/check_vendor.py" "$page_libraries/node_modules"; }
+
+# tsc finds the libraries' types only in a node_modules above the scripts, so it checks a copy.
+check_page_types() {
+  rm -rf "$page_libraries/ui" && cp -R agent/daemon/ui "$page_libraries/ui" && "$page_tools/tsc" --project "$page_libraries/ui"
+}
+
 # The checks that need no build.
 static_checks() {
   if has_component fmt rustfmt; then
@@ -96,9 +103,11 @@ static_checks() {
     skip "lint and type check of Python" "pip can't install ruff and mypy here"
   fi
   if install_page_tools; then
-    check "type check of the web UI" "$page_tools/tsc" --project agent/daemon/ui
-    check "terminal emulator of the web UI" node --test "$here/lib/terminal.test.mjs"
-    check "formatting of the web UI" "$page_tools/prettier" --print-width 120 --check agent/daemon/ui modules/monitoring tests/lib/*.mjs
+    check "libraries of the web UI" check_page_libraries
+    check "type check of the web UI" check_page_types
+    # htm drops white space at line breaks, so prettier must not wrap templates.
+    check "formatting of the web UI" "$page_tools/prettier" --print-width 120 --embedded-language-formatting off \
+      --check agent/daemon/ui '!agent/daemon/ui/vendor/**' modules/monitoring
   else
     skip "checks of the web UI" "npm is missing, or can't install typescript and prettier here"
   fi

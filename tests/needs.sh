@@ -80,6 +80,13 @@ install_page_tools() {
     npm install --silent --no-audit --no-fund --prefix "${page_tools%/node_modules/.bin}" typescript@7.1.2 prettier@3.10.3
 } >&2
 
+# Likewise installs the libraries in the web UI's lock file, and sets `page_libraries` to the folder with their node_modules.
+install_page_libraries() {
+  page_libraries=${CARGO_TARGET_DIR:-target}/npm-libraries
+  mkdir -p "$page_libraries" && cp agent/daemon/ui/package.json agent/daemon/ui/package-lock.json "$page_libraries" &&
+    npm ci --loglevel error --no-audit --no-fund --ignore-scripts --prefer-offline --prefix "$page_libraries"
+} >&2
+
 # Likewise installs a Rust port of nixfmt, and sets `nix_tools`.
 install_nixfmt() {
   nix_tools=${CARGO_TARGET_DIR:-target}/nixfmt/bin

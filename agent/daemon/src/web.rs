@@ -21,6 +21,7 @@ use crate::api::{AuthenticatedApi, Credential, Service};
 use crate::http_listener::Authenticated;
 
 mod actions;
+mod assets;
 mod console;
 mod details;
 mod document;
@@ -62,7 +63,7 @@ pub fn routes(api: Service, host: NodeName) -> Router {
         .route("/page/plans", post(actions::plan))
         .with_state(console::Consoles::default())
         .route_layer(admit.clone())
-        .route("/", get(document::page))
+        .route("/", get(document::serve))
         .route(CA_PATH, get(authorities))
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
         .layer(middleware::map_response(add_security_headers));

@@ -52,9 +52,13 @@ export async function request(path, options = {}) {
   return response;
 }
 
-/** Streams the text of a response. @param {Response} response */
-export async function* textChunks(response) {
-  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+/** @param {string} path @param {object} body */
+export const post = (path, body) =>
+  request(path, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
+
+/** @template Chunk @param {ReadableStream<Chunk> | null | undefined} stream */
+export async function* chunks(stream) {
+  const reader = stream?.getReader();
   for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) yield chunk.value;
 }
 
@@ -64,7 +68,8 @@ export async function* textChunks(response) {
  */
 export async function* objects(path, signal) {
   let rest = "";
-  for await (const chunk of textChunks(await request(path, { signal }))) {
+  const response = await request(path, { signal });
+  for await (const chunk of chunks(response.body?.pipeThrough(new TextDecoderStream()))) {
     const whole = (rest + chunk).split("\n");
     rest = whole.pop() ?? "";
     for (const object of whole.map((line) => JSON.parse(line))) {
@@ -75,23 +80,24 @@ export async function* objects(path, signal) {
 }
 
 /** @param {number} ms */
-export const sleep = (ms) => new Promise((resume) => setTimeout(resume, ms));
+const sleep = (ms) => new Promise((resume) => setTimeout(resume, ms));
 
 /**
  * Restarts `work` whenever it finishes, until `signal` aborts. Pauses while the tab is hidden, because over HTTP/1.1 a
  * browser shares six connections among all its tabs.
  * @param {AbortSignal} signal @param {(signal: AbortSignal) => Promise<unknown>} work
- * @param {(error: unknown) => void} failed
+ * @param {(error: unknown) => void} failed @param {number} delayMs the pause between two runs
  */
-export async function repeat(signal, work, failed) {
+export async function repeat(signal, work, failed, delayMs = RETRY_DELAY_MS) {
   while (!signal.aborted) {
     if (document.hidden)
       await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+    if (signal.aborted) return;
     const attempt = new AbortController();
     const either = AbortSignal.any([signal, attempt.signal]);
     document.addEventListener("visibilitychange", () => attempt.abort(), { signal: either });
     await work(either).catch((error) => either.aborted || failed(error));
-    if (!either.aborted) await sleep(RETRY_DELAY_MS);
+    if (!either.aborted) await sleep(delayMs);
     attempt.abort();
   }
 }

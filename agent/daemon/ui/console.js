@@ -1,105 +1,75 @@
 // The serial console of an instance. It opens only on request, because opening it records an audit event.
 
-import { explain, request, textChunks } from "./agent.js";
-import { h, keepingEnd, panel, update } from "./dom.js";
-import { Terminal } from "./terminal.js";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
+import { chunks, explain, request } from "./agent.js";
+import { html, Panel } from "./components.js";
 
 /** Maximum number of characters per request. */
 const MAX_INPUT_CHARS = 4096;
 
-/** @type {Record<string, string>} */
-const KEYS = {
-  Enter: "\r",
-  Backspace: "\x7f",
-  Tab: "\t",
-  Escape: "\x1b",
-  ArrowUp: "\x1b[A",
-  ArrowDown: "\x1b[B",
-  ArrowRight: "\x1b[C",
-  ArrowLeft: "\x1b[D",
-  Home: "\x1b[1~",
-  Delete: "\x1b[3~",
-  End: "\x1b[4~",
-  PageUp: "\x1b[5~",
-  PageDown: "\x1b[6~",
-};
+/** @param {{instance: string}} props */
+export function Console({ instance }) {
+  // Each session gets a new terminal. The last one stays visible after it has closed.
+  const [session, setSession] = useState(0);
+  const [isOpen, setOpen] = useState(false);
+  const [remark, setRemark] = useState("");
+  const [size, setSize] = useState(/** @type {ConsoleMessage["size"]} */ (undefined));
+  const frame = useRef(/** @type {HTMLIFrameElement | null} */ (null));
 
-/** @param {string} instance @param {AbortSignal} signal */
-export function consolePanel(instance, signal) {
-  const [button, remark, screen] = [
-    h("button", "", "Open console"),
-    h("span", { class: "faint", role: "status" }),
-    h("pre", ""),
-  ];
-  const input = h("textarea", {
-    "aria-label": `Console input for ${instance}`,
-    autocapitalize: "off",
-    autocorrect: "off",
-    spellcheck: "false",
-  });
-  const box = h("div", { class: "screen", hidden: "hidden" }, screen, input);
-  box.onclick = () => getSelection()?.isCollapsed && input.focus({ preventScroll: true });
-
-  /** @param {AbortSignal} open */
-  async function show(open) {
-    const response = await request(`instances/${instance}/console`, { signal: open });
-    const failed = (/** @type {unknown} */ error) => (remark.textContent = `Cannot send input: ${explain(error)}`);
-    captureKeys(input, inOrder(`consoles/${response.headers.get("blixard-console")}`, failed), open);
-    remark.textContent = "Keyboard input is sent to the guest. Press Shift-Tab to leave.";
-    box.hidden = false;
-    box.scrollIntoView({ block: "nearest" });
-    input.focus();
-    const terminal = new Terminal();
-    const draw = () => {
-      const [before, cursor, behind] = terminal.text();
-      keepingEnd(box, () => update(screen, before, h("mark", "", cursor), behind));
+  useLayoutEffect(() => {
+    const terminal = frame.current?.contentWindow;
+    if (!isOpen || !terminal) return;
+    const end = new AbortController();
+    /** @type {((keys: string) => void) | undefined} */
+    let send;
+    const attach = async () => {
+      const response = await request(`instances/${instance}/console`, { signal: end.signal });
+      const path = `consoles/${response.headers.get("blixard-console")}`;
+      send = inOrder(path, (error) => setRemark(`Cannot send input: ${explain(error)}`));
+      setRemark("Keyboard input is sent to the guest. Press Shift-Tab to leave.");
+      // A sandboxed frame has no origin that could be named.
+      for await (const output of chunks(response.body)) terminal.postMessage(output, "*");
+      return "The console closed because the VM stopped.";
     };
-    let frame = 0;
-    for await (const chunk of textChunks(response)) {
-      terminal.write(chunk);
-      cancelAnimationFrame(frame);
-      frame = requestAnimationFrame(draw);
+    const run = async () => {
+      const outcome = await attach().catch((error) => `The console is closed: ${explain(error)}`);
+      if (end.signal.aborted) return;
+      setRemark(outcome);
+      setOpen(false);
+    };
+    let isReady = false;
+    /** @param {MessageEvent<ConsoleMessage>} event */
+    const receive = ({ source, data }) => {
+      if (source !== terminal) return;
+      if (data.input) send?.(data.input);
+      if (data.size) setSize(data.size);
+      // The first message says that the terminal can receive output.
+      if (!isReady) run();
+      isReady = true;
+    };
+    addEventListener("message", receive, { signal: end.signal });
+    frame.current?.scrollIntoView({ block: "nearest" });
+    return () => end.abort();
+  }, [isOpen, session]);
+
+  const toggle = () => {
+    setRemark(isOpen ? "" : "Connecting…");
+    if (!isOpen) setSession(session + 1);
+    setOpen(!isOpen);
+  };
+  const stty = size && `stty cols ${size.columns} rows ${size.rows}`;
+  return html`<${Panel} title="Console">
+    <div class="row">
+      <button onClick=${toggle}>${isOpen ? "Close console" : "Open console"}</button>
+      <span class="faint" role="status">${remark}</span>
+    </div>
+    ${
+      session > 0 &&
+      html`<iframe key=${session} ref=${frame} class="terminal" title="Console of ${instance}"
+      sandbox="allow-scripts" src=${import.meta.resolve("./console-frame.html")} />`
     }
-  }
-
-  /** @type {AbortController | null} */
-  let open = null;
-  button.onclick = async () => {
-    if (open) return open.abort();
-    const own = (open = new AbortController());
-    button.textContent = "Close console";
-    const ended = show(AbortSignal.any([signal, own.signal])).then(() => "The console closed because the VM stopped.");
-    remark.textContent = await ended.catch((error) =>
-      own.signal.aborted ? "" : `The console is closed: ${explain(error)}`,
-    );
-    own.abort();
-    [open, button.textContent] = [null, "Open console"];
-  };
-  return panel("Console", "", h("div", "row", button, remark), box);
-}
-
-/** @param {HTMLTextAreaElement} input @param {(keys: string) => void} send @param {AbortSignal} signal */
-function captureKeys(input, send, signal) {
-  /** @param {KeyboardEvent} event */
-  const pressed = (event) => {
-    if (event.shiftKey || event.altKey || event.metaKey || event.isComposing) return;
-    // Ctrl-V pastes.
-    const isControl = event.ctrlKey && /^[a-uw-z[\\\]]$/.test(event.key);
-    const keys = isControl ? String.fromCharCode(event.key.charCodeAt(0) & 31) : KEYS[event.key];
-    if (!keys) return;
-    event.preventDefault();
-    send(keys);
-  };
-  /** @param {Event} event */
-  const typed = (event) => {
-    if (event instanceof InputEvent && event.isComposing) return;
-    send(input.value.replaceAll("\n", "\r"));
-    input.value = "";
-  };
-  input.value = "";
-  input.addEventListener("keydown", pressed, { signal });
-  input.addEventListener("input", typed, { signal });
-  input.addEventListener("compositionend", typed, { signal });
+    ${isOpen && stty && html`<p class="faint">For full-screen programs, run <code>${stty}</code> in the guest.</p>`}
+  <//>`;
 }
 
 /**
@@ -107,7 +77,9 @@ function captureKeys(input, send, signal) {
  * @param {string} path @param {(error: unknown) => void} failed
  */
 function inOrder(path, failed) {
-  let [waiting, isSending] = [/** @type {string[]} */ ([]), false];
+  /** @type {string[]} */
+  let waiting = [];
+  let isSending = false;
   return async (/** @type {string} */ keys) => {
     waiting = waiting.concat([...keys]);
     if (isSending) return;

@@ -1,89 +1,85 @@
-// The host view: its VMs, the impact of losing it, and its history.
+// The host view: its load, its VMs, the impact of losing it, and its history.
 
-import { buttons } from "./actions.js";
-import { cluster, detailsAt, eventList, hostBadge, linked, meters, since } from "./cluster.js";
-import { facts, h, lines, panel, update } from "./dom.js";
-import { instanceTable, labels } from "./tables.js";
+import { actionButton, hostSubject } from "./actions.js";
+import { cluster, mayCall } from "./cluster.js";
+import { eventList, facts, fault, hostBadge, html, Lazy, lines, linked, Panel, since } from "./components.js";
+import { physicalCpus } from "./health.js";
+import { labels } from "./hosts.js";
+import { InstanceTable } from "./instances.js";
+import { meters } from "./map.js";
+import { useDetails } from "./resource.js";
 
-/** @type {View} */
-export function oneHost(place) {
-  const { root, name } = place;
-  /** @type {ReturnType<typeof detailsAt<HostDetails>>} */
-  const read = detailsAt(`hosts/${name}`, place);
-  return () => {
-    const shown = cluster.hosts.get(name);
-    const { details, fault } = read(shown);
-    const history = details && panel("History", "", eventList(details.history));
-    if (!shown) return update(root, h("h1", "", name), h("p", "", "Host not found."), history);
-    // Draining again shows the current plan, and accepts its downtime.
-    const mayDrain = shown.availability === "cordoned" || (shown.availability === "draining" && shown.held > 0);
-    const offered =
-      shown.availability === "active" ? ["cordon", "drain"] : mayDrain ? ["uncordon", "drain"] : ["uncordon"];
-    update(
-      root,
-      h("div", "row", h("h1", "", name), hostBadge(shown), h("div", "row last", buttons(name, offered))),
-      h(
-        "div",
-        "columns",
-        h(
-          "div",
-          "stack",
-          panel("Allocated to VMs", "", meters(shown)),
-          instanceTable([...cluster.instances.values()].filter((instance) => instance.node === name)),
-          details?.loss && loss(shown, details.loss),
-          fault && h("p", "bad words", fault),
-        ),
-        h("div", "stack", aboutHost(shown), history),
-      ),
-    );
-  };
+const loadGraphs = async () => (await import("./graphs.js")).Graphs;
+
+/** @param {ViewProps} props */
+export function HostView({ name }) {
+  const host = cluster.hosts.get(name);
+  const { data, error } = useDetails("hosts", name);
+  const details = /** @type {HostDetails | null} */ (data);
+  const history = details && html`<${Panel} title="History">${eventList(details.history)}<//>`;
+  if (!host) return html`<h1>${name}</h1><p>Host not found.</p>${history}`;
+  const buttons = offeredActions(host).map((action) => actionButton(action, [hostSubject(name)]));
+  // The usage of a host includes that of other users' VMs.
+  const hasGraphs = mayCall("ReadUsage") && cluster.visitor.vms.length === 0;
+  return html`
+    <div class="row"><h1>${name}</h1>${hostBadge(host)}<div class="row last">${buttons}</div></div>
+    ${fault(error)}
+    <div class="columns">
+      <div class="stack">
+        <${InstanceTable} instances=${[...cluster.instances.values()].filter((instance) => instance.node === name)} />
+        ${details?.loss && loss(host, details.loss)}
+        ${hasGraphs && html`<${Lazy} load=${loadGraphs} path="hosts/${name}/usage" events=${details?.history ?? []} />`}
+      </div>
+      <div class="stack"><${Panel} title="Resources">${meters(host)}<//>${about(host)}${history}</div>
+    </div>`;
 }
 
-/** @param {Host} shown @param {NonNullable<HostDetails["loss"]>} impact */
-function loss(shown, { moved, stranded, waiting, ends_quorum, outages = [], unknown = [] }) {
-  const title = shown.alive ? "If this host is lost" : "If this host stays unreachable";
+/** @param {Host} host */
+function offeredActions({ availability, held }) {
+  if (availability === "active") return ["cordon", "drain"];
+  // Draining again shows the current plan, and accepts its downtime.
+  const mayDrain = availability === "cordoned" || (availability === "draining" && held > 0);
+  return mayDrain ? ["uncordon", "drain"] : ["uncordon"];
+}
+
+/** @param {Host} host @param {NonNullable<HostDetails["loss"]>} impact */
+function loss(host, { moved, stranded, waiting, ends_quorum, outages = [], unknown = [] }) {
+  const title = host.alive ? "If this host is lost" : "If this host stays unreachable";
   if (ends_quorum) {
-    return panel(
-      title,
-      "bad",
-      "The cluster loses quorum. No VM starts elsewhere, and all VMs with automatic failover are suspended or killed.",
-    );
+    return html`<${Panel} title=${title} tone="bad">
+      The cluster loses quorum. No VM starts elsewhere, and all VMs with automatic failover are suspended or killed.
+    <//>`;
   }
   if (moved.length + stranded.length + waiting.length === 0) return null;
   /** @param {string[]} names */
   const list = (names) => names.length > 0 && linked(names.join(", "));
-  return panel(
-    title,
-    stranded.length ? "bad" : "",
-    facts({
-      "Start elsewhere": list(moved),
-      Unknown: unknown.length > 0 && lines(unknown.map(linked)),
-      "No eligible host": list(stranded),
-      "Wait for the host or an operator": list(waiting),
-      Why: outages.length > 0 && lines(outages.map(({ cause }) => linked(cause))),
-    }),
-  );
+  const impact = facts({
+    "Start elsewhere": list(moved),
+    Unknown: unknown.length > 0 && lines(unknown.map(linked)),
+    "No eligible host": list(stranded),
+    "Wait for the host or an operator": list(waiting),
+    Why: outages.length > 0 && lines(outages.map(({ cause }) => linked(cause))),
+  });
+  return html`<${Panel} title=${title} tone=${stranded.length ? "bad" : ""}>${impact}<//>`;
 }
 
 /** @param {NonNullable<Host["worker"]>} worker */
-function cpus({ cpus: { total }, max_vcpus }) {
-  return max_vcpus > 0 && max_vcpus < total ? `${max_vcpus}, overcommitted to ${total} vCPUs` : String(total);
+function cpus(worker) {
+  const { total } = worker.cpus;
+  return physicalCpus(worker) < total ? `${physicalCpus(worker)}, overcommitted to ${total} vCPUs` : String(total);
 }
 
-/** @param {Host} shown */
-function aboutHost(shown) {
-  const { worker } = shown;
-  return panel(
-    "Details",
-    "",
-    facts({
-      [shown.alive ? "Up for" : "Unreachable for"]: since(shown.since),
-      Role: shown.role,
-      Address: shown.address,
-      Lease: worker?.no_fence ? `none: ${worker.no_fence}` : shown.lease,
-      System: worker && `${worker.system}, ${worker.kvm ? "with" : "without"} KVM`,
-      CPUs: worker && cpus(worker),
-      Labels: labels(shown),
-    }),
-  );
+/** @param {Host} host */
+function about(host) {
+  const { worker } = host;
+  const details = facts({
+    [host.alive ? "Up for" : "Unreachable for"]: since(host.since),
+    Role: host.role,
+    Address: host.address,
+    Lease: worker?.no_fence ? `none: ${worker.no_fence}` : host.lease,
+    System: worker && `${worker.system}, ${worker.kvm ? "with" : "without"} KVM`,
+    CPUs: worker && cpus(worker),
+    Labels: labels(host),
+  });
+  return html`<${Panel} title="Details">${details}<//>`;
 }

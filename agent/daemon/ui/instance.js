@@ -1,21 +1,27 @@
-// The instance view: its state and the reason for it, its log, its console and its history.
+// The instance view: its state and the reason for it, its log, usage, restore points, console and history.
 
-import { buttons } from "./actions.js";
+import { actionButton, instanceSubject, vmSubject } from "./actions.js";
+import { cluster, mayCall } from "./cluster.js";
 import {
-  cluster,
-  detailsAt,
+  badge,
   eventList,
-  hasCrashed,
+  facts,
+  fault,
   hostLink,
-  instanceTone,
+  html,
+  Lazy,
+  lines,
   linked,
-  since,
   liveMigration,
+  Panel,
+  since,
   standbyCopy,
-} from "./cluster.js";
-import { consolePanel } from "./console.js";
-import { badge, count, duration, facts, h, lines, panel, size, update } from "./dom.js";
+} from "./components.js";
+import { Console } from "./console.js";
+import { bytes, count, duration, MIB, size } from "./format.js";
+import { hasCrashed, instanceTone } from "./health.js";
 import { Log } from "./log.js";
+import { useDetails } from "./resource.js";
 
 /** Maximum number of reasons listed, and of hosts named per reason. */
 const MAX_NAMED = 8;
@@ -29,46 +35,59 @@ const HEALTH = {
   unknown: "unknown, because the host is unreachable",
 };
 
-/** @type {View} */
-export function oneInstance(place) {
-  const { root, name, signal } = place;
-  /** @type {ReturnType<typeof detailsAt<InstanceDetails>>} */
-  const read = detailsAt(`instances/${name}`, place);
-  const [head, side, log] = [h("div", "stack"), h("div", "stack"), new Log(name, signal)];
-  const terminal = cluster.visitor.calls.includes("Attach") && consolePanel(name, signal);
-  root.append(head, h("div", "columns", h("div", "stack", log.panel, terminal), side));
-  return () => {
-    const shown = cluster.instances.get(name);
-    const { details, fault } = read(shown);
-    const tone = shown ? instanceTone(shown) : "";
-    update(
-      head,
-      h(
-        "div",
-        "row",
-        h("h1", "", name),
-        shown && badge(tone, shown.state),
-        shown?.node && h("span", "", "on ", hostLink(shown.node), `, for ${since(shown.since)}`),
-        shown && h("div", "row last", instanceButtons(shown)),
-      ),
-      !shown && h("p", "", "Instance not found."),
-      shown?.reason &&
-        panel("Reason", tone, (shown.state === "pending" && obstacles(details)) || h("p", "", linked(shown.reason))),
-    );
-    update(
-      side,
-      shown && about(shown, details),
-      fault && h("p", "bad words", fault),
-      details && panel("History", "", eventList(details.history)),
-    );
-    log.read(shown?.node ?? "", details?.history.map((event) => event.node) ?? []);
-  };
+const loadGraphs = async () => (await import("./graphs.js")).Graphs;
+const loadRestorePoints = async () => (await import("./restore-points.js")).RestorePoints;
+
+/** @param {ViewProps} props */
+export function InstanceView({ name }) {
+  const shown = cluster.instances.get(name);
+  const { data, error } = useDetails("instances", name);
+  const details = /** @type {InstanceDetails | null} */ (data);
+  const events = details?.history ?? [];
+  const hosts = [...events.map((event) => event.node), shown?.node ?? ""];
+  const limits = shown && { bandwidth: shown.disk_bandwidth_mib * MIB, iops: shown.disk_iops };
+  const hasVolumes = shown && (shown.disk_mib > 0 || Boolean(shown.volumes_host));
+  return html`
+    <div class="row"><h1>${name}</h1>${shown && summary(shown)}</div>
+    ${shown ? reason(shown, details) : html`<p>Instance not found.</p>`}
+    <div class="columns">
+      <div class="stack">
+        ${mayCall("Logs") && html`<${Log} path="instances/${name}/log" host=${shown?.node ?? ""} earlier=${hosts} />`}
+        ${shown && mayCall("Attach") && html`<${Console} instance=${name} />`}
+        ${hasVolumes && mayCall("StartVolumeJob") && html`<${Lazy} key="points" load=${loadRestorePoints} instance=${name} />`}
+        ${
+          shown &&
+          mayCall("ReadUsage") &&
+          html`<${Lazy} key="graphs" load=${loadGraphs} path="instances/${name}/usage"
+          events=${events} hosts=${hosts} limits=${limits} />`
+        }
+      </div>
+      <div class="stack">
+        ${shown && about(shown, details)}
+        ${fault(error)}
+        ${details && html`<${Panel} title="History">${eventList(events)}<//>`}
+      </div>
+    </div>`;
 }
 
-/** Returns the buttons of an instance and of its VM. @param {Instance} shown */
-function instanceButtons({ name, vm, node, state, volumes_host }) {
-  if (node) return [...buttons(name, ["restart", "move"]), ...buttons(vm, ["stop"])];
-  return [...buttons(name, volumes_host ? ["move"] : []), ...buttons(vm, [state === "stopped" ? "start" : "stop"])];
+/** Renders the state and host of an instance, and the buttons for it and its VM. @param {Instance} shown */
+function summary(shown) {
+  const { name, vm, node, state, volumes_host } = shown;
+  return html`
+    ${badge(instanceTone(shown), state)}
+    ${node && html`<span>on ${hostLink(node)}, for ${since(shown.since)}</span>`}
+    <div class="row last">
+      ${node && actionButton("restart", [instanceSubject(name)])}
+      ${(node || volumes_host) && actionButton("move", [instanceSubject(name)])}
+      ${actionButton(!node && state === "stopped" ? "start" : "stop", [vmSubject(vm)])}
+    </div>`;
+}
+
+/** @param {Instance} shown @param {InstanceDetails | null} details */
+function reason(shown, details) {
+  if (!shown.reason) return null;
+  const text = (shown.state === "pending" && obstacles(details)) || html`<p>${linked(shown.reason)}</p>`;
+  return html`<${Panel} title="Reason" tone=${instanceTone(shown)}>${text}<//>`;
 }
 
 /**
@@ -92,28 +111,27 @@ function obstacles(details) {
 /** @param {Instance} shown @param {InstanceDetails | null} details */
 function about(shown, details) {
   const { memory_bytes: memory, processor_ns: processor } = details?.uses ?? {};
-  return panel(
-    "Details",
-    "",
-    facts({
-      Health: hasCrashed(shown) ? "exited, restarting" : HEALTH[shown.state],
-      Restarts: shown.restarts,
-      Addresses: shown.addresses.length > 0 && shown.addresses.join(", "),
-      CPU: count(shown.vcpus, "vCPU") + (processor ? `, ${duration(processor / 1e6)} of CPU time` : ""),
-      Memory: (memory ? `${size(memory / 2 ** 20)} used of ` : "") + size(shown.memory_mib),
-      Volumes: shown.disk_mib > 0 && [
-        size(shown.disk_mib),
-        shown.volumes_host && [" on ", hostLink(shown.volumes_host)],
-      ],
-      Standby: shown.standby && standbyCopy(shown.standby),
-      "Previous standby": shown.previous_standby && standbyCopy(shown.previous_standby),
-      Failover: details?.explained && linked(details.explained.failover),
-      "Placement rules": details?.explained?.rules || undefined,
-      Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration || undefined,
-      "Last migration": shown.last_migration && lastMigration(shown.last_migration),
-      Runner: details?.explained?.instance.runner,
-    }),
-  );
+  const limits = [
+    shown.disk_bandwidth_mib && `${shown.disk_bandwidth_mib} MiB/s`,
+    shown.disk_iops && `${shown.disk_iops} IOPS`,
+  ];
+  const all = facts({
+    Health: hasCrashed(shown) ? "exited, restarting" : HEALTH[shown.state],
+    Restarts: shown.restarts,
+    Addresses: shown.addresses.join(", "),
+    CPU: count(shown.vcpus, "vCPU") + (processor ? `, ${duration(processor / 1e6)} of CPU time` : ""),
+    Memory: (memory ? `${bytes(memory)} used of ` : "") + size(shown.memory_mib),
+    Volumes: shown.disk_mib > 0 && [size(shown.disk_mib), shown.volumes_host && [" on ", hostLink(shown.volumes_host)]],
+    "Disk limits": limits.filter(Boolean).join(", "),
+    Standby: shown.standby && standbyCopy(shown.standby),
+    "Previous standby": shown.previous_standby && standbyCopy(shown.previous_standby),
+    Failover: details?.explained && linked(details.explained.failover),
+    "Placement rules": details?.explained?.rules,
+    Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration,
+    "Last migration": shown.last_migration && lastMigration(shown.last_migration),
+    Runner: details?.explained?.instance.runner,
+  });
+  return html`<${Panel} title="Details">${all}<//>`;
 }
 
 /** @param {LastMigration} last */

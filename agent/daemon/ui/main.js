@@ -1,142 +1,197 @@
-// The web UI's entry point: sign-in, the connection to the agent, and routing.
+// The web UI's entry point: the frame around the views, sign-in and routing.
 
-import { AgentError, explain, forgetKey, key, objects, redeem, repeat, storeKey } from "./agent.js";
-import { applyEvents, applyStatus, cluster, linked } from "./cluster.js";
-import { count, h, moment, update } from "./dom.js";
-import { oneHost } from "./host.js";
-import { oneInstance } from "./instance.js";
-import { allProblems, overview } from "./overview.js";
-import { allEvents, allHosts, allInstances } from "./tables.js";
+import { render } from "preact";
+import { useEffect, useLayoutEffect, useState } from "preact/hooks";
+import { forgetKey, storeKey } from "./agent.js";
+import { changes, cluster, connect, connection, followUsage, mayCall, usesPassword } from "./cluster.js";
+import { html, Lazy, linked, reloadButton } from "./components.js";
+import { count, localTime } from "./format.js";
+import { Overview, Problems } from "./overview.js";
 
-/** The connection is considered dead when a status is overdue by this much. */
-const STATUS_TIMEOUT_MS = 5000;
 const THEME = "blixard-theme";
 
-/** The views, keyed by path. @type {Record<string, View>} */
+/** The navigation. A view with a `call` is shown only to users who may make it. */
+const TABS = [
+  { path: "", title: "Overview", shortcut: "o" },
+  { path: "vms", title: "VMs", shortcut: "v" },
+  { path: "hosts", title: "Hosts", shortcut: "h" },
+  { path: "tasks", title: "Tasks", shortcut: "t", call: "ListTasks" },
+  { path: "jobs", title: "Jobs", shortcut: "j", call: "ListVolumeJobs" },
+  { path: "events", title: "Events", shortcut: "e" },
+];
+
+/** The views that load on demand, by path. @type {Record<string, () => Promise<(props: ViewProps) => Children>>} */
 const VIEWS = {
-  "": overview,
-  problems: allProblems,
-  vms: allInstances,
-  hosts: allHosts,
-  events: allEvents,
-  "vms/": oneInstance,
-  "hosts/": oneHost,
+  vms: async () => (await import("./instances.js")).Instances,
+  "vms/": async () => (await import("./instance.js")).InstanceView,
+  hosts: async () => (await import("./hosts.js")).Hosts,
+  "hosts/": async () => (await import("./host.js")).HostView,
+  tasks: async () => (await import("./tasks.js")).Tasks,
+  "tasks/": async () => (await import("./tasks.js")).TaskView,
+  jobs: async () => (await import("./jobs.js")).Jobs,
+  events: async () => (await import("./events.js")).Events,
 };
 
-/** @param {string} id */
-const part = (id) => /** @type {HTMLInputElement} */ (document.getElementById(id));
-/** The user port serves TLS; `blixard web` does not. */
-const usesPassword = location.protocol === "https:";
-
-/** @type {{draw: ReturnType<View>, end: AbortController} | null} */
-let view = null;
-/** Why the displayed state is stale, or empty if it is current. */
-let fault = "";
+let filter = "";
 let frame = 0;
 
-function redraw() {
-  cancelAnimationFrame(frame);
-  frame = requestAnimationFrame(() => {
-    drawFrame();
-    const wanted = part("filter").value.toLowerCase().split(/\s+/).filter(Boolean);
-    view?.draw((...words) => wanted.every((piece) => words.some((word) => word.toLowerCase().includes(piece))));
-  });
-}
-
-function drawFrame() {
-  const { status, visitor } = cluster;
-  const noLeader =
-    status && !status.cluster.quorum && `${status.cluster.answered_by} has no leader, so this view may be out of date.`;
-  const notice = fault
-    ? [
-        `Not connected: ${fault}. `,
-        status && ["Showing the cluster as of ", moment(status.now).textContent, ". "],
-        usesPassword
-          ? "Retrying. Other hosts may also serve the web UI."
-          : "Retrying. Check that blixard web is still running.",
-      ]
-    : noLeader;
-  part("notice").hidden = !notice;
-  update(part("notice"), notice);
-  document.body.classList.toggle("stale", Boolean(fault));
-  if (!status) return;
-  const verdict = fault ? "Not connected" : status.problem_count ? count(status.problem_count, "problem") : "Healthy";
-  part("verdict").className = `badge ${fault || status.problem_count ? "bad" : "good"}`;
-  update(part("verdict"), verdict);
-  update(part("visitor"), `${visitor.name} (${visitor.role}), served by ${status.cluster.answered_by}`);
-}
+/** @param {string} id */
+const element = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 
 function route() {
+  const match = /^#\/(problems$|events$|jobs$|vms|hosts|tasks)(?:\/([a-z0-9-]+))?$/.exec(location.hash);
+  return { path: match?.[1] ?? "", name: match?.[2] ?? "" };
+}
+
+function App() {
+  const { path, name } = route();
+  const { status } = cluster;
+  useLayoutEffect(() => {
+    document.title = [name || path, "Blixard"].filter(Boolean).join(" · ");
+  }, [path, name]);
+  return html`
+    <${Header} path=${path} hasFilter=${!name} />
+    <${Notice} />
+    <main id="main" tabindex="-1">
+      ${connection.refusal !== null && html`<${SignIn} refusal=${connection.refusal} />`}
+      ${status && html`<div id="view" class=${connection.fault && "stale"}><${View} path=${path} name=${name} /></div>`}
+    </main>
+    <${Footer} />`;
+}
+
+/** @param {{path: string, name: string}} props */
+function View({ path, name }) {
+  // Effects run after the first paint, so usage never delays it.
+  useEffect(() => {
+    const end = new AbortController();
+    if (mayCall("ReadUsage")) followUsage(end.signal);
+    return () => end.abort();
+  }, []);
+  const wanted = filter.toLowerCase().split(/\s+/).filter(Boolean);
+  /** @type {Filter} */
+  const matches = (...words) => wanted.every((piece) => words.some((word) => word.toLowerCase().includes(piece)));
+  const call = TABS.find((tab) => tab.path === path)?.call;
+  if (call && !mayCall(call)) return html`<p>You do not have access to this view.</p>`;
+  const load = VIEWS[name ? `${path}/` : path];
+  if (!load) return html`<${path ? Problems : Overview} matches=${matches} />`;
+  return html`<${Lazy} key=${location.hash} load=${load} name=${name} matches=${matches} />`;
+}
+
+/** @param {{path: string, hasFilter: boolean}} props */
+function Header({ path, hasFilter }) {
+  const { status } = cluster;
+  const icon = document.querySelector("link[rel=icon]")?.getAttribute("href");
+  const brand = html`<a class="brand" href="#/"><img src=${icon} alt="" width="22" height="22" />Blixard</a>`;
+  if (!status) return html`<header>${brand}</header>`;
+  const problems = status.problem_count;
+  const verdict = connection.fault ? "Not connected" : problems ? count(problems, "problem") : "Healthy";
+  const links = TABS.filter(({ call }) => !call || mayCall(call)).map(
+    (tab) => html`
+      <a href="#/${tab.path}" aria-keyshortcuts=${tab.shortcut} aria-current=${tab.path === path ? "page" : null}>
+        ${tab.title}
+      </a>`,
+  );
+  /** @param {{currentTarget: HTMLInputElement}} event */
+  const setFilter = ({ currentTarget }) => {
+    filter = currentTarget.value;
+    draw();
+  };
+  return html`<header>
+    ${brand}
+    <nav aria-label="Views">${links}</nav>
+    <input id="filter" type="search" placeholder="Filter" aria-label="Filter" aria-keyshortcuts="/" autocapitalize="off"
+      hidden=${!hasFilter} value=${filter} onInput=${setFilter} />
+    <a id="verdict" class="badge ${connection.fault || problems ? "bad" : "good"}" href="#/" aria-live="polite">
+      ${verdict}
+    </a>
+  </header>`;
+}
+
+/** Says why the page cannot be trusted, if there is a reason. */
+function Notice() {
+  const { status } = cluster;
+  /** @param {Children} text */
+  const notice = (text) => html`<p id="notice" role="alert">${text}</p>`;
+  if (connection.fault) {
+    const age = status ? `Showing the cluster as of ${localTime(status.now)}. ` : "";
+    const hint = usesPassword ? "Other hosts may also serve the web UI." : "Check that blixard web is still running.";
+    return notice(`Not connected: ${connection.fault}. ${age}Retrying. ${hint}`);
+  }
+  if (!status) return null;
+  const reasons = [
+    !status.cluster.quorum && `${status.cluster.answered_by} has no leader, so this view may be out of date. `,
+    connection.isOutdated && html`The agent has another version of the web UI. Reload this page. ${reloadButton()}`,
+  ];
+  return reasons.some(Boolean) && notice(reasons);
+}
+
+/** @param {{refusal: string}} props */
+function SignIn({ refusal }) {
+  useLayoutEffect(() => document.getElementById("password")?.focus(), []);
+  /** @param {SubmitEvent & {currentTarget: HTMLFormElement}} event */
+  const submit = (event) => {
+    event.preventDefault();
+    const form = new FormData(event.currentTarget);
+    storeKey(String(form.get("password")), form.has("remember"));
+    event.currentTarget.reset();
+    connect();
+  };
+  const fields = html`
+    <label>Password <input id="password" name="password" type="password" autocomplete="current-password" required /></label>
+    <p class="faint">Your password is in the file created by <code>blixard user add</code>.</p>
+    <label><input name="remember" type="checkbox" /> Stay signed in on this device</label>
+    <button class="first">Sign in</button>`;
+  return html`<form id="sign-in" class="panel" onSubmit=${submit}>
+    <h1>Sign in</h1>
+    <p class="bad words" role="alert">${linked(refusal)}</p>
+    ${usesPassword && fields}
+  </form>`;
+}
+
+function Footer() {
+  const { status, visitor } = cluster;
+  const [theme, setTheme] = useState(localStorage.getItem(THEME) ?? "");
+  useLayoutEffect(() => {
+    document.documentElement.dataset.theme = theme;
+    localStorage.setItem(THEME, theme);
+  }, [theme]);
+  const limit = visitor.vms.length ? `, limited to ${visitor.vms.join(", ")}` : "";
+  const signOut = () => {
+    forgetKey();
+    location.reload();
+  };
+  return html`<footer>
+    <span id="visitor">${status && `${visitor.name} (${visitor.role}${limit}), served by ${status.cluster.answered_by}`}</span>
+    ${status && html`<span class="keys">Keys: <kbd>/</kbd> to filter, or the first letter of a view</span>`}
+    <label>
+      Theme${" "}
+      <select value=${theme} onChange=${(/** @type {{currentTarget: HTMLSelectElement}} */ event) => setTheme(event.currentTarget.value)}>
+        <option value="">system</option>
+        <option value="light">light</option>
+        <option value="dark">dark</option>
+      </select>
+    </label>
+    ${usesPassword && connection.refusal === null && html`<button onClick=${signOut}>Sign out</button>`}
+  </footer>`;
+}
+
+function draw() {
+  render(html`<${App} />`, element("app"));
+}
+
+function navigate() {
   if (location.hash.startsWith("#link=")) return location.reload();
-  if (!cluster.status) return;
-  const [, kind = "", name = ""] = /^#\/(problems$|events$|vms|hosts)(?:\/([a-z0-9-]+))?$/.exec(location.hash) ?? [];
-  view?.end.abort();
-  const end = new AbortController();
-  const root = h("div", { id: "view" });
-  part("view").replaceWith(root);
-  view = { draw: VIEWS[name ? `${kind}/` : kind]({ root, name, signal: end.signal, redraw }), end };
-  for (const link of document.querySelectorAll("nav a"))
-    link.ariaCurrent = link.getAttribute("href") === `#/${kind}` ? "page" : null;
-  document.title = [name || kind, "Blixard"].filter(Boolean).join(" · ");
-  Object.assign(part("filter"), { value: "", hidden: Boolean(name) });
-  part("main").focus({ preventScroll: true });
+  filter = "";
+  draw();
+  if (cluster.status) element("main").focus({ preventScroll: true });
   scrollTo(0, 0);
-  redraw();
-}
-
-/** Streams cluster updates over one connection. @param {AbortSignal} signal */
-async function follow(signal) {
-  const late = new AbortController();
-  if (cluster.status) {
-    // The tab was hidden, perhaps for hours.
-    fault ||= "updates were paused while the tab was hidden";
-    redraw();
-  }
-  let [timer, isSnapshot] = [setTimeout(() => late.abort(), 3 * STATUS_TIMEOUT_MS), true];
-  for await (const message of objects("live", AbortSignal.any([signal, late.signal]))) {
-    if (message.visitor) cluster.visitor = message.visitor;
-    else if (message.events) applyEvents(message.events);
-    else {
-      applyStatus(message, isSnapshot);
-      clearTimeout(timer);
-      [timer, isSnapshot, fault] = [setTimeout(() => late.abort(), message.next_ms + STATUS_TIMEOUT_MS), false, ""];
-      if (!view) route();
-    }
-    redraw();
-  }
-}
-
-function connect() {
-  const end = new AbortController();
-  showSignIn(null);
-  repeat(end.signal, follow, (error) => {
-    fault = explain(error);
-    if (error instanceof AgentError && error.status === 401) {
-      end.abort();
-      view?.end.abort();
-      forgetKey();
-      showSignIn(fault);
-      [view, cluster.status, fault] = [null, null, ""];
-    }
-    redraw();
-  });
-}
-
-/** @param {string | null} why null hides the form */
-function showSignIn(why) {
-  document.body.classList.toggle("signed-out", why !== null);
-  part("sign-in").hidden = why === null;
-  part("by-password").hidden = !usesPassword;
-  part("sign-out").hidden = why !== null || !usesPassword;
-  update(part("refusal"), why && linked(why));
-  ["view", "visitor"].forEach((id) => update(part(id)));
-  if (why !== null) part("password").focus();
 }
 
 /** @param {KeyboardEvent} event */
 function shortcut(event) {
-  const isTyping = event.target instanceof Element && event.target.closest("input, textarea, select, dialog");
-  if (event.target === part("filter") && ["Escape", "Enter"].includes(event.key)) part("main").focus();
+  const source = event.target instanceof Element ? event.target : null;
+  if (source?.id === "filter" && ["Escape", "Enter"].includes(event.key)) element("main").focus();
+  const isTyping = source?.closest("input:not([type=checkbox]), select, dialog");
   if (isTyping || event.ctrlKey || event.altKey || event.metaKey) return;
   const target = document.querySelector(`[aria-keyshortcuts="${CSS.escape(event.key)}"]`);
   if (!(target instanceof HTMLElement)) return;
@@ -145,33 +200,10 @@ function shortcut(event) {
   target.click();
 }
 
-/** @param {string} theme */
-function setTheme(theme) {
-  document.documentElement.dataset.theme = part("theme").value = theme;
-  localStorage.setItem(THEME, theme);
-}
-
-function start() {
-  const [, link] = /^#link=([\w-]+)/.exec(location.hash) ?? [];
-  if (link) redeem(link);
-  if (link || key() !== null) connect();
-  else showSignIn(usesPassword ? "" : "open the link that `blixard web` printed");
-  if (location.hash.startsWith("#link=")) history.replaceState(null, "", "#/");
-}
-
-addEventListener("hashchange", route);
+addEventListener("hashchange", navigate);
 addEventListener("keydown", shortcut);
-part("filter").oninput = redraw;
-part("theme").onchange = () => setTheme(part("theme").value);
-part("sign-out").onclick = () => {
-  forgetKey();
-  location.reload();
-};
-part("sign-in").onsubmit = (event) => {
-  event.preventDefault();
-  storeKey(part("password").value, part("remember").checked);
-  part("password").value = "";
-  connect();
-};
-start();
-setTheme(localStorage.getItem(THEME) ?? "");
+changes.addEventListener("change", () => {
+  cancelAnimationFrame(frame);
+  frame = requestAnimationFrame(draw);
+});
+draw();

@@ -1,7 +1,19 @@
-// The host map: each host with the VMs that run on it.
+// The host map: each host with its load and the VMs that run on it.
 
-import { condition, fullness, hostBadge, hostLink, instanceTone, isUnhealthy, meters, since } from "./cluster.js";
-import { h } from "./dom.js";
+import { cluster } from "./cluster.js";
+import { badge, hostBadge, hostLink, html, share, since } from "./components.js";
+import { bytes, decimal, measured, MIB, rate, size } from "./format.js";
+import {
+  allocatedPart,
+  condition,
+  diskRate,
+  FULL,
+  fullness,
+  instanceTone,
+  isUnhealthy,
+  networkRate,
+  physicalCpus,
+} from "./health.js";
 
 /** Above this number, hosts are shown as tiles, and only a few that need attention also get a card. */
 const MAX_CARDS = 24;
@@ -10,63 +22,85 @@ const MAX_CHIPS = 30;
 /** Symbols that replace a tile's VM count, by tone. @type {Record<string, string>} */
 const SIGNS = { "bad silent": "×", bad: "!", busy: "↓" };
 
-/** @param {Host[]} hosts @param {Map<string, Instance[]>} placed */
-export function drawn(hosts, placed) {
+/** @param {{hosts: Host[], placed: Map<string, Instance[]>}} props */
+export function HostMap({ hosts, placed }) {
   /** @param {Host} host */
   const on = (host) => placed.get(host.name) ?? [];
-  const isLargeCluster = hosts.length > MAX_CARDS;
-  const notable = hosts.filter(
-    (host) => !["good", "full"].includes(condition(host).tone) || on(host).some(isUnhealthy),
-  );
-  const large = isLargeCluster
-    ? notable.sort((one, other) => Number(one.alive) - Number(other.alive)).slice(0, MAX_NOTABLE)
-    : hosts;
+  const isLarge = hosts.length > MAX_CARDS;
+  const notable = hosts
+    .filter((host) => !["good", "full"].includes(condition(host).tone) || on(host).some(isUnhealthy))
+    .sort((one, other) => Number(one.alive) - Number(other.alive));
   const tally = [...Map.groupBy(hosts, (host) => condition(host).word)].map(([word, all]) =>
-    h("span", `badge ${condition(all[0]).tone}`, `${all.length} ${word === "up" ? "with free capacity" : word}`),
+    badge(condition(all[0]).tone, `${all.length} ${word === "up" ? "with free capacity" : word}`),
   );
-  const legend = isLargeCluster
+  const legend = isLarge
     ? "Each square is a host; its fill shows allocation"
-    : "Bars show resources allocated to VMs";
-  const tiles = isLargeCluster && hosts.map((host) => tile(host, on(host)));
-  const cards = large.map((host) => card(host, on(host)));
-  return [
-    h("div", "row", h("h2", "", "Hosts"), tally, h("span", "faint last", hosts.length ? legend : "No matching hosts.")),
-    // Keyboard and screen reader users have the hosts table instead.
-    tiles && h("div", { class: "tiles", "aria-hidden": "true" }, tiles),
-    h("div", "cards", cards),
-  ];
+    : "Thin bars show usage, wide bars allocation";
+  // Keyboard and screen reader users have the hosts table instead of the tiles.
+  return html`<section class="stack" aria-label="Hosts">
+    <div class="row"><h2>Hosts</h2>${tally}<span class="faint last">${hosts.length ? legend : "No matching hosts."}</span></div>
+    ${isLarge && html`<div class="tiles" aria-hidden="true">${hosts.map((host) => tile(host, on(host)))}</div>`}
+    <div class="cards">${(isLarge ? notable.slice(0, MAX_NOTABLE) : hosts).map((host) => card(host, on(host)))}</div>
+  </section>`;
 }
 
 /** @param {Host} host @param {Instance[]} instances */
-function card(host, instances) {
-  return h(
-    "article",
-    { class: `panel ${condition(host).tone}`, "aria-label": host.name },
-    h(
-      "div",
-      "row",
-      h("h3", "", hostLink(host.name)),
-      hostBadge(host),
-      h("span", "faint last", host.alive ? host.role : `for ${since(host.since)}`),
-    ),
-    meters(host),
-    instances.length ? chips(instances) : h("p", "faint", "No VMs"),
-  );
+const card = (host, instances) => html`
+  <article key=${host.name} class="panel ${condition(host).tone}" aria-label=${host.name}>
+    <div class="row">
+      <h3>${hostLink(host.name)}</h3>
+      ${hostBadge(host)}
+      <span class="faint last">${host.alive ? host.role : `for ${since(host.since)}`}</span>
+    </div>
+    ${meters(host)}
+    ${instances.length ? chips(instances) : html`<p class="faint">No VMs</p>`}
+  </article>`;
+
+/** @param {Amount} amount @param {(number: number) => string} format */
+export const allocated = ({ free, total }, format) => `${format(total - free)} of ${format(total)}`;
+
+/** Renders what a host uses, beside what is allocated to its VMs. @param {Host} host */
+export function meters({ name, worker }) {
+  if (!worker) return null;
+  const sample = cluster.usage.hosts[name];
+  /**
+   * @param {string} title @param {Amount} amount @param {(number: number) => string} format
+   * @param {{text: string, part: number}} used
+   */
+  const meter = (title, amount, format, used) => html`
+    <span>${title}</span>
+    <span class="gauge ${allocatedPart(amount) >= FULL ? "full" : ""}"
+      style=${{ "--part": share(allocatedPart(amount)), "--used": share(used.part) }} />
+    <b>${used.text}</b>
+    <span>${allocated(amount, format)}</span>`;
+  const cpus = { text: measured(sample?.cpus, decimal), part: (sample?.cpus ?? 0) / (physicalCpus(worker) || 1) };
+  const memory = {
+    text: measured(sample?.memory_bytes, bytes),
+    part: (sample?.memory_bytes ?? 0) / (worker.memory_mib.total * MIB || 1),
+  };
+  return html`
+    <div class="meters">
+      <span /><span /><span>used</span><span>allocated</span>
+      ${meter("CPUs", worker.cpus, String, cpus)}
+      ${meter("Memory", worker.memory_mib, size, memory)}
+      ${meter("Disk", worker.disk_mib, size, { text: "", part: 0 })}
+    </div>
+    <p class="rates">
+      Disk IO <b>${measured(diskRate(sample), rate)}</b> · Network <b>${measured(networkRate(sample), rate)}</b>
+    </p>`;
 }
 
 /** @param {Instance[]} instances */
 export function chips(instances) {
   /** @param {Instance} instance */
-  const chip = (instance) => {
-    const { name, state, reason } = instance;
-    return h(
-      "a",
-      { class: `badge ${instanceTone(instance)}`, href: `#/vms/${name}`, title: reason },
-      state === "running" ? name : `${name} · ${state}`,
-    );
-  };
+  const chip = (instance) => html`
+    <a key=${instance.name} class="badge ${instanceTone(instance)}" href="#/vms/${instance.name}" title=${instance.reason}>
+      ${instance.state === "running" ? instance.name : `${instance.name} · ${instance.state}`}
+    </a>`;
   const more = instances.length - MAX_CHIPS;
-  return h("div", "chips", instances.slice(0, MAX_CHIPS).map(chip), more > 0 && h("span", "faint", `and ${more} more`));
+  return html`<div class="chips">
+    ${instances.slice(0, MAX_CHIPS).map(chip)}${more > 0 && html`<span class="faint">and ${more} more</span>`}
+  </div>`;
 }
 
 /** @param {Host} host @param {Instance[]} instances */
@@ -74,12 +108,9 @@ function tile(host, instances) {
   const { word, tone } = condition(host);
   const hasUnhealthy = host.alive && instances.some(isUnhealthy);
   const names = instances.slice(0, MAX_CHIPS).map(({ name }) => name);
-  const attributes = {
-    class: `tile ${hasUnhealthy ? "bad" : tone}`,
-    href: `#/hosts/${host.name}`,
-    title: `${host.name}, ${word}: ${names.join(", ") || "no VMs"}`,
-    style: `--part: ${Math.round(100 * fullness(host))}%;`,
-    tabindex: "-1",
-  };
-  return h("a", attributes, hasUnhealthy ? "!" : (SIGNS[tone] ?? instances.length));
+  return html`
+    <a key=${host.name} class="tile ${hasUnhealthy ? "bad" : tone}" href="#/hosts/${host.name}" tabindex="-1"
+      title="${host.name}, ${word}: ${names.join(", ") || "no VMs"}" style="--part: ${share(fullness(host))}">
+      ${hasUnhealthy ? "!" : (SIGNS[tone] ?? instances.length)}
+    </a>`;
 }

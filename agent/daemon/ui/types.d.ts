@@ -39,6 +39,8 @@ interface Instance {
   vcpus: number;
   memory_mib: number;
   disk_mib: number;
+  disk_bandwidth_mib: number;
+  disk_iops: number;
   /** Both are absent if the agent is from an older release. */
   volumes_host?: string;
   standby?: Standby | null;
@@ -137,15 +139,15 @@ interface OperationPlan {
   down_vms: string[];
 }
 
-/** The context of a view. Its signal aborts when the user navigates away. */
-type ViewContext = { root: HTMLElement; name: string; signal: AbortSignal; redraw: () => void };
-/** A view returns its render function, which shows only the rows that match the filter. */
-type View = (context: ViewContext) => (matches: (...words: string[]) => boolean) => void;
-
 interface VolumeJob {
   host: string;
+  id: string;
   state: string;
-  spec: { instance: string; operation: string };
+  started_at: number;
+  message: string;
+  hint: string;
+  warnings: string[];
+  spec: { instance: string; operation: string; target: string; name: string };
   progress: {
     step: string;
     done_bytes: number;
@@ -155,3 +157,105 @@ interface VolumeJob {
     detail: string;
   } | null;
 }
+
+interface Visitor {
+  name: string;
+  role: string;
+  /** The RPCs that the user may call. */
+  calls: string[];
+  /** The VMs to which the user is limited. Empty for no limit. */
+  vms: string[];
+  changes_volumes: boolean;
+}
+
+interface UsageSample {
+  at: number;
+  seconds: number;
+  cpus: number | null;
+  memory_bytes: number | null;
+  read_bytes_per_second: number | null;
+  written_bytes_per_second: number | null;
+  disk_operations_per_second: number | null;
+  received_bytes_per_second: number | null;
+  sent_bytes_per_second: number | null;
+  cpu_pressure: number | null;
+  memory_pressure: number | null;
+  io_pressure: number | null;
+}
+
+type CurrentUsage = Record<"hosts" | "instances", Record<string, UsageSample | undefined>>;
+type UsageHistory = { samples: UsageSample[]; missing: string[] };
+
+interface RestorePoint {
+  name: string;
+  host: string;
+  created_at: number;
+  volumes: { bytes: number }[];
+  damage: string;
+  other_cluster: string;
+  unverified: boolean;
+  unreachable: boolean;
+}
+
+/** The backups in one target, or the snapshots if the target is empty. */
+type RestorePointListing = { target: string; points: RestorePoint[]; warnings: string[] };
+
+interface Task {
+  name: string;
+  title: string;
+  command: string[];
+  state: string;
+  node: string;
+  since: number;
+  exit: string;
+  reason: string;
+  cpus: number;
+  memory_mib: number;
+  again: string;
+}
+
+// Types of the web UI itself.
+
+/** Returns whether the words of a row match the user's filter. */
+type Filter = (...words: string[]) => boolean;
+type ViewProps = { name: string; matches: Filter };
+type Children = import("preact").ComponentChildren;
+
+/** What an action applies to: its name in the dialog, and the fields of its request. */
+type Subject = { label: string; fields: Record<string, string> };
+
+interface Action {
+  title: string;
+  /** The RPC that the user must be allowed to call. */
+  call: string;
+  effect: string;
+  /** An optional plan does not block the action, because servers of an earlier release have none. */
+  plan?: "optional" | "required";
+  changesVolumes?: boolean;
+}
+
+interface Column<Row> {
+  title: string;
+  /** The sort key, which is also the content unless there is a `cell`. Without it, the column does not sort. */
+  value?: (row: Row) => string | number | null | undefined;
+  cell?: (row: Row) => Children;
+  /** A numeric column is aligned right, and sorts in descending order first. */
+  numeric?: boolean;
+  wraps?: boolean;
+}
+
+interface Graph {
+  title: string;
+  format: (value: number) => string;
+  /** The least upper end of the axis, so that noise does not look like load. */
+  minRange: number;
+  series: Partial<Record<keyof UsageSample, string>>;
+  isBytes?: boolean;
+}
+
+/** A message from the console's frame. */
+type ConsoleMessage = { input?: string; size?: { columns: number; rows: number } };
+
+// The globals of the console's frame.
+declare const Terminal: typeof import("@xterm/xterm").Terminal;
+declare const FitAddon: typeof import("@xterm/addon-fit");

@@ -88,7 +88,7 @@ fn the_web_ui_describes_every_rollout_state_and_only_existing_instance_states() 
 
 #[test]
 fn the_web_ui_highlights_exactly_the_instance_states_that_are_down() {
-    let script = read("../daemon/ui/cluster.js");
+    let script = read("../daemon/ui/health.js");
     let tones = between(&script, "const TONES = {};", "}))");
     let highlighted = ["busy: \"", "bad: \""].map(|tone| between(tones, tone, "\"")).join(" ");
     for state in InstanceState::ALL {
@@ -99,7 +99,8 @@ fn the_web_ui_highlights_exactly_the_instance_states_that_are_down() {
 #[test]
 fn the_web_ui_compares_fields_only_with_existing_states() {
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../daemon/ui")).unwrap();
-    let scripts: String = files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    let paths = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "js"));
+    let scripts: String = paths.map(|path| std::fs::read_to_string(path).unwrap()).collect();
     let scripts = scripts.replace("!==", "===");
     for (field, known) in [
         ("state", labels::<InstanceState>()),

@@ -1,74 +1,94 @@
-//! The web UI as a single HTML document with inline CSS and scripts, built from the files in `ui/` on first use.
-//! Fetching each file separately would take a browser longer than rendering 300 hosts.
+//! The route `/`: the web UI's two HTML documents with their content security policies, and its static files.
 
-use std::io::Write as _;
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use axum::extract::Query;
 use axum::response::{IntoResponse as _, Response};
 use blixard_core::types::Hash;
 use data_encoding::BASE64;
-use flate2::Compression;
-use flate2::write::GzEncoder;
-use http::{HeaderMap, header};
+use http::{HeaderMap, StatusCode, header};
+use serde::Deserialize;
+use serde_json::json;
 
-use super::json_lines::accepts_gzip;
+use super::assets::{self, Asset, VERSION, url};
 
-macro_rules! embed {
-    ($($name:literal),*) => { concat!($(include_str!(concat!("../../ui/", $name))),*) };
-}
+const CONSOLE_NAME: &str = "console-frame.html";
+/// Both policies allow nothing by default, and forbid parsing strings as markup.
+const BASE_POLICY: &str = "default-src 'none'; base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'";
 
-/// The scripts, each after its imports. They are merged into one module, so top-level names must be unique.
-const MODULES: &str = embed!(
-    "dom.js",
-    "agent.js",
-    "cluster.js",
-    "map.js",
-    "overview.js",
-    "tables.js",
-    "actions.js",
-    "terminal.js",
-    "console.js",
-    "log.js",
-    "instance.js",
-    "host.js",
-    "main.js"
-);
-
-struct Page {
-    html: String,
-    gzip: Vec<u8>,
-    /// The content security policy: it allows only the inline script and forbids parsing strings as markup.
+struct Document {
+    html: Asset,
     policy: String,
 }
 
-static PAGE: LazyLock<Page> = LazyLock::new(|| {
+static PAGE: LazyLock<Document> = LazyLock::new(|| {
     // Browsers hash the text with LF line endings, whichever endings the checkout has.
-    let [style, script] = [embed!("page.css"), &without_imports(MODULES)].map(|text| text.replace('\r', ""));
-    let html = embed!("index.html")
-        .replace("{icon}", &format!("data:image/svg+xml;base64,{}", BASE64.encode(embed!("icon.svg").as_bytes())))
-        .replace("</style>", &format!("{style}</style>"))
-        .replace("</script>", &format!("{script}</script>"));
-    let [style, script] = [style, script].map(|text| BASE64.encode(&Hash::of(text.as_bytes()).to_bytes()));
+    let style: String = assets::STYLES.iter().map(|asset| asset.text.replace('\r', "")).collect();
+    let names = assets::served().map(|asset| asset.name).chain([CONSOLE_NAME]);
+    let imports: BTreeMap<_, _> = names.map(|name| (specifier(name), url(name))).collect();
+    let import_map = json!({ "imports": imports }).to_string();
+    let preloads =
+        assets::PRELOADED.each_ref().map(|asset| format!(r#"<link rel="modulepreload" href="{}">"#, url(asset.name)));
+    let head = format!(r#"<script type="importmap">{import_map}</script>{}<style>{style}</style>"#, preloads.concat());
+    let html = assets::PAGE_TEMPLATE
+        .text
+        .replace("{version}", &VERSION)
+        .replace("{icon}", &format!("data:image/svg+xml;base64,{}", BASE64.encode(assets::ICON.text.as_bytes())))
+        .replace("<!-- {head} -->", &head);
     let policy = format!(
-        "default-src 'none'; script-src 'sha256-{script}'; style-src 'sha256-{style}'; img-src data:; connect-src 'self'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
+        "{BASE_POLICY}; script-src 'self' {}; style-src {}; img-src data:; connect-src 'self'; frame-src 'self'; \
+         frame-ancestors 'none'",
+        hash_source(&import_map),
+        hash_source(&style)
     );
-    let mut packer = GzEncoder::new(Vec::new(), Compression::default());
-    let gzip = packer.write_all(html.as_bytes()).and_then(|()| packer.finish()).expect("writing to a Vec cannot fail");
-    Page { html, gzip, policy }
+    Document { html: Asset::new("index.html", html.into()), policy }
 });
 
-fn without_imports(modules: &str) -> String {
-    let mut parts = modules.split("\nimport {");
-    let first = parts.next().into_iter();
-    first.chain(parts.map(|part| part.split_once(';').expect("an import ends with a semicolon").1)).collect()
+/// xterm.js needs inline styles, so it runs in a sandbox that can neither make requests nor read the user's key.
+static CONSOLE: LazyLock<Document> = LazyLock::new(|| Document {
+    html: Asset::new(CONSOLE_NAME, assets::CONSOLE_TEMPLATE.text.replace("{version}", &VERSION).into()),
+    policy: format!(
+        "{BASE_POLICY}; script-src 'self'; style-src 'self' 'unsafe-inline'; frame-ancestors 'self'; \
+         sandbox allow-scripts"
+    ),
+});
+
+/// Returns the key of a file in the import map: a relative path, or the name of a package.
+fn specifier(name: &str) -> String {
+    if name.contains('.') { format!("./{name}") } else { name.to_owned() }
 }
 
-pub async fn page(request: HeaderMap) -> Response {
-    let headers = [(header::CONTENT_TYPE, "text/html; charset=utf-8"), (header::CONTENT_SECURITY_POLICY, &PAGE.policy)];
-    if accepts_gzip(&request) {
-        (headers, [(header::CONTENT_ENCODING, "gzip")], PAGE.gzip.as_slice()).into_response()
-    } else {
-        (headers, PAGE.html.as_str()).into_response()
+fn hash_source(text: &str) -> String {
+    format!("'sha256-{}'", BASE64.encode(&Hash::of(text.as_bytes()).to_bytes()))
+}
+
+impl Document {
+    fn response(&'static self, request: &HeaderMap) -> Response {
+        ([(header::CONTENT_SECURITY_POLICY, &self.policy)], self.html.response(request)).into_response()
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct Selection {
+    file: Option<String>,
+    #[serde(rename = "v")]
+    version: Option<String>,
+}
+
+/// Responds with the selected file, or with the main page.
+pub(super) async fn serve(Query(Selection { file, version }): Query<Selection>, request: HeaderMap) -> Response {
+    let Some(name) = file else { return PAGE.response(&request) };
+    if version.as_ref() != Some(&*VERSION) {
+        return (StatusCode::GONE, "the agent has another version of the web UI; reload the page").into_response();
+    }
+    if name == CONSOLE_NAME {
+        return CONSOLE.response(&request);
+    }
+    match assets::served().find(|asset| asset.name == name) {
+        Some(asset) => {
+            ([(header::CACHE_CONTROL, "max-age=31536000, immutable")], asset.response(&request)).into_response()
+        }
+        None => (StatusCode::NOT_FOUND, "the web UI has no such file").into_response(),
     }
 }

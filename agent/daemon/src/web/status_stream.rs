@@ -18,8 +18,8 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use super::WebError;
 use super::json_lines::{self, line};
+use super::{WebError, assets};
 use crate::api::AuthenticatedApi;
 use crate::api::middleware::permissions;
 
@@ -68,7 +68,16 @@ pub(super) async fn follow(
     headers: HeaderMap,
 ) -> Result<Response, WebError> {
     let caller = api.caller(Freshness::Stale).await?;
-    let visitor = json!({ "visitor": { "name": caller.person, "role": caller.role, "vms": caller.scope.names(), "calls": permissions::allowed_rpcs(caller.role, &caller.scope), "changes_volumes": caller.role >= permissions::WORK_ON_VOLUMES } });
+    let visitor = json!({
+        "visitor": {
+            "name": caller.person,
+            "role": caller.role,
+            "vms": caller.scope.names(),
+            "calls": permissions::allowed_rpcs(caller.role, &caller.scope),
+            "changes_volumes": caller.role >= permissions::WORK_ON_VOLUMES,
+        },
+        "ui_version": *assets::VERSION,
+    });
     let freshness = Freshness::Stale.into();
     let request =
         proto::EventsRequest { follow: true, newest: INITIAL_EVENTS, freshness, ..proto::EventsRequest::default() };

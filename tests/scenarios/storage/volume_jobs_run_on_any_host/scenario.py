@@ -3,8 +3,9 @@
 import re
 import shutil
 
-from browser import Browser, expect
+from browser import Browser, expect, photograph
 
+PAGE = "https://192.168.1.1:7421"
 VMS = "/var/lib/blixard/vms"
 # The guest records what it finds on its volume. A broken one then migrates the data, and fails.
 GUEST = "[ -e data.img ] || truncate -s 8M data.img; head -n 1 data.img | tr -d '\\0' > found"
@@ -40,6 +41,25 @@ def job(name):
 
 def start_job(command):
     return json.loads(alpha.succeed(f"blixard volume {command} --no-wait --json"))["jobs"][0]["id"]
+
+
+def visit(role, path=""):
+    identity = alpha.succeed(f"cd /run; blixard user add {role} --role {role} > /dev/null; cat {role}.pem")
+    page = browser.sign_in(PAGE, identity)
+    page.goto(f"{PAGE}/#/{path}")
+    return page
+
+
+def confirm(page, button, plan=""):
+    button.click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text(plan)
+    dialog.get_by_role("button").last.click()
+    expect(dialog).to_have_count(0)
+
+
+def table_row(page, table, text):
+    return page.get_by_role("table", name=table).get_by_role("row").filter(has_text=re.compile(text))
 
 
 def problems():
@@ -91,9 +111,14 @@ with subtest("a job shows in the status and the web UI, survives an agent restar
     wait_for("its progress", lambda: alpha.execute("blixard status")[1],
              lambda said: f"backup of {far} on beta: preparing" in said)
     network.attach_rig()
-    identity = alpha.succeed("cd /run; blixard user add viewer --role viewer > /dev/null; cat viewer.pem")
-    in_progress = Browser().sign_in("https://192.168.1.1:7421", identity).get_by_role("region", name="In progress")
-    expect(in_progress).to_contain_text(f"{far} backup on beta: preparing")
+    browser = Browser()
+    viewer = visit("viewer")
+    expect(viewer.get_by_role("region", name="In progress")).to_contain_text(f"{far} backup on beta: preparing")
+    viewer.keyboard.press("j")
+    expect(table_row(viewer, "Volume jobs", "backuprunning")).to_contain_text("preparing")
+    assert viewer.get_by_role("button", name="Cancel job").count() == 0
+    photograph(viewer, "jobs")
+    viewer.close()
     alpha.succeed(f"blixard volume cancel {second}")
     # A crash of the host leaves such a directory, and no record of its job.
     beta.succeed(f"mkdir {VMS}/.gathered-lost-0", "systemctl restart blixard", "systemctl stop other")
@@ -114,6 +139,45 @@ with subtest("scheduled verification finds a damaged backup"):
     beta.fail("systemctl start blixard-backup-verify")
     wait_for("the problem", problems, lambda codes: "backup-damaged" in codes)
     assert "damaged" in alpha.succeed(f"blixard volume backups {far}")
+
+with subtest("in the web UI, an admin takes, verifies, restores and deletes restore points, which an operator only lists"):
+    admin = visit("admin", f"vms/{near}")
+    snapshot = table_row(admin, "Restore points", r"^2.*snapshot")
+    backup = table_row(admin, "Restore points", r"backup \(directory\)")
+    confirm(admin, admin.get_by_role("button", name="Take snapshot"))
+    expect(snapshot).to_have_count(1)
+    write(alpha, near, "saved")
+    confirm(admin, admin.get_by_role("button", name="Back up to directory"))
+    confirm(admin, backup.get_by_role("button", name="Verify"))
+    expect(table_row(admin, "Volume jobs", "^verify")).to_contain_text("succeeded")
+    assert snapshot.get_by_role("button", name="Verify").count() == 0
+    write(alpha, near, "mistake")
+    for point, noun, text in [(backup, "backup", "saved"), (snapshot, "snapshot", "orders")]:
+        confirm(admin, point.get_by_role("button", name="Restore"), plan=f"{near} (restore): from {noun}")
+        wait_until_found(alpha, near, text)
+        wait_for("the job to end", lambda: status(alpha)["volumeJobs"], lambda seen: not seen)
+    other = process(alpha, near)
+    photograph(admin, "restore-points", "table >> nth=0")
+
+    operator = visit("operator", f"vms/{near}")
+    expect(table_row(operator, "Restore points", r"backup \(directory\)")).to_have_count(1)
+    assert operator.get_by_role("button", name=re.compile("Take snapshot|Back up|Verify|Restore|Delete")).count() == 0
+    operator.close()
+    confirm(admin, snapshot.get_by_role("button", name="Delete"))
+    expect(snapshot).to_have_count(0)
+
+with subtest("the web UI shows a failed job, and does not restore without a plan"):
+    alpha.succeed(f"printf X | dd of=$(echo /srv/backup/{near}/2*/data.img) conv=notrunc status=none")
+    confirm(admin, backup.get_by_role("button", name="Verify"))
+    expect(table_row(admin, "Volume jobs", "^verifyfailed")).to_contain_text("damaged")
+    expect(backup).to_contain_text("damaged")
+    alpha.succeed(f"rm -r /srv/backup/{near}/2*")
+    backup.get_by_role("button", name="Restore").click()
+    expect(admin.get_by_role("dialog")).to_contain_text("No plan:")
+    expect(admin.get_by_role("dialog").get_by_role("button", name="Restore")).to_be_disabled()
+    photograph(admin, "refused-restore", "dialog")
+    assert browser.errors == [], browser.errors
+    admin.close()
 
 with subtest("a VM whose host is dead is restored from restic on another, and never starts empty"):
     beta.succeed("systemctl start blixard-backup-restic", timeout=MAX_WAIT)
