@@ -21,7 +21,7 @@ use crate::fence::processes_of;
 use crate::files::probe::{Condition, probe};
 use crate::files::space::HOST_RESERVE_BYTES;
 use crate::hypervisor::ControlSocket;
-use crate::hypervisor::qmp::Monitor;
+use crate::hypervisor::qmp::{Monitor, MonitorError};
 use crate::process::oldest;
 use crate::run_dir::{self, InstalledVm, RunDir};
 use crate::runner::script::qemu::has_writable_disk;
@@ -139,7 +139,7 @@ impl Guest<'_> {
         let stalled = qemu::stalled_images(&mut monitor).map_err(io::Error::other)?;
         // A change of the limits waits for the requests in flight.
         if stalled.is_empty() {
-            self.apply_limits(&mut monitor);
+            self.apply_limits(&mut monitor).map_err(io::Error::other)?;
         }
         let mut failures = None;
         if counts_failures || !stalled.is_empty() {
@@ -182,14 +182,22 @@ impl Guest<'_> {
     }
 
     /// Applies the installed limits if they have changed. A failure is retried at the next poll.
-    fn apply_limits(&mut self, monitor: &mut Monitor) {
+    fn apply_limits(&mut self, monitor: &mut Monitor) -> Result<(), MonitorError> {
         let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(&self.installed.unit.instance)).ok().flatten();
-        let Some(limits) = installed.map(|installed| installed.unit.disk_limits) else { return };
-        if self.limits != Some(limits) {
-            let result = guest_io::set_limits(monitor, limits);
-            self.limits = result.is_ok().then_some(limits);
-            self.limit_error = result.err().map(|error| abbreviate(&error_chain(&error), MAX_ERROR_BYTES));
+        let limits = installed.map(|installed| installed.unit.disk_limits);
+        let Some(limits) = limits.filter(|limits| self.limits != Some(*limits)) else { return Ok(()) };
+        self.limits = None;
+        match guest_io::set_limits(monitor, limits) {
+            Ok(()) => {
+                self.limits = Some(limits);
+                self.limit_error = None;
+            }
+            Err(error @ MonitorError::Refused { .. }) => {
+                self.limit_error = Some(abbreviate(&error.to_string(), MAX_ERROR_BYTES));
+            }
+            Err(error @ MonitorError::Unreachable { .. }) => return Err(error),
         }
+        Ok(())
     }
 
     fn record_io(&self, counters: DiskIo) {
