@@ -73,6 +73,9 @@ pub fn of_command(
     }
     match *command {
         Command::SetAvailability { node, availability, abandon_volumes, .. } => {
+            if availability == Availability::Draining && !drains.moves_volumes {
+                planner.suggest_moving_volumes(node);
+            }
             if availability.is_draining() {
                 planner.drain(node, availability);
                 planner.plan.warnings.extend(voters.shutdown_warning(node));

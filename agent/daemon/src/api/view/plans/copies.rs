@@ -1,6 +1,6 @@
 //! The parts of plans that concern the copies of volumes.
 
-use blixard_core::predict::forecast::DrainOutcome;
+use blixard_core::predict::forecast::{Departure, DrainOutcome};
 use blixard_core::replication::CopyMode;
 use blixard_core::types::{Hypervisor, InstanceId, NodeId, Timestamp};
 use blixard_proto::state::copy_date;
@@ -112,6 +112,21 @@ impl Planner<'_> {
                     "{id} is not running, so its volumes stay on {host}; move them with `blixard vm move {id} --to HOST`"
                 ));
             }
+        }
+    }
+
+    /// Names the option that would let instances with unreplicated volumes leave a drained host.
+    pub(super) fn suggest_moving_volumes(&mut self, node: NodeId) {
+        let is_tied = |departure: &Departure| {
+            matches!(departure.outcome, DrainOutcome::DownWithVolumes)
+                && departure.preempted_by.is_none()
+                && self.state.standby(&departure.instance).is_none()
+        };
+        if self.state.is_alive(node) && self.departures.iter().any(is_tied) {
+            let host = self.state.name_of(node);
+            self.plan
+                .notes
+                .push(format!("`blixard node drain {host} --with-volumes` would move unreplicated volumes too"));
         }
     }
 }
