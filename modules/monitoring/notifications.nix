@@ -65,7 +65,7 @@ let
   inOwnUnit =
     target:
     [
-      "${config.systemd.package}/bin/systemd-run"
+      "systemd-run"
       "--quiet"
       "--pipe"
       "--wait"
@@ -106,9 +106,9 @@ let
   isInStore = file: builtins.isPath file || lib.hasPrefix builtins.storeDir (toString file);
 
   endpointAssertions = name: options: [
-    (refuse name ((options.url == null) == (options.urlFile == null))
-      "set exactly one of url and urlFile."
-    )
+    (refuse name (
+      (options.url == null) == (options.urlFile == null)
+    ) "set exactly one of url and urlFile.")
     (refuse name (isInStore options.urlFile || isInStore options.tokenFile) ''
       urlFile or tokenFile is in the Nix store, or would be copied there. The store is world-readable.
       Use the path of a file outside the store, written as a string, for example "/run/secrets/notification-url".
@@ -119,9 +119,9 @@ let
     name: target:
     if isCommand target then
       [
-        (refuse name (target.command == [ ] || !lib.hasPrefix "/" (lib.head target.command))
-          "command must start with the absolute path of a program."
-        )
+        (refuse name (
+          target.command == [ ] || !lib.hasPrefix "/" (lib.head target.command)
+        ) "command must start with the absolute path of a program.")
         (refuse name (endpoint target != { }) "a command has no url, urlFile or tokenFile.")
       ]
     else

@@ -28,6 +28,7 @@ COVERED_ELSEWHERE = {
     "manifest accept": ("a host with an older manifest", "tests/scenarios/cluster/an_old_manifest_is_held/scenario.py"),
     "node reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "node remove": ("a host to spare", "tests/scenarios/cluster/a_lost_quorum_is_recovered/scenario.py"),
+    "notify test": ("a target", "tests/scenarios/observability/an_operator_is_notified/scenario.py"),
     "rollout end": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "rollout reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "rotate-secret": ("a next secret", "agent/daemon/tests/cluster/secrets.rs"),
