@@ -11,21 +11,22 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::client::{self, follow, remote};
 use crate::commands::{
-    backup, check, cluster, console, doctor, events, fit, logs, manifest, manual, node, rebalance, rollout, ssh,
-    status, task, token, top, user, vm, volume, web, what_if,
+    backup, check, cluster, console, cp, doctor, events, fit, logs, manifest, manual, node, notify, rebalance, rollout,
+    ssh, status, task, token, top, user, vm, volume, web, what_if, whoami,
 };
 use crate::confirm::ConfirmOptions;
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::error::ErrorReport;
 use crate::output::format::{self, Layout};
 use crate::output::stdout::print;
+use crate::output::width;
 use crate::services::{activation, fence, relay, scheduled_task, shutdown_drain, volume_job};
 use crate::{completion, error, help, suggest, trace};
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
 ///
-/// Most commands connect to the agent on the local host, which requires root or membership in the group `blixard`. To
-/// connect from another machine as a cluster user, put --host before the command.
+/// Most commands connect to the agent on the local host, which requires root or membership in the group `blixard`. On
+/// another machine, they connect as a cluster user to a host that the identity file lists, or to the one in --host.
 ///
 /// The exit status is 0 on success, 1 if the command failed or `status` found a problem, and 2 if the agent is
 /// unreachable or the command line is invalid.
@@ -168,10 +169,23 @@ Examples:
   blixard exec web-0 -- uptime")]
     #[command(visible_alias = "exec")]
     Ssh(ssh::SshArgs),
+    /// Copy files to or from a VM
+    ///
+    /// The command runs scp with the login and tunnel of `blixard ssh`, and requires the same role. Exactly one of the
+    /// two paths is in a VM. A relative path there starts in the user's home directory, and wildcards in a source path
+    /// there are expanded. Put `--` before a path that starts with a dash.
+    #[command(after_long_help = "\
+Examples:
+  blixard cp web-0:/etc/os-release .
+  blixard cp -r ./site web-0:/var/www")]
+    Cp(cp::CpArgs),
     /// Show CPU, memory, disk and network usage
+    ///
+    /// READ, WRITE and IOPS are averages over 10 seconds, and `-` if the host has no such reading.
     #[command(after_long_help = "\
 Examples:
   blixard top
+  blixard top --sort disk
   blixard top --json")]
     Top(top::TopArgs),
     /// Serve the web UI locally and print a login link
@@ -261,6 +275,17 @@ Examples:
     /// Add, list or remove users of the web UI and remote API
     #[command(subcommand)]
     User(user::UserCommand),
+    /// Show your user name, role and VM limit
+    #[command(after_long_help = "\
+Examples:
+  blixard whoami")]
+    Whoami {
+        #[command(flatten)]
+        options: WriteOptions,
+    },
+    /// Test the notification targets
+    #[command(subcommand)]
+    Notify(notify::NotifyCommand),
     /// Back up or recover the cluster, change leader, rotate secrets
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -380,6 +405,11 @@ Examples:
 }
 
 impl Command {
+    /// Returns whether the command is run by a unit of this host.
+    fn is_service(&self) -> bool {
+        matches!(self, Self::Due(_) | Self::GoingDown(_) | Self::VolumeJob(_))
+    }
+
     /// Returns whether the command changes local files or units, and so cannot be used with `--host`.
     fn is_local_only(&self) -> bool {
         use crate::commands::cluster::ClusterCommand::{Recover, Rejoin, Restore};
@@ -399,6 +429,9 @@ impl Command {
 pub fn run(cli: Cli) -> ExitCode {
     // The activation script may have inherited BLIXARD_HOST from the user.
     let remote = cli.remote.remote().filter(|_| !matches!(cli.command, Command::Switching(_)));
+    let needs_this_host = cli.command.is_local_only() || cli.command.is_service();
+    let remote = remote.filter(|remote| remote.is_explicit() || !needs_this_host);
+    width::install(cli.layout);
     let finish = |result| finish(result, OutputFormat { json: cli.json });
     match cli.command {
         subcommand if remote.is_some() && subcommand.is_local_only() => finish(Err(error::CliError::LocalOnly)),
@@ -448,6 +481,7 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         Command::Logs(args) => follow::run_until_stdout_closed(logs::logs(&args)).await,
         Command::Console(args) => follow::run_until_stdout_closed(console::console(&args)).await,
         Command::Ssh(args) => ssh::ssh(&args).await,
+        Command::Cp(args) => cp::cp(&args).await,
         Command::Way(args) => follow::run_until_stdout_closed(ssh::proxy(&args)).await,
         Command::Top(args) => follow::run_until_stdout_closed(top::top(&args)).await,
         Command::WhatIf(subcommand) => what_if::run(subcommand).await,
@@ -455,6 +489,8 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         Command::Web(args) => web::web(&args).await,
         Command::Doctor(args) => doctor::doctor(&args).await,
         Command::User(subcommand) => user::run(subcommand).await,
+        Command::Whoami { options } => whoami::whoami(&options).await,
+        Command::Notify(subcommand) => notify::run(subcommand).await,
         Command::Manifest(subcommand) => manifest::run(subcommand).await,
         Command::Task(subcommand) => task::run(subcommand).await,
         Command::VolumeJob(args) => volume_job::run(args).await,

@@ -1,4 +1,4 @@
-//! Connects to the local agent, or to the agent named by `--host`.
+//! Connects to the local agent, or to a remote one as a cluster user.
 
 pub mod follow;
 pub mod handover;
@@ -28,7 +28,7 @@ pub const HEADERS: Interceptor = |request| Ok(add_headers(request));
 pub enum ConnectError {
     #[error(transparent)]
     Local(#[from] SocketError),
-    #[error("--socket cannot be combined with --host or BLIXARD_HOST\nhint: omit one of them")]
+    #[error("--socket cannot be combined with --host, --identity or BLIXARD_HOST\nhint: omit one of them")]
     TwoAgents,
     #[error(transparent)]
     Remote(RemoteError),
@@ -53,12 +53,15 @@ impl Route {
         ROUTE.get_or_init(Self::default)
     }
 
+    /// Returns the remote that a command with this `--socket` uses. Another socket overrides an implicit remote.
+    pub fn remote_for(socket: &Path) -> Option<&'static Remote> {
+        Self::current().remote.as_ref().filter(|remote| remote.is_explicit() || socket == Path::new(SOCKET))
+    }
+
     /// Returns the agent's address or socket path, for messages.
     pub fn describe(socket: &Path) -> String {
-        Self::current()
-            .remote
-            .as_ref()
-            .map_or_else(|| socket.display().to_string(), |remote| remote.address.to_string())
+        let address = Self::remote_for(socket).and_then(Remote::address);
+        address.map_or_else(|| socket.display().to_string(), |address| address.to_string())
     }
 }
 
@@ -72,7 +75,7 @@ pub async fn connect(socket: &Path) -> Result<Client, ConnectError> {
 
 /// Like [`connect`], but for arbitrary HTTP requests. The connection is re-established after an agent restart.
 pub async fn connection(socket: &Path) -> Result<Connection, ConnectError> {
-    let channel = match &Route::current().remote {
+    let channel = match Route::remote_for(socket) {
         Some(_) if socket != Path::new(SOCKET) => return Err(ConnectError::TwoAgents),
         Some(remote) => remote.channel().await.map_err(ConnectError::Remote)?,
         None => connect_local(socket).await?,

@@ -68,7 +68,18 @@ impl ConfirmOptions {
         operation: Operation,
         output: OutputFormat,
     ) -> Result<Option<Confirmed>, CliError> {
-        let mut shown = fetch(client, &operation).await?;
+        self.confirm_all(client, what, &[operation], output).await
+    }
+
+    /// Like [`Self::confirm`], with one plan and one question for several operations.
+    pub async fn confirm_all(
+        self,
+        client: &mut Client,
+        what: &str,
+        operations: &[Operation],
+        output: OutputFormat,
+    ) -> Result<Option<Confirmed>, CliError> {
+        let mut shown = fetch_all(client, operations).await?;
         if self.dry_run {
             let shown = shown.ok_or(CliError::NoPlan)?;
             write_err(&plan::text(what, Some(&shown)));
@@ -84,7 +95,7 @@ impl ConfirmOptions {
                 return Err(CliError::Declined { what: what.to_owned() });
             }
             // The prompt may have been open for a long time.
-            match fetch(client, &operation).await? {
+            match fetch_all(client, operations).await? {
                 Some(latest) if adds_harm(shown.as_ref(), &latest) => shown = Some(latest),
                 _ => return Ok(Some(Confirmed(shown))),
             }
@@ -104,6 +115,21 @@ impl ConfirmOptions {
         let is_confirmed = self.yes || !shown.destructive || !std::io::stdin().is_terminal() || ask(what).await?;
         if is_confirmed { Ok(true) } else { Err(CliError::Declined { what: what.to_owned() }) }
     }
+}
+
+/// Returns the plans of `operations` as one. Each is computed from the current state.
+async fn fetch_all(client: &mut Client, operations: &[Operation]) -> Result<Option<OperationPlan>, CliError> {
+    let mut all = OperationPlan::default();
+    for operation in operations {
+        let Some(plan) = fetch(client, operation).await? else { return Ok(None) };
+        let OperationPlan { steps, notes, warnings, down_vms, destructive } = plan;
+        all.steps.extend(steps);
+        all.notes.extend(notes);
+        all.warnings.extend(warnings);
+        all.down_vms.extend(down_vms);
+        all.destructive |= destructive;
+    }
+    Ok(Some(all))
 }
 
 /// Returns the plan, or `None` if the agent is too old to compute it.

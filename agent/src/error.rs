@@ -49,8 +49,26 @@ pub enum CliError {
     NotSetAside(String),
     #[error("{name} was removed")]
     Removed { name: String },
-    #[error("cannot start ssh\nhint: check that ssh is in PATH")]
-    Ssh(#[source] std::io::Error),
+    #[error("cannot start {program}\nhint: check that {program} is in PATH")]
+    Ssh { program: &'static str, source: std::io::Error },
+    #[error(
+        "cannot copy: {why}\nhint: write exactly one path as INSTANCE:PATH, and start a local one with ./ if necessary"
+    )]
+    CopySides { why: &'static str },
+    #[error("cannot move {instance}: no other host is eligible{reasons}\nhint: see `blixard explain {instance}`")]
+    NoMoveTarget { instance: String, reasons: String },
+    #[error(
+        "cannot test notifications: no targets are configured on {hosts}\nhint: set services.blixard.notifications"
+    )]
+    NoNotificationTargets { hosts: String },
+    #[error("cannot {what}: the agent is too old\nhint: upgrade Blixard on all hosts")]
+    OutdatedAgent { what: &'static str },
+    #[error(
+        "cannot limit an admin to VMs: an admin can add users and declare VMs\nhint: choose the role operator or viewer"
+    )]
+    LimitedAdmin,
+    #[error("cannot limit a user to more than {max} VMs\nhint: omit --vm, or add several users")]
+    TooManyVms { max: usize },
     #[error("cannot compute the task's next run\nhint: check that systemd-analyze is in PATH")]
     Calendar(#[source] std::io::Error),
     #[error("{vm} has several instances\nhint: specify one of {names}")]
@@ -82,7 +100,7 @@ pub enum CliError {
     #[error("cannot write {path}, so no user was added\nhint: specify a new file with --out")]
     WriteIdentity { path: PathBuf, source: std::io::Error },
     #[error(
-        "this command uses local files and cannot run remotely\nhint: run it on the host, without --host or BLIXARD_HOST"
+        "this command uses local files and cannot run remotely\nhint: run it on the host, without --host, --identity or BLIXARD_HOST"
     )]
     LocalOnly,
     #[error("the agent at {agent} does not serve the web UI: it is too old or has stopped\nhint: see `blixard status`")]

@@ -9,13 +9,13 @@ use clap::error::{ContextKind, ContextValue};
 const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Inspect and troubleshoot",
-        &["status", "list", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor", "what-if"],
+        &["status", "list", "explain", "events", "logs", "console", "ssh", "cp", "top", "web", "doctor", "what-if"],
     ),
     ("Manage VMs and tasks", &["vm", "volume", "task"]),
     ("Manage manifests", &["plan", "apply", "manifest"]),
     (
         "Manage hosts and the cluster",
-        &["node", "rebalance", "rollout", "token", "user", "cluster", "backup", "restore"],
+        &["node", "rebalance", "rollout", "token", "user", "whoami", "notify", "cluster", "backup", "restore"],
     ),
     ("Validate files and run the agent", &["check-config", "check-manifest", "check-fit", "agent", "version"]),
 ];

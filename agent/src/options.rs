@@ -9,6 +9,8 @@ use serde_json::Value;
 use crate::client::SOCKET;
 use crate::error::{CliError, CliResult};
 use crate::output::stdout::{print, write_out};
+use crate::output::width;
+use crate::output::wrap::fold;
 
 /// The socket of the local agent.
 #[derive(Args, Debug, Clone)]
@@ -52,13 +54,13 @@ impl OutputFormat {
 
     /// Prints a command's result message.
     pub fn print_message(self, message: &str) -> CliResult {
-        self.print_result(message, || serde_json::json!({ "message": message }))
+        self.print_result(&fold(message, width::stdout()), || serde_json::json!({ "message": message }))
     }
 
     /// Prints a progress message, to standard error with `--json`. Returns whether standard output is still open.
     pub fn print_progress(self, text: &str) -> Result<bool, CliError> {
         if !self.json {
-            return write_out(text).map(|flow| flow.is_continue());
+            return write_out(&fold(text, width::stdout())).map(|flow| flow.is_continue());
         }
         eprint!("{text}");
         Ok(true)

@@ -15,4 +15,5 @@ pub mod table;
 pub mod text;
 pub mod usage;
 pub mod volumes;
-mod wrap;
+pub mod width;
+pub mod wrap;

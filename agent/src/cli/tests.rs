@@ -31,7 +31,11 @@ fn every_command_has_an_example_and_json_output() {
     };
     assert_eq!(without(&|subcommand| subcommand.get_after_long_help().is_some()), [""; 0]);
     let has_json = |subcommand: &clap::Command| subcommand.get_arguments().any(|argument| argument.get_id() == "json");
-    assert_eq!(without(&has_json), ["console", "ssh", "exec", "agent"], "these print guest output or the agent's log");
+    assert_eq!(
+        without(&has_json),
+        ["console", "ssh", "cp", "exec", "agent"],
+        "these print guest output or the agent's log"
+    );
 }
 
 #[test]

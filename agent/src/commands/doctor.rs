@@ -18,6 +18,9 @@ use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 use crate::output::table::{Colour, paint, wants_colour};
+use crate::output::terminal::columns;
+use crate::output::width;
+use crate::output::wrap::{fold, hang};
 
 const MAX_CONCURRENT_HOSTS: usize = 16;
 /// Timeout for one host, whose disk may hang.
@@ -55,7 +58,10 @@ pub async fn doctor(DoctorArgs { hosts, options }: &DoctorArgs) -> CliResult {
     if status.survival.is_some_and(|survival| survival.losses.iter().any(|loss| !loss.stranded.is_empty())) {
         text.push_str("; the loss of a host would leave VMs without a host, see `blixard status`");
     }
-    options.output.print_result(&text, || serde_json::json!({ "healthy": is_healthy, "findings": findings }))?;
+    options.output.print_result(
+        &fold(&text, width::stdout()),
+        || serde_json::json!({ "healthy": is_healthy, "findings": findings }),
+    )?;
     Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -80,7 +86,11 @@ fn report(findings: &[Finding], shows_all: bool, coloured: bool) -> String {
                 Severity::Warning => ("warning", Colour::Waiting),
                 Severity::Fault => ("fault", Colour::Bad),
             };
-            let _ = writeln!(text, "{}  {check:<12}  {message}", paint(&format!("{word:<7}"), colour, coloured));
+            let mut prefix = format!("{}  {check:<12}  ", paint(&format!("{word:<7}"), colour, coloured));
+            for line in message.split('\n') {
+                let _ = writeln!(text, "{}", hang(&prefix, line, width::stdout()));
+                prefix = " ".repeat(columns(&prefix));
+            }
         };
         let mut shown: Vec<_> = findings.iter().filter(|finding| finding.check == check).collect();
         let was_made = !shown.is_empty();
@@ -96,7 +106,7 @@ fn report(findings: &[Finding], shows_all: bool, coloured: bool) -> String {
             } else {
                 String::new()
             };
-            let fix = same[0].fix.as_ref().map(|fix| format!("\n{:23}fix: {fix}", "")).unwrap_or_default();
+            let fix = same[0].fix.as_ref().map(|fix| format!("\nfix: {fix}")).unwrap_or_default();
             write_line(same[0].severity, &format!("{}{more}: {}{fix}", hosts.join(", "), escape(&same[0].found)));
         }
     }

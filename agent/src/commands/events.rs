@@ -17,6 +17,8 @@ use crate::error::{CliError, CliResult};
 use crate::options::ReadOptions;
 use crate::output::stdout::write_out;
 use crate::output::table::{Colour, paint, wants_colour};
+use crate::output::width;
+use crate::output::wrap::hang;
 use crate::values::duration;
 
 /// How long `--follow` tries to reconnect to an agent that has exited, for example during an upgrade.
@@ -158,7 +160,8 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
         // An audit entry already names its subject.
         (_, order) => format!("by {order}"),
     };
-    format!("{}  {}  {}\n", format_time(*at), paint(&format!("{kind:<10}"), colour, coloured), escape(&description))
+    let prefix = format!("{}  {}  ", format_time(*at), paint(&format!("{kind:<10}"), colour, coloured));
+    hang(&prefix, &escape(&description), width::stdout()) + "\n"
 }
 
 /// Formats a Unix time in milliseconds as UTC, to the second.

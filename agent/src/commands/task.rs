@@ -18,7 +18,8 @@ use crate::error::{CliError, CliResult};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
-use crate::output::{json, text};
+use crate::output::wrap::fold;
+use crate::output::{json, text, width};
 use crate::values::{duration, label, size_mib};
 
 /// Maximum number of tasks listed without `--all`.
@@ -177,7 +178,7 @@ pub async fn run(command: TaskCommand) -> CliResult {
         }
         TaskCommand::Show { task, options } => {
             let task = find_with(&mut client, &task, options.freshness()).await?;
-            print(&if options.output.json { json::tasks(vec![task]) } else { details(task) })
+            print(&if options.output.json { json::tasks(vec![task]) } else { fold(&details(task), width::stdout()) })
         }
         TaskCommand::Logs(OneTask { task, options }) => {
             let known = find(&mut client, &task).await?;

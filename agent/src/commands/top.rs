@@ -1,13 +1,16 @@
 //! `blixard top`: the resource usage of hosts and VMs.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use blixard_core::untrusted::escape;
 use blixard_proto::api as proto;
-use clap::Args;
+use clap::{Args, ValueEnum};
+use futures_util::stream::{self, StreamExt as _};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -15,11 +18,14 @@ use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::Socket;
 use crate::output::stdout::{print, write_out};
-use crate::output::table::{Cell, Colour, render};
+use crate::output::table::{Cell, Colour, Table};
 use crate::output::terminal::clear_screen;
+use crate::output::width;
+use crate::output::wrap::fold;
 
 /// Interval between samples. CPU and network usage are averages over this interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_CONCURRENT_HOSTS: usize = 16;
 
 #[derive(Args, Debug)]
 pub struct TopArgs {
@@ -29,8 +35,39 @@ pub struct TopArgs {
     /// Print one sample as JSON, in the stable format described in docs/reference/formats.md
     #[arg(long)]
     json: bool,
+    /// Order of the rows; all but name put the highest usage first
+    #[arg(long, value_name = "KEY", default_value = "cpu")]
+    sort: SortKey,
     #[command(flatten)]
     socket: Socket,
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug)]
+enum SortKey {
+    Name,
+    Cpu,
+    Memory,
+    /// Bytes read and written
+    Disk,
+    /// Bytes received and sent
+    Network,
+}
+
+impl SortKey {
+    fn compare(self, a: &UsageRow, b: &UsageRow) -> Ordering {
+        let sum = |first: Option<u64>, second: Option<u64>| first.into_iter().chain(second).reduce(u64::saturating_add);
+        let disk = |row: &UsageRow| sum(row.recorded.read_bytes_per_second, row.recorded.written_bytes_per_second);
+        let network = |row: &UsageRow| sum(row.received_bytes_per_second, row.sent_bytes_per_second);
+        let by_memory = b.memory_bytes.cmp(&a.memory_bytes);
+        let by_usage = match self {
+            Self::Name => Ordering::Equal,
+            Self::Cpu => b.cpus.unwrap_or(-1.0).total_cmp(&a.cpus.unwrap_or(-1.0)).then(by_memory),
+            Self::Memory => by_memory,
+            Self::Disk => disk(b).cmp(&disk(a)),
+            Self::Network => network(b).cmp(&network(a)),
+        };
+        by_usage.then_with(|| a.name.cmp(&b.name))
+    }
 }
 
 /// The response of each host, by name.
@@ -50,6 +87,8 @@ struct UsageRow {
     disk_bytes: Option<u64>,
     received_bytes_per_second: Option<u64>,
     sent_bytes_per_second: Option<u64>,
+    #[serde(flatten)]
+    recorded: Recorded,
     /// Set only for hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     total: Option<Total>,
@@ -67,6 +106,34 @@ struct Total {
     free_disk_bytes: u64,
 }
 
+/// The averages that a host has recorded last. QEMU's disk counters change too rarely for a difference between samples.
+#[derive(Serialize, Default, Clone, PartialEq, Debug)]
+#[serde(rename_all = "camelCase")]
+struct Recorded {
+    read_bytes_per_second: Option<u64>,
+    written_bytes_per_second: Option<u64>,
+    disk_operations_per_second: Option<u64>,
+    /// The share of the time in which a task has waited for the resource, from 0 to 1.
+    cpu_pressure: Option<f32>,
+    memory_pressure: Option<f32>,
+    io_pressure: Option<f32>,
+}
+
+impl From<&proto::UsageSample> for Recorded {
+    fn from(sample: &proto::UsageSample) -> Self {
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+        let whole = |rate: f32| rate.round() as u64;
+        Self {
+            read_bytes_per_second: sample.read_bytes_per_second.map(whole),
+            written_bytes_per_second: sample.written_bytes_per_second.map(whole),
+            disk_operations_per_second: sample.disk_operations_per_second.map(whole),
+            cpu_pressure: sample.cpu_pressure,
+            memory_pressure: sample.memory_pressure,
+            io_pressure: sample.io_pressure,
+        }
+    }
+}
+
 pub async fn top(args: &TopArgs) -> CliResult {
     let mut client = connect(&args.socket.socket).await.map_err(CliError::Connect)?;
     let is_continuous = !args.once && !args.json && std::io::stdout().is_terminal();
@@ -74,7 +141,15 @@ pub async fn top(args: &TopArgs) -> CliResult {
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let now = sample(&mut client).await?;
-        let (hosts, vms) = usage_between(&before, &now);
+        let (mut hosts, mut vms) = usage_between(&before, &now);
+        let recorded = recorded(&client, &now).await;
+        for row in hosts.iter_mut().chain(&mut vms) {
+            let (host, instance) = row.node.as_ref().map_or((&row.name, ""), |host| (host, &row.name));
+            let series = recorded.get(host).and_then(|all| all.iter().find(|series| series.instance == instance));
+            row.recorded = series.and_then(|series| series.samples.last()).map(Recorded::from).unwrap_or_default();
+        }
+        hosts.sort_by(|a, b| args.sort.compare(a, b));
+        vms.sort_by(|a, b| args.sort.compare(a, b));
         if args.json {
             return print(&(serde_json::json!({ "hosts": hosts, "vms": vms }).to_string() + "\n"));
         }
@@ -112,6 +187,22 @@ async fn sample(client: &mut Client) -> Result<Sample, CliError> {
     Ok(requests.join_all().await.into_iter().collect())
 }
 
+/// Returns the latest recorded usage of the hosts that have responded in `sample`. An older agent has none.
+async fn recorded(client: &Client, sample: &Sample) -> BTreeMap<String, Vec<proto::UsageSeries>> {
+    let read = |host: &String| {
+        let mut client = client.clone();
+        let host = host.clone();
+        async move {
+            let range = proto::UsageRange::Now.into();
+            let request = proto::ReadUsageRequest { host: host.clone(), instance: String::new(), range };
+            let reply = tokio::time::timeout(SAMPLE_INTERVAL, client.read_usage(request)).await;
+            (host, reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().series).unwrap_or_default())
+        }
+    };
+    let hosts = sample.iter().filter(|(_, reply)| reply.is_ok()).map(|(host, _)| host);
+    stream::iter(hosts).map(read).buffer_unordered(MAX_CONCURRENT_HOSTS).collect().await
+}
+
 /// Returns the usage of hosts and of instances between two samples, busiest first.
 fn usage_between(before: &Sample, now: &Sample) -> (Vec<UsageRow>, Vec<UsageRow>) {
     let mut hosts = Vec::new();
@@ -147,6 +238,7 @@ fn usage_between(before: &Sample, now: &Sample) -> (Vec<UsageRow>, Vec<UsageRow>
                 disk_bytes: reply.disk_bytes,
                 free_disk_bytes: reply.free_disk_bytes,
             }),
+            recorded: Recorded::default(),
             why: None,
         });
         for vm in &reply.instances {
@@ -165,10 +257,7 @@ fn usage_between(before: &Sample, now: &Sample) -> (Vec<UsageRow>, Vec<UsageRow>
             });
         }
     }
-    let busiest = |a: &UsageRow, b: &UsageRow| {
-        let of = |usage: &UsageRow| usage.cpus.unwrap_or(-1.0);
-        of(b).total_cmp(&of(a)).then(b.memory_bytes.cmp(&a.memory_bytes)).then_with(|| a.name.cmp(&b.name))
-    };
+    let busiest = |a: &UsageRow, b: &UsageRow| SortKey::Cpu.compare(a, b);
     hosts.sort_by(busiest);
     vms.sort_by(busiest);
     (hosts, vms)
@@ -176,45 +265,47 @@ fn usage_between(before: &Sample, now: &Sample) -> (Vec<UsageRow>, Vec<UsageRow>
 
 fn tables(hosts: &[UsageRow], vms: &[UsageRow], coloured: bool) -> String {
     let host = |usage: &UsageRow| -> Vec<Cell> {
-        let Some(total) = &usage.total else {
-            let why = usage.why.clone().unwrap_or_default();
-            return vec![
-                usage.name.as_str().into(),
-                Cell::new("-", Colour::Bad),
-                "".into(),
-                "".into(),
-                "".into(),
-                why.into(),
-            ];
-        };
-        vec![
-            usage.name.as_str().into(),
-            format!("{} of {}", decimal(usage.cpus), total.cpus).into(),
-            format!("{} of {}", size(usage.memory_bytes), size(Some(total.memory_bytes))).into(),
-            format!("{} of {}", size(usage.disk_bytes), size(Some(total.disk_bytes))).into(),
-            rate(usage.received_bytes_per_second).into(),
-            rate(usage.sent_bytes_per_second).into(),
-        ]
+        let mut row = vec![usage.name.as_str().into()];
+        row.extend(match &usage.total {
+            None => [Cell::new("-", Colour::Bad), "-".into(), "-".into()],
+            Some(total) => [
+                format!("{} of {}", decimal(usage.cpus), total.cpus).into(),
+                format!("{} of {}", size(usage.memory_bytes), size(Some(total.memory_bytes))).into(),
+                format!("{} of {}", size(usage.disk_bytes), size(Some(total.disk_bytes))).into(),
+            ],
+        });
+        row.into_iter().chain(rates(usage)).collect()
     };
     let vm = |usage: &UsageRow| -> Vec<Cell> {
-        vec![
-            usage.name.as_str().into(),
-            usage.node.as_deref().unwrap_or_default().into(),
-            decimal(usage.cpus).into(),
-            size(usage.memory_bytes).into(),
-            size(usage.disk_bytes).into(),
-            rate(usage.received_bytes_per_second).into(),
-            rate(usage.sent_bytes_per_second).into(),
-        ]
+        let host = usage.node.clone().unwrap_or_default();
+        let own = [usage.name.clone(), host, decimal(usage.cpus), size(usage.memory_bytes), size(usage.disk_bytes)];
+        own.into_iter().map(Cell::from).chain(rates(usage)).collect()
     };
-    let mut text = render(
-        &["NODE", "CPUS", "MEMORY", "DISK", "RECEIVED", "SENT"],
-        &hosts.iter().map(host).collect::<Vec<_>>(),
-        coloured,
-    );
-    let vms: Vec<_> = vms.iter().map(vm).collect();
-    let _ = write!(text, "\n{}", render(&["VM", "NODE", "CPUS", "MEMORY", "DISK", "RECEIVED", "SENT"], &vms, coloured));
-    text
+    let table = |names: &[&'static str], rows| {
+        let header = [names, &["CPUS", "MEMORY", "DISK", "RECEIVED", "SENT", "READ", "WRITE", "IOPS"]].concat();
+        let mut table = Table { header, rows };
+        table.fit(width::stdout(), &["DISK"]);
+        table.render(coloured)
+    };
+    let mut text = table(&["NODE"], hosts.iter().map(host).collect());
+    for usage in hosts {
+        if let Some(why) = &usage.why {
+            let _ = writeln!(text, "{}", fold(&escape(&format!("{}: {why}", usage.name)), width::stdout()));
+        }
+    }
+    text + "\n" + &table(&["VM", "NODE"], vms.iter().map(vm).collect())
+}
+
+fn rates(usage: &UsageRow) -> [Cell; 5] {
+    let recorded = &usage.recorded;
+    [
+        rate(usage.received_bytes_per_second),
+        rate(usage.sent_bytes_per_second),
+        rate(recorded.read_bytes_per_second),
+        rate(recorded.written_bytes_per_second),
+        recorded.disk_operations_per_second.map_or_else(|| "-".to_owned(), |operations| operations.to_string()),
+    ]
+    .map(Cell::from)
 }
 
 fn decimal(number: Option<f64>) -> String {

@@ -1,9 +1,11 @@
 //! `blixard vm`, including the creation of VMs that no manifest declares.
 
+mod batch;
 mod budget;
 mod check_options;
 mod create;
 pub(super) mod move_instance;
+mod move_target;
 mod power_off;
 mod restart;
 mod start_stop;
@@ -11,13 +13,15 @@ mod start_stop;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use batch::{Batch, checked_names, checked_vms};
 use blixard_core::types::VmName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
-use blixard_proto::state::InstanceState;
+use blixard_proto::compat::is_outdated_agent;
+use blixard_proto::state::{InstanceState, VolumeState};
 use clap::Subcommand;
 use create::CreateArgs;
-use move_instance::{MoveArgs, move_one};
+use move_instance::{MoveArgs, move_all};
 
 use super::volume::adopt::{AdoptArgs, adopt};
 use super::{logs, ssh, volume};
@@ -29,7 +33,7 @@ use crate::error::{CliError, CliResult};
 use crate::options::{ReadOptions, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
-use crate::output::usage::InstanceUsage;
+use crate::output::usage::{InstanceDetails, InstanceUsage};
 use crate::output::{json, text};
 
 /// Timeout for measuring an instance's resource usage.
@@ -143,8 +147,9 @@ Examples:
   blixard vm pause web-0
   blixard vm resume web-0")]
     Pause {
-        /// Name of a VM or an instance, such as web or web-0
-        name: String,
+        /// Names of VMs or instances, such as web or web-0
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
         #[command(flatten)]
         options: WriteOptions,
     },
@@ -153,8 +158,9 @@ Examples:
 Examples:
   blixard vm resume web-0")]
     Resume {
-        /// Name of a VM or an instance, such as web or web-0
-        name: String,
+        /// Names of VMs or instances, such as web or web-0
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
         #[command(flatten)]
         options: WriteOptions,
     },
@@ -201,11 +207,15 @@ Examples:
     /// the target host has its runner, and boots there. The command waits until the instance is running. The instance
     /// is not pinned, so it can move again, for example when that host is drained.
     ///
+    /// Without --to, the target is the host of the in-sync standby, or else the eligible host with the most free memory.
+    /// Several instances are moved one after another.
+    ///
     /// Volumes are copied first, while the instance keeps running. This also works for a stopped VM. The move continues
     /// if the command is interrupted.
     #[command(visible_alias = "migrate")]
     #[command(after_long_help = "\
 Examples:
+  blixard vm move web-0
   blixard vm move web-0 --to beta
   blixard vm move db --to beta --bandwidth-mib 50
   blixard vm move db --cancel")]
@@ -219,8 +229,9 @@ Examples:
 Examples:
   blixard vm rm scratch")]
     Rm {
-        /// Name of the VM
-        name: VmName,
+        /// Names of the VMs
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<VmName>,
         #[command(flatten)]
         confirm: ConfirmOptions,
         #[command(flatten)]
@@ -240,15 +251,15 @@ pub async fn run(command: VmCommand) -> CliResult {
         VmCommand::Start(args) => start_stop::start(&args).await,
         VmCommand::Stop(args) => start_stop::stop(&args).await,
         VmCommand::Restart(args) => restart::restart(&args).await,
-        VmCommand::Pause { name, options } => set_paused(&options, &name, true).await,
-        VmCommand::Resume { name, options } => set_paused(&options, &name, false).await,
+        VmCommand::Pause { names, options } => set_paused(&options, &names, Execution::Paused).await,
+        VmCommand::Resume { names, options } => set_paused(&options, &names, Execution::Resumed).await,
         VmCommand::Update { name, options } => steer_rollout(&options, &name, Direction::Update).await,
         VmCommand::Rollback { name, volumes: true, yes, dry_run, options } => {
             volume::snapshot::undo_update(&name, ConfirmOptions { yes, dry_run }, &options).await
         }
         VmCommand::Rollback { name, options, .. } => steer_rollout(&options, &name, Direction::RollBack).await,
-        VmCommand::Move(args) => move_one(&args).await,
-        VmCommand::Rm { name, confirm, options } => remove(&options, confirm, &name).await,
+        VmCommand::Move(args) => move_all(&args).await,
+        VmCommand::Rm { names, confirm, options } => remove(&options, confirm, &names).await,
     }
 }
 
@@ -260,7 +271,26 @@ async fn list(options: &ReadOptions) -> CliResult {
 async fn show(options: &ReadOptions, name: &str) -> CliResult {
     let named = named(get_status(options).await?.instances, name)?;
     let usage = measure(options, &named).await?;
-    print(&if options.output.json { json::vms(named, usage) } else { text::vm(&named, &usage, current_style()) })
+    let volumes = used_volumes(options, &named).await?;
+    let details = |(instance, usage): (&proto::Instance, InstanceUsage)| {
+        let backed_up =
+            volumes.iter().find(|volumes| volumes.instance == instance.name).map(|volumes| volumes.backed_up);
+        InstanceDetails { usage, last_backup: backed_up.filter(|at| *at > 0) }
+    };
+    let details: Vec<_> = named.iter().zip(usage).map(details).collect();
+    print(&if options.output.json { json::vms(named, details) } else { text::vm(&named, &details, current_style()) })
+}
+
+/// Returns the volumes that are in use, if one of `named` has any. The read is stale, so that it needs no quorum.
+async fn used_volumes(options: &ReadOptions, named: &[proto::Instance]) -> Result<Vec<proto::Volumes>, CliError> {
+    if named.iter().all(|instance| instance.volumes_host.is_empty()) {
+        return Ok(Vec::new());
+    }
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ListVolumesRequest { freshness: proto::Freshness::Stale.into() };
+    let mut volumes = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
+    volumes.retain(|volumes| volumes.state() == Some(VolumeState::Used));
+    Ok(volumes)
 }
 
 /// Queries the usage of all instances concurrently.
@@ -294,24 +324,49 @@ async fn measure_one(mut client: Client, instance: String) -> Result<proto::Meas
 }
 
 async fn create(args: &CreateArgs) -> CliResult {
-    let json = args.spec()?.to_minimal_json();
+    let spec = args.spec()?;
+    let json = spec.to_minimal_json();
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let must = proto::Presence::Absent.into();
     let request = proto::PutVmRequest { name: args.name.to_string(), json, running: !args.stopped, must };
-    client.put_vm(request).await.map_err(CliError::Rpc)?;
+    if let Err(refusal) = client.put_vm(request).await {
+        // Disk limits and this RPC belong to the same release.
+        let is_outdated = !spec.disk_limits.is_unlimited()
+            && client.who_am_i(proto::WhoAmIRequest {}).await.is_err_and(|status| is_outdated_agent(&status));
+        return Err(if is_outdated {
+            CliError::OutdatedAgent { what: "limit disk IO" }
+        } else {
+            CliError::Rpc(refusal)
+        });
+    }
     let suffix = if args.stopped { " but not started" } else { "" };
     args.options.output.print_message(&format!("{} was created{suffix}", args.name))
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Execution {
+    Paused,
+    Resumed,
+}
+
 /// Sends one request per instance, because each host handles only its own instances.
-async fn set_paused(options: &WriteOptions, name: &str, paused: bool) -> CliResult {
+async fn set_paused(options: &WriteOptions, names: &[String], execution: Execution) -> CliResult {
+    let paused = execution == Execution::Paused;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {
-        let request = proto::SetInstancePausedRequest { instance: instance.clone(), paused };
-        client.set_instance_paused(request).await.map_err(CliError::Rpc)?;
-        options.output.print_message(&format!("{instance} {}", if paused { "is paused" } else { "was resumed" }))?;
-    }
-    Ok(ExitCode::SUCCESS)
+    let names = checked_names(&mut client, names).await?;
+    let mut batch = Batch::new(if paused { "pause" } else { "resume" }, names.len(), options.output);
+    let set = async |name: &String| {
+        for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {
+            let request = proto::SetInstancePausedRequest { instance: instance.clone(), paused };
+            client.set_instance_paused(request).await.map_err(CliError::Rpc)?;
+            options
+                .output
+                .print_message(&format!("{instance} {}", if paused { "is paused" } else { "was resumed" }))?;
+        }
+        Ok(())
+    };
+    batch.each(&names, set).await?;
+    batch.finish()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -330,14 +385,21 @@ async fn steer_rollout(options: &WriteOptions, vm: &VmName, direction: Direction
         .print_message(&format!("{vm} is being {to} configuration, one instance at a time; see `blixard status`"))
 }
 
-async fn remove(options: &WriteOptions, confirm: ConfirmOptions, name: &VmName) -> CliResult {
+async fn remove(options: &WriteOptions, confirm: ConfirmOptions, names: &[VmName]) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::RemoveVmRequest { name: name.to_string() };
-    let what = format!("remove the VM {name}");
-    let operation = Operation::RemoveVm(request.clone());
-    if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
+    let names = checked_vms(&mut client, names).await?;
+    let request = |name: &VmName| proto::RemoveVmRequest { name: name.to_string() };
+    let listed: Vec<_> = names.iter().map(VmName::as_str).collect();
+    let what = format!("remove the {} {}", if names.len() == 1 { "VM" } else { "VMs" }, listed.join(", "));
+    let operations: Vec<_> = names.iter().map(request).map(Operation::RemoveVm).collect();
+    if confirm.confirm_all(&mut client, &what, &operations, options.output).await?.is_none() {
         return Ok(ExitCode::SUCCESS);
     }
-    client.remove_vm(request).await.map_err(CliError::Rpc)?;
-    options.output.print_message(&format!("{name} was removed; its instances are being stopped"))
+    let mut batch = Batch::new("remove", names.len(), options.output);
+    let remove = async |name: &VmName| {
+        client.remove_vm(request(name)).await.map_err(CliError::Rpc)?;
+        options.output.print_message(&format!("{name} was removed; its instances are being stopped"))
+    };
+    batch.each(&names, remove).await?;
+    batch.finish()
 }

@@ -13,7 +13,8 @@ use crate::client::connect;
 use crate::error::{CliError, CliResult};
 use crate::manifest_file::read_manifest;
 use crate::options::WriteOptions;
-use crate::output::{plan, survival};
+use crate::output::wrap::fold;
+use crate::output::{plan, survival, width};
 use crate::values;
 
 #[derive(Subcommand, Debug)]
@@ -111,12 +112,12 @@ pub async fn run(command: WhatIfCommand) -> CliResult {
         reply.map_err(|status| if is_outdated_agent(&status) { CliError::NoPlan } else { CliError::Rpc(status) })?;
     let proto::WhatIfReply { plan: outcome, survival: afterwards } = reply.into_inner();
     let outcome = outcome.unwrap_or_default();
-    let text = plan::with_heading(&format!("Predicted effect of {what}:"), &outcome)
+    let text = plan::with_heading(&format!("Predicted effect of {what}:"), &outcome, width::stdout())
         + &afterwards
             .as_ref()
             .map(|afterwards| plan::section("Afterwards:", survival::lines(afterwards)))
             .unwrap_or_default();
-    options.output.print_result(text.trim_end(), || {
+    options.output.print_result(&fold(text.trim_end(), width::stdout()), || {
         let mut json = plan::json(&format!("predicted effect of {what}"), &outcome);
         json["survival"] = survival::json(afterwards.as_ref());
         if let Some(afterwards) = &afterwards {

@@ -83,6 +83,9 @@ impl CliError {
             Self::Fit(FitError::Short(_)) => ErrorCode::ResourceExhausted,
             Self::AmbiguousInstance { .. }
             | Self::DuplicateLabel { .. }
+            | Self::CopySides { .. }
+            | Self::LimitedAdmin
+            | Self::TooManyVms { .. }
             | Self::Fit(FitError::Invalid { .. } | FitError::NoCluster(_) | FitError::Forecast(_)) => {
                 ErrorCode::InvalidArgument
             }
@@ -95,7 +98,12 @@ impl CliError {
             Self::Recovery(_) => ErrorCode::RecoveryFailed,
             Self::Fence(_) | Self::EndFence(_) => ErrorCode::FenceFailed,
             Self::User(_) => ErrorCode::IdentityFailed,
-            Self::NoWebUi { .. } | Self::NoPlan | Self::CannotCopy | Self::CannotMigrate => ErrorCode::Unsupported,
+            Self::NoMoveTarget { .. } | Self::NoNotificationTargets { .. } => ErrorCode::FailedPrecondition,
+            Self::NoWebUi { .. }
+            | Self::OutdatedAgent { .. }
+            | Self::NoPlan
+            | Self::CannotCopy
+            | Self::CannotMigrate => ErrorCode::Unsupported,
             Self::NotConfirmed { .. } | Self::Declined { .. } => ErrorCode::NotConfirmed,
             Self::NotDrained { .. } => ErrorCode::Timeout,
             Self::Diverge(_) => ErrorCode::Unavailable,
@@ -105,7 +113,7 @@ impl CliError {
             | Self::ReadAuthority { .. }
             | Self::WriteIdentity { .. }
             | Self::JobRecord(_)
-            | Self::Ssh(_)
+            | Self::Ssh { .. }
             | Self::Calendar(_)
             | Self::Systemctl(_)
             | Self::Listen(_)
@@ -121,13 +129,19 @@ fn connect_code(error: &ConnectError) -> ErrorCode {
     match error {
         ConnectError::TwoAgents => ErrorCode::Usage,
         ConnectError::Local(SocketError::Denied { .. }) => ErrorCode::PermissionDenied,
-        ConnectError::Remote(RemoteError::Identity(_)) => ErrorCode::IdentityFailed,
+        ConnectError::Remote(
+            RemoteError::Identity(_) | RemoteError::NoHosts { .. } | RemoteError::InvalidHost { .. },
+        ) => ErrorCode::IdentityFailed,
         ConnectError::Remote(
             RemoteError::OtherCluster { .. } | RemoteError::OtherAuthority { .. } | RemoteError::Untrusted { .. },
         ) => ErrorCode::AgentUntrusted,
         ConnectError::Local(SocketError::Absent { .. } | SocketError::Transport { .. })
         | ConnectError::Remote(
-            RemoteError::Unreachable { .. } | RemoteError::Handshake { .. } | RemoteError::Transport { .. },
+            RemoteError::Unreachable { .. }
+            | RemoteError::Handshake { .. }
+            | RemoteError::Transport { .. }
+            | RemoteError::NotServing { .. }
+            | RemoteError::NoHostResponds { .. },
         ) => ErrorCode::AgentUnreachable,
     }
 }

@@ -4,6 +4,8 @@ use blixard_core::untrusted::abbreviate_lines;
 use blixard_sys::ErrorText;
 use clap::error::{ContextKind, ContextValue};
 
+use super::width;
+use super::wrap::fold;
 use crate::error::CliError;
 use crate::error::code::ErrorCode;
 use crate::options::OutputFormat;
@@ -28,7 +30,8 @@ impl ErrorReport {
     }
 
     pub fn print(&self, output: OutputFormat) {
-        eprintln!("{}", self.render(output));
+        let width = if output.json { width::UNLIMITED } else { width::stderr() };
+        eprintln!("{}", fold(&self.render(output), width));
     }
 
     fn render(&self, output: OutputFormat) -> String {

@@ -9,7 +9,7 @@ mod task;
 
 pub use task::{task_log_line, tasks};
 
-use crate::output::usage::InstanceUsage;
+use crate::output::usage::InstanceDetails;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -252,19 +252,33 @@ struct MeasuredVm {
     processor_time_ms: Option<u64>,
     /// Why usage is unavailable, if so.
     no_usage: Option<String>,
+    /// The limits of disk IO per second; null for none.
+    #[serde(rename = "diskBandwidthMiB")]
+    disk_bandwidth_mib: Option<u32>,
+    disk_iops: Option<u32>,
+    /// The last backup of the volumes, in Unix milliseconds; null if there is none.
+    last_backup: Option<u64>,
 }
 
 /// Renders instances with their resource usage as one line.
-pub fn vms(instances: Vec<proto::Instance>, uses: Vec<InstanceUsage>) -> String {
-    let measured = |(instance, uses): (proto::Instance, InstanceUsage)| {
-        let (usage, no_usage) = match uses.transpose() {
+pub fn vms(instances: Vec<proto::Instance>, details: Vec<InstanceDetails>) -> String {
+    let measured = |(instance, details): (proto::Instance, InstanceDetails)| {
+        let (usage, no_usage) = match details.usage.transpose() {
             Ok(usage) => (usage.unwrap_or_default(), None),
             Err(why) => (proto::MeasureReply::default(), Some(why)),
         };
         let processor_time_ms = usage.processor_ns.map(|time| time / 1_000_000);
-        MeasuredVm { vm: instance.into(), memory_used_bytes: usage.memory_bytes, processor_time_ms, no_usage }
+        MeasuredVm {
+            disk_bandwidth_mib: Some(instance.disk_bandwidth_mib).filter(|limit| *limit > 0),
+            disk_iops: Some(instance.disk_iops).filter(|limit| *limit > 0),
+            last_backup: details.last_backup,
+            vm: instance.into(),
+            memory_used_bytes: usage.memory_bytes,
+            processor_time_ms,
+            no_usage,
+        }
     };
-    let vms: Vec<_> = instances.into_iter().zip(uses).map(measured).collect();
+    let vms: Vec<_> = instances.into_iter().zip(details).map(measured).collect();
     line_of(&serde_json::json!({ "vms": vms }))
 }
 

@@ -6,8 +6,12 @@ use blixard_core::untrusted::escape;
 use blixard_proto::api::{OperationPlan, PlanStep};
 use serde_json::{Value, json};
 
-use super::table::{Cell, render};
+use super::table::{Cell, render_within};
 use super::terminal::sanitise;
+use super::width;
+use super::wrap::fold;
+
+const INDENT: &str = "  ";
 
 /// Returns a heading and the indented plan. `None` stands for the plan of an agent that cannot compute one.
 pub fn text(what: &str, plan: Option<&OperationPlan>) -> String {
@@ -18,10 +22,10 @@ pub fn text(what: &str, plan: Option<&OperationPlan>) -> String {
             ["warning: the agent is too old to predict which VMs stop or lose volumes".to_owned()],
         );
     };
-    with_heading(&heading, plan)
+    with_heading(&heading, plan, width::stderr())
 }
 
-pub fn with_heading(heading: &str, plan: &OperationPlan) -> String {
+pub fn with_heading(heading: &str, plan: &OperationPlan, width: usize) -> String {
     let row = |step: &PlanStep| -> Vec<Cell> {
         let host = if step.host.is_empty() { "-" } else { &step.host };
         [&step.action, &step.instance, host, &step.why].into_iter().map(|text| escape(text).as_str().into()).collect()
@@ -30,7 +34,7 @@ pub fn with_heading(heading: &str, plan: &OperationPlan) -> String {
     let table = if rows.is_empty() {
         "no instance is affected".to_owned()
     } else {
-        render(&["ACTION", "VM", "HOST", "DETAILS"], &rows, false)
+        render_within(&["ACTION", "VM", "HOST", "DETAILS"], &rows, false, width.saturating_sub(INDENT.len()))
     };
     let warnings = plan.warnings.iter().map(|warning| format!("warning: {warning}"));
     section(heading, table.lines().map(str::to_owned).chain(plan.notes.iter().cloned()).chain(warnings))
@@ -38,7 +42,7 @@ pub fn with_heading(heading: &str, plan: &OperationPlan) -> String {
 
 /// Returns a heading followed by indented lines.
 pub fn section(heading: &str, lines: impl IntoIterator<Item = String>) -> String {
-    let lines = lines.into_iter().map(|line| format!("  {}\n", escape(&line)));
+    let lines = lines.into_iter().map(|line| format!("{INDENT}{}\n", escape(&line)));
     std::iter::once(format!("{}\n", escape(heading))).chain(lines).collect()
 }
 
@@ -57,5 +61,5 @@ pub fn json(message: &str, plan: &OperationPlan) -> Value {
 
 /// Writes to standard error. A command must not fail because nobody reads its plan.
 pub fn write_err(text: &str) {
-    let _ = std::io::stderr().write_all(sanitise(text).as_bytes());
+    let _ = std::io::stderr().write_all(sanitise(&fold(text, width::stderr())).as_bytes());
 }

@@ -5,9 +5,13 @@ use std::io::IsTerminal as _;
 use blixard_core::untrusted::escape;
 
 use super::terminal::control;
+use super::width;
+use super::wrap::{fold, hang};
 
 /// The spaces between two columns.
 const GAP: usize = 2;
+/// The narrowest last column in which text is wrapped.
+const MIN_WRAPPED_WIDTH: usize = 24;
 
 /// The colour of a cell. It is used only on a terminal.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,24 +58,53 @@ pub fn paint(text: &str, colour: Colour, coloured: bool) -> String {
     format!("{}{text}{}", control(&format!("\u{1b}[{code}m")), control("\u{1b}[0m"))
 }
 
-/// Renders rows under a header. Each column is as wide as its widest cell, and trailing spaces are trimmed.
+/// Renders rows under a header, for standard output. Each column is as wide as its widest cell.
 pub fn render(header: &[&str], rows: &[Vec<Cell>], coloured: bool) -> String {
-    lines(header, rows, coloured).concat()
+    render_within(header, rows, coloured, width::stdout())
 }
 
-/// Returns the header's line and one line for each row, each with its newline.
-fn lines(header: &[&str], rows: &[Vec<Cell>], coloured: bool) -> Vec<String> {
+/// Like [`render`], for `width` columns. The last column is wrapped if that suffices. Otherwise the columns that do not
+/// fit are listed below each row.
+pub fn render_within(header: &[&str], rows: &[Vec<Cell>], coloured: bool, width: usize) -> String {
+    lines(header, rows, coloured, width).concat()
+}
+
+/// Returns the text of the header and of each row, each with its newline.
+fn lines(header: &[&str], rows: &[Vec<Cell>], coloured: bool, width: usize) -> Vec<String> {
     let widths = widths(header, rows);
-    let head: Vec<Cell> = header.iter().map(|name| Cell::new(*name, Colour::Faint)).collect();
-    let line = |row: &Vec<Cell>| {
-        let mut line = String::new();
-        for (cell, width) in row.iter().zip(&widths) {
-            line.push_str(&paint(&cell.text, cell.colour, coloured));
-            line.push_str(&" ".repeat(width - cell.text.chars().count() + GAP));
+    let shown = fitting_columns(&widths, width);
+    let line = |row: &[Cell]| {
+        let Some((last, others)) = row[..shown.min(row.len())].split_last() else { return "\n".to_owned() };
+        let mut start = String::new();
+        for (cell, width) in others.iter().zip(&widths) {
+            start.push_str(&paint(&cell.text, cell.colour, coloured));
+            start.push_str(&" ".repeat(width - cell.text.chars().count() + GAP));
         }
-        format!("{}\n", line.trim_end())
+        format!("{}\n", hang(&start, &paint(&last.text, last.colour, coloured), width).trim_end())
     };
-    std::iter::once(&head).chain(rows).map(line).collect()
+    let with_remainder = |row: &Vec<Cell>| {
+        let remainder = header.iter().zip(row).skip(shown).filter(|(_, cell)| !matches!(cell.text.as_str(), "" | "-"));
+        let remainder: Vec<_> = remainder
+            .map(|(name, cell)| format!("{}: {}", name.to_lowercase(), paint(&cell.text, cell.colour, coloured)))
+            .collect();
+        let below = if remainder.is_empty() { String::new() } else { format!("  {}\n", remainder.join("; ")) };
+        line(row) + &fold(&below, width)
+    };
+    let head: Vec<Cell> = header.iter().map(|name| Cell::new(*name, Colour::Faint)).collect();
+    std::iter::once(line(&head)).chain(rows.iter().map(with_remainder)).collect()
+}
+
+/// Returns how many columns fit `width`, counted from the left. The first always does.
+fn fitting_columns(widths: &[usize], width: usize) -> usize {
+    let mut start = 0;
+    for (position, own) in widths.iter().copied().enumerate() {
+        let needed = if position + 1 == widths.len() { own.min(MIN_WRAPPED_WIDTH) } else { own };
+        if position > 0 && start + needed > width {
+            return position;
+        }
+        start += own + GAP;
+    }
+    widths.len()
 }
 
 fn widths(header: &[&str], rows: &[Vec<Cell>]) -> Vec<usize> {
@@ -93,9 +126,9 @@ impl Table {
         render(&self.header, &self.rows, coloured)
     }
 
-    /// Returns the header's line and one line for each row, each with its newline.
+    /// Returns the text of the header and of each row, each with its newline.
     pub fn lines(&self, coloured: bool) -> Vec<String> {
-        lines(&self.header, &self.rows, coloured)
+        lines(&self.header, &self.rows, coloured, width::stdout())
     }
 
     /// Removes a column. Returns whether the table had it.
@@ -130,6 +163,17 @@ mod tests {
     fn columns_are_aligned_without_trailing_spaces() {
         let rows = vec![vec!["é".into(), "x".into()], vec!["alpha".into(), "".into()]];
         assert_eq!(render(&["A", "B"], &rows, false), "A      B\né      x\nalpha\n");
+    }
+
+    #[test]
+    fn a_wide_table_wraps_its_last_column_or_moves_columns_below_the_row() {
+        let rows = vec![vec!["alpha".into(), "running".into(), "one two three four five six seven".into()]];
+        let fitted = |width| render_within(&["HOST", "STATE", "WHY"], &rows, false, width);
+        assert_eq!(
+            fitted(40),
+            "HOST   STATE    WHY\nalpha  running  one two three four five\n                six seven\n"
+        );
+        assert_eq!(fitted(30), "HOST   STATE\nalpha  running\n  why: one two three four five\n    six seven\n");
     }
 
     #[test]

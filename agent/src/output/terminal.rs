@@ -21,6 +21,14 @@ pub fn clear_screen() -> String {
     control("\u{1b}[2J") + &control("\u{1b}[H")
 }
 
+/// Returns the number of columns that `text` fills. Colours from [`control`] fill none.
+pub fn columns(text: &str) -> usize {
+    let mut parts = text.split(MARK.as_str());
+    let first = parts.next().unwrap_or_default();
+    let visible = parts.map(|part| part.split_once('m').map_or(part, |(_, rest)| rest));
+    visible.chain([first]).map(|part| part.chars().count()).sum()
+}
+
 /// Escapes all control characters except line breaks, tabs and those marked by [`control`].
 pub fn sanitise(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());

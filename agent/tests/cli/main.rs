@@ -9,11 +9,14 @@ mod cluster;
 mod codes;
 mod completion;
 mod copies;
+mod cp;
+mod disk_io;
 mod events;
 mod examples;
 mod follow;
 mod json;
 mod manual;
+mod notify;
 mod output_format;
 mod placement;
 mod plans;
@@ -25,15 +28,18 @@ mod untrusted;
 mod users;
 mod vm;
 mod vm_aliases;
+mod vm_batches;
 mod vm_start_stop;
+mod width;
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 fn blixard() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
-    command.stdin(Stdio::null());
-    for variable in ["NO_COLOR", "SUDO_USER", "BLIXARD_HOST", "BLIXARD_IDENTITY", "BLIXARD_TRACES"] {
+    // The default identity file would lead to the cluster of whoever runs the tests.
+    command.stdin(Stdio::null()).env("XDG_CONFIG_HOME", "/nonexistent");
+    for variable in ["NO_COLOR", "COLUMNS", "SUDO_USER", "BLIXARD_HOST", "BLIXARD_IDENTITY", "BLIXARD_TRACES"] {
         command.env_remove(variable);
     }
     command

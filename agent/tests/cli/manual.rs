@@ -18,7 +18,7 @@ fn each_visible_command_has_a_man_page_and_completions() {
     }
     assert!(read("blixard.1").contains("blixard\\-node(1)"));
 
-    assert_eq!(completions(&pages, "no"), "node");
+    assert_eq!(completions(&pages, "nod"), "node");
     assert_eq!(completions(&pages, "node dr"), "drain");
     assert_eq!(completions(&pages, "vm create --restart on"), "on-failure");
     for script in ["blixard.bash", "blixard.fish", "_blixard"] {

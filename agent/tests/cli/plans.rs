@@ -1,7 +1,7 @@
 //! Plans, prompts, `--yes` and `--dry-run`.
 
-mod proxy;
-mod terminal;
+pub mod proxy;
+pub mod terminal;
 
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, runner, wait_for};

@@ -1,5 +1,8 @@
 //! Remote users: the permissions of each role, revocation and expiry.
 
+mod limited;
+mod listed_hosts;
+
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -60,7 +63,7 @@ impl UserPortHost {
 
     /// Adds a user named after `role` and returns the path of the identity file.
     fn add_user(&self, role: &str) -> String {
-        self.run_local(&format!("user add {role} --role {role}"));
+        self.run_local(&format!("user add {role} --role {role} --config config.toml"));
         format!("{}/{role}.pem", self.host.dir.path().display())
     }
 
@@ -140,11 +143,7 @@ async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
     let viewer = beta.add_user("viewer");
     let operator = alpha.add_user("operator");
     assert_eq!(beta.run_as(&viewer, "status").0, 0);
-    beta.assert_fails(
-        &viewer,
-        "node cordon beta",
-        "the call SetAvailability requires the role operator, but viewer has the role viewer",
-    );
+    beta.assert_fails(&viewer, "node cordon beta", "requires the role operator, but viewer has the role viewer");
     beta.assert_fails(&operator, "node drain beta --abandon-volumes", "abandoning volumes requires the role admin");
     beta.assert_fails(&operator, "volume backup --to /nowhere", "run it on the host");
     assert_eq!(beta.run_as(&operator, "node cordon beta").0, 0);
@@ -298,7 +297,7 @@ async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&admin).unwrap()) & 0o777, 0o600);
     alpha.assert_fails(&admin, "status --socket /run/other.sock", "omit one of them");
     assert!(
-        expect_error(&["--identity", &admin, "status"], 2).contains("--host"),
+        expect_error(&["--identity", &admin, "status", "--socket", &format!("{admin}.sock")], 2).contains("omit one"),
         "the request would be sent as root instead of the user"
     );
     assert!(expect_error(&["status", "--host", "alpha"], 2).contains("before the command"));

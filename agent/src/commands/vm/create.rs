@@ -1,8 +1,8 @@
 //! The options of `blixard vm create`.
 
-use std::num::NonZeroU16;
+use std::num::{NonZeroU16, NonZeroU32};
 
-use blixard_core::manifest::VmSpec;
+use blixard_core::manifest::{DiskLimits, VmSpec};
 use blixard_core::types::{
     Failover, HealthCheck, Hypervisor, Labels, NodeName, Priority, RestartPolicy, StorePath, VmName,
 };
@@ -38,6 +38,12 @@ pub struct CreateArgs {
     /// its data
     #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
     disk: u64,
+    /// Limit for reads and writes together, per second and instance, such as 50M; a bare number is MiB
+    #[arg(long, value_name = "SIZE", value_parser = bandwidth_mib, allow_hyphen_values = true)]
+    disk_bandwidth: Option<NonZeroU32>,
+    /// Limit for disk operations per second and instance
+    #[arg(long, value_name = "N")]
+    disk_iops: Option<NonZeroU32>,
     /// Hypervisor that the runner starts
     #[arg(long, value_name = "NAME", default_value = "qemu")]
     #[arg(value_parser = one_of::<Hypervisor>(Hypervisor::ALL.map(Hypervisor::as_str)))]
@@ -99,6 +105,11 @@ pub fn timeout_seconds(text: &str) -> Result<NonZeroU16, String> {
     seconds.ok_or_else(|| format!("the time must be between 1 and {} seconds", u16::MAX))
 }
 
+fn bandwidth_mib(text: &str) -> Result<NonZeroU32, String> {
+    let mib = u32::try_from(size_mib(text.trim_end_matches("/s"))?).ok().and_then(NonZeroU32::new);
+    mib.ok_or_else(|| format!("the limit must be between 1 and {} MiB per second", u32::MAX))
+}
+
 impl CreateArgs {
     pub fn spec(&self) -> Result<VmSpec, CliError> {
         let mut requires = Labels::new();
@@ -110,6 +121,7 @@ impl CreateArgs {
         Ok(VmSpec {
             memory_overhead_mib: self.memory_overhead,
             disk_mib: self.disk,
+            disk_limits: DiskLimits { bandwidth_mib: self.disk_bandwidth, iops: self.disk_iops },
             kvm: !self.no_kvm,
             requires,
             restart: self.restart,

@@ -1,7 +1,8 @@
 //! `blixard vm move`.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::num::NonZeroU32;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use blixard_core::types::NodeName;
@@ -10,7 +11,9 @@ use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::state::InstanceState;
 use clap::Args;
 
+use super::batch::{Batch, checked_names};
 use super::budget::within_budget;
+use super::move_target::{Target, TargetChooser};
 use crate::client::handover::Handover;
 use crate::client::lookup::only_instance;
 use crate::client::wait::{WaitState, watch};
@@ -27,10 +30,11 @@ const NOTICE_DELAY: Duration = Duration::from_secs(2);
 #[command(mut_arg("live", |live| live.conflicts_with("abandon_volumes")))]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
 pub struct MoveArgs {
-    /// Name of an instance, such as web-0, or of a VM that has one instance
-    instance: String,
-    /// Name of the target host
-    #[arg(long, value_name = "HOST", required_unless_present = "cancel")]
+    /// Names of instances, such as web-0, or of VMs that have one instance
+    #[arg(required = true, value_name = "INSTANCE")]
+    instances: Vec<String>,
+    /// Name of the target host [default: that of the in-sync standby, or the eligible host with the most free memory]
+    #[arg(long, value_name = "HOST")]
     to: Option<NodeName>,
     #[command(flatten)]
     live: LiveOptions,
@@ -55,47 +59,102 @@ pub struct MoveArgs {
     options: WriteOptions,
 }
 
-pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
-    let MoveArgs { instance, to, live, bandwidth_mib, abandon_volumes, force, no_wait, confirm, options, .. } = args;
+/// A move whose target is known.
+struct PreparedMove {
+    request: proto::MoveRequest,
+    needs_plan: bool,
+}
+
+impl fmt::Display for PreparedMove {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.request.instance)
+    }
+}
+
+pub(super) async fn move_all(args: &MoveArgs) -> CliResult {
+    let MoveArgs { instances, cancel, confirm, options, .. } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let found = only_instance(&mut client, instance).await?;
-    let name = found.name.clone();
-    let abandon_volumes = *abandon_volumes;
-    let Some(to) = to else {
-        client.cancel_move(proto::CancelMoveRequest { instance: name.clone() }).await.map_err(CliError::Rpc)?;
-        return options.output.print_message(&format!("the move of {name} is cancelled"));
+    let names = checked_names(&mut client, instances).await?;
+    let mut found = BTreeMap::new();
+    for name in &names {
+        found.insert(name.clone(), only_instance(&mut client, name).await?);
+    }
+    if *cancel {
+        let mut batch = Batch::new("cancel the moves of", names.len(), options.output);
+        batch.each(&names, async |name| cancel_move(&mut client, &found[name].name, options).await).await?;
+        return batch.finish();
+    }
+    let mut batch = Batch::new("move", names.len(), options.output);
+    let mut chooser = TargetChooser::default();
+    let moves = batch.each(&names, async |name| prepare(&mut client, &mut chooser, args, &found[name]).await).await?;
+    if moves.iter().any(|one| one.needs_plan) {
+        let described: Vec<_> = moves.iter().map(|one| format!("{one} to {}", one.request.to)).collect();
+        let what = format!("move {}", described.join(", "));
+        let operations: Vec<_> = moves.iter().map(|one| Operation::Move(one.request.clone())).collect();
+        if confirm.confirm_all(&mut client, &what, &operations, options.output).await?.is_none() {
+            return batch.finish();
+        }
+    }
+    tokio::select! {
+        biased;
+        // A move would report the interruption as its own failure, and the next one would begin.
+        _ = tokio::signal::ctrl_c(), if names.len() > 1 => return Err(CliError::Aborted(
+            "interrupted; the current move continues, and no other begins\nhint: see `blixard status`".to_owned()
+        )),
+        outcome = batch.each(&moves, async |one| perform(client.clone(), args, &one.request).await) => outcome?,
     };
+    batch.finish()
+}
+
+async fn cancel_move(client: &mut Client, name: &str, options: &WriteOptions) -> CliResult {
+    client.cancel_move(proto::CancelMoveRequest { instance: name.to_owned() }).await.map_err(CliError::Rpc)?;
+    options.output.print_message(&format!("the move of {name} is cancelled"))
+}
+
+/// Determines the target of an instance, and prefetches the runner there.
+async fn prepare(
+    client: &mut Client,
+    chooser: &mut TargetChooser,
+    args: &MoveArgs,
+    found: &proto::Instance,
+) -> Result<PreparedMove, CliError> {
+    let MoveArgs { to, live, bandwidth_mib, abandon_volumes, force, confirm, options, .. } = args;
     if found.disk_mib > 0 && !abandon_volumes && found.is_from_outdated_agent() {
         return Err(CliError::CannotCopy);
     }
     if live.insists() && found.is_from_outdated_agent() {
         return Err(CliError::CannotMigrate);
     }
+    let to = if let Some(to) = to {
+        to.to_string()
+    } else {
+        let Target { host, why } = chooser.choose(client, found).await?;
+        options.output.print_progress(&format!("the target of {} is {host}, {why}\n", found.name))?;
+        host
+    };
+    // This precedes the plan, which would refuse a host whose last fetch has failed.
+    if !confirm.dry_run {
+        prefetch_runner(client, found, &to).await?;
+    }
     let request = proto::MoveRequest {
         live: live.mode(),
-        instance: name.clone(),
-        to: to.to_string(),
-        abandon_volumes,
+        instance: found.name.clone(),
+        to,
+        abandon_volumes: *abandon_volumes,
         force: *force,
         bandwidth_mib: bandwidth_mib.map_or(0, NonZeroU32::get),
         is_rebalancing: false,
     };
-    // This precedes the plan, which would refuse a host whose last fetch has failed.
-    if !confirm.dry_run {
-        prefetch_runner(&mut client, &found, to.as_str()).await?;
-    }
-    if abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty() {
-        let what = format!("move {name} to {to}");
-        let operation = Operation::Move(request.clone());
-        if confirm.confirm(&mut client, &what, operation, options.output).await?.is_none() {
-            return Ok(ExitCode::SUCCESS);
-        }
-    }
-    if *no_wait {
+    Ok(PreparedMove { request, needs_plan: *abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty() })
+}
+
+async fn perform(mut client: Client, args: &MoveArgs, request: &proto::MoveRequest) -> CliResult {
+    let options = &args.options;
+    if args.no_wait {
         within_budget(options.output, async || client.r#move(request.clone()).await).await?;
-        return options.output.print_message(&format!("{name} is being moved to {to}"));
+        return options.output.print_message(&format!("{} is being moved to {}", request.instance, request.to));
     }
-    move_and_wait(client, request, options).await
+    move_and_wait(client, request.clone(), options).await
 }
 
 /// Moves an instance, and waits until it runs on the target.
@@ -117,7 +176,7 @@ pub async fn prefetch_runner(client: &mut Client, moved: &proto::Instance, to: &
     if state != Some(InstanceState::Running) || node == to {
         return Ok(());
     }
-    // If the host is unreachable or too old, leave any error to the move itself.
+    // If the host is unreachable or too old, or the user is limited to VMs, leave any error to the move itself.
     let request = proto::BringRunnerRequest { host: to.to_owned(), runner: runner.clone() };
     let Ok(response) = client.bring_runner(request).await else { return Ok(()) };
     let mut response = response.into_inner();

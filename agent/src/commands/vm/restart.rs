@@ -7,6 +7,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use clap::Args;
 
+use super::batch::{Batch, checked_names};
 use super::budget::within_budget;
 use super::move_instance::move_progress;
 use crate::client::lookup::find;
@@ -21,8 +22,9 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Args, Debug)]
 pub struct RestartArgs {
-    /// Name of a VM or an instance, such as web or web-0
-    name: String,
+    /// Names of VMs or instances, such as web or web-0
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
     /// Restart an instance even if that leaves fewer than minAvailable replicas ready, or if it could not start again
     #[arg(long)]
     force: bool,
@@ -32,7 +34,14 @@ pub struct RestartArgs {
 
 pub async fn restart(args: &RestartArgs) -> CliResult {
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
-    let mut named = find(&mut client, &args.name, proto::Freshness::Linearizable).await?;
+    let names = checked_names(&mut client, &args.names).await?;
+    let mut batch = Batch::new("restart", names.len(), args.options.output);
+    batch.each(&names, async |name| restart_named(client.clone(), args, name).await).await?;
+    batch.finish()
+}
+
+async fn restart_named(mut client: Client, args: &RestartArgs, name: &str) -> CliResult {
+    let mut named = find(&mut client, name, proto::Freshness::Linearizable).await?;
     if let Some(stopped) =
         named.iter().find(|instance| instance.state() == Some(InstanceState::Stopped) && instance.node.is_empty())
     {

@@ -10,6 +10,7 @@ use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 use clap::{ArgGroup, Args};
 
+use super::batch::{Batch, checked_vms};
 use super::power_off::power_off;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
@@ -19,8 +20,9 @@ use crate::values::duration;
 
 #[derive(Args, Debug)]
 pub struct StartArgs {
-    /// Name of the VM
-    name: VmName,
+    /// Names of the VMs
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<VmName>,
     /// Wait until every instance is running; fail if an instance exits or cannot be placed
     #[arg(long)]
     wait: bool,
@@ -34,8 +36,9 @@ pub struct StartArgs {
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("waits").args(["wait", "force"]).multiple(true))]
 pub struct StopArgs {
-    /// Name of the VM
-    name: VmName,
+    /// Names of the VMs
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<VmName>,
     /// Wait until every instance has stopped
     #[arg(long)]
     wait: bool,
@@ -50,33 +53,47 @@ pub struct StopArgs {
 }
 
 pub async fn start(args: &StartArgs) -> CliResult {
-    let StartArgs { name, wait, timeout, options } = args;
-    let client = set_running(options, name, true).await?;
-    if !wait {
-        return options.output.print_message(&format!("{name} is being started"));
-    }
-    let restarts = RefCell::new(InitialRestarts::new());
-    let progress = |instances: &[&proto::Instance]| start_progress(name, instances, &mut restarts.borrow_mut());
-    wait_until(InstanceState::Running, name, progress, client, options, *timeout).await
+    let StartArgs { names, wait, timeout, options } = args;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let names = checked_vms(&mut client, names).await?;
+    let mut batch = Batch::new("start", names.len(), options.output);
+    let requested = batch.each(&names, async |name| request(&mut client, name, InstanceState::Running).await).await?;
+    let complete = async |name: &VmName| {
+        if !wait {
+            return options.output.print_message(&format!("{name} is being started"));
+        }
+        let restarts = RefCell::new(InitialRestarts::new());
+        let progress = |instances: &[&proto::Instance]| start_progress(name, instances, &mut restarts.borrow_mut());
+        wait_until(InstanceState::Running, name, progress, client.clone(), options, *timeout).await
+    };
+    batch.concurrently(&requested, complete).await?;
+    batch.finish()
 }
 
 pub async fn stop(args: &StopArgs) -> CliResult {
-    let StopArgs { name, wait, force, timeout, options } = args;
-    let client = set_running(options, name, false).await?;
-    if *force {
-        power_off(&client, name).await?;
-    } else if !wait {
-        return options.output.print_message(&format!("{name} is being stopped"));
-    }
-    let progress = |instances: &[&proto::Instance]| stop_progress(name, instances);
-    wait_until(InstanceState::Stopped, name, progress, client, options, *timeout).await
+    let StopArgs { names, wait, force, timeout, options } = args;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let names = checked_vms(&mut client, names).await?;
+    let mut batch = Batch::new("stop", names.len(), options.output);
+    let requested = batch.each(&names, async |name| request(&mut client, name, InstanceState::Stopped).await).await?;
+    let complete = async |name: &VmName| {
+        if *force {
+            power_off(&client, name).await?;
+        } else if !wait {
+            return options.output.print_message(&format!("{name} is being stopped"));
+        }
+        let progress = |instances: &[&proto::Instance]| stop_progress(name, instances);
+        wait_until(InstanceState::Stopped, name, progress, client.clone(), options, *timeout).await
+    };
+    batch.concurrently(&requested, complete).await?;
+    batch.finish()
 }
 
-async fn set_running(options: &WriteOptions, name: &VmName, running: bool) -> Result<Client, CliError> {
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::SetVmRunningRequest { name: name.to_string(), running };
+/// Records `goal` as the desired state of a VM, and returns the VM's name.
+async fn request(client: &mut Client, name: &VmName, goal: InstanceState) -> Result<VmName, CliError> {
+    let request = proto::SetVmRunningRequest { name: name.to_string(), running: goal == InstanceState::Running };
     client.set_vm_running(request).await.map_err(CliError::Rpc)?;
-    Ok(client)
+    Ok(name.clone())
 }
 
 /// Waits until `progress`, which gets the instances of `vm`, reports that the VM has reached `goal`.

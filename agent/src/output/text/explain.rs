@@ -12,6 +12,8 @@ use super::instances::instance_colour;
 use crate::output::migrations::outcome;
 use crate::output::table::paint;
 use crate::output::volumes::standby;
+use crate::output::width;
+use crate::output::wrap::fold;
 
 pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
     let mut text = String::new();
@@ -62,14 +64,18 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         );
         text += &verdicts(explained, "also eligible");
     }
-    text
+    fold(&text, width::stdout())
 }
 
 /// Lists the other hosts, each as `eligible` or with its reasons. An older agent sends one reason and no remedy.
 fn verdicts(explained: &proto::Explained, eligible: &str) -> String {
     let mut text = String::new();
-    let mut reasons = explained.ineligible.iter().peekable();
-    for proto::Verdict { node, obstacle } in &explained.verdicts {
+    let mut verdicts: Vec<_> = explained.verdicts.iter().collect();
+    verdicts.sort_by_key(|verdict| &verdict.node);
+    let mut reasons: Vec<_> = explained.ineligible.iter().collect();
+    reasons.sort_by_key(|reason| &reason.node);
+    let mut reasons = reasons.into_iter().peekable();
+    for proto::Verdict { node, obstacle } in verdicts {
         if reasons.peek().is_none_or(|next| next.node != *node) {
             let _ = writeln!(text, "  {node}: {}", escape(if obstacle.is_empty() { eligible } else { obstacle }));
         }

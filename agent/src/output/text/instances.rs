@@ -9,7 +9,10 @@ use blixard_sys::duration::age;
 
 use super::{Style, or_dash};
 use crate::output::table::{Cell, Colour, Table};
-use crate::output::usage::InstanceUsage;
+use crate::output::usage::InstanceDetails;
+use crate::output::volumes::standby;
+use crate::output::width;
+use crate::output::wrap::hang;
 
 pub fn instances(instances: &[proto::Instance], style: Style) -> String {
     instance_table(instances, style).render(style.coloured)
@@ -48,28 +51,41 @@ pub fn instance_colour(state: Option<InstanceState>) -> Colour {
     }
 }
 
-pub fn vm(named: &[proto::Instance], usage: &[InstanceUsage], style: Style) -> String {
+pub fn vm(named: &[proto::Instance], details: &[InstanceDetails], style: Style) -> String {
     let mut text = instances(named, style);
-    for (instance, usage) in named.iter().zip(usage) {
-        let usage =
-            usage.as_ref().map_or_else(String::new, |usage| format!("\n  usage       {}", self::usage_summary(usage)));
-        let _ = writeln!(
-            text,
-            "\n{}\n  runner      {}\n  reserved    {}, {} MiB memory, {} MiB disk{usage}\n  generation  {}\n  owner       {}\n  \
-             failover    {}\n  priority    {}\n  addresses   {}",
-            instance.name,
-            instance.runner,
-            count(instance.vcpus as usize, "CPU"),
-            instance.memory_mib,
-            instance.disk_mib,
-            instance.generation,
-            or_dash(&instance.owner),
-            or_dash(&instance.failover),
-            instance.priority,
-            or_dash(&instance.addresses.join(" "))
-        );
+    for (instance, details) in named.iter().zip(details) {
+        let _ = writeln!(text, "\n{}", instance.name);
+        let mut field = |label: &str, value: &str| {
+            let _ = writeln!(text, "{}", hang(&format!("  {label:<12}"), or_dash(value), width::stdout()));
+        };
+        let cpus = count(instance.vcpus as usize, "CPU");
+        field("runner", &instance.runner);
+        field("reserved", &format!("{cpus}, {} MiB memory, {} MiB disk", instance.memory_mib, instance.disk_mib));
+        if let Some(usage) = &details.usage {
+            field("usage", &usage_summary(usage));
+        }
+        field("generation", &instance.generation.to_string());
+        field("owner", &instance.owner);
+        field("failover", &instance.failover);
+        field("priority", &instance.priority.to_string());
+        field("addresses", &instance.addresses.join(" "));
+        field("disk limits", &disk_limits(instance));
+        if !instance.volumes_host.is_empty() {
+            field("volumes", &format!("on {}", instance.volumes_host));
+            field("standby", &instance.standby.as_ref().map(standby).unwrap_or_default());
+            field(
+                "last backup",
+                &details.last_backup.map_or("never".to_owned(), |at| format!("{} ago", style.since(at))),
+            );
+        }
     }
     text
+}
+
+fn disk_limits(instance: &proto::Instance) -> String {
+    let limits = [(instance.disk_bandwidth_mib, "MiB/s"), (instance.disk_iops, "IOPS")];
+    let set = limits.iter().filter(|(limit, _)| *limit > 0).map(|(limit, unit)| format!("{limit} {unit}"));
+    set.collect::<Vec<_>>().join(", ")
 }
 
 fn usage_summary(usage: &Result<proto::MeasureReply, String>) -> String {

@@ -6,6 +6,8 @@ use blixard_proto::api as proto;
 
 use super::Style;
 use crate::output::table::{Cell, Colour, render};
+use crate::output::width;
+use crate::output::wrap::fold;
 
 pub fn plan(reply: &proto::PlanReply, style: Style) -> String {
     let row = |planned: &proto::Planned| -> Vec<Cell> {
@@ -28,7 +30,7 @@ pub fn plan(reply: &proto::PlanReply, style: Style) -> String {
         let _ = writeln!(text, "{}", proto::unknown_line(what));
     }
     let _ = writeln!(text, "{} changed, {} unchanged", rows.len(), reply.unchanged);
-    text
+    fold(&text, width::stdout())
 }
 
 pub fn manifests(reply: &proto::ListManifestsReply, style: Style) -> String {
@@ -69,5 +71,5 @@ pub fn manifests(reply: &proto::ListManifestsReply, style: Style) -> String {
             let _ = writeln!(text, "  {line}");
         }
     }
-    text
+    fold(&text, width::stdout())
 }

@@ -8,12 +8,18 @@ use blixard_proto::state::{Availability, LeaseState};
 use super::Style;
 use super::instances::instances;
 use crate::output::table::{Cell, Colour, Table};
+use crate::output::width;
+use crate::output::wrap::fold;
 
 pub fn nodes(nodes: &[proto::Node], style: Style) -> String {
-    node_table(nodes, style).render(style.coloured)
+    let mut table = node_table(nodes, style);
+    table.fit(width::stdout(), &["ADDRESS", "AGE"]);
+    table.render(style.coloured)
 }
 
 pub fn node_table(nodes: &[proto::Node], style: Style) -> Table {
+    let mut nodes: Vec<_> = nodes.iter().collect();
+    nodes.sort_by_key(|node| &node.name);
     Table {
         header: vec!["HOST", "ROLE", "STATE", "AGE", "LEASE", "CPUS FREE", "MEMORY FREE", "DISK FREE", "ADDRESS"],
         rows: nodes.iter().map(|node| node_row(node, style)).collect(),
@@ -58,7 +64,7 @@ fn node_row(node: &proto::Node, style: Style) -> Vec<Cell> {
 
 pub fn node(node: &proto::Node, instances: &[proto::Instance], style: Style) -> String {
     let worker = node.worker.clone().unwrap_or_default();
-    let mut text = nodes(std::slice::from_ref(node), style);
+    let mut text = node_table(std::slice::from_ref(node), style).render(style.coloured);
     let labels = worker.labels.iter().map(|(key, value)| format!("{key}={value}"));
     let mut labels: Vec<String> = labels.collect();
     labels.sort();
@@ -78,5 +84,5 @@ pub fn node(node: &proto::Node, instances: &[proto::Instance], style: Style) -> 
     if !here.is_empty() {
         let _ = write!(text, "\n{}", self::instances(&here, style));
     }
-    text
+    fold(&text, width::stdout())
 }

@@ -21,6 +21,8 @@ pub fn volumes(volumes: &[proto::Volumes], style: Style) -> String {
             or_dash(&set_aside.unwrap_or_default()).into(),
         ]
     };
-    let rows: Vec<Vec<Cell>> = volumes.iter().map(row).collect();
+    let mut volumes: Vec<_> = volumes.iter().collect();
+    volumes.sort_by_key(|volumes| &volumes.node);
+    let rows: Vec<Vec<Cell>> = volumes.into_iter().map(row).collect();
     render(&["DIRECTORY", "HOST", "STATE", "LAST BACKUP", "SIZE", "SET ASIDE"], &rows, style.coloured)
 }

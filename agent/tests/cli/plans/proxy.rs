@@ -1,8 +1,9 @@
-//! A proxy in front of an agent. It records requests, and responds to some RPCs like an agent that lacks them.
+//! A proxy in front of an agent. It records requests, and responds to some RPCs in the agent's place.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use blixard_testkit::agents::Host;
@@ -12,6 +13,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::UnixListener;
+use tonic::Status;
 use tonic::body::Body;
 use tower::Service as _;
 
@@ -26,8 +28,18 @@ pub struct Proxy {
 
 impl Proxy {
     pub async fn start(host: &Host, unimplemented: &'static [&'static str]) -> Self {
+        Self::with_responses(host, |rpc| unimplemented.contains(&rpc).then(|| Err(Status::unimplemented("")))).await
+    }
+
+    /// `respond` returns the encoded reply or the error for an RPC, or `None` to forward the request.
+    pub async fn with_responses(
+        host: &Host,
+        respond: impl Fn(&str) -> Option<Result<Vec<u8>, Status>> + Copy + Send + Sync + 'static,
+    ) -> Self {
+        static STARTED: AtomicUsize = AtomicUsize::new(0);
+        let name = format!("proxy-{}.sock", STARTED.fetch_add(1, Ordering::Relaxed));
         let agent = blixard_proto::client::connect_unix(&host.dir.path().join("run/api.sock")).await.unwrap();
-        let proxy = Self { socket: host.dir.path().join("proxy.sock"), requests: Arc::default() };
+        let proxy = Self { socket: host.dir.path().join(name), requests: Arc::default() };
         let listener = UnixListener::bind(&proxy.socket).unwrap();
         let requests = proxy.requests.clone();
         let service = service_fn(move |request: http::Request<Incoming>| {
@@ -38,8 +50,8 @@ impl Proxy {
                 let rpc = head.uri.path().rsplit('/').next().unwrap().to_owned();
                 let body = body.collect().await.unwrap().to_bytes();
                 requests.lock().unwrap().insert(rpc.clone(), body.slice(FRAME_HEADER_BYTES..));
-                if unimplemented.contains(&rpc.as_str()) {
-                    return Ok(tonic::Status::unimplemented("").into_http());
+                if let Some(response) = respond(&rpc) {
+                    return Ok(response.map_or_else(Status::into_http, |message| grpc_response(&message)));
                 }
                 std::future::poll_fn(|context| agent.poll_ready(context)).await?;
                 agent.call(http::Request::from_parts(head, Body::new(Full::new(body)))).await
@@ -64,4 +76,11 @@ impl Proxy {
     pub fn last(&self, rpc: &str) -> Bytes {
         self.requests.lock().unwrap()[rpc].clone()
     }
+}
+
+fn grpc_response(message: &[u8]) -> http::Response<Body> {
+    let frame = [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat();
+    let mut trailers = http::HeaderMap::new();
+    Status::ok("").add_header(&mut trailers).unwrap();
+    http::Response::new(Body::new(Full::new(Bytes::from(frame)).with_trailers(std::future::ready(Some(Ok(trailers))))))
 }

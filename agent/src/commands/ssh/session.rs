@@ -1,0 +1,107 @@
+//! Runs an OpenSSH client whose connection to a guest is tunnelled through the cluster.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_host::shell;
+use blixard_proto::api as proto;
+use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::client::follow::{BROKEN_PIPE, stdout_closed, wait_for_removal};
+use crate::client::{Client, Route};
+use crate::error::{CliError, CliResult};
+
+/// How long ssh gets to report the remote command's exit status after standard output is closed.
+const EXIT_GRACE: Duration = Duration::from_secs(2);
+
+/// A login to a guest's SSH server.
+pub struct Session<'a> {
+    pub socket: &'a Path,
+    pub user: &'a str,
+    pub instance: &'a str,
+    pub port: u16,
+}
+
+impl Session<'_> {
+    /// Runs `program`, which is ssh or scp, with the options of this login followed by `arguments`.
+    pub async fn run(&self, mut client: Client, program: &'static str, arguments: &[String]) -> CliResult {
+        let Self { socket, user, instance, port } = *self;
+        let failed = |source| CliError::Ssh { program, source };
+        let own = std::env::current_exe().map_err(failed)?;
+        let proxy_command = format!("{} way --socket {} {instance} {port}", quoted(&own), quoted(socket));
+        // Without a cluster login key, ssh falls back to the user's own keys.
+        let key = match client.login_key(proto::LoginKeyRequest { instance: instance.to_owned() }).await {
+            Ok(reply) if user == "root" => Some(key_memfd(&reply.into_inner().private_key).map_err(failed)?),
+            _ => None,
+        };
+        let mut command = Command::new(program);
+        if let Some(remote) = Route::remote_for(socket) {
+            command.env("BLIXARD_IDENTITY", &remote.identity);
+            command.envs(remote.address().map(|address| ("BLIXARD_HOST", address.to_string())));
+        }
+        // The cluster already authenticates the path to the guest. A guest without volumes gets new host keys at each boot.
+        command
+            .args(["-o", &format!("ProxyCommand={proxy_command}"), "-o", "StrictHostKeyChecking=no"])
+            .args(["-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR"])
+            // A killed guest does not close the connection, so time the session out after 30 s.
+            .args(["-o", "ServerAliveInterval=10"]);
+        if let Some(key) = &key {
+            command.args(["-i", &format!("/proc/{}/fd/{}", std::process::id(), key.as_raw_fd())]);
+            // The user's ssh-agent may hold more keys than the guest allows attempts, and this key is useless later.
+            command.args(["-o", "IdentitiesOnly=yes", "-o", "AddKeysToAgent=no"]);
+        }
+        let mut running = command.args(arguments).kill_on_drop(true).spawn().map_err(failed)?;
+        let mut terminated = signal(SignalKind::terminate()).map_err(failed)?;
+        let mut hung_up = signal(SignalKind::hangup()).map_err(failed)?;
+        let unread = async {
+            stdout_closed().await;
+            tokio::time::sleep(EXIT_GRACE).await;
+        };
+        let ended = tokio::select! {
+            ended = running.wait() => ended.map_err(failed)?,
+            // The program is killed when its handle is dropped.
+            () = unread => return Ok(ExitCode::from(BROKEN_PIPE)),
+            removed = wait_for_removal(client, instance, true) => {
+                return removed.and(Err(CliError::Removed { name: instance.to_owned() }));
+            }
+            _ = terminated.recv() => return Ok(ExitCode::from(128 + 15)),
+            _ = hung_up.recv() => return Ok(ExitCode::from(128 + 1)),
+        };
+        let status = ended.code().unwrap_or_else(|| 128 + ended.signal().unwrap_or_default());
+        Ok(ExitCode::from(u8::try_from(status).unwrap_or(u8::MAX)))
+    }
+}
+
+/// Writes `key` to a memfd. ssh closes inherited descriptors, so it opens the file through `/proc`.
+fn key_memfd(key: &str) -> io::Result<OwnedFd> {
+    let file = memfd_create("login", MemfdFlags::CLOEXEC)?;
+    // ssh refuses a key that others may read.
+    fchmod(&file, Mode::RUSR | Mode::WUSR)?;
+    File::from(file.try_clone()?).write_all(key.as_bytes())?;
+    Ok(file)
+}
+
+/// Quotes a path for the shell that ssh starts, and escapes `%`, which ssh itself expands.
+fn quoted(path: &Path) -> String {
+    shell::quoted(&path.display().to_string()).replace('%', "%%")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_path_is_quoted_as_one_shell_word() {
+        let path = "/run/it's 100% $(mine)";
+        let word = quoted(Path::new(path)).replace("%%", "%");
+        let printed = std::process::Command::new("sh").args(["-c", &format!("printf %s {word}")]).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&printed.stdout), path);
+    }
+}

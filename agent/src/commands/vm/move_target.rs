@@ -1,0 +1,62 @@
+//! Chooses the target of `blixard vm move` without `--to`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use blixard_proto::api as proto;
+use blixard_proto::state::SyncState;
+
+use crate::client::Client;
+use crate::error::CliError;
+
+pub(super) struct Target {
+    pub host: String,
+    /// Why this host was chosen, as a clause that follows its name.
+    pub why: String,
+}
+
+/// Chooses the targets of one command, and counts the memory of earlier choices as used.
+#[derive(Default)]
+pub(super) struct TargetChooser {
+    claimed_mib: BTreeMap<String, u64>,
+}
+
+impl TargetChooser {
+    pub async fn choose(&mut self, client: &mut Client, instance: &proto::Instance) -> Result<Target, CliError> {
+        let freshness = proto::Freshness::Linearizable.into();
+        let nodes = client.status(proto::StatusRequest { freshness }).await.map_err(CliError::Rpc)?.into_inner().nodes;
+        let request = proto::ExplainRequest { vm: instance.name.clone(), freshness };
+        let explained = client.explain(request).await.map_err(CliError::Rpc)?.into_inner().instances;
+        let is_own = |one: &&proto::Explained| one.instance.as_ref().is_some_and(|shown| shown.name == instance.name);
+        let explained =
+            explained.iter().find(is_own).ok_or_else(|| CliError::Removed { name: instance.name.clone() })?;
+        let target = self.best(explained, &nodes)?;
+        *self.claimed_mib.entry(target.host.clone()).or_default() += instance.memory_mib;
+        Ok(target)
+    }
+
+    fn best(&self, explained: &proto::Explained, nodes: &[proto::Node]) -> Result<Target, CliError> {
+        let instance = explained.instance.clone().unwrap_or_default();
+        let verdicts = if explained.move_targets.is_empty() { &explained.verdicts } else { &explained.move_targets };
+        let mut others: Vec<_> =
+            verdicts.iter().filter(|one| one.node != instance.node && one.node != instance.volumes_host).collect();
+        others.sort_by_key(|verdict| &verdict.node);
+        let eligible = || others.iter().filter(|verdict| verdict.obstacle.is_empty()).map(|verdict| &verdict.node);
+        let standby = instance.standby.iter().chain(&instance.previous_standby);
+        let mut in_sync = standby.filter(|standby| standby.state() == Some(SyncState::InSync));
+        if let Some(standby) = in_sync.find(|standby| eligible().any(|host| *host == standby.host)) {
+            return Ok(Target { host: standby.host.clone(), why: "which has its in-sync standby".to_owned() });
+        }
+        let free_mib = |host: &String| {
+            let memory = nodes.iter().find(|node| node.name == *host).and_then(|node| node.worker.as_ref()?.memory_mib);
+            memory.unwrap_or_default().free.saturating_sub(self.claimed_mib.get(host).copied().unwrap_or_default())
+        };
+        if let Some(host) = eligible().min_by_key(|host| Reverse(free_mib(host))) {
+            let why = format!("the eligible host with the most free memory ({} MiB)", free_mib(host));
+            return Ok(Target { host: host.clone(), why });
+        }
+        let reasons: Vec<_> =
+            others.iter().map(|verdict| format!("\n  {}: {}", verdict.node, verdict.obstacle)).collect();
+        Err(CliError::NoMoveTarget { instance: instance.name, reasons: reasons.concat() })
+    }
+}
