@@ -25,7 +25,8 @@ apply(alpha, manifest(alpha) | {"vms": {"idle": idle}})
 wait_for("all VMs", running_vms, lambda seen: seen == VMS, timeout=ROUND_TIMEOUT)
 delta.wait_until_succeeds(f"test -e /run/blixard/usage/idle-{VMS - 1}")
 
-# Five rounds include one summary.
+# Five rounds include one summary. The agent looks at new VMs more often for a while.
+time.sleep(SECONDS)
 shares = []
 for _ in range(ROUNDS):
     before = cpu_seconds()

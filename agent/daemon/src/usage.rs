@@ -2,50 +2,90 @@
 //!
 //! Each host keeps what it has measured itself, so the history of an instance that has moved is on several hosts.
 
+use std::io;
 use std::time::Duration;
 
-use blixard_cluster::server::now;
-use blixard_core::types::NodeName;
-use blixard_proto::api::MeasureHostRequest;
+use blixard_cluster::server::{Handle, now};
+use blixard_core::state::State;
+use blixard_core::types::NodeId;
+use blixard_core::unit::VmUnit;
+use blixard_host::inventory;
+use blixard_host::run_dir::RunDir;
+use blixard_host::systemd::counters;
 use blixard_sys::error_chain;
 
-use crate::api::Service;
+use crate::config::Config;
 
 mod history;
 mod rates;
 mod ring;
 
-pub use history::History;
-pub use history::Source;
 use history::{COARSE, DETAILED};
+pub use history::{History, Source};
 use rates::Rates;
 
-/// Records a sample at the end of each interval, until the task is aborted.
-pub async fn record(api: Service, host: NodeName, history: History) {
-    let mut rates = Rates::default();
-    let mut summarised = None;
-    let mut has_failed = false;
-    loop {
-        let request = MeasureHostRequest { host: host.to_string() };
-        if let Ok(counters) = api.client().measure_host(request).await {
-            // The timer may expire just before the wall clock reaches the end of the interval.
-            let end = DETAILED.start_of(now().0 + DETAILED.step_ms() / 2);
-            let samples = rates.next(counters.into_inner(), end.saturating_sub(DETAILED.step_ms()));
-            let period = COARSE.start_of(end);
-            let is_new_period = summarised.replace(period) != Some(period);
-            let history = history.clone();
-            let write = move || {
-                let written = samples.iter().try_for_each(|(source, sample)| history.append(source, sample));
-                written.and(if is_new_period { history.summarise(end) } else { Ok(()) })
-            };
-            let result = tokio::task::spawn_blocking(write).await.unwrap_or(Ok(()));
-            if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
-                tracing::warn!(error = error_chain(error), "cannot record the resource usage");
-            }
-            has_failed = result.is_err() || has_failed && !is_new_period;
-        }
+struct Recorder {
+    run_dir: RunDir,
+    history: History,
+    rates: Rates,
+    /// The start of the coarse interval in which the previous one was summarised.
+    summarised: Option<u64>,
+    /// The start of the coarse interval in which a failure was last logged.
+    logged: Option<u64>,
+}
+
+/// Returns the units of the instances that should be running on `node`.
+pub fn running_units(state: &State, node: NodeId) -> Vec<VmUnit> {
+    let placements = state.placed_on(node).filter_map(|id| state.instances().get(id)?.placement.as_ref());
+    placements.filter(|placement| !placement.stopping).map(|placement| placement.unit.clone()).collect()
+}
+
+/// Records a sample at the end of each interval, until the node stops.
+pub async fn record(handle: Handle, config: Config) {
+    let mut recorder = Recorder {
+        run_dir: RunDir::new(&config.node.run_dir),
+        history: History::of(&config),
+        rates: Rates::default(),
+        summarised: None,
+        logged: None,
+    };
+    while let Ok(units) = handle.read(|state, _| running_units(state, handle.node())) {
+        let step = move || {
+            recorder.step(&units);
+            recorder
+        };
+        let Ok(stepped) = tokio::task::spawn_blocking(step).await else { return };
+        recorder = stepped;
         let at = now().0;
-        let next = DETAILED.start_of(at + DETAILED.step_ms() / 2) + DETAILED.step_ms();
-        tokio::time::sleep(Duration::from_millis(next - at)).await;
+        tokio::time::sleep(Duration::from_millis(nearest_end(at) + DETAILED.step_ms() - at)).await;
+    }
+}
+
+/// Returns the end of an interval that is nearest to `at`. A timer may expire just before the wall clock reaches it.
+fn nearest_end(at: u64) -> u64 {
+    DETAILED.start_of(at + DETAILED.step_ms() / 2)
+}
+
+impl Recorder {
+    fn step(&mut self, units: &[VmUnit]) {
+        let end = nearest_end(now().0);
+        let period = Some(COARSE.start_of(end));
+        let mut result = self.sample(units, end);
+        if std::mem::replace(&mut self.summarised, period) != period {
+            result = result.and(self.history.summarise(end));
+        }
+        if let Err(error) = result
+            && std::mem::replace(&mut self.logged, period) != period
+        {
+            tracing::warn!(error = error_chain(&error), "cannot record the resource usage");
+        }
+    }
+
+    fn sample(&mut self, units: &[VmUnit], end: u64) -> io::Result<()> {
+        // Disk space is not recorded, so the run directory stands in for the data directory, which may hang.
+        let host = inventory::usage(self.run_dir.path()).map_err(io::Error::other)?;
+        let instances = units.iter().map(|unit| (unit.instance.clone(), counters::of(&self.run_dir, unit)));
+        let samples = self.rates.next(&host, instances, end.saturating_sub(DETAILED.step_ms()));
+        samples.iter().try_for_each(|(source, sample)| self.history.append(source, sample))
     }
 }

@@ -5,7 +5,7 @@
 
 mod bus;
 mod cleanup;
-mod counters;
+pub mod counters;
 mod error;
 mod interface;
 pub mod journal;
@@ -47,7 +47,6 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 use crate::console::service;
-use crate::disk_watch::guest_io::IoRecord;
 use crate::fence;
 use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
@@ -368,15 +367,7 @@ impl<N: NixStore> Units for Systemd<N> {
     }
 
     async fn usage(&self, vm: &VmUnit) -> Result<Usage, UnitsError> {
-        let mut usage = counters::of(&vm.instance);
-        // The cgroup is not charged for the IO of some file systems, such as ZFS and NFS.
-        if let Some(record) = IoRecord::read(&self.run_dir, &vm.instance) {
-            usage.disk_io = Some(record.counters);
-            usage.disk_io_at_ns = Some(record.at_ns);
-        }
-        let (received_bytes, sent_bytes) = network::traffic(vm);
-        let disk_bytes = self.disk_usage(&vm.instance).await;
-        Ok(Usage { disk_bytes, received_bytes, sent_bytes, ..usage })
+        Ok(Usage { disk_bytes: self.disk_usage(&vm.instance).await, ..counters::of(&self.run_dir, vm) })
     }
 
     async fn console(&self, instance: &InstanceId) -> Result<UnixStream, UnitsError> {

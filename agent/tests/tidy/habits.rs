@@ -13,6 +13,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("volumes/interleaved.rs", "the sleep chooses the moment of a kill"),
     ("measure/memory.py", "the hosts are idle for a fixed time before the measurement"),
     ("measure/worker_memory.py", "the same"),
+    ("measure/usage.py", "it measures the CPU time of fixed periods"),
     ("measure/migration.py", "its guest writes to its memory ten times a second"),
     ("prelude.py", "wait_for, which scenarios wait by"),
     ("rig/driver.py", "retry, which the NixOS test driver gives a script"),

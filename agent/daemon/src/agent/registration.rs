@@ -31,8 +31,7 @@ use crate::api::PortStatus;
 use crate::reconciler::lease::HeldLease;
 use crate::reconciler::relay::RelayLink;
 use crate::reconciler::start_order::StartOrder;
-use crate::usage::{self, History};
-use crate::{reconciler, volume_status};
+use crate::{reconciler, usage, volume_status};
 
 /// Interval between checks of whether this host meets the needs of VMs.
 const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -88,7 +87,7 @@ pub fn start_reconciler<U: Units, F>(
         api.clone(),
         [liveness.problems(), missing_runners, notifier.problems()],
     ));
-    tasks.spawn(usage::record(api.clone(), config.name().clone(), History::of(config)));
+    tasks.spawn(usage::record(handle.clone(), config.clone()));
     tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
     let checked = readable.clone();
     let has_departed = has_departed(config.name(), api);

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use blixard_proto::api::{InstanceUse, MeasureHostReply, Pressure, UsageSample};
+use blixard_core::types::InstanceId;
+use blixard_core::unit::{HostUsage, Pressure, Usage};
+use blixard_proto::api::UsageSample;
 
 use super::history::{DETAILED, Source};
 
@@ -12,7 +14,7 @@ const MAX_DISK_AGE_NS: u64 = 30_000_000_000;
 /// The counters of one source, with the same meaning for the host and for an instance.
 struct Reading {
     at_ns: u64,
-    counters: InstanceUse,
+    counters: Usage,
 }
 
 /// The previous reading of each source, and the sample that ended with it.
@@ -21,25 +23,27 @@ pub struct Rates(BTreeMap<Source, (Reading, UsageSample)>);
 
 impl Rates {
     /// Returns a sample that starts `at` for each source that also had a previous reading.
-    pub fn next(&mut self, reply: MeasureHostReply, at: u64) -> Vec<(Source, UsageSample)> {
-        let host = InstanceUse {
-            memory_bytes: Some(reply.memory_bytes.saturating_sub(reply.free_memory_bytes)),
-            processor_ns: Some(reply.busy_ns),
-            received_bytes: Some(reply.received_bytes),
-            sent_bytes: Some(reply.sent_bytes),
-            read_bytes: reply.read_bytes,
-            written_bytes: reply.written_bytes,
-            disk_operations: reply.disk_operations,
-            pressure: reply.pressure,
-            ..InstanceUse::default()
+    pub fn next(
+        &mut self,
+        host: &HostUsage,
+        instances: impl Iterator<Item = (InstanceId, Usage)>,
+        at: u64,
+    ) -> Vec<(Source, UsageSample)> {
+        let own = Usage {
+            memory_bytes: Some(host.memory_bytes.saturating_sub(host.free_memory_bytes)),
+            cpu_ns: Some(host.busy_ns),
+            received_bytes: Some(host.received_bytes),
+            sent_bytes: Some(host.sent_bytes),
+            disk_io: host.disk_io,
+            pressure: host.pressure,
+            ..Usage::default()
         };
-        let running = reply.instances.into_iter().filter(|counters| counters.processor_ns.is_some());
-        let instances =
-            running.filter_map(|counters| Some((Source::Instance(counters.instance.parse().ok()?), counters)));
+        let running = instances.filter(|(_, counters)| counters.cpu_ns.is_some());
+        let instances = running.map(|(instance, counters)| (Source::Instance(instance), counters));
         let previous = std::mem::take(&mut self.0);
         let mut samples = Vec::new();
-        for (source, counters) in std::iter::once((Source::Host, host)).chain(instances) {
-            let reading = Reading { at_ns: reply.at_ns, counters };
+        for (source, counters) in std::iter::once((Source::Host, own)).chain(instances) {
+            let reading = Reading { at_ns: host.at_ns, counters };
             let sample = previous.get(&source).map(|(before, last)| sample(before, &reading, last, at));
             samples.extend(sample.map(|sample| (source.clone(), sample)));
             self.0.insert(source, (reading, sample.unwrap_or_default()));
@@ -61,15 +65,14 @@ fn rate(before: Option<u64>, after: Option<u64>, elapsed_ns: u64) -> Option<f32>
 
 fn sample(before: &Reading, after: &Reading, last: &UsageSample, at: u64) -> UsageSample {
     let elapsed_ns = after.at_ns.saturating_sub(before.at_ns);
-    let per_second = |counter: fn(&InstanceUse) -> Option<u64>| {
-        rate(counter(&before.counters), counter(&after.counters), elapsed_ns)
-    };
+    let per_second =
+        |counter: fn(&Usage) -> Option<u64>| rate(counter(&before.counters), counter(&after.counters), elapsed_ns);
     let share = |stalled_us: fn(Pressure) -> Option<u64>| {
-        let of = |reading: &Reading| reading.counters.pressure.and_then(stalled_us);
+        let of = |reading: &Reading| stalled_us(reading.counters.pressure);
         rate(of(before), of(after), elapsed_ns).map(|micros| (micros / 1e6).min(1.0))
     };
-    let disk = |counter: fn(&InstanceUse) -> Option<u64>, last_rate: Option<f32>| {
-        match (before.counters.disk_at_ns, after.counters.disk_at_ns) {
+    let disk = |counter: fn(&Usage) -> Option<u64>, last_rate: Option<f32>| {
+        match (before.counters.disk_io_at_ns, after.counters.disk_io_at_ns) {
             (None, None) => per_second(counter),
             (Some(from), Some(to)) if from == to => {
                 last_rate.filter(|_| after.at_ns.saturating_sub(to) < MAX_DISK_AGE_NS)
@@ -84,11 +87,14 @@ fn sample(before: &Reading, after: &Reading, last: &UsageSample, at: u64) -> Usa
     UsageSample {
         at,
         seconds: DETAILED.step_seconds,
-        cpus: per_second(|counters| counters.processor_ns).map(|nanos| nanos / 1e9),
+        cpus: per_second(|counters| counters.cpu_ns).map(|nanos| nanos / 1e9),
         memory_bytes: after.counters.memory_bytes.map(float),
-        read_bytes_per_second: disk(|counters| counters.read_bytes, last.read_bytes_per_second),
-        written_bytes_per_second: disk(|counters| counters.written_bytes, last.written_bytes_per_second),
-        disk_operations_per_second: disk(|counters| counters.disk_operations, last.disk_operations_per_second),
+        read_bytes_per_second: disk(|counters| Some(counters.disk_io?.read_bytes), last.read_bytes_per_second),
+        written_bytes_per_second: disk(|counters| Some(counters.disk_io?.written_bytes), last.written_bytes_per_second),
+        disk_operations_per_second: disk(
+            |counters| Some(counters.disk_io?.operations),
+            last.disk_operations_per_second,
+        ),
         received_bytes_per_second: per_second(|counters| counters.received_bytes),
         sent_bytes_per_second: per_second(|counters| counters.sent_bytes),
         cpu_pressure: share(|pressure| pressure.cpu_us),
@@ -99,6 +105,8 @@ fn sample(before: &Reading, after: &Reading, last: &UsageSample, at: u64) -> Usa
 
 #[cfg(test)]
 mod tests {
+    use blixard_core::unit::DiskIo;
+
     use super::*;
 
     const SECOND_NS: u64 = 1_000_000_000;
@@ -111,15 +119,15 @@ mod tests {
         disk_second: u64,
         written: u64,
     ) -> Option<[Option<f32>; 2]> {
-        let instance = InstanceUse {
-            instance: "db-0".to_owned(),
-            processor_ns: Some(cpu_seconds * SECOND_NS),
-            written_bytes: Some(written),
-            disk_at_ns: Some(disk_second * SECOND_NS),
-            ..InstanceUse::default()
+        let counters = Usage {
+            cpu_ns: Some(cpu_seconds * SECOND_NS),
+            disk_io: Some(DiskIo { written_bytes: written, ..DiskIo::default() }),
+            disk_io_at_ns: Some(disk_second * SECOND_NS),
+            ..Usage::default()
         };
-        let reply = MeasureHostReply { at_ns: second * SECOND_NS, instances: vec![instance], ..<_>::default() };
-        let (_, sample) = rates.next(reply, 0).into_iter().find(|(source, _)| *source != Source::Host)?;
+        let host = HostUsage { at_ns: second * SECOND_NS, ..HostUsage::default() };
+        let samples = rates.next(&host, [("db-0".parse().unwrap(), counters)].into_iter(), 0);
+        let (_, sample) = samples.into_iter().find(|(source, _)| *source != Source::Host)?;
         Some([sample.cpus, sample.written_bytes_per_second])
     }
 

@@ -1,20 +1,35 @@
-//! The counters of an instance's cgroup. They are read from the kernel, because each would otherwise cost one call to
-//! systemd per VM and sample.
+//! The counters of an instance. Those of its cgroup are read from the kernel, because each would otherwise cost one call
+//! to systemd per VM and sample.
 
 use std::fs;
 use std::path::Path;
 
 use blixard_core::types::InstanceId;
-use blixard_core::unit::{DiskIo, Usage};
+use blixard_core::unit::{DiskIo, Usage, VmUnit};
 
+use crate::disk_watch::guest_io::IoRecord;
 use crate::fence::{cgroup_root, unit_groups};
+use crate::guest::network;
 use crate::inventory::pressure;
+use crate::run_dir::RunDir;
 
 /// The memory controller's own tree in the hybrid hierarchy.
 const HYBRID_MEMORY_ROOT: &str = "/sys/fs/cgroup/memory";
 
-/// Returns the counters of an instance's unit. A unit that has exited has none.
-pub fn of(instance: &InstanceId) -> Usage {
+/// Returns the usage of an instance, apart from its disk space. Nothing here waits for a disk with volumes.
+pub fn of(run_dir: &RunDir, vm: &VmUnit) -> Usage {
+    let (received_bytes, sent_bytes) = network::traffic(vm);
+    let mut usage = Usage { received_bytes, sent_bytes, ..of_cgroup(&vm.instance) };
+    // The cgroup is not charged for the IO of some file systems, such as ZFS and NFS.
+    if let Some(record) = IoRecord::read(run_dir, &vm.instance) {
+        usage.disk_io = Some(record.counters);
+        usage.disk_io_at_ns = Some(record.at_ns);
+    }
+    usage
+}
+
+/// A unit that has exited has no cgroup.
+fn of_cgroup(instance: &InstanceId) -> Usage {
     let groups = unit_groups(&cgroup_root(), instance).into_iter();
     let mut groups = groups.zip(unit_groups(Path::new(HYBRID_MEMORY_ROOT), instance));
     let Some((group, memory_group)) = groups.find(|(group, _)| group.exists()) else { return Usage::default() };
@@ -65,6 +80,6 @@ mod tests {
         let expected = DiskIo { read_bytes: 120, written_bytes: 7, operations: 3 };
         assert_eq!(disk_io(stat, |device| device == "254:0"), expected);
         assert_eq!(cpu_ns("usage_usec 5\nuser_usec 3\n"), Some(5000));
-        assert_eq!(of(&"absent-0".parse().unwrap()), Usage::default());
+        assert_eq!(of_cgroup(&"absent-0".parse().unwrap()), Usage::default());
     }
 }

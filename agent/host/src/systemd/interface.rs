@@ -45,7 +45,7 @@ pub trait Units: Send + Sync + 'static {
     /// Returns the current resource usage of a VM's unit.
     ///
     /// # Errors
-    /// Fails if systemd cannot be reached.
+    /// Fails if the usage cannot be measured.
     fn usage(&self, vm: &VmUnit) -> impl Future<Output = Result<Usage, UnitsError>> + Send;
 
     /// Connects to the serial console of a VM on this host.

@@ -9,17 +9,14 @@ use tonic::Status;
 
 use crate::api::middleware::scope::VmScope;
 use crate::api::{Api, in_background, parse};
-use crate::usage::Source;
+use crate::usage::{Source, running_units};
 
 impl Api {
     /// Returns the counters of this host and its instances.
     pub(crate) async fn host_usage(&self) -> Result<proto::MeasureHostReply, Status> {
         let scope = VmScope::current();
-        let units = self.read(|state, raft_status| {
-            let here = state.placed_on(raft_status.node).filter(|id| scope.has_vm(id.vm.as_str()));
-            let here = here.filter_map(|id| state.instances().get(id)?.placement.as_ref());
-            here.filter(|placement| !placement.stopping).map(|placement| placement.unit.clone()).collect::<Vec<_>>()
-        })?;
+        let mut units = self.read(|state, raft_status| running_units(state, raft_status.node))?;
+        units.retain(|unit| scope.has_vm(unit.instance.vm.as_str()));
         let instances = self.instances()?;
         let names: Vec<_> = units.iter().map(|unit| unit.instance.to_string()).collect();
         let usages = join_all(units.into_iter().map(|unit| instances.measure(unit))).await;
