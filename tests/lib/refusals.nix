@@ -40,6 +40,18 @@ let
     "only one of web.certificateFile and web.keyFile is set" = {
       web.keyFile = "/run/secrets/key";
     };
+    "set exactly one of url and urlFile" = {
+      notifications.targets.chat.type = "webhook";
+    };
+    "urlFile or tokenFile is in the Nix store" = {
+      notifications.heartbeat.urlFile = ./refusals.nix;
+    };
+    "command must start with the absolute path of a program" = {
+      notifications.targets.mail = {
+        type = "command";
+        command = [ "sendmail" ];
+      };
+    };
     "web.keyFile is in the Nix store" = {
       web.certificateFile = "/run/secrets/certificate";
       web.keyFile = "/nix/store/key";

@@ -1,7 +1,8 @@
 """An HTTP server on the rig's address, which records the notifications and heartbeats of hosts."""
 
 import threading
-from dataclasses import dataclass
+import time
+from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 ADDRESS = ("192.168.1.254", 8080)
@@ -13,6 +14,7 @@ class Received:
     headers: dict[str, str]
     body: str
     status: int
+    at: float = field(default_factory=time.monotonic)
 
 
 class Receiver:

@@ -194,6 +194,10 @@ let
         && restic.ProtectSystem == "strict"
         && restic.EnvironmentFile == [ "/run/secrets/restic" ];
     };
+    "disk limits reach the manifest" = {
+      vm.diskLimits.iops = 400;
+      holds = { entry, ... }: entry.diskLimits.iops == 400;
+    };
     "the runner lists persistent volumes, and the guest grows those that it can" = {
       vm = {
         scratchVolumes = [ "scratch" ];

@@ -88,6 +88,4 @@ with subtest("its return resolves the problem"):
 with subtest("without a quorum each host says so itself, and the heartbeat stops"):
     network.partition(["alpha"], ["beta"], ["gamma"])
     wait_for("three messages", titles, lambda seen: {f"no-leader {host.name}" for host in hosts} <= set(seen))
-    pings = len(receiver.to("/ping"))
-    time.sleep(5)  # two intervals
-    assert len(receiver.to("/ping")) == pings
+    assert receiver.to("/hook")[-1].at - receiver.to("/ping")[-1].at > 4, "two heartbeats were due during the delay"
