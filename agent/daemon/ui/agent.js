@@ -1,10 +1,8 @@
 // Requests to the agent, and their bearer key: a user's password, or a key exchanged for a `blixard web` link.
 
+/** The name of the stored key, which first-request.js also uses. */
 const KEY = "blixard-key";
 const RETRY_DELAY_MS = 1000;
-
-/** @type {{linkKey: string, newKey: string} | null} */
-let redeeming = null;
 
 /** An error response from the agent. */
 export class AgentError extends Error {
@@ -15,7 +13,7 @@ export class AgentError extends Error {
   }
 }
 
-export const key = () => sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY);
+const key = () => sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY);
 
 export function forgetKey() {
   sessionStorage.removeItem(KEY);
@@ -31,25 +29,25 @@ export function storeKey(typed, outlivesTab) {
 /** @param {unknown} error */
 export const explain = (error) => (error instanceof AgentError ? error.message : "the agent is unreachable");
 
-/** Makes the next request exchange a link's key for a new random key. @param {string} linkKey */
-export function redeem(linkKey) {
-  const newKey = [...crypto.getRandomValues(new Uint32Array(6))].map((number) => number.toString(16)).join("");
-  redeeming = { linkKey, newKey };
-}
-
-/** @param {string} path @param {RequestInit} options @returns {Promise<Response>} */
-export async function request(path, options = {}) {
-  const link = redeeming;
-  const own = { authorization: `Bearer ${link?.newKey ?? key()}`, ...(link && { "blixard-link": link.linkKey }) };
-  const response = await fetch(`page/${path}`, { ...options, headers: { ...own, ...options.headers } });
-  if (link) {
-    redeeming = null;
-    if (response.status !== 401) storeKey(link.newKey, true);
-    // This browser may have redeemed the link already.
-    else if (key() !== null) return request(path, options);
-  }
+/** @param {Response} response */
+async function successful(response) {
   if (!response.ok) throw new AgentError(response.status, await response.text());
   return response;
+}
+
+/** @param {string} path @param {RequestInit} options */
+export async function request(path, options = {}) {
+  const headers = { authorization: `Bearer ${key()}`, ...options.headers };
+  return successful(await fetch(`page/${path}`, { ...options, headers }));
+}
+
+/** Opens the status stream, or takes over the one that first-request.js has opened. @param {AbortSignal} signal */
+export async function openStatusStream(signal) {
+  const first = firstRequest;
+  firstRequest = null;
+  if (!first || first.end.signal.aborted) return request("live", { signal });
+  signal.addEventListener("abort", () => first.end.abort());
+  return successful(await first.response);
 }
 
 /** @param {string} path @param {object} body */
@@ -62,13 +60,9 @@ export async function* chunks(stream) {
   for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) yield chunk.value;
 }
 
-/**
- * Streams the objects of a JSON Lines response.
- * @param {string} path @param {AbortSignal} signal @returns {AsyncGenerator<any>}
- */
-export async function* objects(path, signal) {
+/** Streams the objects of a JSON Lines response. @param {Response} response @returns {AsyncGenerator<any>} */
+export async function* objects(response) {
   let rest = "";
-  const response = await request(path, { signal });
   for await (const chunk of chunks(response.body?.pipeThrough(new TextDecoderStream()))) {
     const whole = (rest + chunk).split("\n");
     rest = whole.pop() ?? "";

@@ -1,6 +1,6 @@
 // The latest state of the cluster, and the connection that keeps it current.
 
-import { AgentError, explain, forgetKey, key, objects, redeem, repeat, request } from "./agent.js";
+import { AgentError, explain, forgetKey, objects, openStatusStream, repeat, request } from "./agent.js";
 
 const MAX_EVENTS = 500;
 /** The connection is considered dead when a status is overdue by this much. */
@@ -71,7 +71,7 @@ async function follow(signal) {
   const late = new AbortController();
   let timer = setTimeout(() => late.abort(), 3 * STATUS_TIMEOUT_MS);
   let isSnapshot = true;
-  for await (const message of objects("live", AbortSignal.any([signal, late.signal]))) {
+  for await (const message of objects(await openStatusStream(AbortSignal.any([signal, late.signal])))) {
     if (message.visitor) {
       cluster.visitor = { vms: [], changes_volumes: false, ...message.visitor };
       connection.isOutdated = message.ui_version !== document.documentElement.dataset.version;
@@ -118,9 +118,3 @@ export function followUsage(signal) {
   const load = async (attempt) => show(await (await request("usage", { signal: attempt })).json());
   repeat(signal, load, () => show({ hosts: {}, instances: {} }), USAGE_INTERVAL_MS);
 }
-
-const link = /^#link=([\w-]+)/.exec(location.hash)?.[1];
-if (link) redeem(link);
-if (link || key() !== null) connect();
-else connection.refusal = usesPassword ? "" : "open the link that `blixard web` printed";
-if (location.hash.startsWith("#link=")) history.replaceState(null, "", "#/");

@@ -206,4 +206,6 @@ changes.addEventListener("change", () => {
   cancelAnimationFrame(frame);
   frame = requestAnimationFrame(draw);
 });
+if (firstRequest) connect();
+else connection.refusal = usesPassword ? "" : "open the link that `blixard web` printed";
 draw();

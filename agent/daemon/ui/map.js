@@ -60,19 +60,19 @@ const card = (host, instances) => html`
 export const allocated = ({ free, total }, format) => `${format(total - free)} of ${format(total)}`;
 
 /** Renders what a host uses, beside what is allocated to its VMs. @param {Host} host */
-export function meters({ name, worker }) {
+export function meters({ name, alive, worker }) {
   if (!worker) return null;
-  const sample = cluster.usage.hosts[name];
+  const sample = alive ? cluster.usage.hosts[name] : undefined;
   /**
    * @param {string} title @param {Amount} amount @param {(number: number) => string} format
    * @param {{text: string, part: number}} used
    */
   const meter = (title, amount, format, used) => html`
     <span>${title}</span>
+    <b class="numeric">${used.text}</b>
+    <span class="numeric">${allocated(amount, format)}</span>
     <span class="gauge ${allocatedPart(amount) >= FULL ? "full" : ""}"
-      style=${{ "--part": share(allocatedPart(amount)), "--used": share(used.part) }} />
-    <b>${used.text}</b>
-    <span>${allocated(amount, format)}</span>`;
+      style=${{ "--part": share(allocatedPart(amount)), "--used": share(used.part) }} />`;
   const cpus = { text: measured(sample?.cpus, decimal), part: (sample?.cpus ?? 0) / (physicalCpus(worker) || 1) };
   const memory = {
     text: measured(sample?.memory_bytes, bytes),
@@ -80,7 +80,7 @@ export function meters({ name, worker }) {
   };
   return html`
     <div class="meters">
-      <span /><span /><span>used</span><span>allocated</span>
+      <span /><span class="numeric">used</span><span class="numeric">allocated</span>
       ${meter("CPUs", worker.cpus, String, cpus)}
       ${meter("Memory", worker.memory_mib, size, memory)}
       ${meter("Disk", worker.disk_mib, size, { text: "", part: 0 })}

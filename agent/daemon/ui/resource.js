@@ -11,7 +11,8 @@ export const tick = (intervalMs) => Math.floor(performance.now() / intervalMs);
 
 /**
  * Loads `path`, and again whenever a value in `triggers` changes. At most one request is open at a time.
- * @param {string} path @param {unknown[]} triggers @returns {{data: unknown, error: string}}
+ * Nothing is loaded while `triggers` is null.
+ * @param {string} path @param {unknown[] | null} triggers @returns {{data: unknown, error: string}}
  */
 export function useResource(path, triggers) {
   const wanted = JSON.stringify([path, triggers]);
@@ -25,7 +26,7 @@ export function useResource(path, triggers) {
     [path],
   );
   useEffect(() => {
-    if (open.current || result.loadedFor === wanted) return;
+    if (!triggers || open.current || result.loadedFor === wanted) return;
     const own = new AbortController();
     open.current = own;
     request(path, { signal: own.signal })

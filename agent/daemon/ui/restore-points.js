@@ -59,7 +59,8 @@ export function RestorePoints({ instance }) {
   // A listing may read a remote repository, so it is repeated only after a job has finished, or on request.
   const finished = own.filter((job) => !isActive(job)).map(({ id }) => id);
   const [refreshes, setRefreshes] = useState(0);
-  const { data, error } = useResource(`instances/${instance}/restore-points`, [finished, refreshes]);
+  const triggers = jobs || jobsError ? [finished, refreshes] : null;
+  const { data, error } = useResource(`instances/${instance}/restore-points`, triggers);
   const listings = /** @type {RestorePointListing[] | null} */ (data);
   const points = listings
     ?.flatMap(({ target, points }) => points.map((point) => ({ ...point, instance, target })))
@@ -79,7 +80,7 @@ export function RestorePoints({ instance }) {
   /** @param {Point} point */
   const keyOf = ({ target, host, name }) => `${target}/${host}/${name}`;
   const warnings = listings?.flatMap(({ target, warnings }) =>
-    warnings.map((text) => `${target || "snapshots"}: ${text}`),
+    warnings.map((text) => `${target ? `Backups (${target})` : "Snapshots"}: ${text}`),
   );
   return html`<${Panel} title="Snapshots and backups" tools=${tools}>
     ${fault(error && `Cannot list the snapshots and backups: ${error}`)}

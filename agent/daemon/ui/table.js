@@ -53,7 +53,9 @@ export function Table({ name, rows, columns, keyOf, selection }) {
   const line = (row) => {
     const cells = columns.map((column, place) => {
       const content = (column.cell ?? column.value)?.(row);
-      return place ? html`<td class=${classOf(column)}>${content}</td>` : html`<th scope="row">${content}</th>`;
+      return place
+        ? html`<td class=${classOf(column)} data-title=${column.title}>${content}</td>`
+        : html`<th scope="row">${content}</th>`;
     });
     const key = keyOf(row);
     return html`<tr key=${key}>${selection && checkbox(`Select ${key}`, [key], selection)}${cells}</tr>`;

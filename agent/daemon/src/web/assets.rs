@@ -30,7 +30,7 @@ macro_rules! asset {
     };
 }
 
-/// The modules that the overview needs, in the order in which the browser should fetch them.
+/// The modules that the overview needs.
 pub(super) static PRELOADED: [Asset; 11] = [
     asset!("cluster.js"),
     asset!("agent.js"),
@@ -74,12 +74,13 @@ pub(super) static ON_DEMAND: [Asset; 22] = [
 /// The parts of the two HTML documents.
 pub(super) static PAGE_TEMPLATE: Asset = asset!("index.html");
 pub(super) static CONSOLE_TEMPLATE: Asset = asset!("console-frame.html");
+pub(super) static INLINE_SCRIPT: Asset = asset!("first-request.js");
 pub(super) static ICON: Asset = asset!("icon.svg");
 pub(super) static STYLES: [Asset; 2] = [asset!("vendor/uplot/dist/uPlot.min.css"), asset!("page.css")];
 
 /// A hash of all files, so that a tab never combines the files of two releases.
 pub(super) static VERSION: LazyLock<String> = LazyLock::new(|| {
-    let all = served().chain(&STYLES).chain([&PAGE_TEMPLATE, &CONSOLE_TEMPLATE, &ICON]);
+    let all = served().chain(&STYLES).chain([&PAGE_TEMPLATE, &CONSOLE_TEMPLATE, &INLINE_SCRIPT, &ICON]);
     let hashes: Vec<_> = all.flat_map(|asset| Hash::of(asset.text.as_bytes()).to_bytes()).collect();
     Hash::of(&hashes).to_string().chars().take(16).collect()
 });

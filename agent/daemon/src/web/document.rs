@@ -25,20 +25,25 @@ struct Document {
 static PAGE: LazyLock<Document> = LazyLock::new(|| {
     // Browsers hash the text with LF line endings, whichever endings the checkout has.
     let style: String = assets::STYLES.iter().map(|asset| asset.text.replace('\r', "")).collect();
+    let script = assets::INLINE_SCRIPT.text.replace('\r', "");
     let names = assets::served().map(|asset| asset.name).chain([CONSOLE_NAME]);
     let imports: BTreeMap<_, _> = names.map(|name| (specifier(name), url(name))).collect();
     let import_map = json!({ "imports": imports }).to_string();
     let preloads =
         assets::PRELOADED.each_ref().map(|asset| format!(r#"<link rel="modulepreload" href="{}">"#, url(asset.name)));
-    let head = format!(r#"<script type="importmap">{import_map}</script>{}<style>{style}</style>"#, preloads.concat());
+    let head = format!(
+        r#"<script>{script}</script><script type="importmap">{import_map}</script>{}<style>{style}</style>"#,
+        preloads.concat()
+    );
     let html = assets::PAGE_TEMPLATE
         .text
         .replace("{version}", &VERSION)
         .replace("{icon}", &format!("data:image/svg+xml;base64,{}", BASE64.encode(assets::ICON.text.as_bytes())))
         .replace("<!-- {head} -->", &head);
     let policy = format!(
-        "{BASE_POLICY}; script-src 'self' {}; style-src {}; img-src data:; connect-src 'self'; frame-src 'self'; \
-         frame-ancestors 'none'",
+        "{BASE_POLICY}; script-src 'self' {} {}; style-src {}; img-src data:; connect-src 'self'; \
+         frame-src 'self'; frame-ancestors 'none'",
+        hash_source(&script),
         hash_source(&import_map),
         hash_source(&style)
     );
