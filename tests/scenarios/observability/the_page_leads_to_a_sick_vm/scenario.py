@@ -12,10 +12,18 @@ MARKUP = "<img src=x onerror=alert(1)>"
 # A runner whose VM exits immediately.
 ENDS = (f"printf '#!/bin/sh\\necho \"cannot parse {MARKUP} in aliases\"; exit 3\\n' > bin/microvm-run; "
         "rm -f share/microvm/tap-interfaces")
+# Counts the separate stretches of a chart's first series, which is its only saturated blue.
+STRETCHES = """canvas => {
+  const { data, width } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
+  const columns = Array(width).fill(" ");
+  for (let at = 0; at < data.length; at += 4)
+    if (data[at + 3] > 100 && data[at] < 50 && data[at + 2] > 150) columns[(at / 4) % width] = "x";
+  return columns.join("").match(/x+/g)?.length;
+}"""
 
 
-def visit(name, role):
-    identity = alpha.succeed(f"cd /run; blixard user add {name} --role {role} > /dev/null; cat {name}.pem")
+def visit(name, role, options=""):
+    identity = alpha.succeed(f"cd /run; blixard user add {name} --role {role} {options} > /dev/null; cat {name}.pem")
     return browser.sign_in(PAGE, identity)
 
 
@@ -27,15 +35,23 @@ def card(name):
     return viewer.get_by_role("article", name=name)
 
 
-def act(path, button, to=None, plan=None):
-    operator.goto(f"{PAGE}/#/{path}")
-    expect(operator.get_by_role("heading", level=1)).to_have_text(path.split("/")[1])
-    operator.get_by_role("button", name=button, exact=True).click()
+def open_view(page, path, heading):
+    page.goto(f"{PAGE}/#/{path}")
+    expect(page.get_by_role("heading", level=1)).to_have_text(heading)
+
+
+def button(scope, name):
+    return scope.get_by_role("button", name=name, exact=True)
+
+
+def act(path, action, to=None, plan=None):
+    open_view(operator, path, path.split("/")[1])
+    button(operator, action).click()
     if to:
         operator.get_by_role("dialog").get_by_role("combobox").select_option(to)
     if plan:
         expect(operator.get_by_role("dialog")).to_contain_text(plan)
-    operator.get_by_role("dialog").get_by_role("button", name=button).click()
+    button(operator.get_by_role("dialog"), action).click()
     expect(operator.get_by_role("dialog")).to_have_count(0)
 
 
@@ -45,6 +61,9 @@ with subtest("the web UI accepts only a user's password"):
     browser = Browser()
     wait_for_cluster(hosts)
     declare_anew(hosts)
+    limited = manifest(alpha)
+    limited["vms"]["db"]["diskLimits"] = {"bandwidthMiB": 20, "iops": 500}
+    apply(alpha, limited)
     for instance in ["web-0", "web-1", "db-0"]:
         wait_for_vm(hosts, instance)
     anonymous = browser.page()
@@ -61,6 +80,9 @@ with subtest("the overview shows an unhealthy VM, and one click leads to its rea
     [ends, *_] = [add_changed_runner(host, manifest(alpha)["vms"]["web"]["runners"][0], ENDS) for host in hosts]
     alpha.succeed(f"blixard vm create mail --runner {ends} --vcpus 1 --memory 256M --no-kvm")
     expect(region(viewer, "Problems")).to_contain_text("times in a row")
+    expect(region(viewer, "Busiest VMs").get_by_role("list", name="CPUs")).to_contain_text(re.compile(r"(web|db)-\d"))
+    for host in hosts:
+        expect(card(host.name)).to_contain_text(re.compile(r"Memory[\d.]+ [MG]iB[\d.]+ \w+ of "))
     photograph(viewer, "3-hosts")
     region(viewer, "Problems").get_by_role("link", name="mail-0").click()
     expect(region(viewer, "Reason")).to_contain_text("exit status 3")
@@ -68,6 +90,18 @@ with subtest("the overview shows an unhealthy VM, and one click leads to its rea
     expect(region(viewer, "History")).to_contain_text("root@alpha: declare mail")
     assert viewer.locator("main img").count() == 0
     photograph(viewer, "unhealthy-vm")
+
+with subtest("a search of the log ignores case, and keeps only the matching lines"):
+    log = viewer.get_by_role("log")
+    viewer.get_by_label("Search the log").fill("CANNOT PARSE <img")
+    viewer.keyboard.press("Enter")
+    wait_for("only matches", log.locator("div").all_inner_texts, lambda seen: seen and all(MARKUP in line for line in seen))
+    viewer.get_by_label("Search the log").fill("no such text & more")
+    viewer.keyboard.press("Enter")
+    expect(region(viewer, "Log")).to_contain_text("No matching lines")
+    viewer.get_by_label("Search the log").fill("")
+    expect(log).to_contain_text("Started")
+    viewer.get_by_role("heading", level=1).click()
 
 with subtest("a viewer has no buttons, and the agent refuses their requests"):
     assert viewer.get_by_role("main").get_by_role("button").count() == 0
@@ -81,11 +115,38 @@ with subtest("a viewer has no buttons, and the agent refuses their requests"):
 with subtest("a VM is reachable by keyboard alone, through a plain table"):
     viewer.keyboard.press("v")
     expect(viewer.get_by_role("rowheader")).to_have_text(["db-0", "web-0", "web-1"])
+    assert viewer.get_by_role("checkbox").count() == 0
+    for key in ["Tab", "Tab", "Enter", "Enter"]:
+        viewer.keyboard.press(key)
+    expect(viewer.get_by_role("columnheader", name="VM", exact=True)).to_have_attribute("aria-sort", "descending")
+    expect(viewer.get_by_role("rowheader")).to_have_text(["web-1", "web-0", "db-0"])
     viewer.keyboard.type("/web-1\n")
     expect(viewer.get_by_role("rowheader")).to_have_text(["web-1"])
-    for key in ["Tab", "Tab", "Enter"]:
-        viewer.keyboard.press(key)
+    for _ in range(viewer.get_by_role("columnheader").count() + 2):
+        viewer.keyboard.press("Tab")
+    viewer.keyboard.press("Enter")
     expect(viewer.get_by_role("heading", level=1)).to_have_text("web-1")
+
+with subtest("graphs show recorded usage and disk limits, and leave a gap where samples are missing"):
+    open_view(viewer, "vms/db-0", "db-0")
+    memory = viewer.get_by_role("figure", name="Memory")
+    expect(memory).to_contain_text(re.compile(r"used [\d.]+ MiB"))
+    expect(viewer.get_by_role("figure", name="Disk bandwidth")).to_contain_text("limit 20 MiB/s")
+    expect(viewer.get_by_role("figure", name="Disk IOPS")).to_contain_text("limit 500")
+    with viewer.expect_response("**/usage?range=week") as week:
+        viewer.get_by_label("week").check()
+    assert week.value.ok
+    steps = [*range(280, 160, -1), *range(100, 0, -1)]
+    samples = [{"at": 1000 * (int(time.time()) - 300 * step), "seconds": 300, "memory_bytes": 5e7} for step in steps]
+    viewer.route("**/usage?range=day", lambda route: route.fulfill(json={"samples": samples, "missing": []}))
+    viewer.get_by_label("day").check()
+    wait_for("two lines", lambda: memory.locator("canvas").evaluate(STRETCHES), lambda seen: seen == 2)
+    photograph(viewer, "graphs", "figure >> nth=3")
+    for path, heading, text in [("hosts", "Hosts", "gamma"), ("events", "Events", "declare mail"),
+                                ("problems", "Problems and progress", "Problems")]:
+        open_view(viewer, path, heading)
+        expect(viewer.get_by_role("main")).to_contain_text(text)
+        photograph(viewer, path)
     viewer.keyboard.press("o")
 
 with subtest("an operator restarts, stops, starts, moves and drains, and the events name the user"):
@@ -106,17 +167,109 @@ with subtest("an operator restarts, stops, starts, moves and drains, and the eve
     orders = [order for order in orders if not order.startswith("fetch the runner")]
     assert orders == ["restart db-0", "stop db", "start db", "drain beta", "uncordon beta", "move web-0 to beta"], orders
 
+with subtest("the move dialog proposes the standby that the agent reports"):
+    def add_standby(route):
+        details = route.fetch().json()
+        eligible = [verdict["node"] for verdict in details["explained"]["verdicts"] if not verdict["obstacle"]]
+        assert len(eligible) == 2, details
+        details["explained"]["instance"]["standby"] = {"host": eligible[-1]}
+        route.fulfill(json=details)
+
+    open_view(operator, "vms/db-0", "db-0")
+    operator.route("**/page/instances/db-0", add_standby)
+    button(operator, "Move").click()
+    expect(operator.get_by_role("dialog").locator("option:checked")).to_contain_text("(standby)")
+    operator.unroute_all(behavior="wait")
+
+with subtest("an action on several VMs shows a plan and a result for each"):
+    open_view(operator, "vms", "VMs")
+    for instance in ["db-0", "web-0"]:
+        operator.get_by_label(f"Select {instance}").check()
+    photograph(operator, "vms")
+    dialog = operator.get_by_role("dialog")
+    button(operator, "Stop").click()
+    expect(dialog).to_contain_text(re.compile(r"db-0 \(stop\).*web-0 \(stop\)"))
+    button(dialog, "Cancel").click()
+    button(operator, "Move").click()
+    dialog.get_by_role("combobox").select_option("beta")
+    expect(dialog.get_by_role("status")).to_contain_text("db-0 (move)")
+    button(dialog, "Cancel").click()
+    alpha.succeed("blixard vm stop db")
+    wait_for_state(alpha, "db-0", "stopped")
+    before = wait_for_answer(alpha, "web-0")
+    button(operator, "Restart").click()
+    button(dialog, "Restart").click()
+    expect(dialog.get_by_role("listitem")).to_have_text([re.compile(r"db-0 failed \S"), "web-0 accepted"])
+    photograph(operator, "several-vms", "dialog")
+    button(dialog, "Close").click()
+    alpha.succeed("blixard vm start db")
+    wait_for("another boot", lambda: answer(alpha, "web-0"), lambda seen: seen and seen != before)
+
+with subtest("a task has a log, and an admin cancels it"):
+    admin = visit("chief", "admin")
+    alpha.succeed("blixard task run --name report --memory 32M -- sh -c 'echo counted $((6 * 7)); exec tail -f /dev/null'")
+    admin.keyboard.press("t")
+    expect(admin.get_by_role("row").filter(has_text="report")).to_contain_text("running")
+    photograph(admin, "tasks")
+    admin.get_by_role("rowheader").get_by_role("link").click()
+    expect(admin.get_by_role("log")).to_contain_text("counted 42")
+    button(admin, "Cancel task").click()
+    button(admin.get_by_role("dialog"), "Cancel task").click()
+    expect(admin.get_by_role("main").locator(".badge")).to_have_text("cancelled")
+    photograph(admin, "task")
+
+with subtest("a tab from before an upgrade asks for a reload instead of loading the files of another version"):
+    assert admin.request.get(f"{PAGE}/?file=events.js&v=earlier").status == 410
+    admin.route(re.compile("file=events.js"), lambda route: route.continue_(url=f"{PAGE}/?file=events.js&v=earlier"))
+    admin.keyboard.press("e")
+    expect(admin.get_by_role("alert")).to_contain_text("the agent was upgraded")
+    admin.close()
+
+with subtest("a user who is limited to one VM sees no other, no error and no host action"):
+    tenant = visit("tenant", "operator", "--vm web")
+    failures = []
+    tenant.on("response", lambda response: response.ok or failures.append(response.url))
+    expect(tenant.get_by_role("navigation").get_by_role("link")).to_have_text(["Overview", "VMs", "Hosts", "Jobs", "Events"])
+    for path, heading, text in [("", "Overview", "of 2 VMs running"), ("vms", "VMs", "web-1"), ("hosts", "Hosts", "gamma"),
+                                ("hosts/beta", "beta", "History"), ("jobs", "Volume jobs", "None."),
+                                ("events", "Events", "web-0"), ("vms/web-0", "web-0", re.compile(r"used [\d.]+ MiB"))]:
+        open_view(tenant, path, heading)
+        expect(tenant.get_by_role("main")).to_contain_text(text)
+        assert not re.search("db-0|Cordon|Drain|Cannot", tenant.get_by_role("main").inner_text()), path
+    expect(button(tenant, "Restart")).to_be_visible()
+    assert failures == [], failures
+    tenant.close()
+
 with subtest("an operator types into the console of a VM on another host, until the user is removed"):
     wait_for_answer(alpha, "web-0")
-    operator.get_by_role("button", name="Open console").click()
-    expect(operator.get_by_label("Console input for web-0")).to_be_focused()
+    open_view(operator, "vms/web-0", "web-0")
+    button(operator, "Open console").click()
+    terminal = operator.get_by_title("Console of web-0").content_frame
+    screen = terminal.locator(".xterm-rows")
+    expect(region(operator, "Console")).to_contain_text("Keyboard input is sent to the guest")
+    expect(terminal.get_by_label("Terminal input")).to_be_focused()
     operator.keyboard.type("echo \"<b>$((6 * 7))x")
     operator.keyboard.press("Backspace")
     operator.keyboard.type('</b>"\n')
-    expect(region(operator, "Console")).to_contain_text("<b>42</b>")
+    expect(screen).to_contain_text("<b>42</b>")
     expect(operator.get_by_role("log")).to_contain_text("<b>42</b>")
     expect(region(viewer, "Events")).to_contain_text("oncall: open the console of web-0")
-    photograph(operator, "console")
+    with operator.expect_request(lambda request: bool(re.search(r"\x1b\[\d+;\d+R", request.post_data or ""))) as reply:
+        operator.keyboard.type("printf '\\033[31mred%s\\033[0m\\033[6n\\n' dish\n")
+    expect(screen.get_by_text("reddish")).to_have_css("color", "rgb(204, 0, 0)")
+    # The next session replays that query, and must not answer it.
+    button(operator, "Close console").click()
+    typed = []
+    earlier_session = reply.value.url
+    operator.on("request", lambda sent: sent.post_data and sent.url != earlier_session and typed.append(sent.post_data))
+    button(operator, "Open console").click()
+    expect(screen).to_contain_text("reddish")
+    operator.keyboard.type("\necho $((7 * 8))x\n")
+    expect(screen).to_contain_text("56x")
+    assert typed[0].startswith("\r"), typed
+    photograph(operator, "console", "iframe")
+    operator.keyboard.press("Shift+Tab")
+    expect(button(operator, "Close console")).to_be_focused()
     alpha.succeed("blixard user rm oncall")
     expect(operator.get_by_label("Password")).to_be_visible()
     operator.close()
@@ -130,6 +283,7 @@ with subtest("an admin logs in to a guest from another machine"):
 with subtest("the impact of losing a host is predicted, and the loss is shown live"):
     card("beta").get_by_role("link", name="beta").click()
     expect(region(viewer, "If this host is lost")).to_contain_text(re.compile("Start elsewhere.*web-0"))
+    expect(viewer.get_by_role("figure", name="Memory")).to_contain_text(re.compile(r"used [\d.]+ [MG]iB"))
     photograph(viewer, "host")
     viewer.keyboard.press("o")
     beta.crash()
@@ -137,7 +291,9 @@ with subtest("the impact of losing a host is predicted, and the loss is shown li
     photograph(viewer, "lost-host")
     expect(card("beta")).to_contain_text("No VMs")
     expect(viewer.get_by_role("main")).to_contain_text("3 of 3 VMs running")
-    card("gamma").get_by_role("link", name="gamma").click()
+    open_view(viewer, "vms/web-0", "web-0")
+    expect(region(viewer, "Usage")).to_contain_text("A part of the history is missing. Unreachable: beta.")
+    open_view(viewer, "hosts/gamma", "gamma")
     expect(region(viewer, "If this host is lost")).to_contain_text("The cluster loses quorum")
 
 with subtest("a drain that would leave a VM without capacity shows the plan of the CLI"):
@@ -155,6 +311,8 @@ with subtest("the web UI reports an unreachable agent and reconnects, even witho
     alpha.succeed("systemctl stop blixard")
     expect(viewer.get_by_role("alert")).to_contain_text("Not connected")
     gamma.crash()
+    viewer.evaluate("document.documentElement.dataset.version = 'earlier'")
     alpha.succeed("systemctl start blixard")
     expect(viewer.get_by_role("alert")).to_contain_text("alpha has no leader")
-    assert browser.errors == []
+    expect(viewer.get_by_role("alert")).to_contain_text("another version of the web UI. Reload this page.")
+    assert browser.errors == [], browser.errors
