@@ -61,6 +61,7 @@ fn violations() -> Vec<Violation> {
         Violation::NothingToReplicate,
         Violation::PinnedReplication,
         Violation::Rule(RuleViolation::LongChain),
+        Violation::DiskLimitsNeedQemu(Hypervisor::Firecracker),
     ]
 }
 
@@ -102,6 +103,7 @@ fn vm_differences() -> Vec<VmDifference> {
         VmDifference::VolumeSettings,
         VmDifference::MigrationSettings,
         VmDifference::PlacementRules,
+        VmDifference::DiskLimits,
     ]
 }
 

@@ -143,6 +143,8 @@ impl State {
             UpdatePolicy::OnRestart => RolloutPhase::OnRestart,
             UpdatePolicy::Manual => RolloutPhase::Waiting,
         };
+        // Disk limits protect other VMs, so a rollback must not undo them.
+        let last_good = VmSpec { disk_limits: vm.spec.disk_limits, ..last_good };
         self.set_rollout(name, Rollout { last_good, started_at: at, phase, reason: String::new() });
         if phase == RolloutPhase::Progressing {
             self.record_rollout_event(name, RolloutEvent::Started);
@@ -277,6 +279,7 @@ impl State {
         let Some(last_good) = self.rollback_spec(name).filter(|_| vm.running) else {
             return Err(Refusal::NoRollbackTarget { vm: name.clone() });
         };
+        let last_good = VmSpec { disk_limits: vm.spec.disk_limits, ..last_good };
         self.begin_rollback(
             name,
             Rollout { last_good, started_at: at, phase: RolloutPhase::RollingBack, reason: String::new() },

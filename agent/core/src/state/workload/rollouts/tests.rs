@@ -1,6 +1,6 @@
 use super::*;
 use crate::command::{Command, InstancePhase, ManifestOrigin, VmReport};
-use crate::manifest::Manifest;
+use crate::manifest::{DiskLimits, Manifest};
 use crate::state::tests::{Fixture, assert_refused, id, vm};
 use crate::types::{Exit, NodeId, Resources};
 
@@ -221,6 +221,19 @@ fn manual_and_on_restart_policies_wait_for_a_user() {
         assert_eq!(versions(&fixture), expected);
     }
     assert_eq!(phase(&fixture), None);
+}
+
+#[test]
+fn a_rollback_keeps_the_declared_disk_limits() {
+    let disk_limits = DiskLimits { iops: 100.try_into().ok(), bandwidth_mib: None };
+    let shown = |fixture: &Fixture| (versions(fixture).concat(), fixture.placement("web-0").unwrap().unit.disk_limits);
+    let mut fixture = running(&version("a", 1));
+    fixture.declare(&[("web", VmSpec { disk_limits, ..version("b", 1) })]);
+    (0..3).for_each(|_| fixture.run());
+    assert_eq!(shown(&fixture), ("b".to_owned(), disk_limits));
+    assert_eq!(steer(&mut fixture, true), Reply::Done);
+    (0..3).for_each(|_| fixture.run());
+    assert_eq!(shown(&fixture), ("a".to_owned(), disk_limits));
 }
 
 #[test]
