@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use blixard_core::types::Availability;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::ProblemCode;
-use blixard_proto::state::{RolloutPhase, StandbyPurpose};
+use blixard_proto::state::{InstanceState, RolloutPhase, StandbyPurpose};
 use serde::{Deserialize, Serialize};
 
 /// The identity of a problem, whose message may change.
@@ -174,8 +174,7 @@ impl<'a> Situation<'a> {
         let is_forming = status.nodes.iter().all(|node| node.alive)
             && status.problem_details.iter().any(|problem| problem.code == ProblemCode::RedundancyLost.as_str());
         let is_leaving = |node: &proto::Node| match node.availability() {
-            Some(Availability::Rebooting) => true,
-            Some(Availability::Draining) => node.held > 0 || !node.alive,
+            Some(Availability::Rebooting | Availability::Draining) => true,
             _ => node.leaving || node.worker.is_none(),
         };
         let is_updating = |rollout: &proto::Rollout| {
@@ -260,6 +259,11 @@ impl<'a> Situation<'a> {
     /// because the instance is only between two failed runs.
     pub fn is_uncertain(&self, key: &Key) -> bool {
         let is_away = |name: &str| self.hosts.get(name).is_some_and(|host| !host.alive);
+        // A host that is down has no loss to predict, and a VM that is down needs no spare capacity.
+        if key.is(ProblemCode::FailoverWithoutHost) {
+            let is_pending = |instance: &&proto::Instance| instance.state() == Some(InstanceState::Pending);
+            return self.hosts.values().any(|host| !host.alive) || self.instances.values().any(is_pending);
+        }
         let is_about_state = key.code.starts_with("instance-");
         match self.instance(key) {
             Some(instance) => {

@@ -70,6 +70,7 @@ impl Tracker {
 
     /// Queues the messages that are due.
     pub fn step(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
+        self.forget_restarts_on_reported_hosts(ledger);
         self.resolve(ledger, seen);
         self.update_waiting(ledger, seen);
         while let Some(key) = self.next_due(seen) {
@@ -82,6 +83,14 @@ impl Tracker {
         }
     }
 
+    /// A host whose loss was reported starts its VMs again when it returns, which its resolution implies.
+    fn forget_restarts_on_reported_hosts(&mut self, ledger: &Ledger) {
+        let lost = ledger.incidents.iter().flat_map(|incident| &incident.keys);
+        let lost: BTreeSet<_> = lost.filter(|key| key.is(ProblemCode::HostUnreachable)).map(|key| &key.name).collect();
+        self.failovers.retain(|failover| failover.from != failover.to || !lost.contains(&failover.to));
+        self.failovers_since = self.failovers_since.filter(|_| !self.failovers.is_empty());
+    }
+
     fn take_failovers(&mut self) -> Vec<Failover> {
         self.failovers_since = None;
         std::mem::take(&mut self.failovers)
@@ -89,7 +98,10 @@ impl Tracker {
 
     fn resolve(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
         let reported = ledger.incidents.iter().flat_map(|incident| &incident.keys);
-        let absent = reported.filter(|key| !seen.alerts.contains_key(*key) && !(seen.is_uncertain)(key));
+        // A new leader knows that a target still fails only after an attempt of its own.
+        let is_untried = |key: &Key| key.is(ProblemCode::NotificationFailed) && !ledger.queue.is_empty();
+        let absent =
+            reported.filter(|key| !seen.alerts.contains_key(*key) && !(seen.is_uncertain)(key) && !is_untried(key));
         self.absent = absent.map(|key| (key.clone(), self.absent.get(key).copied().unwrap_or(seen.now))).collect();
         for mut incident in std::mem::take(&mut ledger.incidents) {
             incident.keys.retain(|key| self.absent.get(key).is_none_or(|since| seen.now < *since + self.delay));

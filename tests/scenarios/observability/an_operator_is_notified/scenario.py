@@ -68,7 +68,8 @@ with subtest("a lost host is one message with its failovers, which the next lead
     receiver.failing.add("/hook")
     beta.crash()
     [refused] = wait_for("an attempt", lambda: messages(503), bool, timeout=2 * MAX_WAIT)
-    wait_for("the failing target", lambda: target_problems(gamma), lambda seen: any("HTTP status 503" in one for one in seen))
+    wait_for("the failing target", lambda: target_problems(gamma),
+             lambda seen: any("HTTP status 503" in one for one in seen))
     alpha.succeed("blixard cluster transfer-leader gamma", timeout=MAX_WAIT)
     wait_for("the next leader's attempt", lambda: target_problems(gamma),
              lambda seen: len(seen) == 1 and seen[0].startswith("gamma cannot notify hook"))

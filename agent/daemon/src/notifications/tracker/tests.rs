@@ -13,6 +13,7 @@ struct Leader {
     ledger: Ledger,
     now: Instant,
     status: proto::StatusReply,
+    is_target_down: bool,
 }
 
 fn tracker() -> Tracker {
@@ -38,7 +39,7 @@ impl Leader {
         };
         let nodes = vec![host("alpha"), host("beta")];
         let status = proto::StatusReply { nodes, instances: (0..50).map(instance).collect(), ..<_>::default() };
-        Self { tracker: tracker(), ledger: Ledger::default(), now: Instant::now(), status }
+        Self { tracker: tracker(), ledger: Ledger::default(), now: Instant::now(), status, is_target_down: false }
     }
 
     /// Lets `seconds` pass with these problems, and returns the messages of that time.
@@ -52,7 +53,8 @@ impl Leader {
             let seen = Observation { now: self.now, origin: origin(), alerts: situation.alerts(), is_uncertain };
             self.tracker.step(&mut self.ledger, &seen);
         }
-        self.ledger.queue.drain(..).map(|queued| queued.message).collect()
+        let delivered = if self.is_target_down { 0 } else { self.ledger.queue.len() };
+        self.ledger.queue.drain(..delivered).map(|queued| queued.message).collect()
     }
 
     fn titles(&mut self, seconds: u64, problems: &[(Code, Subject<'_>)]) -> String {
@@ -172,4 +174,40 @@ fn a_problem_is_not_resolved_while_its_host_cannot_report_it() {
     assert_eq!(leader.titles(3600, &[(Code::HostDead, Subject::Host("beta"))]), "");
     leader.status.nodes[1].alive = true;
     assert_eq!(leader.titles(40, &[]), "resolved: backup-failed web-0, resolved: host-unreachable beta");
+}
+
+#[test]
+fn a_failing_target_is_not_resolved_before_it_has_received_its_messages() {
+    let mut leader = Leader::new();
+    leader.is_target_down = true;
+    leader.titles(40, &[(Code::NotificationFailed, Subject::Host("alpha"))]);
+    leader.titles(100, &[]);
+    leader.is_target_down = false;
+    assert_eq!(leader.titles(2, &[]), "notification-failed alpha");
+    assert_eq!(leader.titles(40, &[]), "resolved: notification-failed alpha");
+}
+
+#[test]
+fn a_vm_that_waits_for_its_drained_host_is_a_transition() {
+    let mut leader = Leader::new();
+    leader.status.nodes[1].availability = "draining".to_owned();
+    assert_eq!(leader.titles(590, &[(Code::InstancePending, WEB)]), "");
+    assert_eq!(leader.titles(20, &[(Code::InstancePending, WEB)]), "instance-pending web-0");
+}
+
+#[test]
+fn the_restarts_on_a_reported_host_are_part_of_its_resolution() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.titles(200, &[LOST]), "host-unreachable beta");
+    let restart = Failover { instance: "db-0".to_owned(), from: "beta".to_owned(), to: "beta".to_owned() };
+    leader.tracker.add_failovers(vec![restart], leader.now);
+    assert_eq!(leader.titles(3600, &[]), "resolved: host-unreachable beta");
+}
+
+#[test]
+fn the_loss_that_a_warning_has_predicted_does_not_resolve_it() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.titles(40, &[NO_SPARE_HOST]), "failover-without-host");
+    leader.status.nodes[1].alive = false;
+    assert_eq!(leader.titles(3600, &[LOST]), "host-unreachable beta");
 }
