@@ -3,7 +3,7 @@
 //! Each host keeps what it has measured itself, so the history of an instance that has moved is on several hosts.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
 use blixard_core::state::State;
@@ -24,10 +24,35 @@ use history::{COARSE, DETAILED};
 pub use history::{History, Source};
 use rates::Rates;
 
+/// The interval at which expired files are removed, and how far the wall clock may stray from the monotonic one in it.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_CLOCK_ERROR: Duration = Duration::from_secs(60);
+
+/// Times the removal of expired files. A wall clock that has jumped is not trusted until it has been steady for a whole
+/// interval, because a jump ahead makes every file look expired.
+#[derive(Default)]
+struct ExpiryTimer {
+    /// The start of the current interval, on both clocks.
+    started: Option<(Instant, u64)>,
+}
+
+impl ExpiryTimer {
+    fn is_due(&mut self, now: Instant, wall_ms: u64) -> bool {
+        let (started, started_ms) = *self.started.get_or_insert((now, wall_ms));
+        let elapsed = now.saturating_duration_since(started);
+        if elapsed < EXPIRY_INTERVAL {
+            return false;
+        }
+        self.started = Some((now, wall_ms));
+        Duration::from_millis(wall_ms.saturating_sub(started_ms)).abs_diff(elapsed) < MAX_CLOCK_ERROR
+    }
+}
+
 struct Recorder {
     run_dir: RunDir,
     history: History,
     rates: Rates,
+    expiry: ExpiryTimer,
     /// The start of the coarse interval in which the previous one was summarised.
     summarised: Option<u64>,
     /// The start of the coarse interval in which a failure was last logged.
@@ -46,6 +71,7 @@ pub async fn record(handle: Handle, config: Config) {
         run_dir: RunDir::new(&config.node.run_dir),
         history: History::of(&config),
         rates: Rates::default(),
+        expiry: ExpiryTimer::default(),
         summarised: None,
         logged: None,
     };
@@ -74,6 +100,9 @@ impl Recorder {
         if std::mem::replace(&mut self.summarised, period) != period {
             result = result.and(self.history.summarise(end));
         }
+        if self.expiry.is_due(Instant::now(), end) {
+            result = result.and(self.history.remove_expired(end));
+        }
         if let Err(error) = result
             && std::mem::replace(&mut self.logged, period) != period
         {
@@ -87,5 +116,20 @@ impl Recorder {
         let instances = units.iter().map(|unit| (unit.instance.clone(), counters::of(&self.run_dir, unit)));
         let samples = self.rates.next(&host, instances, end.saturating_sub(DETAILED.step_ms()));
         samples.iter().try_for_each(|(source, sample)| self.history.append(source, sample))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_expires_until_the_clock_has_been_steady_for_an_hour() {
+        let mut timer = ExpiryTimer::default();
+        let start = Instant::now();
+        let month = 30 * 24 * 60;
+        let due = [(0, month), (59, 59), (60, 60), (120, 120), (180, month), (240, 240), (300, 300)]
+            .map(|(minute, wall_minute)| timer.is_due(start + Duration::from_secs(60 * minute), 60_000 * wall_minute));
+        assert_eq!(due, [false, false, false, true, false, false, true]);
     }
 }

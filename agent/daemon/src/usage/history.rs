@@ -60,11 +60,14 @@ impl History {
         DETAILED.write(&self.detailed.join(source.file_name()), sample)
     }
 
-    /// Stores the averages of the last complete coarse interval, and removes the files that have only expired samples.
-    pub(super) fn summarise(&self, now: u64) -> io::Result<()> {
-        // Expired files go first, in case the disk is full.
+    /// Removes the files that have only expired samples.
+    pub(super) fn remove_expired(&self, now: u64) -> io::Result<()> {
         remove_older(&self.detailed, now.saturating_sub(DETAILED.span_ms()))?;
-        remove_older(&self.coarse, now.saturating_sub(COARSE.span_ms()))?;
+        remove_older(&self.coarse, now.saturating_sub(COARSE.span_ms()))
+    }
+
+    /// Stores the averages of the last complete coarse interval.
+    pub(super) fn summarise(&self, now: u64) -> io::Result<()> {
         let end = COARSE.start_of(now);
         let start = end.saturating_sub(COARSE.step_ms());
         for file in files(&self.detailed) {
@@ -155,7 +158,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (history, start) = recorded(dir.path(), &Source::Instance("web-0".parse().unwrap()));
         let left_after = |days: u64| {
-            history.summarise(start + days * DAY_MS).unwrap();
+            history.remove_expired(start + days * DAY_MS).unwrap();
             [&history.detailed, &history.coarse].map(|directory| files(directory).count())
         };
         assert_eq!([6, 8].map(left_after), [[0, 1], [0, 0]]);
