@@ -173,7 +173,8 @@ Examples:
     ///
     /// The command runs scp with the login and tunnel of `blixard ssh`, and requires the same role. Exactly one of the
     /// two paths is in a VM. A relative path there starts in the user's home directory, and wildcards in a source path
-    /// there are expanded. Put `--` before a path that starts with a dash.
+    /// there are expanded. Put `--` before a path that starts with a dash. The guest's SSH server must offer SFTP,
+    /// which is the default on NixOS.
     #[command(after_long_help = "\
 Examples:
   blixard cp web-0:/etc/os-release .

@@ -13,9 +13,12 @@ pub async fn get_status(options: &ReadOptions) -> Result<proto::StatusReply, Cli
     Ok(reply.into_inner())
 }
 
-/// Returns the instance called `name`, or all instances of the VM called `name`.
+/// Returns the instance called `name`, or else all instances of the VM called `name`. A name such as `web-0` can be both,
+/// and only the instances of that VM have other names.
 pub fn named(instances: Vec<proto::Instance>, name: &str) -> Result<Vec<proto::Instance>, CliError> {
-    let named: Vec<_> = instances.into_iter().filter(|vm| vm.vm == name || vm.name == name).collect();
+    let is_instance = instances.iter().any(|one| one.name == name);
+    let is_meant = |one: &proto::Instance| if is_instance { one.name == name } else { one.vm == name };
+    let named: Vec<_> = instances.into_iter().filter(is_meant).collect();
     if named.is_empty() { Err(CliError::UnknownVm { name: name.to_owned() }) } else { Ok(named) }
 }
 
@@ -38,4 +41,17 @@ pub async fn only_instance(client: &mut Client, name: &str) -> Result<proto::Ins
         return Err(CliError::AmbiguousInstance { vm: name.to_owned(), names: names.join(", ") });
     }
     Ok(found.remove(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_of_both_an_instance_and_a_vm_selects_only_the_instance() {
+        let first_of = |vm: &str| proto::Instance { vm: vm.to_owned(), name: format!("{vm}-0"), ..<_>::default() };
+        let instances = ["app", "app-0", "pg-16"].map(first_of);
+        assert_eq!(named(instances.to_vec(), "app-0").unwrap(), instances[..1]);
+        assert_eq!(named(instances.to_vec(), "pg-16").unwrap(), instances[2..]);
+    }
 }

@@ -8,11 +8,12 @@ use blixard_core::types::NodeName;
 use blixard_core::untrusted::escape;
 use blixard_daemon::doctor::{CHECKS, Cluster, Finding, Host, Severity};
 use blixard_proto::api as proto;
+use blixard_proto::compat::is_outdated_agent;
 use blixard_sys::amounts::count;
 use blixard_sys::wall_clock::now;
 use clap::Args;
 use futures_util::stream::{self, StreamExt as _};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
@@ -47,7 +48,14 @@ pub async fn doctor(DoctorArgs { hosts, options }: &DoctorArgs) -> CliResult {
     let volumes = client.list_volumes(proto::ListVolumesRequest { freshness }).await.map_err(CliError::Rpc)?;
     // Query all hosts, because clocks, MTUs and versions are compared across hosts.
     let examined = stream::iter(status.nodes).map(|node| examine(client.clone(), node)).buffered(MAX_CONCURRENT_HOSTS);
-    let mut findings = Cluster::new(examined.collect().await, volumes.into_inner().volumes).findings();
+    let examined: Vec<_> = examined.collect().await;
+    let mut refusals = examined.iter().filter_map(|result| Some(&result.as_ref().err()?.1));
+    if let Some(refusal) =
+        refusals.find(|refusal| refusal.code() == Code::PermissionDenied && !is_outdated_agent(refusal))
+    {
+        return Err(CliError::Rpc(refusal.clone()));
+    }
+    let mut findings = Cluster::new(examined, volumes.into_inner().volumes).findings();
     findings.retain(|finding| hosts.is_empty() || hosts.iter().any(|name| name.as_str() == finding.host));
 
     let is_healthy = findings.iter().all(|finding| finding.severity < Severity::Fault);

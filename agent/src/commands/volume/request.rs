@@ -406,9 +406,13 @@ fn select(
     }
     let mut found = BTreeMap::new();
     for name in names {
+        // A name such as web-0 may be that of an instance and of a VM, and then means the instance.
+        let is_instance =
+            known.iter().any(|volumes| volumes.instance == *name && volumes.state() != Some(VolumeState::Unused));
         // An unused copy does not belong to the VM.
         let is_meant = |volumes: &&proto::Volumes| {
-            let is_named = volumes.instance == *name || located(volumes).is_some_and(|(id, _)| id.vm.as_str() == name);
+            let is_named = volumes.instance == *name
+                || !is_instance && located(volumes).is_some_and(|(id, _)| id.vm.as_str() == name);
             is_named && volumes.state() != Some(VolumeState::Unused)
         };
         let local: Vec<_> = known.iter().filter(is_meant).filter(is_here).filter_map(located).collect();

@@ -100,7 +100,9 @@ async fn a_limited_user_sees_nothing_of_another_vm() {
 async fn a_limited_user_operates_only_their_own_vms() {
     let (hosts, ann) = start_limited().await;
     for host in &hosts {
-        for command in ["vm stop secret", "node cordon alpha", "node drain alpha", "task ls", "what-if lose alpha"] {
+        for command in
+            ["vm stop secret", "node cordon alpha", "node drain alpha", "task ls", "what-if lose alpha", "doctor"]
+        {
             host.assert_fails(&ann, command, "this user is limited to app, web");
         }
         for command in ["vm restart secret", "vm pause secret-0", "vm move secret --to beta", "vm stop web secret"] {
