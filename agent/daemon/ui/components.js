@@ -88,8 +88,13 @@ export function linked(text) {
 /** Renders the second copy of an instance's volumes, with the progress of its sync. @param {Standby} standby */
 export function standbyCopy({ host, purpose, state, complete_at, unclean, progress, writes_wait }) {
   const done = progress ? progress.total_bytes - progress.remaining_bytes : 0;
+  // The copy of a move is incomplete until its last step, which is no fault.
+  const shown =
+    purpose === "move" && toneOf(state) !== "good"
+      ? badge("busy", "copying")
+      : badge(toneOf(state), state.replaceAll("-", " "));
   return html`<span>
-    ${purpose === "move" ? "moving to" : "replica on"} ${hostLink(host)} ${badge(toneOf(state), state.replaceAll("-", " "))}
+    ${purpose === "move" ? "moving to" : "replica on"} ${hostLink(host)} ${shown}
     ${writes_wait && html` ${badge("bad", "writes wait")}`}
     ${progress && ` ${bytes(done)} of ${bytes(progress.total_bytes)}`}
     ${complete_at > 0 && html`; ${unclean ? "unclean" : "complete"} copy of ${moment(complete_at)}`}
