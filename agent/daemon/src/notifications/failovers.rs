@@ -58,7 +58,7 @@ fn rebooted_with(state: &State, host: &NodeName, booted_at: Timestamp) -> Vec<Fa
 mod tests {
     use blixard_core::command::{Command, NodeInfo};
     use blixard_core::manifest::VmSpec;
-    use blixard_core::types::{Generation, Hash, Hypervisor, Level, NodeId, NodeRole, Resources, Term};
+    use blixard_core::types::{Generation, Hash, Hypervisor, NodeId, NodeRole, Resources, Term};
     use blixard_testkit::fixture::{bootstrap, entry, host, register, store_path};
 
     use super::*;
@@ -79,7 +79,7 @@ mod tests {
                 Command::Place { instance, node, generation: Generation(1) },
             ]
         };
-        let setup = [bootstrap(first(), 1, b"key"), Command::RaiseLevel { level: Level::NEWEST }, boot("first")];
+        let setup = [bootstrap(first(), 1, b"key"), boot("first")];
         let commands = setup.into_iter().chain(start("db")).chain([boot("second")]).chain(start("web"));
         let mut state = State::default();
         for (index, command) in (1..).zip(commands) {
