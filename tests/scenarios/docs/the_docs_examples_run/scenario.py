@@ -22,6 +22,7 @@ COVERED_ELSEWHERE = {
     "api.blixard.invalid": ("a gRPC client", "tests/scenarios/security/a_stock_grpc_client_calls_the_api/scenario.py"),
     "blixard agent": ("systemd starts the agents", "tests/rendered/units/blixard.service"),
     "blixard console": ("a guest with a shell", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
+    "blixard cp": ("a guest with an SFTP server", "agent/tests/cli/cp.rs"),
     "blixard ssh": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
     "cluster resume": ("a fifth host", "tests/scenarios/failover/many_hosts_lost_at_once_wait_for_a_person/scenario.py"),
     "cluster shutdown": ("hosts to spare", "tests/scenarios/maintenance/a_cluster_shuts_down_and_starts_again/scenario.py"),
@@ -42,6 +43,7 @@ COVERED_ELSEWHERE = {
 }
 HINT = f"Fix the example. If it is right and needs more than this cluster has, see {HERE.relative_to(REPOSITORY)}."
 
+time_limit(400)
 hosts = [alpha, beta, gamma]
 failures, preparations = [], []
 
@@ -198,10 +200,11 @@ def _(block):
 
 @prepares("vm move web-0 --to beta")
 def _(block):
-    if wait_for_state(alpha, "web-0", "running")["node"] == "beta":
-        alpha.succeed("blixard vm move web-0 --to gamma", timeout=MAX_WAIT)
     # The other lines need volumes and a move in progress; a_vm_moves_with_its_volumes runs them.
-    run(block.lines()[0])
+    for line in [line for line in block.lines() if "web-0" in line.text]:
+        if wait_for_state(alpha, "web-0", "running")["node"] == "beta":
+            alpha.succeed("blixard vm move web-0 --to gamma", timeout=MAX_WAIT)
+        run(line)
 
 
 @prepares("vm rollback web", "vm update web", "manifest rollback")
