@@ -16,8 +16,8 @@ async fn all_names_are_checked_first_and_one_failure_does_not_hide_the_others() 
     assert!(err.starts_with("error: stuck-0 is pending") && err.ends_with("cannot start 1 of 3 VMs: stuck\n"), "{err}");
 
     let requests = fixture.host.units.state().requests.clone();
-    for verb in ["start", "stop", "restart", "pause", "resume", "move", "rm"] {
-        assert!(fixture.fails(&["vm", verb, "web", "absent"]).contains("absent"), "{verb}");
+    for operation in ["start", "stop", "restart", "pause", "resume", "move", "rm"] {
+        assert!(fixture.fails(&["vm", operation, "web", "absent"]).contains("absent"), "{operation}");
     }
     assert_eq!(row(&fixture.ok(&["vm", "ls"]), "web-0")[1], "running");
     assert_eq!(fixture.host.units.state().requests, requests);

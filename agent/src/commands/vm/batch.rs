@@ -18,15 +18,15 @@ const MAX_CONCURRENT: usize = 16;
 
 /// The progress of one command. With a single VM, an error is returned unchanged instead of being collected.
 pub(super) struct Batch {
-    verb: &'static str,
+    operation: &'static str,
     output: OutputFormat,
     total: usize,
     failed: Vec<String>,
 }
 
 impl Batch {
-    pub fn new(verb: &'static str, total: usize, output: OutputFormat) -> Self {
-        Self { verb, output, total, failed: Vec::new() }
+    pub fn new(operation: &'static str, total: usize, output: OutputFormat) -> Self {
+        Self { operation, output, total, failed: Vec::new() }
     }
 
     /// Runs `step` for one item after another. Returns the results of those that have succeeded.
@@ -70,11 +70,11 @@ impl Batch {
 
     /// Fails with the names of the items for which a step has failed.
     pub fn finish(self) -> CliResult {
-        let Self { verb, total, failed, .. } = self;
+        let Self { operation, total, failed, .. } = self;
         if failed.is_empty() {
             return Ok(ExitCode::SUCCESS);
         }
-        Err(CliError::Aborted(format!("cannot {verb} {} of {total} VMs: {}", failed.len(), failed.join(", "))))
+        Err(CliError::Aborted(format!("cannot {operation} {} of {total} VMs: {}", failed.len(), failed.join(", "))))
     }
 }
 
