@@ -15,7 +15,7 @@ let
     "/(fuzz|history/checker)"
     # Inputs of other tools. The code that is generated from .proto files is committed.
     ".*([.]nix|[.]proto|[.]d[.]ts|/tsconfig[.]json|/clippy[.]toml)"
-    "/daemon/ui/(package(-lock)?[.]json|vendor/.*/LICENSE)"
+    "/daemon/ui/(package(-lock)?[.]json|vendor/.*/(LICENSE[^/]*|AUTHORS))"
     "/release"
   ];
 

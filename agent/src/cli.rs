@@ -12,7 +12,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use crate::client::{self, follow, remote};
 use crate::commands::{
     backup, check, cluster, console, cp, doctor, events, fit, logs, manifest, manual, node, notify, rebalance, rollout,
-    ssh, status, task, token, top, user, vm, volume, web, what_if, whoami,
+    ssh, status, task, token, top, user, vm, vnc, volume, web, what_if, whoami,
 };
 use crate::confirm::ConfirmOptions;
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
@@ -157,6 +157,15 @@ Examples:
 Examples:
   blixard console web-0")]
     Console(console::ConsoleArgs),
+    /// Serve the graphical console of a VM on a local socket, for a VNC viewer
+    ///
+    /// Only a VM that is declared with `image` has a display. Only you can connect to the socket, and each connection
+    /// goes to the host that has the VM at that time. The command prints the socket's path, and runs until you press
+    /// Ctrl-C. The web UI has the same console.
+    #[command(after_long_help = "\
+Examples:
+  blixard vnc legacy --listen legacy.sock    # then run: vncviewer ./legacy.sock")]
+    Vnc(vnc::VncArgs),
     /// Log in to a VM or run a command in it over SSH
     ///
     /// A guest that imports Blixard's guest module accepts root logins with a key that its host generates, which
@@ -328,6 +337,14 @@ Examples:
         #[command(flatten)]
         output: OutputFormat,
     },
+    /// Validate a disk image
+    ///
+    /// The image is unpacked in the directory for temporary files, as it would be at a VM's first start. This requires
+    /// qemu-img, and the program that has compressed the image. The NixOS module runs this command for each image.
+    #[command(after_long_help = "\
+Examples:
+  blixard check-image debian-13-generic-amd64.qcow2 --size 10G")]
+    CheckImage(check::CheckImageArgs),
     /// Check that a manifest's VMs survive the loss of any host
     ///
     /// The scheduler places the VMs on the described hosts. The check fails if a VM or its standby would find no host.
@@ -443,6 +460,7 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Restore(args) => finish(backup::restore(&args)),
         Command::CheckConfig { file, output } => finish(check::check_config(&file, output)),
         Command::CheckManifest { file, output } => finish(check::check_manifest(&file, output)),
+        Command::CheckImage(args) => finish(check::check_image(&args)),
         Command::CheckFit { file, hosts, output } => finish(fit::check_fit(&file, &hosts, output)),
         Command::Version { output } => {
             let version = env!("CARGO_PKG_VERSION");
@@ -481,6 +499,7 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         Command::Events(args) => follow::run_until_stdout_closed(events::events(&args)).await,
         Command::Logs(args) => follow::run_until_stdout_closed(logs::logs(&args)).await,
         Command::Console(args) => follow::run_until_stdout_closed(console::console(&args)).await,
+        Command::Vnc(args) => vnc::vnc(&args).await,
         Command::Ssh(args) => ssh::ssh(&args).await,
         Command::Cp(args) => cp::cp(&args).await,
         Command::Way(args) => follow::run_until_stdout_closed(ssh::proxy(&args)).await,
@@ -504,6 +523,7 @@ async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error
         | Command::Restore(_)
         | Command::CheckConfig { .. }
         | Command::CheckManifest { .. }
+        | Command::CheckImage(_)
         | Command::CheckFit { .. }
         | Command::Version { .. }
         | Command::CompleteNames { .. }

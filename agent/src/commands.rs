@@ -24,6 +24,7 @@ pub mod token;
 pub mod top;
 pub mod user;
 pub mod vm;
+pub mod vnc;
 pub mod volume;
 pub mod web;
 pub mod what_if;

@@ -167,7 +167,7 @@ fn accepted_names(path: &[&str], argument: &Arg) -> Option<Names> {
         // These commands name a VM that does not exist yet.
         (["vm", "create" | "adopt"] | ["volume", "import"], _) | (["volume", "restore"], "copy") => None,
         _ if value_type == TypeId::of::<VmName>() => Some(Names::Vms),
-        (["console" | "ssh"], "name") | (_, "instance" | "instances") => Some(Names::Instances),
+        (["console" | "vnc" | "ssh"], "name") | (_, "instance" | "instances") => Some(Names::Instances),
         (["vm" | "volume", _], "name" | "names") | (_, "vm") => Some(Names::VmsAndInstances),
         _ => None,
     }

@@ -11,8 +11,8 @@ use blixard_core::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_daemon::agent::recovery::RecoveryError;
 use blixard_daemon::config::ConfigError;
 use blixard_host::fence::{self, FenceError};
-use blixard_host::import::ImportError;
 use blixard_host::import::adopt::AdoptError;
+use blixard_host::import::{ImportError, SourceError};
 use blixard_proto::client::{self, rpc_message};
 use blixard_volume_job::{DivergeError, RecordError, StartError};
 
@@ -81,6 +81,10 @@ pub enum CliError {
     Adopt(AdoptError),
     #[error(transparent)]
     Import(ImportError),
+    #[error("cannot use the image {path}")]
+    Image { path: PathBuf, source: SourceError },
+    #[error("cannot listen at {path}\nhint: choose a short path that does not exist with --listen")]
+    ListenAt { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     NotLocal(NotLocal),
     #[error(transparent)]

@@ -9,7 +9,10 @@ use clap::error::{ContextKind, ContextValue};
 const GROUPS: [(&str, &[&str]); 5] = [
     (
         "Inspect and troubleshoot",
-        &["status", "list", "explain", "events", "logs", "console", "ssh", "cp", "top", "web", "doctor", "what-if"],
+        &[
+            "status", "list", "explain", "events", "logs", "console", "vnc", "ssh", "cp", "top", "web", "doctor",
+            "what-if",
+        ],
     ),
     ("Manage VMs and tasks", &["vm", "volume", "task"]),
     ("Manage manifests", &["plan", "apply", "manifest"]),
@@ -17,7 +20,10 @@ const GROUPS: [(&str, &[&str]); 5] = [
         "Manage hosts and the cluster",
         &["node", "rebalance", "rollout", "token", "user", "whoami", "notify", "cluster", "backup", "restore"],
     ),
-    ("Validate files and run the agent", &["check-config", "check-manifest", "check-fit", "agent", "version"]),
+    (
+        "Validate files and run the agent",
+        &["check-config", "check-manifest", "check-image", "check-fit", "agent", "version"],
+    ),
 ];
 
 /// Adds the grouped overview to the root command. clap cannot group commands, so this uses a custom template.

@@ -52,8 +52,8 @@ impl Candidate<'_> {
             (_, "ls" | "list" | "show" | "logs")
             | (
                 "",
-                "status" | "explain" | "events" | "console" | "ssh" | "top" | "web" | "doctor" | "plan"
-                | "check-config" | "check-manifest" | "version",
+                "status" | "explain" | "events" | "console" | "vnc" | "ssh" | "top" | "web" | "doctor" | "plan"
+                | "check-config" | "check-manifest" | "check-image" | "version",
             )
             | ("" | "cluster", "backup")
             | ("vm", "volumes")
@@ -67,7 +67,7 @@ impl Candidate<'_> {
             | ("volume", "import" | "backup" | "snapshot" | "cancel")
             | ("task", "run" | "cancel") => Impact::Workload,
             ("vm" | "task", "rm")
-            | ("volume", "restore" | "rollback" | "delete-snapshot" | "delete-copy" | "restore-copy") => {
+            | ("volume", "restore" | "reseed" | "rollback" | "delete-snapshot" | "delete-copy" | "restore-copy") => {
                 Impact::WorkloadLoss
             }
             ("node", "cordon" | "uncordon" | "drain")
@@ -169,7 +169,7 @@ mod tests {
 
     /// The words of commands that change nothing, listed independently of [`Candidate::impact`].
     const READ_WORDS: &str = "ls list show info logs status explain events console ssh exec top web doctor plan \
-        check-config check-manifest version volumes wait authority backups snapshots jobs verify";
+        check-config check-manifest check-image vnc version volumes wait authority backups snapshots jobs verify";
 
     /// Returns `word` with each single deletion, duplication, substitution and transposition.
     fn typos(word: &str) -> Vec<String> {

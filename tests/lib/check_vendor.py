@@ -15,7 +15,7 @@ VENDOR = UI / "vendor"
 def main() -> None:
     installed = Path(sys.argv[1])
     packages = json.loads((UI / "package.json").read_text())["dependencies"]
-    faults = [f"{name} has no LICENSE" for name in packages if not (VENDOR / name / "LICENSE").is_file()]
+    faults = [f"{name} has no LICENSE" for name in packages if not any((VENDOR / name).glob("LICENSE*"))]
     for path, entry in json.loads((UI / "package-lock.json").read_text())["packages"].items():
         if path and ("resolved" in entry or "integrity" not in entry):
             faults.append(f"{path} must have an integrity hash and no registry URL in package-lock.json")

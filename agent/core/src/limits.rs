@@ -77,6 +77,9 @@ limits! {
     KEY_FILE = 64 << 10, "bytes", "join token, host key, user identity, restic repository file";
     PEM_FILE = 1 << 20, "bytes", "certificate or key of the web UI or of a CA";
     GUEST_SECRETS = 700 << 10, "bytes", "secrets of one VM";
+    CLOUD_INIT = 1 << 20, "bytes", "cloud-init files of one VM";
+    GUEST_AGENT_RESPONSE = 1 << 20, "bytes", "response of qemu-guest-agent";
+    GUEST_ADDRESSES = 16, "addresses", "addresses that `status` shows from one guest agent";
     SAVED_FILES = command::MAX_SAVED_BYTES, "bytes", "saved files of one instance, packed";
     RUNNER_FILE = 16 << 20, "bytes", "script or metadata file of a runner";
     STORE_PATHS_FILE = 256 << 20, "bytes", "file in `manifest.store_paths`";

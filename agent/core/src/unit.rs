@@ -148,6 +148,8 @@ pub struct GuestAccess {
     pub failing: PathBuf,
     /// The file that records the guest's last known addresses.
     pub last_addresses: PathBuf,
+    /// The directory with the socket of qemu-guest-agent, if the guest has that channel and no login key.
+    pub guest_agent: Option<PathBuf>,
 }
 
 /// The phase of a unit, as systemd reports it.

@@ -1,4 +1,5 @@
 //! Supervises this host's volume jobs, and reports their progress and the problems of its volumes to all servers.
+//! The report also has the addresses and displays of its guests.
 //!
 //! The report is soft state. It needs neither a quorum nor a write to the log, so it also works while a disk is full.
 //! A host with nothing to report sends nothing.
@@ -33,11 +34,13 @@ mod context;
 pub(crate) mod copies;
 mod declared;
 mod disks;
+mod guests;
 mod job_events;
 mod set_aside;
 
 use context::Context;
 use disks::DiskFaults;
+use guests::Guests;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval while a job is running, and at which the relay's statuses are read.
@@ -73,6 +76,7 @@ pub async fn run<U: Units>(
     let mut starting = JoinSet::new();
     let mut sent = proto::VolumeReport::default();
     let mut sent_at = Instant::now();
+    let mut guests = Guests::default();
     let mut recording = JoinSet::new();
     let mut suspension = api.suspension().subscribe();
     loop {
@@ -83,12 +87,14 @@ pub async fn run<U: Units>(
         // The read fails if the agent is shutting down.
         let Ok((context, disk_problems)) = gathered else { return };
         let booted_runners = booted_runners(&run_dir, &context.updated);
+        let guest_reports = guests.update(&context.running, &volumes);
         let all_jobs = jobs.clone();
         let targets = config.backups.clone();
         let inspect = move || Findings::of(&context, &all_jobs.all(), &targets);
         findings = disk.run(|| tokio::task::spawn_blocking(inspect)).await.unwrap_or(findings);
         let observed = jobs.all();
         let mut report = report(config.name().as_str(), &run_dir, &observed, &findings);
+        report.guests = guest_reports.into_iter().take(MAX_ENTRIES).collect();
         report.booted_runners = booted_runners;
         report.suspension.clone_from(&suspension.borrow_and_update());
         report.problems.splice(..0, disk_problems);

@@ -27,6 +27,7 @@ mod details;
 mod document;
 mod hosts;
 mod json_lines;
+mod novnc;
 mod status_stream;
 mod usage;
 mod volumes;
@@ -50,7 +51,8 @@ pub fn routes(api: Service, host: NodeName) -> Router {
         .route("/page/hosts/{name}", get(details::host))
         .route("/page/instances/{name}", get(details::instance))
         .route("/page/instances/{name}/log", get(details::log))
-        .route("/page/instances/{name}/console", get(console::open))
+        .route("/page/instances/{name}/console", get(console::open_serial))
+        .route("/page/instances/{name}/display", get(console::open_graphical))
         .route("/page/instances/{name}/usage", get(usage::of_instance))
         .route("/page/instances/{name}/restore-points", get(volumes::restore_points))
         .route("/page/hosts/{name}/usage", get(usage::of_host))

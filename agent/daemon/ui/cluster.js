@@ -118,3 +118,6 @@ export function followUsage(signal) {
   const load = async (attempt) => show(await (await request("usage", { signal: attempt })).json());
   repeat(signal, load, () => show({ hosts: {}, instances: {} }), USAGE_INTERVAL_MS);
 }
+
+/** Returns the addresses that the cluster has assigned, and those that the guest reports. @param {Instance} instance */
+export const addressesOf = (instance) => [...instance.addresses, ...instance.guest_addresses];

@@ -1,7 +1,7 @@
-// The instance view: its state and the reason for it, its log, usage, restore points, console and history.
+// The instance view: its state and the reason for it, its log, usage, restore points, consoles and history.
 
 import { actionButton, instanceSubject, vmSubject } from "./actions.js";
-import { cluster, mayCall } from "./cluster.js";
+import { addressesOf, cluster, mayCall } from "./cluster.js";
 import {
   badge,
   eventList,
@@ -35,6 +35,7 @@ const HEALTH = {
   unknown: "unknown, because the host is unreachable",
 };
 
+const loadDisplay = async () => (await import("./display.js")).Display;
 const loadGraphs = async () => (await import("./graphs.js")).Graphs;
 const loadRestorePoints = async () => (await import("./restore-points.js")).RestorePoints;
 
@@ -53,6 +54,7 @@ export function InstanceView({ name }) {
     <div class="columns">
       <div class="stack">
         ${mayCall("Logs") && html`<${Log} path="instances/${name}/log" host=${shown?.node ?? ""} earlier=${hosts} />`}
+        ${shown?.has_display && mayCall("AttachDisplay") && html`<${Lazy} key="display" load=${loadDisplay} instance=${name} />`}
         ${shown && mayCall("Attach") && html`<${Console} instance=${name} />`}
         ${hasVolumes && mayCall("StartVolumeJob") && html`<${Lazy} key="points" load=${loadRestorePoints} instance=${name} />`}
         ${
@@ -118,7 +120,7 @@ function about(shown, details) {
   const all = facts({
     Health: hasCrashed(shown) ? "exited, restarting" : HEALTH[shown.state],
     Restarts: shown.restarts,
-    Addresses: shown.addresses.join(", "),
+    Addresses: addressesOf(shown).join(", "),
     CPU: count(shown.vcpus, "vCPU") + (processor ? `, ${duration(processor / 1e6)} of CPU time` : ""),
     Memory: (memory ? `${bytes(memory)} used of ` : "") + size(shown.memory_mib),
     Volumes: shown.disk_mib > 0 && [size(shown.disk_mib), shown.volumes_host && [" on ", hostLink(shown.volumes_host)]],

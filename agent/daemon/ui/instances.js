@@ -2,7 +2,7 @@
 
 import { useState } from "preact/hooks";
 import { actionButton, instanceSubject, isAllowed, vmSubject } from "./actions.js";
-import { cluster } from "./cluster.js";
+import { addressesOf, cluster } from "./cluster.js";
 import { badge, hostLink, html, instanceLink, linked, since } from "./components.js";
 import { size } from "./format.js";
 import { instanceTone, unhealthyFirst } from "./health.js";
@@ -10,8 +10,8 @@ import { Table, usageColumns } from "./table.js";
 
 /** @param {ViewProps} props */
 export function Instances({ matches }) {
-  const shown = [...cluster.instances.values()].filter(({ name, state, node, addresses }) =>
-    matches(name, state, node, ...addresses),
+  const shown = [...cluster.instances.values()].filter((row) =>
+    matches(row.name, row.state, row.node, ...addressesOf(row)),
   );
   return html`<h1>VMs</h1><${InstanceTable} instances=${shown} />`;
 }
@@ -19,7 +19,7 @@ export function Instances({ matches }) {
 /** @param {Instance[]} instances @returns {Column<Instance>[]} */
 function columns(instances) {
   /** @type {Column<Instance>} */
-  const addresses = { title: "Addresses", value: (row) => row.addresses.join(", ") };
+  const addresses = { title: "Addresses", value: (row) => addressesOf(row).join(", ") };
   /** @type {Column<Instance>[]} */
   const usage = usageColumns(cluster.usage.instances, {
     cpus: (row) => ` of ${row.vcpus}`,
@@ -32,7 +32,7 @@ function columns(instances) {
     ...usage,
     { title: "Time in state", numeric: true, value: (row) => -row.since || null, cell: (row) => since(row.since) },
     { title: "Restarts", numeric: true, value: (row) => row.restarts },
-    ...(instances.some((row) => row.addresses.length > 0) ? [addresses] : []),
+    ...(instances.some((row) => addressesOf(row).length > 0) ? [addresses] : []),
     { title: "Reason", wraps: true, value: (row) => row.reason, cell: (row) => row.reason && linked(row.reason) },
   ];
 }

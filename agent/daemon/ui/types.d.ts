@@ -36,6 +36,8 @@ interface Instance {
   reason: string;
   runner: string;
   addresses: string[];
+  guest_addresses: string[];
+  has_display: boolean;
   vcpus: number;
   memory_mib: number;
   disk_mib: number;

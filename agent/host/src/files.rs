@@ -1,6 +1,7 @@
 //! File operations that no VM user can redirect, and checks of file systems.
 
 pub mod fd_link;
+pub mod fd_passing;
 pub mod pinned;
 pub mod probe;
 pub mod space;

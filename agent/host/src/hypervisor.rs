@@ -1,7 +1,8 @@
-//! The interfaces of a running hypervisor: its control socket, and QEMU's monitor, drives and NBD exports.
+//! The interfaces of a running hypervisor: its control socket, and QEMU's monitor, drives, NBD exports and guest agent.
 
 mod control;
 pub mod drives;
+pub mod guest_agent;
 pub mod nbd;
 pub mod qmp;
 

@@ -12,6 +12,7 @@ mod format;
 mod image;
 mod partitions;
 mod program;
+pub mod seed;
 mod superblock;
 pub(super) mod workspace;
 
@@ -22,8 +23,8 @@ use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
-use rustix::fs::{AtFlags, CWD, linkat};
 
+pub use self::disk::Selection;
 pub use self::error::SourceError;
 use self::workspace::Workspace;
 use crate::account::{AccountError, AccountIds};
@@ -46,6 +47,10 @@ pub enum ImportError {
          vms/{instance}, which has all its volumes, out of the agent's data directory on {node}"
     )]
     Taken { instance: String, node: String },
+    #[error("cannot import a disk while {0} is on a host\nhint: run `blixard vm stop {vm} --wait` first", vm = .0.vm)]
+    Placed(InstanceId),
+    #[error("cannot import a disk here: the volumes of {instance} belong on {node}\nhint: run the import on {node}")]
+    Elsewhere { instance: InstanceId, node: String },
     #[error(
         "the cluster is at feature level 1, which does not track volumes\nhint: upgrade Blixard on all hosts first"
     )]
@@ -80,7 +85,7 @@ pub struct ImportRequest {
     /// The volume's file name.
     pub image: String,
     /// Only for a disk.
-    pub partition: Option<usize>,
+    pub selection: Selection,
     /// Only for a directory.
     pub size_mib: Option<u64>,
 }
@@ -160,7 +165,7 @@ impl PreparedImport {
             fchown(file, Some(owner.uid), Some(owner.gid))?;
             file.sync_all()?;
             volumes.create_directory(instance, owner).map_err(io::Error::other)?;
-            linkat(CWD, program::path_of(file), CWD, target, AtFlags::SYMLINK_FOLLOW)?;
+            seed::link(file, target)?;
             let synced = [directory, volumes.root()].into_iter().try_for_each(|path| File::open(path)?.sync_all());
             synced.inspect_err(|_| drop(fs::remove_file(target)))
         };
@@ -172,12 +177,13 @@ impl PreparedImport {
 }
 
 fn build(workspace: &Workspace<'_>, request: &ImportRequest) -> Result<(File, Contents), SourceError> {
-    let ImportRequest { source: path, partition, size_mib, .. } = request;
+    let ImportRequest { source: path, selection, size_mib, .. } = request;
     let source = open(path).map_err(SourceError::Read)?;
     let kind = source.metadata().map_err(SourceError::Read)?.file_type();
     if kind.is_dir() {
-        if partition.is_some() {
-            return Err(SourceError::Option { option: "--partition", applies_to: "a disk" });
+        if *selection != Selection::FileSystem {
+            let option = if *selection == Selection::WholeDisk { "--whole-disk" } else { "--partition" };
+            return Err(SourceError::Option { option, applies_to: "a disk" });
         }
         let file = workspace.create_file()?;
         let contents = directory::build(workspace, path, *size_mib, &file)?;
@@ -191,7 +197,7 @@ fn build(workspace: &Workspace<'_>, request: &ImportRequest) -> Result<(File, Co
         return Err(SourceError::Unsupported { what, hint: "specify a file, block device, pipe or directory".into() });
     }
     let is_pipe = kind.is_fifo() || kind.is_socket();
-    disk::build(workspace, &source, is_pipe, (!is_pipe && !is_stdin(path)).then_some(path), *partition)
+    disk::build(workspace, &source, is_pipe, (!is_pipe && !is_stdin(path)).then_some(path), *selection)
 }
 
 fn open(path: &Path) -> io::Result<File> {

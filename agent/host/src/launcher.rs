@@ -51,7 +51,8 @@ use run::Terminal;
 use crate::console::service;
 use crate::fence::{processes_of, send_request};
 use crate::files::fd_link;
-use crate::guest::{credentials, directory_shares, login, saved_files, shares, vsock};
+use crate::guest::{cloud_init, credentials, directory_shares, login, saved_files, shares, socket_access};
+use crate::import::seed;
 use crate::net::bridge;
 use crate::net::tap::Taps;
 use crate::relay::{self, RelayError};
@@ -92,8 +93,10 @@ pub enum LauncherCommand {
         #[arg(long, value_name = "N")]
         wait_seconds: Option<u64>,
     },
-    /// Keep cloud-hypervisor's vsock socket accessible to the agent (runs in the VM's unit)
+    /// Keep the hypervisor's sockets accessible to the agent (runs in the VM's unit)
     Vsock { work_dir: PathBuf },
+    /// Unpack the source of a volume, and send the result to standard input (runs as the VM user)
+    Seed { source: PathBuf },
     /// Pause a VM's guest
     Pause { name: String },
     /// Resume a VM's guest
@@ -170,7 +173,8 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
         LauncherCommand::Relay { wait_seconds } => {
             ready::relay(wait_seconds.map(Duration::from_secs)).map_err(LauncherError::Relay)
         }
-        LauncherCommand::Vsock { work_dir } => vsock::maintain_acl(work_dir).map_err(LauncherError::Vsock),
+        LauncherCommand::Vsock { work_dir } => socket_access::maintain_acl(work_dir).map_err(LauncherError::Vsock),
+        LauncherCommand::Seed { source } => return seed::serve(source),
         LauncherCommand::Pause { name } => parse_instance(name).and_then(|id| pause::set_paused(&run_dir, &id, true)),
         LauncherCommand::Resume { name } => parse_instance(name).and_then(|id| pause::set_paused(&run_dir, &id, false)),
         LauncherCommand::Taps { names } => bridge::run(&run_dir, *names).map_err(LauncherError::TapService),
@@ -343,6 +347,10 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     // Check the runner before creating any device, and while a failure can still be recorded.
     let login = login::generate_key(run_dir, &installed.unit.instance, runner);
     fs::metadata(&program).map_err(|source| LauncherError::NoRunner { program, source })?;
+    if is_local {
+        seed::create_missing(runner, &installed.work_dir, &ids)
+            .map_err(|source| LauncherError::Seed { name: name(), source })?;
+    }
     let taps = Taps::from_runner(runner);
     taps.and_then(|taps| taps.create(ids.uid, installed.bridge.as_deref()))
         .map_err(|source| LauncherError::Taps { name: name(), source })?;
@@ -359,10 +367,12 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     fd_link::remove_all(&installed.work_dir)
         .map_err(|source| LauncherError::WorkDir { path: installed.work_dir.clone(), source })?;
     check_shares(installed, runner)?;
-    vsock::grant_root_access(runner, &installed.work_dir);
+    socket_access::grant_root_access(runner, &installed.work_dir);
     let credentials =
         credentials::read(runner, &installed.unit).and_then(|disk| credentials::install(&installed.work_dir, disk));
     credentials.map_err(|source| LauncherError::Credentials { name: name(), source })?;
+    cloud_init::install(runner, &installed.unit, &installed.work_dir)
+        .map_err(|source| LauncherError::CloudInit { name: name(), source })?;
     saved_files::install(runner, &installed.work_dir, installed.unit.generation, successor, saved_files)
         .map_err(file_error(&name()))?;
     // The guest can run without a login key.

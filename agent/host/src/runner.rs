@@ -30,6 +30,11 @@ const SHUTDOWN_PROGRAM: &str = "bin/microvm-shutdown";
 pub const SCRATCH: &str = ".scratch";
 /// The file in the working directory that a runner passes to its guest as a disk, if the host may log in.
 pub const LOGIN_KEY_FILE: &str = "login.pub";
+/// The `NoCloud` disk that the launcher provides in the working directory.
+pub const CLOUD_INIT_DISK: &str = "cloud-init.disk";
+/// The sockets that QEMU serves in the working directory, if the script names them.
+pub const VNC_SOCKET: &str = "blixard-vnc.sock";
+pub const GUEST_AGENT_SOCKET: &str = "blixard-guest-agent.sock";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Runner(PathBuf);
@@ -78,6 +83,15 @@ impl Runner {
     /// Returns whether the guest takes the key with which its host logs in.
     pub fn expects_login_key(&self) -> bool {
         self.script().contains(LOGIN_KEY_FILE)
+    }
+
+    pub fn has_display(&self) -> bool {
+        self.script().contains(VNC_SOCKET)
+    }
+
+    /// Returns whether the guest has a channel for qemu-guest-agent. It may not run that agent.
+    pub fn has_guest_agent(&self) -> bool {
+        self.script().contains(GUEST_AGENT_SOCKET)
     }
 
     /// Returns the text of a file, or `None` if the runner does not have it.

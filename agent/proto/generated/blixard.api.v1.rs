@@ -341,6 +341,12 @@ pub struct Instance {
     pub disk_bandwidth_mib: u32,
     #[prost(uint32, tag = "31")]
     pub disk_iops: u32,
+    /// The IP addresses that the guest's qemu-guest-agent reports, other than `addresses`. The guest controls them.
+    #[prost(string, repeated, tag = "32")]
+    pub guest_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether AttachDisplay can connect to the instance.
+    #[prost(bool, tag = "33")]
+    pub has_display: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1101,6 +1107,18 @@ pub struct VolumeReport {
     /// Absent unless the host's fence has suspended or killed instances.
     #[prost(message, optional, tag = "7")]
     pub suspension: ::core::option::Option<Suspension>,
+    #[prost(message, repeated, tag = "8")]
+    pub guests: ::prost::alloc::vec::Vec<GuestReport>,
+}
+/// What a host observes of a guest that has a display or a guest agent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuestReport {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub has_display: bool,
+    #[prost(string, repeated, tag = "3")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Suspension {
@@ -3589,6 +3607,31 @@ pub mod api_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "Attach"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Like Attach, for the VNC server of an instance that has a display. `port` is ignored.
+        pub async fn attach_display(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::AttachRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::AttachReply>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/AttachDisplay",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "AttachDisplay"));
+            self.inner.streaming(req, path, codec).await
+        }
         pub async fn add_user(
             &mut self,
             request: impl tonic::IntoRequest<super::AddUserRequest>,
@@ -4443,6 +4486,20 @@ pub mod api_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::AttachRequest>>,
         ) -> std::result::Result<tonic::Response<Self::AttachStream>, tonic::Status>;
+        /// Server streaming response type for the AttachDisplay method.
+        type AttachDisplayStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::AttachReply, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Like Attach, for the VNC server of an instance that has a display. `port` is ignored.
+        async fn attach_display(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::AttachRequest>>,
+        ) -> std::result::Result<
+            tonic::Response<Self::AttachDisplayStream>,
+            tonic::Status,
+        >;
         async fn add_user(
             &self,
             request: tonic::Request<super::AddUserRequest>,
@@ -6584,6 +6641,52 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AttachSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/AttachDisplay" => {
+                    #[allow(non_camel_case_types)]
+                    struct AttachDisplaySvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::StreamingService<super::AttachRequest>
+                    for AttachDisplaySvc<T> {
+                        type Response = super::AttachReply;
+                        type ResponseStream = T::AttachDisplayStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::AttachRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::attach_display(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AttachDisplaySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -47,6 +47,7 @@ pub enum Rpc {
     BringRunner,
     LoginKey,
     Attach,
+    AttachDisplay,
     AddUser,
     ListUsers,
     RemoveUser,
@@ -118,6 +119,7 @@ impl Rpc {
         Self::BringRunner,
         Self::LoginKey,
         Self::Attach,
+        Self::AttachDisplay,
         Self::AddUser,
         Self::ListUsers,
         Self::RemoveUser,
@@ -189,6 +191,7 @@ impl Rpc {
             Self::BringRunner => "BringRunner",
             Self::LoginKey => "LoginKey",
             Self::Attach => "Attach",
+            Self::AttachDisplay => "AttachDisplay",
             Self::AddUser => "AddUser",
             Self::ListUsers => "ListUsers",
             Self::RemoveUser => "RemoveUser",
@@ -216,6 +219,6 @@ impl Rpc {
 
     /// Returns whether the client sends a stream of requests.
     pub const fn streams_requests(self) -> bool {
-        matches!(self, Self::Attach)
+        matches!(self, Self::Attach | Self::AttachDisplay)
     }
 }

@@ -25,6 +25,13 @@ impl PlanStep {
     pub const RESTORE: &str = "restore";
 }
 
+impl Instance {
+    /// Returns the addresses that the cluster has assigned, followed by those that the guest reports.
+    pub fn all_addresses(&self) -> Vec<&str> {
+        self.addresses.iter().chain(&self.guest_addresses).map(String::as_str).collect()
+    }
+}
+
 impl OperationPlan {
     /// Returns the downtime that a user accepts by proceeding with this plan.
     pub fn accepted_downtime(&self) -> AcceptedDowntime {

@@ -155,7 +155,7 @@ impl Rpc {
             Self::ReadStore => (None, Denied, NamedHost, Safe, NotAudited),
             Self::BringRunner => (Some(Operator), Denied, NamedHost, Safe, ByRequest),
             Self::LoginKey => (Some(Admin), Denied, InstanceHost, Safe, Text("fetch the login key for")),
-            Self::Attach => (Some(Operator), Instance, InstanceHost, Unsafe, ByRequest),
+            Self::Attach | Self::AttachDisplay => (Some(Operator), Instance, InstanceHost, Unsafe, ByRequest),
             Self::AddUser => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
             Self::ListUsers => (Some(Admin), Denied, Server, Safe, NotAudited),
             Self::RemoveUser => (Some(Admin), Denied, Server, Unsafe, ByCommand),

@@ -5,7 +5,7 @@ use blixard_proto::rpc::{Policy, Retry, Routing, Rpc};
 
 const VIEWER: &str = "Events Examine Explain ForeseeLoss ListManifests ListTasks ListVolumes Logs Measure \
     MeasureHost Status WatchStatus";
-const OPERATOR: &str = "Attach BeginReboots BringRunner CancelTask EndReboots Move Plan PowerOffInstance RemoveTask \
+const OPERATOR: &str = "Attach AttachDisplay BeginReboots BringRunner CancelTask EndReboots Move Plan PowerOffInstance RemoveTask \
     RestartInstance ResumeTakeover SetAvailability SetInstancePaused SetVmRunning \
     SteerRollout TransferLeader";
 const ADMIN: &str = "AcceptManifest AddUser Apply Backup ConfirmDead CreateToken ListTokens ListUsers \
@@ -17,9 +17,9 @@ const PROPOSAL: &str = "AddUser Apply CreateToken PutVm RemoveVm ResumeTakeover 
 const IDEMPOTENT: &str = "Backup BringRunner Events Examine Explain ForeseeLoss Identify ListManifests ListTasks \
     ListTokens ListUsers ListVolumes LoginKey Logs Measure MeasureHost Plan ReadStore \
     PowerOffInstance SetInstancePaused Status WatchStatus";
-const BIDIRECTIONAL: &str = "Attach";
+const BIDIRECTIONAL: &str = "Attach AttachDisplay";
 const LEADER: &str = "TransferLeader";
-const HOST_SCOPED: &str = "Attach BringRunner Examine LoginKey Logs Measure MeasureHost PowerOffInstance \
+const HOST_SCOPED: &str = "Attach AttachDisplay BringRunner Examine LoginKey Logs Measure MeasureHost PowerOffInstance \
     ReadStore SetInstancePaused";
 const NAMED_HOST: &str = "BringRunner Examine Logs MeasureHost PowerOffInstance ReadStore";
 

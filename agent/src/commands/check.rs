@@ -1,17 +1,46 @@
-//! `blixard check-config` and `blixard check-manifest`.
+//! `blixard check-config`, `check-manifest` and `check-image`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use blixard_core::manifest::ManifestError;
 use blixard_daemon::config::Config;
+use blixard_host::import::seed;
 use blixard_host::launcher;
 use blixard_host::runner::Runner;
+use blixard_host::volumes::progress::Progress;
 use blixard_sys::amounts;
+use clap::Args;
 
 use crate::error::CliError;
 use crate::manifest_file::read_manifest;
 use crate::options::OutputFormat;
+use crate::values::size_mib;
+
+#[derive(Args, Debug)]
+pub struct CheckImageArgs {
+    /// Disk image in raw, qcow2, VMDK, VHD, VHDX or VDI format, which may be compressed
+    file: PathBuf,
+    /// Size of the disk that the image must fit, such as 512M or 20G
+    #[arg(long, value_name = "SIZE", value_parser = size_mib)]
+    size: Option<u64>,
+    /// Check a CD-ROM image instead
+    #[arg(long, conflicts_with = "size")]
+    cdrom: bool,
+    #[command(flatten)]
+    output: OutputFormat,
+}
+
+pub fn check_image(args: &CheckImageArgs) -> Result<ExitCode, CliError> {
+    let CheckImageArgs { file, size, cdrom, output } = args;
+    let checked = if *cdrom {
+        seed::check_cdrom(file)
+    } else {
+        seed::check(file, *size, &std::env::temp_dir(), &Progress::default())
+    };
+    let mib = checked.map_err(|source| CliError::Image { path: file.clone(), source })?;
+    output.print_message(&format!("{}: an image of {mib} MiB", file.display()))
+}
 
 pub fn check_config(file: &Path, output: OutputFormat) -> Result<ExitCode, CliError> {
     let config = Config::check(file).map_err(CliError::Config)?;

@@ -7,6 +7,7 @@ mod jobs;
 pub mod meter;
 mod plan;
 pub mod request;
+mod reseed;
 mod restore;
 mod set_aside;
 pub mod snapshot;
@@ -28,6 +29,8 @@ use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::{json, text};
 
+/// The volume from which a VM with a disk image boots.
+const BOOT_DISK: &str = "root.img";
 /// Interval between polls of the cluster, and the timeout for the agent to report a volume.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,6 +60,7 @@ Examples:
 Examples:
   blixard volume import db /dev/pve/vm-101-disk-0
   blixard volume import db db.qcow2 --partition 1
+  blixard volume import legacy /dev/pve/vm-102-disk-0 --whole-disk
   blixard volume import db logs.img --image logs.img    # a second disk")]
     Import(import::ImportArgs),
     /// Back up the volumes of running or stopped VMs
@@ -133,6 +137,15 @@ Examples:
   blixard volume restore db --as db-old --at 2026-12-21T02-00-05Z
   blixard vm stop db && blixard volume restore db --from /mnt/backup && blixard vm start db")]
     Restore(restore::VolumeRestoreArgs),
+    /// Replace the disk of a VM with a new copy of its disk image
+    ///
+    /// A changed `image.source` never overwrites a disk by itself. This command does, with the source of the
+    /// configuration that the instance runs. The current disk is set aside and remains on its host. The VM must be
+    /// stopped, unless --restart is given. The command prints which source it uses, and asks on a terminal.
+    #[command(after_long_help = "\
+Examples:
+  blixard volume reseed legacy --restart")]
+    Reseed(reseed::ReseedArgs),
     /// Take a snapshot of the volumes of a running or stopped VM
     ///
     /// A snapshot stays on the disk that held the volumes, even if the VM moves, so it is not a backup. It is a clone
@@ -197,6 +210,7 @@ impl VolumeCommand {
             | Self::AcceptCopy(_)
             | Self::RestoreCopy(_)
             | Self::DeleteCopy(_)
+            | Self::Reseed(_)
             | Self::Snapshot(_)
             | Self::Snapshots(_)
             | Self::Rollback(_)
@@ -219,6 +233,7 @@ pub async fn run(command: VolumeCommand) -> CliResult {
         VolumeCommand::RestoreCopy(args) => set_aside::restore(&args).await,
         VolumeCommand::DeleteCopy(args) => set_aside::delete(&args).await,
         VolumeCommand::Restore(args) => restore::restore(&args).await,
+        VolumeCommand::Reseed(args) => reseed::reseed(&args).await,
         VolumeCommand::Snapshot(args) => snapshot::take(&args).await,
         VolumeCommand::Snapshots(args) => snapshot::list(&args).await,
         VolumeCommand::Rollback(args) => snapshot::roll_back(&args).await,

@@ -94,7 +94,7 @@ impl CliError {
             }
             Self::Backup(BackupError::Exists { .. }) => ErrorCode::AlreadyExists,
             Self::Backup(_) => ErrorCode::BackupFailed,
-            Self::Adopt(_) | Self::Import(_) => ErrorCode::ImportFailed,
+            Self::Adopt(_) | Self::Import(_) | Self::Image { .. } => ErrorCode::ImportFailed,
             Self::Recovery(_) => ErrorCode::RecoveryFailed,
             Self::Fence(_) | Self::EndFence(_) => ErrorCode::FenceFailed,
             Self::User(_) => ErrorCode::IdentityFailed,
@@ -117,6 +117,7 @@ impl CliError {
             | Self::Calendar(_)
             | Self::Systemctl(_)
             | Self::Listen(_)
+            | Self::ListenAt { .. }
             | Self::Confirm(_)
             | Self::Manual { .. }
             | Self::Print(_)

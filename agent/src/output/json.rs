@@ -227,6 +227,8 @@ struct Vm {
     priority: u32,
     /// The IP addresses that the cluster has assigned to the instance.
     addresses: Vec<String>,
+    /// The other IP addresses that the guest's qemu-guest-agent reports.
+    guest_addresses: Vec<String>,
     /// The cause of the last exit, such as shutdown or kernel-panic; null if unknown.
     last_exit: Option<String>,
     /// The host that has the instance's volumes; null if it has none.
@@ -386,6 +388,7 @@ impl From<proto::Instance> for Vm {
             failover: some(instance.failover),
             priority: instance.priority,
             addresses: instance.addresses,
+            guest_addresses: instance.guest_addresses,
             last_exit: some(instance.last_exit),
             volumes_node: some(instance.volumes_host),
             standby: instance.standby.as_ref().map(super::volumes::standby_json),

@@ -90,7 +90,7 @@ fn instances(instances: &[proto::Instance], style: Style, width: usize) -> Strin
     for (line, instance) in lines.zip(instances) {
         text += &line;
         if removed.contains(&"ADDRESSES") {
-            text += &wrap(&instance.addresses.join(" "), 2, width);
+            text += &wrap(&instance.all_addresses().join(" "), 2, width);
         }
         if removed.contains(&"REASON") {
             text += &wrap(&instance.reason, 2, width);

@@ -1,4 +1,4 @@
-//! `check-config` and `check-manifest`: valid files pass, and errors include their location.
+//! `check-config`, `check-manifest` and `check-image`: valid files pass, and errors include their location.
 
 use std::fs::File;
 
@@ -134,4 +134,16 @@ fn an_oversized_manifest_is_rejected_without_being_read() {
     let message = expect_error(&["check-manifest", "/nowhere/manifest.json"], 1);
     assert!(message.contains("/nowhere/manifest.json"), "{message}");
     assert!(expect_error(&["check-manifest", dir.path().to_str().unwrap()], 1).contains("directory"));
+}
+
+#[test]
+fn an_image_passes_only_if_it_fits_its_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = write(dir.path(), "disk.raw", "\u{1}".repeat(2 << 20));
+    let (code, out, _) = run(&["check-image", &path, "--size", "2M"]);
+    assert_eq!((code, out), (0, format!("{path}: an image of 2 MiB\n")));
+    for (option, cause) in [("--size=1M", "sizeMiB to at least 2"), ("--cdrom", "neither an ISO 9660")] {
+        let (code, _, err) = run(&["check-image", &path, option]);
+        assert!(code == 1 && err.contains(cause), "{err}");
+    }
 }

@@ -4,6 +4,7 @@ use blixard_core::types::InstanceId;
 use blixard_host::account::AccountError;
 use blixard_host::backup::error::OperationError;
 use blixard_host::import::ImportError;
+use blixard_host::import::seed::SeedError;
 use blixard_host::relay::RelayError;
 use blixard_host::run_dir::FileError;
 use blixard_host::volumes::VolumesError;
@@ -108,6 +109,14 @@ pub enum JobError {
     SnapshotUnreachable { name: String, host: String },
     #[error("the snapshot is on {host}, which has not deleted it: {message}")]
     NotDeleted { host: String, message: String },
+    #[error(
+        "the VM declares no source for {image}\nhint: set image.source for the VM, or select another disk with --image"
+    )]
+    NoSource { image: String },
+    #[error("this host does not have the runner of {0}\nhint: start the VM, and run the command again with --restart")]
+    NoRunner(InstanceId),
+    #[error(transparent)]
+    Seed(SeedError),
     #[error("the VM has no earlier configuration to roll back to")]
     NoRollback,
     #[error("the job of another replica on {host} did not succeed: {message}")]

@@ -4,6 +4,7 @@ mod backups;
 mod damage;
 mod operations;
 mod repository;
+mod reseed;
 mod restart;
 mod restore;
 mod set_aside;
@@ -150,7 +151,12 @@ impl Job {
         // The job may have been killed just after it had replaced the volumes.
         if matches!(
             self.spec.operation(),
-            Some(VolumeOperation::Restore | VolumeOperation::Rollback | VolumeOperation::RestoreCopy)
+            Some(
+                VolumeOperation::Restore
+                    | VolumeOperation::Rollback
+                    | VolumeOperation::RestoreCopy
+                    | VolumeOperation::Reseed
+            )
         ) {
             invalidate_copy(&self.config, &self.instance)?;
         }

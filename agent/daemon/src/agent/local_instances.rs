@@ -8,6 +8,7 @@ use blixard_core::types::{InstanceId, StorePath};
 use blixard_core::unit::{HostUsage, UnitPhase, Usage, VmUnit};
 use blixard_host::disk_watch::file_systems::FileSystems;
 use blixard_host::fence::send_request;
+use blixard_host::guest::display;
 use blixard_host::inventory::devices::{self, Bridge};
 use blixard_host::inventory::{self, persistence};
 use blixard_host::net::firewall;
@@ -54,6 +55,11 @@ impl<U: Units> Instances for LocalInstances<U> {
             let console = units.console(&instance).await.map_err(|error| error_chain(&error))?;
             Ok(Box::new(console) as GuestStream)
         })
+    }
+
+    fn display(&self, vm: VmUnit) -> HostFuture<GuestStream> {
+        let work_dir = self.volumes().path(&vm.instance.to_string());
+        Box::pin(async move { display::connect(&vm, work_dir).await.map_err(|error| error_chain(&error)) })
     }
 
     fn port(&self, vm: VmUnit, port: u16) -> HostFuture<GuestStream> {

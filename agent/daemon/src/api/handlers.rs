@@ -1,6 +1,6 @@
 //! What the RPCs do, by topic. `service` dispatches to them.
 
-pub(super) mod attach;
+pub(crate) mod attach;
 pub(super) mod credentials;
 pub(super) mod downtime;
 pub(super) mod drain;

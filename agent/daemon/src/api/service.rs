@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use super::handlers::attach::Console;
 use blixard_core::command::{Command, Presence};
 use blixard_core::limits;
 use blixard_core::manifest::VmSpec;
@@ -416,7 +417,16 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<Streaming<proto::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        Ok(Response::new(Box::pin(self.attach_stream(request.into_inner()).await?)))
+        Ok(Response::new(Box::pin(self.attach_stream(request.into_inner(), Console::Serial).await?)))
+    }
+
+    type AttachDisplayStream = Self::AttachStream;
+
+    async fn attach_display(
+        &self,
+        request: Request<Streaming<proto::AttachRequest>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        Ok(Response::new(Box::pin(self.attach_stream(request.into_inner(), Console::Graphical).await?)))
     }
 
     async fn login_key(

@@ -1,4 +1,4 @@
-//! The plan of a restore or rollback, as the CLI and the web UI show it.
+//! The plan of a restore, rollback or reseed, as the CLI and the web UI show it.
 
 use blixard_proto::api::{self as proto, OperationPlan, PlanStep};
 use blixard_proto::state::{VolumeOperation, copy_date};
@@ -8,6 +8,7 @@ pub fn planning(spec: &proto::VolumeJobSpec) -> proto::VolumeJobSpec {
     let operation = match spec.operation() {
         Some(VolumeOperation::Rollback) => VolumeOperation::PlanRollback,
         Some(VolumeOperation::UndoUpdate) => VolumeOperation::PlanUndoUpdate,
+        Some(VolumeOperation::Reseed) => VolumeOperation::PlanReseed,
         _ => VolumeOperation::PlanRestore,
     };
     proto::VolumeJobSpec { operation: operation.to_string(), ..spec.clone() }
@@ -15,6 +16,9 @@ pub fn planning(spec: &proto::VolumeJobSpec) -> proto::VolumeJobSpec {
 
 /// Adds what `spec` does on `host`, according to the job that has `planned` it. An earlier release cannot plan.
 pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, planned: Option<&proto::VolumeJob>) {
+    if spec.operation() == Some(VolumeOperation::Reseed) {
+        return add_reseed(plan, host, spec, planned.map_or("its source", |job| &job.message));
+    }
     let noun = if spec.operation() == Some(VolumeOperation::Restore) { "backup" } else { "snapshot" };
     let point = planned.map(|job| job.backups.last());
     let mut why = match point {
@@ -49,6 +53,15 @@ pub fn add_step(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpe
         plan.destructive = true;
         plan.notes.push("The VM loses all later writes. Its current volumes are set aside, and stay on disk.".into());
     }
+    let action = PlanStep::RESTORE.to_owned();
+    plan.steps.push(PlanStep { instance: spec.instance.clone(), action, host: host.to_owned(), why });
+}
+
+fn add_reseed(plan: &mut OperationPlan, host: &str, spec: &proto::VolumeJobSpec, source: &str) {
+    let image = &spec.name;
+    let why = format!("{image} from {source}{}", if spec.restart { ", with a restart" } else { "" });
+    plan.destructive = true;
+    plan.notes.push(format!("The VM loses all data in {image}. The current volume is set aside, and stays on disk."));
     let action = PlanStep::RESTORE.to_owned();
     plan.steps.push(PlanStep { instance: spec.instance.clone(), action, host: host.to_owned(), why });
 }

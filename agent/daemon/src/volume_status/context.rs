@@ -1,9 +1,11 @@
 //! The facts from which this host's volume problems are computed.
 
+use std::collections::BTreeMap;
+
 use blixard_core::command::InstancePhase;
 use blixard_core::replication::Fate;
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId};
+use blixard_core::types::{InstanceId, NodeId, StorePath};
 use blixard_host::runner::Runner;
 use blixard_host::volumes::VolumeDir;
 
@@ -17,6 +19,8 @@ pub struct Context {
     pub started: Vec<StartedInstance>,
     /// The instances here whose guests may have been updated live.
     pub updated: Vec<InstanceId>,
+    /// The runner of each instance that is placed here, and has neither ended nor stopped.
+    pub running: BTreeMap<InstanceId, StorePath>,
 }
 
 pub struct StartedInstance {
@@ -46,6 +50,12 @@ impl Context {
         let is_updated =
             |id: &&InstanceId| state.running_placement(id).is_some_and(|placed| !placed.replaced_runners.is_empty());
         let updated = state.placed_on(node).filter(is_updated).cloned().collect();
-        Self { host: state.name_of(node), volumes: volumes.clone(), instances, started, updated }
+        let runner_of = |id: &InstanceId| {
+            let placement = state.instances().get(id)?.placement.as_ref()?;
+            let has_ended = matches!(placement.phase, InstancePhase::Ended(_) | InstancePhase::Stopped);
+            (!has_ended).then(|| (id.clone(), placement.unit.runner.clone()))
+        };
+        let running = state.placed_on(node).filter_map(runner_of).collect();
+        Self { host: state.name_of(node), volumes: volumes.clone(), instances, started, updated, running }
     }
 }

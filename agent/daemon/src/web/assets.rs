@@ -13,6 +13,7 @@ use flate2::write::GzEncoder;
 use http::{HeaderMap, header};
 
 use super::json_lines::accepts_gzip;
+use super::novnc;
 
 pub(super) struct Asset {
     /// For a module, the specifier that imports it, without a leading `./`.
@@ -45,13 +46,14 @@ pub(super) static PRELOADED: [Asset; 11] = [
     asset!("overview.js"),
 ];
 
-pub(super) static ON_DEMAND: [Asset; 22] = [
+pub(super) static ON_DEMAND: [Asset; 23] = [
     asset!("action-dialog.js"),
     asset!("actions.js"),
     asset!("busiest.js"),
     asset!("chart.js"),
     asset!("console.js"),
     asset!("console-frame.js"),
+    asset!("display.js"),
     asset!("events.js"),
     asset!("graphs.js"),
     asset!("host.js"),
@@ -81,7 +83,8 @@ pub(super) static STYLES: [Asset; 2] = [asset!("vendor/uplot/dist/uPlot.min.css"
 /// A hash of all files, so that a tab never combines the files of two releases.
 pub(super) static VERSION: LazyLock<String> = LazyLock::new(|| {
     let all = served().chain(&STYLES).chain([&PAGE_TEMPLATE, &CONSOLE_TEMPLATE, &INLINE_SCRIPT, &ICON]);
-    let hashes: Vec<_> = all.flat_map(|asset| Hash::of(asset.text.as_bytes()).to_bytes()).collect();
+    let texts = all.map(|asset| &*asset.text).chain(novnc::SOURCES.iter().map(|(_, text)| *text));
+    let hashes: Vec<_> = texts.flat_map(|text| Hash::of(text.as_bytes()).to_bytes()).collect();
     Hash::of(&hashes).to_string().chars().take(16).collect()
 });
 

@@ -19,6 +19,7 @@ use tonic::Status;
 use super::WebError;
 use super::json_lines::UNBUFFERED;
 use crate::api::AuthenticatedApi;
+use crate::api::handlers::attach::Console;
 
 /// The input channel of each open console, by a random id known only to the client that opened it.
 #[derive(Clone, Default)]
@@ -32,15 +33,36 @@ impl Consoles {
     }
 }
 
-pub(super) async fn open(
+pub(super) async fn open_serial(
     State(consoles): State<Consoles>,
     Extension(api): Extension<AuthenticatedApi>,
     Path(instance): Path<String>,
 ) -> Result<Response, WebError> {
+    open(&consoles, &api, instance, Console::Serial).await
+}
+
+pub(super) async fn open_graphical(
+    State(consoles): State<Consoles>,
+    Extension(api): Extension<AuthenticatedApi>,
+    Path(instance): Path<String>,
+) -> Result<Response, WebError> {
+    open(&consoles, &api, instance, Console::Graphical).await
+}
+
+async fn open(
+    consoles: &Consoles,
+    api: &AuthenticatedApi,
+    instance: String,
+    console: Console,
+) -> Result<Response, WebError> {
     let (keys, typed) = mpsc::channel(4);
     let request =
         tokio_stream::once(AttachRequest { instance, ..AttachRequest::default() }).chain(ReceiverStream::new(typed));
-    let output = api.client().attach(request).await?.into_inner();
+    let response = match console {
+        Console::Serial => api.client().attach(request).await?,
+        Console::Graphical => api.client().attach_display(request).await?,
+    };
+    let output = response.into_inner();
     let id = Hash::from_bytes(random());
     consoles.open().insert(id, keys.downgrade());
     let output = output.map(move |reply| {

@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::assets::{self, Asset, VERSION, url};
+use super::novnc;
 
 const CONSOLE_NAME: &str = "console-frame.html";
 /// Both policies allow nothing by default, and forbid parsing strings as markup.
@@ -27,7 +28,8 @@ static PAGE: LazyLock<Document> = LazyLock::new(|| {
     let style: String = assets::STYLES.iter().map(|asset| asset.text.replace('\r', "")).collect();
     let script = assets::INLINE_SCRIPT.text.replace('\r', "");
     let names = assets::served().map(|asset| asset.name).chain([CONSOLE_NAME]);
-    let imports: BTreeMap<_, _> = names.map(|name| (specifier(name), url(name))).collect();
+    let mut imports: BTreeMap<_, _> = names.map(|name| (specifier(name), url(name))).collect();
+    imports.insert("@novnc/novnc".to_owned(), url(novnc::ENTRY));
     let import_map = json!({ "imports": imports }).to_string();
     let preloads =
         assets::PRELOADED.each_ref().map(|asset| format!(r#"<link rel="modulepreload" href="{}">"#, url(asset.name)));
@@ -90,7 +92,8 @@ pub(super) async fn serve(Query(Selection { file, version }): Query<Selection>, 
     if name == CONSOLE_NAME {
         return CONSOLE.response(&request);
     }
-    match assets::served().find(|asset| asset.name == name) {
+    let is_named = |asset: &&Asset| asset.name == name;
+    match assets::served().find(is_named).or_else(|| novnc::MODULES.iter().find(is_named)) {
         Some(asset) => {
             ([(header::CACHE_CONTROL, "max-age=31536000, immutable")], asset.response(&request)).into_response()
         }

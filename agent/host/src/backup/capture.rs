@@ -7,8 +7,11 @@
 //! | QEMU, for a snapshot with reflinks | the files themselves | until they are cloned |
 //! | other, for a snapshot | the files themselves | until they are cloned or copied |
 //! | other, for a backup | temporary local copies, if there is room | until they are cloned or copied |
+//!
+//! A guest that runs qemu-guest-agent has its file systems frozen at that point in time.
 
 pub mod exported_disk;
+mod freeze;
 pub mod qemu_snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +27,7 @@ use crate::files::pinned::Pinned;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
 use crate::volumes::copy::{Disk, FileDisk, copy, reflink, supports_reflinks};
 use crate::volumes::progress::{Progress, Step};
+use freeze::Freeze;
 use qemu_snapshot::{Snapshot, SnapshotError};
 
 /// Where a capture is copied to.
@@ -45,6 +49,10 @@ pub struct Capture<'a> {
     state: Option<RunState>,
     snapshot: Option<Snapshot>,
     has_paused: bool,
+    /// The freeze of a guest that is paused, and so cannot be thawed yet.
+    freeze: Option<Freeze>,
+    /// Why a guest with an agent was not frozen.
+    pub freeze_warning: Option<String>,
 }
 
 /// Opens the images in an instance's directory. A symlink is opened as the VM user, because a hypervisor could otherwise
@@ -85,10 +93,20 @@ impl<'a> Capture<'a> {
         purpose: Purpose,
         progress: &Progress,
     ) -> Result<Self, OperationError> {
-        let mut capture =
-            Self { guest, files, frozen: BTreeMap::new(), state: None, snapshot: None, has_paused: false };
+        let mut capture = Self {
+            guest,
+            files,
+            frozen: BTreeMap::new(),
+            state: None,
+            snapshot: None,
+            has_paused: false,
+            freeze: None,
+            freeze_warning: None,
+        };
         let parent = directory.parent().unwrap_or(directory);
         if let RunState::Running { qmp_socket } = guest.state() {
+            let mut freeze = qmp_socket.as_ref().and_then(|socket| Freeze::begin(directory, socket));
+            capture.freeze_warning = freeze.as_ref().and_then(Freeze::warning);
             let socket = qmp_socket.filter(|_| purpose == Purpose::Backup || !supports_reflinks(directory, parent));
             capture.snapshot = match socket.map(|socket| Snapshot::take(directory, &socket)) {
                 None | Some(Err(SnapshotError::NotRaw)) => None,
@@ -98,6 +116,8 @@ impl<'a> Capture<'a> {
                 // A request that fails may still have paused the guest.
                 capture.has_paused = true;
                 guest.set_paused(true).map_err(|reason| OperationError::Guest { action: "pause", reason })?;
+                freeze.iter_mut().for_each(Freeze::release);
+                capture.freeze = freeze;
             }
         }
         capture.state = Some(guest.state());
@@ -170,6 +190,7 @@ impl<'a> Capture<'a> {
         if std::mem::take(&mut self.has_paused) && self.guest.state() != RunState::Stopped {
             self.guest.set_paused(false).map_err(|reason| OperationError::Guest { action: "resume", reason })?;
         }
+        self.freeze = None;
         if is_same_state && is_unchanged { Ok(()) } else { Err(OperationError::Changed) }
     }
 }

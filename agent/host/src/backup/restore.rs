@@ -216,6 +216,24 @@ impl Operation<'_> {
         Ok(StagedRestore { staged, warnings })
     }
 
+    /// Stages the instance's volumes with a new `image`, which `link` creates at the given path. It gets a new id, so
+    /// retention keeps the last backup of its predecessor.
+    ///
+    /// # Errors
+    /// A link fails. The volumes are unchanged.
+    pub fn stage_new_image(
+        &self,
+        image: &str,
+        owner: &AccountIds,
+        link: impl FnOnce(&Path) -> std::io::Result<()>,
+    ) -> Result<StagedRestore, OperationError> {
+        let staged = Staged::create(self.volumes, self.instance, owner)?;
+        link(&staged.path().join(image)).map_err(OperationError::writing(staged.path()))?;
+        staged.carry_over()?;
+        staged.seal(|_| {})?;
+        Ok(StagedRestore { staged, warnings: Vec::new() })
+    }
+
     /// Replaces the volumes of a stopped instance with the staged ones. Returns `None` if the agent already has.
     ///
     /// The agent writes an instance's file before it starts the unit, and the launcher waits for the lock. A start

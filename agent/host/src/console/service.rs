@@ -11,23 +11,19 @@
 //!
 //! The service also [monitors](super::monitor) each guest, to record why it stopped.
 
-use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
-use std::mem::MaybeUninit;
+use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    recvmsg, sendmsg,
-};
 use sd_notify::NotifyState;
 
 use super::monitor::GuestMonitor;
 use super::rate_limit::LostLines;
 use super::serial::Console;
+use crate::files::fd_passing;
 use crate::run_dir::{self, RunDir};
 
 /// The request types: register the attached terminal, attach to a console, or read a console's remaining output.
@@ -55,13 +51,7 @@ pub fn attach_request(instance: &str) -> String {
 /// Passes the terminal of the instance that `unit` is about to start to the console service.
 pub(crate) fn register_terminal(run_dir: &RunDir, unit: &str, terminal: &OwnedFd) -> io::Result<()> {
     let service = UnixStream::connect(run_dir.consoles())?;
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut attached = SendAncillaryBuffer::new(&mut space);
-    let terminals = [terminal.as_fd()];
-    attached.push(SendAncillaryMessage::ScmRights(&terminals));
-    let request = format!("{SERVE} {unit}\n");
-    sendmsg(&service, &[IoSlice::new(request.as_bytes())], &mut attached, SendFlags::NOSIGNAL)?;
-    Ok(())
+    fd_passing::send(&service, format!("{SERVE} {unit}\n").as_bytes(), terminal.as_fd())
 }
 
 /// Waits until the service has read the console of a hypervisor that has exited, and has recorded what it saw.
@@ -209,7 +199,7 @@ impl ConsoleService {
     }
 
     fn handle_request(&mut self, connection: UnixStream, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
-        let (request, terminal) = receive(&connection)?;
+        let (request, terminal) = fd_passing::receive(&connection, MAX_REQUEST_BYTES)?;
         let end = request.iter().position(|byte| *byte == b'\n').unwrap_or(request.len());
         let line = String::from_utf8_lossy(&request[..end]);
         let input = request.get(end + 1..).unwrap_or_default();
@@ -247,20 +237,6 @@ impl ConsoleService {
 
 fn instance_of(unit: &str) -> &str {
     unit.split_once('@').map_or(unit, |(_, instance)| instance.trim_end_matches(".service"))
-}
-
-/// Receives a request, and the file descriptor that is attached to it, if any.
-fn receive(from: &UnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut attached = RecvAncillaryBuffer::new(&mut space);
-    let mut bytes = vec![0; MAX_REQUEST_BYTES];
-    let received = recvmsg(from, &mut [IoSliceMut::new(&mut bytes)], &mut attached, RecvFlags::CMSG_CLOEXEC)?;
-    bytes.truncate(received.bytes);
-    let file = attached.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
-        _ => None,
-    });
-    Ok((bytes, file))
 }
 
 /// A client of journald's native protocol, the only way to attribute a line to a unit other than the writer's.

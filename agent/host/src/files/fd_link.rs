@@ -1,11 +1,13 @@
 //! Symlinks to `/proc/self/fd`, through which a runner opens a file that has no path that the VM user can reach. Such a
 //! link holds no data, and means nothing once its process has exited.
 
+use std::io::Write as _;
 use std::os::fd::{AsFd, IntoRawFd as _};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 
 const DIRECTORY: &str = "/proc/self/fd";
@@ -28,6 +30,19 @@ pub fn inherit(file: impl AsFd) -> io::Result<PathBuf> {
 /// Any file system error, also if `link` exists.
 pub fn create(link: &Path, file: impl AsFd) -> io::Result<()> {
     symlink(inherit(file)?, link)
+}
+
+/// Replaces `link` with a link to a file in memory, which has these contents and disappears with the process.
+///
+/// # Errors
+/// Any file system error.
+pub fn create_in_memory(link: &Path, contents: &[u8]) -> io::Result<()> {
+    let mut file = fs::File::from(memfd_create(link.file_name().unwrap_or_default(), MemfdFlags::CLOEXEC)?);
+    file.write_all(contents)?;
+    match fs::remove_file(link) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => create(link, file),
+    }
 }
 
 pub fn is_link(path: &Path) -> bool {

@@ -5,15 +5,14 @@
 //! disappears with the hypervisor. The working directory holds only a symlink to it, so no credential is persisted.
 
 use std::fmt::Write as _;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use blixard_core::limits;
 use blixard_core::unit::VmUnit;
 use blixard_sys::input;
 use data_encoding::BASE64;
-use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::files::fd_link;
 use crate::runner::{Interface, Runner};
@@ -73,21 +72,13 @@ pub fn read(runner: &Runner, unit: &VmUnit) -> Result<Option<Vec<u8>>, Credentia
 /// Makes the disk available to the runner, which this process then execs.
 pub fn install(work_dir: &Path, disk: Option<Vec<u8>>) -> Result<(), CredentialsError> {
     let Some(disk) = disk else { return Ok(()) };
-    let attempt = || -> io::Result<()> {
-        let file = memfd_create(LINK, MemfdFlags::CLOEXEC)?;
-        File::from(file.try_clone()?).write_all(&disk)?;
-        let link = work_dir.join(LINK);
-        match fs::remove_file(&link) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        fd_link::create(&link, file)
-    };
-    attempt().map_err(CredentialsError::Install)
+    fd_link::create_in_memory(&work_dir.join(LINK), &disk).map_err(CredentialsError::Install)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use blixard_core::unit::UnitAddresses;
 
     use super::*;

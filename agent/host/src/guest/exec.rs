@@ -1,4 +1,4 @@
-//! Runs commands in a guest over SSH, with the login key of the VM's current run.
+//! Runs commands in a guest over SSH, with the login key of the VM's current run. A guest without one may have a guest agent.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,6 +12,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
 
+use super::agent_exec;
+use crate::hypervisor::guest_agent::GuestAgentError;
 use crate::shell::quoted;
 
 /// A bidirectional byte stream between a host and a guest.
@@ -26,16 +28,16 @@ pub const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const SSH_PORT: u16 = 22;
 /// The exit statuses of ssh after its own errors, and of `timeout` after it has stopped the command.
 const SSH_ERROR: i32 = 255;
-const TIMED_OUT: i32 = 124;
+pub(super) const TIMED_OUT: i32 = 124;
 /// The prefix of ssh's message for a failed TCP connection. ssh has the same exit status for all errors.
 const NO_CONNECTION: &str = "ssh: connect to host";
 /// Limits on the tail of a command's output that is kept, and on the part of its last line that is reported.
-const MAX_OUTPUT_BYTES: usize = 4096;
+pub(super) const MAX_OUTPUT_BYTES: usize = 4096;
 const MAX_LINE_CHARS: usize = 300;
 /// The error message for a guest without a known address.
 const UNKNOWN: &str = "the guest's address is not known to its host";
 /// How much longer the host waits than the guest's own timeout, in case a process keeps the connection open.
-const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// Timeout for connecting and logging in. A guest keeps working on an abandoned handshake, so retrying early only makes
 /// a slow guest slower.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,6 +58,8 @@ pub enum ExecError {
     NoKey,
     #[error("SSH login failed: {0}")]
     Login(String),
+    #[error(transparent)]
+    GuestAgent(GuestAgentError),
     /// The command has started, and its result is unknown.
     #[error("the connection to the guest was lost")]
     Disconnected,
@@ -95,6 +99,9 @@ pub async fn run(
     timeout: Duration,
     connection: Connection,
 ) -> Result<(), ExecError> {
+    if let Some(directory) = &access.guest_agent {
+        return agent_exec::run(directory, command, timeout).await;
+    }
     let key = fs::read(&access.login).ok();
     // Named after the key, so that no run of the VM uses the dead connection of an earlier one.
     let socket = key.as_ref().filter(|_| connection == Connection::Shared);
@@ -181,7 +188,7 @@ async fn tail(mut stream: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the last non-empty line, without control characters because it is shown in tables.
-fn last_line(output: &[u8]) -> String {
+pub(super) fn last_line(output: &[u8]) -> String {
     let output = String::from_utf8_lossy(output);
     let line = output.trim_end().lines().next_back().unwrap_or_default().trim_start();
     line.chars().take(MAX_LINE_CHARS).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use crate::guest::exec::GuestStream;
 use crate::net::bridge;
 use crate::run_dir::{self, InstalledVm, RunDir};
+use crate::runner::Runner;
 
 /// Timeout for a TCP connection to one of a guest's addresses. Linux repeats a lost SYN or ARP request after one second,
 /// so this allows for several losses.
@@ -46,10 +47,13 @@ pub enum ConnectError {
 /// Returns the addresses and files that are needed to reach a local guest.
 pub fn guest_access(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
     let installed = run_dir::read::<InstalledVm>(&run_dir.vm(instance)).ok().flatten();
-    let addresses = installed.map_or_else(Vec::new, |installed| addresses(&installed.unit));
+    let addresses = installed.as_ref().map_or_else(Vec::new, |installed| addresses(&installed.unit));
+    let login = run_dir.vm_login(instance);
+    let uses_agent = |installed: &InstalledVm| !login.exists() && Runner::of(&installed.unit.runner).has_guest_agent();
     GuestAccess {
         addresses,
-        login: run_dir.vm_login(instance),
+        guest_agent: installed.filter(uses_agent).map(|installed| installed.work_dir),
+        login,
         alive: run_dir.vm_alive(instance),
         failing: run_dir.vm_failing(instance),
         last_addresses: run_dir.vm_addresses(instance),

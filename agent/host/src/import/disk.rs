@@ -1,4 +1,4 @@
-//! Unpacks a foreign disk, and copies the file system in it. The contents of the disk are untrusted input.
+//! Unpacks a foreign disk, and copies it or a file system in it. The contents of the disk are untrusted input.
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _, SeekFrom};
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use super::error::SourceError;
-use super::fields::{index, read_at};
+use super::fields::{be, index, read_at};
 use super::format::{FLATTEN, Format, HEAD_BYTES, detect};
 use super::partitions::{self, Partition};
 use super::program::{Program, path_of};
@@ -20,6 +20,19 @@ use crate::volumes::copy::{CopyError, FileDisk};
 const BLKID: Program = Program::new("blkid", "util-linux");
 /// How often a disk may have been compressed.
 const MAX_COMPRESSION_LAYERS: usize = 3;
+
+/// The size of the footer that makes a raw disk a fixed VHD.
+const VHD_FOOTER_BYTES: usize = 512;
+
+/// The part of a disk that becomes the volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Selection {
+    /// A disk without partitions.
+    FileSystem,
+    Partition(usize),
+    /// Whatever the disk contains, for a guest that boots from it.
+    WholeDisk,
+}
 
 /// How an operator gets the data that is being examined as a file, for use in hints.
 struct Origin {
@@ -61,7 +74,7 @@ pub fn build(
     source: &File,
     is_pipe: bool,
     path: Option<&Path>,
-    partition: Option<usize>,
+    selection: Selection,
 ) -> Result<(File, Contents), SourceError> {
     let origin = Origin::of(path);
     let version = || source.metadata().map(|file| (file.len(), file.mtime(), file.mtime_nsec()));
@@ -71,8 +84,16 @@ pub fn build(
 
     let file = unpacked.as_ref().unwrap_or(source);
     let whole = FileDisk { file, from: 0, bytes: size(file)? };
-    let (range, mut warnings) = select(whole, partition, is_pipe)?;
-    let file_system = examine(workspace, range, &mut warnings)?;
+    let (range, mut warnings) = match selection {
+        Selection::FileSystem => select(whole, None, is_pipe)?,
+        Selection::Partition(number) => select(whole, Some(number), is_pipe)?,
+        Selection::WholeDisk => (without_vhd_footer(whole)?, Vec::new()),
+    };
+    let file_system = if selection == Selection::WholeDisk {
+        check_whole_disk(range, &mut warnings).map(|()| None)?
+    } else {
+        examine(workspace, range, &mut warnings)?
+    };
     let bytes = range.bytes;
     let is_whole = range.bytes == whole.bytes;
     let copied = if unpacked.is_some() && is_whole {
@@ -145,6 +166,29 @@ fn size(mut file: &File) -> Result<u64, SourceError> {
         0 => Err(SourceError::Empty),
         bytes => Ok(bytes),
     }
+}
+
+/// A guest would take the footer for the disk's last sector, where it expects the backup of its GPT.
+fn without_vhd_footer(disk: FileDisk<'_>) -> Result<FileDisk<'_>, SourceError> {
+    let bytes = disk.bytes.saturating_sub(VHD_FOOTER_BYTES as u64);
+    let footer = read_at(disk.file, bytes, VHD_FOOTER_BYTES).map_err(SourceError::Read)?;
+    let is_footer = footer.starts_with(b"conectix") && be(&footer, 48, 8) == bytes;
+    Ok(if is_footer { FileDisk { bytes, ..disk } } else { disk })
+}
+
+/// Checks that a disk is as large as its partition table, or else its file system, says.
+fn check_whole_disk(disk: FileDisk<'_>, warnings: &mut Vec<String>) -> Result<(), SourceError> {
+    let table = partitions::read(&|at, length| read_at(disk.file, at, length), disk.bytes)?;
+    let head = read_at(disk.file, 0, HEAD_BYTES).map_err(SourceError::Read)?;
+    let (what, expected) = match superblock::read(&head) {
+        _ if !table.partitions.is_empty() => ("the partitioned disk".to_owned(), table.disk_bytes),
+        Some(found) => (format!("its {} file system", found.kind), found.bytes),
+        None => {
+            warnings.push("it has no partition table or known file system, so it may be incomplete".to_owned());
+            return Ok(());
+        }
+    };
+    if expected > disk.bytes { Err(SourceError::Truncated { what, expected, found: disk.bytes }) } else { Ok(()) }
 }
 
 /// Returns the range to import, and warnings about the rest of the disk.

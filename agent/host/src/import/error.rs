@@ -47,13 +47,18 @@ pub enum SourceError {
     #[error("{program} failed: {output}\nhint: {hint}")]
     Failed { program: &'static str, output: String, hint: &'static str },
     #[error(
-        "it has partitions, but a volume cannot have any:\n{0}\nhint: select the data partition with --partition N"
+        "it has partitions, but a volume of a NixOS guest cannot have any:\n{0}\n\
+         hint: select the data partition with --partition N; to boot the disk, use --whole-disk"
     )]
     Partitions(String),
     #[error("it has no partition {number}:\n{list}\nhint: select one of these with --partition N")]
     NoPartition { number: usize, list: String },
     #[error("it has no partition {0}: the disk is not partitioned\nhint: omit --partition")]
     NotPartitioned(usize),
+    #[error(
+        "its disk has {required_mib} MiB, but is declared with {size_mib} MiB\nhint: set its sizeMiB to at least {required_mib}"
+    )]
+    TooLarge { size_mib: u64, required_mib: u64 },
     #[error("it contains {kind} and no file system\nhint: {hint}")]
     NoFileSystem { kind: String, hint: &'static str },
     #[error(

@@ -48,7 +48,12 @@ impl Host {
     }
 
     fn request(&self, name: impl AsRef<Path>) -> ImportRequest {
-        ImportRequest { source: self.path(name), image: "data.img".to_owned(), partition: None, size_mib: None }
+        ImportRequest {
+            source: self.path(name),
+            image: "data.img".to_owned(),
+            selection: Selection::FileSystem,
+            size_mib: None,
+        }
     }
 
     /// Returns the volume's path and contents, or the error's text after checking that nothing was left behind.
@@ -206,7 +211,10 @@ fn what_is_not_a_disk_is_refused_with_its_cause() {
         host.assert_refused(&host.request("source"), cause);
     }
     host.assert_refused(&ImportRequest { size_mib: Some(64), ..host.request("fs.raw") }, "omit --size");
-    host.assert_refused(&ImportRequest { partition: Some(1), ..host.request("tree") }, "omit --partition");
+    host.assert_refused(
+        &ImportRequest { selection: Selection::Partition(1), ..host.request("tree") },
+        "omit --partition",
+    );
     host.assert_refused(&ImportRequest { image: "../a.img".into(), ..host.request("fs.raw") }, "invalid image name");
 }
 
@@ -273,7 +281,7 @@ fn a_partition_is_imported_and_the_others_are_named() {
     let host = Host::with_disk();
     for (is_gpt, second) in [(false, 5), (true, 2)] {
         host.write_partitioned("disk", is_gpt);
-        let partition = |number, request| ImportRequest { partition: Some(number), ..request };
+        let partition = |number, request| ImportRequest { selection: Selection::Partition(number), ..request };
         host.assert_refused(&host.request("disk"), &format!("  1: 4 MiB, ext4\n  {second}: 1 MiB"));
         host.assert_refused(&partition(3, host.request("disk")), "has no partition 3");
         let warnings = host.assert_whole(&partition(1, host.request("disk"))).warnings;

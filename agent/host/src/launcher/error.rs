@@ -11,8 +11,10 @@ use super::devices::DeviceError;
 use super::unit_template;
 use crate::account::AccountError;
 use crate::fence::FenceClientError;
+use crate::guest::cloud_init::CloudInitError;
 use crate::guest::credentials::CredentialsError;
 use crate::guest::shares;
+use crate::import::seed::SeedError;
 use crate::net::bridge;
 use crate::net::tap::TapError;
 use crate::relay::RelayError;
@@ -67,6 +69,10 @@ pub enum LauncherError {
     #[error("cannot start {name}")]
     Credentials { name: String, source: CredentialsError },
     #[error("cannot start {name}")]
+    CloudInit { name: String, source: CloudInitError },
+    #[error("cannot start {name}")]
+    Seed { name: String, source: SeedError },
+    #[error("cannot start {name}")]
     Shares { name: String, source: shares::UnservedShare },
     #[error("cannot start {name}")]
     Storage { name: String, source: crate::shared_storage::StorageError },
@@ -111,7 +117,7 @@ pub enum LauncherError {
     Execute { program: PathBuf, source: io::Error },
     #[error("cannot {} {name}", if *.paused { "pause" } else { "resume" })]
     Pause { name: String, paused: bool, source: io::Error },
-    #[error("cannot give the agent access to the vsock socket")]
+    #[error("cannot give the agent access to the hypervisor's sockets")]
     Vsock(#[source] io::Error),
     #[error("cannot wait for process {pid}")]
     Wait { pid: i32, source: io::Error },

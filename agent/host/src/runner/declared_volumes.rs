@@ -1,10 +1,10 @@
 //! The volumes that a runner lists. The list is not in the manifest, where it would require a new feature level.
 
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// A persistent entry of `microvm.volumes`.
+/// A persistent entry of `microvm.volumes`, or a disk of a guest from a disk image.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct DeclaredVolume {
@@ -22,6 +22,19 @@ pub struct DeclaredVolume {
     pub image_type: Option<String>,
     /// Whether the guest grows the file system to the size of the image when it boots.
     pub auto_resize: bool,
+    /// Present if the launcher, and not the runner, creates the image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seed: Option<Seed>,
+}
+
+/// The initial contents of a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Seed {
+    /// A disk image. Without one, the volume starts empty.
+    pub source: Option<PathBuf>,
+    /// Whether an operator must provide the volume, because the guest cannot boot with an empty one.
+    pub imported: bool,
 }
 
 impl DeclaredVolume {
@@ -43,7 +56,11 @@ impl DeclaredVolume {
 
     /// Returns whether the launcher grows the image to its declared size.
     pub fn is_growable(&self) -> bool {
-        self.auto_create && !self.read_only && self.is_raw()
+        (self.auto_create || self.seed.is_some()) && !self.read_only && self.is_raw()
+    }
+
+    pub fn source(&self) -> Option<&Path> {
+        self.seed.as_ref()?.source.as_deref()
     }
 
     pub fn size_bytes(&self) -> Option<u64> {

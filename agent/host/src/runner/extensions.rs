@@ -10,6 +10,7 @@ use super::{Runner, Share, UnreadableFile};
 
 const ADDRESSES: &str = "bin/blixard-addresses";
 const BRIDGES: &str = "bin/blixard-bridges";
+const CLOUD_INIT: &str = "bin/blixard-cloud-init";
 const CREDENTIALS: &str = "bin/blixard-credentials";
 /// The rest of the name is that of the share's socket.
 const DIRECTORY_SHARE_PREFIX: &str = "bin/blixard-directory-share-";
@@ -50,6 +51,17 @@ impl Runner {
     pub fn declared_volumes(&self) -> Option<Vec<DeclaredVolume>> {
         let listed = entries(&self.text(VOLUMES)?);
         listed.iter().filter(|(key, _)| key == "volume").map(|(_, json)| DeclaredVolume::parse(json)).collect()
+    }
+
+    /// Returns the `PATH` with the programs that unpack the sources of the volumes.
+    pub fn seed_programs(&self) -> Option<String> {
+        entries(&self.text(VOLUMES)?).into_iter().find(|(key, _)| key == "path").map(|(_, path)| path)
+    }
+
+    /// Returns the name and the path of each file of the `NoCloud` disk, or `None` if the guest has no such disk.
+    pub fn cloud_init_files(&self) -> Option<Vec<(String, PathBuf)>> {
+        let listed = entries(&self.text(CLOUD_INIT)?);
+        Some(listed.into_iter().map(|(name, path)| (name, self.0.join(path))).collect())
     }
 
     /// Returns the JSON that declares the use of shared storage, or `None` if the runner uses none. It is empty if the

@@ -2,6 +2,7 @@
 //!
 //! The launcher pauses the VM from a separate unit, because only the VM's user may use the hypervisor's control socket.
 
+use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use blixard_core::types::InstanceId;
@@ -11,7 +12,8 @@ use tokio::task::JoinHandle;
 use super::{Systemd, UnitsError, file_error};
 use crate::disk_watch::GuestFaults;
 use crate::guest::exec::{self, Connection, ExecError};
-use crate::guest::network;
+use crate::guest::{agent_exec, network};
+use crate::hypervisor::guest_agent::{GuestAgent, GuestAgentError};
 use crate::nix::NixStore;
 use crate::{disk_watch, fence, run_dir};
 
@@ -91,13 +93,27 @@ impl<N: NixStore> Systemd<N> {
         let access = network::guest_access(&self.run_dir, instance);
         let instance = instance.clone();
         tokio::spawn(async move {
-            if access.login.exists()
-                && let Err(error) = set_clock(&access).await
-            {
+            let result = match &access.guest_agent {
+                Some(directory) => set_clock_by_agent(directory).await,
+                None if access.login.exists() => set_clock(&access).await,
+                None => Ok(()),
+            };
+            if let Err(error) = result {
                 tracing::warn!(%instance, %error, "cannot set the clock of a resumed guest");
             }
         })
     }
+}
+
+/// A guest that has just resumed may miss the first attempt. One that misses all of them runs no guest agent.
+async fn set_clock_by_agent(directory: &Path) -> Result<(), ExecError> {
+    for _ in 0..MAX_CLOCK_STEPS {
+        match agent_exec::call(directory, GuestAgent::set_clock).await {
+            Err(GuestAgentError::Unreachable(_)) => {}
+            result => return result.map_err(ExecError::GuestAgent),
+        }
+    }
+    Ok(())
 }
 
 /// Sets the guest's wall clock to the host's. A hypervisor's pause may stop it, and nothing in the guest notices.

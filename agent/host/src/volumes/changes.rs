@@ -53,6 +53,12 @@ fn compare(before: &[DeclaredVolume], after: &[DeclaredVolume], is_listed: bool)
         let name = word(&new.image);
         if let Some(old) = find(before, &new.image) {
             changes.extend(resized(old, new, is_listed));
+            // Firmware variables have no size. Their source changes with nixpkgs, which concerns nobody.
+            if new.source().is_some_and(|source| old.source() != Some(source)) && new.size_mib.is_some() {
+                changes.push(format!(
+                    "volume {name} has a new source, but keeps its data until you run `blixard volume reseed`"
+                ));
+            }
             if let (Some(from), Some(to)) = (&old.mount_point, &new.mount_point)
                 && from != to
             {
@@ -92,7 +98,9 @@ fn resized(old: &DeclaredVolume, new: &DeclaredVolume, is_listed: bool) -> Optio
         Ordering::Greater if !new.is_growable() || new.image.starts_with("/dev/") => {
             unchanged("only writable raw files with autoCreate are resized")
         }
-        Ordering::Greater if new.auto_resize => format!("volume {name} grows from {from} to {to} MiB"),
+        Ordering::Greater if new.auto_resize || new.seed.is_some() => {
+            format!("volume {name} grows from {from} to {to} MiB")
+        }
         Ordering::Greater => format!("volume {name} grows from {from} to {to} MiB, but its file system does not"),
     })
 }
@@ -100,6 +108,7 @@ fn resized(old: &DeclaredVolume, new: &DeclaredVolume, is_listed: bool) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runner::declared_volumes::Seed;
     use crate::runner::tests::{listing, runner_with, volume};
 
     fn sized(runner: &Runner, disk_mib: u64) -> Declaration {
@@ -108,6 +117,19 @@ mod tests {
 
     fn described(before: &Runner, after: &Runner) -> String {
         describe(&sized(before, 8), &sized(after, 8)).join("; ")
+    }
+
+    #[test]
+    fn a_new_source_is_named_unless_it_is_only_that_of_the_firmware_variables() {
+        let seeded = |source: Option<&str>, size_mib| {
+            let seed = Some(Seed { source: source.map(Into::into), imported: false });
+            listing(&[DeclaredVolume { image: "root.img".to_owned(), size_mib, seed, ..DeclaredVolume::default() }])
+        };
+        let before = seeded(Some("/old"), Some(8));
+        assert!(described(&before, &seeded(Some("/new"), Some(8))).contains("keeps its data until you run"));
+        assert_eq!(described(&before, &seeded(Some("/old"), Some(9))), "volume root.img grows from 8 to 9 MiB");
+        assert_eq!(described(&before, &seeded(None, Some(8))), "");
+        assert_eq!(described(&seeded(Some("/old"), None), &seeded(Some("/new"), None)), "");
     }
 
     #[test]

@@ -13,11 +13,11 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::note::Note;
 use super::{BLOCK, GIVEN_UP, IMAGE_EXTENSIONS, VolumeDir, is_image};
-use crate::runner::SCRATCH;
+use crate::runner::{CLOUD_INIT_DISK, SCRATCH};
 
 /// Disks that are created for each run, and could otherwise be mistaken for volumes.
-pub(crate) const RUNTIME_DISKS: [&str; 5] =
-    [SCRATCH, ".saved-files", ".saved-files.tmp", "credentials.disk", "login.pub"];
+pub(crate) const RUNTIME_DISKS: [&str; 6] =
+    [SCRATCH, CLOUD_INIT_DISK, ".saved-files", ".saved-files.tmp", "credentials.disk", "login.pub"];
 
 impl VolumeDir {
     /// Returns whether a file of this name is created for each run.

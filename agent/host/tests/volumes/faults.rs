@@ -11,7 +11,7 @@ use std::{env, fs, thread};
 
 use blixard_core::types::Timestamp;
 use blixard_host::backup::targets::Store;
-use blixard_host::import::{ImportError, ImportRequest, PreparedImport, prepare_import};
+use blixard_host::import::{ImportError, ImportRequest, PreparedImport, Selection, prepare_import};
 use blixard_host::volumes::backup_history::BackupSchedule;
 
 use crate::host::{DAY_MS, Host, text_of, volumes};
@@ -230,7 +230,7 @@ fn an_import_survives_a_fault_at_every_step() {
             let request = ImportRequest {
                 source: host.path("data.img"),
                 image: "new.img".to_owned(),
-                partition: None,
+                selection: Selection::FileSystem,
                 size_mib: None,
             };
             let prepared =

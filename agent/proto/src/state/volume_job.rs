@@ -33,6 +33,9 @@ states! {
         PlanRestore => "plan-restore",
         PlanRollback => "plan-rollback",
         PlanUndoUpdate => "plan-undo-update",
+        /// Replaces one volume with a new copy of its source.
+        Reseed => "reseed",
+        PlanReseed => "plan-reseed",
     }
 }
 
@@ -73,6 +76,8 @@ impl VolumeOperation {
             | Self::UndoUpdate
             | Self::VerifyStandby
             | Self::DeleteCopy
+            | Self::Reseed
+            | Self::PlanReseed
             | Self::RestoreCopy => false,
         }
     }
@@ -86,7 +91,12 @@ impl VolumeOperation {
     pub fn is_listing(self) -> bool {
         matches!(
             self,
-            Self::ListBackups | Self::ListSnapshots | Self::PlanRestore | Self::PlanRollback | Self::PlanUndoUpdate
+            Self::ListBackups
+                | Self::ListSnapshots
+                | Self::PlanRestore
+                | Self::PlanRollback
+                | Self::PlanUndoUpdate
+                | Self::PlanReseed
         )
     }
 }

@@ -6,13 +6,14 @@ use blixard_core::types::{InstanceId, NodeName, VmName};
 use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
 use blixard_host::import::adopt::declaration::volume_declaration;
-use blixard_host::import::{ImportError, ImportRequest, prepare_import};
+use blixard_host::import::{ImportError, ImportRequest, Selection, prepare_import};
 use blixard_host::volumes::VolumeDir;
+use blixard_proto::api as proto;
 use blixard_volume_job::{invalidate_copy, obstacle_to_new_volumes};
 use clap::Args;
 
 use super::meter::with_meter;
-use super::wait_until_reported;
+use super::{BOOT_DISK, wait_until_reported};
 use crate::client::connect;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
@@ -20,15 +21,18 @@ use crate::values::size_mib;
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
-    /// Name of the new VM
+    /// Name of the new VM; with --whole-disk, it may also be a stopped VM
     vm: VmName,
     /// Disk image, block device, pipe or directory; - for standard input
     #[arg(allow_hyphen_values = true)]
     source: PathBuf,
-    /// Image name of the volume in the VM's configuration
-    #[arg(long, value_name = "NAME", default_value = "data.img")]
+    /// Image name of the volume in the VM's configuration; with --whole-disk, the default is root.img
+    #[arg(long, value_name = "NAME", default_value = "data.img", default_value_if("whole_disk", "true", BOOT_DISK))]
     image: String,
-    /// Partition to import; a volume contains a file system, not a partition table
+    /// Import the disk with its partition table, for a VM that is declared with `image`
+    #[arg(long, conflicts_with_all = ["partition", "size"])]
+    whole_disk: bool,
+    /// Partition to import; a volume of a NixOS guest contains a file system, not a partition table
     #[arg(long, value_name = "N")]
     partition: Option<usize>,
     /// Size of a volume made from a directory, such as 512M or 20G [default: twice the size of the contents]
@@ -45,21 +49,25 @@ pub struct ImportArgs {
 }
 
 pub async fn import(args: &ImportArgs) -> CliResult {
-    let ImportArgs { vm, source, image, partition, size, replica, config, options } = args;
+    let ImportArgs { vm, source, image, whole_disk, partition, size, replica, config, options } = args;
     let instance = InstanceId { vm: vm.clone(), replica: *replica };
     let config = Config::load(config).map_err(CliError::Config)?;
     let own = config.name();
-    ensure_unused(options, &instance, own).await?;
+    ensure_importable(args, &instance, own).await?;
     let owner = AccountIds::lookup(&config.vm_account(), None)
         .map_err(|error| CliError::Import(ImportError::Account(error)))?;
-    let request =
-        ImportRequest { source: source.clone(), image: image.clone(), partition: *partition, size_mib: *size };
+    let selection = match partition {
+        Some(number) => Selection::Partition(*number),
+        None if *whole_disk => Selection::WholeDisk,
+        None => Selection::FileSystem,
+    };
+    let request = ImportRequest { source: source.clone(), image: image.clone(), selection, size_mib: *size };
     let volumes = VolumeDir::new(&config.node.data_dir);
     let id = instance.clone();
     let prepared = with_meter(move |progress| prepare_import(&volumes, &id, &owner, &request, progress)).await;
     let prepared = prepared.map_err(CliError::Import)?;
     // The VM may have been declared in the meantime, and may be running or expect its volumes elsewhere.
-    ensure_unused(options, &instance, own).await?;
+    ensure_importable(args, &instance, own).await?;
     let contents = prepared.contents.clone();
     let target = prepared.target.clone();
     prepared.commit().map_err(CliError::Import)?;
@@ -70,16 +78,38 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     if !wait_until_reported(options, &instance, config.name()).await? {
         return Err(CliError::Import(ImportError::NotReported(target)));
     }
-    ensure_unused(options, &instance, own).await?;
+    ensure_importable(args, &instance, own).await?;
     let size_mib = contents.bytes.div_ceil(1 << 20);
     let advice = match contents.file_system.as_deref() {
         _ if source.is_dir() => format!(":\n  microvm.volumes = [ {} ];", volume_declaration(image, None, size_mib)),
+        _ if *whole_disk && image == BOOT_DISK => format!(", with image.sizeMiB = {size_mib}"),
         None | Some("ext4") => String::new(),
         Some(other) => format!(", with fsType = {other:?} for this volume"),
     };
     options.output.print_message(&format!(
         "imported {image} ({size_mib} MiB) for {instance} on {own}; declare {vm} to start it there{advice}"
     ))
+}
+
+/// A VM with `image` may be declared before its disks are imported. Its first placement then ties it to a host.
+async fn ensure_importable(args: &ImportArgs, instance: &InstanceId, own: &NodeName) -> Result<(), CliError> {
+    if args.whole_disk {
+        let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
+        let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
+        let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
+        let shown = status.instances.into_iter().find(|shown| shown.name == instance.to_string()).unwrap_or_default();
+        if !shown.node.is_empty() {
+            return Err(CliError::Import(ImportError::Placed(instance.clone())));
+        }
+        if shown.volumes_host == own.as_str() {
+            return Ok(());
+        }
+        if !shown.volumes_host.is_empty() {
+            let elsewhere = ImportError::Elsewhere { instance: instance.clone(), node: shown.volumes_host };
+            return Err(CliError::Import(elsewhere));
+        }
+    }
+    ensure_unused(&args.options, instance, own).await
 }
 
 /// Checks that an instance has never run and has no volumes on another host.

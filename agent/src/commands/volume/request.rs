@@ -372,6 +372,7 @@ pub fn print_outcome(job: &proto::VolumeJob, output: OutputFormat) -> Result<boo
         Some(VolumeOperation::Forget) => ("remove the old backups of", ErrorCode::BackupFailed),
         Some(VolumeOperation::Initialize) => ("initialize", ErrorCode::BackupFailed),
         Some(VolumeOperation::RecordDamage) => ("record the damage of", ErrorCode::BackupFailed),
+        Some(VolumeOperation::Reseed | VolumeOperation::PlanReseed) => ("reseed", ErrorCode::RestoreFailed),
         Some(VolumeOperation::Prune) => ("prune", ErrorCode::BackupFailed),
         Some(VolumeOperation::Restore | VolumeOperation::RestoreCopy | VolumeOperation::PlanRestore) => {
             ("restore", ErrorCode::RestoreFailed)

@@ -27,7 +27,7 @@ pub fn instance_table(instances: &[proto::Instance], style: Style) -> Table {
             style.since(instance.since).into(),
             instance.restarts.to_string().into(),
             or_dash(&instance.owner).into(),
-            or_dash(&instance.addresses.join(",")).into(),
+            or_dash(&instance.all_addresses().join(",")).into(),
             instance.reason.as_str().into(),
         ]
     };
@@ -35,7 +35,7 @@ pub fn instance_table(instances: &[proto::Instance], style: Style) -> Table {
         header: vec!["VM", "STATE", "HOST", "AGE", "RESTARTS", "OWNER", "ADDRESSES", "REASON"],
         rows: instances.iter().map(row).collect(),
     };
-    if instances.iter().all(|instance| instance.addresses.is_empty()) {
+    if instances.iter().all(|instance| instance.all_addresses().is_empty()) {
         table.remove_column("ADDRESSES");
     }
     table
@@ -68,7 +68,7 @@ pub fn vm(named: &[proto::Instance], details: &[InstanceDetails], style: Style) 
         field("owner", &instance.owner);
         field("failover", &instance.failover);
         field("priority", &instance.priority.to_string());
-        field("addresses", &instance.addresses.join(" "));
+        field("addresses", &instance.all_addresses().join(" "));
         field("disk limits", &disk_limits(instance));
         if !instance.volumes_host.is_empty() {
             field("volumes", &format!("on {}", instance.volumes_host));

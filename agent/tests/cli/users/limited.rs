@@ -125,8 +125,11 @@ async fn a_limited_user_operates_only_their_own_vms() {
     let mut client = ApiClient::new(channel(beta.port, user::client(Path::new(&ann)).unwrap()));
     for (instance, is_denied) in [("web-0", false), ("secret-0", true)] {
         let request = proto::AttachRequest { instance: instance.to_owned(), ..<_>::default() };
-        let refusal = client.attach(tokio_stream::once(request)).await.err().map(|status| status.code());
-        assert_eq!(refusal == Some(Code::PermissionDenied), is_denied, "{instance}: {refusal:?}");
+        let serial = client.attach(tokio_stream::once(request.clone())).await;
+        let graphical = client.attach_display(tokio_stream::once(request)).await;
+        for refusal in [serial, graphical].map(|attached| attached.err().map(|status| status.code())) {
+            assert_eq!(refusal == Some(Code::PermissionDenied), is_denied, "{instance}: {refusal:?}");
+        }
     }
     let mut listing = tokio::process::Command::from(blixard());
     listing.args(["--host", &beta.port.to_string(), "--identity", &ann, "volume", "snapshots", "web"]);

@@ -1,4 +1,4 @@
-//! Attaches to a local instance's console or to a port of its guest.
+//! Attaches to a local instance's serial or graphical console, or to a port of its guest.
 
 use blixard_proto::api as proto;
 use futures_util::stream::{self, Stream, StreamExt as _};
@@ -13,22 +13,33 @@ use crate::api::middleware::audit;
 /// Maximum output per message.
 const MAX_CHUNK_BYTES: usize = 16 << 10;
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Console {
+    /// The serial console, unless the request names a port.
+    Serial,
+    Graphical,
+}
+
 impl Api {
     /// Returns the output stream, which ends when the instance exits or the client stops reading.
     pub(crate) async fn attach_stream(
         &self,
         mut request: Streaming<proto::AttachRequest>,
+        console: Console,
     ) -> Result<impl Stream<Item = Result<proto::AttachReply, Status>> + use<>, Status> {
         let none = || Status::invalid_argument("the first message must specify an instance");
         let proto::AttachRequest { instance, data, port } = request.message().await?.ok_or_else(none)?;
         let unit = self.local_unit(&instance)?;
         let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("invalid port {port}")))?;
-        let action = if port == 0 { "open the console of".to_owned() } else { format!("connect to port {port} of") };
-        let record = audit::instance_action(&action, &unit.instance);
-        let guest_stream = match port {
-            0 => self.instances()?.console(unit.instance).await,
-            port => self.instances()?.port(unit, port).await,
+        let instances = self.instances()?;
+        let instance = unit.instance.clone();
+        let (action, connecting) = match (console, port) {
+            (Console::Graphical, _) => ("open the graphical console of".to_owned(), instances.display(unit)),
+            (Console::Serial, 0) => ("open the console of".to_owned(), instances.console(unit.instance)),
+            (Console::Serial, port) => (format!("connect to port {port} of"), instances.port(unit, port)),
         };
+        let record = audit::instance_action(&action, &instance);
+        let guest_stream = connecting.await;
         let (output, input) = tokio::io::split(guest_stream.map_err(Status::failed_precondition)?);
         self.record_action(record);
         let mut input_task = JoinSet::new();

@@ -61,6 +61,8 @@ pub trait Instances: Send + Sync {
     fn power_off(&self, vm: VmUnit) -> HostFuture<()>;
     /// Opens an instance's serial console.
     fn console(&self, instance: InstanceId) -> HostFuture<GuestStream>;
+    /// Connects to the VNC server of an instance.
+    fn display(&self, vm: VmUnit) -> HostFuture<GuestStream>;
     /// Connects to a TCP port of an instance's guest.
     fn port(&self, vm: VmUnit, port: u16) -> HostFuture<GuestStream>;
     /// Returns the private key for logging in to an instance's guest, if the guest allows cluster logins.

@@ -169,6 +169,7 @@ fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
         VolumeOperation::DeleteCopy => "delete a set-aside copy of",
         VolumeOperation::RestoreCopy => "restore a set-aside copy of",
         VolumeOperation::Rollback | VolumeOperation::UndoUpdate => "roll back the volumes of",
+        VolumeOperation::Reseed => "reseed a volume of",
         VolumeOperation::Forget => "remove the old backups of",
         VolumeOperation::Initialize => "initialize",
         VolumeOperation::Prune => "prune",
@@ -177,6 +178,7 @@ fn audit_text(operation: VolumeOperation) -> Option<&'static str> {
         | VolumeOperation::PlanRestore
         | VolumeOperation::PlanRollback
         | VolumeOperation::PlanUndoUpdate
+        | VolumeOperation::PlanReseed
         | VolumeOperation::VerifyStandby
         | VolumeOperation::ListBackups
         | VolumeOperation::ListSnapshots => return None,

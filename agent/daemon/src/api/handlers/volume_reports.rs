@@ -46,6 +46,20 @@ pub(crate) fn show_suspensions(reports: &VolumeReports, reply: &mut proto::Statu
     }
 }
 
+/// Adds what their hosts have observed of the guests to the instances of a complete status.
+pub(crate) fn show_guests(reports: &VolumeReports, reply: &mut proto::StatusReply) {
+    let current = reports.values().filter(|(received, _)| received.elapsed() < EXPIRY);
+    let guests: BTreeMap<_, _> = current
+        .flat_map(|(_, report)| report.guests.iter().map(|guest| ((&*report.host, &*guest.instance), guest)))
+        .collect();
+    for shown in &mut reply.instances {
+        let Some(guest) = guests.get(&(&*shown.node, &*shown.name)).copied() else { continue };
+        shown.has_display = guest.has_display;
+        shown.guest_addresses =
+            guest.addresses.iter().filter(|address| !shown.addresses.contains(address)).cloned().collect();
+    }
+}
+
 /// Returns what the hosts' relays are doing, according to the reports that have not expired.
 pub(crate) fn relays(reports: &VolumeReports) -> Relays {
     let current = reports.iter().filter(|(_, (received, _))| received.elapsed() < EXPIRY);
@@ -99,7 +113,7 @@ pub fn is_empty(report: &proto::VolumeReport) -> bool {
     entry_counts(report).iter().all(|count| *count == 0)
 }
 
-fn entry_counts(report: &proto::VolumeReport) -> [usize; 6] {
+fn entry_counts(report: &proto::VolumeReport) -> [usize; 7] {
     let suspended = report.suspension.as_ref().map_or(0, |suspension| suspension.instances.len().max(1));
     [
         suspended,
@@ -108,6 +122,7 @@ fn entry_counts(report: &proto::VolumeReport) -> [usize; 6] {
         report.copies.len(),
         report.set_aside.len(),
         report.booted_runners.len(),
+        report.guests.len(),
     ]
 }
 

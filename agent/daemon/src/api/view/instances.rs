@@ -158,6 +158,9 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         generation: placement.map_or(inner.generation, |placement| placement.unit.generation).0,
         runner: runner.or_else(declared).unwrap_or_default(),
         addresses: addresses::of(inner).map(|ip| ip.to_string()).collect(),
+        // These two come from the report of the instance's host.
+        guest_addresses: Vec::new(),
+        has_display: false,
         vcpus: request.cpus,
         memory_mib: request.memory_mib,
         disk_mib: request.disk_mib,

@@ -1,0 +1,101 @@
+//! Runs commands in a guest through qemu-guest-agent, and calls that agent from async code.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::exec::{ExecError, MAX_OUTPUT_BYTES, TIMED_OUT, TIMEOUT_MARGIN, last_line};
+use crate::hypervisor::guest_agent::{CommandExit, GuestAgent, GuestAgentError};
+use crate::shell::quoted;
+
+/// Timeout for each response. A blocking call cannot be cancelled, so this also delays the agent's shutdown.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Connects to the guest agent of the VM in `directory`, and makes `requests`. The connection then closes, because QEMU
+/// serves one client at a time.
+///
+/// # Errors
+/// The guest refuses or does not respond.
+pub async fn call<T: Send + 'static>(
+    directory: &Path,
+    requests: impl FnOnce(&mut GuestAgent) -> Result<T, GuestAgentError> + Send + 'static,
+) -> Result<T, GuestAgentError> {
+    let directory = directory.to_owned();
+    let call = move || requests(&mut GuestAgent::connect(&directory, RESPONSE_TIMEOUT)?);
+    tokio::task::spawn_blocking(call).await.map_err(std::io::Error::other)?
+}
+
+/// Runs a shell command, which the guest stops after `timeout`. `true` requires only a response, so it also works in a
+/// guest that has no shell or forbids commands.
+pub(super) async fn run(directory: &Path, command: &str, timeout: Duration) -> Result<(), ExecError> {
+    if command == "true" {
+        return call(directory, |_| Ok(())).await.map_err(to_exec_error);
+    }
+    let script = bounded(command, timeout);
+    let pid = call(directory, move |agent| agent.start_command(&script)).await.map_err(to_exec_error)?;
+    let deadline = Instant::now() + timeout + TIMEOUT_MARGIN;
+    while Instant::now() < deadline {
+        match call(directory, move |agent| agent.command_exit(pid)).await {
+            Ok(Some(CommandExit { status: 0, .. })) => return Ok(()),
+            Ok(Some(CommandExit { status: TIMED_OUT, .. })) => break,
+            Ok(Some(CommandExit { status, stderr })) => {
+                return Err(ExecError::Failed { status, line: last_line(&stderr) });
+            }
+            // A backup may have the connection.
+            Ok(None) | Err(GuestAgentError::Unreachable(_)) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(error) => return Err(to_exec_error(error)),
+        }
+    }
+    Err(ExecError::TimedOut(timeout))
+}
+
+/// Wraps a command so that the guest limits its time, and sends only the end of its standard error.
+fn bounded(command: &str, timeout: Duration) -> String {
+    format!(
+        "text=$(timeout {} sh -c {} 2>&1 >/dev/null); status=$?; printf %s \"$text\" | tail -c {MAX_OUTPUT_BYTES} >&2; exit $status",
+        timeout.as_secs(),
+        quoted(command)
+    )
+}
+
+fn to_exec_error(error: GuestAgentError) -> ExecError {
+    match error {
+        GuestAgentError::Unreachable(_) => ExecError::Unreachable(error.to_string()),
+        GuestAgentError::Invalid | GuestAgentError::Refused { .. } => ExecError::GuestAgent(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::hypervisor::guest_agent::tests::FakeGuest;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    #[tokio::test]
+    async fn a_command_reports_its_status_and_true_needs_no_command() {
+        let guest = FakeGuest::start();
+        guest.respond(
+            "guest-exec-status",
+            json!({ "return": { "exited": true, "exitcode": 3, "err-data": "YQpuG28K" } }),
+        );
+        let failure = run(guest.directory(), "false", TIMEOUT).await.unwrap_err();
+        assert_eq!(failure.to_string(), "exit status 3: n o");
+        guest.respond("guest-exec", json!({ "error": { "desc": "disabled" } }));
+        let refusal = run(guest.directory(), "false", TIMEOUT).await.unwrap_err();
+        assert_eq!(refusal.to_string(), "qemu-guest-agent rejected guest-exec: disabled");
+        run(guest.directory(), "true", TIMEOUT).await.unwrap();
+        let absent = run(&guest.directory().join("other"), "true", TIMEOUT).await;
+        assert!(matches!(absent, Err(ExecError::Unreachable(_))));
+    }
+
+    #[test]
+    fn the_wrapper_keeps_the_status_and_the_end_of_standard_error() {
+        let script = bounded("seq 99999; seq 99999 >&2; exit 3", TIMEOUT);
+        let ran = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+        assert_eq!((ran.status.code(), ran.stdout.len(), ran.stderr.len()), (Some(3), 0, MAX_OUTPUT_BYTES));
+        assert_eq!(last_line(&ran.stderr), "99999");
+    }
+}

@@ -1,0 +1,91 @@
+//! Gives the agent access to the sockets that a hypervisor creates for vsock, VNC and the guest agent.
+//!
+//! Only the VM user can open them, and the agent is root without capabilities, so an ACL grants it access. Cloud Hypervisor
+//! sets a umask that clears the ACL's mask, so a helper process restores the mask whenever a socket is created. Without an
+//! ACL, as on ZFS by default, the same helper opens the sockets to the VM's group, of which the agent is a member.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::{fs, io};
+
+use rustix::fs::{Mode, XattrFlags, inotify, setxattr};
+use rustix::process::umask;
+
+use super::vsock::{self, VsockEndpoint};
+use crate::runner::{GUEST_AGENT_SOCKET, Runner, VNC_SOCKET};
+
+const SOCKETS: [&str; 3] = [vsock::SOCKET, VNC_SOCKET, GUEST_AGENT_SOCKET];
+/// The extended attribute for a directory's default ACL, which new files inherit.
+const DEFAULT_ACL_XATTR: &str = "system.posix_acl_default";
+
+/// Grants root access to the sockets that the runner will create. Runs as the VM user.
+pub fn grant_root_access(runner: &Runner, work_dir: &Path) {
+    let has_vsock_socket = matches!(vsock::endpoint(runner, work_dir), Some(VsockEndpoint::Socket(_)));
+    if !(has_vsock_socket || runner.has_display() || runner.has_guest_agent()) {
+        return;
+    }
+    let attempt = || -> io::Result<()> {
+        let has_acl = setxattr(work_dir, DEFAULT_ACL_XATTR, &root_acl(), XattrFlags::empty()).is_ok();
+        if has_acl {
+            // The kernel ignores the umask for files under a default ACL, but not for sockets, so keep the group bits.
+            let _ = umask(Mode::RWXO);
+        }
+        if !has_acl || runner.uses_hypervisor("cloud-hypervisor") {
+            Command::new(std::env::current_exe()?).args(["gate", "vsock"]).arg(work_dir).spawn()?;
+        }
+        Ok(())
+    };
+    if let Err(error) = attempt() {
+        eprintln!("blixard gate: cannot give the agent access to the hypervisor's sockets: {error}");
+    }
+}
+
+/// Keeps the sockets in `work_dir` accessible to the agent until the unit stops. Runs as the VM user.
+///
+/// # Errors
+/// The directory cannot be watched.
+pub fn maintain_acl(work_dir: &Path) -> io::Result<()> {
+    let created = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+    inotify::add_watch(&created, work_dir, inotify::WatchFlags::CREATE | inotify::WatchFlags::MOVED_TO)?;
+    loop {
+        SOCKETS.iter().try_for_each(|socket| restore_mask(&work_dir.join(socket)))?;
+        wait_for_event(&created)?;
+    }
+}
+
+/// Restores the ACL's mask. On a file with an ACL, the mode's group bits are the mask, so the group gains nothing.
+fn restore_mask(socket: &Path) -> io::Result<()> {
+    match fs::set_permissions(socket, fs::Permissions::from_mode(0o770)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+fn wait_for_event(inotify: &OwnedFd) -> io::Result<()> {
+    rustix::io::retry_on_intr(|| rustix::io::read(inotify, &mut [0; 4096]))?;
+    Ok(())
+}
+
+/// Returns an ACL with full access for the owner and root only, encoded as in `linux/posix_acl_xattr.h`.
+fn root_acl() -> Vec<u8> {
+    const VERSION: u32 = 2;
+    const UNDEFINED_ID: u32 = u32::MAX;
+    let owner = 1_u16;
+    let user = 2;
+    let group = 4;
+    let mask = 16;
+    let other = 32;
+    let entries = [
+        (owner, 7_u16, UNDEFINED_ID),
+        (user, 7, 0),
+        (group, 0, UNDEFINED_ID),
+        (mask, 7, UNDEFINED_ID),
+        (other, 0, UNDEFINED_ID),
+    ];
+    let entry = |(tag, rights, id): (u16, u16, u32)| {
+        [&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat()
+    };
+    VERSION.to_le_bytes().into_iter().chain(entries.into_iter().flat_map(entry)).collect()
+}
