@@ -20,6 +20,7 @@ let
   hypervisors = import ../lib/hypervisors.nix;
   replica = import ../guest/replica.nix { inherit lib; };
 
+  imageDevices = import ../image/devices.nix { inherit lib; };
   shareRefusals = import ./share-refusals.nix { inherit lib; };
   commonAddresses = import ../guest/common-addresses.nix { inherit lib; };
 
@@ -35,6 +36,7 @@ let
       option = "services.blixard.vms.${name}";
       given = lib.count lib.id [
         (vm.config != null)
+        (vm.image != null)
         vm.stated.runners
       ];
       replicas = length vm.runners;
@@ -50,8 +52,15 @@ let
       {
         assertion = given == 1;
         message = ''
-          ${option} has ${if given == 0 then "neither config nor runners" else "both config and runners"}.
-          Set exactly one of them: config for a microvm.nix guest, runners for prebuilt runners.
+          ${option} has ${
+            if given == 0 then
+              "neither config nor runners nor image"
+            else if vm.image == null then
+              "both config and runners"
+            else
+              "an image, and also config or runners"
+          }.
+          Set exactly one of them: config for a microvm.nix guest, image for a disk image, runners for prebuilt runners.
         '';
       }
     ]
@@ -62,7 +71,7 @@ let
         ${fix}
       '';
     }) (import ../lib/microvm-host-options.nix)
-    ++ lib.optionals (given == 1 && vm.config == null) [
+    ++ lib.optionals (given == 1 && vm.stated.runners) [
       {
         assertion =
           vm.scratchVolumes == [ ]
@@ -316,6 +325,16 @@ let
       name: vm: genList (k: replica name vm k // { inherit (vm) host; }) vm.replicas
     ) guests
   );
+  imageIdentities = concatLists (
+    mapAttrsToList (
+      name: vm:
+      genList (k: {
+        inherit (vm) host;
+        hostName = "${name}-${toString k}";
+        interfaces = imageDevices.interfaces name vm.image k;
+      }) vm.replicas
+    ) (filterAttrs (_: vm: vm.image != null) vms)
+  );
   interfaces = concatMap (
     identity:
     map (
@@ -326,7 +345,7 @@ let
         vm = identity.hostName;
       }
     ) identity.interfaces
-  ) identities;
+  ) (identities ++ imageIdentities);
   links = lib.filter (interface: interface.type != "user") interfaces;
   linksByName = groupBy (interface: interface.id) links;
   # VMs that are pinned to different hosts cannot collide.
@@ -382,7 +401,7 @@ let
           lib.imap0 (k: runner: {
             inherit runner;
             vm = "${vm}-${toString k}";
-          }) (lib.optionals (spec.config == null) spec.runners)
+          }) (lib.optionals spec.stated.runners spec.runners)
         ) vms
       )
     ))

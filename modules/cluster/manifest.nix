@@ -47,6 +47,13 @@ let
             (import ../guest/identity.nix { inherit lib; } name vm 0).interfaces
         )
     );
+  # A copy of the file that builds only if all images are usable.
+  withImageChecks =
+    file:
+    if cfg.imageChecks == [ ] then
+      file
+    else
+      pkgs.runCommand file.name { inherit (cfg) imageChecks; } "cp ${file} $out";
   milliseconds =
     most: what:
     mkOption {
@@ -83,9 +90,9 @@ let
       uses = if vm.uses.words or [ ] == [ ] then null else vm.uses.words;
       needs = if vm.needs == [ ] then null else vm.needs;
       addresses = if vm.addresses == [ ] then null else vm.addresses;
-      # The default check passes before a service that crashes soon after its start has done so.
+      # These checks pass before a service that crashes soon after its start has done so.
       minHealthySeconds = lib.defaultTo (
-        if vm.ready == "exec:blixard-ready" then 30 else null
+        if vm.ready == "exec:blixard-ready" || vm.image != null && vm.ready == "exec:true" then 30 else null
       ) vm.minHealthySeconds;
       checks = withoutNulls (mapAttrs (_: withoutNulls) vm.checks);
       volumes = withoutNulls vm.volumePolicy;
@@ -213,7 +220,7 @@ in
           null
         else
           cfg.check "check-manifest" (
-            (pkgs.formats.json { }).generate "blixard-manifest.json" cfg.rendered.manifest
+            withImageChecks ((pkgs.formats.json { }).generate "blixard-manifest.json" cfg.rendered.manifest)
           );
       defaultText = literalMD "the manifest of {option}`services.blixard.vms`, or null if that is null";
       description = ''

@@ -61,6 +61,9 @@ let
         sharedStorage.fencing is set, but the VM has no shared storage.
         Set the VM's option sharedStorage.mountPoint, or remove sharedStorage.fencing.
       ''
+    else if vm.image != null then
+      # images.nix refuses this.
+      [ ]
     else
       optional (vm.sharedInstances == [ ]) ''
         sharedStorage cannot change where prebuilt runners keep their volumes.

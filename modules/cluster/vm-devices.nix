@@ -81,8 +81,11 @@ in
     clusterAddresses = mkOption {
       type = types.bool;
       default =
-        fromGuest && (import ../guest/guest-networks.nix { inherit lib; }).takesClusterAddresses guest;
-      defaultText = literalMD "true, unless a network in the guest's `systemd.network.networks` can match an Ethernet interface";
+        if config.image != null then
+          (import ../image/devices.nix { inherit lib; }).hasCloudInit config.image
+        else
+          fromGuest && (import ../guest/guest-networks.nix { inherit lib; }).takesClusterAddresses guest;
+      defaultText = literalMD "true, unless a network in the guest's `systemd.network.networks` can match an Ethernet interface; with {option}`image`, whether cloud-init is configured";
       description = ''
         Whether the guest's interfaces get addresses from {option}`services.blixard.networks`. Such an address takes precedence
         over the guest's own configuration of that interface.

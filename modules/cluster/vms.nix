@@ -1,4 +1,4 @@
-# The VM options. A VM is declared with a microvm.nix guest configuration or with prebuilt runners.
+# The VM options. A VM is declared with a microvm.nix guest configuration, a disk image or prebuilt runners.
 {
   config,
   lib,
@@ -23,6 +23,8 @@ let
   inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
   isStated = import ../lib/is-stated.nix { inherit lib; };
   inherit (import ../guest/guests.nix { inherit cfg lib pkgs; }) buildRunners evaluate networksOf;
+  imageRunners = import ../image/runner.nix { inherit cfg lib pkgs; };
+  imageDevices = import ../image/devices.nix { inherit lib; };
 
   vmModule =
     {
@@ -34,9 +36,18 @@ let
     let
       guest = config.evaluated.config;
       fromGuest = config.config != null;
+      fromImage = config.image != null;
+      interfaces = if fromGuest then guest.microvm.interfaces else config.image.interfaces or [ ];
+      # The firmware variables take less than 1 MiB.
+      imageSizes =
+        map (disk: disk.sizeMiB) (imageDevices.disks config.image)
+        ++ lib.optional (config.image.firmware == "uefi") 1;
       fromRunner =
         attribute: default:
-        if config.runners == [ ] then default else (head config.runners).${attribute} or default;
+        if fromImage || config.runners == [ ] then
+          default
+        else
+          (head config.runners).${attribute} or default;
       # A volume that microvm.nix does not create may have no size, but still counts.
       sizeOf = volume: lib.max 1 (if (builtins.tryEval volume.size).success then volume.size else 0);
       macvtaps = lib.filter (interface: interface.type == "macvtap") guest.microvm.interfaces;
@@ -48,6 +59,7 @@ let
       imports = [
         ./vm-checks.nix
         ./vm-devices.nix
+        ./vm-image.nix
         ./vm-migration.nix
         ./vm-placement.nix
         ./vm-shared-storage.nix
@@ -103,8 +115,14 @@ let
         };
         runners = mkOption {
           type = types.listOf types.pathInStore;
-          default = if fromGuest then buildRunners name config else [ ];
-          defaultText = literalMD "one for each replica, built from {option}`config`";
+          default =
+            if fromGuest then
+              buildRunners name config
+            else if fromImage then
+              imageRunners.buildRunners name config
+            else
+              [ ];
+          defaultText = literalMD "one for each replica, built from {option}`config` or {option}`image`";
           description = ''
             Prebuilt microvm.nix runners, one per replica, as an alternative to {option}`config`. Each runner needs
             unique tap names, MAC addresses and vsock CID. A VM does not start if another VM uses its tap.
@@ -112,7 +130,7 @@ let
         };
         replicas = mkOption {
           type = types.ints.positive;
-          default = if fromGuest then 1 else lib.max 1 (length config.runners);
+          default = if fromGuest || fromImage then 1 else lib.max 1 (length config.runners);
           defaultText = literalMD "1, or the number of {option}`runners`";
           description = ''
             Number of instances of this VM in the cluster. Replicas are spread across hosts where possible. An instance
@@ -151,9 +169,11 @@ let
           default =
             if fromGuest then
               guest.microvm.vcpu
+            else if fromImage then
+              1
             else
               throw "services.blixard.vms.${name}: set vcpus, which cannot be read from prebuilt runners.";
-          defaultText = literalExpression "config.microvm.vcpu";
+          defaultText = literalMD "`config.microvm.vcpu`, or 1 with {option}`image`";
           description = ''
             Number of vCPUs of each replica. It is read from {option}`config`, and must be set when using
             {option}`runners`. Each vCPU counts against the host's CPU capacity. The VM's CPU time is limited to this
@@ -166,10 +186,12 @@ let
             if fromGuest then
               guest.microvm.mem + guest.microvm.hotplugMem
             else
-              throw "services.blixard.vms.${name}: set memoryMiB, which cannot be read from prebuilt runners.";
+              throw "services.blixard.vms.${name}: set memoryMiB, which cannot be read from ${
+                if fromImage then "an image" else "prebuilt runners"
+              }.";
           defaultText = literalExpression "config.microvm.mem + config.microvm.hotplugMem";
           description = ''
-            Guest memory in MiB. It is read from {option}`config`, and must be set when using {option}`runners`. The VM
+            Guest memory in MiB. It is read from {option}`config`, and must be set with {option}`image` or {option}`runners`. The VM
             is limited to this amount plus {option}`memoryOverheadMiB`. If the value is too low, the kernel's OOM killer
             kills the VM.
           '';
@@ -198,10 +220,12 @@ let
         };
         diskMiB = mkOption {
           type = types.ints.unsigned;
-          default = lib.foldl' (sum: volume: sum + sizeOf volume) 0 (
-            lib.optionals (config.sharedStorage.mountPoint == null) config.ownVolumes
+          default = lib.foldl' builtins.add 0 (
+            lib.optionals (config.sharedStorage.mountPoint == null) (
+              if fromImage then imageSizes else map sizeOf config.ownVolumes
+            )
           );
-          defaultText = literalMD "the sizes of the `config.microvm.volumes` in the VM's own directory, without {option}`scratchVolumes`";
+          defaultText = literalMD "the sizes of the `config.microvm.volumes` in the VM's own directory, without {option}`scratchVolumes`, or of the disks of {option}`image`";
           description = ''
             Disk space in MiB that a replica's volumes use on its host. If greater than 0, the VM stays on the host that
             has its volumes, unless {option}`volumes` replicates or moves them. If 0, the VM can start on other hosts
@@ -249,7 +273,7 @@ let
           description = ''
             Secrets for the guest. Each is a file on the host that the user `blixard-vm` can read. A guest service loads
             a secret with `serviceConfig.LoadCredential = "db-password";`. It is also in {file}`/run/credstore` before
-            activation, for sops-nix and agenix. The VM runs only on hosts that have the files. A changed file takes effect
+            activation, for sops-nix and agenix. With {option}`image`, cloud-init puts it there. The VM runs only on hosts that have the files. A changed file takes effect
             when the VM next starts.
           '';
         };
@@ -325,7 +349,8 @@ let
           description = ''
             Readiness check, run by the VM's host. `tcp://ADDRESS:PORT` passes if a connection succeeds.
             `http://ADDRESS:PORT/PATH` passes on a status from 200 to 399. `exec:COMMAND` runs in a shell in the guest
-            and passes on exit status 0; it requires {option}`config` to import the flake's `nixosModules.guest`. For
+            and passes on exit status 0; it requires {option}`config` to import the flake's `nixosModules.guest`. With
+            {option}`image`, it runs through qemu-guest-agent, and `exec:true` passes as soon as that responds. For
             replica K, K is added to the address. If ADDRESS is omitted, as in `tcp://:22`, the host discovers it. If
             null, a replica counts as running as soon as its hypervisor is running or, with {option}`notifies`, the
             guest has booted.
@@ -348,7 +373,7 @@ let
           example = 120;
           description = ''
             Time in seconds that a replica must run before it counts towards {option}`minAvailable`. If null, it is 30, or
-            0 if the VM sets {option}`notifies` or has a {option}`ready` check other than the guest module's default. If
+            0 if the VM sets {option}`notifies` or has a {option}`ready` check other than the guest module's default or an image's `exec:true`. If
             it is shorter than the guest's boot time, an update or a drain can interrupt the service.
           '';
         };
@@ -361,6 +386,7 @@ let
               "runners"
               "vcpus"
               "memoryMiB"
+              "diskMiB"
               "hypervisor"
               "clusterAddresses"
               "failover"
@@ -383,15 +409,15 @@ let
           type = types.listOf types.str;
           internal = true;
           default = lib.unique (
-            lib.optionals fromGuest (
-              map (interface: "bridge:${interface.bridge}") (
-                lib.filter (interface: interface.bridge or null != null) guest.microvm.interfaces
-              )
+            map (interface: "bridge:${interface.bridge}") (
+              lib.filter (interface: interface.bridge or null != null) interfaces
             )
             ++ lib.optionals (fromGuest && config.host == null) (
               map (interface: "link:${interface.macvtap.link}") macvtaps
             )
-            ++ map (path: "file:${path}") (lib.attrValues config.credentials)
+            ++ map (path: "file:${path}") (
+              lib.attrValues config.credentials ++ lib.remove null [ (config.image.cloudInitFile or null) ]
+            )
             ++ map directoryNeed config.directoryShares
             ++ config.storageNeeds
           );
@@ -409,7 +435,13 @@ let
         addresses = mkOption {
           type = types.listOf types.str;
           internal = true;
-          default = if fromGuest then networksOf config else [ ];
+          default =
+            if fromGuest then
+              networksOf config
+            else if fromImage then
+              imageRunners.networksOf name config
+            else
+              [ ];
           description = "The networks of the interfaces to which the cluster assigns addresses.";
         };
         evaluated = mkOption {

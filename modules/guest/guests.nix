@@ -152,5 +152,10 @@ let
     };
 in
 {
-  inherit buildRunners evaluate networksOf;
+  inherit
+    buildRunners
+    evaluate
+    networkOf
+    networksOf
+    ;
 }

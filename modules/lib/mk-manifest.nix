@@ -21,6 +21,7 @@ let
       modules = modules ++ [
         (pkgs.path + "/nixos/modules/misc/assertions.nix")
         ../cluster/assertions.nix
+        ../cluster/images.nix
         ../cluster/manifest.nix
         ../cluster/migration.nix
         ../cluster/networks.nix

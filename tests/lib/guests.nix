@@ -12,6 +12,7 @@ let
   cases = lib.mergeAttrsList (
     map (file: import file { inherit lib pkgs; }) [
       ./guests/directories.nix
+      ./guests/images.nix
       ./guests/machine.nix
       ./guests/migration.nix
       ./guests/network.nix
@@ -28,7 +29,7 @@ let
       networks.default.addresses = [ "10.0.0.100-10.0.0.199/24" ];
       vms.web = lib.mkMerge [
         vm
-        { config.system.stateVersion = "26.05"; }
+        (lib.optionalAttrs (!vm ? image) { config.system.stateVersion = "26.05"; })
       ];
     };
   };

@@ -163,8 +163,25 @@ let
         vms = lib.mapAttrs withPlaceholders manifest.vms;
       };
     };
+
+  imageVms =
+    let
+      host = alone {
+        imports = [ byDefault ];
+        services.blixard = import ./image-vms.nix;
+      };
+      inherit (rendered host) manifest;
+    in
+    {
+      inherit (manifest) networks;
+      vms = lib.mapAttrs (name: vm: {
+        entry = removeAttrs manifest.vms.${name} [ "runners" ];
+        inherit (lib.head vm.runners) files;
+      }) host.services.blixard.vms;
+    };
 in
 {
+  inherit imageVms;
   onNixos = lib.genAttrs (lib.importJSON ./on-nixos.json) onNixos;
   options = import ./options.nix { inherit lib pkgs; };
   units = common;

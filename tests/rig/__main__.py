@@ -1,8 +1,8 @@
 """Run scenarios on the rig, or measure there.
 
-    python3 tests/rig                            every scenario on containers, side by side
+    python3 tests/rig                            every scenario of tests/all, side by side
     python3 tests/rig CLAIM...                   these
-    python3 tests/rig --kvm [SCENARIO...]        the scenarios on hosts with KVM, or these of them, one at a time
+    python3 tests/rig --kvm [SCENARIO...]        the scenarios of tests/kvm, or these of them, one at a time
     python3 tests/rig --hosts-of SCENARIO FILE.py
                                                  run a script on the hosts of a scenario, in place of its scenario.py
     python3 tests/rig --measure [PART...]        what is in tests/measure, or these parts of it
@@ -18,7 +18,7 @@ import subprocess
 import sys
 
 from arguments import hosts_of
-from catalog import kvm_scenarios
+from catalog import on_request
 from driver import measure, prepare, run_scenario, run_script
 from host import shell_in
 from install import agent_binary, claims, parts
@@ -49,9 +49,9 @@ def main(arguments: list[str]) -> int:
     option = arguments[:1] if arguments[:1] in (["--measure"], ["--kvm"]) else []
     run = measure if option == ["--measure"] else run_scenario
     if option:
-        known = parts() if option == ["--measure"] else kvm_scenarios()
+        known = parts() if option == ["--measure"] else on_request()
     else:
-        known = sorted(set(claims()) - set(kvm_scenarios()))
+        known = sorted(set(claims()) - set(on_request()))
     asked = arguments[len(option):] or known
     unknown = set(asked) - set(known)
     if unknown:

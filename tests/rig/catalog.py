@@ -18,5 +18,10 @@ def scenario_directories(root: Path = SCENARIOS) -> dict[str, Path]:
 
 
 def kvm_scenarios() -> list[str]:
-    """Returns the scenarios whose hosts are virtual machines. They run only on request."""
+    """Returns the scenarios whose hosts are virtual machines."""
     return [name for name, directory in scenario_directories().items() if directory.parent.name == "kvm"]
+
+
+def on_request() -> list[str]:
+    """Returns the scenarios of tests/kvm: those with KVM, and the longer ones about disk images."""
+    return [name for name, directory in scenario_directories().items() if directory.parent.name in ("kvm", "images")]

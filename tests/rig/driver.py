@@ -13,9 +13,10 @@ from typing import Any
 from cache import CACHE, tell
 from catalog import kvm_scenarios
 from clients import Clients
+from cloud_image import cloud_image
 from host import RUN
 from image import image
-from install import MEASURED, TESTS, downgrade, example, hosts, install, instances, script, upgrade
+from install import MEASURED, TESTS, claims, downgrade, example, hosts, install, instances, script, upgrade
 from isolation import cgroups
 from kvm.disk import boot_files
 from kvm.rig import KvmRig
@@ -33,6 +34,9 @@ PRELUDE = TESTS / "prelude.py"
 
 def prepare(scenarios: Sequence[str] = ()) -> None:
     """Download and build what a rig is made of. Outside, since there is no network inside."""
+    scripts = [script(name) if name in claims() else MEASURED / f"{name}.py" for name in scenarios]
+    if any("cloud_image" in file.read_text() for file in scripts):
+        cloud_image()
     if set(scenarios) & set(kvm_scenarios()):
         boot_files()
     else:

@@ -18,7 +18,7 @@ SUITE = "bookworm"
 PACKAGES = """
     systemd systemd-sysv dbus iproute2 iputils-ping curl netcat-openbsd procps util-linux ca-certificates
     nix-bin socat busybox-static openssh-client dropbear-bin sqlite3 e2fsprogs
-    fdisk qemu-utils avahi-daemon libnss-mdns nftables rclone
+    fdisk qemu-utils xz-utils avahi-daemon libnss-mdns nftables rclone
 """.split()
 KERNEL = "linux-image-amd64"
 
@@ -77,7 +77,7 @@ KillMode=process
 # SUITE has QEMU 7.2, which cannot replicate volumes, and the old virtiofsd, which takes other options and requires root.
 # Its restic cannot wait for a lock.
 NEWER_SUITE = "trixie"
-NEWER_PACKAGES = ["qemu-system-x86", "virtiofsd", "restic"]
+NEWER_PACKAGES = ["qemu-system-x86", "ovmf", "virtiofsd", "restic"]
 LOADER = "/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2"
 
 # virtiofsd comes with its own libraries, and its loader is named after it, which gives the process its name.
@@ -105,7 +105,10 @@ GUEST_MODULES = """
 EXT4_MODULES = "crc32c_generic crc16 mbcache jbd2 ext4".split()
 # For a guest that has a serial port to the rig.
 PORT_MODULES = ["virtio_console"]
-GUEST_FIRMWARE = ["qemu/qboot.rom", "qemu/linuxboot_dma.bin", "qemu/pvh.bin", "qemu/kvmvapic.bin", "seabios/bios-256k.bin"]
+GUEST_FIRMWARE = ["qemu/qboot.rom", "qemu/linuxboot_dma.bin", "qemu/pvh.bin", "qemu/kvmvapic.bin", "seabios/bios-256k.bin",
+                  "seabios/vgabios-stdvga.bin"]
+# Where the hosts have the directory FV of nixpkgs' OVMF.
+UEFI_FIRMWARE = "usr/share/OVMF"
 
 # The hook runs outside of the new root, with apt set up as mmdebstrap has it (mirror, proxy, lists).
 DOWNLOAD_KERNEL = f"""
@@ -117,7 +120,7 @@ DOWNLOAD_KERNEL = f"""
 def image() -> Path:
     """The directory with `root` and `parts` in it."""
     recipe = (SUITE, PACKAGES, MASKED, FIRST_PROCESS, VIRTIOFSD, FILES, ACCOUNTS, GUEST_MODULES, GUEST_FIRMWARE, DOWNLOAD_KERNEL,
-              LAUNCHER, EXT4_MODULES, PORT_MODULES, NEWER_SUITE, NEWER_PACKAGES, VIRTIOFSD_LIBRARIES)
+              LAUNCHER, EXT4_MODULES, PORT_MODULES, NEWER_SUITE, NEWER_PACKAGES, VIRTIOFSD_LIBRARIES, UEFI_FIRMWARE)
     return obtain("image", digest(recipe), _make)
 
 
@@ -174,8 +177,17 @@ def _add_qemu(root: Path, unpacked: Path, part: Path) -> None:
     for rom in GUEST_FIRMWARE:
         shutil.copy(unpacked / "usr/share" / rom, part / "share")
     shutil.copy(part / "share/qboot.rom", part / "share/bios-microvm.bin")
+    shutil.copytree(unpacked / "usr/share/qemu/keymaps", part / "share/keymaps")
     shutil.copytree(part, root / "usr/lib/qemu-system", copy_function=os.link)
     (root / "usr/bin/qemu-system-x86_64").symlink_to("../lib/qemu-system/bin/qemu-system-x86_64")
+    add_uefi_firmware(root, unpacked)
+
+
+def add_uefi_firmware(root: Path, unpacked: Path) -> None:
+    """Installs Debian's OVMF under the file names of nixpkgs."""
+    (root / UEFI_FIRMWARE).mkdir(exist_ok=True)
+    for part in ("CODE", "VARS"):
+        shutil.copy(unpacked / f"usr/share/OVMF/OVMF_{part}_4M.fd", root / UEFI_FIRMWARE / f"OVMF_{part}.fd")
 
 
 def put(path: Path, text: str, mode: int = 0o644) -> None:

@@ -15,11 +15,13 @@ SHARED = "shared.sha256"
 SHARED_INPUTS = [
     "flake.lock",
     "modules/**/*.nix",
+    "modules/image/*.sh",
     "tests/lib/alone.nix",
     "tests/lib/cluster.nix",
     "tests/lib/declare.nix",
     "tests/lib/guest.nix",
     "tests/lib/host.nix",
+    "tests/lib/image-vms.nix",
     "tests/lib/on-nixos.json",
     "tests/lib/options.nix",
     "tests/lib/rendered.nix",

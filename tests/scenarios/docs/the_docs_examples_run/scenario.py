@@ -19,11 +19,14 @@ SECRET = "/var/lib/secrets/blixard"  # as in the template
 OWN_SCENARIO = "docs/tutorials/getting-started.md"  # getting_started_works_as_written
 # A command → what this cluster lacks for it, and the test that runs the command instead.
 COVERED_ELSEWHERE = {
+    " --whole-disk": ("a disk with partitions", "tests/scenarios/images/an_imported_disk_and_an_installer_boot/scenario.py"),
     "api.blixard.invalid": ("a gRPC client", "tests/scenarios/security/a_stock_grpc_client_calls_the_api/scenario.py"),
     "blixard agent": ("systemd starts the agents", "tests/rendered/units/blixard.service"),
+    "blixard check-image": ("a disk image", "agent/tests/cli/check.rs"),
     "blixard console": ("a guest with a shell", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
     "blixard cp": ("a guest with an SFTP server", "agent/tests/cli/cp.rs"),
     "blixard ssh": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
+    "blixard vnc": ("a display", "tests/scenarios/guest/a_guest_boots_from_a_disk_image/scenario.py"),
     "cluster resume": ("a fifth host", "tests/scenarios/failover/many_hosts_lost_at_once_wait_for_a_person/scenario.py"),
     "cluster shutdown": ("hosts to spare", "tests/scenarios/maintenance/a_cluster_shuts_down_and_starts_again/scenario.py"),
     "manifest accept": ("a host with an older manifest", "tests/scenarios/cluster/an_old_manifest_is_held/scenario.py"),
@@ -37,6 +40,7 @@ COVERED_ELSEWHERE = {
     "volume accept-copy": ("a lost host and a standby", "agent/tests/cli/copies.rs"),
     "volume cancel": ("a running job", "tests/scenarios/storage/volume_jobs_run_on_any_host/scenario.py"),
     "volume prune": ("a restic repository", "tests/scenarios/storage/hosts_share_a_restic_repository/scenario.py"),
+    "volume reseed": ("a disk image", "tests/scenarios/guest/a_guest_boots_from_a_disk_image/scenario.py"),
     "volume restore-copy": ("two versions", "tests/scenarios/storage/a_replicated_vm_survives_its_host/scenario.py"),
     "vm adopt": ("a VM of microvm.nix", "tests/scenarios/storage/a_vm_of_microvm_nix_moves_in/scenario.py"),
     "vm exec": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),

@@ -1,0 +1,169 @@
+# Build-time checks of VMs with `image`: of their options, and of the images themselves.
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
+let
+  inherit (lib) head optional;
+  cfg = config.services.blixard;
+  devices = import ../image/devices.nix { inherit lib; };
+  inherit (import ../lib/host-paths.nix { inherit lib; }) isInStore;
+  vms = lib.filterAttrs (_: vm: vm.image != null) (lib.defaultTo { } cfg.vms);
+
+  # The images of a VM, each with the arguments that check it.
+  imagesOf =
+    image:
+    lib.filter (each: each.file != null) (
+      map (disk: {
+        file = disk.source;
+        arguments = "--size ${toString disk.sizeMiB}M";
+      }) (devices.disks image)
+      ++ [
+        {
+          file = image.cdrom;
+          arguments = "--cdrom";
+        }
+      ]
+    );
+
+  # The keys of a cloud-config that have a password or a private key in plain text.
+  secretKeys =
+    cloudConfig:
+    let
+      users = lib.filter lib.isAttrs (
+        lib.toList (cloudConfig.users or [ ]) ++ [ (cloudConfig.user or null) ]
+      );
+      # crypt(3) hashes start with a dollar sign.
+      isPlain = password: lib.isString password && password != "RANDOM" && !lib.hasPrefix "$" password;
+    in
+    optional (isPlain (cloudConfig.password or null)) "password"
+    ++ optional (lib.any (user: user ? plain_text_passwd) users) "plain_text_passwd"
+    ++ optional (
+      cloudConfig ? chpasswd.list
+      || lib.any (user: isPlain (user.password or null)) (cloudConfig.chpasswd.users or [ ])
+    ) "chpasswd"
+    ++ optional (lib.any (lib.hasSuffix "_private") (
+      lib.attrNames (cloudConfig.ssh_keys or { })
+    )) "ssh_keys";
+
+  # Option → whether it is set, although it applies only to other kinds of guests.
+  inapplicable = vm: {
+    inherit (vm) notifies;
+    hotplugMiB = vm.hotplugMiB != null;
+    keepInterfaceNames = vm.keepInterfaceNames != null;
+    savedFiles = vm.savedFiles != [ ];
+    scratchVolumes = vm.scratchVolumes != [ ];
+    specialArgs = vm.specialArgs != { };
+    unbridgedInterfaces = vm.unbridgedInterfaces != [ ];
+    sharedStorage = vm.sharedStorage.mountPoint != null;
+    "updatePolicy = \"live\"" = vm.updatePolicy == "live";
+  };
+  needingCloudInit = vm: {
+    inherit (vm) clusterAddresses;
+    credentials = vm.credentials != { };
+    hostName = vm.hostName != null;
+  };
+  setOptions = options: lib.attrNames (lib.filterAttrs (_: lib.id) options);
+
+  refusals =
+    vm:
+    let
+      inherit (vm) image;
+      qemuVersion = lib.getVersion (lib.defaultTo pkgs vm.pkgs).qemu_kvm;
+      machineVersion = lib.last (lib.splitString "-" image.machine);
+      secrets = secretKeys (lib.defaultTo { } image.cloudInit);
+      outside = lib.filter (each: !isInStore "${each.file}") (imagesOf image);
+      badDisks = lib.attrNames (removeAttrs image.extraDisks (lib.attrNames devices.extraDiskSlots));
+    in
+    map (option: ''
+      ${option} applies only to NixOS guests, and the VM has an image.
+      Remove it.
+    '') (setOptions (inapplicable vm))
+    ++ lib.optionals (!devices.hasCloudInit image) (
+      map (option: ''
+        ${option} reaches a guest from an image only through cloud-init.
+        Set image.cloudInit = { } if the guest has cloud-init, or remove ${option}.
+      '') (setOptions (needingCloudInit vm))
+    )
+    ++ optional (!vm.stated.memoryMiB) ''
+      the size of the guest's memory cannot be read from an image.
+      Set the VM's option memoryMiB.
+    ''
+    ++ optional vm.stated.diskMiB ''
+      diskMiB is the sum of the VM's disks.
+      Remove it, and set image.sizeMiB.
+    ''
+    ++ optional (vm.hypervisor != "qemu") ''
+      a guest from an image runs only under QEMU.
+      Remove the VM's option hypervisor.
+    ''
+    ++ optional (vm.system != "x86_64-linux" || vm.guestSystem != "x86_64-linux") ''
+      a guest from an image runs only on x86_64 hosts.
+      Set the VM's option pkgs to the packages for x86_64-linux, and do not set system.
+    ''
+    ++ optional (lib.versionOlder qemuVersion machineVersion) ''
+      the machine type ${image.machine} is newer than QEMU ${qemuVersion}.
+      Update nixpkgs, or set image.machine to an older version.
+    ''
+    ++ optional (outside != [ ]) ''
+      the image ${(head outside).file} is not in the Nix store, so other hosts do not have it.
+      Fetch it with pkgs.fetchurl, or copy it to a volume with `blixard volume import --whole-disk`.
+    ''
+    ++ optional (badDisks != [ ]) ''
+      "${head badDisks}" is not a valid name in image.extraDisks.
+      Use disk1 to disk5.
+    ''
+    ++ optional (lib.length image.interfaces > 8) ''
+      image.interfaces has more than 8 interfaces.
+      Remove some, and use VLANs in the guest.
+    ''
+    ++ optional (image.uuid != null && vm.replicas > 1) ''
+      its ${toString vm.replicas} replicas cannot all have the same image.uuid.
+      Remove image.uuid: each replica gets its own.
+    ''
+    ++ optional (image.cloudInit != null && image.cloudInitFile != null) ''
+      image.cloudInit and image.cloudInitFile both provide the user data.
+      Move the cloud-config into the file, and remove image.cloudInit.
+    ''
+    ++ optional (secrets != [ ]) ''
+      ${head secrets} in image.cloudInit would put a secret into the world-readable Nix store.
+      Use a password hash, or move the cloud-config into a file outside the store and set image.cloudInitFile.
+    ''
+    ++ optional (image.cloudInitFile != null && isInStore image.cloudInitFile) ''
+      image.cloudInitFile is in the Nix store, which is world-readable.
+      Use the path of a file outside the store, written as a string, or set image.cloudInit.
+    '';
+
+  checkImage =
+    each:
+    pkgs.runCommand "blixard-checked-image" { nativeBuildInputs = import ../image/unpackers.nix pkgs; }
+      ''
+        ${lib.getExe cfg.package} check-image ${lib.escapeShellArg "${each.file}"} ${each.arguments}
+        touch $out
+      '';
+in
+{
+  options.services.blixard.imageChecks = lib.mkOption {
+    type = lib.types.listOf lib.types.package;
+    internal = true;
+    readOnly = true;
+    default = lib.optionals (pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform) (
+      map checkImage (lib.concatMap (vm: imagesOf vm.image) (lib.attrValues vms))
+    );
+    description = "One derivation for each image, which builds only if the image is usable.";
+  };
+
+  config.assertions = lib.mkIf (cfg.enable or true) (
+    lib.concatLists (
+      lib.mapAttrsToList (
+        name: vm:
+        map (text: {
+          assertion = false;
+          message = "services.blixard.vms.${name}: ${text}";
+        }) (refusals vm)
+      ) vms
+    )
+  );
+}

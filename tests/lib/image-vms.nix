@@ -1,0 +1,73 @@
+# The VMs with `image` that scenarios and benchmarks run. tests/render writes their runners to tests/rendered/image-vms.json.
+#
+# tests/rig/image_vms.py replaces the stand-in for the source.
+let
+  source = "/nix/store/00000000000000000000000000000000-source";
+  # The rig's hosts have no KVM.
+  emulated = {
+    kvm = false;
+    memoryOverheadMiB = 384;
+  };
+  # A guest that has only its firmware. The UEFI shell can read and write its disks and variables.
+  firmware = {
+    image = {
+      inherit source;
+      sizeMiB = 16;
+      cloudInit = { };
+    };
+    memoryMiB = 128;
+    stopTimeoutSeconds = 1; # it ignores the power button
+    volumes.replicas = 2;
+  };
+  debian = emulated // {
+    image = {
+      inherit source;
+      sizeMiB = 1280;
+      cloudInit = {
+        runcmd = [ "echo first-boot >> /root/boots" ];
+        ssh_genkeytypes = [ "ed25519" ];
+      };
+    };
+    memoryMiB = 768;
+    credentials.token = "/run/secrets/token";
+    ready = "exec:test -e /run/cloud-init/result.json";
+  };
+in
+{
+  cpuModel = "qemu64";
+  networks.default = {
+    addresses = [ "192.168.1.210-192.168.1.219/24" ];
+    gateway = [ "192.168.1.254" ];
+    dns = [ "192.168.1.254" ];
+  };
+  vms = {
+    firmware = firmware // emulated;
+    firmware-kvm = firmware;
+    debian = debian // {
+      volumes.replicas = 2;
+    };
+    # An imported machine, with the hardware that Proxmox gives it by default.
+    imported = emulated // {
+      image = {
+        sizeMiB = 4;
+        firmware = "bios";
+        machine = "pc-i440fx-10.0";
+        diskBus = "scsi";
+        extraDisks.disk1.sizeMiB = 2;
+      };
+      memoryMiB = 32;
+    };
+    installer = emulated // {
+      image = {
+        cdrom = source;
+        sizeMiB = 4;
+        firmware = "bios";
+        diskBus = "sata";
+        interfaces = [ { model = "e1000e"; } ];
+      };
+      memoryMiB = 32;
+      stopTimeoutSeconds = 1;
+      volumes.replicas = 2;
+    };
+  };
+}

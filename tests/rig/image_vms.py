@@ -1,0 +1,56 @@
+"""Installs the runners that the module has built for the VMs in tests/lib/image-vms.nix, and talks to their guests."""
+
+import json
+import re
+import shlex
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from install import RENDERED
+from machine import BaseMachine
+
+SOURCE = "/nix/store/00000000000000000000000000000000-source"
+ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;=?]*[A-Za-z]")
+SHELL_TIMEOUT = 600
+
+
+def _rendered() -> dict[str, Any]:
+    rendered: dict[str, Any] = json.loads((RENDERED / "image-vms.json").read_text())
+    return rendered
+
+
+def image_manifest(hosts: Sequence[BaseMachine], sources: Mapping[str, str]) -> dict[str, Any]:
+    """Adds the runners of these VMs to the hosts' stores, each with the path of its source. Returns their manifest."""
+    rendered = _rendered()
+    vms = {}
+    for name, source in sources.items():
+        vm = rendered["vms"][name]
+        directory = f"/run/runners/blixard-image-{name}-0"
+        steps = [f"rm -rf {directory}"]
+        for path, lines in vm["files"].items():
+            text = "".join(f"{line}\n" for line in lines).replace(SOURCE, source)
+            steps.append(f"printf %s {shlex.quote(text)} | install -D -m 555 /dev/stdin {directory}/{path}")
+        (runner,) = {host.succeed(" && ".join([*steps, f"nix-store --add {directory}"])).strip() for host in hosts}
+        vms[name] = vm["entry"] | {"runners": [runner]}
+    carried: dict[str, Any] = json.loads(hosts[0].succeed("cat /etc/blixard/manifest.json"))
+    return carried | {"vms": vms, "networks": rendered["networks"]}
+
+
+def uefi_shell(host: BaseMachine, instance: str, *commands: str) -> str:
+    """Runs commands in the UEFI shell of a guest that has nothing to boot, and returns what they print."""
+    marker = f"end-{time.monotonic_ns()}"
+    # The firmware discards input until the shell has started.
+    script = f"""
+        rm -f /run/uefi; touch /run/uefi
+        await() {{ until grep -aq "$1" /run/uefi; do printf "$2"; sleep 0.3; done; }}
+        {{
+          await '{marker}-up.$' 'echo {marker}^-up\\r'
+          printf '%s\\r' {shlex.join(commands)} 'echo {marker}^-down'
+          await '{marker}-down' ''
+          printf '\\035'
+        }} | blixard console {instance} > /run/uefi
+        cat -v /run/uefi | sed 's/\\^\\[/\\x1b/g'
+    """
+    output = ESCAPE_SEQUENCE.sub("", host.succeed(script, timeout=SHELL_TIMEOUT)).replace("^M", "")
+    return output.rpartition(f"{marker}-up\n")[2]

@@ -1,0 +1,89 @@
+"""The module's runner for a disk image: seeding, cloud-init's disk, the display, UEFI variables in a migration, and a reseed.
+
+The guest is only the UEFI shell, which starts in seconds. `a_debian_image_fails_over` has an operating system.
+"""
+
+from browser import Browser, expect
+from image_vms import image_manifest, uefi_shell
+
+hosts = [alpha, beta]
+VM = "firmware-0"
+DISK = f"/var/lib/blixard/vms/{VM}/root.img"
+VARIABLE = "Note -guid 3c1f0c4e-7a52-4d0b-9a36-5b1d7c2e8f10"
+COLOURS = """canvas => canvas.width && new Set(new Uint32Array(
+  canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data.buffer)).size"""
+
+
+def make_source(name):
+    """Creates a compressed qcow2 image of 2 MiB on each host, whose second MiB starts with its name."""
+    for host in hosts:
+        host.succeed(f"cd /srv && truncate -s 2M raw && echo ,, | sfdisk -q raw && echo {name} | dd of=raw bs=1M seek=1 conv=notrunc"
+                     f" && qemu-img convert -O qcow2 raw {name} && xz {name} && chmod 644 {name}.xz")
+    return f"/srv/{name}.xz"
+
+
+def label(host, disk=DISK):
+    return host.succeed(f"dd if={disk} bs=1M skip=1 count=1 status=none | tr -d '\\0'").strip()
+
+
+with subtest("a truncated source leaves no volume, and the log names the cause"):
+    start_all()
+    wait_for_cluster(hosts, servers=1)
+    first = make_source("first")
+    for host in hosts:
+        host.succeed(f"head -c -40 {first} > /srv/truncated; chmod 644 /srv/truncated")
+    apply(alpha, image_manifest(hosts, {"firmware": "/srv/truncated"}))
+    alpha.wait_until_succeeds(f"blixard logs {VM} | grep 'cannot create root.img.*truncated or damaged'")
+    for host in hosts:
+        host.fail(f"ls /var/lib/blixard/vms/{VM}/*.img")
+
+with subtest("the source seeds a volume of the declared size, and the guest reads its address"):
+    apply(alpha, image_manifest(hosts, {"firmware": first}))
+    primary, standby = wait_until_in_sync(hosts, VM)
+    assert (label(primary), primary.succeed(f"stat -c %s {DISK}").strip()) == ("first", str(16 << 20))
+    (address,) = row(status(alpha)["vms"], "instance", VM)["addresses"]
+    # The firmware connects only the disks that it boots from.
+    config = uefi_shell(alpha, VM, "connect -r", "map -r", r"type fs0:\network-config")
+    assert f'"addresses":["{address}/24"]' in config.replace("\n", ""), config
+
+with subtest("the firmware's variables follow a live migration, and the copy stays in sync"):
+    uefi_shell(alpha, VM, f'setvar {VARIABLE} -nv -bs ="kept"')
+    migrate(alpha, VM, standby)
+    assert wait_until_in_sync(hosts, VM) == (standby, primary)
+    primary, standby = standby, primary
+    alpha.succeed("blixard volume verify firmware --standby", timeout=MAX_WAIT)
+
+with subtest("the display is on a private socket and in the web UI, for operators only"):
+    standby.succeed("systemd-run --unit vnc blixard vnc firmware --listen /run/screen")
+    standby.wait_until_succeeds("socat -t 1 /dev/null UNIX:/run/screen,shut-none; socat -T 1 -u UNIX:/run/screen - | grep '^RFB 003'")
+    assert standby.succeed("stat -c %a /run/screen; systemctl stop vnc; test ! -e /run/screen").strip() == "700"
+    assert "qemu" not in primary.succeed("ss -Hltnp") and ":59" not in primary.succeed("ss -Hltn")
+    identities = {role: alpha.succeed(f"cd /run; blixard user add {role} --role {role} > /dev/null; cat {role}.pem")
+                  for role in ("viewer", "operator")}
+    assert "operator" in alpha.fail("blixard --identity /run/viewer.pem --host 192.168.1.1 vnc firmware 2>&1")
+    network.attach_rig()
+    browser = Browser()
+    page = browser.sign_in("https://192.168.1.1:7421", identities["operator"])
+    page.goto(f"https://192.168.1.1:7421/#/vms/{VM}")
+    page.get_by_role("button", name="Open display").click()
+    screen = page.get_by_role("application", name=f"Display of {VM}").locator("canvas")
+    wait_for("text on the screen", lambda: screen.evaluate(COLOURS), lambda colours: colours > 1)
+    screen.click()
+    page.keyboard.type("set typed 7\n", delay=50)
+    wait_for("the keys to arrive", lambda: uefi_shell(alpha, VM, "set typed"), lambda output: "typed = 7" in output)
+    page.get_by_role("button", name="Close display").click()
+    expect(screen).to_have_count(0)
+    assert browser.errors == [], browser.errors
+
+with subtest("a changed source keeps the volume, until a reseed sets it aside"):
+    changed = image_manifest(hosts, {"firmware": make_source("second")})
+    alpha.succeed(f"cat > /run/changed.json <<'END'\n{json.dumps(changed)}\nEND")
+    assert "keeps its data until you run `blixard volume reseed`" in " ".join(alpha.execute("blixard plan /run/changed.json")[1].split())
+    before = process(primary, VM)
+    apply(alpha, changed)
+    wait_for("a restart", lambda: is_active(primary, VM) and process(primary, VM), lambda now: now and now != before)
+    wait_until_in_sync(hosts, VM)
+    assert label(primary) == "first"
+    standby.succeed("blixard volume reseed firmware --restart --yes", timeout=MAX_WAIT)
+    assert (label(primary), label(primary, f"/var/lib/blixard/vms/{VM}.given-up-1/root.img")) == ("second", "first")
+    assert "6B 65 70 74" in uefi_shell(alpha, VM, f"setvar {VARIABLE}")

@@ -1,0 +1,121 @@
+"""A Debian cloud image under the module's runner: its first boot, a live migration, a failover, and a restore."""
+
+import base64
+
+from browser import Browser
+from cloud_image import cloud_image
+from image_vms import image_manifest
+
+time_limit(3600)
+hosts = [alpha, beta, gamma]
+VM = "debian-0"
+BOOT_TIMEOUT = 900
+SOURCE = "/opt/images/debian.qcow2"
+COLOURS = """canvas => canvas.width && new Set(new Uint32Array(
+  canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data.buffer)).size"""
+
+
+def shown(host):
+    return row(status(host)["vms"], "instance", VM)
+
+
+def agent(host, *requests):
+    """Sends commands to the guest agent on one connection, past Blixard. Returns the last result."""
+    lines = [json.dumps({"execute": command, "arguments": arguments}) for command, arguments in requests]
+    socket = f"/var/lib/blixard/vms/{VM}/blixard-guest-agent.sock"
+    output = host.succeed(
+        f"coproc socat - UNIX:{socket}; echo '{{\"execute\":\"guest-sync\",\"arguments\":{{\"id\":4242}}}}' >&${{COPROC[1]}}\n"
+        "until read -r line <&${COPROC[0]} && [[ $line == *4242* ]]; do :; done\n"
+        + "".join(f"echo {shlex.quote(line)} >&${{COPROC[1]}}; read -r line <&${{COPROC[0]}}\n" for line in lines)
+        + 'kill $COPROC_PID; echo "$line"', timeout=MAX_WAIT)
+    return json.loads(output)["return"]
+
+
+def guest(host, command):
+    pid = agent(host, ("guest-exec", {"path": "/bin/sh", "arg": ["-ec", command], "capture-output": True}))["pid"]
+    ended = wait_for(command, lambda: agent(host, ("guest-exec-status", {"pid": pid})), lambda seen: seen["exited"])
+    assert ended["exitcode"] == 0, (command, base64.b64decode(ended.get("err-data", "")))
+    return base64.b64decode(ended.get("out-data", "")).decode().strip()
+
+
+def wait_until_ready(alive):
+    wait_for(f"{VM} to be ready", lambda: shown(alive[0]),
+             lambda vm: vm.get("state") == "running" and vm["node"] in [host.name for host in alive], BOOT_TIMEOUT)
+    return wait_until_in_sync(alive, VM)
+
+
+def identity(host):
+    return guest(host, "cat /root/boots /etc/machine-id /etc/ssh/ssh_host_ed25519_key.pub /sys/class/dmi/id/product_uuid")
+
+
+with subtest("the first boot gets the host name, the address, a credential and the whole disk"):
+    for host in hosts:
+        host.binds.append((cloud_image(), SOURCE))
+    start_all()
+    for host in hosts:
+        host.succeed("mkdir -p /srv/backup /run/secrets; echo first-secret > /run/secrets/token; chmod 755 /run/secrets")
+    wait_for_cluster(hosts)
+    apply(alpha, image_manifest(hosts, {"debian": SOURCE}))
+    primary, standby = wait_until_ready(hosts)
+    (address,) = shown(alpha)["addresses"]
+    assert "SSH-2.0-OpenSSH" in standby.wait_until_succeeds(f"socat -T 5 -u TCP:{address}:22 - | grep SSH")
+    assert guest(primary, "cat /proc/sys/kernel/hostname /run/credstore/token /root/boots").split() == [VM, "first-secret", "first-boot"]
+    assert "default via 192.168.1.254" in guest(primary, "ip route")
+    assert int(guest(primary, "blockdev --getsize64 /dev/vda2")) > 1200 << 20
+    primary.fail(f"grep -c first-secret /var/lib/blixard/vms/{VM}/root.img")
+    first = identity(primary)
+
+with subtest("status shows an address that only the guest knows"):
+    guest(primary, "ip address add 10.9.8.7/24 dev eth0")
+    wait_for("the guest's address", lambda: shown(standby)["guestAddresses"], lambda seen: seen == ["10.9.8.7"])
+
+with subtest("its screen is seen in Chromium"):
+    network.attach_rig()
+    browser = Browser()
+    page = browser.sign_in("https://192.168.1.1:7421", alpha.succeed("cd /run; blixard user add ada --role operator >&2; cat ada.pem"))
+    page.goto(f"https://192.168.1.1:7421/#/vms/{VM}")
+    page.get_by_role("button", name="Open display").click()
+    screen = page.get_by_role("application", name=f"Display of {VM}").locator("canvas")
+    wait_for("text on the screen", lambda: screen.evaluate(COLOURS), lambda colours: colours > 1)
+    page.screenshot(path=scratch / "display.png")
+    keep(scratch / "display.png")
+    page.close()
+
+with subtest("a backup has writes that the guest had not flushed, and a forgotten freeze is thawed"):
+    guest(primary, "echo backed-up > /root/orders")
+    said = standby.succeed("blixard volume backup debian 2>&1", timeout=MAX_WAIT)
+    assert "crash-consistent" not in said, said
+    backed_up_on = primary
+    assert agent(primary, ("guest-fsfreeze-freeze", {}), ("guest-fsfreeze-status", {})) == "frozen"
+    wait_for("a thaw", lambda: agent(primary, ("guest-fsfreeze-status", {})), lambda seen: seen == "thawed")
+
+with subtest("the clock is set after a pause"):
+    guest(primary, "date -s '-1 hour'")
+    alpha.succeed("blixard vm pause debian && blixard vm resume debian")
+    wait_for("the clock", lambda: agent(primary, ("guest-get-time", {})) / 1e9 - time.time(), lambda offset: abs(offset) < 5)
+
+with subtest("it migrates live"):
+    boot = guest(primary, "cat /proc/sys/kernel/random/boot_id")
+    print(f"    pause: {migrate(alpha, VM, standby)} ms")
+    primary, standby = wait_until_ready(hosts)
+    assert guest(primary, "cat /proc/sys/kernel/random/boot_id") == boot
+    standby.succeed(f"ping -c 1 -w 30 {address}")
+
+with subtest("it fails over with its data, and does not repeat its first boot"):
+    guest(primary, "echo replicated >> /root/orders; sync")
+    standby.succeed("echo second-secret > /run/secrets/token")
+    alive = [host for host in hosts if host is not primary]
+    lead_from(standby, hosts)
+    primary.crash()
+    primary, standby = wait_until_ready(alive)
+    assert primary is backed_up_on
+    assert guest(primary, "cat /root/orders /run/credstore/token").split() == ["backed-up", "replicated", "second-secret"]
+    assert identity(primary) == first
+    standby.succeed(f"ping -c 1 -w 30 {address}")
+
+with subtest("it shuts down cleanly, and is restored from the backup"):
+    standby.succeed("blixard volume restore debian --restart --yes", timeout=BOOT_TIMEOUT)
+    primary, standby = wait_until_ready(alive)
+    assert shown(standby)["lastExit"] == "shutdown", shown(standby)
+    assert guest(primary, "cat /root/orders") == "backed-up"
+    assert identity(primary) == first

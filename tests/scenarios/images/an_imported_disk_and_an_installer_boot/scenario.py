@@ -1,0 +1,72 @@
+"""Guests with a BIOS boot from an imported disk and from a CD-ROM, on each kind of disk controller and machine type."""
+
+import base64
+import struct
+
+from image_vms import image_manifest
+
+hosts = [alpha, beta]
+SECTOR = 2048
+
+
+def boot_sector(text):
+    """Returns a boot sector that prints a line on the serial port and halts."""
+    # mov dx, 0x3f8; for each byte: mov al, BYTE; out dx, al; and then: hlt; jmp back
+    code = b"\xba\xf8\x03" + b"".join(bytes([0xB0, byte, 0xEE]) for byte in f"{text}\n".encode()) + b"\xf4\xeb\xfd"
+    partition = struct.pack("<B3xB3xII", 0x80, 0x83, 2048, 2048)
+    return code.ljust(446, b"\0") + partition.ljust(64, b"\0") + b"\x55\xaa"
+
+
+def installer():
+    """Returns an ISO image with an El Torito boot record, and no files."""
+    primary = b"\x01CD001\x01".ljust(80, b"\0") + struct.pack("<I", 20).ljust(48, b"\0") + struct.pack("<H", SECTOR)
+    record = b"\0CD001\x01EL TORITO SPECIFICATION".ljust(71, b"\0") + struct.pack("<I", 18)
+    catalog = b"\x01".ljust(28, b"\0") + b"\xaa\x55\x55\xaa" + struct.pack("<B5xHI", 0x88, 4, 19)
+    return bytes(16 * SECTOR) + b"".join(part.ljust(SECTOR, b"\0") for part in (primary, record, catalog, boot_sector("installer")))
+
+
+def write(host, path, data):
+    host.succeed(f"echo {base64.b64encode(data).decode()} | base64 -d > {path}; chmod 644 {path}")
+
+
+def wait_for_line(instance, line):
+    alpha.wait_until_succeeds(f"blixard logs {instance} | grep -E '{line}'")
+
+
+with subtest("a VM whose disk was not imported does not start, and says so"):
+    start_all()
+    wait_for_cluster(hosts, servers=1)
+    for host in hosts:
+        write(host, "/srv/installer.iso", installer())
+    alpha.succeed("blixard check-image /srv/installer.iso --cdrom")
+    apply(alpha, image_manifest(hosts, {"imported": "", "installer": "/srv/installer.iso"}))
+    wait_for_line("imported-0", "root.img does not exist")
+
+with subtest("it boots from SCSI after the import that the hint names"):
+    home = named(hosts, row(status(alpha)["vms"], "instance", "imported-0")["volumesNode"])
+    (other,) = [host for host in hosts if host is not home]
+    assert "blixard vm stop" in home.fail("blixard volume import imported /srv/installer.iso --whole-disk 2>&1")
+    alpha.succeed("blixard vm stop imported --wait")
+    assert f"import on {home.name}" in other.fail("blixard volume import imported /srv/installer.iso --whole-disk 2>&1")
+    write(home, "/srv/disk.raw", boot_sector("imported disk"))
+    home.succeed("cd /srv; truncate -s 2M disk.raw; qemu-img convert -O qcow2 disk.raw disk.qcow2")
+    assert "--whole-disk" in home.fail("blixard volume import other /srv/disk.qcow2 2>&1")
+    assert "image.sizeMiB = 2" in home.succeed("cat /srv/disk.qcow2 | blixard volume import imported - --whole-disk")
+    alpha.succeed("blixard vm start imported")
+    wait_for_line("imported-0", "imported disk$")
+    sizes = home.succeed("cd /var/lib/blixard/vms/imported-0; stat -c %s root.img disk1.img").split()
+    assert sizes == [str(4 << 20), str(2 << 20)]
+    assert "declares no source" in alpha.fail("blixard volume reseed imported --restart --yes 2>&1")
+
+with subtest("an installer boots with an empty SATA disk, which is replicated and migrates"):
+    wait_for_line("installer-0", "installer$")
+    primary, standby = wait_until_in_sync(hosts, "installer-0")
+    migrate(alpha, "installer-0", standby)
+    primary, standby = wait_until_in_sync(hosts, "installer-0")
+
+with subtest("the disk boots once it has a system"):
+    alpha.succeed("blixard vm stop installer --wait")
+    write(primary, "/srv/system", boot_sector("installed system"))
+    primary.succeed("dd if=/srv/system of=/var/lib/blixard/vms/installer-0/root.img conv=notrunc")
+    alpha.succeed("blixard vm start installer")
+    wait_for_line("installer-0", "installed system$")
