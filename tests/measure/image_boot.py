@@ -34,8 +34,8 @@ def time_managed(start):
 
 def time_by_hand():
     alpha.succeed("ip tuntap add vm-debian-0 mode tap vnet_hdr; ip link set vm-debian-0 master br0 up; : > /run/console")
-    start = f"systemd-run --unit by-hand -p WorkingDirectory=/srv/by-hand -p StandardOutput=append:/run/console {runner}/bin/microvm-run"
-    took = time_boot(start, "tail -f /run/console")
+    options = "--unit by-hand -p WorkingDirectory=/srv/by-hand -p StandardOutput=append:/run/console"
+    took = time_boot(f"systemd-run {options} {runner}/bin/microvm-run", "tail -f /run/console")
     Monitor(str(alpha.path("/srv/by-hand/debian-0.sock"))).execute("system_powerdown")
     alpha.wait_until_fails("systemctl is-active by-hand")
     alpha.succeed("ip link delete vm-debian-0")
@@ -45,7 +45,8 @@ def time_by_hand():
 alpha.succeed(f"cat > /run/wanted.json <<'END'\n{json.dumps(wanted)}\nEND")
 print(f"the first boot, with the seeding: {time_managed('blixard apply /run/wanted.json') / 1000:.0f} s")
 alpha.succeed("mkdir /srv/by-hand; for disk in cloud-init credentials; do "
-              f"link=$(readlink {DIRECTORY}/$disk.disk); cat /proc/$(pgrep -f '[-]name debian-0')/fd/${{link##*/}} > /srv/by-hand/$disk.disk; done")
+              f"link=$(readlink {DIRECTORY}/$disk.disk); "
+              "cat /proc/$(pgrep -f '[-]name debian-0')/fd/${link##*/} > /srv/by-hand/$disk.disk; done")
 alpha.succeed(f"blixard vm stop debian --wait; cp {DIRECTORY}/*.img /srv/by-hand", timeout=BOOT_TIMEOUT)
 sides = {"blixard": [], "by hand": []}
 for _ in range(ROUNDS):

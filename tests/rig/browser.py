@@ -3,6 +3,7 @@
 import os
 import shutil
 import site
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,13 +12,15 @@ from install import TARGET
 for packages in TARGET.glob("python/lib/*/site-packages"):  # tests/all installs them
     site.addsitedir(str(packages))
 
-from playwright.sync_api import Page, ViewportSize, expect, sync_playwright  # noqa: E402
+from playwright.sync_api import Locator, Page, ViewportSize, expect, sync_playwright  # noqa: E402
 
-__all__ = ["Browser", "expect", "photograph", "weigh"]
+__all__ = ["Browser", "expect", "open_display", "photograph", "weigh"]
 
 DESK: ViewportSize = {"width": 1360, "height": 860}
 PHONE: ViewportSize = {"width": 390, "height": 844}
 MAX_WAIT_MS = 1000 * int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "60"))
+COUNT_COLOURS = """canvas => canvas.width && new Set(new Uint32Array(
+  canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data.buffer)).size"""
 
 
 class Browser:
@@ -47,6 +50,18 @@ class Browser:
         page.keyboard.press("Enter")
         expect(page.get_by_role("heading", name="Overview")).to_be_visible()
         return page
+
+
+def open_display(page: Page, instance: str) -> Locator:
+    """Opens the graphical console of an instance, and returns its canvas once that has more than one colour."""
+    page.evaluate("name => location.hash = `#/vms/${name}`", instance)
+    page.get_by_role("button", name="Open display").click()
+    canvas = page.get_by_role("application", name=f"Display of {instance}").locator("canvas")
+    deadline = time.monotonic() + MAX_WAIT_MS / 1000
+    while canvas.evaluate(COUNT_COLOURS) < 2:
+        assert time.monotonic() < deadline, f"the display of {instance} stays blank"
+        page.wait_for_timeout(200)
+    return canvas
 
 
 def photograph(page: Page, name: str, subject: str = "body") -> None:

@@ -1,6 +1,7 @@
-"""Builds a disk image like Debian's cloud images: GPT, UEFI, systemd, cloud-init and qemu-guest-agent, all from Debian's packages.
+"""Builds a disk image like Debian's cloud images: GPT, UEFI, systemd, cloud-init and qemu-guest-agent.
 
-It contains nothing of Blixard. It has no address of its own, and cloud-init looks only for a NoCloud disk.
+It consists of Debian's packages, and has nothing of Blixard. It has no address of its own, and cloud-init looks
+only for a NoCloud disk.
 """
 
 import shutil
@@ -58,7 +59,8 @@ def _build(into: Path) -> None:
         put(root / path, text)
     run("chroot", str(root), "sh", "-euc", BOOT_PARTITION)
     shutil.move(root / "tmp/disk.raw", disk)
-    run("mke2fs", "-q", "-F", "-t", "ext4", "-E", f"offset={ROOT_OFFSET_BYTES},nodiscard", "-d", str(root), str(disk), "950M")
+    run("mke2fs", "-q", "-F", "-t", "ext4", "-E", f"offset={ROOT_OFFSET_BYTES},nodiscard",
+        "-d", str(root), str(disk), "950M")
     shutil.rmtree(root)
     # The hosts' root has qemu-img, which this machine may lack.
     convert = 'mount --bind "$1" "$2/mnt"; chroot "$2" qemu-img convert -f raw -O qcow2 /mnt/disk.raw /mnt/debian.qcow2'

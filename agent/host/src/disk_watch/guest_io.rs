@@ -60,7 +60,9 @@ fn throttle_commands(disks: &Value, limits: DiskLimits) -> Vec<Value> {
         let inserted = &disk["inserted"];
         let is_in_group = inserted["group"] == GROUP;
         let is_current = is_in_group && inserted["bps"] == bps && inserted["iops"] == iops;
-        inserted["ro"] == false && if limits.is_unlimited() { is_in_group } else { !is_current }
+        // QEMU stops the whole guest while it writes firmware variables.
+        let is_firmware = disk["device"].as_str().is_some_and(|name| name.starts_with("pflash"));
+        inserted["ro"] == false && !is_firmware && if limits.is_unlimited() { is_in_group } else { !is_current }
     };
     let command = |disk: &Value| {
         let mut arguments = json!({
@@ -87,6 +89,7 @@ mod tests {
             { "device": "current", "inserted": { "ro": false, "group": GROUP, "bps": 2 << 20, "iops": 0 } },
             { "device": "outdated", "inserted": { "ro": false, "group": GROUP, "bps": 2 << 20, "iops": 9 } },
             { "device": "", "qdev": "of-runner", "inserted": { "ro": false, "group": "own", "bps": 7, "iops": 0 } },
+            { "device": "pflash1", "inserted": { "ro": false, "bps": 0, "iops": 0 } },
             { "device": "empty-drive" },
         ]);
         let changed = |limits| {

@@ -1,24 +1,23 @@
-"""The module's runner for a disk image: seeding, cloud-init's disk, the display, UEFI variables in a migration, and a reseed.
+"""The module's runner for a disk image: seeding, cloud-init's disk, UEFI variables, the display, and a reseed.
 
 The guest is only the UEFI shell, which starts in seconds. `a_debian_image_fails_over` has an operating system.
 """
 
-from browser import Browser, expect
+from browser import Browser, expect, open_display
 from image_vms import image_manifest, uefi_shell
 
 hosts = [alpha, beta]
 VM = "firmware-0"
 DISK = f"/var/lib/blixard/vms/{VM}/root.img"
 VARIABLE = "Note -guid 3c1f0c4e-7a52-4d0b-9a36-5b1d7c2e8f10"
-COLOURS = """canvas => canvas.width && new Set(new Uint32Array(
-  canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data.buffer)).size"""
 
 
 def make_source(name):
     """Creates a compressed qcow2 image of 2 MiB on each host, whose second MiB starts with its name."""
     for host in hosts:
-        host.succeed(f"cd /srv && truncate -s 2M raw && echo ,, | sfdisk -q raw && echo {name} | dd of=raw bs=1M seek=1 conv=notrunc"
-                     f" && qemu-img convert -O qcow2 raw {name} && xz {name} && chmod 644 {name}.xz")
+        host.succeed("cd /srv; truncate -s 2M raw; echo ,, | sfdisk -q raw",
+                     f"cd /srv; echo {name} | dd of=raw bs=1M seek=1 conv=notrunc",
+                     f"cd /srv; qemu-img convert -O qcow2 raw {name}; xz {name}; chmod 644 {name}.xz")
     return f"/srv/{name}.xz"
 
 
@@ -55,19 +54,16 @@ with subtest("the firmware's variables follow a live migration, and the copy sta
 
 with subtest("the display is on a private socket and in the web UI, for operators only"):
     standby.succeed("systemd-run --unit vnc blixard vnc firmware --listen /run/screen")
-    standby.wait_until_succeeds("socat -t 1 /dev/null UNIX:/run/screen,shut-none; socat -T 1 -u UNIX:/run/screen - | grep '^RFB 003'")
+    standby.wait_until_succeeds("socat -T 1 -u UNIX:/run/screen - | grep '^RFB 003'")
     assert standby.succeed("stat -c %a /run/screen; systemctl stop vnc; test ! -e /run/screen").strip() == "700"
-    assert "qemu" not in primary.succeed("ss -Hltnp") and ":59" not in primary.succeed("ss -Hltn")
+    assert {line.split()[3].rpartition(":")[2][:2] for line in primary.succeed("ss -Hltn").splitlines()} == {"74"}
     identities = {role: alpha.succeed(f"cd /run; blixard user add {role} --role {role} > /dev/null; cat {role}.pem")
                   for role in ("viewer", "operator")}
     assert "operator" in alpha.fail("blixard --identity /run/viewer.pem --host 192.168.1.1 vnc firmware 2>&1")
     network.attach_rig()
     browser = Browser()
     page = browser.sign_in("https://192.168.1.1:7421", identities["operator"])
-    page.goto(f"https://192.168.1.1:7421/#/vms/{VM}")
-    page.get_by_role("button", name="Open display").click()
-    screen = page.get_by_role("application", name=f"Display of {VM}").locator("canvas")
-    wait_for("text on the screen", lambda: screen.evaluate(COLOURS), lambda colours: colours > 1)
+    screen = open_display(page, VM)
     screen.click()
     page.keyboard.type("set typed 7\n", delay=50)
     wait_for("the keys to arrive", lambda: uefi_shell(alpha, VM, "set typed"), lambda output: "typed = 7" in output)
@@ -78,7 +74,8 @@ with subtest("the display is on a private socket and in the web UI, for operator
 with subtest("a changed source keeps the volume, until a reseed sets it aside"):
     changed = image_manifest(hosts, {"firmware": make_source("second")})
     alpha.succeed(f"cat > /run/changed.json <<'END'\n{json.dumps(changed)}\nEND")
-    assert "keeps its data until you run `blixard volume reseed`" in " ".join(alpha.execute("blixard plan /run/changed.json")[1].split())
+    plan = " ".join(alpha.execute("blixard plan /run/changed.json")[1].split())
+    assert "keeps its data until you run `blixard volume reseed`" in plan, plan
     before = process(primary, VM)
     apply(alpha, changed)
     wait_for("a restart", lambda: is_active(primary, VM) and process(primary, VM), lambda now: now and now != before)

@@ -2,7 +2,7 @@
 
 import base64
 
-from browser import Browser
+from browser import Browser, open_display
 from cloud_image import cloud_image
 from image_vms import image_manifest
 
@@ -11,8 +11,6 @@ hosts = [alpha, beta, gamma]
 VM = "debian-0"
 BOOT_TIMEOUT = 900
 SOURCE = "/opt/images/debian.qcow2"
-COLOURS = """canvas => canvas.width && new Set(new Uint32Array(
-  canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data.buffer)).size"""
 
 
 def shown(host):
@@ -23,8 +21,9 @@ def agent(host, *requests):
     """Sends commands to the guest agent on one connection, past Blixard. Returns the last result."""
     lines = [json.dumps({"execute": command, "arguments": arguments}) for command, arguments in requests]
     socket = f"/var/lib/blixard/vms/{VM}/blixard-guest-agent.sock"
+    synchronise = json.dumps({"execute": "guest-sync", "arguments": {"id": 4242}})
     output = host.succeed(
-        f"coproc socat - UNIX:{socket}; echo '{{\"execute\":\"guest-sync\",\"arguments\":{{\"id\":4242}}}}' >&${{COPROC[1]}}\n"
+        f"coproc socat - UNIX:{socket}; echo '{synchronise}' >&${{COPROC[1]}}\n"
         "until read -r line <&${COPROC[0]} && [[ $line == *4242* ]]; do :; done\n"
         + "".join(f"echo {shlex.quote(line)} >&${{COPROC[1]}}; read -r line <&${{COPROC[0]}}\n" for line in lines)
         + 'kill $COPROC_PID; echo "$line"', timeout=MAX_WAIT)
@@ -39,9 +38,11 @@ def guest(host, command):
 
 
 def wait_until_ready(alive):
-    wait_for(f"{VM} to be ready", lambda: shown(alive[0]),
-             lambda vm: vm.get("state") == "running" and vm["node"] in [host.name for host in alive], BOOT_TIMEOUT)
-    return wait_until_in_sync(alive, VM)
+    """Returns the host on which the guest has finished its boot."""
+    names = [host.name for host in alive]
+    vm = wait_for(f"{VM} to be ready", lambda: shown(alive[0]),
+                  lambda vm: vm.get("state") == "running" and vm["node"] in names, BOOT_TIMEOUT)
+    return named(alive, vm["node"])
 
 
 def identity(host):
@@ -56,10 +57,12 @@ with subtest("the first boot gets the host name, the address, a credential and t
         host.succeed("mkdir -p /srv/backup /run/secrets; echo first-secret > /run/secrets/token; chmod 755 /run/secrets")
     wait_for_cluster(hosts)
     apply(alpha, image_manifest(hosts, {"debian": SOURCE}))
-    primary, standby = wait_until_ready(hosts)
+    wait_until_ready(hosts)
+    primary, standby = wait_until_in_sync(hosts, VM)
     (address,) = shown(alpha)["addresses"]
     assert "SSH-2.0-OpenSSH" in standby.wait_until_succeeds(f"socat -T 5 -u TCP:{address}:22 - | grep SSH")
-    assert guest(primary, "cat /proc/sys/kernel/hostname /run/credstore/token /root/boots").split() == [VM, "first-secret", "first-boot"]
+    found = guest(primary, "cat /proc/sys/kernel/hostname /run/credstore/token /root/boots").split()
+    assert found == [VM, "first-secret", "first-boot"], found
     assert "default via 192.168.1.254" in guest(primary, "ip route")
     assert int(guest(primary, "blockdev --getsize64 /dev/vda2")) > 1200 << 20
     primary.fail(f"grep -c first-secret /var/lib/blixard/vms/{VM}/root.img")
@@ -72,11 +75,9 @@ with subtest("status shows an address that only the guest knows"):
 with subtest("its screen is seen in Chromium"):
     network.attach_rig()
     browser = Browser()
-    page = browser.sign_in("https://192.168.1.1:7421", alpha.succeed("cd /run; blixard user add ada --role operator >&2; cat ada.pem"))
-    page.goto(f"https://192.168.1.1:7421/#/vms/{VM}")
-    page.get_by_role("button", name="Open display").click()
-    screen = page.get_by_role("application", name=f"Display of {VM}").locator("canvas")
-    wait_for("text on the screen", lambda: screen.evaluate(COLOURS), lambda colours: colours > 1)
+    operator = alpha.succeed("cd /run; blixard user add ada --role operator >&2; cat ada.pem")
+    page = browser.sign_in("https://192.168.1.1:7421", operator)
+    open_display(page, VM)
     page.screenshot(path=scratch / "display.png")
     keep(scratch / "display.png")
     page.close()
@@ -85,7 +86,6 @@ with subtest("a backup has writes that the guest had not flushed, and a forgotte
     guest(primary, "echo backed-up > /root/orders")
     said = standby.succeed("blixard volume backup debian 2>&1", timeout=MAX_WAIT)
     assert "crash-consistent" not in said, said
-    backed_up_on = primary
     assert agent(primary, ("guest-fsfreeze-freeze", {}), ("guest-fsfreeze-status", {})) == "frozen"
     wait_for("a thaw", lambda: agent(primary, ("guest-fsfreeze-status", {})), lambda seen: seen == "thawed")
 
@@ -97,7 +97,7 @@ with subtest("the clock is set after a pause"):
 with subtest("it migrates live"):
     boot = guest(primary, "cat /proc/sys/kernel/random/boot_id")
     print(f"    pause: {migrate(alpha, VM, standby)} ms")
-    primary, standby = wait_until_ready(hosts)
+    primary, standby = wait_until_in_sync(hosts, VM)
     assert guest(primary, "cat /proc/sys/kernel/random/boot_id") == boot
     standby.succeed(f"ping -c 1 -w 30 {address}")
 
@@ -107,15 +107,16 @@ with subtest("it fails over with its data, and does not repeat its first boot"):
     alive = [host for host in hosts if host is not primary]
     lead_from(standby, hosts)
     primary.crash()
-    primary, standby = wait_until_ready(alive)
-    assert primary is backed_up_on
+    primary = wait_until_ready(alive)
+    assert primary is standby
+    (other,) = [host for host in alive if host is not primary]
     assert guest(primary, "cat /root/orders /run/credstore/token").split() == ["backed-up", "replicated", "second-secret"]
     assert identity(primary) == first
-    standby.succeed(f"ping -c 1 -w 30 {address}")
+    other.succeed(f"ping -c 1 -w 30 {address}")
 
 with subtest("it shuts down cleanly, and is restored from the backup"):
-    standby.succeed("blixard volume restore debian --restart --yes", timeout=BOOT_TIMEOUT)
-    primary, standby = wait_until_ready(alive)
-    assert shown(standby)["lastExit"] == "shutdown", shown(standby)
+    other.succeed("blixard volume restore debian --restart --yes", timeout=BOOT_TIMEOUT)
+    assert wait_until_ready(alive) is primary
+    assert shown(other)["lastExit"] == "shutdown", shown(other)
     assert guest(primary, "cat /root/orders") == "backed-up"
     assert identity(primary) == first

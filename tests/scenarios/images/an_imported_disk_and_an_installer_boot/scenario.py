@@ -22,7 +22,8 @@ def installer():
     primary = b"\x01CD001\x01".ljust(80, b"\0") + struct.pack("<I", 20).ljust(48, b"\0") + struct.pack("<H", SECTOR)
     record = b"\0CD001\x01EL TORITO SPECIFICATION".ljust(71, b"\0") + struct.pack("<I", 18)
     catalog = b"\x01".ljust(28, b"\0") + b"\xaa\x55\x55\xaa" + struct.pack("<B5xHI", 0x88, 4, 19)
-    return bytes(16 * SECTOR) + b"".join(part.ljust(SECTOR, b"\0") for part in (primary, record, catalog, boot_sector("installer")))
+    sectors = [primary, record, catalog, boot_sector("installer")]
+    return bytes(16 * SECTOR) + b"".join(sector.ljust(SECTOR, b"\0") for sector in sectors)
 
 
 def write(host, path, data):

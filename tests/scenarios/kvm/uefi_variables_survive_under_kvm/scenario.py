@@ -25,6 +25,7 @@ with subtest("it migrates live"):
 with subtest("it fails over with the variables from before and after the migration"):
     uefi_shell(alpha, VM, f'setvar After {GUID} -nv -bs ="two"')
     second.crash()
-    wait_for("a failover", lambda: row(status(alpha)["vms"], "instance", VM), lambda vm: (vm.get("node"), vm.get("state")) == (first.name, "running"))
+    wait_for("a failover", lambda: row(status(alpha)["vms"], "instance", VM),
+             lambda vm: (vm.get("node"), vm.get("state")) == (first.name, "running"))
     found = uefi_shell(alpha, VM, f"setvar Before {GUID}", f"setvar After {GUID}")
     assert "6F 6E 65" in found and "74 77 6F" in found, found
