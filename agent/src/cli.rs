@@ -157,7 +157,7 @@ Examples:
 Examples:
   blixard console web-0")]
     Console(console::ConsoleArgs),
-    /// Serve the graphical console of a VM on a local socket, for a VNC viewer
+    /// Serve a VM's graphical console on a socket for VNC viewers
     ///
     /// Only a VM that is declared with `image` has a display. Only you can connect to the socket, and each connection
     /// goes to the host that has the VM at that time. The command prints the socket's path, and runs until you press

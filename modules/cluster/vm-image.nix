@@ -19,7 +19,7 @@ let
     values: description:
     mkOption {
       type = types.enum values;
-      default = lib.head values;
+      default = builtins.head values;
       inherit description;
     };
   download = literalExpression ''pkgs.fetchurl { url = "…"; hash = "…"; }'';
@@ -121,11 +121,14 @@ let
       ];
       description = "Network interfaces, at most 8. The position in the list fixes an interface's PCI address.";
     };
-    cloudInit = nullable (types.attrsOf json) { ssh_authorized_keys = [ "ssh-ed25519 AAAA…" ]; } ''
-      cloud-config for a guest with cloud-init, which then also gets its host name, its cluster addresses and its
-      {option}`credentials`. Most keys apply only at the first boot. The value is in the world-readable Nix store, so use
-      {option}`image.cloudInitFile` for secrets. If both are null, the guest has no cloud-init disk.
-    '';
+    cloudInit =
+      nullable (types.submodule { freeformType = types.attrsOf json; })
+        { ssh_authorized_keys = [ "ssh-ed25519 AAAA…" ]; }
+        ''
+          cloud-config for a guest with cloud-init, which then also gets its host name, its cluster addresses and its
+          {option}`credentials`. Most keys apply only at the first boot. The value is in the world-readable Nix store, so use
+          {option}`image.cloudInitFile` for secrets. If both are null, the guest has no cloud-init disk.
+        '';
     cloudInitFile = nullable (types.strMatching "/[^[:space:]]+") "/run/secrets/legacy-user-data" ''
       File on the host with the guest's user data, in place of {option}`image.cloudInit`. The user `blixard-vm` must be able
       to read it, and the VM runs only on hosts that have it.

@@ -78,8 +78,7 @@ let
       );
     in
     {
-      "bin/microvm-run" = ''
-        #!${guestPkgs.runtimeShell}
+      "bin/microvm-run" = "#!${guestPkgs.runtimeShell}\n" + ''
         if ! [ -e root.img ]${lib.optionalString hasCloudInit " || ! [ -e cloud-init.disk ]"}; then
           echo "this host's Blixard is too old to create the VM's disks: upgrade it" >&2
           exit 1

@@ -952,8 +952,8 @@ pub struct VolumeJobSpec {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
     /// backup, restore, verify, list-backups, snapshot, list-snapshots, delete-snapshot, rollback, undo-update,
-    /// verify-standby, delete-copy, restore-copy, forget, initialize, prune, record-damage, plan-restore,
-    /// plan-rollback or plan-undo-update (a plan only lists what its operation would use).
+    /// verify-standby, delete-copy, restore-copy, reseed, forget, initialize, prune, record-damage, plan-restore,
+    /// plan-rollback, plan-reseed or plan-undo-update (a plan only lists what its operation would use).
     #[prost(string, tag = "2")]
     pub operation: ::prost::alloc::string::String,
     /// The host's configured target: directory or restic. Empty selects the first of these that the host has. In a job,
@@ -961,11 +961,11 @@ pub struct VolumeJobSpec {
     #[prost(string, tag = "3")]
     pub target: ::prost::alloc::string::String,
     /// The name of the backup or snapshot. Empty selects the latest, all for verify, and a timestamp for snapshot.
-    /// For delete-copy and restore-copy, the name of the set-aside directory.
+    /// For delete-copy and restore-copy, the name of the set-aside directory. For reseed, the name of the image.
     /// For prune, a hash of the repository's address, with which a host that has another repository refuses the job.
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
-    /// For restore, rollback and restore-copy: restart the instance with the new volumes, or start it if it is stopped.
+    /// For restore, rollback, restore-copy and reseed: restart the instance with the new volumes, or start it if it is stopped.
     #[prost(bool, tag = "5")]
     pub restart: bool,
     /// For restore: the name of another VM, which gets a copy of the volumes.

@@ -22,8 +22,7 @@ use tonic::Streaming;
 use crate::client::connect;
 use crate::client::lookup::only_instance;
 use crate::error::{CliError, CliResult};
-use crate::options::Socket;
-use crate::output::stdout::print;
+use crate::options::WriteOptions;
 
 /// Maximum input per message.
 const MAX_CHUNK_BYTES: usize = 16 << 10;
@@ -36,11 +35,11 @@ pub struct VncArgs {
     #[arg(long, value_name = "PATH")]
     listen: Option<PathBuf>,
     #[command(flatten)]
-    socket: Socket,
+    options: WriteOptions,
 }
 
 pub async fn vnc(args: &VncArgs) -> CliResult {
-    let agent = &args.socket.socket;
+    let agent = args.options.path();
     let mut client = connect(agent).await.map_err(CliError::Connect)?;
     let instance = only_instance(&mut client, &args.name).await?.name;
     // A viewer could not show why the console is unavailable.
@@ -51,13 +50,14 @@ pub async fn vnc(args: &VncArgs) -> CliResult {
     let mut terminated = signal(SignalKind::terminate()).map_err(failed)?;
     let mut hung_up = signal(SignalKind::hangup()).map_err(failed)?;
     let socket = PrivateSocket::bind(&path).map_err(failed)?;
-    print(&format!("{}\n", path.display()))?;
+    let shown = path.display().to_string();
+    args.options.output.print_result(&shown, || serde_json::json!({ "socket": shown }))?;
     eprintln!("Open this socket with a VNC viewer. The console of {instance} is served until you press Ctrl-C.");
     let mut viewers = JoinSet::new();
     loop {
         tokio::select! {
             accepted = socket.listener.accept() => {
-                viewers.spawn(serve(accepted.map_err(failed)?.0, agent.clone(), instance.clone()));
+                viewers.spawn(serve(accepted.map_err(failed)?.0, agent.to_owned(), instance.clone()));
             }
             Some(Ok(Err(error))) = viewers.join_next() => eprintln!("warning: {}", error_chain(&error)),
             _ = interrupted.recv() => break,

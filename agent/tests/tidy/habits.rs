@@ -19,6 +19,7 @@ const MAY_SLEEP: &[(&str, &str)] = &[
     ("rig/driver.py", "retry, which the NixOS test driver gives a script"),
     ("rig/demo.py", "waits until guests answer, and shows what it waits for"),
     ("rig/host.py", "waits until a host has booted or is frozen"),
+    ("rig/image_vms.py", "waits until the UEFI shell responds"),
     ("rig/machine.py", "waits for the conditions that a scenario names"),
     ("rig/isolation.py", "waits until a cgroup is empty"),
     ("rig/ledger.py", "limits the rate at which a guest writes"),
@@ -103,7 +104,8 @@ fn unused(exceptions: &[(&str, &str)], needed: impl Fn(&str) -> bool) -> Vec<Str
 pub fn unexplained(sources: &[Source]) -> Vec<String> {
     let marks = [concat!("TO", "DO"), concat!("FIX", "ME")];
     let mut found = Vec::new();
-    for source in sources {
+    // The web UI's libraries are unmodified copies.
+    for source in sources.iter().filter(|source| source.below("agent/daemon/ui/vendor/").is_none()) {
         for (number, line) in numbered(&source.text) {
             for (at, mark) in marks.iter().filter_map(|mark| line.find(mark).map(|at| (at, mark))) {
                 let reason = line[at + mark.len()..].strip_prefix(": ");
