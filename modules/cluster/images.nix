@@ -36,13 +36,19 @@ let
         lib.toList (cloudConfig.users or [ ]) ++ [ (cloudConfig.user or null) ]
       );
       # crypt(3) hashes start with a dollar sign.
-      isPlain = password: lib.isString password && password != "RANDOM" && !lib.hasPrefix "$" password;
+      isPlain =
+        password: password != null && builtins.match "R|RANDOM|[$!*].*" (toString password) == null;
+      hasPlain = key: lib.any (user: isPlain (user.${key} or null));
+      listed = lib.concatMap (lib.splitString "\n") (lib.toList (cloudConfig.chpasswd.list or [ ]));
+      isPlainLine = line: line != "" && isPlain (lib.last (lib.splitString ":" line));
     in
     optional (isPlain (cloudConfig.password or null)) "password"
-    ++ optional (lib.any (user: user ? plain_text_passwd) users) "plain_text_passwd"
+    ++ optional (hasPlain "passwd" users) "passwd"
+    ++ optional (lib.any (
+      user: user ? plain_text_passwd || user ? plain-text-passwd
+    ) users) "plain_text_passwd"
     ++ optional (
-      cloudConfig ? chpasswd.list
-      || lib.any (user: isPlain (user.password or null)) (cloudConfig.chpasswd.users or [ ])
+      lib.any isPlainLine listed || hasPlain "password" (cloudConfig.chpasswd.users or [ ])
     ) "chpasswd"
     ++ optional (lib.any (lib.hasSuffix "_private") (
       lib.attrNames (cloudConfig.ssh_keys or { })
@@ -107,6 +113,14 @@ let
       the machine type ${image.machine} is newer than QEMU ${qemuVersion}.
       Update nixpkgs, or set image.machine to an older version.
     ''
+    # QEMU has one major version each year, and removes a machine type after six years.
+    ++
+      optional
+        (lib.toInt (lib.versions.major machineVersion) + 6 <= lib.toInt (lib.versions.major qemuVersion))
+        ''
+          the machine type ${image.machine} is too old for QEMU ${qemuVersion}.
+          Set image.machine to a newer version.
+        ''
     ++ optional (outside != [ ]) ''
       the image ${(head outside).file} is not in the Nix store, so other hosts do not have it.
       Fetch it with pkgs.fetchurl, or copy it to a volume with `blixard volume import --whole-disk`.

@@ -302,7 +302,7 @@ let
           description = ''
             Restart policy for a VM that exits on its own. "always" restarts it, "on-failure" restarts it only after a
             failure such as a kernel panic, and "never" leaves it stopped. A guest reboot counts as a successful exit,
-            so the VM comes back only with "always".
+            so the VM comes back only with "always". A guest from an {option}`image` reboots without an exit.
           '';
         };
         notifies = mkOption {

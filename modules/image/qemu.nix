@@ -33,7 +33,8 @@ let
 
   defaultCpu = if vm.kvm then "host" else "max";
   machine = [
-    "-nodefaults -no-user-config -no-reboot -display none -sandbox on"
+    # Without -no-reboot, because the reboots of an installer or an update would count as a crash loop.
+    "-nodefaults -no-user-config -display none -sandbox on"
     (option "name" instance)
     (option "uuid" (lib.defaultTo (names.asUuid (names.machineId instance)) image.uuid))
     (option "machine" image.machine)

@@ -8,30 +8,6 @@ let
     kvm = false;
     memoryOverheadMiB = 384;
   };
-  # A guest that has only its firmware. The UEFI shell can read and write its disks and variables.
-  firmware = {
-    image = {
-      inherit source;
-      sizeMiB = 16;
-      cloudInit = { };
-    };
-    memoryMiB = 128;
-    stopTimeoutSeconds = 1; # it ignores the power button
-    volumes.replicas = 2;
-  };
-  debian = emulated // {
-    image = {
-      inherit source;
-      sizeMiB = 1280;
-      cloudInit = {
-        runcmd = [ "echo first-boot >> /root/boots" ];
-        ssh_genkeytypes = [ "ed25519" ];
-      };
-    };
-    memoryMiB = 768;
-    credentials.token = "/run/secrets/token";
-    ready = "exec:test -e /run/cloud-init/result.json";
-  };
 in
 {
   cpuModel = "qemu64";
@@ -41,10 +17,41 @@ in
     dns = [ "192.168.1.254" ];
   };
   vms = {
-    firmware = firmware // emulated;
-    firmware-kvm = firmware;
-    debian = debian // {
+    # A guest that has only its firmware. The UEFI shell can read and write its disks and variables.
+    firmware = emulated // {
+      image = {
+        inherit source;
+        sizeMiB = 16;
+        cloudInit = { };
+      };
+      memoryMiB = 128;
+      stopTimeoutSeconds = 1; # it ignores the power button
       volumes.replicas = 2;
+    };
+    accelerated = {
+      image = {
+        inherit source;
+        sizeMiB = 4;
+        firmware = "bios";
+      };
+      memoryMiB = 32;
+      volumes.replicas = 2;
+    };
+    debian = emulated // {
+      image = {
+        inherit source;
+        sizeMiB = 1280;
+        cloudInit = {
+          runcmd = [ "echo first-boot >> /root/boots" ];
+          ssh_genkeytypes = [ "ed25519" ];
+        };
+      };
+      memoryMiB = 768;
+      volumes.replicas = 2;
+      credentials.token = "/run/secrets/token";
+      live = "exec:true";
+      stopTimeoutSeconds = 600;
+      ready = "exec:test -e /run/cloud-init/result.json";
     };
     # An imported machine, with the hardware that Proxmox gives it by default.
     imported = emulated // {

@@ -180,14 +180,9 @@ def _add_qemu(root: Path, unpacked: Path, part: Path) -> None:
     shutil.copytree(unpacked / "usr/share/qemu/keymaps", part / "share/keymaps")
     shutil.copytree(part, root / "usr/lib/qemu-system", copy_function=os.link)
     (root / "usr/bin/qemu-system-x86_64").symlink_to("../lib/qemu-system/bin/qemu-system-x86_64")
-    add_uefi_firmware(root, unpacked)
-
-
-def add_uefi_firmware(root: Path, unpacked: Path) -> None:
-    """Installs Debian's OVMF under the file names of nixpkgs."""
-    (root / UEFI_FIRMWARE).mkdir(exist_ok=True)
-    for part in ("CODE", "VARS"):
-        shutil.copy(unpacked / f"usr/share/OVMF/OVMF_{part}_4M.fd", root / UEFI_FIRMWARE / f"OVMF_{part}.fd")
+    (root / UEFI_FIRMWARE).mkdir()
+    for name in ("CODE", "VARS"):
+        shutil.copy(unpacked / f"usr/share/OVMF/OVMF_{name}_4M.fd", root / UEFI_FIRMWARE / f"OVMF_{name}.fd")
 
 
 def put(path: Path, text: str, mode: int = 0o644) -> None:

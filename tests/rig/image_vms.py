@@ -1,8 +1,10 @@
 """Installs the runners that the module has built for the VMs in tests/lib/image-vms.nix, and talks to their guests."""
 
+import base64
 import json
 import re
 import shlex
+import struct
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -54,3 +56,16 @@ def uefi_shell(host: BaseMachine, instance: str, *commands: str) -> str:
     """
     output = ESCAPE_SEQUENCE.sub("", host.succeed(script, timeout=SHELL_TIMEOUT)).replace("^M", "")
     return output.rpartition(f"{marker}-up\n")[2]
+
+
+def boot_sector(text: str) -> bytes:
+    """Returns a boot sector that prints a line on the serial port and halts."""
+    # mov dx, 0x3f8; for each byte: mov al, BYTE; out dx, al; and then: hlt; jmp back
+    code = b"\xba\xf8\x03" + b"".join(bytes([0xB0, byte, 0xEE]) for byte in f"{text}\n".encode()) + b"\xf4\xeb\xfd"
+    partition = struct.pack("<B3xB3xII", 0x80, 0x83, 2048, 2048)
+    return code.ljust(446, b"\0") + partition.ljust(64, b"\0") + b"\x55\xaa"
+
+
+def write(host: BaseMachine, path: str, data: bytes) -> None:
+    """Creates a small file that the VM user can read."""
+    host.succeed(f"echo {base64.b64encode(data).decode()} | base64 -d > {path}; chmod 644 {path}")

@@ -23,14 +23,17 @@ use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use blixard_core::types::InstanceId;
+use rustix::fs::FlockOperation;
 
 pub use self::disk::Selection;
 pub use self::error::SourceError;
 use self::workspace::Workspace;
 use crate::account::{AccountError, AccountIds};
+use crate::run_dir::RunDir;
 use crate::shell::word;
 use crate::volumes::claim::Claim;
 use crate::volumes::progress::Progress;
+use crate::volumes::staging::Staged;
 use crate::volumes::{VolumeDir, VolumesError};
 
 /// The longest file name on Linux.
@@ -57,7 +60,8 @@ pub enum ImportError {
     FeatureLevelTooLow,
     #[error(
         "{} already exists\n\
-         hint: an interrupted import leaves no partial volume; to add another volume, choose its name with --image",
+         hint: an interrupted import leaves no partial volume; to add another volume, choose its name with --image; \
+         to set this one aside, use --whole-disk with --replace",
         word(.0)
     )]
     Exists(PathBuf),
@@ -88,6 +92,8 @@ pub struct ImportRequest {
     pub selection: Selection,
     /// Only for a directory.
     pub size_mib: Option<u64>,
+    /// Whether the volume may exist. [`PreparedImport::replace`] then completes the import.
+    pub replaces: bool,
 }
 
 /// The contents of a new volume.
@@ -125,12 +131,15 @@ pub fn prepare_import(
 ) -> Result<PreparedImport, ImportError> {
     let image = &request.image;
     let is_name = (1..=MAX_IMAGE_NAME_BYTES).contains(&image.len()) && !image.contains(char::is_control);
-    if !is_name || !VolumeDir::is_volume(image, u64::MAX) {
+    // The options of a VM with a disk image can name no other file.
+    let is_declarable =
+        request.selection != Selection::WholeDisk || Path::new(image).extension() == Some("img".as_ref());
+    if !is_name || !is_declarable || !VolumeDir::is_volume(image, u64::MAX) {
         return Err(ImportError::Image(image.clone()));
     }
     let claim = volumes.claim(instance).map_err(ImportError::Volumes)?;
     let target = volumes.path(&instance.to_string()).join(image);
-    if target.symlink_metadata().is_ok() {
+    if !request.replaces && target.symlink_metadata().is_ok() {
         return Err(ImportError::Exists(target));
     }
     volumes.create_area(instance, owner).map_err(ImportError::Volumes)?;
@@ -154,6 +163,28 @@ pub fn prepare_import(
 }
 
 impl PreparedImport {
+    /// Puts the volume in the place of any earlier one of its name, which is set aside. Returns the directory of that.
+    ///
+    /// # Errors
+    /// `Placed`, `Write`, `Volumes`. The volumes are then unchanged.
+    pub fn replace(self, run_dir: &RunDir) -> Result<Option<PathBuf>, ImportError> {
+        let Self { target, file, volumes, instance, owner, .. } = &self;
+        let failed = |source| ImportError::Write { path: target.clone(), source };
+        let staged = Staged::create(volumes, instance, owner).map_err(ImportError::Volumes)?;
+        let path = staged.path().join(target.file_name().expect("the target is a file"));
+        fchown(file, Some(owner.uid), Some(owner.gid)).and_then(|()| file.sync_all()).map_err(failed)?;
+        seed::link(file, &path).map_err(failed)?;
+        staged.carry_over().and_then(|()| staged.seal(|_| {})).map_err(ImportError::Volumes)?;
+        // The agent writes the instance's file before a start, and the launcher waits for this lock.
+        let _lock = volumes.lock(FlockOperation::LockExclusive).map_err(failed)?;
+        if run_dir.vm(instance).exists() {
+            return Err(ImportError::Placed(instance.clone()));
+        }
+        let replaced = volumes.replace_with_staged(instance).map_err(ImportError::Volumes)?;
+        volumes.notify_agent();
+        Ok(replaced.and_then(|replaced| replaced.previous))
+    }
+
     /// Durably adds the volume to its instance, and notifies the agent.
     ///
     /// # Errors
@@ -182,7 +213,7 @@ fn build(workspace: &Workspace<'_>, request: &ImportRequest) -> Result<(File, Co
     let kind = source.metadata().map_err(SourceError::Read)?.file_type();
     if kind.is_dir() {
         if *selection != Selection::FileSystem {
-            let option = if *selection == Selection::WholeDisk { "--whole-disk" } else { "--partition" };
+            let option = if matches!(selection, Selection::Partition(_)) { "--partition" } else { "--whole-disk" };
             return Err(SourceError::Option { option, applies_to: "a disk" });
         }
         let file = workspace.create_file()?;

@@ -36,7 +36,12 @@ pub fn check_image(args: &CheckImageArgs) -> Result<ExitCode, CliError> {
     let checked = if *cdrom {
         seed::check_cdrom(file)
     } else {
-        seed::check(file, *size, &std::env::temp_dir(), &Progress::default())
+        seed::check(file, *size, &std::env::temp_dir(), &Progress::default()).map(|contents| {
+            for warning in &contents.warnings {
+                eprintln!("warning: {}: {warning}", file.display());
+            }
+            contents.bytes.div_ceil(1 << 20)
+        })
     };
     let mib = checked.map_err(|source| CliError::Image { path: file.clone(), source })?;
     output.print_message(&format!("{}: an image of {mib} MiB", file.display()))

@@ -116,6 +116,14 @@ in
   "an image outside the store" = refused "not in the Nix store" { source = "/srv/disk.img"; } { };
   "an image with an unknown disk" = refused "disk1 to disk5" { extraDisks.data.sizeMiB = 1; } { };
   "an image with a future machine type" = refused "newer than QEMU" { machine = "pc-q35-99.0"; } { };
+  "an image with a removed machine type" = refused "too old" { machine = "pc-i440fx-2.1"; } { };
+  "an image with a numeric password" = refused "password in" { cloudInit.password = 123456; } { };
+  "an image with a plain passwd" = refused "passwd in" {
+    cloudInit.users = [ { passwd = "hunter2"; } ];
+  } { };
+  "an image with hashed passwords" = withImage {
+    cloudInit.chpasswd.list = "root:$6$a$b\nada:RANDOM\n";
+  } { };
   "replicas with one UUID" = refused "same image.uuid" {
     uuid = "6b1f3c52-0d7e-4a19-9c44-52a0e1d7b3f8";
   } { replicas = 2; };

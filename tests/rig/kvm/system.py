@@ -7,13 +7,13 @@ import subprocess
 from pathlib import Path
 
 from cache import digest, obtain, tell
-from image import ACCOUNTS, NEWER_SUITE, _inside, add_uefi_firmware
+from image import ACCOUNTS, NEWER_SUITE, _inside
 from network import run
 
 PACKAGES = [
     "btrfs-progs", "busybox-static", "curl", "dbus", "dropbear-bin", "e2fsprogs", "iproute2", "kmod", "linux-image-amd64",
-    "mount", "netcat-openbsd", "nfs-kernel-server", "nftables", "nix-bin", "openssh-client", "ovmf", "passwd", "procps",
-    "qemu-system-x86", "qemu-utils", "socat", "sqlite3", "systemd-sysv", "tiny-initramfs", "udev", "xfsprogs", "xz-utils",
+    "mount", "netcat-openbsd", "nfs-kernel-server", "nftables", "nix-bin", "openssh-client", "passwd", "procps",
+    "qemu-system-x86", "qemu-utils", "socat", "sqlite3", "systemd-sysv", "tiny-initramfs", "udev", "xfsprogs",
 ]
 UNUSED_DRIVERS = ["gpu", "iio", "infiniband", "media", "net/ethernet", "net/wireless", "scsi", "staging", "usb"]
 EXCLUDED = ["/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/man/*", "*/kernel/sound/*",
@@ -32,7 +32,6 @@ def _download(into: Path) -> None:
         "--include=" + ",".join(PACKAGES), "--dpkgopt=force-unsafe-io",
         *(f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED), NEWER_SUITE, root)
     run("chroot", root, "sh", "-ec", ACCOUNTS)
-    add_uefi_firmware(Path(root), Path(root))
 
 
 def kernel_version(root: Path) -> str:

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::exec::{ExecError, MAX_OUTPUT_BYTES, TIMED_OUT, TIMEOUT_MARGIN, last_line};
-use crate::hypervisor::guest_agent::{CommandExit, GuestAgent, GuestAgentError};
+use crate::hypervisor::guest_agent::{CommandExit, GuestAgent, GuestAgentError, is_freezing};
 use crate::shell::quoted;
 
 /// Timeout for each response. A blocking call cannot be cancelled, so this also delays the agent's shutdown.
@@ -25,9 +25,24 @@ pub async fn call<T: Send + 'static>(
     tokio::task::spawn_blocking(call).await.map_err(std::io::Error::other)?
 }
 
-/// Runs a shell command, which the guest stops after `timeout`. `true` requires only a response, so it also works in a
-/// guest that has no shell or forbids commands.
+/// Runs a shell command, which the guest stops after `timeout`. A guest whose agent a freeze occupies gets more time, because
+/// a backup must not fail a liveness check.
 pub(super) async fn run(directory: &Path, command: &str, timeout: Duration) -> Result<(), ExecError> {
+    loop {
+        let result = run_once(directory, command, timeout).await;
+        if !matches!(result, Err(ExecError::Unreachable(_) | ExecError::TimedOut(_))) {
+            return result;
+        }
+        let directory = directory.to_owned();
+        if !tokio::task::spawn_blocking(move || is_freezing(&directory)).await.unwrap_or(false) {
+            return result;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// `true` requires only a response, so it also works in a guest that has no shell or forbids commands.
+async fn run_once(directory: &Path, command: &str, timeout: Duration) -> Result<(), ExecError> {
     if command == "true" {
         return call(directory, |_| Ok(())).await.map_err(to_exec_error);
     }
@@ -70,6 +85,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::hypervisor::guest_agent::FREEZE_MARKER;
     use crate::hypervisor::guest_agent::tests::FakeGuest;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
@@ -89,6 +105,16 @@ mod tests {
         run(guest.directory(), "true", TIMEOUT).await.unwrap();
         let absent = run(&guest.directory().join("other"), "true", TIMEOUT).await;
         assert!(matches!(absent, Err(ExecError::Unreachable(_))));
+    }
+
+    #[tokio::test]
+    async fn a_check_waits_for_a_freeze_until_its_marker_expires() {
+        let directory = tempfile::tempdir().unwrap();
+        let marker = std::fs::File::create(directory.path().join(FREEZE_MARKER)).unwrap();
+        let mut check = std::pin::pin!(run(directory.path(), "true", TIMEOUT));
+        assert!(tokio::time::timeout(2 * POLL_INTERVAL, &mut check).await.is_err());
+        marker.set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert!(matches!(check.await, Err(ExecError::Unreachable(_))));
     }
 
     #[test]

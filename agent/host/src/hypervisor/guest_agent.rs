@@ -30,6 +30,18 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 const MAX_REASON_BYTES: usize = 200;
 
+/// Exists in the working directory from the request of a freeze until its job has seen the thaw. The guest agent responds to
+/// nobody else meanwhile, which says nothing about the guest's health.
+pub const FREEZE_MARKER: &str = ".freezing";
+/// A killed job leaves the marker behind, so it expires.
+const FREEZE_MARKER_TTL: Duration = Duration::from_secs(300);
+
+/// Returns whether a freeze may be occupying the guest agent of the VM in `directory`.
+pub fn is_freezing(directory: &Path) -> bool {
+    let modified = directory.join(FREEZE_MARKER).symlink_metadata().and_then(|marker| marker.modified());
+    modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < FREEZE_MARKER_TTL))
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum GuestAgentError {
     #[error("qemu-guest-agent does not respond")]

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use super::error::SourceError;
-use super::fields::{be, index, read_at};
+use super::fields::{be, has, index, le, read_at};
 use super::format::{FLATTEN, Format, HEAD_BYTES, detect};
 use super::partitions::{self, Partition};
 use super::program::{Program, path_of};
@@ -21,6 +21,11 @@ const BLKID: Program = Program::new("blkid", "util-linux");
 /// How often a disk may have been compressed.
 const MAX_COMPRESSION_LAYERS: usize = 3;
 
+/// The volume with the variables of a UEFI guest, and the only size with which its firmware can write them.
+const FIRMWARE_VARIABLES: &str = "efivars.img";
+const FIRMWARE_VARIABLES_BYTES: u64 = 528 << 10;
+/// The exit status with which gzip reports that it has ignored data after the end of the stream.
+const GZIP_WARNING: i32 = 2;
 /// The size of the footer that makes a raw disk a fixed VHD.
 const VHD_FOOTER_BYTES: usize = 512;
 
@@ -32,6 +37,15 @@ pub enum Selection {
     Partition(usize),
     /// Whatever the disk contains, for a guest that boots from it.
     WholeDisk,
+    /// The variables of OVMF, without the padding of the device that held them.
+    FirmwareVariables,
+}
+
+impl Selection {
+    /// Returns the selection for a volume of a VM with a disk image.
+    pub fn for_disk(image: &str) -> Self {
+        if image == FIRMWARE_VARIABLES { Self::FirmwareVariables } else { Self::WholeDisk }
+    }
 }
 
 /// How an operator gets the data that is being examined as a file, for use in hints.
@@ -80,7 +94,7 @@ pub fn build(
     let version = || source.metadata().map(|file| (file.len(), file.mtime(), file.mtime_nsec()));
     let before = version().map_err(SourceError::Read)?;
     let saved = is_pipe.then(|| save(workspace, source, &origin)).transpose()?;
-    let unpacked = unpack(workspace, source, saved, origin)?;
+    let unpacked = unpack(workspace, source, saved, origin, selection)?;
 
     let file = unpacked.as_ref().unwrap_or(source);
     let whole = FileDisk { file, from: 0, bytes: size(file)? };
@@ -88,11 +102,12 @@ pub fn build(
         Selection::FileSystem => select(whole, None, is_pipe)?,
         Selection::Partition(number) => select(whole, Some(number), is_pipe)?,
         Selection::WholeDisk => (without_vhd_footer(whole)?, Vec::new()),
+        Selection::FirmwareVariables => (firmware_variables(whole)?, Vec::new()),
     };
-    let file_system = if selection == Selection::WholeDisk {
-        check_whole_disk(range, &mut warnings).map(|()| None)?
-    } else {
-        examine(workspace, range, &mut warnings)?
+    let file_system = match selection {
+        Selection::FileSystem | Selection::Partition(_) => examine(workspace, range, &mut warnings)?,
+        Selection::WholeDisk => check_whole_disk(range, &mut warnings).map(|()| None)?,
+        Selection::FirmwareVariables => None,
     };
     let bytes = range.bytes;
     let is_whole = range.bytes == whole.bytes;
@@ -125,6 +140,7 @@ fn unpack(
     source: &File,
     mut saved: Option<File>,
     mut origin: Origin,
+    selection: Selection,
 ) -> Result<Option<File>, SourceError> {
     for layer in 1..=MAX_COMPRESSION_LAYERS + 1 {
         let file = saved.as_ref().unwrap_or(source);
@@ -132,7 +148,7 @@ fn unpack(
             Format::Compressed(_) if layer > MAX_COMPRESSION_LAYERS => break,
             Format::Compressed(program) => {
                 origin = origin.decompressed(program, layer);
-                saved = Some(decompress(workspace, file, program, &origin)?);
+                saved = Some(decompress(workspace, file, program, &origin, selection)?);
             }
             // The converted disk is not examined for a format again, because its guest controls its first bytes.
             Format::Image(format) => {
@@ -144,7 +160,13 @@ fn unpack(
     Err(SourceError::Unsupported { what: "compressed more than 3 times", hint: origin.hint("import FILE") })
 }
 
-fn decompress(workspace: &Workspace<'_>, file: &File, program: Program, origin: &Origin) -> Result<File, SourceError> {
+fn decompress(
+    workspace: &Workspace<'_>,
+    file: &File,
+    program: Program,
+    origin: &Origin,
+    selection: Selection,
+) -> Result<File, SourceError> {
     let mut input = file.try_clone().map_err(SourceError::Read)?;
     input.rewind().map_err(SourceError::Read)?;
     // By default, zstd refuses the large windows that are common for disk images.
@@ -153,7 +175,10 @@ fn decompress(workspace: &Workspace<'_>, file: &File, program: Program, origin: 
     let output = File::from(OwnedFd::from(running.child.stdout.take().expect("the output is a pipe")));
     let saved = save(workspace, &output, origin)?;
     let finished = workspace.wait(running)?;
-    if !finished.status.success() {
+    // OpenWrt appends a signature to its images. The partition table still shows whether the disk is complete.
+    let has_trailer =
+        selection == Selection::WholeDisk && program.name == "gzip" && finished.status.code() == Some(GZIP_WARNING);
+    if !finished.status.success() && !has_trailer {
         let hint = "copy it again, and check that the transfer succeeds".to_owned();
         return Err(SourceError::Damaged { format: program.name, output: finished.messages, hint });
     }
@@ -174,6 +199,20 @@ fn without_vhd_footer(disk: FileDisk<'_>) -> Result<FileDisk<'_>, SourceError> {
     let footer = read_at(disk.file, bytes, VHD_FOOTER_BYTES).map_err(SourceError::Read)?;
     let is_footer = footer.starts_with(b"conectix") && be(&footer, 48, 8) == bytes;
     Ok(if is_footer { FileDisk { bytes, ..disk } } else { disk })
+}
+
+/// Returns the firmware volume at the start of `disk`, whose header has its size.
+fn firmware_variables(disk: FileDisk<'_>) -> Result<FileDisk<'_>, SourceError> {
+    let header = read_at(disk.file, 0, 44).map_err(SourceError::Read)?;
+    if !has(&header, 40, b"_FVH") || le(&header, 32, 8) != FIRMWARE_VARIABLES_BYTES {
+        let hint = "omit this import, and add the boot entry in the firmware's menu".to_owned();
+        return Err(SourceError::Unsupported { what: "not the variable store of a 4 MiB OVMF firmware", hint });
+    }
+    if disk.bytes < FIRMWARE_VARIABLES_BYTES {
+        let what = "the variable store".to_owned();
+        return Err(SourceError::Truncated { what, expected: FIRMWARE_VARIABLES_BYTES, found: disk.bytes });
+    }
+    Ok(FileDisk { bytes: FIRMWARE_VARIABLES_BYTES, ..disk })
 }
 
 /// Checks that a disk is as large as its partition table, or else its file system, says.

@@ -25,6 +25,7 @@ pub enum Format {
 pub const FLATTEN: &str = "check with `qemu-img info FILE` that the files it refers to belong to the disk, run \
                            `qemu-img convert -O raw FILE disk.raw`, and import disk.raw";
 const CONVERT: &str = "run `qemu-img convert -O raw FILE disk.raw`, and import disk.raw";
+const UNLZMA: &str = "run `xz -dc FILE > disk.img`, and import disk.img";
 const UNTAR: &str = "run `mkdir unpacked && tar --numeric-owner --xattrs --xattrs-include='*' --acls -xf - -C unpacked \
                      < FILE`, and import the disk image in it, or the whole directory";
 const UNZIP: &str = "run `unzip FILE -d unpacked`, and import the disk image in it";
@@ -56,7 +57,7 @@ const UNSUPPORTED: [(&[u8], &str, &str); 22] = [
     (b"Rar!\x1a\x07", "a RAR archive, not a disk", EXTRACT),
     (b"07070", "a cpio archive, not a disk", EXTRACT),
     (b"LZIP", "compressed with lzip", "run `lzip -dc FILE > disk.img`, and import disk.img"),
-    (b"\x5d\0\0\x80\0", "compressed with LZMA", "run `xz -dc FILE > disk.img`, and import disk.img"),
+    (b"\x5d\0\0\x80\0", "compressed with LZMA", UNLZMA),
     (b"QED\0", "a QED image", FLATTEN),
     (b"COWD", "a VMware snapshot", FLATTEN),
     (b"# Disk DescriptorFile", "a VMDK descriptor, whose data is in other files", FLATTEN),
@@ -90,6 +91,8 @@ pub fn detect(head: &[u8]) -> Format {
         qcow(head)
     } else if head.starts_with(b"KDMV") {
         vmdk(head)
+    } else if head.starts_with(b"\x5d\0\0") && le(head, 5, 8) == u64::MAX {
+        unsupported("compressed with LZMA", UNLZMA)
     } else if head.starts_with(b"vhdxfile") {
         Format::Image("vhdx")
     } else if head.starts_with(b"conectix") && be(head, 60, 4) == 4 {

@@ -21,6 +21,7 @@ use blixard_core::untrusted::abbreviate_lines;
 use blixard_sys::error_chain;
 use rustix::fs::{AtFlags, CWD, linkat};
 
+use super::Contents;
 use super::disk::{self, Selection};
 use super::error::SourceError;
 use super::fields::{has, le, read_at};
@@ -179,19 +180,21 @@ pub fn serve(source: &Path) -> ExitCode {
         _ = io::stdin().read(&mut [0]);
         PROGRESS.cancel();
     });
-    let sent = unpack(source, Path::new("."), &PROGRESS)
-        .and_then(|file| fd_passing::send(io::stdin().as_fd(), b"+", file.as_fd()).map_err(SourceError::Write));
+    // Messages name the directory.
+    let directory = std::env::current_dir().unwrap_or_else(|_| ".".into());
+    let sent = unpack(source, &directory, &PROGRESS)
+        .and_then(|(file, _)| fd_passing::send(io::stdin().as_fd(), b"+", file.as_fd()).map_err(SourceError::Write));
     let Err(error) = sent else { return ExitCode::SUCCESS };
     eprintln!("{}", error_chain(&error));
     ExitCode::FAILURE
 }
 
 /// Returns the raw disk of `source`, as an unnamed file in `directory`.
-fn unpack(source: &Path, directory: &Path, progress: &Progress) -> Result<File, SourceError> {
+fn unpack(source: &Path, directory: &Path, progress: &Progress) -> Result<(File, Contents), SourceError> {
     let workspace = Workspace { directory, progress };
     let file = open_file(source)?;
     let built = disk::build(&workspace, &file, false, Some(source), Selection::WholeDisk);
-    workspace.unless_cancelled(built).map(|(file, _)| file)
+    workspace.unless_cancelled(built)
 }
 
 fn open_file(path: &Path) -> Result<File, SourceError> {
@@ -202,16 +205,21 @@ fn open_file(path: &Path) -> Result<File, SourceError> {
     Err(SourceError::Unsupported { what: "not a file", hint: "specify the file of the image itself".to_owned() })
 }
 
-/// Checks that `source` can seed a volume of `size_mib`, by unpacking it in `directory`. Returns its size in MiB.
+/// Checks that `source` can seed a volume of `size_mib`, by unpacking it in `directory`.
 ///
 /// # Errors
 /// The source is unusable or too large.
-pub fn check(source: &Path, size_mib: Option<u64>, directory: &Path, progress: &Progress) -> Result<u64, SourceError> {
-    let disk = unpack(source, directory, progress)?;
-    let required_mib = disk.metadata().map_err(SourceError::Read)?.len().div_ceil(1 << 20);
+pub fn check(
+    source: &Path,
+    size_mib: Option<u64>,
+    directory: &Path,
+    progress: &Progress,
+) -> Result<Contents, SourceError> {
+    let (_, contents) = unpack(source, directory, progress)?;
+    let required_mib = contents.bytes.div_ceil(1 << 20);
     match size_mib {
         Some(size_mib) if size_mib < required_mib => Err(SourceError::TooLarge { size_mib, required_mib }),
-        _ => Ok(required_mib),
+        _ => Ok(contents),
     }
 }
 

@@ -53,6 +53,7 @@ impl Host {
             image: "data.img".to_owned(),
             selection: Selection::FileSystem,
             size_mib: None,
+            replaces: false,
         }
     }
 
@@ -68,6 +69,10 @@ impl Host {
         let imported = (prepared.target.clone(), prepared.contents.clone());
         prepared.commit().unwrap();
         Ok(imported)
+    }
+
+    fn whole_disk(&self, name: &str, image: &str) -> ImportRequest {
+        ImportRequest { image: image.to_owned(), selection: Selection::for_disk(image), ..self.request(name) }
     }
 
     fn import(&self, request: &ImportRequest) -> (PathBuf, Contents) {
@@ -397,4 +402,21 @@ proptest! {
             prop_assert!(table.partitions.iter().map(Partition::end).all(|end| end <= table.disk_bytes));
         }
     }
+}
+
+#[test]
+fn firmware_variables_lose_their_padding_and_others_are_refused() {
+    let host = Host::with_disk();
+    let write = |length: u64, file_bytes: u64| {
+        let file = File::create(host.path("vars")).unwrap();
+        file.write_all_at(&[&length.to_le_bytes()[..], b"_FVH"].concat(), 32).unwrap();
+        file.set_len(file_bytes).unwrap();
+        host.whole_disk("vars", "efivars.img")
+    };
+    let (volume, contents) = host.import(&write(528 << 10, 4 * MIB));
+    assert_eq!((volume.metadata().unwrap().len(), contents.warnings.len()), (528 << 10, 0));
+    host.assert_refused(&write(128 << 10, 128 << 10), "not the variable store");
+    host.assert_refused(&write(528 << 10, 500 << 10), "truncated");
+    host.assert_refused(&host.whole_disk("fs.raw", "efivars.img"), "not the variable store");
+    host.assert_refused(&host.whole_disk("fs.raw", "disk1"), "invalid image name");
 }

@@ -231,6 +231,7 @@ fn an_import_survives_a_fault_at_every_step() {
                 source: host.path("data.img"),
                 image: "new.img".to_owned(),
                 selection: Selection::FileSystem,
+                replaces: false,
                 size_mib: None,
             };
             let prepared =

@@ -41,6 +41,8 @@ const MAX_OPTION_BYTES: u32 = 8192;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size of a read while the size of the next request is unknown.
 const READ_BYTES: usize = 128 << 10;
+/// The size of the writes to a UEFI guest's flash.
+const SECTOR_BYTES: usize = 512;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
@@ -71,6 +73,10 @@ struct Client {
     input: Vec<u8>,
     filled: usize,
     replies: Vec<u8>,
+    /// The number of writes that were passed on, and have no reply yet.
+    pending: usize,
+    /// The offset and the data of the last write, if that was of one sector.
+    last_sector: Option<(u64, [u8; SECTOR_BYTES])>,
 }
 
 pub struct Server {
@@ -170,9 +176,7 @@ impl Server {
             let Ok(image) = self.negotiate(Timed::new(&socket)) else { return };
             self.connections += 1;
             self.closed.retain(|closed| *closed != image);
-            let client =
-                Client { socket, number: self.connections, input: vec![0; READ_BYTES], filled: 0, replies: Vec::new() };
-            self.clients.insert(image, client);
+            self.clients.insert(image, Client::new(socket, self.connections));
         }
     }
 
@@ -217,7 +221,7 @@ impl Server {
     }
 
     /// Reads from each connection once, and passes on the writes that are complete. A client that breaks the protocol
-    /// is disconnected.
+    /// is disconnected. A write that only repeats the last, acknowledged one is acknowledged here.
     pub fn receive(&mut self, mut on_write: impl FnMut(Ticket, Write, &[u8])) {
         self.clients.retain(|image, client| match client.receive(*image, self.images[*image].bytes, &mut on_write) {
             Ok(is_open) => {
@@ -231,7 +235,8 @@ impl Server {
     /// Queues the reply to a write for [`Self::flush`].
     pub fn acknowledge(&mut self, ticket: Ticket) {
         if let Some(client) = self.clients.get_mut(&ticket.image).filter(|client| client.number == ticket.connection) {
-            client.replies.extend([REPLY.to_be_bytes(), [0; 4]].as_flattened().iter().chain(&ticket.cookie));
+            client.pending = client.pending.saturating_sub(1);
+            client.replies.extend(reply_to(ticket));
         }
     }
 
@@ -244,11 +249,30 @@ impl Server {
     }
 }
 
+fn reply_to(ticket: Ticket) -> [u8; 16] {
+    let mut reply = [0; 16];
+    reply[..4].copy_from_slice(&REPLY.to_be_bytes());
+    reply[8..].copy_from_slice(&ticket.cookie);
+    reply
+}
+
 fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     *bytes[at..].first_chunk().expect("the header has this field")
 }
 
 impl Client {
+    fn new(socket: UnixStream, number: u64) -> Self {
+        Self {
+            socket,
+            number,
+            input: vec![0; READ_BYTES],
+            filled: 0,
+            replies: Vec::new(),
+            pending: 0,
+            last_sector: None,
+        }
+    }
+
     /// Returns false once the client has sent `NBD_CMD_DISC`.
     fn receive(
         &mut self,
@@ -284,7 +308,17 @@ impl Client {
             }
             let ticket = Ticket { image, connection: self.number, cookie: field(header, 8) };
             let write = Write { kind, extent: Extent { image, offset, bytes } };
-            on_write(ticket, write, &self.input[start + REQUEST_BYTES..start + length]);
+            let data = &self.input[start + REQUEST_BYTES..start + length];
+            let sector = data.try_into().ok().map(|data| (offset, data));
+            // Firmware writes its flash byte by byte, and QEMU sends the whole sector each time. When it compacts its
+            // variables, almost all of some 500,000 writes change nothing, and a round trip for each would take minutes.
+            if sector.is_some() && sector == self.last_sector && self.pending == 0 && self.replies.is_empty() {
+                Timed::new(&self.socket).write_all(&reply_to(ticket))?;
+            } else {
+                self.pending += 1;
+                self.last_sector = sector;
+                on_write(ticket, write, data);
+            }
             start += length;
         }
         if start > 0 {
@@ -323,5 +357,34 @@ mod tests {
         assert_eq!(socket.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::TimedOut);
         client.write_all(b"more").unwrap();
         assert_eq!(socket.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[test]
+    fn only_an_immediate_repetition_of_an_acknowledged_sector_is_not_passed_on() {
+        let directory = tempfile::tempdir().unwrap();
+        let uid = rustix::process::geteuid().as_raw();
+        let owner = AccountIds { uid, gid: rustix::process::getegid().as_raw(), groups: Vec::new() };
+        let images = vec![ImageSpec { name: "efivars.img".to_owned(), bytes: 4096 }];
+        let mut server = Server::bind(directory.path(), &owner, images).unwrap();
+        let (socket, mut qemu) = UnixStream::pair().unwrap();
+        server.clients.insert(0, Client::new(socket, 1));
+        let mut write = |server: &mut Server, offset: u64, byte: u8| {
+            let header = [&REQUEST.to_be_bytes()[..], &[0, 0, 0, 1], &[0; 8], &offset.to_be_bytes(), &[0, 0, 2, 0]];
+            qemu.write_all(&[header.concat(), vec![byte; SECTOR_BYTES]].concat()).unwrap();
+            let mut passed = None;
+            server.receive(|ticket, _, _| passed = Some(ticket));
+            passed
+        };
+        let unacknowledged = [write(&mut server, 0, 1).unwrap(), write(&mut server, 0, 1).unwrap()];
+        for ticket in unacknowledged {
+            server.acknowledge(ticket);
+        }
+        let passed = [(0, 1), (0, 2), (512, 2), (0, 2), (0, 2)].map(|(offset, byte)| {
+            server.flush();
+            write(&mut server, offset, byte).map(|ticket| server.acknowledge(ticket)).is_some()
+        });
+        assert_eq!(passed, [false, true, true, true, false]);
+        drop(server);
+        assert_eq!(qemu.read_to_end(&mut Vec::new()).unwrap(), 7 * 16, "each write has one reply");
     }
 }

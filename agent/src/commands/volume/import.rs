@@ -7,6 +7,7 @@ use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
 use blixard_host::import::adopt::declaration::volume_declaration;
 use blixard_host::import::{ImportError, ImportRequest, Selection, prepare_import};
+use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_proto::api as proto;
 use blixard_volume_job::{invalidate_copy, obstacle_to_new_volumes};
@@ -32,6 +33,9 @@ pub struct ImportArgs {
     /// Import the disk with its partition table, for a VM that is declared with `image`
     #[arg(long, conflicts_with_all = ["partition", "size"])]
     whole_disk: bool,
+    /// Replace the stopped VM's volume of this name, which is set aside and remains on disk
+    #[arg(long, requires = "whole_disk")]
+    replace: bool,
     /// Partition to import; a volume of a NixOS guest contains a file system, not a partition table
     #[arg(long, value_name = "N")]
     partition: Option<usize>,
@@ -49,7 +53,7 @@ pub struct ImportArgs {
 }
 
 pub async fn import(args: &ImportArgs) -> CliResult {
-    let ImportArgs { vm, source, image, whole_disk, partition, size, replica, config, options } = args;
+    let ImportArgs { vm, source, image, whole_disk, replace, partition, size, replica, config, options } = args;
     let instance = InstanceId { vm: vm.clone(), replica: *replica };
     let config = Config::load(config).map_err(CliError::Config)?;
     let own = config.name();
@@ -58,10 +62,11 @@ pub async fn import(args: &ImportArgs) -> CliResult {
         .map_err(|error| CliError::Import(ImportError::Account(error)))?;
     let selection = match partition {
         Some(number) => Selection::Partition(*number),
-        None if *whole_disk => Selection::WholeDisk,
+        None if *whole_disk => Selection::for_disk(image),
         None => Selection::FileSystem,
     };
-    let request = ImportRequest { source: source.clone(), image: image.clone(), selection, size_mib: *size };
+    let request =
+        ImportRequest { source: source.clone(), image: image.clone(), selection, size_mib: *size, replaces: *replace };
     let volumes = VolumeDir::new(&config.node.data_dir);
     let id = instance.clone();
     let prepared = with_meter(move |progress| prepare_import(&volumes, &id, &owner, &request, progress)).await;
@@ -70,7 +75,11 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     ensure_importable(args, &instance, own).await?;
     let contents = prepared.contents.clone();
     let target = prepared.target.clone();
-    prepared.commit().map_err(CliError::Import)?;
+    if !*replace {
+        prepared.commit().map_err(CliError::Import)?;
+    } else if let Some(previous) = prepared.replace(&RunDir::new(&config.node.run_dir)).map_err(CliError::Import)? {
+        options.output.print_progress(&format!("the previous volumes are in {}\n", previous.display()))?;
+    }
     invalidate_copy(&config, &instance)?;
     for warning in &contents.warnings {
         eprintln!("warning: {warning}");

@@ -81,6 +81,7 @@ with subtest("a changed source keeps the volume, until a reseed sets it aside"):
     wait_for("a restart", lambda: is_active(primary, VM) and process(primary, VM), lambda now: now and now != before)
     wait_until_in_sync(hosts, VM)
     assert label(primary) == "first"
+    assert "6B 65 70 74" in uefi_shell(alpha, VM, f"setvar {VARIABLE}")
     standby.succeed("blixard volume reseed firmware --restart --yes", timeout=MAX_WAIT)
     assert (label(primary), label(primary, f"/var/lib/blixard/vms/{VM}.given-up-1/root.img")) == ("second", "first")
-    assert "6B 65 70 74" in uefi_shell(alpha, VM, f"setvar {VARIABLE}")
+    wait_until_in_sync(hosts, VM)

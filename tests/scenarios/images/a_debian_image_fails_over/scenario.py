@@ -89,6 +89,15 @@ with subtest("a backup has writes that the guest had not flushed, and a forgotte
     assert agent(primary, ("guest-fsfreeze-freeze", {}), ("guest-fsfreeze-status", {})) == "frozen"
     wait_for("a thaw", lambda: agent(primary, ("guest-fsfreeze-status", {})), lambda seen: seen == "thawed")
 
+with subtest("a freeze that takes longer than the liveness check allows is a warning, and kills nothing"):
+    hook = "#!/bin/sh\n[ $1 = thaw ] || timeout 50 tail -f /dev/null || true\n"
+    guest(primary, f"printf %s {shlex.quote(hook)} > /root/hook; chmod +x /root/hook; mkdir -p /etc/qemu;"
+                   "printf '[general]\\nfsfreeze-hook=/root/hook\\n' > /etc/qemu/qemu-ga.conf")
+    agent(primary, ("guest-exec", {"path": "systemctl", "arg": ["restart", "--no-block", "qemu-guest-agent"]}))
+    primary.wait_until_succeeds("blixard volume snapshot debian 2>&1 | grep crash-consistent", timeout=BOOT_TIMEOUT)
+    guest(primary, "rm /etc/qemu/qemu-ga.conf /root/hook")
+    assert shown(alpha)["restarts"] == 0, shown(alpha)
+
 with subtest("the clock is set after a pause"):
     guest(primary, "date -s '-1 hour'")
     alpha.succeed("blixard vm pause debian && blixard vm resume debian")
@@ -120,3 +129,9 @@ with subtest("it shuts down cleanly, and is restored from the backup"):
     assert shown(other)["lastExit"] == "shutdown", shown(other)
     assert guest(primary, "cat /root/orders") == "backed-up"
     assert identity(primary) == first
+
+with subtest("a stop during the boot is repeated until the guest shuts down"):
+    other.succeed("blixard vm stop debian --wait", "blixard vm start debian", timeout=BOOT_TIMEOUT)
+    wait_for("the hypervisor", lambda: is_active(primary, VM), bool)
+    other.succeed("blixard vm stop debian --wait", timeout=BOOT_TIMEOUT)
+    assert shown(other)["lastExit"] == "shutdown", shown(other)

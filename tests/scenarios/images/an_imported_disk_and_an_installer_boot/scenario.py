@@ -1,20 +1,11 @@
 """Guests with a BIOS boot from an imported disk and from a CD-ROM, on each kind of disk controller and machine type."""
 
-import base64
 import struct
 
-from image_vms import image_manifest
+from image_vms import boot_sector, image_manifest, write
 
 hosts = [alpha, beta]
 SECTOR = 2048
-
-
-def boot_sector(text):
-    """Returns a boot sector that prints a line on the serial port and halts."""
-    # mov dx, 0x3f8; for each byte: mov al, BYTE; out dx, al; and then: hlt; jmp back
-    code = b"\xba\xf8\x03" + b"".join(bytes([0xB0, byte, 0xEE]) for byte in f"{text}\n".encode()) + b"\xf4\xeb\xfd"
-    partition = struct.pack("<B3xB3xII", 0x80, 0x83, 2048, 2048)
-    return code.ljust(446, b"\0") + partition.ljust(64, b"\0") + b"\x55\xaa"
 
 
 def installer():
@@ -24,10 +15,6 @@ def installer():
     catalog = b"\x01".ljust(28, b"\0") + b"\xaa\x55\x55\xaa" + struct.pack("<B5xHI", 0x88, 4, 19)
     sectors = [primary, record, catalog, boot_sector("installer")]
     return bytes(16 * SECTOR) + b"".join(sector.ljust(SECTOR, b"\0") for sector in sectors)
-
-
-def write(host, path, data):
-    host.succeed(f"echo {base64.b64encode(data).decode()} | base64 -d > {path}; chmod 644 {path}")
 
 
 def wait_for_line(instance, line):
@@ -58,6 +45,16 @@ with subtest("it boots from SCSI after the import that the hint names"):
     sizes = home.succeed("cd /var/lib/blixard/vms/imported-0; stat -c %s root.img disk1.img").split()
     assert sizes == [str(4 << 20), str(2 << 20)]
     assert "declares no source" in alpha.fail("blixard volume reseed imported --restart --yes 2>&1")
+
+with subtest("another import replaces the disk, and sets it aside"):
+    alpha.succeed("blixard vm stop imported --force")
+    write(home, "/srv/disk.raw", boot_sector("right disk"))
+    home.succeed("truncate -s 2M /srv/disk.raw")
+    assert "--replace" in home.fail("blixard volume import imported /srv/disk.raw --whole-disk 2>&1")
+    home.succeed("blixard volume import imported /srv/disk.raw --whole-disk --replace", "blixard vm start imported")
+    wait_for_line("imported-0", "right disk$")
+    sizes = home.succeed("cd /var/lib/blixard/vms; stat -c %s imported-0.given-up-1/root.img imported-0/disk1.img").split()
+    assert sizes == [str(4 << 20), str(2 << 20)]
 
 with subtest("an installer boots with an empty SATA disk, which is replicated and migrates"):
     wait_for_line("installer-0", "installer$")

@@ -1,16 +1,17 @@
 //! Freezes a guest's file systems through qemu-guest-agent while its volumes are captured.
 
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_sys::error_chain;
 use serde_json::{Value, json};
 
-use crate::hypervisor::guest_agent::{GuestAgent, GuestAgentError};
+use crate::hypervisor::guest_agent::{FREEZE_MARKER, GuestAgent, GuestAgentError};
 use crate::hypervisor::qmp::Monitor;
 use crate::runner::GUEST_AGENT_SOCKET;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A freeze that the guest may have carried out. Dropping it thaws the guest.
 pub struct Freeze {
@@ -19,6 +20,7 @@ pub struct Freeze {
     connection: Option<GuestAgent>,
     /// Why the file systems may not be frozen.
     failure: Option<GuestAgentError>,
+    is_requested: bool,
 }
 
 impl Freeze {
@@ -27,14 +29,21 @@ impl Freeze {
         has_agent(directory, qmp_socket).then(|| Self::request(directory))
     }
 
-    pub(super) fn request(directory: &Path) -> Self {
-        let frozen =
-            GuestAgent::connect(directory, RESPONSE_TIMEOUT).and_then(|mut agent| agent.freeze().map(|()| agent));
-        let directory = directory.to_owned();
+    fn request(directory: &Path) -> Self {
+        let mut freeze = Self { directory: directory.to_owned(), connection: None, failure: None, is_requested: false };
+        let frozen = GuestAgent::connect(directory, RESPONSE_TIMEOUT).and_then(|mut agent| {
+            let marker = directory.join(FREEZE_MARKER);
+            // A full disk must not prevent a backup. Creating a new file follows no symlink.
+            _ = fs::remove_file(&marker);
+            _ = File::create_new(&marker);
+            freeze.is_requested = true;
+            agent.freeze().map(|()| agent)
+        });
         match frozen {
-            Ok(agent) => Self { directory, connection: Some(agent), failure: None },
-            Err(error) => Self { directory, connection: None, failure: Some(error) },
+            Ok(agent) => freeze.connection = Some(agent),
+            Err(error) => freeze.failure = Some(error),
         }
+        freeze
     }
 
     /// Returns a warning if the capture is only as consistent as a disk after a power cut.
@@ -51,10 +60,13 @@ impl Freeze {
 
 impl Drop for Freeze {
     fn drop(&mut self) {
+        if !self.is_requested {
+            return;
+        }
         // If both fail, the agent's next connection thaws the guest.
         let is_thawed = self.connection.take().is_some_and(|mut agent| agent.thaw().is_ok());
-        if !is_thawed {
-            _ = GuestAgent::connect(&self.directory, RESPONSE_TIMEOUT);
+        if is_thawed || GuestAgent::connect(&self.directory, RESPONSE_TIMEOUT).is_ok() {
+            _ = fs::remove_file(self.directory.join(FREEZE_MARKER));
         }
     }
 }
@@ -76,6 +88,7 @@ fn has_agent(directory: &Path, qmp_socket: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hypervisor::guest_agent::is_freezing;
     use crate::hypervisor::guest_agent::tests::FakeGuest;
 
     #[test]
@@ -86,9 +99,9 @@ mod tests {
             if is_released {
                 freeze.release();
             }
-            assert!(guest.state().is_frozen && freeze.warning().is_none());
+            assert!(guest.state().is_frozen && freeze.warning().is_none() && is_freezing(guest.directory()));
             drop(freeze);
-            assert!(!guest.state().is_frozen);
+            assert!(!guest.state().is_frozen && !is_freezing(guest.directory()));
         }
     }
 

@@ -29,6 +29,7 @@ impl Sources {
 
     fn check(&self, name: &str, size_mib: u64) -> Result<u64, String> {
         check(&self.path(name), Some(size_mib), self.0.path(), &Progress::default())
+            .map(|contents| contents.bytes / MIB)
             .map_err(|error| error_chain(&error))
     }
 }
@@ -40,13 +41,14 @@ fn every_format_yields_the_same_disk() {
     for convert in [
         "cp disk.raw source",
         "xz -0 < disk.raw > source",
+        "gzip -1 < disk.raw > source; echo signature >> source",
         "qemu-img convert -c -O qcow2 disk.raw image; bzip2 < image > source",
         "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw source",
         "qemu-img convert -O vpc -o force_size disk.raw source",
         "qemu-img convert -O vpc -o force_size,subformat=fixed disk.raw image; zstd < image > source",
     ] {
         sources.run(convert);
-        let disk = unpack(&sources.path("source"), sources.0.path(), &Progress::default()).unwrap();
+        let (disk, _) = unpack(&sources.path("source"), sources.0.path(), &Progress::default()).unwrap();
         assert!(read_at(&disk, 0, 8 << 20).unwrap() == expected, "{convert}");
     }
 }
@@ -60,6 +62,7 @@ fn an_unusable_source_is_refused_with_the_cause() {
         ("xz -0 < disk.raw > source; truncate -s -99 source", "truncated or damaged"),
         ("qemu-img convert -O qcow2 disk.raw source; truncate -s -9999 source", "truncated"),
         ("qemu-img create -f qcow2 -F raw -b disk.raw source", "depends on another file, \"disk.raw\""),
+        ("xz -F lzma -0 < disk.raw > source", "compressed with LZMA"),
         ("echo '<html>Not found' > source", "HTML"),
         ("cp disk.raw source; truncate -s +1 source", "sizeMiB to at least 5"),
         ("rm source; mkdir source", "not a file"),
