@@ -10,6 +10,7 @@ time_limit(3600)
 hosts = [alpha, beta, gamma]
 VM = "debian-0"
 BOOT_TIMEOUT = 900
+SLOW_HOOK = "#!/bin/sh\n[ $1 = thaw ] || timeout 50 tail -f /dev/null || true\n"
 SOURCE = "/opt/images/debian.qcow2"
 
 
@@ -89,15 +90,6 @@ with subtest("a backup has writes that the guest had not flushed, and a forgotte
     assert agent(primary, ("guest-fsfreeze-freeze", {}), ("guest-fsfreeze-status", {})) == "frozen"
     wait_for("a thaw", lambda: agent(primary, ("guest-fsfreeze-status", {})), lambda seen: seen == "thawed")
 
-with subtest("a freeze that takes longer than the liveness check allows is a warning, and kills nothing"):
-    hook = "#!/bin/sh\n[ $1 = thaw ] || timeout 50 tail -f /dev/null || true\n"
-    guest(primary, f"printf %s {shlex.quote(hook)} > /root/hook; chmod +x /root/hook; mkdir -p /etc/qemu;"
-                   "printf '[general]\\nfsfreeze-hook=/root/hook\\n' > /etc/qemu/qemu-ga.conf")
-    agent(primary, ("guest-exec", {"path": "systemctl", "arg": ["restart", "--no-block", "qemu-guest-agent"]}))
-    primary.wait_until_succeeds("blixard volume snapshot debian 2>&1 | grep crash-consistent", timeout=BOOT_TIMEOUT)
-    guest(primary, "rm /etc/qemu/qemu-ga.conf /root/hook")
-    assert shown(alpha)["restarts"] == 0, shown(alpha)
-
 with subtest("the clock is set after a pause"):
     guest(primary, "date -s '-1 hour'")
     alpha.succeed("blixard vm pause debian && blixard vm resume debian")
@@ -111,6 +103,9 @@ with subtest("it migrates live"):
     standby.succeed(f"ping -c 1 -w 30 {address}")
 
 with subtest("it fails over with its data, and does not repeat its first boot"):
+    # For the next step. The guest agent reads its configuration when it starts.
+    guest(primary, f"printf %s {shlex.quote(SLOW_HOOK)} > /root/hook; chmod +x /root/hook; mkdir -p /etc/qemu;"
+                   "printf '[general]\\nfsfreeze-hook=/root/hook\\n' > /etc/qemu/qemu-ga.conf")
     guest(primary, "echo replicated >> /root/orders; sync")
     standby.succeed("echo second-secret > /run/secrets/token")
     alive = [host for host in hosts if host is not primary]
@@ -122,6 +117,12 @@ with subtest("it fails over with its data, and does not repeat its first boot"):
     assert guest(primary, "cat /root/orders /run/credstore/token").split() == ["backed-up", "replicated", "second-secret"]
     assert identity(primary) == first
     other.succeed(f"ping -c 1 -w 30 {address}")
+
+with subtest("a freeze that takes longer than the liveness check allows is a warning, and kills nothing"):
+    before = process(primary, VM)
+    assert "crash-consistent" in other.succeed("blixard volume snapshot debian 2>&1", timeout=BOOT_TIMEOUT)
+    guest(primary, "touch /root/thawed")
+    assert process(primary, VM) == before
 
 with subtest("it shuts down cleanly, and is restored from the backup"):
     other.succeed("blixard volume restore debian --restart --yes", timeout=BOOT_TIMEOUT)
