@@ -121,7 +121,7 @@ with subtest("it fails over with its data, and does not repeat its first boot"):
 with subtest("a freeze that takes longer than the liveness check allows is a warning, and kills nothing"):
     before = process(primary, VM)
     assert "crash-consistent" in other.succeed("blixard volume snapshot debian 2>&1", timeout=BOOT_TIMEOUT)
-    guest(primary, "touch /root/thawed")
+    wait_for("a thaw", lambda: agent(primary, ("guest-fsfreeze-status", {})), lambda seen: seen == "thawed")
     assert process(primary, VM) == before
 
 with subtest("it shuts down cleanly, and is restored from the backup"):
