@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use blixard_core::types::InstanceId;
 use rustix::fs::FlockOperation;
 
-pub use self::disk::Selection;
+pub use self::disk::{FIRMWARE_VARIABLES, Selection};
 pub use self::error::SourceError;
 use self::workspace::Workspace;
 use crate::account::{AccountError, AccountIds};

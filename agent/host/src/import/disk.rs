@@ -21,8 +21,9 @@ const BLKID: Program = Program::new("blkid", "util-linux");
 /// How often a disk may have been compressed.
 const MAX_COMPRESSION_LAYERS: usize = 3;
 
-/// The volume with the variables of a UEFI guest, and the only size with which its firmware can write them.
-const FIRMWARE_VARIABLES: &str = "efivars.img";
+/// The volume with the variables of a UEFI guest.
+pub const FIRMWARE_VARIABLES: &str = "efivars.img";
+/// The only size with which the firmware can write them.
 const FIRMWARE_VARIABLES_BYTES: u64 = 528 << 10;
 /// The exit status with which gzip reports that it has ignored data after the end of the stream.
 const GZIP_WARNING: i32 = 2;

@@ -79,7 +79,7 @@ pub fn create_missing(runner: &Runner, directory: &Path, owner: &AccountIds) -> 
         return Err(SeedError::NotImported { image: word(&volume.image) });
     }
     let seeder = Seeder { runner, directory, owner, progress: &Progress::default() };
-    // The volumes appear together, because the first one ties the instance to this host.
+    // All volumes are complete before the first one appears, so that a failed conversion leaves none.
     let files = missing.iter().map(|volume| seeder.create(volume)).collect::<Result<Vec<_>, _>>()?;
     for (volume, file) in missing.iter().zip(&files) {
         let path = directory.join(&volume.image);

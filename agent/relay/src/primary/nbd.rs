@@ -12,6 +12,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use blixard_host::account::AccountIds;
+use blixard_host::import::FIRMWARE_VARIABLES;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, open};
 use rustix::net::{RecvFlags, SendFlags, recv, send};
@@ -75,7 +76,7 @@ struct Client {
     replies: Vec<u8>,
     /// The number of writes that were passed on, and have no reply yet.
     pending: usize,
-    /// The offset and the data of the last write, if that was of one sector.
+    /// The offset and the data of the last write, if that was of one sector of firmware variables.
     last_sector: Option<(u64, [u8; SECTOR_BYTES])>,
 }
 
@@ -221,9 +222,9 @@ impl Server {
     }
 
     /// Reads from each connection once, and passes on the writes that are complete. A client that breaks the protocol
-    /// is disconnected. A write that only repeats the last, acknowledged one is acknowledged here.
+    /// is disconnected. A repetition of the last, acknowledged write to firmware variables is acknowledged here.
     pub fn receive(&mut self, mut on_write: impl FnMut(Ticket, Write, &[u8])) {
-        self.clients.retain(|image, client| match client.receive(*image, self.images[*image].bytes, &mut on_write) {
+        self.clients.retain(|image, client| match client.receive(*image, &self.images[*image], &mut on_write) {
             Ok(is_open) => {
                 self.closed.extend((!is_open).then_some(*image));
                 is_open
@@ -277,7 +278,7 @@ impl Client {
     fn receive(
         &mut self,
         image: usize,
-        image_bytes: u64,
+        spec: &ImageSpec,
         on_write: &mut impl FnMut(Ticket, Write, &[u8]),
     ) -> io::Result<bool> {
         match recv(&self.socket, &mut self.input[self.filled..], RecvFlags::DONTWAIT) {
@@ -298,7 +299,7 @@ impl Client {
                 (REQUEST, 6) => Kind::Zeros,
                 _ => return Err(invalid()),
             };
-            if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > image_bytes) {
+            if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > spec.bytes) {
                 return Err(invalid());
             }
             let length = REQUEST_BYTES + if kind == Kind::Data { size(bytes) } else { 0 };
@@ -309,7 +310,8 @@ impl Client {
             let ticket = Ticket { image, connection: self.number, cookie: field(header, 8) };
             let write = Write { kind, extent: Extent { image, offset, bytes } };
             let data = &self.input[start + REQUEST_BYTES..start + length];
-            let sector = data.try_into().ok().map(|data| (offset, data));
+            let is_flash = spec.name == FIRMWARE_VARIABLES;
+            let sector = data.try_into().ok().filter(|_| is_flash).map(|data| (offset, data));
             // Firmware writes its flash byte by byte, and QEMU sends the whole sector each time. When it compacts its
             // variables, almost all of some 500,000 writes change nothing, and a round trip for each would take minutes.
             if sector.is_some() && sector == self.last_sector && self.pending == 0 && self.replies.is_empty() {

@@ -71,7 +71,7 @@ impl Drop for Freeze {
     }
 }
 
-/// Returns whether a process in the guest has the channel open. A timeout could not tell a busy agent from none.
+/// Returns whether a process in the guest has the channel open. A timeout cannot distinguish a busy agent from none.
 fn has_agent(directory: &Path, qmp_socket: &str) -> bool {
     if !directory.join(GUEST_AGENT_SOCKET).exists() {
         return false;
