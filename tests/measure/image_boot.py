@@ -16,9 +16,8 @@ for host in servers:
 wait_for_cluster(servers)
 alpha.succeed("mkdir -p -m 755 /run/secrets; echo secret > /run/secrets/token")
 wanted = image_manifest(servers, {"debian": SOURCE})
-# QEMU by hand has no standby either, and runs no checks in the guest.
-for option in ("volumes", "ready", "live"):
-    del wanted["vms"]["debian"][option]
+# QEMU by hand has no standby either.
+del wanted["vms"]["debian"]["volumes"]
 (runner,) = wanted["vms"]["debian"]["runners"]
 
 
