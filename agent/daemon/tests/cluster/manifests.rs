@@ -109,20 +109,22 @@ async fn an_invalid_host_manifest_changes_nothing_and_the_next_valid_one_is_appl
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manifest_that_the_cluster_has_does_not_enter_the_log_again() {
-    const VM: &str = "a-name-that-only-the-manifest-has";
+    // Not the VM's name, which is also in the reports about its instance.
+    const DEVICE: &str = "a-device-that-only-the-manifest-has";
     let hosts = Host::uninitialised(["alpha"]);
-    write_host_manifest(&hosts[0], VM);
+    let uses = format!(r#", "uses": ["{DEVICE}"]"#);
+    std::fs::write(hosts[0].manifest(), manifest(&[("a", &uses)])).unwrap();
     let [agent] = start(&hosts).await;
     let has_newest_level =
         |status: &StatusReply| status.cluster.as_ref().is_some_and(|cluster| cluster.upgrade.is_none());
-    wait_for_vms(&agent, &[VM], 0).await;
+    wait_for_vms(&agent, &["a"], 0).await;
     agent.wait_for_status("the newest feature level", has_newest_level).await;
     apply(&agent, manifest(&[("b", "")])).await.unwrap();
     wait_for_vms(&agent, &["b"], 0).await;
     let mentions = || {
         let segments = std::fs::read_dir(hosts[0].dir.path().join("data/raft/log")).unwrap();
         let log = segments.flat_map(|file| std::fs::read(file.unwrap().path()).unwrap()).collect::<Vec<_>>();
-        log.windows(VM.len()).filter(|window| *window == VM.as_bytes()).count()
+        log.windows(DEVICE.len()).filter(|window| *window == DEVICE.as_bytes()).count()
     };
     let before = mentions();
     agent.send(Control::Reload).await;
