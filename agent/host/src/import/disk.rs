@@ -158,7 +158,7 @@ fn unpack(
             _ => return Ok(saved),
         }
     }
-    Err(SourceError::Unsupported { what: "compressed more than 3 times", hint: origin.hint("import FILE") })
+    Err(SourceError::Unsupported { what: "compressed more than 3 times", hint: origin.hint("use FILE") })
 }
 
 fn decompress(

@@ -23,17 +23,17 @@ pub enum Format {
 }
 
 pub const FLATTEN: &str = "check with `qemu-img info FILE` that the files it refers to belong to the disk, run \
-                           `qemu-img convert -O raw FILE disk.raw`, and import disk.raw";
-const CONVERT: &str = "run `qemu-img convert -O raw FILE disk.raw`, and import disk.raw";
-const UNLZMA: &str = "run `xz -dc FILE > disk.img`, and import disk.img";
+                           `qemu-img convert -O raw FILE disk.raw`, and use disk.raw";
+const CONVERT: &str = "run `qemu-img convert -O raw FILE disk.raw`, and use disk.raw";
+const UNLZMA: &str = "run `xz -dc FILE > disk.img`, and use disk.img";
 const UNTAR: &str = "run `mkdir unpacked && tar --numeric-owner --xattrs --xattrs-include='*' --acls -xf - -C unpacked \
-                     < FILE`, and import the disk image in it, or the whole directory";
-const UNZIP: &str = "run `unzip FILE -d unpacked`, and import the disk image in it";
-const EXTRACT: &str = "run `mkdir unpacked && bsdtar -xf FILE -C unpacked` (package libarchive), and import the disk \
-                       image in it, or the whole directory";
-const VMA: &str = "run `vma extract FILE unpacked` on a Proxmox host, and import the disks in it";
-const RECEIVE: &str = "receive it with `zfs receive` or `btrfs receive`, and import the resulting device or directory";
-const DECRYPT: &str = "decrypt it, and import the result";
+                     < FILE`, and use the disk image in it, or import the whole directory";
+const UNZIP: &str = "run `unzip FILE -d unpacked`, and use the disk image in it";
+const EXTRACT: &str = "run `mkdir unpacked && bsdtar -xf FILE -C unpacked` (package libarchive), and use the disk \
+                       image in it, or import the whole directory";
+const VMA: &str = "run `vma extract FILE unpacked` on a Proxmox host, and use the disks in it";
+const RECEIVE: &str = "receive it with `zfs receive` or `btrfs receive`, and use the resulting device or directory";
+const DECRYPT: &str = "decrypt it, and use the result";
 const ONE_FILE: &str = "to put a file on a volume, import the directory that contains it";
 const DOWNLOAD: &str = "look at it with `head FILE`; a failed download often saves a login or error page";
 
@@ -56,14 +56,14 @@ const UNSUPPORTED: [(&[u8], &str, &str); 22] = [
     (b"7z\xbc\xaf\x27\x1c", "a 7-Zip archive, not a disk", EXTRACT),
     (b"Rar!\x1a\x07", "a RAR archive, not a disk", EXTRACT),
     (b"07070", "a cpio archive, not a disk", EXTRACT),
-    (b"LZIP", "compressed with lzip", "run `lzip -dc FILE > disk.img`, and import disk.img"),
+    (b"LZIP", "compressed with lzip", "run `lzip -dc FILE > disk.img`, and use disk.img"),
     (b"\x5d\0\0\x80\0", "compressed with LZMA", UNLZMA),
     (b"QED\0", "a QED image", FLATTEN),
     (b"COWD", "a VMware snapshot", FLATTEN),
     (b"# Disk DescriptorFile", "a VMDK descriptor, whose data is in other files", FLATTEN),
     (b"WithoutFreeSpace", "a Parallels image", CONVERT),
     (b"WithouFreSpacExt", "a Parallels image", CONVERT),
-    (b"partclone-image", "a Partclone image", "run `partclone.restore -W -s FILE -O disk.raw`, and import disk.raw"),
+    (b"partclone-image", "a Partclone image", "run `partclone.restore -W -s FILE -O disk.raw`, and use disk.raw"),
     (b"btrfs-stream\0", "a Btrfs send stream, not a disk", RECEIVE),
     (b"age-encryption.org/", "encrypted with age", DECRYPT),
     (b"Salted__", "encrypted with OpenSSL", DECRYPT),
@@ -125,7 +125,7 @@ fn qcow(head: &[u8]) -> Format {
         Format::Unsupported { what: "a qcow2 image with an external data file", hint: FLATTEN }
     } else if be(head, 32, 4) != 0 {
         let hint = "run `qemu-img convert -O raw --object secret,id=key,file=KEY --image-opts \
-                    encrypt.key-secret=key,file.filename=FILE disk.raw`, and import disk.raw";
+                    encrypt.key-secret=key,file.filename=FILE disk.raw`, and use disk.raw";
         Format::Unsupported { what: "an encrypted qcow2 image", hint }
     } else {
         Format::Image("qcow2")
@@ -141,7 +141,7 @@ fn vmdk(head: &[u8]) -> Format {
     if le(head, 12, 8) != 0 && ["\"monolithicSparse\"", "\"streamOptimized\""].iter().any(|kind| text.contains(kind)) {
         return Format::Image("vmdk");
     }
-    let hint = "run `qemu-img convert -O raw NAME.vmdk disk.raw` on the disk's descriptor file, and import disk.raw";
+    let hint = "run `qemu-img convert -O raw NAME.vmdk disk.raw` on the disk's descriptor file, and use disk.raw";
     Format::Unsupported { what: "only a part of a VMDK image", hint }
 }
 
