@@ -78,6 +78,10 @@ pub fn create_missing(runner: &Runner, directory: &Path, owner: &AccountIds) -> 
     if let Some(volume) = missing.iter().find(|volume| volume.seed.as_ref().is_some_and(|seed| seed.imported)) {
         return Err(SeedError::NotImported { image: word(&volume.image) });
     }
+    for (volume, source) in missing.iter().filter_map(|volume| Some((volume, volume.source()?))) {
+        // A large image takes minutes, in which the guest prints nothing.
+        eprintln!("blixard gate: creating {} from {}", word(&volume.image), word(source));
+    }
     let seeder = Seeder { runner, directory, owner, progress: &Progress::default() };
     // All volumes are complete before the first one appears, so that a failed conversion leaves none.
     let files = missing.iter().map(|volume| seeder.create(volume)).collect::<Result<Vec<_>, _>>()?;
