@@ -3,7 +3,7 @@
 from cloud_image import cloud_image
 from image_vms import image_manifest
 
-ROUNDS = int(os.environ.get("BLIXARD_ROUNDS", "3"))
+ROUNDS = int(os.environ.get("BLIXARD_ROUNDS", "4"))
 SOURCE = "/opt/images/debian.qcow2"
 DIRECTORY = "/var/lib/blixard/vms/debian-0"
 BOOT_TIMEOUT = 600
@@ -18,6 +18,8 @@ alpha.succeed("mkdir -p -m 755 /run/secrets; echo secret > /run/secrets/token")
 wanted = image_manifest(servers, {"debian": SOURCE})
 # QEMU by hand has no standby either.
 del wanted["vms"]["debian"]["volumes"]
+# As in the how-to guide. It starts no process in the guest.
+wanted["vms"]["debian"]["ready"] = "exec:true"
 (runner,) = wanted["vms"]["debian"]["runners"]
 
 
