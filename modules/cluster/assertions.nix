@@ -362,15 +362,20 @@ let
     ) linksByName.${interface.id};
   taken =
     what: fix: of: owners:
-    mapAttrsToList (value: same: {
-      assertion = length same == 1;
-      message = ''
-        services.blixard.vms: ${
-          concatMapStringsSep " and " (owner: owner.vm or owner.hostName) same
-        } have the same ${what}, ${value}.
-        ${fix}
-      '';
-    }) (groupBy (owner: builtins.unsafeDiscardStringContext (toString (of owner))) owners);
+    mapAttrsToList (
+      value: same:
+      let
+        names = lib.unique (map (owner: owner.vm or owner.hostName) same);
+        verb = if length names == 1 then "repeats the" else "have the same";
+      in
+      {
+        assertion = length same == 1;
+        message = ''
+          services.blixard.vms: ${lib.concatStringsSep " and " names} ${verb} ${what}, ${value}.
+          ${fix}
+        '';
+      }
+    ) (groupBy (owner: builtins.unsafeDiscardStringContext (toString (of owner))) owners);
 
   apart = concatLists [
     (taken "MAC address"

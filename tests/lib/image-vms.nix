@@ -28,6 +28,17 @@ in
       stopTimeoutSeconds = 1; # it ignores the power button
       volumes.replicas = 2;
     };
+    # A guest whose disk has only a boot sector.
+    seeded = emulated // {
+      image = {
+        inherit source;
+        sizeMiB = 4;
+        firmware = "bios";
+      };
+      memoryMiB = 32;
+      stopTimeoutSeconds = 1;
+      volumes.replicas = 2;
+    };
     accelerated = {
       image = {
         inherit source;

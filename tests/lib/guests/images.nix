@@ -137,7 +137,7 @@ in
     cloudInit = { };
     cloudInitFile = "/run/x";
   } { };
-  "an image with one MAC address twice" = refused "same MAC address" {
+  "an image with one MAC address twice" = refused "web-0 repeats the MAC address" {
     interfaces = lib.replicate 2 { mac = "02:00:00:00:00:01"; };
   } { };
 }
