@@ -134,7 +134,8 @@ with subtest("a power cut during a reseed fails over to the old disk"):
     primary.start()
     primary.succeed("rm /srv/hold")
     primary, _ = wait_until_in_sync(hosts, VM)
-    assert primary is standby and status(primary)["volumeJobs"] == []
+    assert primary is standby
+    wait_for("the cleanup after the power cut", lambda: status(primary)["volumeJobs"], lambda jobs: jobs == [])
     others = [host for host in hosts if host is not primary]
 
 with subtest("a reseed continues through a restart of the agent and a change of the leader"):
