@@ -1,4 +1,4 @@
-"""Faults in the middle of a seeding or a reseed. A volume is complete or absent, and only a reseed that succeeds replaces it.
+"""Faults during a seeding or a reseed. A volume is complete or absent, and only a reseed that succeeds replaces it.
 
 The guest prints which disk it has booted from. The runner's `xz` does not exit while /srv/hold exists.
 """
@@ -12,7 +12,7 @@ hosts = [alpha, beta, gamma]
 power = Power(hosts)
 VM = "seeded-0"
 DIRECTORY = f"/var/lib/blixard/vms/{VM}"
-HELD_XZ = b'#!/bin/sh\n/usr/bin/xz "$@" || exit\nwhile [ -e /srv/hold ]; do sleep 0.1; done\n'
+HELD_XZ = b'#!/bin/sh\n/usr/bin/xz "$@" || exit\ntail --follow=name /srv/hold > /dev/null 2>&1\nexit 0\n'
 IS_HELD = "pgrep -f '[/]srv/tools/xz'"
 FILLER = "/var/lib/blixard/filler"
 
