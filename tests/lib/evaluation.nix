@@ -5,14 +5,20 @@
   # microvm.nix's source
   microvm,
 }:
+let
+  arguments = {
+    inherit microvm pkgs;
+    inherit (pkgs) lib runCommand;
+  };
+in
 builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
-  examples = ./examples.nix;
   guest-module = ./guest-module.nix;
   guests = ./guests.nix;
   refusals = ./refusals.nix;
   released-guests = ../released/guests.nix;
-  released-runners = ../released/runners.nix;
 }
+// import ./examples.nix arguments
+// import ../released/runners.nix arguments
 // {
   networks = pkgs.callPackage ./networks.nix { };
   placement = pkgs.callPackage ./placement.nix { };

@@ -1,4 +1,5 @@
-# Fails if a Nix example of these pages fails to evaluate on a host, or fails an assertion.
+# A check for each of these pages, which fails if a Nix example fails to evaluate on a host, or fails an assertion. One check
+# of all pages would need over 5 GB to evaluate.
 {
   lib,
   pkgs,
@@ -58,6 +59,12 @@ let
       builtins.seq (builtins.toJSON { inherit (host.services.blixard.rendered) config manifest uses; }) ""
     else
       lib.concatMapStrings (assertion: "${baseNameOf page}: ${assertion.message}") failed;
-  found = lib.concatMapStrings (page: lib.concatMapStrings (refused page) (blocks page)) pages;
+  check =
+    page:
+    let
+      name = "examples-${lib.toLower (lib.removeSuffix ".md" (baseNameOf page))}";
+      found = lib.concatMapStrings (refused page) (blocks page);
+    in
+    lib.nameValuePair name (if found == "" then runCommand name { } "touch $out" else throw found);
 in
-if found == "" then runCommand "examples" { } "touch $out" else throw found
+lib.listToAttrs (map check pages)

@@ -40,7 +40,9 @@ with subtest("VMs, tasks, users and refusals"):
     for host in hosts:
         config = host.root / "etc/blixard/config.toml"
         text = config.read_text().replace("[resources]\n", "[resources]\ncpu_overcommit = 4\n")
-        config.write_text(text + "\n[relay]\nbandwidth_mib = 2\n")
+        # Nothing listens there, so the messages stay in the queue.
+        hook = 'delay_seconds = 0\n[notifications.targets.hook.webhook]\nurl = "http://127.0.0.1:1/"'
+        config.write_text(f"{text}\n[relay]\nbandwidth_mib = 2\n[notifications]\n{hook}\n")
     start_all()
     wait_for_cluster(hosts)
     # An image counts as a volume once it has been written to.
@@ -52,6 +54,7 @@ with subtest("VMs, tasks, users and refusals"):
     wanted["cluster"]["scheduling"] = {"preemption": True}
     wanted["vms"]["web"] = small | {"runners": [runner("web-0"), runner("web-1")], "placement": rules}
     wanted["vms"]["app"] = small | {"runners": [runner("app-0")], "updatePolicy": "manual", "stopTimeoutSeconds": 5}
+    wanted["vms"]["mail"]["diskLimits"] = {"iops": 5000}
     apply(alpha, wanted)
     wait_for_state(alpha, "app-0", "running")
     wanted["vms"]["app"]["runners"] = [runner("app-next")]
@@ -68,10 +71,20 @@ with subtest("VMs, tasks, users and refusals"):
     alpha.succeed("blixard task run --memory 32 --wait -- /bin/true")
     alpha.fail("blixard task run --memory 32 --wait --timeout 1s -- /usr/bin/tail -f /dev/null")
     alpha.succeed("blixard user add oncall --role operator --out /tmp/oncall", "blixard token create")
-    alpha.succeed("blixard node cordon gamma")
+    alpha.succeed("blixard user add tenant --role viewer --vm web --out /tmp/tenant", "blixard node cordon gamma")
     alpha.fail("blixard vm rm web")
     gamma.succeed("systemctl restart blixard.service")
     wait_for_cluster(hosts)
+
+with subtest("a suspension, the usage history and undelivered notifications"):
+    source.wait_for_file("/run/blixard/usage/host", timeout=MAX_WAIT)
+    network.partition(*[[host.name] for host in hosts])
+    wait_for("the suspension", lambda: is_suspended(source, "mail-0"), bool)
+    source.wait_until_succeeds(f"grep -q no-leader {DATA}/notifications/host.json", timeout=MAX_WAIT)
+    export(source, f"cp {DATA}/notifications/host.json notifications.json && cp /run/blixard/usage/host usage")
+    network.heal()
+    wait_for("its record", lambda: row(status(alpha)["vms"], "instance", "mail-0"), lambda vm: vm.get("suspensions"))
+    source, target = wait_until_in_sync(hosts, "mail-0")
 
 with subtest("a volume, its snapshot and its backup"):
     fill_volume(source, "A", 3)
@@ -91,7 +104,11 @@ with subtest("the run directories during a live migration"):
     primary, standby = wait_until_in_sync(hosts, "mail-0")
 
 with subtest("a standby copy in the middle of a resync"):
-    fill_volume(primary, "B", 16)
+    # The guest writes, because an edit of the image would make the standby set its copy aside instead.
+    standby.succeed("systemctl stop blixard-relay.socket blixard-relay.service")
+    fill = "head -c 16777216 /dev/zero | tr '\\0' B | dd of=/dev/vda bs=1M conv=fsync"
+    alpha.succeed(f"blixard ssh mail {shlex.quote(fill)}", timeout=MAX_WAIT)
+    standby.succeed("systemctl start blixard-relay.socket")
     image = f"{DATA}/vms/.standby/mail-0/images/disk0.img"
     standby.wait_until_succeeds(f'[ "$(od -An -tc -j {3 << 20} -N 1 {image} | xargs)" = B ]', timeout=MAX_WAIT)
     standby.succeed("systemctl kill --signal=STOP blixard-relay.service", f"test -d {DATA}/vms/.standby/mail-0/undo")

@@ -1,7 +1,7 @@
-# Fails if a guest gets another runner or manifest than in the release with feature level 7, unless the upgrade notes
-# announce that: an upgrade would restart it.
+# Checks that fail if a guest gets another runner or manifest than in the release with feature level 8, unless the upgrade
+# notes announce that: an upgrade would restart it. Each guest has a check of its own, which limits the memory to evaluate one.
 #
-# A runner's hash changes with nixpkgs, so the expected runners are built with a copy of the release's guest modules.
+# A runner's hash changes with nixpkgs, so the expected runners are built with a copy of the release's modules.
 # Never edit the guests.
 {
   lib,
@@ -11,7 +11,7 @@
   microvm,
 }:
 let
-  released = ../../agent/tests/released/7/module;
+  released = ../../agent/tests/released/8/module;
   tap = id: mac: {
     type = "tap";
     inherit id mac;
@@ -67,6 +67,29 @@ let
         volumes = [ volume ];
       };
     };
+    static = {
+      diskLimits.iops = 500;
+      config.microvm.shares = [
+        {
+          proto = "virtiofs";
+          tag = "www";
+          source = "/srv/www";
+          mountPoint = "/www";
+          readOnly = true;
+        }
+      ];
+    };
+    appliance = {
+      memoryMiB = 512;
+      credentials.token = "/run/secrets/token";
+      volumes.replicas = 2;
+      image = {
+        source = builtins.toFile "appliance.raw" "";
+        sizeMiB = 1024;
+        extraDisks.disk1.sizeMiB = 64;
+        cloudInit.runcmd = [ "true" ];
+      };
+    };
   };
 
   # The expected manifest is the same on every builder.
@@ -86,48 +109,47 @@ let
     };
 
   releasedRunners =
+    name:
     let
       cfg = (hostWith (released + "/guest")).services.blixard;
-      guests = import (released + "/guest/guests.nix") { inherit cfg lib; };
-      # The changes that CHANGELOG.md announces.
-      withAnnouncedChange =
-        vm:
-        vm
-        // {
-          config.imports = [
-            vm.config
-            ../../modules/guest/early-files.nix
-            ../../modules/guest/store-disk.nix
-            ../../modules/guest/user-ids.nix
-          ];
-        };
-      build =
-        name: vm:
-        guests.buildRunners name (vm // { evaluated = guests.evaluate name (withAnnouncedChange vm); });
+      guests = import (released + "/guest/guests.nix") { inherit cfg lib pkgs; };
+      images = import (released + "/image/runner.nix") { inherit cfg lib pkgs; };
+      vm = cfg.vms.${name};
     in
-    lib.mapAttrs (name: vm: map toString (build name vm)) cfg.vms;
+    if vm.image == null then
+      guests.buildRunners name (vm // { evaluated = guests.evaluate name vm; })
+    else
+      images.buildRunners name vm;
 
   host = hostWith ../../modules;
   inherit (host.services.blixard.rendered) manifest;
   withoutRunners = manifest // {
     vms = lib.mapAttrs (_: vm: removeAttrs vm [ "runners" ]) manifest.vms;
   };
-  changed = lib.filterAttrs (
-    name: vm: map toString vm.runners != releasedRunners.${name}
-  ) manifest.vms;
   failed = lib.filter (assertion: !assertion.assertion) host.assertions;
+
+  checkRunners =
+    name:
+    if
+      map toString host.services.blixard.vms.${name}.runners == map toString (releasedRunners name)
+    then
+      runCommand "released-runners-${name}" { } "touch $out"
+    else
+      throw ''
+        The unchanged guest ${name} gets other runners than in the release with feature level 8.
+        Make the change depend on a new option.
+      '';
 in
-if failed != [ ] then
-  throw (lib.concatMapStrings (assertion: assertion.message) failed)
-else if withoutRunners != lib.importJSON (released + "/guests.json") then
-  throw ''
-    Unchanged guests get another manifest than in the release with feature level 7:
-    ${builtins.toJSON withoutRunners}
-  ''
-else if changed != { } then
-  throw ''
-    These unchanged guests get other runners than in the release with feature level 7: ${toString (lib.attrNames changed)}
-    Make the change depend on a new option.
-  ''
-else
-  runCommand "released-runners" { } "touch $out"
+lib.mapAttrs' (name: _: lib.nameValuePair "released-runners-${name}" (checkRunners name)) (vms null)
+// {
+  released-manifest =
+    if failed != [ ] then
+      throw (lib.concatMapStrings (assertion: assertion.message) failed)
+    else if withoutRunners != lib.importJSON (released + "/guests.json") then
+      throw ''
+        Unchanged guests get another manifest than in the release with feature level 8:
+        ${builtins.toJSON withoutRunners}
+      ''
+    else
+      runCommand "released-manifest" { } "touch $out";
+}

@@ -323,8 +323,11 @@ mod tests {
     /// An unreadable file counts as missing, so nothing else would show a changed format.
     #[test]
     fn the_state_of_a_released_primary_is_read() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/7/run/source/relay/primary/mail-0.json");
-        let stored: Stored = run_dir::read(path.as_ref()).unwrap().unwrap();
-        assert!(stored.mirrors.is_some());
+        let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
+        for level in [7, 8] {
+            let path = format!("{releases}/{level}/run/source/relay/primary/mail-0.json");
+            let stored: Stored = run_dir::read(path.as_ref()).unwrap().unwrap();
+            assert!(stored.mirrors.is_some(), "level {level}");
+        }
     }
 }

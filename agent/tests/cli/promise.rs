@@ -41,14 +41,18 @@ fn is_release() -> bool {
 /// Panics if the current interface is incompatible with the one recorded in `file`. Updates `file` for a release.
 fn assert_compatible(file: &str, current: &Interface) {
     let lines = released(file);
-    let facts = |facts: &str| facts.split(", ").map(str::to_owned).collect();
+    // A pattern may contain a line break.
+    let facts = |facts: &str| facts.split(", ").map(|fact| fact.replace("\\n", "\n")).collect();
     let things = lines.lines().map(|line| line.split_once(": ").expect("a line is `NAME: FACT, FACT`"));
     assert_no_breaking_changes(
         file,
         &breaking_changes(&things.map(|(name, of)| (name.to_owned(), facts(of))).collect(), current),
     );
     if is_release() {
-        let lines: Vec<_> = current.iter().map(|(name, facts)| format!("{name}: {}\n", facts.join(", "))).collect();
+        let lines: Vec<_> = current
+            .iter()
+            .map(|(name, facts)| format!("{name}: {}\n", facts.join(", ").replace('\n', "\\n")))
+            .collect();
         std::fs::write(path(file), lines.concat()).unwrap();
     }
 }

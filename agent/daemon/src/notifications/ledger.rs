@@ -161,6 +161,15 @@ mod tests {
         assert_eq!((ledger.queue.len(), ledger.dropped), (0, 0));
     }
 
+    /// An unreadable ledger is replaced with an empty one, so nothing else would show a changed format.
+    #[test]
+    fn a_released_ledger_keeps_its_incidents_and_its_queue() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/8/notifications.json");
+        let ledger: Ledger = run_dir::read(path.as_ref()).unwrap().unwrap();
+        assert_eq!(ledger.incidents[0].main.key.code, "no-leader");
+        assert_eq!(ledger.queued_for("hook").next().unwrap().id, ledger.incidents[0].id);
+    }
+
     #[tokio::test]
     async fn the_later_ledger_of_the_same_cluster_wins_and_outlives_a_restart() {
         let dir = tempfile::tempdir().unwrap();

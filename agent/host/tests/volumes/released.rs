@@ -1,14 +1,15 @@
-//! Compatibility with the volumes, snapshots, backups and run directories of the release with feature level 7.
+//! Compatibility with the volumes, snapshots, backups and run directories of the releases with feature levels 7 and 8.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use blixard_core::types::{InstanceId, Timestamp};
 use blixard_host::backup::catalog::BackupMetadata;
 use blixard_host::backup::targets::Store as _;
 use blixard_host::backup::targets::directory::Directory;
+use blixard_host::disk_watch::guest_io::IoRecord;
 use blixard_host::run_dir::{self, InstalledVm, RunDir, RunRecord};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
@@ -20,17 +21,19 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tempfile::{NamedTempFile, TempDir};
 
-const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/7");
+fn releases() -> [PathBuf; 2] {
+    ["7", "8"].map(|level| Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released").join(level))
+}
 
 fn mail() -> InstanceId {
     "mail-0".parse().unwrap()
 }
 
 /// Returns a data directory with the primary's volumes, and with its backups in `backup`.
-fn unpack_primary() -> TempDir {
+fn unpack_primary(release: &Path) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     let mut tar = Command::new("tar");
-    tar.args(["--no-same-owner", "-xzf"]).arg(Path::new(RELEASE).join("primary.tar.gz"));
+    tar.args(["--no-same-owner", "-xzf"]).arg(release.join("primary.tar.gz"));
     assert!(tar.current_dir(&directory).status().unwrap().success());
     directory
 }
@@ -58,44 +61,59 @@ fn assert_round_trip<T: Serialize + DeserializeOwned>(path: &Path) {
 
 #[test]
 fn released_volumes_are_found_with_their_notes() {
-    let directory = unpack_primary();
-    assert_round_trip::<Note>(&directory.path().join("vms/.volumes/mail-0.json"));
-    let found = VolumeDir::new(directory.path()).find(&BackupSchedule::default(), Timestamp(0)).unwrap();
-    let mail = found.iter().find(|volumes| volumes.name == "mail-0").unwrap();
-    assert_eq!((mail.since.0, mail.size_mib), (1, 32));
+    for release in releases() {
+        let directory = unpack_primary(&release);
+        assert_round_trip::<Note>(&directory.path().join("vms/.volumes/mail-0.json"));
+        let found = VolumeDir::new(directory.path()).find(&BackupSchedule::default(), Timestamp(0)).unwrap();
+        let mail = found.iter().find(|volumes| volumes.name == "mail-0").unwrap();
+        assert_eq!((mail.since.0, mail.size_mib), (1, 32));
+    }
 }
 
 #[test]
 fn a_released_snapshot_and_backup_pass_their_checksums_and_have_the_volumes_data() {
-    let directory = unpack_primary();
-    let volumes = VolumeDir::new(directory.path());
-    for store in
-        [Directory::snapshots(&volumes, &mail()), Directory::backups(&directory.path().join("backup"), &mail())]
-    {
-        let catalog = store.catalog(&Progress::default()).unwrap();
-        let backup = catalog.choose(None, &BTreeSet::new(), None).unwrap();
-        assert_round_trip::<BackupMetadata>(&Path::new(&store.location_of(backup.name)).join("backup.json"));
-        assert_eq!(backup.metadata.volume_ids(), volumes.read_note("mail-0").unwrap().ids());
-        assert_eq!(backup.metadata.checksums.len(), 2);
-        for image in ["disk0.img", "disk1.img"] {
-            let restored = NamedTempFile::new().unwrap();
-            store.read(backup, image, Some(restored.as_file()), &Progress::default()).unwrap();
-            assert!(fs::read(&restored).unwrap() == fs::read(volumes.path("mail-0").join(image)).unwrap(), "{image}");
+    for release in releases() {
+        let directory = unpack_primary(&release);
+        let volumes = VolumeDir::new(directory.path());
+        for store in
+            [Directory::snapshots(&volumes, &mail()), Directory::backups(&directory.path().join("backup"), &mail())]
+        {
+            let catalog = store.catalog(&Progress::default()).unwrap();
+            let backup = catalog.choose(None, &BTreeSet::new(), None).unwrap();
+            assert_round_trip::<BackupMetadata>(&Path::new(&store.location_of(backup.name)).join("backup.json"));
+            assert_eq!(backup.metadata.volume_ids(), volumes.read_note("mail-0").unwrap().ids());
+            assert_eq!(backup.metadata.checksums.len(), 2);
+            for image in ["disk0.img", "disk1.img"] {
+                let restored = NamedTempFile::new().unwrap();
+                store.read(backup, image, Some(restored.as_file()), &Progress::default()).unwrap();
+                assert!(
+                    fs::read(&restored).unwrap() == fs::read(volumes.path("mail-0").join(image)).unwrap(),
+                    "{image}"
+                );
+            }
         }
     }
 }
 
 #[test]
 fn the_files_of_released_run_directories_keep_their_paths_and_fields() {
-    let source = RunDir::new(Path::new(RELEASE).join("run/source"));
-    let target = RunDir::new(Path::new(RELEASE).join("run/target"));
-    for host in [&source, &target] {
-        assert_round_trip::<InstalledVm>(&host.vm(&mail()));
-        assert_round_trip::<RunRecord>(&host.vm_run(&mail()).run());
-        assert_round_trip::<relay::OrdersFile>(&host.relay_orders());
-        assert_round_trip::<migration::Status>(&host.migration_status(&mail()));
+    for release in releases() {
+        let source = RunDir::new(release.join("run/source"));
+        let target = RunDir::new(release.join("run/target"));
+        for host in [&source, &target] {
+            assert_round_trip::<InstalledVm>(&host.vm(&mail()));
+            assert_round_trip::<RunRecord>(&host.vm_run(&mail()).run());
+            assert_round_trip::<relay::OrdersFile>(&host.relay_orders());
+            assert_round_trip::<migration::Status>(&host.migration_status(&mail()));
+        }
+        assert_round_trip::<relay::Status>(&source.relay_status(&mail()));
+        assert_round_trip::<migration::Hold>(&target.vm_hold(&mail()));
+        assert_eq!(source.relay_primaries(), [mail()]);
     }
-    assert_round_trip::<relay::Status>(&source.relay_status(&mail()));
-    assert_round_trip::<migration::Hold>(&target.vm_hold(&mail()));
-    assert_eq!(source.relay_primaries(), [mail()]);
+}
+
+#[test]
+fn the_disk_io_of_a_released_disk_watch_service_is_read() {
+    let [.., newest] = releases();
+    assert_round_trip::<IoRecord>(&RunDir::new(newest.join("run/source")).vm_disk_io(&mail()));
 }

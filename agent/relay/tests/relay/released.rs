@@ -1,4 +1,4 @@
-//! Compatibility with the relay of the release with feature level 7: its messages, and its copy on disk.
+//! Compatibility with the relays of the releases with feature levels 7 and 8: their messages, and their copies on disk.
 
 use std::fmt::Debug;
 use std::fs;
@@ -8,8 +8,9 @@ use std::process::Command;
 use blixard_core::migration::{BlockedReason, Failure};
 use blixard_core::replication::{CopyMode, Denial};
 use blixard_core::types::{Attempt, BootTime};
+use blixard_host::files::FileIdentity;
 use blixard_relay::migration::wire as migration;
-use blixard_relay::wire::{self, Content, Extent, Hello, ImageSpec, Request, Response};
+use blixard_relay::wire::{self, Content, Durability, Extent, Hello, ImageSpec, Request, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -18,7 +19,7 @@ use crate::host::Images;
 use crate::instance;
 use crate::peer::frame;
 
-const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/7");
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
 
 /// Returns a line with the frame of each message. The tests of peers show that a relay uses the same framing.
 fn lines<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, messages: &[T]) -> String {
@@ -34,7 +35,7 @@ fn lines<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, messag
 /// Compares messages with the file that is named after their protocol.
 fn assert_released(protocol: &[u8], lines: &[String]) {
     let name = str::from_utf8(protocol).unwrap().replace('/', "-");
-    let released = fs::read_to_string(format!("{RELEASE}/{name}.txt")).unwrap();
+    let released = fs::read_to_string(format!("{RELEASES}/7/{name}.txt")).unwrap();
     let now = lines.concat();
     assert!(now == released, "a released relay cannot decode these messages of {name}:\n{now}");
 }
@@ -68,6 +69,13 @@ fn the_messages_about_volumes_keep_their_released_bytes() {
     assert_eq!(wire::MAX_PAYLOAD_BYTES, 4 << 20, "a released relay sends and accepts this much");
 }
 
+/// Level 8 has the messages of level 7, and adds this payload to responses.
+#[test]
+fn the_durability_of_a_copy_keeps_its_released_bytes() {
+    let encoded = [Durability::Crashed, Durability::Synced(300)].map(|payload| postcard::to_stdvec(&payload).unwrap());
+    assert_eq!(encoded, [&[0][..], &[1, 0xac, 2]]);
+}
+
 #[test]
 fn the_messages_of_a_migration_keep_their_released_bytes() {
     let booted = "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-microvm-qemu-db-0".parse().unwrap();
@@ -94,12 +102,30 @@ fn the_messages_of_a_migration_keep_their_released_bytes() {
 
 #[test]
 fn a_released_copy_is_restored_from_its_undo_log_and_promoted() {
+    for level in ["7", "8"] {
+        restore_and_promote(&Path::new(RELEASES).join(level).join("standby.tar.gz"));
+    }
+}
+
+/// Records the unpacked images as the copy's files. An archive cannot keep their inodes, so they would count as replaced.
+fn adopt_images(copy: &Path) {
+    let path = copy.join("copy.json");
+    let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    for (name, file) in record.get_mut("files").and_then(|files| files.as_object_mut()).into_iter().flatten() {
+        let identity = FileIdentity::from(&fs::metadata(copy.join("images").join(name)).unwrap());
+        *file = serde_json::to_value(identity).unwrap();
+    }
+    fs::write(path, record.to_string()).unwrap();
+}
+
+fn restore_and_promote(archive: &Path) {
     let mut cluster = Cluster::new(CopyMode::Replica, 1);
     cluster.hosts[1].stop_relay();
     let standby = cluster.standby();
     let mut tar = Command::new("tar");
-    tar.args(["--no-same-owner", "--transform=s/mail-0/db-0/", "-xzf"]).arg(Path::new(RELEASE).join("standby.tar.gz"));
+    tar.args(["--no-same-owner", "--transform=s/mail-0/db-0/", "-xzf"]).arg(archive);
     assert!(tar.current_dir(&standby.directory).status().unwrap().success());
+    adopt_images(&standby.directory.path().join("vms/.standby/db-0"));
     assert!(cluster.copy().0["disk0.img"].starts_with(&vec![b'B'; 3 << 20]), "the resync has overwritten the copy");
 
     cluster.hosts[1].start_relay();

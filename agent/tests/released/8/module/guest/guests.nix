@@ -1,5 +1,9 @@
 # Evaluates microvm.nix guest configurations and builds their runners.
-{ cfg, lib }:
+{
+  cfg,
+  lib,
+  pkgs,
+}:
 let
   inherit (lib) genList mkOption;
   replica = import ./replica.nix { inherit lib; };
@@ -58,17 +62,28 @@ let
   evaluate =
     name: vm:
     let
-      guest = evaluated name vm;
-      declaresOptions = guest: (builtins.tryEval (guest.options.microvm.mem ? type)).success;
-      # A mistyped option fails that test too, and must get the module system's own message.
-      unchecked = guest.extendModules { modules = [ { _module.check = false; } ]; };
+      microvmModule = cfg.microvm + "/nixos-modules/microvm";
+      evaluateWith = evaluateModules name vm;
+      guest = evaluateWith [ microvmModule ];
+      unchecked = {
+        _module.check = false;
+      };
+      declaresMicrovm = guest: (builtins.tryEval (guest.options ? microvm.mem.type)).value;
+      # Any other error must get the module system's own message.
+      importsOtherVersion =
+        !declaresMicrovm guest
+        && declaresMicrovm (evaluateWith [ unchecked ])
+        && !declaresMicrovm (evaluateWith [
+          microvmModule
+          unchecked
+        ]);
     in
     if cfg.microvm == null then
       throw ''
         services.blixard.vms.${name}.config is a microvm.nix guest, but services.blixard.microvm is not set.
         Import the flake's nixosModules.default, or set services.blixard.microvm to microvm.nix's source.
       ''
-    else if !declaresOptions guest && !declaresOptions unchecked then
+    else if importsOtherVersion then
       throw ''
         services.blixard.vms.${name}.config imports a different version of microvm.nix than the one that Blixard adds to every VM.
         Remove that import, or set services.blixard.microvm to the source of that version.
@@ -76,12 +91,17 @@ let
     else
       guest;
 
-  evaluated =
-    name: vm:
-    import (vm.pkgs.path + "/nixos/lib/eval-config.nix") {
+  evaluateModules =
+    name: vm: baseModules:
+    let
+      # A guest without a package set imports the host's nixpkgs, with its own nixpkgs options.
+      nixpkgs = lib.defaultTo pkgs vm.pkgs;
+      isAarch64 = vm.guestSystem == "aarch64-linux";
+    in
+    import (nixpkgs.path + "/nixos/lib/eval-config.nix") {
       inherit lib;
       inherit (vm) pkgs specialArgs;
-      inherit (vm.pkgs.stdenv.hostPlatform) system;
+      inherit (nixpkgs.stdenv.hostPlatform) system;
       prefix = [
         "services"
         "blixard"
@@ -89,8 +109,7 @@ let
         name
         "config"
       ];
-      modules = [
-        (cfg.microvm + "/nixos-modules/microvm")
+      modules = baseModules ++ [
         {
           networking.hostName = lib.mkDefault name;
           # Every replica gets its own host name when it starts, and /etc/hostname would sometimes win over that.
@@ -101,11 +120,11 @@ let
           # The unit already sandboxes the hypervisor, and does not allow it to create namespaces.
           microvm.crosvm.extraArgs = [ "--disable-sandbox" ];
           # Shutdown is requested with a key press, and this machine type has no keyboard by default.
-          microvm.qemu.extraArgs = lib.optionals vm.pkgs.stdenv.hostPlatform.isAarch64 [
+          microvm.qemu.extraArgs = lib.optionals isAarch64 [
             "-device"
             "virtio-keyboard-pci"
           ];
-          boot.kernelModules = lib.optional vm.pkgs.stdenv.hostPlatform.isAarch64 "virtio_input";
+          boot.kernelModules = lib.optional isAarch64 "virtio_input";
         }
         {
           # These are printed with the host's own messages, so they must name the VM.
@@ -119,6 +138,9 @@ let
         ./credentials.nix
         ./grow-volumes.nix
         ./saved-files.nix
+        ./early-files.nix
+        ./store-disk.nix
+        ./user-ids.nix
         {
           blixard = {
             inherit (vm) credentials savedFiles scratchVolumes;
@@ -130,5 +152,10 @@ let
     };
 in
 {
-  inherit buildRunners evaluate networksOf;
+  inherit
+    buildRunners
+    evaluate
+    networkOf
+    networksOf
+    ;
 }

@@ -8,13 +8,20 @@
 let
   inherit (lib) elem mkOption types;
 
+  # systemd-growfs fails on a smaller file system.
+  minimumMiB = {
+    btrfs = 256;
+    ext3 = 32;
+    ext4 = 32;
+  };
   isGrown =
     volume:
     volume.autoCreate
     && !volume.readOnly
     && volume.mountPoint != null
     && !lib.hasPrefix "/dev/" volume.image
-    && !elem volume.image config.blixard.scratchVolumes;
+    && !elem volume.image config.blixard.scratchVolumes
+    && volume.size >= minimumMiB.${volume.fsType} or 0;
   mountPoints = map (volume: toString volume.mountPoint) (lib.filter isGrown config.microvm.volumes);
   # NixOS rejects autoResize for other types.
   resizableTypes = [

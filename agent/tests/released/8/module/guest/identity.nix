@@ -5,31 +5,13 @@
 # extendModules takes about 1 s each. The host name and machine ID are passed on the kernel command line.
 { lib }:
 let
-  inherit (lib)
-    concatStrings
-    concatStringsSep
-    drop
-    fixedWidthString
-    fromHexString
-    genList
-    splitString
-    stringLength
-    substring
-    take
-    toHexString
-    toLower
+  inherit (lib) stringLength substring;
+  inherit (import ../lib/replica-names.nix { inherit lib; })
+    asUuid
+    interfaceName
+    macAddress
+    machineId
     ;
-
-  # Linux allows 15 characters. A longer name is truncated and made unique with a hash.
-  interfaceName =
-    id: k:
-    let
-      name = "${id}-${toString k}";
-    in
-    if stringLength name <= 15 then
-      name
-    else
-      "${substring 0 6 id}-${substring 0 8 (builtins.hashString "sha256" name)}";
 
   # The path of a Unix socket has at most 107 bytes.
   shareSocket =
@@ -41,27 +23,6 @@ let
       path tag
     else
       path (substring 0 12 (builtins.hashString "sha256" tag));
-
-  # k is added to the last three bytes.
-  macAddress =
-    mac: k:
-    let
-      bytes = splitString ":" mac;
-      sum = lib.mod (fromHexString (concatStrings (drop 3 bytes)) + k) 16777216;
-      hex = fixedWidthString 6 "0" (toLower (toHexString sum));
-    in
-    concatStringsSep ":" (take 3 bytes ++ genList (n: substring (2 * n) 2 hex) 3);
-
-  machineId = instance: substring 0 32 (builtins.hashString "sha256" "blixard:${instance}");
-  asUuid =
-    id:
-    concatStringsSep "-" [
-      (substring 0 8 id)
-      (substring 8 4 id)
-      (substring 12 4 id)
-      (substring 16 4 id)
-      (substring 20 12 id)
-    ];
 in
 # Replica k of the VM `name`, whose options are `vm`.
 name: vm: k:

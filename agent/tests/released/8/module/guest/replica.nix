@@ -10,13 +10,18 @@ let
 
   persistent = vm: microvm: map (relocate microvm.hostName vm) vm.persistentVolumes;
 
+  # The command of a daemon that is not root. File handles require a capability that would expose the host's whole file system.
+  unprivilegedVirtiofsd =
+    microvm: share:
+    virtiofsd (lib.recursiveUpdate microvm { virtiofsd.inodeFileHandles = "never"; }) (
+      share // { readOnly = true; }
+    );
+
   # Any host serves the store to a VM that is not pinned; see store-share.nix. pinned.nix serves all shares of a pinned VM.
   withStoreShare =
     vm: microvm:
     let
       share = vm.storeShare;
-      # File handles require a capability that would expose the host's whole file system.
-      unprivileged = lib.recursiveUpdate microvm { virtiofsd.inodeFileHandles = "never"; };
       socket = "/run/blixard-shares/${microvm.hostName}.store";
     in
     optionalAttrs (share != null) {
@@ -25,10 +30,32 @@ let
       ) microvm.shares;
       binScripts = microvm.binScripts // {
         # A guest remembers paths that it no longer uses, which the target of a migration may lack.
-        blixard-store-share = "exec ${
-          virtiofsd unprivileged (share // { readOnly = true; })
-        } --fd=3 --sandbox=none --migration-on-error=guest-error";
+        blixard-store-share = "exec ${unprivilegedVirtiofsd microvm share} --fd=3 --sandbox=none --migration-on-error=guest-error";
       };
+    };
+
+  # The socket and the script of a share have the same number; see agent/host/src/guest/directory_shares.rs.
+  withDirectoryShares =
+    vm: microvm:
+    let
+      numbered = lib.imap0 (index: share: share // { number = toString index; }) vm.directoryShares;
+      withSocket =
+        share:
+        let
+          served = lib.findFirst (other: other.tag == share.tag) null numbered;
+        in
+        share
+        // optionalAttrs (served != null) {
+          socket = "/run/blixard-shares/${microvm.hostName}/${served.number}";
+        };
+      script = share: {
+        name = "blixard-directory-share-${share.number}";
+        value = "exec ${unprivilegedVirtiofsd microvm share} --fd=0 --sandbox=none";
+      };
+    in
+    optionalAttrs (numbered != [ ]) {
+      shares = map withSocket microvm.shares;
+      binScripts = microvm.binScripts // lib.listToAttrs (map script numbered);
     };
 
   # The agent does not treat files in .scratch as volumes. microvm.nix creates the images that are missing.
@@ -56,7 +83,7 @@ let
       };
     };
 
-  # The host grows images and detects changed names by this list; see agent/host/src/volumes/declared.rs.
+  # The host grows images and detects changed names by this list; see docs/reference/runner-contract.md.
   withVolumeList =
     vm: microvm:
     let
@@ -117,6 +144,7 @@ name: vm: k:
 lib.foldl' (microvm: step: microvm // step vm microvm) vm.evaluated.config.microvm [
   (_: _: identity name vm k)
   withStoreShare
+  withDirectoryShares
   withScratchVolumes
   withSharedStorage
   withVolumeList

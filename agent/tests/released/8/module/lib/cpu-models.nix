@@ -1,11 +1,5 @@
-# Gives a QEMU guest the cluster's CPU model. QEMU uses the last -cpu argument, and microvm.nix keeps KVM unless microvm.cpu is set.
-model:
-{
-  config,
-  lib,
-  pkgs,
-  ...
-}:
+# Translates services.blixard.cpuModel into an argument of QEMU's -cpu.
+{ lib }:
 let
   # QEMU has no models for the levels of the x86-64 psABI. It leaves out any flag that the host lacks.
   # A guest needs these to defend itself against speculative execution attacks.
@@ -17,13 +11,11 @@ let
     x86-64-v3 = v3;
     x86-64-v4 = "${v3},+avx512f,+avx512bw,+avx512cd,+avx512dq,+avx512vl";
   };
-  isForOtherSystem = levels ? ${model} && !pkgs.stdenv.hostPlatform.isx86_64;
+  # Anything after the first comma changes the model, as it does for QEMU.
+  nameOf = model: lib.head (lib.splitString "," model);
 in
 {
-  microvm.qemu.extraArgs =
-    lib.mkIf (model != null && config.microvm.cpu == null && !isForOtherSystem)
-      [
-        "-cpu"
-        (levels.${model} or model)
-      ];
+  isX86Level = model: levels ? ${nameOf model};
+  toArgument =
+    model: levels.${nameOf model} or (nameOf model) + lib.removePrefix (nameOf model) model;
 }
