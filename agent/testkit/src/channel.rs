@@ -17,8 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 /// Keepalive interval and timeout, the same as between members.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
 
-/// Timeout of a unary call, which exceeds that of any proposal. The keepalive is not enough: hyper loses a request that
-/// is sent while its connection closes, and fails it only when the channel is used again (hyperium/hyper#4122).
+/// Timeout of a unary call, which exceeds that of any proposal. A test then fails with the call's name instead of hanging.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a channel that connects on first use and reconnects after a failure.
