@@ -33,6 +33,7 @@ use crate::service::Shared;
 
 mod attachments;
 mod check;
+mod cpu_flags;
 mod digests;
 mod hardware;
 pub mod qemu;

@@ -1,6 +1,6 @@
 //! What a guest sees of its host although its runner is the same. A migration must not change any of it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 
 use blixard_core::migration::{Failure, Order};
@@ -11,20 +11,19 @@ use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
 use serde::{Deserialize, Serialize};
 
-use super::wire::Guest;
-use super::{Migrator, digests, failed, qemu, sanitise};
+use super::wire::{CpuFeatures, Guest};
+use super::{Migrator, cpu_flags, digests, failed, qemu, sanitise};
 
 /// Maximum number of CPU flags that a message names.
 const MAX_NAMED_FLAGS: usize = 4;
 
-/// The payload of [`super::wire::Hello`], as JSON. Release 0.1.0 neither sends nor reads it.
+/// The payload of [`super::wire::Hello`], as JSON. Release 0.1.0 neither sends nor reads it. Release 0.2.0 also
+/// sends the names of the CPU's flags, and words its refusal without them if they are missing.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Hardware {
     /// The width of the CPU's physical addresses, by which QEMU also places the PCI window. Known only on x86.
     address_bits: Option<u64>,
-    /// The names of the CPU's flags. They only explain a difference in [`Guest::cpu`].
-    flags: BTreeSet<String>,
     /// The digests of the read-only disks, by their paths.
     disks: BTreeMap<String, String>,
 }
@@ -36,7 +35,6 @@ impl Migrator {
         let mut monitor = self.monitor(pid)?;
         if !guest.cpu.is_empty() {
             hardware.address_bits = qemu::address_bits(&mut monitor).map_err(failed)?;
-            hardware.flags = qemu::cpu_flags(&mut monitor).map_err(failed)?;
         }
         let images = drives::read_only_images(&mut monitor).map_err(failed)?;
         // QEMU serves one client at a time, and a disk may be large.
@@ -86,18 +84,38 @@ impl Hardware {
             ))),
         }
     }
+}
 
-    /// Returns why a `target` that lacks these CPUID `bits` cannot receive the guest of this source.
-    pub(super) fn missing_feature(&self, target: &Self, bits: &str) -> Failure {
-        let flags: Vec<_> = self.flags.difference(&target.flags).take(MAX_NAMED_FLAGS).map(String::as_str).collect();
-        let hint = "set services.blixard.cpuModel to a model that all hosts support";
-        if flags.is_empty() {
-            return refusal(&format!("the target lacks a CPU feature that the guest has ({bits})\nhint: {hint}"));
-        }
-        refusal(&format!(
-            "the target lacks CPU features that the guest has: {} ({bits})\nhint: {hint}, or append \",-{}\" to it",
-            flags.join(", "),
-            flags.join(",-")
-        ))
+/// Checks that the `target` has all CPU features of the `source`.
+pub(super) fn check_cpu(source: &CpuFeatures, target: &CpuFeatures) -> Result<(), Failure> {
+    let missing = source.iter().find_map(|(word, bits)| {
+        let missing = bits & !target.get(word).unwrap_or(&0);
+        (missing != 0).then(|| format!("CPUID {word}, bits {missing:#x}"))
+    });
+    let Some(bits) = missing else { return Ok(()) };
+    let flags: Vec<_> = cpu_flags::missing(source, target).take(MAX_NAMED_FLAGS).collect();
+    let hint = "set services.blixard.cpuModel to a model that all hosts support";
+    if flags.is_empty() {
+        return Err(refusal(&format!("the target lacks a CPU feature that the guest has ({bits})\nhint: {hint}")));
+    }
+    Err(refusal(&format!(
+        "the target lacks CPU features that the guest has: {} ({bits})\nhint: {hint}, or append \",-{}\" to it",
+        flags.join(", "),
+        flags.join(",-")
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_hardware_of_release_0_2_0_is_read_and_written() {
+        let mut released = json!({ "address_bits": 46, "flags": ["pcid"], "disks": { "store.erofs": "0123" } });
+        let hardware: Hardware = serde_json::from_value(released.clone()).unwrap();
+        released.as_object_mut().unwrap().remove("flags");
+        assert_eq!(serde_json::to_value(hardware).unwrap(), released);
     }
 }

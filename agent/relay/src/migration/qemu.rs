@@ -1,6 +1,5 @@
 //! QEMU's commands for a migration.
 
-use std::collections::BTreeSet;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Duration;
 
@@ -82,24 +81,6 @@ fn cpu_path(monitor: &mut Monitor) -> Result<Value, MonitorError> {
 pub fn address_bits(monitor: &mut Monitor) -> Result<Option<u64>, MonitorError> {
     let path = cpu_path(monitor)?;
     Ok(monitor.execute("qom-get", &json!({ "path": path, "property": "phys-bits" }))?.as_u64())
-}
-
-/// Returns the names of the flags that the guest's CPU has, as `-cpu` takes them.
-///
-/// # Errors
-/// The monitor does not respond or refuses.
-pub fn cpu_flags(monitor: &mut Monitor) -> Result<BTreeSet<String>, MonitorError> {
-    let path = cpu_path(monitor)?;
-    let properties = monitor.execute("qom-list", &json!({ "path": path }))?;
-    let switches = properties.as_array().into_iter().flatten().filter(|property| property["type"] == "bool");
-    let mut flags = BTreeSet::new();
-    // A name with an underscore is an alias.
-    for name in switches.filter_map(|property| property["name"].as_str()).filter(|name| !name.contains('_')) {
-        if monitor.execute("qom-get", &json!({ "path": path, "property": name }))? == true {
-            flags.insert(name.to_owned());
-        }
-    }
-    Ok(flags)
 }
 
 /// # Errors

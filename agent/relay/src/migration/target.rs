@@ -12,7 +12,7 @@ use blixard_host::run_dir;
 use blixard_sys::{boot_time, error_chain};
 
 use super::attachments::Attachments;
-use super::hardware::Hardware;
+use super::hardware::{Hardware, check_cpu};
 use super::qemu::{self, Info, cpu_features, run_state};
 use super::stream::{self, lost, not_loaded};
 use super::wire::{Guest, Response};
@@ -209,12 +209,6 @@ fn check_source(source: &Incoming, guest: &Guest, hardware: &Hardware) -> Result
         [] => Hardware::default(),
         payload => serde_json::from_slice(payload).map_err(failed)?,
     };
-    let missing = |(name, bits): (&String, &u64)| {
-        let missing = bits & !guest.cpu.get(name).copied().unwrap_or(0);
-        (missing != 0).then(|| format!("CPUID {name}, bits {missing:#x}"))
-    };
-    match source.hello.guest.cpu.iter().find_map(missing) {
-        Some(bits) => Err(expected.missing_feature(hardware, &bits)),
-        None => expected.check_target(hardware),
-    }
+    check_cpu(&source.hello.guest.cpu, &guest.cpu)?;
+    expected.check_target(hardware)
 }

@@ -253,8 +253,8 @@ fn no_memory_is_sent_to_a_target_that_does_not_match() {
         failure
     };
     assert!(refusal(NodeId(3), |_| {}).contains("does not expect this migration"));
-    let feature = refusal(SOURCE, |source| source.guest.qemu.machine().cpu_features = 4);
-    assert!(feature.contains("pcid (CPUID 0x1.0:ECX, bits 0x4)") && feature.contains("\",-pcid\""), "{feature}");
+    let feature = refusal(SOURCE, |source| source.guest.qemu.machine().cpu_features = 1 << 17);
+    assert!(feature.contains("pcid (CPUID 0x1.0:ECX, bits 0x20000)") && feature.contains("\",-pcid\""), "{feature}");
     let width = refusal(SOURCE, |source| source.guest.qemu.machine().address_bits = 46);
     assert!(width.contains("46 bits, but would have 0") && width.contains("host-phys-bits-limit=0"), "{width}");
     let reboot = |source: &Host| run_dir::write(&source.run_dir.vm_booted(&instance()), &runner("other")).unwrap();

@@ -80,8 +80,6 @@ impl Qemu {
                 let disks = [(false, machine.disk), (true, machine.read_only_disk)];
                 return json!(disks.map(|(ro, file)| json!({ "inserted": { "ro": ro, "file": file } })));
             }
-            "qom-list" => return json!([{ "name": "pcid", "type": "bool" }, { "name": "phys-bits", "type": "uint32" }]),
-            "qom-get" if arguments["property"] == "pcid" => return json!(machine.cpu_features != 0),
             "qom-get" if arguments["property"] == "phys-bits" => return json!(machine.address_bits),
             "qom-get" => {
                 return json!([{ "cpuid-input-eax": 1, "cpuid-register": "ECX", "features": machine.cpu_features }]);
