@@ -1,6 +1,11 @@
-# The units that act on a running VM from outside its own unit. The agent starts them, because only the VM's user may use the
-# hypervisor's control socket.
-{ config, lib, ... }:
+# The units that act on a VM from outside its own unit. The agent starts them, because it can neither use the hypervisor's
+# control socket nor remove a link.
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
 let
   cfg = config.services.blixard;
 
@@ -47,5 +52,24 @@ in
     "blixard-stop@" = control "ask" "Stop Blixard VM %i";
     "blixard-pause@" = control "pause" "Pause Blixard VM %i";
     "blixard-resume@" = control "resume" "Resume Blixard VM %i";
+
+    # Does the work of a VM's ExecStopPost= if that has not completed. On some kernels, it dies at once in a cgroup that the
+    # fence has killed.
+    "blixard-remove-devices@" =
+      lib.recursiveUpdate (control "remove-devices" "Remove the devices of Blixard VM %i")
+        {
+          path = [ pkgs.iproute2 ];
+          serviceConfig = {
+            CapabilityBoundingSet = [ "CAP_NET_ADMIN" ];
+            PrivateDevices = false;
+            DevicePolicy = "closed";
+            DeviceAllow = [ "/dev/net/tun rw" ];
+            ReadWritePaths = [ "-/run/blixard/vms" ];
+            RestrictAddressFamilies = [
+              "AF_NETLINK"
+              "AF_UNIX"
+            ];
+          };
+        };
   };
 }

@@ -11,6 +11,9 @@
 //!   ExecStopPost= gate clean NAME  removes the taps, and records the exit and its cause
 //! ```
 //!
+//! On some kernels, `ExecStopPost=` dies at once in a cgroup that the fence has killed. So a start replaces any leftover
+//! device, and a stop runs `gate remove-devices` in a unit of its own unless the cleanup has completed.
+//!
 //! `gate taps` and `gate consoles` are long-running services shared by all VMs: see [`bridge`] and [`service`].
 //! `gate disk-watch` runs on demand: see [`disk_watch`].
 //!
@@ -87,6 +90,8 @@ pub enum LauncherCommand {
     Ask { name: String },
     /// Clean up after a VM and record its exit (`ExecStopPost=`)
     Clean { name: String },
+    /// Remove the taps and shares of a stopped VM whose cleanup has not completed
+    RemoveDevices { name: String },
     /// Forward the runner's boot notification to systemd (runs in the VM's unit)
     Relay {
         /// Report the VM as started after at most this many seconds
@@ -170,6 +175,10 @@ pub fn run(args: &LauncherArgs) -> ExitCode {
             parse_instance(name).and_then(|id| stop::stop_vm(&run_dir, &id, process::oldest(&processes_of(&id))))
         }
         LauncherCommand::Clean { name } => parse_instance(name).and_then(|id| clean_vm(&run_dir, &id)),
+        LauncherCommand::RemoveDevices { name } => parse_instance(name).and_then(|id| {
+            let installed = run_dir::read::<InstalledVm>(&run_dir.vm(&id)).map_err(file_error(&id))?;
+            installed.map_or(Ok(()), |installed| remove_devices(&run_dir, &installed))
+        }),
         LauncherCommand::Relay { wait_seconds } => {
             ready::relay(wait_seconds.map(Duration::from_secs)).map_err(LauncherError::Relay)
         }
@@ -340,7 +349,9 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     record_boot(run_dir, &installed.unit.instance, booted).map_err(file_error(&name()))?;
     let reception = incoming.map(|incoming| Reception::open(incoming, &installed.unit.instance, &volumes, &ids));
     let reception = reception.transpose().map_err(|source| LauncherError::Reception { name: name(), source })?;
-    for previous_run_file in [RunDir::vm_switch, RunDir::vm_alive, RunDir::vm_failing, RunDir::vm_addresses] {
+    for previous_run_file in
+        [RunDir::vm_switch, RunDir::vm_alive, RunDir::vm_failing, RunDir::vm_addresses, RunDir::vm_cleaned]
+    {
         run_dir::remove(&previous_run_file(run_dir, &installed.unit.instance)).map_err(file_error(&name()))?;
     }
     let program = runner.run_program();
@@ -444,18 +455,25 @@ fn execute_vm(installed: &InstalledVm, terminal: Terminal, start: Start) -> Laun
     LauncherError::Execute { program: command.get_program().into(), source: command.exec() }
 }
 
-fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
-    let Some(installed) = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(file_error(&id))? else {
-        return Ok(());
-    };
+/// Removes the taps, macvtaps and shares of a VM that has exited. Continues with the others after a failure.
+fn remove_devices(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherError> {
+    let id = &installed.unit.instance;
     let taps = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
         .map_err(|source| LauncherError::Account { name: id.to_string(), source })
         .and_then(|ids| {
             let taps = Taps::from_runner(&Runner::of(&installed.unit.runner)).and_then(|taps| taps.remove(ids.uid));
             taps.map_err(|source| LauncherError::Taps { name: id.to_string(), source })
         });
-    let devices = devices::tear_down(run_dir, &installed);
-    let taps = taps.and(devices.map_err(|source| LauncherError::Devices { name: id.to_string(), source }));
+    let devices = devices::tear_down(run_dir, installed);
+    taps.and(devices.map_err(|source| LauncherError::Devices { name: id.to_string(), source }))?;
+    run_dir::write(&run_dir.vm_cleaned(id), &()).map_err(file_error(&id))
+}
+
+fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
+    let Some(installed) = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(file_error(&id))? else {
+        return Ok(());
+    };
+    let taps = remove_devices(run_dir, &installed);
     let unit = &installed.unit;
     let exit = exit_cause::take(run_dir, &unit_name(id, unit.failover), &run_dir.vm_run(id));
     if unit.failover == Failover::Automatic && exit::is_external_kill(exit) {

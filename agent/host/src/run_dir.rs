@@ -154,6 +154,10 @@ impl RunDir {
     pub fn vm_addresses(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.addresses"))
     }
+    /// Exists once the taps and shares of the VM's last start have been removed.
+    pub fn vm_cleaned(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.cleaned"))
+    }
     /// Holds a disk image of the guest's saved files.
     pub fn vm_files(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.files"))

@@ -221,6 +221,7 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_alive,
             RunDir::vm_failing,
             RunDir::vm_addresses,
+            RunDir::vm_cleaned,
             RunDir::vm_hold,
             RunDir::vm_awaits_mirror,
         ] {
@@ -261,7 +262,17 @@ impl<N: NixStore> Systemd<N> {
         unit: &str,
         stop: Option<FenceRequest>,
     ) -> Result<(), UnitsError> {
-        if let Some(last) = self.stop(unit, &self.run_dir.vm(instance), &self.run_dir.vm_exit(instance), stop).await? {
+        let release = async {
+            if let Some(stop) = stop {
+                // The fence verifies that the unit has no processes.
+                self.call_fence(unit, stop).await?;
+            }
+            self.remove_leftover_devices(instance).await;
+            Ok(())
+        };
+        if let Some(last) =
+            self.stop(unit, &self.run_dir.vm(instance), &self.run_dir.vm_exit(instance), release).await?
+        {
             self.stopped.record(instance, last);
         }
         Ok(())
@@ -290,7 +301,8 @@ impl<N: NixStore> Systemd<N> {
         let (job, limited) = self.services.begin_start(&unit, task.cpus, task.memory_max_mib, installed).await?;
         let started = wait_for_start(unit.clone(), job).await;
         if limited.is_err() {
-            self.stop(&unit, &self.run_dir.task(task.task), &self.run_dir.task_exit(task.task), None).await?;
+            self.stop(&unit, &self.run_dir.task(task.task), &self.run_dir.task_exit(task.task), async { Ok(()) })
+                .await?;
             return limited;
         }
         if matches!(started, Err(UnitsError::StartFailed { .. })) {
@@ -303,19 +315,17 @@ impl<N: NixStore> Systemd<N> {
         started
     }
 
-    /// Stops a unit and removes the file that it needs to start. If `stop` is given, the fence first verifies that the
-    /// unit has no processes. Returns the last exit record, which is also removed.
+    /// Stops a unit, awaits `release`, and removes the file that the unit needs to start. Returns the last exit record,
+    /// which is also removed.
     async fn stop(
         &self,
         unit: &str,
         file: &Path,
         exit: &Path,
-        stop: Option<FenceRequest>,
+        release: impl Future<Output = Result<(), UnitsError>>,
     ) -> Result<Option<ExitRecord>, UnitsError> {
         let prevent_restart = async {
-            if let Some(stop) = stop {
-                self.call_fence(unit, stop).await?;
-            }
+            release.await?;
             // The launcher refuses to start a unit without its file, so an inactive unit stays inactive.
             run_dir::remove(file).map_err(file_error(unit))
         };
@@ -358,7 +368,10 @@ impl<N: NixStore> Units for Systemd<N> {
             UnitChange::DiscardVm(instance, attempt) => self.discard_vm(instance, *attempt).await,
             UnitChange::StartTask(task) => self.start_task(task).await,
             UnitChange::StopTask(task) => {
-                self.stop(&task_unit(*task), &self.run_dir.task(*task), &self.run_dir.task_exit(*task), None).await?;
+                self.stop(&task_unit(*task), &self.run_dir.task(*task), &self.run_dir.task_exit(*task), async {
+                    Ok(())
+                })
+                .await?;
                 self.pruner.schedule(self.settings.data_dir.join("tasks"), self.run_dir.clone());
                 // Remove the GC root last, as for a VM.
                 self.runners.release_task(*task).await

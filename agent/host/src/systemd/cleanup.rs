@@ -1,4 +1,4 @@
-//! The files that an instance leaves on this host.
+//! The files and devices that an instance leaves on this host.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,6 +14,8 @@ use crate::run_dir;
 
 /// Prefix of the unit that deletes an instance's files, which belong to the VM user and are inaccessible to the agent.
 const PURGE_PREFIX: &str = "blixard-purge@";
+/// Prefix of the unit that removes an instance's taps and shares.
+const REMOVE_DEVICES_PREFIX: &str = "blixard-remove-devices@";
 
 /// How long one attempt to stop an instance waits for its writes to reach shared storage, and how often it looks.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,6 +32,17 @@ impl<N> Systemd<N> {
         tokio::time::timeout(SYNC_TIMEOUT, synced)
             .await
             .map_err(|_| UnitsError::Unsynced { instance: instance.clone() })
+    }
+
+    /// Removes the devices of a stopped instance, unless its own cleanup has. A failure is only logged, because the
+    /// instance must be free to start elsewhere.
+    pub(super) async fn remove_leftover_devices(&self, instance: &InstanceId) {
+        if !self.run_dir.vm(instance).exists() || self.run_dir.vm_cleaned(instance).exists() {
+            return;
+        }
+        if let Err(error) = self.run_oneshot(format!("{REMOVE_DEVICES_PREFIX}{instance}.service")).await {
+            tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot remove the devices of a stopped VM");
+        }
     }
 
     pub(super) fn find_instances_with_files(&self) -> BTreeSet<InstanceId> {
@@ -49,7 +62,10 @@ impl<N> Systemd<N> {
         if !self.volumes.has_leftovers(instance) {
             return Ok(());
         }
-        let unit = format!("{PURGE_PREFIX}{instance}.service");
+        self.run_oneshot(format!("{PURGE_PREFIX}{instance}.service")).await
+    }
+
+    async fn run_oneshot(&self, unit: String) -> Result<(), UnitsError> {
         match self.services.bus.job("StartUnit", &(&*unit, "replace")).await {
             Ok(result) if result == "done" => Ok(()),
             Ok(result) => Err(UnitsError::StartFailed { unit, result }),
