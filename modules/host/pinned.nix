@@ -92,10 +92,8 @@ let
       visible = paths ++ uses.readOnlyDirectories;
       passthru = lib.filter (interface: interface.mode == "passthru") uses.interfaces;
     in
-    {
-      overrideStrategy = "asDropin";
-      restartIfChanged = false;
-      stopIfChanged = false;
+    import ../lib/drop-in.nix
+    // {
       # Makes systemd stop the VM before the daemons of its shares.
       after = map (share: "blixard-share-${name}-0-${share.tag}.service") uses.shares;
       unitConfig.RequiresMountsFor = map path visible;

@@ -67,16 +67,16 @@ let
     };
 
   # Only these VMs name the mount in their sandbox, because setting that up blocks while the storage hangs.
-  grant = each: {
-    overrideStrategy = "asDropin";
-    restartIfChanged = false;
-    stopIfChanged = false;
-    after = map (unit: "${unit}.service") (
-      [ (monitorName each.mountPoint) ] ++ map (share: share.unit) (sharesOf each)
-    );
-    environment.BLIXARD_SHARED_STORAGE = each.mountPoint;
-    serviceConfig.ReadWritePaths = [ "-${each.mountPoint}" ];
-  };
+  grant =
+    each:
+    import ../lib/drop-in.nix
+    // {
+      after = map (unit: "${unit}.service") (
+        [ (monitorName each.mountPoint) ] ++ map (share: share.unit) (sharesOf each)
+      );
+      environment.BLIXARD_SHARED_STORAGE = each.mountPoint;
+      serviceConfig.ReadWritePaths = [ "-${each.mountPoint}" ];
+    };
 in
 {
   options.services.blixard.sharedStorage.mountPoints = lib.mkOption {

@@ -155,13 +155,17 @@ in
         "nix-daemon.socket"
       ]
       ++ kvmModules;
-      # ssh is for `exec:` checks.
+      # ssh is for `exec:` checks, and curl for notifications.
       path = [
         config.nix.package
         config.programs.ssh.package
+        pkgs.curl
       ];
-      # nix-store reads $HOME, and /root is inaccessible.
-      environment.HOME = "/run/blixard";
+      # Only notifications use the proxy. Connections between hosts are always direct.
+      environment = import ../lib/proxy.nix { inherit config lib; } // {
+        # nix-store reads $HOME, and /root is inaccessible.
+        HOME = "/run/blixard";
+      };
       # An agent restart does not affect VMs, so a switch restarts the agent in one step. A new manifest causes only a
       # reload.
       stopIfChanged = false;

@@ -92,7 +92,7 @@ in
           config.programs.ssh.package
         ]
         ++ optional (restic.rcloneConfigFile != null || lib.hasPrefix "rclone:" repository) pkgs.rclone;
-        environment = {
+        environment = import ../lib/proxy.nix { inherit config lib; } // {
           HOME = "/root";
           RCLONE_CONFIG = restic.rcloneConfigFile;
         };

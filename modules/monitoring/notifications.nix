@@ -1,13 +1,9 @@
 # Notifications about problems, and the heartbeat.
-{
-  config,
-  lib,
-  pkgs,
-  ...
-}:
+{ config, lib, ... }:
 let
   inherit (lib) mkIf mkOption types;
   cfg = config.services.blixard.notifications;
+  proxy = import ../lib/proxy.nix { inherit config lib; };
 
   endpointOptions = {
     url = mkOption {
@@ -51,7 +47,8 @@ let
       ];
       description = ''
         Absolute path of the program, and its arguments. It reads the message as an email from standard input, and
-        must exit with status 0 within 15 seconds. It runs in a unit of its own, outside the agent's sandbox.
+        must exit with status 0 within 15 seconds. It runs in a unit of its own, outside the agent's sandbox,
+        with the host's programs in its `PATH`.
       '';
     };
     user = mkOption {
@@ -75,7 +72,10 @@ let
       "--property=RuntimeMaxSec=15"
       "--property=TimeoutStopSec=2"
       "--property=KillMode=process"
+      # A transient unit would otherwise find only systemd's programs.
+      "--setenv=PATH=/run/wrappers/bin:/run/current-system/sw/bin"
     ]
+    ++ map (name: "--setenv=${name}") (lib.attrNames proxy)
     ++ map (name: "--setenv=BLIXARD_${name}") [
       "ID"
       "STATUS"
@@ -183,7 +183,5 @@ in
       delay_seconds = cfg.delaySeconds;
       transition_seconds = cfg.transitionSeconds;
     };
-
-    systemd.services.blixard.path = [ pkgs.curl ];
   };
 }
