@@ -4,6 +4,10 @@ logs=$(mktemp -d)
 trap 'rm -rf "$logs"' EXIT
 results=$logs/results
 started=$(date +%s)
+# Warnings fail the build only with this release, which CI uses: each new one adds lints.
+pinned_rust=1.95
+# If set, the name of the only check to run.
+only=
 
 # report LINE: prints a result and records it for the summary.
 report() { printf '%s\n' "$1" | tee -a "$results"; }
@@ -121,12 +125,14 @@ static_checks() {
   fi
 }
 
+has_pinned_rust() { run_cargo --version | grep -qF "cargo $pinned_rust."; }
+
 # lint COMMAND...: a build that must have no warnings. cargo replays cached warnings, each with its location after an arrow.
 lint() {
   said=$("$@" 2>&1)
   status=$?
   printf '%s\n' "$said"
-  [ "$status" = 0 ] && ! printf '%s\n' "$said" | grep -q '^ *--> '
+  [ "$status" = 0 ] && ! { has_pinned_rust && printf '%s\n' "$said" | grep -q '^ *--> '; }
 }
 
 build_tests() {

@@ -14,7 +14,7 @@ concurrency:
 
 jobs:
   flake:
-    name: nix flake check
+    name: flake checks
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
@@ -29,8 +29,14 @@ jobs:
       - uses: cachix/install-nix-action@v31
         with:
           extra_nix_config: system-features = big-parallel kvm nixos-test
-      # The runner has memory for the hosts of one scenario at a time.
-      - run: nix flake check --keep-going --max-jobs 1 --print-build-logs
+      # `nix flake check` evaluates all checks in one process, for which the runner has too little memory.
+      - name: Build each check
+        run: |
+          status=0
+          for check in $(nix eval --json .#checks.x86_64-linux --apply builtins.attrNames | jq -r '.[]'); do
+            nix build --no-link --max-jobs 1 --print-build-logs ".#checks.x86_64-linux.$check" || status=1
+          done
+          exit "$status"
       - name: Follow the installation steps with the locked nixpkgs
         run: |
           NIX_PATH=$(nix flake archive --json | jq -r '.inputs | "nixpkgs=\(.nixpkgs.path):microvm=\(.microvm.path)"')
@@ -50,5 +56,5 @@ jobs:
         run: |
           docker run --rm --init --privileged --cgroupns=host \
             --volume /dev:/dev --volume /tmp --volume /var/cache/blixard-rig \
-            --volume "$PWD:/source" --workdir /source rust:1-bookworm \
+            --volume "$PWD:/source" --workdir /source rust:1.95-bookworm \
             sh -c 'apt-get update && apt-get install --yes --no-install-recommends npm && tests/all'

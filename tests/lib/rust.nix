@@ -29,7 +29,9 @@ in
 {
   clippy = check "clippy" {
     nativeBuildInputs = [ pkgs.clippy ];
-    buildPhase = "cargo clippy --workspace --all-targets --frozen --jobs $NIX_BUILD_CORES -- --deny warnings";
+    # Only the lints that are errors by default fail this check. The toolchain follows nixpkgs, and each Rust release adds
+    # warnings; tests/all denies those with the release that tests/checks.sh pins.
+    buildPhase = "cargo clippy --workspace --all-targets --frozen --jobs $NIX_BUILD_CORES";
   };
 
   rust-tests = check "tests" {
