@@ -7,10 +7,11 @@ import json
 import os
 import shlex
 import time
+from signal import ITIMER_REAL, getitimer
 
 # Where guests answer HTTP; replica k of a VM is k further on. The guests of both stages are made so.
 ADDRESSES = {"web": 100, "db": 110, "huge": 120, "files": 130, "disks": 140, "ledger": 150, "vault": 160, "shop": 170,
-             "cache": 180, "assets": 190, "mail": 200}
+             "cache": 180, "assets": 190, "mail": 200, "archive": 220}
 
 # A guest in a NixOS VM has an emulated processor in an emulated or nested one, and takes minutes to boot.
 MAX_WAIT = int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "300"))
@@ -19,18 +20,29 @@ MAX_WAIT = int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "300"))
 NIX_STORE = '"$(readlink -f "$(command -v nix-store)")"'
 
 
+def within_limit(timeout):
+    """Shortens a wait so that it reports its own failure, a moment before the rig's limit for the scenario would."""
+    left = getitimer(ITIMER_REAL)[0]
+    return min(timeout, max(int(left) - 3, 1)) if left else timeout
+
+
+def poll_interval(waited):
+    """Grows with the wait, because polling takes CPU time from the hosts."""
+    return min(max(waited / 2, 0.1), 0.5)
+
+
 def wait_for(what, look, enough, timeout=MAX_WAIT):
     """What `look` saw when it was `enough`. Fails with the last thing seen."""
-    deadline = time.monotonic() + timeout
+    timeout = within_limit(timeout)
+    start = time.monotonic()
     while True:
-        began = time.monotonic()
         seen = look()
         if enough(seen):
             return seen
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - start
+        if waited > timeout:
             raise AssertionError(f"waited {timeout} s for {what}; last seen:\n{json.dumps(seen, indent=1)}")
-        # On a busy machine, polling would otherwise take the CPU time that the hosts need.
-        time.sleep(min(max(3 * (time.monotonic() - began), 0.1), 0.4))
+        time.sleep(poll_interval(waited))
 
 
 def uptime(host):
@@ -176,14 +188,19 @@ def units(instance):
     return [f"blixard-auto@{instance}.service", f"blixard-vm@{instance}.service"]
 
 
+def list_vm_units(host, instance, options=""):
+    """Returns those that are not inactive. `systemctl show` would make systemd load the others, which is slow."""
+    listed = host.succeed(f"systemctl list-units --plain --no-legend --full {options} {' '.join(units(instance))}")
+    return [line.split()[0] for line in listed.splitlines()]
+
+
 def unit(host, instance):
     """The one that it has there; where it has none, any."""
-    loaded = (name for name in units(instance) if host.get_unit_property(name, "ActiveState") != "inactive")
-    return next(loaded, units(instance)[0])
+    return [*list_vm_units(host, instance), units(instance)[0]][0]
 
 
 def is_active(host, instance):
-    return host.get_unit_property(unit(host, instance), "ActiveState") == "active"
+    return bool(list_vm_units(host, instance, "--state=active"))
 
 
 def process(host, instance):

@@ -107,16 +107,14 @@ let
 
   common = units hosts.one_host_runs_a_vm.alpha;
 
-  # Optional units, by path.
+  # The units of a host with optional features, by path. tests/render keeps those that differ from the common ones.
   own =
     host:
     let
       path = name: unit: if unit.overrideStrategy == "asDropin" then "${name}.d/overrides.conf" else name;
     in
-    lib.mapAttrs' (name: unit: lib.nameValuePair (path name unit) unit.text) (
-      removeAttrs (lib.filterAttrs (name: _: lib.hasPrefix "blixard" name) (nixos host).systemd.units) (
-        lib.attrNames common
-      )
+    lib.mapAttrs' (name: unit: lib.nameValuePair (path name unit) (unit.text + requiredBy unit)) (
+      lib.filterAttrs (name: _: lib.hasPrefix "blixard" name) (nixos host).systemd.units
     );
 
   rendered =
@@ -194,10 +192,21 @@ in
     lib.mapAttrs (
       name: host:
       let
-        evaluated = alone host;
+        # Only NixOS derives the variables of a proxy.
+        hasProxy = (alone host).networking ? proxy;
+        evaluated = alone {
+          imports = [ host ];
+          networking = lib.optionalAttrs hasProxy {
+            proxy = { inherit ((nixos host).networking.proxy) envVars; };
+          };
+        };
         of = rendered evaluated;
         uses = lib.any (uses: uses.host == name) (lib.attrValues of.uses);
-        hasOwn = uses || of.config ? backups || evaluated.services.blixard.sharedStorage.mountPoints != [ ];
+        hasOwn =
+          hasProxy
+          || uses
+          || of.config ? backups
+          || evaluated.services.blixard.sharedStorage.mountPoints != [ ];
       in
       of // { units = lib.optionalAttrs hasOwn (own host); }
     )

@@ -2,6 +2,7 @@
 
     python3 tests/rig                            every scenario of tests/all, side by side
     python3 tests/rig CLAIM...                   these
+    python3 tests/rig --together [CLAIM...]      the same, with one line for each even if there is only one
     python3 tests/rig --kvm [SCENARIO...]        the scenarios of tests/kvm, or these of them, one at a time
     python3 tests/rig --hosts-of SCENARIO FILE.py
                                                  run a script on the hosts of a scenario, in place of its scenario.py
@@ -46,6 +47,9 @@ def main(arguments: list[str]) -> int:
             prepare([scenario])
         isolate()
         return 0 if run_script(scenario, script, agent) else 1
+    is_together = arguments[:1] == ["--together"]
+    if is_together:
+        arguments = arguments[1:]
     option = arguments[:1] if arguments[:1] in (["--measure"], ["--kvm"]) else []
     run = measure if option == ["--measure"] else run_scenario
     if option:
@@ -57,7 +61,7 @@ def main(arguments: list[str]) -> int:
     if unknown:
         sys.exit(f"rig: there is no {', '.join(sorted(unknown))}; there are: {', '.join(known)}")
     agent = agent_binary(os.environ.get("BLIXARD_BIN"))
-    if len(asked) == 1:
+    if len(asked) == 1 and not is_together:
         if not is_isolated():
             prepare(asked)
         isolate()

@@ -8,7 +8,7 @@ import shutil
 from pathlib import Path
 
 from cache import digest, obtain, tell
-from image import NEWER_SUITE, image, put
+from image import SUITE, image, put
 from network import run
 
 PACKAGES = [
@@ -45,7 +45,7 @@ ROOT_OFFSET_BYTES = 65 << 20
 
 def cloud_image() -> Path:
     """Returns the image in qcow2 format, which is built once."""
-    return obtain("cloud_image", digest(NEWER_SUITE, PACKAGES, FILES, BOOT_PARTITION), _build) / "debian.qcow2"
+    return obtain("cloud_image", digest(SUITE, PACKAGES, FILES, BOOT_PARTITION), _build) / "debian.qcow2"
 
 
 def _build(into: Path) -> None:
@@ -54,7 +54,7 @@ def _build(into: Path) -> None:
     disk = into / "disk.raw"
     run("env", "INITRD=No", "mmdebstrap", "--quiet", "--mode=root", "--variant=essential", "--format=directory",
         "--include=" + ",".join(PACKAGES), "--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/doc/*",
-        NEWER_SUITE, str(root))
+        SUITE, str(root))
     for path, text in FILES.items():
         put(root / path, text)
     run("chroot", str(root), "sh", "-euc", BOOT_PARTITION)

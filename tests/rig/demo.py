@@ -68,8 +68,11 @@ def show(rig: Rig) -> None:
         text = prelude.wait_for_answer(host, instance).strip()
         say(f"{instance} is running on {host.name}; http://{prelude.address(instance)} responds: {text}")
     prelude.wait_for_health(rig.machines[0])
-    migrate(rig)
-    wanted = add_database(rig)
+    wanted = prelude.manifest(rig.machines[0])
+    # A replica would otherwise have to run for 20 s before the other one may be moved or updated.
+    wanted["vms"]["web"]["minHealthySeconds"] = 0
+    migrate(rig, wanted)
+    add_database(rig, wanted)
     lost, kept = prelude.wait_until_in_sync(rig.machines, DATABASE)
     say(f"{DATABASE} is running on {lost.name}, and the copy of its volume on {kept.name} is in sync")
     # The power failure should affect the database and one replica.
@@ -102,10 +105,10 @@ def show(rig: Rig) -> None:
     update(rig, [machine for machine in rig.machines if machine is not lost], wanted)
 
 
-def migrate(rig: Rig) -> None:
+def migrate(rig: Rig, wanted: dict[str, Any]) -> None:
     """Migrates a VM of its own, because the guests of web have a 9p share."""
     say("adding VM cache, to migrate it live")
-    alpha, wanted = rig.machines[0], prelude.manifest(rig.machines[0])
+    alpha = rig.machines[0]
     cache = wanted["vms"]["web"] | {"runners": [rig.runners[MIGRANT]], "memoryMiB": 128}
     prelude.apply(alpha, wanted | {"vms": wanted["vms"] | {"cache": cache}})
     source = prelude.wait_for_vm(rig.machines, MIGRANT)
@@ -120,16 +123,14 @@ def migrate(rig: Rig) -> None:
     prelude.wait_for("its removal", lambda: prelude.row(prelude.status(alpha)["vms"], "instance", MIGRANT), lambda vm: not vm)
 
 
-def add_database(rig: Rig) -> dict[str, Any]:
-    """Declares the VM of DATABASE, and returns the new manifest."""
+def add_database(rig: Rig, wanted: dict[str, Any]) -> None:
+    """Adds the VM of DATABASE to the manifest, and applies that."""
     say("adding VM shop: SQLite on an ext4 volume, with volumes.replicas = 2")
-    wanted = prelude.manifest(rig.machines[0])
     # The lost host stays the standby, which leaves capacity for the user's own VM.
     volumes = {"replicas": 2, "standbyTimeoutSeconds": 65535}
     own = {"runners": [rig.runners[DATABASE]], "memoryMiB": 128, "diskMiB": 32, "volumes": volumes}
     wanted["vms"]["shop"] = wanted["vms"]["web"] | own
     prelude.apply(rig.machines[0], wanted)
-    return wanted
 
 
 def update(rig: Rig, hosts: list[Machine], wanted: dict[str, Any]) -> None:

@@ -25,7 +25,7 @@ from network import Network, run
 from observer import Observer
 from pulses import Pulses
 from report import Report, quantile
-from store import MOBILE, store
+from store import MOBILE, store, within_limit
 from takeover import BY_HAND, Takeover, boot_by_hand, http_get
 
 SCENARIO_TIMEOUT = 240
@@ -111,6 +111,7 @@ def subtest(name: str) -> Iterator[None]:
 
 def retry(fn: Callable[[bool], bool], timeout: int = 900) -> None:
     """Until `fn(False)`; at the end `fn(True)`, which may say what is missing."""
+    timeout = within_limit(timeout)
     deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
         if fn(False):

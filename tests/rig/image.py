@@ -1,6 +1,6 @@
 """The Debian root that every host has as its read-only lower layer, and the parts that a microVM is made of.
 
-Both come from mmdebstrap (about 20 s, downloads), so a machine needs neither Nix nor QEMU of its own. Nothing
+Both come from mmdebstrap (about a minute, downloads), so a machine needs neither Nix nor QEMU of its own. Nothing
 of the machine's own configuration leaks in.
 """
 
@@ -12,15 +12,28 @@ import struct
 import subprocess
 from pathlib import Path
 
+import programs
 from cache import digest, obtain, tell
 
-SUITE = "bookworm"
+SUITE = "trixie"
 PACKAGES = """
     systemd systemd-sysv dbus iproute2 iputils-ping curl netcat-openbsd procps util-linux ca-certificates
     nix-bin socat busybox-static openssh-client dropbear-bin sqlite3 e2fsprogs
     fdisk qemu-utils xz-utils avahi-daemon libnss-mdns nftables rclone
+    qemu-system-x86 ovmf virtiofsd restic
 """.split()
-KERNEL = "linux-image-amd64"
+# QEMU is that of the backports, as new as on NixOS. SUITE's own is the oldest that can migrate guests and replicate volumes.
+# The guests have the kernel of the previous release, which needs less memory.
+KERNEL_SUITE = "bookworm"
+SOURCES = [f"deb http://deb.debian.org/debian {suite} main" for suite in (SUITE, f"{SUITE}-backports", KERNEL_SUITE)]
+PINS = f"""Package: src:qemu src:seabios
+Pin: release n={SUITE}-backports
+Pin-Priority: 990
+
+Package: *
+Pin: release n={KERNEL_SUITE}
+Pin-Priority: -1
+"""
 
 # Units that expect hardware or a network to the outside, or that only cost time.
 MASKED = """
@@ -30,7 +43,7 @@ MASKED = """
     apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer
     systemd-tmpfiles-clean.timer avahi-daemon.service avahi-daemon.socket systemd-sysusers.service systemd-initctl.socket
     systemd-tmpfiles-setup-dev.service systemd-remount-fs.service systemd-user-sessions.service dev-mqueue.mount
-    sys-fs-fuse-connections.mount
+    sys-fs-fuse-connections.mount ldconfig.service systemd-journal-catalog-update.service systemd-update-done.service
 """.split()
 
 # Two things must be right before systemd looks at them. With --network-namespace-path, /sys shows the interfaces of the
@@ -48,7 +61,8 @@ done
 # Each sandbox of a service reads the list of mounts some fifty times.
 for d in cgroup/blkio cgroup/freezer cgroup/cpuset; do umount /sys/fs/$d 2>/dev/null; done
 while umount /run/host/os-release 2>/dev/null || umount /run/host/incoming 2>/dev/null; do :; done
-exec /lib/systemd/systemd "$@"
+# On a machine with cgroup v1 or hybrid cgroups, systemd 257 boots only if it is forced to.
+exec /lib/systemd/systemd SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1 "$@"
 """
 
 FILES = {
@@ -71,21 +85,15 @@ KillMode=process
 """,
     # No build users, no substituters: the store is what the rig puts there.
     "etc/nix/nix.conf": "experimental-features = nix-command flakes\nsandbox = false\nbuild-users-group =\nsubstituters =\n",
+    # The programs of a login shell, which tasks and notification commands get.
+    "etc/tmpfiles.d/rig.conf": "L /run/current-system/sw/bin - - - - /usr/bin\n",
     "etc/machine-id": "",  # filled in per host, from nspawn's --uuid
 }
 
-# SUITE has QEMU 7.2, which cannot replicate volumes, and the old virtiofsd, which takes other options and requires root.
-# Its restic cannot wait for a lock.
-NEWER_SUITE = "trixie"
-NEWER_PACKAGES = ["qemu-system-x86", "ovmf", "virtiofsd", "restic"]
+# As on NixOS, a unit without a PATH of its own finds only systemd's programs. What a scenario starts gets the scenario's PATH.
+DEFAULT_PATH = f"[Manager]\nDefaultEnvironment=PATH={programs.DIRECTORY}/systemd/bin\n"
+SYSTEMD_RUN = '#!/bin/sh\nexec /usr/bin/systemd-run --setenv=PATH "$@"\n'
 LOADER = "/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2"
-
-# virtiofsd comes with its own libraries, and its loader is named after it, which gives the process its name.
-VIRTIOFSD_LIBRARIES = "libc.so.6 libm.so.6 libgcc_s.so.1 libcap-ng.so.0 libseccomp.so.2".split()
-VIRTIOFSD = """#!/bin/sh
-top=/usr/lib/virtiofsd
-exec $top/virtiofsd --library-path $top $top/program "$@"
-"""
 
 # What services.blixard makes on NixOS: the group that may use the agent's socket, and the users of its services.
 ACCOUNTS = """
@@ -105,33 +113,36 @@ GUEST_MODULES = """
 EXT4_MODULES = "crc32c_generic crc16 mbcache jbd2 ext4".split()
 # For a guest that has a serial port to the rig.
 PORT_MODULES = ["virtio_console"]
-GUEST_FIRMWARE = ["qemu/qboot.rom", "qemu/linuxboot_dma.bin", "qemu/pvh.bin", "qemu/kvmvapic.bin", "seabios/bios-256k.bin",
-                  "seabios/vgabios-stdvga.bin"]
+QEMU_FIRMWARE = ["qboot.rom", "linuxboot_dma.bin", "pvh.bin", "kvmvapic.bin"]
+SEABIOS_FIRMWARE = ["bios-256k.bin", "vgabios-stdvga.bin"]
 # Where the hosts have the directory FV of nixpkgs' OVMF.
 UEFI_FIRMWARE = "usr/share/OVMF"
 
 # The hook runs outside of the new root, with apt set up as mmdebstrap has it (mirror, proxy, lists).
-DOWNLOAD_KERNEL = f"""
+DOWNLOAD = f"""
     cd "$1/opt"; export APT_CONFIG=$MMDEBSTRAP_APT_CONFIG
-    apt-get -q download "$(apt-cache depends {KERNEL} | sed -n 's/^ *Depends: *//p' | head -n1)"
+    apt-get -q download "$(apt-cache depends linux-image-amd64/{KERNEL_SUITE} | sed -n 's/^ *Depends: *//p' | head -n1)/{KERNEL_SUITE}"
+    apt-get -q download qemu-system-x86/{SUITE} qemu-system-data/{SUITE}
 """
 
 
 def image() -> Path:
     """The directory with `root` and `parts` in it."""
-    recipe = (SUITE, PACKAGES, MASKED, FIRST_PROCESS, VIRTIOFSD, FILES, ACCOUNTS, GUEST_MODULES, GUEST_FIRMWARE, DOWNLOAD_KERNEL,
-              LAUNCHER, EXT4_MODULES, PORT_MODULES, NEWER_SUITE, NEWER_PACKAGES, VIRTIOFSD_LIBRARIES, UEFI_FIRMWARE)
-    return obtain("image", digest(recipe), _make)
+    recipe = [Path(file).read_text() for file in (__file__, programs.__file__)]
+    return obtain("image", digest(recipe, FILES), _make)
 
 
 def _make(into: Path) -> None:
-    tell("rig: downloading a Debian root for the hosts (once, about 20 s)")
-    root, parts = into / "root", into / "parts"
+    tell("rig: downloading a Debian root for the hosts (once, about a minute)")
+    root, parts, pins = into / "root", into / "parts", into / "pins"
+    pins.write_text(PINS)
     # mmdebstrap reads its standard input, and what it has to say is only of interest if it fails.
     made = subprocess.run(
         ["mmdebstrap", "--quiet", "--mode=root", "--variant=minbase", "--format=directory",
-         '--aptopt=APT::Install-Recommends "false"', "--include=" + ",".join(PACKAGES),
-         "--customize-hook=" + DOWNLOAD_KERNEL, f'--customize-hook=chroot "$1" sh -ec \'{ACCOUNTS}\'', SUITE, str(root)],
+         '--aptopt=APT::Install-Recommends "false"', "--include=" + ",".join(PACKAGES), "--dpkgopt=force-unsafe-io",
+         *(f"--dpkgopt=path-exclude=/usr/share/{unused}/*" for unused in ("doc", "locale", "man")),
+         f"--setup-hook=upload {pins} /etc/apt/preferences.d/rig", "--customize-hook=" + DOWNLOAD,
+         f'--customize-hook=chroot "$1" sh -ec \'{ACCOUNTS}\'', SUITE, str(root), *SOURCES],
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     if made.returncode:
         raise SystemExit(f"rig: mmdebstrap could not make the hosts' root:\n{made.stdout[-4000:]}")
@@ -144,45 +155,19 @@ def _make(into: Path) -> None:
     for path, text in FILES.items():
         put(root / path, text)
     put(root / "rig-init", FIRST_PROCESS, 0o755)
-    newer = into / "newer"
-    subprocess.run(["mmdebstrap", "--quiet", "--mode=root", "--variant=extract", "--format=directory",
-                    "--include=" + ",".join(NEWER_PACKAGES), NEWER_SUITE, str(newer)], stdin=subprocess.DEVNULL, check=True)
-    _add_virtiofsd(root, newer)
-    _add_qemu(root, newer, parts / "qemu")
-    shutil.copy(newer / "usr/bin/restic", root / "usr/bin")
-    shutil.rmtree(newer)
+    put(root / "etc/systemd/system.conf.d/path.conf", DEFAULT_PATH)
+    put(root / "usr/local/bin/systemd-run", SYSTEMD_RUN, 0o755)
+    programs.link_programs(root)
+    (root / "usr/bin/virtiofsd").symlink_to("../libexec/virtiofsd")
+    for name in ("CODE", "VARS"):
+        (root / UEFI_FIRMWARE / f"OVMF_{name}.fd").symlink_to(f"OVMF_{name}_4M.fd")
     wanted = root / "etc/systemd/system/sockets.target.wants/nix-daemon.socket"
     wanted.parent.mkdir(exist_ok=True)
+    wanted.unlink(missing_ok=True)
     wanted.symlink_to("../nix-daemon.socket")
     for path in ("nix", "var/log/journal", "opt/blixard/bin", "var/empty"):
         (root / path).mkdir(parents=True, exist_ok=True)
     _collect_parts(root, parts)
-    shutil.rmtree(root / "usr/share/doc", ignore_errors=True)
-
-
-def _add_virtiofsd(root: Path, unpacked: Path) -> None:
-    top, libraries = root / "usr/lib/virtiofsd", unpacked / "usr/lib/x86_64-linux-gnu"
-    top.mkdir()
-    for library in VIRTIOFSD_LIBRARIES:
-        shutil.copy(libraries / library, top)
-    shutil.copy(libraries / "ld-linux-x86-64.so.2", top / "virtiofsd")
-    shutil.copy(unpacked / "usr/libexec/virtiofsd", top / "program")
-    put(root / "usr/bin/virtiofsd", VIRTIOFSD, 0o755)
-
-
-def _add_qemu(root: Path, unpacked: Path, part: Path) -> None:
-    """Bundles QEMU in `part` for the runners, and installs the same files on the hosts."""
-    _bundle(unpacked, "/usr/bin/qemu-system-x86_64", part, "-L \"$top/share\"")
-    (part / "share").mkdir()
-    for rom in GUEST_FIRMWARE:
-        shutil.copy(unpacked / "usr/share" / rom, part / "share")
-    shutil.copy(part / "share/qboot.rom", part / "share/bios-microvm.bin")
-    shutil.copytree(unpacked / "usr/share/qemu/keymaps", part / "share/keymaps")
-    shutil.copytree(part, root / "usr/lib/qemu-system", copy_function=os.link)
-    (root / "usr/bin/qemu-system-x86_64").symlink_to("../lib/qemu-system/bin/qemu-system-x86_64")
-    (root / UEFI_FIRMWARE).mkdir()
-    for name in ("CODE", "VARS"):
-        shutil.copy(unpacked / f"usr/share/OVMF/OVMF_{name}_4M.fd", root / UEFI_FIRMWARE / f"OVMF_{name}.fd")
 
 
 def put(path: Path, text: str, mode: int = 0o644) -> None:
@@ -194,14 +179,32 @@ def put(path: Path, text: str, mode: int = 0o644) -> None:
 # ------------------------------------------------------------------------------------------- what a microVM is made of
 
 def _collect_parts(root: Path, parts: Path) -> None:
-    """Directories that microvm/default.nix imports one by one, except for `qemu`."""
+    """Directories that microvm/default.nix imports one by one."""
     (parts / "busybox/bin").mkdir(parents=True)
     shutil.copy2(root / "bin/busybox", parts / "busybox/bin/busybox")
     _collect_kernel(root, parts / "kernel")
+    _collect_qemu(root, "/", parts / "qemu")
+    for package in (root / "opt").glob("qemu-*.deb"):
+        subprocess.run(["dpkg-deb", "-x", str(package), str(root / "opt/oldest")], check=True)
+        package.unlink()
+    _collect_qemu(root, "/opt/oldest/", parts / "oldest")
+    shutil.rmtree(root / "opt/oldest")
     _bundle(root, "/usr/bin/socat", parts / "socat")
     _bundle(root, "/usr/sbin/dropbear", parts / "dropbear")
     _bundle(root, "/usr/bin/sqlite3", parts / "sqlite")
     _bundle(root, "/sbin/mke2fs", parts / "mke2fs")
+
+
+def _collect_qemu(root: Path, prefix: str, part: Path) -> None:
+    """Bundles the QEMU whose packages are unpacked at `prefix`."""
+    _bundle(root, f"{prefix}usr/bin/qemu-system-x86_64", part, "-L \"$top/share\"")
+    (part / "share").mkdir()
+    for rom in QEMU_FIRMWARE:
+        shutil.copy(_inside(root, f"{prefix}usr/share/qemu/{rom}"), part / "share")
+    for rom in SEABIOS_FIRMWARE:
+        shutil.copy(root / "usr/share/seabios" / rom, part / "share")
+    shutil.copy(part / "share/qboot.rom", part / "share/bios-microvm.bin")
+    shutil.copytree(_inside(root, f"{prefix}usr/share/qemu/keymaps"), part / "share/keymaps")
 
 
 def _collect_kernel(root: Path, kernel: Path) -> None:

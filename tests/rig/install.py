@@ -10,7 +10,6 @@ from pathlib import Path
 
 import rendered_files
 from catalog import scenario_directories
-from host import PATH
 from image import put
 from machine import BaseMachine, Machine
 
@@ -23,10 +22,8 @@ AGENT = "/opt/blixard/bin/blixard"
 NEXT_AGENT = "/opt/blixard-next/bin/blixard"
 SECRET = "only-for-tests-" + "0123456789abcdef" * 2 + "\n"
 
-# A NixOS unit finds programs by store paths; here they are where Debian has them.
-ON_DEBIAN = f"[Service]\nEnvironment=PATH={PATH}\n"
 # For a unit whose root directory has only the store.
-DEBIAN_PROGRAMS = "BindReadOnlyPaths=/bin /lib /lib64 /usr\n"
+DEBIAN_PROGRAMS = "[Service]\nBindReadOnlyPaths=/bin /lib /lib64 /usr\n"
 
 
 def agent_binary(given: str | None) -> Path:
@@ -46,7 +43,7 @@ def example(name: str) -> Path:
 
 def upgrade(machine: Machine) -> None:
     """Switch the host to the build that understands one level more."""
-    build = _newest([TARGET / "debug/blixard-next"], "tests/build")
+    build = _newest([TARGET / "debug/examples/blixard-next"], "tests/build")
     machine.copy_from_host(str(build), NEXT_AGENT)
     _switch(machine, AGENT, NEXT_AGENT)
 
@@ -106,21 +103,22 @@ def install(machine: BaseMachine, claim: str, agent: Path, runners: dict[str, st
     secret = None
     own = rendered_files.load(claim)[machine.name]
     shared = {path.name: path.read_text() for path in (RENDERED / "units").iterdir()}
-    for texts in (shared, own.units):
-        for name, text in sorted(texts.items()):
-            put(units / name, text)
-            if name.endswith(".service"):
-                put(units / f"{name}.d/debian.conf", ON_DEBIAN + (DEBIAN_PROGRAMS if "\nRootDirectory=" in text else ""))
-            for target in re.findall(r"^WantedBy=(multi-user|sockets)\.target$", text, re.MULTILINE):
-                wanted = units / f"{target}.target.wants" / name
-                wanted.parent.mkdir(exist_ok=True)
-                wanted.symlink_to(f"/etc/systemd/system/{name}")
-            for template in re.findall(r"^RequiredBy=(.+)$", text, re.MULTILINE):
-                for requirer in template.split():
-                    (units / f"{requirer}.requires").mkdir(exist_ok=True)
-                    (units / f"{requirer}.requires" / name).symlink_to(f"/etc/systemd/system/{name}")
-            credential = re.search(r"^LoadCredential=cluster-secret:(\S+)$", text, re.MULTILINE)
-            secret = credential[1] if credential else secret
+    for name, text in sorted((shared | own.units).items()):
+        put(units / name, text)
+        if name.endswith(".service"):
+            (units / f"{name}.d").mkdir(exist_ok=True)  # for the drop-ins of scenarios
+        if "\nRootDirectory=" in text:
+            put(units / f"{name}.d/debian.conf", DEBIAN_PROGRAMS)
+        for target in re.findall(r"^WantedBy=(multi-user|sockets)\.target$", text, re.MULTILINE):
+            wanted = units / f"{target}.target.wants" / name
+            wanted.parent.mkdir(exist_ok=True)
+            wanted.symlink_to(f"/etc/systemd/system/{name}")
+        for template in re.findall(r"^RequiredBy=(.+)$", text, re.MULTILINE):
+            for requirer in template.split():
+                (units / f"{requirer}.requires").mkdir(exist_ok=True)
+                (units / f"{requirer}.requires" / name).symlink_to(f"/etc/systemd/system/{name}")
+        credential = re.search(r"^LoadCredential=cluster-secret:(\S+)$", text, re.MULTILINE)
+        secret = credential[1] if credential else secret
     if secret is None:
         raise SystemExit(f"rig: no unit in {RENDERED / 'units'} loads the credential cluster-secret")
     put(machine.root / secret.lstrip("/"), SECRET, 0o600)

@@ -49,13 +49,22 @@ def isolate() -> None:
         home.mkdir()
     delegate(homes[UNIFIED].parent)
     delegate(homes[UNIFIED])
+    # The observer and the browser need their share of the CPUs as much as the hosts do.
+    own = homes.get("cpu", homes[UNIFIED]) / "rig"
+    own.mkdir()
+    _prefer(own.parent)
     libc = ctypes.CDLL(None)
+
+    def enter() -> None:
+        libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        (own / "cgroup.procs").write_text("0")
+
     inner = subprocess.Popen(
         ["unshare", "--mount", "--net", "--pid", "--ipc", "--uts", "--fork", "--kill-child", "--mount-proc",
          sys.executable, *sys.argv],
         env={"BLIXARD_TEST_MAX_WAIT": "60", **os.environ, TAG: tag,
              CGROUPS: json.dumps({name: str(path) for name, path in homes.items()})},
-        preexec_fn=lambda: libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL), close_fds=False)
+        preexec_fn=enter, close_fds=False)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: inner.kill())
     while True:
@@ -90,6 +99,13 @@ def _parents() -> dict[str, Path]:
     if UNIFIED in parents and "memory" in (mounts[UNIFIED] / "cgroup.controllers").read_text().split():
         parents[UNIFIED] = mounts[UNIFIED]
     return parents
+
+
+def _prefer(cgroup: Path) -> None:
+    """Gives a cgroup eight times the usual share of the CPUs, so that hosts keep their leases beside a build."""
+    for name, weight in {"cpu.shares": 8 * 1024, "cpu.weight": 8 * 100}.items():
+        if (cgroup / name).exists():
+            (cgroup / name).write_text(str(weight))
 
 
 def delegate(cgroup: Path) -> None:

@@ -1,7 +1,7 @@
 """A host with the methods that the NixOS test driver gives a machine: same names, signatures and meaning.
 
 https://nixos.org/manual/nixos/stable/#ssec-machine-objects. Two differences, in the scenario's favour: conditions are
-looked at ten times a second instead of once, and a failure also says what the command wrote to standard error. What it
+looked at several times a second instead of once, and a failure also says what the command wrote to standard error. What it
 has beyond that: misfortunes of its own, such as a full disk, a pause or a clock that is wrong.
 """
 
@@ -17,8 +17,7 @@ from clock import give_own_clock, set_clock
 from host import REBOOT, Host
 from journal import save_journal
 from network import Network
-
-INTERVAL = 0.1
+from store import poll_interval, within_limit
 
 
 class Failure(AssertionError):
@@ -32,7 +31,7 @@ class BaseMachine(ABC):
     network: Network
     root: Path
     binds: list[tuple[Path, str]]
-    poll_interval = INTERVAL
+    min_poll_interval = 0.0
 
     @abstractmethod
     def is_running(self) -> bool: ...
@@ -109,11 +108,13 @@ class BaseMachine(ABC):
         return last
 
     def _wait(self, what: str, test: Callable[[], bool], last_seen: Callable[[], str], timeout: float) -> None:
-        deadline = time.monotonic() + timeout
+        timeout = within_limit(timeout)
+        start = time.monotonic()
         while not test():
-            if time.monotonic() > deadline:
+            waited = time.monotonic() - start
+            if waited > timeout:
                 raise Failure(f"{self.name}: waited {timeout} s for {what}; last seen:\n{last_seen().strip()}")
-            time.sleep(self.poll_interval)
+            time.sleep(max(poll_interval(waited), self.min_poll_interval))
 
     def wait_for_unit(self, unit: str, user: str | None = None, timeout: int = 900) -> None:
         """Until the unit is active; at once an error if it failed, or is inactive with nothing about to start it."""
@@ -194,7 +195,7 @@ class BaseMachine(ABC):
         self.power_off(60)
 
     def wait_for_shutdown(self, timeout: float = 60) -> None:
-        self.wait_off(timeout)
+        self.wait_off(within_limit(timeout))
 
     def block(self) -> None:
         """Unplug the network cable."""

@@ -33,7 +33,7 @@ class Receiver:
                 self.send_response(status)
                 self.end_headers()
 
-            do_GET = do_POST
+            do_GET = do_HEAD = do_POST
 
             def log_message(self, *_: object) -> None:
                 pass

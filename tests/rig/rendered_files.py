@@ -4,8 +4,8 @@
     common   what is equal on all hosts
     hosts    for each host, what differs
 
-A host has a `config` (the tables of config.toml), a `manifest`, and the `units` that it has in addition to those in
-tests/rendered/units, each as a list of lines. `config` and `units` are split key by key. A manifest is never split.
+A host has a `config` (the tables of config.toml), a `manifest`, and the `units` that it has besides or instead of those
+in tests/rendered/units, each as a list of lines. `config` and `units` are split key by key. A manifest is never split.
 """
 
 import json

@@ -28,6 +28,7 @@ SHARED_INPUTS = [
     "tests/lib/scenarios.nix",
     "tests/lib/workloads.nix",
     "tests/render",
+    "tests/rig/programs.py",
     "tests/rig/rendered_files.py",
 ]
 RELATIVE_PATH = re.compile(r"(?<![\w./-])\.\.?/[\w./-]+")

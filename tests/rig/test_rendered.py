@@ -1,10 +1,12 @@
 """Tests the format of tests/rendered and the detection of stale files. Requires neither root nor Nix."""
 
+import re
 import tempfile
 import unittest
 from pathlib import Path
 
-from rendered_files import Table, json_text, pack, unpack
+from programs import without_store_paths
+from rendered_files import DIRECTORY, Table, json_text, load, names, pack, unpack
 from staleness import SHARED, changed, nodes_files, scenario_checksum, shared_checksums
 
 
@@ -27,6 +29,27 @@ class Packing(unittest.TestCase):
             packed = pack(hosts)
             self.assertEqual([packed["hosts"][name]["manifest"] for name in hosts], [hosts["a"]["manifest"], other])
             self.assertEqual(unpack(packed), hosts)
+
+
+class Units(unittest.TestCase):
+    def test_a_path_keeps_its_packages_and_an_unknown_one_is_refused(self) -> None:
+        store = f"/nix/store/{'a' * 32}"
+        nix = f"{store}-nix-2.34.1"
+        unit = f'Environment="PATH={nix}/bin:/run/sw/bin:{nix}/sbin"\nExecStart={store}-bash/bin/sh'
+        expected = 'Environment="PATH=/usr/lib/nixpkgs/nix/bin:/run/sw/bin"\nExecStart=/usr/bin/sh'
+        self.assertEqual(without_store_paths(unit), expected)
+        self.assertRaisesRegex(ValueError, "gawk", without_store_paths, f"PATH={store}-gawk-5/bin")
+
+    def test_a_drop_in_replaces_no_variable_of_its_template(self) -> None:
+        def variables(text: str) -> set[str]:
+            return set(re.findall(r'^Environment="(\w+)=', text, re.MULTILINE))
+
+        units = {name: text for scenario in names() for host in load(scenario).values() for name, text in host.units.items()}
+        drop_ins = {name: text for name, text in units.items() if name.endswith(".conf")}
+        self.assertTrue(drop_ins)
+        for name, text in drop_ins.items():
+            template = (DIRECTORY.parent / f"units/{name.partition('@')[0]}@.service").read_text()
+            self.assertEqual(variables(text) & variables(template), set(), name)
 
 
 class Staleness(unittest.TestCase):

@@ -1,15 +1,17 @@
-"""Runs scenarios in parallel, because they mostly wait. Scenarios that measure time run alone."""
+"""Runs as many scenarios in parallel as the machine can serve. Scenarios that measure time run alone."""
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
 from cache import CACHE
-from install import instances, script
+from install import script
 
 # Scenario → why it must run alone.
 ALONE = {
@@ -19,21 +21,11 @@ ALONE = {
     "the_fence_needs_nobody": "measures fencing latency",
     "what_was_answered_is_linearizable": "its clients saturate the CPUs",
 }
-# Scenario → its CPU cost in ordinary guests. These scenarios boot their guests or keep them writing; others resume idle
-# guests from a snapshot.
-BOOTING = {"a_guest_keeps_its_small_files": 3, "a_running_vms_volumes_are_backed_up_and_restored": 3,
-           "a_vm_of_microvm_nix_moves_in": 3, "a_vm_that_shares_the_store_fails_over": 3,
-           "a_vm_uses_a_directory_of_its_host": 3, "a_vm_moves_with_its_volumes": 3,
-           "a_replicated_vm_survives_its_host": 3, "no_acknowledged_write_is_lost": 4,
-           "a_guest_migrates_live": 2, "a_guest_migrates_with_its_storage": 2, "no_migration_runs_a_guest_twice": 2,
-           "a_replicated_vm_stays_protected": 2, "a_migrated_guest_keeps_its_setup": 2,
-           "no_suspended_guest_runs_twice": 3, "the_docs_examples_run": 2, "the_page_shows_300_hosts": 4}
-# Guests and their hosts share the CPUs: 2 guests per CPU leave a third of the time idle, and 3.5 leave a tenth.
-GUESTS_AT_ONCE = int(os.environ.get("BLIXARD_GUESTS", 3 * (os.cpu_count() or 1)))
-# Many scenarios only wait for leases to expire. One more may start after each interval in which the CPUs were this idle.
-IDLE_INTERVAL = 3
-IDLE_SHARE = 0.3
-GUESTS_WHEN_IDLE = GUESTS_AT_ONCE * 3 // 2
+CPUS = len(os.sched_getaffinity(0))
+# Scenarios mostly wait. Between these numbers, another starts only after an interval in which the CPUs had time to spare.
+MIN_RUNNING, MAX_RUNNING = CPUS, 3 * CPUS
+INTERVAL_SECONDS = 1.5
+IDLE_SHARE = 0.12
 LAST_RUN = CACHE / "last-run.json"  # scenario → whether it passed, and the seconds that it took
 SHOWN_LINES = 40, 160  # at the start, which has the failure, and at the end
 
@@ -44,48 +36,44 @@ def run_all(claims: list[str]) -> list[str]:
     """Returns the failed scenarios. Each is reported when it finishes. Those that failed last time run first."""
     last: dict[str, Result] = json.loads(LAST_RUN.read_text()) if LAST_RUN.exists() else {}
 
-    def urgency(claim: str) -> tuple[bool, int, float]:
+    def urgency(claim: str) -> tuple[bool, float]:
         # For a scenario that has never run here, only its size is known.
         passed, seconds = last.get(claim, (True, float(script(claim).stat().st_size)))
-        return passed, -_guests(claim), -seconds  # small and short ones fill the gaps
+        return passed, -seconds  # short ones fill the gaps at the end
 
     ordered = sorted(claims, key=urgency)
-    results = _run_side_by_side([claim for claim in ordered if claim not in ALONE])
-    results |= {claim: _run(claim) for claim in ordered if claim in ALONE}
+    # First, because tests/all runs the tests of the core in the CPU time that these leave.
+    results = {claim: _run(claim) for claim in ordered if claim in ALONE}
+    results |= run_side_by_side([claim for claim in ordered if claim not in ALONE], _run, _idle_seconds)
     LAST_RUN.write_text(json.dumps(last | results, indent=1))
     return [claim for claim in claims if not results[claim][0]]
 
 
-def _run_side_by_side(claims: list[str]) -> dict[str, Result]:
-    """A scenario starts once there is capacity for its guests. Smaller scenarios may start before a larger one."""
+def run_side_by_side(claims: list[str], run: Callable[[str], Result],
+                     idle_seconds: Callable[[], float]) -> dict[str, Result]:
+    """Starts the scenarios in order, so that a slow or busy machine runs fewer at once."""
     results: dict[str, Result] = {}
-    waiting, running = {claim: _guests(claim) for claim in claims}, dict[Future[Result], tuple[str, int]]()
-    limit = GUESTS_AT_ONCE
-    with ThreadPoolExecutor(GUESTS_WHEN_IDLE) as pool:
+    waiting, running = list(claims), dict[Future[Result], str]()
+    limit = MIN_RUNNING
+    with ThreadPoolExecutor(MAX_RUNNING) as pool:
         while waiting or running:
-            free = limit - sum(guests for _, guests in running.values())
-            limit = GUESTS_AT_ONCE
-            if claim := next((claim for claim, guests in waiting.items() if guests <= free), None):
-                running[pool.submit(_run, claim)] = claim, waiting.pop(claim)
-                continue
-            idle_before = _idle_seconds()
-            done = wait(running, IDLE_INTERVAL, FIRST_COMPLETED).done
-            if _idle_seconds() - idle_before > IDLE_SHARE * IDLE_INTERVAL:
-                limit = GUESTS_WHEN_IDLE
-            for ended in done:
-                claim, _ = running.pop(ended)
-                results[claim] = ended.result()
+            while waiting and len(running) < limit:
+                claim = waiting.pop(0)
+                running[pool.submit(run, claim)] = claim
+            before = idle_seconds()
+            for ended in wait(running, INTERVAL_SECONDS, FIRST_COMPLETED).done:
+                results[running.pop(ended)] = ended.result()
+            has_room = idle_seconds() - before > IDLE_SHARE * INTERVAL_SECONDS
+            limit = min(max(len(running) + has_room, MIN_RUNNING), MAX_RUNNING)
     return results
 
 
 def _idle_seconds() -> float:
     """Returns for how long the average CPU has been idle since boot."""
-    return float(Path("/proc/uptime").read_text().split()[1]) / (os.cpu_count() or 1)
-
-
-def _guests(claim: str) -> int:
-    """Returns the number of guests that a scenario boots initially; at least one, because hosts also use CPU time."""
-    return min(BOOTING.get(claim, max(len(instances(claim)), 1)), GUESTS_AT_ONCE)
+    rows = (line.split() for line in Path("/proc/stat").read_text().splitlines())
+    own = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+    ticks = sum(int(row[4]) for row in rows if row[0] in own)
+    return ticks / os.sysconf("SC_CLK_TCK") / CPUS
 
 
 def _run(claim: str) -> Result:
@@ -93,11 +81,23 @@ def _run(claim: str) -> Result:
     done = subprocess.run([sys.executable, sys.argv[0], claim], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                           stderr=subprocess.STDOUT, text=True, errors="replace", check=False)
     passed, seconds = done.returncode == 0, time.monotonic() - begun
+    # It has the time of each subtest.
+    log = CACHE / "logs" / claim / "output.log"
+    log.parent.mkdir(parents=True, exist_ok=True)
+    log.write_text(done.stdout)
     # A longer randomised run ends with its statistics.
     is_quiet = passed and "BLIXARD_ROUNDS" not in os.environ
     said = "" if is_quiet else "".join(f"\n        {line}" for line in _shortened(done.stdout.splitlines()))
+    if not passed:
+        said += f"\nrepeat  {repeat_command(claim, done.stdout)}"
     print(f"{'ok     ' if passed else 'FAILED '} scenario {claim} ({seconds:.0f} s){said}", flush=True)
     return passed, seconds
+
+
+def repeat_command(claim: str, output: str) -> str:
+    """Returns the command that repeats a scenario, with the seed that it has printed."""
+    seed = re.search(r"^ +\d+ rounds, seed (\d+)$", output, re.MULTILINE)
+    return (f"BLIXARD_SEED={seed[1]} " if seed else "") + f"tests/all --scenarios {claim}"
 
 
 def _shortened(lines: list[str]) -> list[str]:

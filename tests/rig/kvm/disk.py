@@ -8,6 +8,7 @@ from pathlib import Path
 from cache import digest, obtain, tell
 from image import FILES, put
 from network import run
+from programs import link_programs
 
 from kvm import runners
 from kvm.system import archive, fill_initrd, kernel_version, system, unpack_modules
@@ -34,7 +35,8 @@ class BootFiles:
 def boot_files() -> BootFiles:
     """Returns the files, which are built again when their sources change."""
     base = system()
-    sources = [HERE / "disk.py", HERE / "runners.py", HERE / "system.py", *HERE.glob("host/*"), *runners.SOURCES]
+    sources = [HERE / "disk.py", HERE / "runners.py", HERE / "system.py", HERE.parent / "programs.py",
+               *HERE.glob("host/*"), *runners.SOURCES]
     key = digest(base, FILES, runners.GUESTS, [source.read_text() for source in sorted(sources)])
     built = obtain("kvm_disk", key, lambda into: _build(base, into))
     return BootFiles(system=base, kernel=built / "kernel", initrd=built / "initrd", disk=built / "disk",
@@ -65,6 +67,7 @@ def _configure(root: Path) -> None:
         shutil.rmtree(enabled)
     for path, text in FILES.items():
         put(root / path, text)
+    link_programs(root)
     for copied in ("etc/resolv.conf", "var/lib/dbus/machine-id"):
         (root / copied).unlink(missing_ok=True)
     for generator in (root / "usr/lib/systemd/system-generators").iterdir():

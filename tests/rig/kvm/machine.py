@@ -34,7 +34,7 @@ OWN_ADDRESSES_ONLY = "sysctl.net.ipv4.conf.all.arp_ignore=1"
 class KvmMachine(BaseMachine):
     """A scenario may change `file_system`, `devices`, `kernel_parameters` and the files in `root` before the first boot."""
 
-    poll_interval = 0.5 * SLOWDOWN
+    min_poll_interval = 0.5 * SLOWDOWN
 
     def __init__(self, name: str, number: int, network: Network, boot: BootFiles) -> None:
         self.name = name

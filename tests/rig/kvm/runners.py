@@ -105,7 +105,7 @@ def _run_script(guest: Guest, boot: str) -> str:
     ]
     drives = ["file=login.pub,read-only=on"]
     if guest.volume:
-        create = f"truncate -s {VOLUME_MIB}M '{guest.volume}'; mkfs.ext4 -q '{guest.volume}'"
+        create = f"truncate -s {VOLUME_MIB}M '{guest.volume}'; /usr/sbin/mkfs.ext4 -q '{guest.volume}'"
         lines.append(f"if [ ! -e '{guest.volume}' ]; then {create}; fi")
         drives.insert(0, f"file={guest.volume},read-only=off")
     for letter, drive in zip("ab", drives, strict=False):
@@ -126,4 +126,4 @@ def _shutdown_script(guest: Guest) -> str:
     keys = [{"type": "qcode", "data": key} for key in ("ctrl", "alt", "delete")]
     requests = [{"execute": "qmp_capabilities"}, {"execute": "send-key", "arguments": {"keys": keys}}]
     text = "".join(map(json.dumps, requests))
-    return f"#!/bin/sh\necho '{text}' | socat STDIO UNIX:{guest.instance}.sock,shut-none"
+    return f"#!/bin/sh\necho '{text}' | /usr/bin/socat STDIO UNIX:{guest.instance}.sock,shut-none"

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from cache import digest, obtain, tell
-from image import ACCOUNTS, NEWER_SUITE, _inside
+from image import ACCOUNTS, SUITE, _inside
 from network import run
 
 PACKAGES = [
@@ -22,7 +22,7 @@ EXCLUDED = ["/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/man/*", "*/ke
 
 def system() -> Path:
     """Returns the root directory, which is downloaded once."""
-    return obtain("kvm_system", digest(NEWER_SUITE, PACKAGES, EXCLUDED, ACCOUNTS), _download) / "root"
+    return obtain("kvm_system", digest(SUITE, PACKAGES, EXCLUDED, ACCOUNTS), _download) / "root"
 
 
 def _download(into: Path) -> None:
@@ -30,7 +30,7 @@ def _download(into: Path) -> None:
     root = str(into / "root")
     run("env", "INITRD=No", "mmdebstrap", "--quiet", "--mode=root", "--variant=essential", "--format=directory",
         "--include=" + ",".join(PACKAGES), "--dpkgopt=force-unsafe-io",
-        *(f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED), NEWER_SUITE, root)
+        *(f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED), SUITE, root)
     run("chroot", root, "sh", "-ec", ACCOUNTS)
 
 

@@ -7,7 +7,7 @@
 #
 # QEMU emulates the CPU (TCG) even if KVM is available, so that a test behaves the same everywhere.
 {
-  # Directories of programs: busybox, dropbear, kernel, mke2fs, qemu, socat, sqlite (see ../image.py).
+  # Directories of programs: busybox, dropbear, kernel, mke2fs, oldest, qemu, socat, sqlite (see ../image.py).
   parts,
   # The directory of guest/*.c, compiled.
   programs,
@@ -26,7 +26,6 @@ let
   busybox = part "busybox";
   dropbear = part "dropbear";
   kernel = part "kernel";
-  qemu = part "qemu";
   socat = part "socat";
 
   workloads = import ./workloads.nix { inherit part programs; };
@@ -70,7 +69,8 @@ let
       cp ${./guest/inittab} root/etc/inittab
       cp ${./guest/count} root/bin/count
       cp ${./guest/stop} root/bin/stop
-      chmod 755 root/init root/bin/count root/bin/stop
+      cp ${programs + "/identity"} root/bin/identity
+      chmod 755 root/init root/bin/identity root/bin/count root/bin/stop
       ln -s /bin/stop root/etc/acpi/PWRF/00000080
       ${workload.install}
       cd root
@@ -99,7 +99,7 @@ let
       fast = "quiet mitigations=off nokaslr apparmor=0 cryptomgr.notests";
     in
     ''
-      ${qemu}/bin/qemu-system-x86_64 \
+      ${part (workload.qemu or "qemu")}/bin/qemu-system-x86_64 \
         -M microvm,acpi=on,pcie=off,pit=off,pic=off,rtc=on -accel tcg,tb-size=32 -icount shift=auto \
         -cpu qemu64,+arat -m ${toString memoryMiB}M -smp 1 -nodefaults -no-user-config -no-reboot -nographic \
         -kernel ${kernel}/vmlinux -initrd ${initrd workload}/initrd -append "console=ttyS0 reboot=t panic=-1 ${clock} ${fast}${parameters}" \
@@ -155,7 +155,8 @@ let
     }@guest:
     let
       workload = workloads.${guest.workload};
-      hypervisor = machine workload memoryMiB " init=${system}/init";
+      # QEMU announces the device's MAC address when a snapshot resumes, and the host would look for a guest at any other.
+      hypervisor = machine workload memoryMiB " init=${system}/init" + ",mac=${mac}";
       # The virtiofs daemon maps the guest's memory.
       shared =
         "-object memory-backend-memfd,id=memory,size=${toString memoryMiB}M,share=on -machine memory-backend=memory "
@@ -214,12 +215,12 @@ let
   tapUp = tap: ''
     #!/bin/sh
     set -eu
-    ip tuntap add dev ${tap} mode tap user blixard-vm vnet_hdr
-    ip link set ${tap} up
+    /usr/bin/ip tuntap add dev ${tap} mode tap user blixard-vm vnet_hdr
+    /usr/bin/ip link set ${tap} up
   '';
   tapDown = tap: ''
     #!/bin/sh
-    ip tuntap del dev ${tap} mode tap
+    /usr/bin/ip tuntap del dev ${tap} mode tap
   '';
 
   runner =

@@ -6,6 +6,7 @@
 #   createVolumes   commands that create its missing images, as in microvm.nix
 #   volumeList      the text of bin/blixard-volumes, or "" for a runner that does not list its volumes
 #   migrates        whether the guest can migrate; ../pulses.py then observes it instead of ../observer.py
+#   qemu            "oldest" for the oldest QEMU that Blixard supports
 { part, programs }:
 let
   kernel = part "kernel";
@@ -87,6 +88,9 @@ in
   mobile = mobile [ ];
   # Writes the same records for a TCP client.
   mobileLedger = mobile disks;
+  oldestLedger = mobile disks // {
+    qemu = "oldest";
+  };
 
   # Serves an SQLite database on an ext4 volume at /cgi-bin/sql.
   database = {

@@ -5,5 +5,8 @@ cluster {
     beta = { };
     gamma = { };
   };
-  vms.web.replicas = 2;
+  vms.web = {
+    replicas = 2;
+    minHealthySeconds = 0;
+  };
 }

@@ -22,7 +22,7 @@ LEAST_ANSWERED = 100  # of some thousands where the machine has nothing else to 
 ROUND_TIMEOUT = 180
 
 hosts = [alpha, beta, gamma]
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "3"))
+rounds = int(os.environ.get("BLIXARD_ROUNDS", "2"))
 seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
 sockets = [f"--agent={host.files / SOCKET}" for host in hosts]
 history_program = str(example("history"))

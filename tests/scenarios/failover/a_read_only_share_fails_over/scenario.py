@@ -7,7 +7,7 @@ SHARE = "blixard-directories@files-0.service"
 # The rig's guest mounts its share of /srv/files at /www/data. This is what modules/guest/replica.nix does to a runner.
 WITH_DIRECTORY_SHARE = """
     sed -i s,files-0-data.sock,files-0/0, bin/microvm-run share/microvm/virtiofs/data/socket
-    daemon='virtiofsd --shared-dir=/srv/files --readonly --inode-file-handles=never --fd=0 --sandbox=none'
+    daemon='/usr/bin/virtiofsd --shared-dir=/srv/files --readonly --inode-file-handles=never --fd=0 --sandbox=none'
     printf '#!/bin/sh\\nexec %s\\n' "$daemon" > bin/blixard-directory-share-0
     chmod 755 bin/blixard-directory-share-0
 """.strip()

@@ -6,7 +6,8 @@ SHARE = "blixard-store@files-0"
 WITH_STORE_SHARE = """
     sed -i s,files-0-data.sock,files-0.store, bin/microvm-run share/microvm/virtiofs/data/socket
     echo /nix/store > share/microvm/virtiofs/data/source
-    printf '#!/bin/sh\\nexec virtiofsd --shared-dir=/nix/store --readonly --fd=3 --sandbox=none\\n' > bin/blixard-store-share
+    daemon='/usr/bin/virtiofsd --shared-dir=/nix/store --readonly --fd=3 --sandbox=none'
+    printf '#!/bin/sh\\nexec %s\\n' "$daemon" > bin/blixard-store-share
     chmod 755 bin/blixard-store-share
 """.strip()
 WITH_MACVTAP = """
@@ -36,6 +37,17 @@ def leftovers(host):
     return units + host.execute("pgrep -a virtiofsd; find /run/blixard-shares /run/blixard/vms -name '*store*'")[1]
 
 
+def kill_cleanups(host, instance):
+    """On some kernels, ExecStopPost= dies at once in a cgroup that the fence has killed."""
+    drop_in = shlex.quote("[Service]\nExecStopPost=\nExecStopPost=/bin/sh -c 'kill -KILL $$$$'")
+    path = f"/run/systemd/system/blixard-auto@{instance}.service.d/killed.conf"
+    host.succeed(f"echo {drop_in} | install -D -m 644 /dev/stdin {path}", "systemctl daemon-reload")
+
+
+def has_tap(host):
+    return host.execute("test -e /sys/class/net/vm-files-0")[0] == 0
+
+
 def macvtap_index():
     return beta.execute("cat /sys/class/net/vm-edge-0/ifindex")[1]
 
@@ -63,9 +75,11 @@ with subtest("the macvtap is recreated after a crash of the VM"):
     beta.succeed("systemctl kill --signal=SEGV blixard-auto@edge-0")
     wait_for("a new macvtap", macvtap_index, lambda seen: seen not in ("", before))
 
-with subtest("a manifest alone cannot take a link away from its host"):
+with subtest("a manifest alone cannot take a link away from its host, and a killed cleanup leaves no macvtap"):
+    kill_cleanups(beta, "edge-0")
     declare("edge", changed_runner(WITH_MACVTAP.replace("MODE", "passthru")), needs=["link:uplink"])
     wait_for("the refusal", lambda: alpha.succeed("blixard logs edge"), lambda text: "exclusive use of uplink" in text)
+    assert macvtap_index() == ""
 
 with subtest("the guest reads the store through a daemon that sees nothing else"):
     runner = changed_runner(WITH_STORE_SHARE)
@@ -76,7 +90,6 @@ with subtest("the guest reads the store through a daemon that sees nothing else"
     assert first.succeed(f"stat -c %u /proc/{daemon}") != "0\n"
     assert first.succeed(f"find /proc/{daemon}/root/var /proc/{daemon}/root/etc -type f || true") == ""
     wait_until_gone(hosts, "edge-0", ["files-0"])
-    assert macvtap_index() == ""
 
 with subtest("a daemon that exits, even with status 0, restarts the VM"):
     before = first.get_unit_property(unit(first, "files-0"), "MainPID")
@@ -92,4 +105,18 @@ with subtest("the VM fails over"):
 
 with subtest("a stop leaves no daemon and no socket"):
     second.succeed("blixard vm stop files")
+    wait_for("the share to be gone", lambda: leftovers(second), lambda seen: seen == "")
+    second.fail("journalctl --unit blixard-remove-devices@files-0 | grep Starting")
+
+with subtest("a VM whose cleanup is killed starts again, and its stop leaves no tap, daemon or socket"):
+    second.succeed(f"blixard node cordon {next(host.name for host in rest if host is not second)}")
+    kill_cleanups(second, "files-0")
+    second.succeed("blixard vm start files --wait", timeout=MAX_WAIT)
+    boot = wait_for_answer(second, "files-0")
+    second.succeed("systemctl kill --kill-whom=main --signal=KILL blixard-fence.service")
+    wait_for("another boot", lambda: answer(second, "files-0"), lambda seen: seen not in ("", boot))
+    wait_for_store(second)
+    assert has_tap(second)
+    second.succeed("blixard vm stop files --wait", timeout=MAX_WAIT)
+    assert not has_tap(second)
     wait_for("the share to be gone", lambda: leftovers(second), lambda seen: seen == "")

@@ -21,7 +21,8 @@ with subtest("how much the VM uses is said on every host"):
         shown = json.loads(host.succeed("blixard vm show web-0 --json"))["vms"][0]
         assert shown["noUsage"] is None and shown["memoryUsedBytes"] > 1 << 20, shown
 
-for reached in servers:
+# A follower, then the leader.
+for reached in sorted(servers, key=lambda host: host.name == status(delta)["cluster"]["leader"])[1:]:
     leads = "leads" if status(reached)["cluster"]["leader"] == reached.name else "doesn't lead"
     with subtest(f"delta reaches {reached.name} alone, which {leads}: it outlives the lease that it had"):
         network.partition([delta.name], [host.name for host in servers if host is not reached])

@@ -25,6 +25,7 @@ cluster {
     web = {
       replicas = 3;
       live = "tcp://:80";
+      minHealthySeconds = 0;
     };
   };
 }

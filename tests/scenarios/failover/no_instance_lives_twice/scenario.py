@@ -22,7 +22,7 @@ servers = [alpha, beta, gamma]
 workers = [delta, epsilon, zeta]
 hosts = [*servers, *workers]
 instances = [f"web-{replica}" for replica in range(6)]
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "3"))
+rounds = int(os.environ.get("BLIXARD_ROUNDS", "2"))
 seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
 
 

@@ -1,5 +1,8 @@
 { cluster }:
 cluster {
   hosts.alpha = { };
-  vms.web.updatePolicy = "live";
+  vms.web = {
+    updatePolicy = "live";
+    minHealthySeconds = 0;
+  };
 }

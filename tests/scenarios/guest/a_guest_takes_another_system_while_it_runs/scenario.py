@@ -46,7 +46,6 @@ with subtest("a VM keeps running when only its guest system changes"):
     wait_for("its restart", web, lambda vm: (vm["state"], vm["restarts"]) == ("running", 1))
     wait_for_vm([alpha], "web-0")
     before, first = process(alpha, "web-0"), manifest(alpha)
-    first["vms"]["web"]["minHealthySeconds"] = 0
     second = change_system(first, "echo second > /www/system")
     update(second, "update", "live update")
     assert page() == "second"

@@ -7,7 +7,8 @@ IDLE = "exec tail -f /dev/null"
 # As QEMU, which exits with 0 on SIGTERM.
 IDLE_QEMU = "trap 'exit 0' TERM; tail -f /dev/null & wait"
 PANIC = "echo '[    1.500000] Kernel panic - not syncing: test'"
-PERL = "perl -MIO::Socket::UNIX -e"
+PIN = "/usr/bin/taskset -p $(/usr/bin/taskset -p $$ | cut -d: -f2) $$"
+PERL = "/usr/bin/perl -MIO::Socket::UNIX -e"
 LISTEN = f"umask 077; exec {PERL} '$socket = IO::Socket::UNIX->new(Local => q(notify.vsock), Listen => 1); <STDIN>'"
 # As with microvm.nix, the sender is a child process that exits immediately.
 NOTIFY = f"{PERL} 'IO::Socket::UNIX->new(Type => SOCK_DGRAM, Peer => $ENV{{NOTIFY_SOCKET}})->send(q(READY=1))'"
@@ -17,12 +18,12 @@ STAND_INS = {
     "quotes": ("firecracker", f"echo 'old-log[7]: [    1.500000] reboot: System halted'; {IDLE}", None, {}),
     "resets": ("cloud-hypervisor", f"{PANIC}; echo '[    0.000000] Linux version 6'; {IDLE}", None, {"restart": "never"}),
     "vsock": ("cloud-hypervisor", f"{NOTIFY}; {LISTEN}", None, {"notifies": True}),
-    "hog": ("qemu", "exec awk 'BEGIN { text = \"x\"; while (1) text = text text }'", None, {"restart": "never"}),
+    "hog": ("qemu", "exec /usr/bin/awk 'BEGIN { text = \"x\"; while (1) text = text text }'", None, {"restart": "never"}),
     "deaf": ("qemu", IDLE_QEMU, "true", {}),
     "mute": ("kvmtool", IDLE_QEMU, None, {}),
     "late": ("qemu", IDLE, None, {"notifies": True, "startTimeoutSeconds": 1, "restart": "never"}),
     "checked": ("qemu", IDLE, None, {"notifies": True, "startTimeoutSeconds": 10, "ready": "tcp://127.0.0.1:7420"}),
-    "pinned": ("qemu", f"taskset -p $(taskset -p $$ | cut -d: -f2) $$ && {IDLE}", None, {"restart": "never"}),
+    "pinned": ("qemu", f"{PIN} && {IDLE}", None, {"restart": "never"}),
 }
 
 

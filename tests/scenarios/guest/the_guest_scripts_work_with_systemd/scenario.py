@@ -40,7 +40,7 @@ with subtest("a guest is ready once default.target is reached"):
     alpha.succeed("systemctl start default.target")
     for script in ["modules/guest/ready.sh", "modules/guest/saved-files.sh", "agent/host/src/systemd/switch.sh"]:
         alpha.copy_from_host(str(ROOT / script), f"/root/{pathlib.Path(script).name}")
-    alpha.succeed("ln -s / /run/current-system")
+    alpha.succeed("rm -r /run/current-system", "ln -s / /run/current-system")
     assert check() == READY, check()
     install("slow", "Type=oneshot\nExecStart=sleep infinity")
     alpha.succeed("systemctl stop default.target multi-user.target", "systemctl start --no-block default.target")

@@ -1,7 +1,7 @@
 """Liveness checks follow their options, survive restarts of the agent, and report a suppressed restart."""
 
 # A guest that accepts connections until the process in its file `server` is killed.
-GUEST = "socat TCP-LISTEN:{port},bind=127.0.0.1,fork,reuseaddr /dev/null & echo $! > server; exec tail -f /dev/null"
+GUEST = "/usr/bin/socat TCP-LISTEN:{port},bind=127.0.0.1,fork,reuseaddr /dev/null & echo $! > server; exec sleep infinity"
 PORTS = {"web": 7431, "db": 7432}
 
 

@@ -1,4 +1,4 @@
-"""A VM that leaves the manifest is stopped and leaves nothing behind; another one isn't touched."""
+"""A VM that leaves the manifest is stopped, also by a later agent, and leaves nothing behind. Another one isn't touched."""
 
 hosts = [alpha, beta, gamma]
 
@@ -13,6 +13,23 @@ with subtest("two VMs run"):
     assert taps, "the runner names no tap"
     for tap in taps:
         web.succeed(f"ip link show {tap}")
+
+with subtest("a VM outlives a restart, a kill and a stop of its agent, and the next agent adopts it"):
+    running = process(web, "web-0")
+
+    def agent():
+        return web.get_unit_property("blixard.service", "MainPID")
+
+    for how in ["restart", "kill --kill-whom=main --signal=KILL", "stop"]:
+        before = agent()
+        web.succeed(f"systemctl {how} blixard.service")
+        wait_for_answer(web, "web-0")
+        if how == "stop":
+            web.succeed("systemctl start blixard.service")
+        wait_for("a new agent", agent, lambda now, before=before: now not in ("0", before))
+        wait_for_cluster(hosts)
+        wait_for_task(web, run_task(web, "true"), "done")
+        assert (process(web, "web-0"), wait_for_state(web, "web-0", "running")["restarts"]) == (running, 0), how
 
 with subtest("a manifest without the one is applied"):
     wanted = manifest(alpha)

@@ -13,7 +13,7 @@ BUILD = """
   builder = "/bin/sh";
   args = [ "-c" ''
     PATH=/bin:/usr/bin; mkdir -p $out/bin
-    printf '#!/bin/sh\\nexec sh %s\\n' $part > $out/bin/microvm-run; chmod 755 $out/bin/microvm-run
+    printf '#!/bin/sh\\nexec /bin/sh %s\\n' $part > $out/bin/microvm-run; chmod 755 $out/bin/microvm-run
   '' ];
   part = builtins.toFile "part" "exec sleep infinity\\n";
 }

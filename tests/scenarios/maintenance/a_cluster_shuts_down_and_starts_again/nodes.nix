@@ -12,7 +12,10 @@ cluster {
     "gamma"
   ];
   vms = {
-    db.failover = "manual";
+    db = {
+      failover = "manual";
+      minHealthySeconds = 0;
+    };
     shop = {
       diskMiB = 32;
       memoryMiB = 128;

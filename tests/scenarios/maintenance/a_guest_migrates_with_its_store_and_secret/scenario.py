@@ -5,7 +5,8 @@ SECRET = "secret-of-both-hosts"
 # The modules do not build the rig's guest, so these commands do their part in its runner and in the guest.
 RIG_RUNNER = """
     sed -i s,assets-0-data.sock,assets-0.store, bin/microvm-run share/microvm/virtiofs/data/socket
-    printf '#!/bin/sh\\nexec virtiofsd --shared-dir=/nix/store --readonly --fd=3 --sandbox=none\\n' > bin/blixard-store-share
+    daemon='/usr/bin/virtiofsd --shared-dir=/nix/store --readonly --fd=3 --sandbox=none'
+    printf '#!/bin/sh\\nexec %s\\n' "$daemon" > bin/blixard-store-share
     chmod 755 bin/blixard-store-share
     echo '#: token /run/secrets/token' > bin/blixard-credentials
 """.strip()

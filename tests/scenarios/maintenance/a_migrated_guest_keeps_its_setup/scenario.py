@@ -9,7 +9,7 @@ SAVED_FILES = "-drive id=saved,format=raw,file=.saved-files,if=none -device virt
 # These are the changes that the modules make to a runner.
 SETUP = f"""
     sed -i s,assets-0-data.sock,assets-0.store, bin/microvm-run share/microvm/virtiofs/data/socket
-    daemon='virtiofsd --shared-dir=/nix/store --readonly --fd=3 --sandbox=none --migration-on-error=guest-error'
+    daemon='/usr/bin/virtiofsd --shared-dir=/nix/store --readonly --fd=3 --sandbox=none --migration-on-error=guest-error'
     printf '#!/bin/sh\\nexec %s\\n' "$daemon" > bin/blixard-store-share
     chmod 755 bin/blixard-store-share
     touch bin/blixard-saved-files

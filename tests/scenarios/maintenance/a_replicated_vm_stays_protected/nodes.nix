@@ -6,7 +6,7 @@ cluster {
     gamma = { };
   };
   settings.lease = "fast";
-  vms.mail = {
+  vms.archive = {
     memoryMiB = 128;
     diskMiB = 32;
     volumes.replicas = 2;

@@ -1,9 +1,12 @@
-"""A writing guest has a copy in sync through migrations, restarts and the replacement of its standby."""
+"""A writing guest has a copy in sync through migrations, restarts and the replacement of its standby.
+
+It runs under the oldest QEMU that supports these.
+"""
 
 from ledger import NetworkLedger
 from power import Power
 
-INSTANCE = "mail-0"
+INSTANCE = "archive-0"
 MIB = 1 << 20
 IMAGES_MIB = 32
 
@@ -12,7 +15,7 @@ power = Power(hosts)
 
 
 def count_lapses():
-    return third.succeed("blixard events --vm mail --json").count('"out-of-sync"')
+    return third.succeed("blixard events --vm archive --json").count('"out-of-sync"')
 
 
 def relay_reads():
@@ -29,9 +32,9 @@ def maintain(command, is_swapped):
     ledger.wait_for_writes()
     roles = wait_until_in_sync(hosts, INSTANCE)
     assert roles == ((standby, primary) if is_swapped else (primary, standby)), roles
-    assert count_lapses() == lapses, third.succeed("blixard events --vm mail")
+    assert count_lapses() == lapses, third.succeed("blixard events --vm archive")
     assert (mib := relay_reads() - before) < IMAGES_MIB / 2, f"the relays have read {mib:.0f} MiB"
-    third.succeed("blixard volume verify mail --standby", timeout=MAX_WAIT)
+    third.succeed("blixard volume verify archive --standby", timeout=MAX_WAIT)
     return roles
 
 
@@ -54,7 +57,7 @@ def fail_over(lost, survivor):
 def begin_replacement():
     """Moves the VM to the third host, whose relay cannot be reached, so that its copy stays incomplete."""
     network.cut([primary.name], [third.name])
-    standby.succeed(f"blixard vm move mail --to {third.name} --no-wait --yes")
+    standby.succeed(f"blixard vm move archive --to {third.name} --no-wait --yes")
     return wait_for("the replacement", lambda: row(status(standby)["vms"], "instance", INSTANCE),
                     lambda vm: vm["previousStandby"])
 
@@ -66,20 +69,22 @@ with subtest("a guest writes records, with a copy in sync"):
     wait_for_cluster(hosts)
     ledger.wait_for_writes()
     primary, standby = wait_until_in_sync(hosts, INSTANCE)
+    program = primary.succeed(f"readlink /proc/{process(primary, INSTANCE).split()[0]}/exe").partition("/lib/")[0]
+    assert "version 10.0." in primary.succeed(f"{program}/bin/qemu-system-x86_64 --version")
     third = next(host for host in hosts if host not in (primary, standby))
     prepare_failover(third)
 
 with subtest("a live migration swaps primary and standby in sync"):
     connection = ledger.wait_for_writes()
-    primary, standby = maintain(f"blixard vm move mail --to {standby.name} --live --yes", is_swapped=True)
+    primary, standby = maintain(f"blixard vm move archive --to {standby.name} --live --yes", is_swapped=True)
     assert ledger.wait_for_writes() is connection
 
 with subtest("so does a move with a restart"):
-    primary, standby = maintain(f"blixard vm move mail --to {standby.name} --no-live --yes", is_swapped=True)
+    primary, standby = maintain(f"blixard vm move archive --to {standby.name} --no-live --yes", is_swapped=True)
 
 with subtest("a restart stays in sync, and so does a start from a sealed copy"):
-    maintain("blixard vm restart mail", is_swapped=False)
-    maintain("blixard vm stop mail --wait && blixard vm start mail", is_swapped=False)
+    maintain("blixard vm restart archive", is_swapped=False)
+    maintain("blixard vm stop archive --wait && blixard vm start archive", is_swapped=False)
 
 with subtest("the VM fails over to its source if the target is lost right after a handover"):
     migrate(third, INSTANCE, standby)

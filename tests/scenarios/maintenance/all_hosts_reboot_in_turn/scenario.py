@@ -41,6 +41,16 @@ with subtest("all hosts reboot one at a time, the leader last"):
     wait_for("the end of it", lambda: status(alpha), lambda seen: seen["healthy"] and seen["reboots"] is None)
     assert all(host.succeed("cat /proc/sys/kernel/random/boot_id") != boots[host.name] for host in hosts)
 
+with subtest("a host that an operator drains until its next boot is used again after it"):
+    for instance in instances:
+        wait_for_vm(hosts, instance)
+    busy = wait_for_vm(hosts, "web-0")
+    busy.succeed(f"blixard node drain {busy.name} --until-boot", timeout=MAX_WAIT)
+    assert not any(is_active(busy, instance) for instance in instances)
+    busy.reboot()
+    wait_for_cluster(hosts)
+    assert {node["availability"] for node in wait_for_health(busy)["nodes"]} == {"active"}
+
 with subtest("no two replicas were down at once"):
     assert (at_once := clients.end()) == [], at_once
     assert any(clients.unanswered.values()), "nothing ever moved"

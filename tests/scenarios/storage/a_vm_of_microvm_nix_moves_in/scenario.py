@@ -5,6 +5,7 @@ before = "/var/lib/microvms/Old_disks"
 
 # The same steps as in microvm.nix, in one unit instead of four.
 host_module = r"""[Service]
+Environment=PATH=/usr/lib/nixpkgs/coreutils/bin
 WorkingDirectory=/var/lib/microvms/%i
 ExecStartPre=+/var/lib/microvms/%i/current/bin/tap-up
 ExecStartPre=+/bin/ip link set vm-disks-0 master br0

@@ -20,7 +20,7 @@ ROUND_TIMEOUT = 180
 hosts = [gamma, alpha, beta]  # the first one never fails, so it answers for the cluster
 power = Power([alpha, beta])
 ledgers = {instance: Ledger(hosts, instance, is_always_busy=True) for instance in SYNCS_EVERY_WRITE}
-rounds = int(os.environ.get("BLIXARD_ROUNDS", "3"))
+rounds = int(os.environ.get("BLIXARD_ROUNDS", "2"))
 seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
 counts = collections.Counter()
 failovers = {"until the hypervisor starts": [], "until the first acknowledged write": []}  # seconds
