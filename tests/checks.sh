@@ -12,8 +12,14 @@ only=
 # report LINE: prints a result and records it for the summary.
 report() { printf '%s\n' "$1" | tee -a "$results"; }
 
-# check NAME COMMAND...: runs the command. If it fails, shows its output and fails too.
+# check NAME COMMAND...: runs the command, unless another check was selected.
 check() {
+  [ "${only:-$1}" = "$1" ] || return 0
+  step "$@"
+}
+
+# step NAME COMMAND...: runs the command. If it fails, shows its output and how to repeat it, and fails too.
+step() {
   name=$1 log=$logs/$1
   shift
   began=$(date +%s)
@@ -23,12 +29,13 @@ check() {
     # The failure may be far from the end of the output.
     report "FAILED  $name ($(($(date +%s) - began)) s)
 $(grep -n -A 8 -e ' \.\.\. FAILED$' -e ' panicked at ' -e '^[^ ]*timeout: sending signal' "$log" | head -n 100 | sed 's/^/        /')
-$(tail -n 150 "$log" | sed 's/^/        /')"
+$(tail -n 150 "$log" | sed 's/^/        /')
+$(sed -n "s/^test \(.*\) \.\.\. FAILED\$/repeat  tests\/all --rust '\1'/p" "$log" | grep . || echo "repeat  tests/all --check '$name'")"
     return 1
   fi
 }
 
-skip() { report "skipped $1: $2"; }
+skip() { [ -n "$only" ] || report "skipped $1: $2"; }
 
 # record_time NAME SINCE: prints the time of a phase, and records it for the summary.
 record_time() {
@@ -52,7 +59,7 @@ summarise() {
   count() { grep -c "^$1 " "$results"; }
   record_time total "$started" >/dev/null
   echo
-  for kind in time skipped FAILED; do grep "^$kind " "$results"; done
+  for kind in time skipped FAILED repeat; do grep "^$kind " "$results"; done
   echo "$(count ok) passed, $(count FAILED) failed, $(count skipped) skipped"
   [ "$(count FAILED)" = 0 ]
 }
@@ -139,14 +146,19 @@ build_tests() {
   if has_component clippy clippy; then
     # clippy's compiler also produces binaries. `cargo clippy` would compile each dependency a second time.
     export RUSTC_WORKSPACE_WRAPPER=clippy-driver
-    check "clippy" lint run_cargo test --workspace --all-targets --locked --no-run
   else
     skip "clippy" "cargo clippy is not installed (rustup component add clippy)"
   fi
+  has_pinned_rust || skip "warnings as errors" "they are errors only with Rust $pinned_rust"
+  step "build and clippy" lint run_cargo build --profile test --workspace --all-targets --locked
 }
 
-# rust_tests [TEST_OPTION...]
+# rust_tests NAME PACKAGES [TEST_OPTION...]: PACKAGES is "= PACKAGE", "!= PACKAGE", or empty for all.
 rust_tests() {
+  tests_name=$1
+  # The runner selects the packages. With cargo's own options, dependencies would get other features and be built again.
+  runner="'sh', '-c', 'if [ \${CARGO_PKG_NAME:?} $2 ]; then exec \"\$@\"; fi', 'sh'"
+  shift 2
   # The machine's restic may be older than the tests require, so they get that of the rig's hosts.
   restic_tools=${CARGO_TARGET_DIR:-$PWD/target}/restic
   run_rig "$here/rig/image.py" | { read -r image && as_root install -D "$image/root/usr/bin/restic" "$restic_tools/restic"; }
@@ -155,18 +167,19 @@ rust_tests() {
   # Under sudo, run_cargo runs as the calling user.
   [ "$(id -u)" = 0 ] && [ "${SUDO_USER:-root}" = root ] || skip_root=--skip=as_root_
   # Most of these tests wait for agents that are nearly idle.
-  set -- -- --test-threads "$((3 * $(nproc)))" ${skip_root:+"$skip_root"} "$@"
+  set -- -- "$@" --test-threads "$((3 * $(nproc)))" ${skip_root:+"$skip_root"}
   if bwrap --unshare-all --ro-bind / / true 2>/dev/null; then
-    set -- --config "target.'cfg(unix)'.runner = 'tests/lib/like_nix_builder.py'" "$@"
+    runner="$runner, '$here/lib/like_nix_builder.py'"
   else
     skip "a Nix builder's restrictions for the Rust tests" "this user cannot create user namespaces"
   fi
-  check "Rust tests" run_cargo test --workspace --locked --no-fail-fast "$@"
+  check "$tests_name" run_cargo test --workspace --locked --no-fail-fast --config "target.'cfg(unix)'.runner = [$runner]" "$@"
   [ -z "$skip_root" ] || skip "the Rust tests named as_root_*" "they mount a file system, which requires root"
 }
 
-# scenarios [NAME NAME...]
+# scenarios [NAME...]
 scenarios() {
-  run_rig "$here/rig" "$@" | tee -a "$results"
-  grep -q '^[0-9]* passed, ' "$results" || report "FAILED  scenarios: the rig exited before running all scenarios"
+  run_rig "$here/rig" --together "$@" | tee -a "$results"
+  grep -q '^[0-9]* passed, ' "$results" || report "FAILED  scenarios: the rig exited before running all scenarios
+repeat  tests/all --scenarios $*"
 }

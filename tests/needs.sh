@@ -26,7 +26,8 @@ run_rig() {
   script=$1
   shift
   as_root env PYTHONDONTWRITEBYTECODE=1 ${CARGO_TARGET_DIR:+CARGO_TARGET_DIR="$CARGO_TARGET_DIR"} \
-    ${BLIXARD_BIN:+BLIXARD_BIN="$BLIXARD_BIN"} ${BLIXARD_SLOWDOWN:+BLIXARD_SLOWDOWN="$BLIXARD_SLOWDOWN"} python3 "$script" "$@"
+    ${BLIXARD_BIN:+BLIXARD_BIN="$BLIXARD_BIN"} ${BLIXARD_SLOWDOWN:+BLIXARD_SLOWDOWN="$BLIXARD_SLOWDOWN"} \
+    ${BLIXARD_SEED:+BLIXARD_SEED="$BLIXARD_SEED"} python3 "$script" "$@"
 }
 
 # need PROGRAM=PACKAGE...: ensures that the programs are installed, using apt if it is available.
@@ -90,7 +91,8 @@ install_page_libraries() {
 # Likewise installs a Rust port of nixfmt, and sets `nix_tools`.
 install_nixfmt() {
   nix_tools=${CARGO_TARGET_DIR:-target}/nixfmt/bin
-  [ -x "$nix_tools/nixfmt" ] || run_cargo install --quiet --locked --debug --root "${nix_tools%/bin}" nixfmt_rs@0.5.3
+  [ -x "$nix_tools/nixfmt" ] || run_cargo install --quiet --locked --debug --config profile.dev.debug=false \
+    --root "${nix_tools%/bin}" nixfmt_rs@0.5.3
 } >&2
 
 # Prometheus and promtool, in `prometheus_tools` or the PATH. They are only unpacked: the package would start a service.

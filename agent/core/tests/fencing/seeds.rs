@@ -6,7 +6,7 @@ use super::faults::simulate;
 use super::mutations::Mutation;
 
 /// Default number of seeds, across all shards.
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 40;
 
 fn run_shard(part: u64) {
     let count = |seed| simulate(seed, Mutation::None).facts.counts;

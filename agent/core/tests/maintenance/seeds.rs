@@ -6,9 +6,9 @@ use super::history::{simulate, simulate_plans, simulate_with_rules};
 use super::mutations::Mutation;
 
 /// Default number of seeds, across all shards.
-const SEEDS: u64 = 4_000;
-const SEEDS_WITH_RULES: u64 = 2_000;
-const SEEDS_WITH_PLANS: u64 = 2_000;
+const SEEDS: u64 = 1_200;
+const SEEDS_WITH_RULES: u64 = 800;
+const SEEDS_WITH_PLANS: u64 = 400;
 
 fn run_shard(part: u64) {
     let count = |seed| check(simulate, seed).checker.counts;

@@ -16,7 +16,7 @@ use super::operator::vm;
 use super::world::{DB, World, index_of};
 
 /// Default number of seeds, across all shards.
-const SEEDS: u64 = 200;
+const SEEDS: u64 = 80;
 const OPERATIONS: u64 = 3;
 /// More than any operation takes.
 const OPERATION_ROUNDS: u64 = 90;

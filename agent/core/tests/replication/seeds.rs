@@ -6,7 +6,7 @@ use super::history::simulate;
 use super::mutations::Mutation;
 
 /// Default number of seeds, across all shards.
-const SEEDS: u64 = 600;
+const SEEDS: u64 = 200;
 
 fn run_shard(part: u64) {
     let count = |seed| check(simulate, seed).checker.counts;

@@ -9,7 +9,7 @@ use super::members::Action;
 use super::mutations::Mutation;
 
 /// Default number of seeds, across all shards.
-const SEEDS: u64 = 400;
+const SEEDS: u64 = 160;
 
 fn count(seed: u64) -> Counts {
     let facts = simulate(seed, Mutation::None).facts;

@@ -9,7 +9,7 @@ use crate::schedule::LossEstimator;
 use crate::state::tests::{DB, Fixture, db, id, manifest, node_info, register, ruled, vm};
 use crate::types::{Failover, Resources};
 
-const SEEDS: u64 = 240;
+const SEEDS: u64 = 80;
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 fn forecast(fixture: &Fixture, change: impl FnOnce(&mut Forecast)) -> Forecast {

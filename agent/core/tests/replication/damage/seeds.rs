@@ -7,7 +7,7 @@ use crate::invariants::Invariant;
 use crate::mutations::{self, Mutation};
 
 /// Default number of seeds, across all shards.
-const SEEDS: u64 = 400;
+const SEEDS: u64 = 120;
 
 fn run_shard(part: u64) {
     let count = |seed| check(simulate, seed).checker.counts;

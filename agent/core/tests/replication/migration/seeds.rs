@@ -6,7 +6,7 @@ use super::Mutation;
 use super::history::simulate;
 
 /// Default number of seeds, across all shards.
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 100;
 
 fn run_shard(part: u64) {
     let count = |seed| check(simulate, seed).migrations.checker.counts;

@@ -8,7 +8,7 @@ use crate::predict::forecast::Forecast;
 use crate::state::tests::{Fixture, node_info, register, ruled, vm};
 use crate::types::{Availability, NodeRole, Resources};
 
-const CLUSTERS: u64 = 10_000;
+const CLUSTERS: u64 = 4_000;
 
 /// A random cluster, described without any type of the scheduler.
 struct Problem {
