@@ -13,11 +13,11 @@ let
 in
 builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
   guest-module = ./guest-module.nix;
-  guests = ./guests.nix;
   refusals = ./refusals.nix;
   released-guests = ../released/guests.nix;
 }
 // import ./examples.nix arguments
+// import ./guests.nix arguments
 // import ../released/runners.nix arguments
 // {
   networks = pkgs.callPackage ./networks.nix { };

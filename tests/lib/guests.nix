@@ -9,20 +9,11 @@
 let
   inherit (lib) hasInfix head;
   inherit (import ./guests/parts.nix) routedTap tap;
-  cases = lib.mergeAttrsList (
-    map (file: import file { inherit lib pkgs; }) [
-      ./guests/directories.nix
-      ./guests/images.nix
-      ./guests/machine.nix
-      ./guests/migration.nix
-      ./guests/network.nix
-      ./guests/replicas.nix
-      ./guests/replication.nix
-      ./guests/shared-storage.nix
-      ./guests/state.nix
-      ./guests/storage.nix
-    ]
+  topics = lib.remove "parts" (
+    map (lib.removeSuffix ".nix") (lib.attrNames (builtins.readDir ./guests))
   );
+  # Evaluating a guest takes up to 500 MB, which Nix does not release.
+  casesPerCheck = 7;
 
   declaration = vm: {
     services.blixard = {
@@ -128,9 +119,8 @@ let
     };
   };
 
-  failures =
-    lib.concatLists (lib.mapAttrsToList check cases)
-    ++ lib.optional (!lib.any (hasInfix "mx1") manifestFile.warnings) "lib.mkManifest drops warnings"
+  manifestFailures =
+    lib.optional (!lib.any (hasInfix "mx1") manifestFile.warnings) "lib.mkManifest drops warnings"
     ++ lib.optional (
       !lib.any (hasInfix "tap7-0") carrier.warnings
     ) "a host that uses lib.mkManifest's result misses a renamed tap"
@@ -154,5 +144,22 @@ let
         };
       }
     ) "lib.oneManifest rejects a machine without Blixard";
+
+  conclude =
+    name: failures:
+    lib.nameValuePair name (
+      if failures == [ ] then runCommand name { } "touch $out" else throw (lib.concatLines failures)
+    );
+  checksOf =
+    topic:
+    let
+      results = lib.mapAttrsToList check (import ./guests/${topic}.nix { inherit lib pkgs; });
+      part =
+        number:
+        conclude "guests-${topic}-${toString (number + 1)}" (
+          lib.concatLists (lib.sublist (number * casesPerCheck) casesPerCheck results)
+        );
+    in
+    lib.genList part ((lib.length results + casesPerCheck - 1) / casesPerCheck);
 in
-if failures == [ ] then runCommand "guests" { } "touch $out" else throw (lib.concatLines failures)
+lib.listToAttrs ([ (conclude "guests" manifestFailures) ] ++ lib.concatMap checksOf topics)

@@ -24,9 +24,6 @@ with subtest("five hosts with a replica each"):
     start_all()
     wait_for_cluster(servers)
     declare_anew(hosts)
-    wanted = manifest(alpha)
-    wanted["vms"]["web"]["minHealthySeconds"] = 0
-    apply(alpha, wanted)
     where = {instance: wait_for_vm(hosts, instance) for instance in instances}
     assert len(set(where.values())) == 5, where
 
