@@ -39,7 +39,8 @@ with subtest("two are lost at once, and come back: their VMs run where they were
 with subtest("they are lost once more, and a person says to go on"):
     for instance, host in zip(orphans, lost):
         if wait_for_vm(hosts, instance) is not host:
-            alpha.succeed(f"blixard vm move {instance} --to {host.name}", timeout=MAX_WAIT)
+            # Without --force, each move would wait until the other replicas have run for minHealthySeconds.
+            alpha.succeed(f"blixard vm move {instance} --to {host.name} --force", timeout=MAX_WAIT)
     orphans = lose_both()
     assert not any(is_active(host, instance) for host in servers for instance in orphans)
     alpha.succeed("blixard cluster resume")
