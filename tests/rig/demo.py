@@ -69,7 +69,7 @@ def show(rig: Rig) -> None:
         say(f"{instance} is running on {host.name}; http://{prelude.address(instance)} responds: {text}")
     prelude.wait_for_health(rig.machines[0])
     wanted = prelude.manifest(rig.machines[0])
-    # A replica would otherwise have to run for 20 s before the other one may be moved or updated.
+    # A replica would otherwise have to run for 30 s before the other one may be moved or updated.
     wanted["vms"]["web"]["minHealthySeconds"] = 0
     migrate(rig, wanted)
     add_database(rig, wanted)

@@ -87,7 +87,9 @@ pub fn unexplained_fields(sources: &[Source]) -> Vec<String> {
     let explains = |section: &str, field: &str| {
         let of_status = section == WITH_STATUS;
         let mut own = rows.iter().filter(|(of, _)| of == section || of_status && of == STATUS.1);
-        own.any(|(_, row)| begins(row, field))
+        // The page lists the fields of a standby once.
+        let field = field.replace("previousStandby.", "standby.");
+        own.any(|(_, row)| begins(row, &field))
     };
     let mut found: Vec<_> = fields.iter().filter(|(section, field)| !explains(section, field)).collect();
     found.sort_unstable();
