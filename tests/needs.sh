@@ -1,7 +1,8 @@
 # Sourced by tests/demo and tests/all: what they need from the machine. Runs in any POSIX shell.
 
 # Incremental compilation slows a first build by a sixth, so it is used only if the target directory already has its cache.
-[ -e "${CARGO_TARGET_DIR:-$here/../target}/debug/incremental" ] || export CARGO_INCREMENTAL=0
+# cargo creates the directory even without it, and a change of this setting rebuilds the workspace.
+[ -n "$(ls -A "${CARGO_TARGET_DIR:-$here/../target}/debug/incremental" 2>/dev/null)" ] || export CARGO_INCREMENTAL=0
 
 say() { printf '%s\n' "$*" >&2; }
 
