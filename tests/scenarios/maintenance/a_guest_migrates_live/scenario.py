@@ -30,6 +30,16 @@ def change_cache(**fields):
     apply(alpha, wanted)
 
 
+def epochs():
+    """Returns the epoch of each lease that is armed."""
+    return {node["name"]: node["epoch"] for node in status(alpha)["nodes"] if node["lease"] == "armed"}
+
+
+def wait_for_new_leases(rebooted, before):
+    """A host that has just booted can take no guest."""
+    wait_for("new leases", epochs, lambda now: all(now.get(host.name, 0) > before[host.name] for host in rebooted))
+
+
 def power_on_again(host):
     """Stands in for the firmware: a rig host that shuts down would stay off."""
     host.wait_for_shutdown(len(hosts) * MAX_WAIT)  # its turn may be the last
@@ -125,19 +135,23 @@ with subtest("a rolling reboot of all hosts drops no connection"):
     threads = [threading.Thread(target=power_on_again, args=(host,), daemon=True) for host in hosts]
     for thread in threads:
         thread.start()
+    leases = epochs()
     alpha.succeed("blixard rollout reboot")
     for thread in threads:
         thread.join()
     wait_for_cluster(hosts)
     wait_for("the end of it", lambda: status(alpha), lambda seen: seen["reboots"] is None)
+    wait_for_new_leases(hosts, leases)
     ledger.wait_for_writes()
     check_boots()
 
 with subtest("a host that shuts down hands its guests over"):
     primary, _ = wait_until_in_sync(hosts, "mail-0")
+    leases = epochs()
     primary.succeed("systemctl reboot --no-block")
     power_on_again(primary)
     wait_for_cluster(hosts)
+    wait_for_new_leases([primary], leases)
     ledger.wait_for_writes()
     check_boots()
     assert len(ledger.runs) == 1, "the client has had to connect again"
