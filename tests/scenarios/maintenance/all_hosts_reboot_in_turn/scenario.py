@@ -38,7 +38,8 @@ with subtest("all hosts reboot one at a time, the leader last"):
         thread.join()
     assert len(gone) == 3 and gone[-1] == leader, (gone, leader)
     wait_for_cluster(hosts)
-    wait_for("the end of it", lambda: status(alpha), lambda seen: seen["healthy"] and seen["reboots"] is None)
+    ended = wait_for("the end of it", lambda: status(alpha), lambda seen: seen["healthy"] and seen["reboots"] is None)
+    assert {node["lease"] for node in ended["nodes"]} == {"armed"}, ended["nodes"]
     assert all(host.succeed("cat /proc/sys/kernel/random/boot_id") != boots[host.name] for host in hosts)
 
 with subtest("a host that an operator drains until its next boot is used again after it"):

@@ -346,12 +346,12 @@ fn the_reboot_of_a_server_admits_no_instance_that_the_reserve_has_deferred() {
     assert_eq!(fixture.nodes_of("web"), before);
 }
 
-#[test]
-fn a_rolling_reboot_waits_until_the_previous_host_can_take_automatic_instances() {
+/// Reboots the third host in a rolling reboot, and checks that the next one waits for it.
+fn reboot_third_host(while_down: impl FnOnce(&mut Fixture)) -> Fixture {
     let mut fixture = Fixture::with_replica(3);
     fixture.propose(Command::BeginReboots { nodes: [NodeId(2), NodeId(3)].into() });
     fixture.decide(Command::RebootNode { node: NodeId(3) });
-    fixture.lose_node(3);
+    while_down(&mut fixture);
     let mut booted = register(3, fixture.state.nodes()[&NodeId(3)].info.clone().unwrap());
     if let Command::RegisterNode { boot, .. } = &mut booted {
         *boot = crate::state::tests::NEXT_BOOT;
@@ -359,8 +359,20 @@ fn a_rolling_reboot_waits_until_the_previous_host_can_take_automatic_instances()
     fixture.index += 60;
     fixture.propose(booted);
     assert_eq!(reboots::wait(&fixture.state, fixture.now().into()), Some(reboots::RebootWait::Boot(NodeId(3))));
+    fixture
+}
+
+#[test]
+fn a_rolling_reboot_waits_until_the_previous_host_can_take_automatic_instances() {
+    let mut fixture = reboot_third_host(|fixture| fixture.lose_node(3));
     fixture.arm(3);
     assert_eq!(reboots::wait(&fixture.state, fixture.now().into()), None);
+}
+
+#[test]
+fn a_rolling_reboot_waits_for_a_host_that_has_booted_before_its_old_lease_expired() {
+    let fixture = reboot_third_host(|_| {});
+    assert!(fixture.state.nodes()[&NodeId(3)].lease.live_arming().is_some());
 }
 
 #[test]
