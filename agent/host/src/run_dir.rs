@@ -223,6 +223,10 @@ impl RunFiles {
     pub fn console(&self) -> PathBuf {
         self.0.with_extension("console")
     }
+    /// Holds a halt message that the console service has yet to confirm.
+    pub fn halt(&self) -> PathBuf {
+        self.0.with_extension("halt")
+    }
     /// Holds the [`ExitCause`](blixard_core::types::ExitCause) of a stop that the host initiated.
     pub fn stop(&self) -> PathBuf {
         self.0.with_extension("stop")
@@ -233,7 +237,7 @@ impl RunFiles {
     /// # Errors
     /// [`FileError::Remove`].
     pub fn remove(&self) -> Result<(), FileError> {
-        [self.run(), self.console(), self.stop()].iter().try_for_each(|path| remove(path))
+        [self.run(), self.console(), self.halt(), self.stop()].iter().try_for_each(|path| remove(path))
     }
 }
 

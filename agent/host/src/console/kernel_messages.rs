@@ -55,6 +55,12 @@ struct Message {
 }
 
 impl KernelMessageScanner {
+    /// Returns a scanner for a console whose last output was a halt message.
+    pub fn after_halt_message(cause: ExitCause, now: Instant) -> Self {
+        let message = Message { cause, halts: true, until: now, is_stamped: true, trailer_lines: 0 };
+        Self { pending: Some(message), latest: Some(cause), ..Self::default() }
+    }
+
     pub fn scan(&mut self, output: &[u8], now: Instant) {
         for piece in output.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend(piece.iter().take(MAX_LINE_BYTES.saturating_sub(self.line.len())));

@@ -28,6 +28,14 @@ pub struct ObservedExit {
     pub killed: bool,
 }
 
+/// A halt message that no output has followed yet. A halted guest does not repeat it for a restarted service.
+#[derive(Serialize, Deserialize)]
+struct PendingHalt {
+    /// Identifies the run.
+    pid: u32,
+    cause: ExitCause,
+}
+
 pub struct GuestMonitor {
     unit: String,
     files: RunFiles,
@@ -49,14 +57,39 @@ impl GuestMonitor {
         let run = run_dir::read::<RunRecord>(&files.run()).ok()??;
         let resets = Runner::new(&run.runner).uses_hypervisor("cloud-hypervisor");
         let resets = resets.then_some(ResetDetector { vcpu: None, next_check: now });
-        Some(Self { unit: unit.to_owned(), files, pid: run.pid, scanner: KernelMessageScanner::default(), resets })
+        let scanner = match run_dir::read::<PendingHalt>(&files.halt()) {
+            Ok(Some(halt)) if halt.pid == run.pid => KernelMessageScanner::after_halt_message(halt.cause, now),
+            _ => KernelMessageScanner::default(),
+        };
+        Some(Self { unit: unit.to_owned(), files, pid: run.pid, scanner, resets })
     }
 
     pub fn scan(&mut self, output: &[u8], now: Instant) {
+        let before = self.pending_halt();
         self.scanner.scan(output, now);
+        if self.pending_halt() != before {
+            self.save_pending_halt();
+        }
         let is_announced = self.scanner.cause_at_exit(now).is_some();
         if let Some(resets) = self.resets.as_mut().filter(|resets| is_announced || resets.vcpu.is_none()) {
             resets.next_check = now;
+        }
+    }
+
+    fn pending_halt(&self) -> Option<ExitCause> {
+        self.scanner.halt().map(|(_, cause)| cause)
+    }
+
+    fn save_pending_halt(&self) {
+        if !self.is_current() {
+            return;
+        }
+        let saved = match self.pending_halt() {
+            Some(cause) => run_dir::write(&self.files.halt(), &PendingHalt { pid: self.pid, cause }),
+            None => run_dir::remove(&self.files.halt()),
+        };
+        if let Err(error) = saved {
+            eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
         }
     }
 
@@ -108,11 +141,16 @@ impl GuestMonitor {
     }
 
     fn record(&self, observed: ObservedExit) {
-        // A console can close late, when its run has been cleaned up or replaced.
-        let is_current = matches!(run_dir::read::<RunRecord>(&self.files.run()), Ok(Some(run)) if run.pid == self.pid);
-        if is_current && let Err(error) = run_dir::write(&self.files.console(), &observed) {
+        if self.is_current()
+            && let Err(error) = run_dir::write(&self.files.console(), &observed)
+        {
             eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
         }
+    }
+
+    /// A console can be read late, when its run has been cleaned up or replaced.
+    fn is_current(&self) -> bool {
+        matches!(run_dir::read::<RunRecord>(&self.files.run()), Ok(Some(run)) if run.pid == self.pid)
     }
 }
 
@@ -176,6 +214,20 @@ mod tests {
             with_vcpu(|| [panicked.check_stopped(at(6)), silent.check_stopped(at(6)), qemu.check_stopped(at(6))]);
         assert_eq!(causes, [Some(ExitCause::KernelPanic), Some(ExitCause::Reset), None]);
         assert_eq!(qemu.deadline(), None, "an idle console needs no timer");
+    }
+
+    #[test]
+    fn a_halt_is_confirmed_after_a_restart_of_the_service_unless_output_or_another_run_has_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = Instant::now();
+        let after_restart = || watch(dir.path(), "firecracker", start).check_stopped(start + Duration::from_secs(60));
+        let mut monitor = watch(dir.path(), "firecracker", start);
+        monitor.scan(b"[ 1.5] reboot: System halted\n", start);
+        assert_eq!(after_restart(), Some(ExitCause::Shutdown));
+        monitor.scan(b"login: ", start);
+        assert_eq!(after_restart(), None);
+        run_dir::write(&monitor.files.halt(), &PendingHalt { pid: 1, cause: ExitCause::Shutdown }).unwrap();
+        assert_eq!(after_restart(), None);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 IDLE = "exec tail -f /dev/null"
 # As QEMU, which exits with 0 on SIGTERM.
 IDLE_QEMU = "trap 'exit 0' TERM; tail -f /dev/null & wait"
+HALT = "[    1.500000] reboot: System halted"
 PANIC = "echo '[    1.500000] Kernel panic - not syncing: test'"
 PIN = "/usr/bin/taskset -p $(/usr/bin/taskset -p $$ | cut -d: -f2) $$"
 PERL = "/usr/bin/perl -MIO::Socket::UNIX -e"
@@ -14,8 +15,8 @@ LISTEN = f"umask 077; exec {PERL} '$socket = IO::Socket::UNIX->new(Local => q(no
 NOTIFY = f"{PERL} 'IO::Socket::UNIX->new(Type => SOCK_DGRAM, Peer => $ENV{{NOTIFY_SOCKET}})->send(q(READY=1))'"
 # Name: hypervisor, microvm-run, microvm-shutdown, and the VM's options.
 STAND_INS = {
-    "halts": ("firecracker", f"echo '[    1.500000] reboot: System halted'; {IDLE}", None, {"restart": "on-failure"}),
-    "quotes": ("firecracker", f"echo 'old-log[7]: [    1.500000] reboot: System halted'; {IDLE}", None, {}),
+    "halts": ("firecracker", f"read -r line; echo '{HALT}'; {IDLE}", None, {"restart": "on-failure"}),
+    "quotes": ("firecracker", f"echo 'old-log[7]: {HALT}'; {IDLE}", None, {}),
     "resets": ("cloud-hypervisor", f"{PANIC}; echo '[    0.000000] Linux version 6'; {IDLE}", None, {"restart": "never"}),
     "vsock": ("cloud-hypervisor", f"{NOTIFY}; {LISTEN}", None, {"notifies": True}),
     "hog": ("qemu", "exec /usr/bin/awk 'BEGIN { text = \"x\"; while (1) text = text text }'", None, {"restart": "never"}),
@@ -60,18 +61,23 @@ with subtest("a pause uses QEMU's monitor, and the guest's clock is set after it
     guest_clock = "blixard ssh web date +%s"
     wait_for("the clock", lambda: alpha.succeed(guest_clock, timeout=MAX_WAIT), lambda now: int(now) >= paused_at)
 
-with subtest("on-failure restarts after a kernel panic, also once the console service has been restarted"):
-    before = wait_for_answer(alpha, "web-0")
-    alpha.succeed("systemctl restart blixard-consoles")
-    alpha.succeed("echo 'echo c > /proc/sysrq-trigger' | blixard console web-0 > /dev/null")
-    wait_for("a new boot", lambda: answer(alpha, "web-0"), lambda text: "web-0" in text and text != before)
-    wait_for("the event", lambda: events("web"), lambda seen: ("restarted", "kernel panic (restart 1)") in seen)
-
 with subtest("each VM that stops by itself has its cause"):
-    expect("halts", "stopped", "shutdown", "clean shutdown", "ended")
     expect("resets", "failed", "kernel-panic", "kernel panic", "ended")
     expect("hog", "failed", "out-of-memory", "out of memory", "ended")
     expect("late", "failed", "start-timeout", "killed after the start timeout", "ended")
+
+with subtest("the console service restarts just after a guest has halted"):
+    wait_for_state(alpha, "halts-0", "running")
+    alpha.succeed("echo | blixard console halts-0 > /dev/null")
+    alpha.wait_until_succeeds("blixard logs halts | grep 'System halted'", timeout=MAX_WAIT)
+    alpha.succeed("systemctl restart blixard-consoles")
+
+with subtest("on-failure restarts after a kernel panic, and not after a halt"):
+    before = wait_for_answer(alpha, "web-0")
+    alpha.succeed("echo 'echo c > /proc/sysrq-trigger' | blixard console web-0 > /dev/null")
+    wait_for("a new boot", lambda: answer(alpha, "web-0"), lambda text: "web-0" in text and text != before)
+    wait_for("the event", lambda: events("web"), lambda seen: ("restarted", "kernel panic (restart 1)") in seen)
+    expect("halts", "stopped", "shutdown", "clean shutdown", "ended")
 
 with subtest("guests that notify, pass their check, quote a halt message or pin their CPUs keep running"):
     for name in ["vsock", "checked", "quotes", "pinned"]:
