@@ -104,8 +104,6 @@ class Host:
         ]
         # The host has both versions of cgroups if the machine has: limits are on v1 then, and the fence kills by v2.
         environment = {"PATH": PATH, "NOTIFY_SOCKET": str(notify), "SYSTEMD_NSPAWN_LOCK": "0"}
-        # A unit cannot write to /proc/sys/net where its host cannot.
-        environment["SYSTEMD_NSPAWN_API_VFS_WRITABLE"] = "network"
         with open(self.directory / "console.log", "ab") as console, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as s:
             s.bind(str(notify))
             self._process = subprocess.Popen(argv, env=environment, stdin=subprocess.DEVNULL, stdout=console,

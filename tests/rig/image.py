@@ -43,24 +43,30 @@ MASKED = """
     apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer
     systemd-tmpfiles-clean.timer avahi-daemon.service avahi-daemon.socket systemd-sysusers.service systemd-initctl.socket
     systemd-tmpfiles-setup-dev.service systemd-remount-fs.service systemd-user-sessions.service dev-mqueue.mount
-    sys-fs-fuse-connections.mount ldconfig.service systemd-journal-catalog-update.service systemd-update-done.service
+    sys-fs-fuse-connections.mount run-lock.mount ldconfig.service systemd-journal-catalog-update.service systemd-update-done.service
 """.split()
 
 # Two things must be right before systemd looks at them. With --network-namespace-path, /sys shows the interfaces of the
 # rig instead of the host's own. It is to say which machine this is, as firmware does. And the v1 controllers are mounted read-only: systemd ignores, for good, those that it
 # can't write, and then MemoryMax=, CPUQuota= and TasksMax= limit nothing.
-FIRST_PROCESS = """#!/bin/sh
-mkdir /run/sys && mount -t sysfs sysfs /run/sys
+FIRST_PROCESS = """#!/bin/sh -e
+mkdir /run/sys
+mount -t sysfs sysfs /run/sys
 for d in class/net devices/virtual/net; do mount --bind /run/sys/$d /sys/$d; done
 umount /run/sys && rmdir /run/sys
-mount -t tmpfs tmpfs /sys/firmware && mkdir -p /sys/firmware/devicetree/base
+mount -t tmpfs tmpfs /sys/firmware
+mkdir -p /sys/firmware/devicetree/base
 echo "$container_uuid" > /sys/firmware/devicetree/base/serial-number
 for c in memory cpu cpuacct pids; do
   [ ! -d /sys/fs/cgroup/$c ] || mount -o remount,bind,rw /sys/fs/cgroup/$c
 done
+# A unit cannot write here where its host cannot.
+mount --bind /proc/sys/net /proc/sys/net
+mount -o remount,bind,rw /proc/sys/net
 # Each sandbox of a service reads the list of mounts some fifty times.
-for d in cgroup/blkio cgroup/freezer cgroup/cpuset; do umount /sys/fs/$d 2>/dev/null; done
-while umount /run/host/os-release 2>/dev/null || umount /run/host/incoming 2>/dev/null; do :; done
+for d in /run/host/os-release /run/host/incoming /dev/mqueue; do
+  while umount $d 2>/dev/null; do :; done
+done
 # On a machine with cgroup v1 or hybrid cgroups, systemd 257 boots only if it is forced to.
 exec /lib/systemd/systemd SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1 "$@"
 """
