@@ -24,19 +24,18 @@ __all__ = ["MOBILE", "address", "mac", "poll_interval", "store", "within_limit"]
 GUEST_MEMORY_MIB = 96  # with 64 the kernel image no longer fits
 EXTRA_MEMORY_MIB = 32  # for a guest with more modules and programs
 SHARES = {"files": "/srv/files", "assets": "/nix/store"}  # VM → directory of its host that its guest has at /www/data
-DISKS = {"disks": 2}  # VM → number of volumes, to which its guest writes all the time
 # VM → its entry in microvm/workloads.nix
 MOBILE = {"cache": "mobile", "assets": "mobile", "mail": "mobileLedger", "archive": "oldestLedger"}
-WORKLOADS = {"ledger": "ledger", "vault": "ledger", "shop": "database"} | MOBILE
+WORKLOADS = {"ledger": "ledger", "vault": "ledger", "shop": "database", "disks": "counter"} | MOBILE
 
 BUILD = """
     mount --bind "$1/nix" "$2/nix"
     mount -t tmpfs tmpfs "$2/mnt"; mkdir "$2/mnt/parts" "$2/mnt/microvm" "$2/mnt/programs"
-    for program in identity pulse records; do cc -O2 -static -s -o "$2/mnt/programs/$program" "$4/guest/$program.c" -lresolv; done
+    for program in count identity pulse records; do cc -O2 -static -s -o "$2/mnt/programs/$program" "$4/guest/$program.c" -lresolv; done
     mount --bind "$3" "$2/mnt/parts"; mount --bind "$4" "$2/mnt/microvm"
     mount -t proc proc "$2/proc"; mount -t tmpfs tmpfs "$2/tmp"; mount -t tmpfs tmpfs "$2/root"
     mount --rbind /dev "$2/dev"
-    exec chroot "$2" nix-build --quiet --no-out-link --option system x86_64-linux /mnt/microvm \\
+    exec chroot "$2" nix-build --quiet --no-out-link --max-jobs auto --option system x86_64-linux /mnt/microvm \\
       --arg parts /mnt/parts --arg programs /mnt/programs --arg guests "$5"
 """
 
@@ -60,8 +59,8 @@ def _guest(instance: str) -> dict[str, object]:
     if vm not in ADDRESSES:
         raise SystemExit(f"rig: no address for the guest {instance}: add VM {vm!r} to ADDRESSES in tests/prelude.py")
     return {"address": address(instance), "mac": mac(instance), "tap": f"vm-{instance}",
-            "memoryMiB": GUEST_MEMORY_MIB + (EXTRA_MEMORY_MIB if vm in DISKS | WORKLOADS else 0), "observer": f"{LIVES}/{instance}",
-            "share": SHARES.get(vm, ""), "disks": DISKS.get(vm, 0), "workload": WORKLOADS.get(vm, "none")}
+            "memoryMiB": GUEST_MEMORY_MIB + (EXTRA_MEMORY_MIB if vm in WORKLOADS else 0), "observer": f"{LIVES}/{instance}",
+            "share": SHARES.get(vm, ""), "workload": WORKLOADS.get(vm, "none")}
 
 
 def _make(into: Path, built: Path, guests: dict[str, dict[str, object]]) -> None:

@@ -11,9 +11,8 @@
   parts,
   # The directory of guest/*.c, compiled.
   programs,
-  # { <instance> = { address, mac, tap, memoryMiB, observer, share, disks, workload }; }: observer is a socket that stays
-  # connected while the guest runs, share is a host directory or "", disks is the number of volumes, and workload is a name
-  # in workloads.nix.
+  # { <instance> = { address, mac, tap, memoryMiB, observer, share, workload }; }: observer is a socket that stays connected
+  # while the guest runs, share is a host directory or "", and workload is a name in workloads.nix.
   guests,
 }:
 let
@@ -59,7 +58,6 @@ let
       cp ${busybox}/bin/busybox root/bin/busybox
       ln -s busybox root/bin/sh
       cp -r ${kernel}/modules root/modules
-      ln -s ${kernel}/ext4-modules root/ext4-modules
       mkdir -p root/etc/dropbear root/root/.ssh root/lib
       cp ${dropbear}/bin/.dropbear root/bin/dropbear
       cp ${dropbear}/lib/* root/lib
@@ -67,10 +65,9 @@ let
       echo 'root::0:0::/root:/bin/sh' > root/etc/passwd
       cp ${./guest/init} root/init
       cp ${./guest/inittab} root/etc/inittab
-      cp ${./guest/count} root/bin/count
       cp ${./guest/stop} root/bin/stop
       cp ${programs + "/identity"} root/bin/identity
-      chmod 755 root/init root/bin/identity root/bin/count root/bin/stop
+      chmod 755 root/init root/bin/identity root/bin/stop
       ln -s /bin/stop root/etc/acpi/PWRF/00000080
       ${workload.install}
       cd root
@@ -116,16 +113,31 @@ let
   credentials = "-fw_cfg name=opt/credentials,file=credentials.disk";
   noCredentials = "rm -f credentials.disk; printf '%8191s\\n' > credentials.disk";
 
+  # The virtiofs daemon maps the guest's memory.
+  shareDevice =
+    memoryMiB: socket:
+    "-object memory-backend-memfd,id=memory,size=${toString memoryMiB}M,share=on -machine memory-backend=memory "
+    + "-global virtio-mmio.force-legacy=false "
+    + "-chardev socket,id=share,path=${socket} -device vhost-user-fs-device,chardev=share,tag=data";
+
   # An emulated boot takes four seconds. So one guest boots here until it needs its identity, and all other guests resume
   # from that snapshot.
   booted =
-    workload: memoryMiB:
+    workload: memoryMiB: hasShare:
+    let
+      serveShare = ''
+        /usr/bin/virtiofsd --sandbox=none --shared-dir=. --socket-path=share &
+        until [ -S share ]; do kill -0 $!; sleep 0.1; done
+      '';
+      shared = if hasShare then shareDevice memoryMiB "share" else "";
+    in
     build "guest-booted" { } ''
       mkdir $out
+      ${if hasShare then serveShare else ""}
       ${workload.createVolumes}
       ${noLogin}
       ${noCredentials}
-      ${machine workload memoryMiB ""} ${workload.backends null} -netdev hubport,id=net0,hubid=0 ${firmware "-"} ${login} ${credentials} -qmp unix:qmp,server,nowait < /dev/null > console &
+      ${machine workload memoryMiB ""} ${workload.backends null} ${shared} -netdev hubport,id=net0,hubid=0 ${firmware "-"} ${login} ${credentials} -qmp unix:qmp,server,nowait < /dev/null > console &
       guest=$!
       until grep -q 'guest waits' console; do
         kill -0 $guest || { cat console; exit 1; }
@@ -150,31 +162,20 @@ let
       memoryMiB,
       observer,
       share,
-      disks,
       ...
     }@guest:
     let
       workload = workloads.${guest.workload};
       # QEMU announces the device's MAC address when a snapshot resumes, and the host would look for a guest at any other.
       hypervisor = machine workload memoryMiB " init=${system}/init" + ",mac=${mac}";
-      # The virtiofs daemon maps the guest's memory.
-      shared =
-        "-object memory-backend-memfd,id=memory,size=${toString memoryMiB}M,share=on -machine memory-backend=memory "
-        + "-global virtio-mmio.force-legacy=false "
-        + "-chardev socket,id=share,path=${socketOf instance} -device vhost-user-fs-device,chardev=share,tag=data";
-      numbers = builtins.genList toString disks;
-      disk =
-        number:
-        "-drive id=disk${number},format=raw,file=disk${number}.img,if=none,discard=unmap "
-        + "-device virtio-blk-device,drive=disk${number} ";
-      devices = builtins.concatStringsSep "" (map disk numbers) + (if share == "" then "" else shared);
-      # The snapshot has no such devices, so a guest with any of them boots normally.
-      snapshot = "${booted workload memoryMiB}/state";
+      shared = if share == "" then "" else shareDevice memoryMiB (socketOf instance);
+      snapshot = "${booted workload memoryMiB (share != "")}/state";
       migrates = workload.migrates or false;
       # A runner that passes -incoming does not migrate, so a guest that should gets it through the script's arguments.
       resumes = if migrates then ''"$@"'' else "-incoming file:${snapshot}";
+      # Scenarios add devices to a guest that migrates with a share, so that one boots normally.
       chooseStart =
-        if migrates && devices == "" then
+        if migrates && share == "" then
           ''[ -n "''${BLIXARD_INCOMING-}" ] || set -- -incoming file:${snapshot}''
         else
           "";
@@ -183,22 +184,18 @@ let
           ""
         else
           "-chardev socket,id=observer,path=${observer} -mon chardev=observer,mode=control";
-      begins = if devices == "" then resumes else devices;
     in
     ''
       #!/bin/sh
       set -eu
       read -r boot < /proc/sys/kernel/random/uuid
-      for number in ${toString numbers}; do
-        [ -e disk$number.img ] || ${busybox}/bin/busybox truncate -s 8M disk$number.img
-      done
       ${workload.createVolumes}
       [ -e login.pub ] || ${noLogin}
       [ -e credentials.disk ] || { ${noCredentials}; }
       ${chooseStart}
       exec ${hypervisor} -name ${instance} ${firmware "${instance} ${address} ${mac} $boot"} ${login} ${credentials} \
         -netdev tap,id=net0,ifname=${tap},script=no,downscript=no -qmp unix:${instance}.sock,server,nowait \
-        ${observed} ${workload.backends observer} ${begins}
+        ${observed} ${workload.backends observer} ${shared} ${resumes}
     '';
 
   # Like microvm.nix's script under systemd, this returns after half a second even if the guest is still running.

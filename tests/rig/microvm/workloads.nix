@@ -85,6 +85,18 @@ in
     backends = portBackend "ledger";
   };
 
+  # Counts on two small volumes, which its runner does not list.
+  counter = rawVolumes 8 disks // {
+    install = ''
+      ${addModules "ext4-modules"}
+      ${addCompiled "count"}
+      ${addProgram "workload" ./guest/counter}
+    '';
+    devices = each drive disks;
+    backends = _: "";
+    volumeList = "";
+  };
+
   mobile = mobile [ ];
   # Writes the same records for a TCP client.
   mobileLedger = mobile disks;

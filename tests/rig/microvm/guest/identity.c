@@ -115,8 +115,8 @@ int main(void) {
     if (mount("data", "/www/data", "virtiofs", 0, NULL) == 0) {
         dprintf(create("/www/data/boots", O_APPEND), "%s\n", boot);
     }
-    if (has_workload || access("/dev/vdb", F_OK) == 0) {
-        start(has_workload ? "/bin/workload" : "/bin/count");
+    if (has_workload) {
+        start("/bin/workload");
     }
     read_assigned(address);
     connect_network(mac, address);

@@ -51,7 +51,7 @@ with subtest("without the mount no VM is placed, and nothing is created below th
     wanted = manifest(alpha)
     for name, storage in STORAGE.items():
         listed = shlex.quote("#: storage " + json.dumps({"mountPoint": "/srv", **storage}))
-        relocate = f"sed -i -E 's,disk(.|.number)[.]img,{images}/&,g' bin/microvm-run"
+        relocate = f"sed -i -E 's,disk[01][.]img,{images}/&,g' bin/microvm-run"
         change = f"echo {listed} > bin/blixard-shared-storage && {relocate}"
         [runner] = {add_changed_runner(host, wanted["vms"][name]["runners"][0], change) for host in (alpha, beta)}
         wanted["vms"][name]["runners"] = [runner]
