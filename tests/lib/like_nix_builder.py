@@ -23,8 +23,9 @@ from pathlib import Path
 LIB = Path(__file__).resolve().parent
 ROOT = LIB.parent.parent
 AS_ROOT = "as_root_"
-# Several times what the slowest program takes on two busy cores.
-TIMEOUT = [shutil.which("timeout") or "timeout", "--verbose", "--signal=KILL", "--foreground", "15m"]
+# Several times what the slowest program takes on two busy cores. One with a low priority also waits for the scenarios.
+LIMIT = "60m" if os.nice(0) > 0 else "15m"
+TIMEOUT = [shutil.which("timeout") or "timeout", "--verbose", "--signal=KILL", "--foreground", LIMIT]
 STDENV = """
     [ awk base64 basename bash bzip2 cat chmod chown cksum cmp comm cp cut date dd df diff dirname du echo env expr false
     find grep gzip head id install kill ln ls mkdir mkfifo mktemp mv nice nohup od printf readlink realpath rm rmdir sed seq

@@ -15,15 +15,12 @@ from install import script
 
 # Scenario → why it must run alone.
 ALONE = {
-    "a_host_that_is_cut_off_stops_in_time": "measures fencing latency",
-    "an_agent_that_does_nothing_loses_its_vms": "measures lease timing",
-    "no_instance_lives_twice": "measures failover latency",
     "the_fence_needs_nobody": "measures fencing latency",
     "what_was_answered_is_linearizable": "its clients saturate the CPUs",
 }
 CPUS = len(os.sched_getaffinity(0))
 # Scenarios mostly wait. Between these numbers, another starts only after an interval in which the CPUs had time to spare.
-MIN_RUNNING, MAX_RUNNING = CPUS, 3 * CPUS
+MIN_RUNNING, MAX_RUNNING = CPUS, 5 * CPUS // 2
 INTERVAL_SECONDS = 1.5
 IDLE_SHARE = 0.12
 LAST_RUN = CACHE / "last-run.json"  # scenario → whether it passed, and the seconds that it took
@@ -42,7 +39,6 @@ def run_all(claims: list[str]) -> list[str]:
         return passed, -seconds  # short ones fill the gaps at the end
 
     ordered = sorted(claims, key=urgency)
-    # First, because tests/all runs the tests of the core in the CPU time that these leave.
     results = {claim: _run(claim) for claim in ordered if claim in ALONE}
     results |= run_side_by_side([claim for claim in ordered if claim not in ALONE], _run, _idle_seconds)
     LAST_RUN.write_text(json.dumps(last | results, indent=1))
@@ -69,10 +65,10 @@ def run_side_by_side(claims: list[str], run: Callable[[str], Result],
 
 
 def _idle_seconds() -> float:
-    """Returns for how long the average CPU has been idle since boot."""
-    rows = (line.split() for line in Path("/proc/stat").read_text().splitlines())
+    """Returns for how long the average CPU has been idle since boot, or has run work that yields to the hosts."""
+    rows = (line.split() for line in Path("/proc/stat").read_text().splitlines() if line.startswith("cpu"))
     own = {f"cpu{number}" for number in os.sched_getaffinity(0)}
-    ticks = sum(int(row[4]) for row in rows if row[0] in own)
+    ticks = sum(int(nice) + int(idle) for name, _, nice, _, idle, *_ in rows if name in own)
     return ticks / os.sysconf("SC_CLK_TCK") / CPUS
 
 
