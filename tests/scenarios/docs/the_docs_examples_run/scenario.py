@@ -31,7 +31,7 @@ COVERED_ELSEWHERE = {
     "cluster shutdown": ("hosts to spare", "tests/scenarios/maintenance/a_cluster_shuts_down_and_starts_again/scenario.py"),
     "manifest accept": ("a host with an older manifest", "tests/scenarios/cluster/an_old_manifest_is_held/scenario.py"),
     "node reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
-    "node remove": ("a host to spare", "tests/scenarios/cluster/a_lost_quorum_is_recovered/scenario.py"),
+    "node remove": ("a host to spare", "tests/scenarios/storage/a_vm_moves_with_its_volumes/scenario.py"),
     "notify test": ("a target", "tests/scenarios/observability/an_operator_is_notified/scenario.py"),
     "rollout end": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "rollout reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),

@@ -1,6 +1,7 @@
 """VMs are suspended while no host has a lease, and then resume. One that has failed over dies without executing again."""
 
 from ledger import Ledger
+from manifests import without_vms
 from observer import now
 
 LEDGER = "ledger-0"
@@ -9,7 +10,7 @@ SUSPENDED = "/sys/fs/cgroup/{,unified/}blixard.slice/blixard-fenced.slice/*/susp
 
 servers = [alpha, beta, gamma]
 hosts = [*servers, delta]
-ledger = Ledger(hosts, LEDGER, is_always_busy=True)
+ledger = Ledger(hosts, LEDGER)
 
 
 def vm(host, instance):
@@ -39,8 +40,9 @@ def fail_over(instance):
 
 
 with subtest("three hosts run a replica each, and one a VM with a replicated volume"):
-    start_all()
-    wait_for_cluster(hosts, servers=3)
+    with without_vms(hosts):
+        start_all()
+        wait_for_cluster(hosts, servers=3)
     declare_anew(hosts)
     where = {instance: wait_for_vm(hosts, instance) for instance in WEB}
     where[LEDGER] = wait_until_in_sync(hosts, LEDGER)[0]

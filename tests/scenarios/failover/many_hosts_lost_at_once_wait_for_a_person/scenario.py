@@ -1,5 +1,7 @@
 """More than a third of the hosts vanish at once: nothing is taken over before a person says so, or they are back."""
 
+from manifests import without_vms
+
 servers = [alpha, beta, gamma]
 lost = [delta, epsilon]
 hosts = [*servers, *lost]
@@ -21,8 +23,9 @@ def lose_both():
 
 
 with subtest("five hosts with a replica each"):
-    start_all()
-    wait_for_cluster(servers)
+    with without_vms(hosts):
+        start_all()
+        wait_for_cluster(servers)
     declare_anew(hosts)
     where = {instance: wait_for_vm(hosts, instance) for instance in instances}
     assert len(set(where.values())) == 5, where

@@ -12,6 +12,8 @@ import itertools
 import random
 import threading
 
+from manifests import without_vms
+
 POWER = "loses its power"
 AGENT, FENCE = "blixard.service", "blixard-fence.service"
 ROUND_TIMEOUT = 180
@@ -98,8 +100,9 @@ began, answered, boots = [], [], []  # seconds
 
 with subtest("six hosts with a leader, an automatic VM on each, and a manual one"):
     network.attach_rig()
-    start_all()
-    wait_for_cluster(servers)
+    with without_vms(hosts):
+        start_all()
+        wait_for_cluster(servers)
     declare_anew(hosts)
     wait_for_health(alpha)
     wait_until_all_answer()

@@ -21,6 +21,12 @@ def make_source(name):
     return f"/srv/{name}.xz"
 
 
+def declaration(source):
+    wanted = image_manifest(hosts, {"firmware": source})
+    wanted["vms"]["firmware"] = wanted["vms"]["firmware"] | {"minHealthySeconds": 0}
+    return wanted
+
+
 def label(host, disk=DISK):
     return host.succeed(f"dd if={disk} bs=1M skip=1 count=1 status=none | tr -d '\\0'").strip()
 
@@ -31,13 +37,13 @@ with subtest("a truncated source leaves no volume, and the log names the cause")
     first = make_source("first")
     for host in hosts:
         host.succeed(f"head -c -40 {first} > /srv/truncated; chmod 644 /srv/truncated")
-    apply(alpha, image_manifest(hosts, {"firmware": "/srv/truncated"}))
+    apply(alpha, declaration("/srv/truncated"))
     alpha.wait_until_succeeds(f"blixard logs {VM} | grep 'cannot create root.img.*truncated or damaged'")
     for host in hosts:
         host.fail(f"ls /var/lib/blixard/vms/{VM}/*.img")
 
 with subtest("the source seeds a volume of the declared size, and the guest reads its address"):
-    apply(alpha, image_manifest(hosts, {"firmware": first}))
+    apply(alpha, declaration(first))
     primary, standby = wait_until_in_sync(hosts, VM)
     assert (label(primary), primary.succeed(f"stat -c %s {DISK}").strip()) == ("first", str(16 << 20))
     (address,) = row(status(alpha)["vms"], "instance", VM)["addresses"]
@@ -72,7 +78,7 @@ with subtest("the display is on a private socket and in the web UI, for operator
     assert browser.errors == [], browser.errors
 
 with subtest("a changed source keeps the volume, until a reseed sets it aside"):
-    changed = image_manifest(hosts, {"firmware": make_source("second")})
+    changed = declaration(make_source("second"))
     alpha.succeed(f"cat > /run/changed.json <<'END'\n{json.dumps(changed)}\nEND")
     plan = " ".join(alpha.execute("blixard plan /run/changed.json")[1].split())
     assert "keeps its data until you run `blixard volume reseed`" in plan, plan

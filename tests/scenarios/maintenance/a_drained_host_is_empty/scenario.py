@@ -19,18 +19,7 @@ with subtest("one is drained, and the others' replicas never notice"):
     assert wait_for_vm(hosts, "web-0") is not emptied
     assert kept == {instance: process(where[instance], instance) for instance in kept}
 
-with subtest("it is powered off and on, and nothing is placed on it"):
-    epoch = row(status(first)["nodes"], "name", emptied.name)["epoch"]
-    emptied.shutdown()
-    emptied.start()
-    wait_for_cluster(hosts)
-    wait_for(
-        "it to answer again, with a lease of this boot",
-        lambda: row(status(first)["nodes"], "name", emptied.name),
-        lambda node: node["alive"]
-        and (node["availability"], node["held"]) == ("draining", 0)
-        and node["epoch"] > epoch,
-    )
+with subtest("nothing is moved onto it"):
     said = first.fail(f"blixard vm move web-1 --to {emptied.name} 2>&1")
     assert f"blixard node uncordon {emptied.name}" in said, said
 

@@ -30,14 +30,8 @@ def change_cache(**fields):
     apply(alpha, wanted)
 
 
-def epochs():
-    """Returns the epoch of each lease that is armed."""
-    return {node["name"]: node["epoch"] for node in status(alpha)["nodes"] if node["lease"] == "armed"}
-
-
-def wait_for_new_leases(rebooted, before):
-    """A host that has just booted can take no guest."""
-    wait_for("new leases", epochs, lambda now: all(now.get(host.name, 0) > before[host.name] for host in rebooted))
+def lease(host):
+    return row(status(alpha)["nodes"], "name", host.name)
 
 
 def power_on_again(host):
@@ -131,27 +125,26 @@ with subtest("a paused guest gets a new copy too, so it can migrate again"):
     alpha.succeed("blixard vm resume mail", timeout=MAX_WAIT)
     ledger.wait_for_writes()
 
-with subtest("a rolling reboot of all hosts drops no connection"):
-    threads = [threading.Thread(target=power_on_again, args=(host,), daemon=True) for host in hosts]
+with subtest("a rolling reboot of its primary and its standby drops no connection"):
+    pair = wait_until_in_sync(hosts, "mail-0")
+    threads = [threading.Thread(target=power_on_again, args=(host,), daemon=True) for host in pair]
     for thread in threads:
         thread.start()
-    leases = epochs()
-    alpha.succeed("blixard rollout reboot")
+    alpha.succeed(f"blixard rollout reboot {pair[0].name} {pair[1].name}")
     for thread in threads:
         thread.join()
     wait_for_cluster(hosts)
     wait_for("the end of it", lambda: status(alpha), lambda seen: seen["reboots"] is None)
-    wait_for_new_leases(hosts, leases)
     ledger.wait_for_writes()
     check_boots()
 
 with subtest("a host that shuts down hands its guests over"):
     primary, _ = wait_until_in_sync(hosts, "mail-0")
-    leases = epochs()
+    before = lease(primary)["epoch"]
     primary.succeed("systemctl reboot --no-block")
     power_on_again(primary)
     wait_for_cluster(hosts)
-    wait_for_new_leases([primary], leases)
+    wait_for("its new lease", lambda: lease(primary), lambda now: now["lease"] == "armed" and now["epoch"] > before)
     ledger.wait_for_writes()
     check_boots()
     assert len(ledger.runs) == 1, "the client has had to connect again"

@@ -145,6 +145,11 @@ with subtest("the last save before a restart is kept after a failed migration"):
     restore_files()
     assert inside("cat /keys/host") == "last\n"
 
+with subtest("oversized files are not saved, and this is reported"):
+    too_much = "head -c 200000 /dev/urandom > /keys/large; sh /bin/saved-files save /keys"
+    alpha.fail(f"blixard ssh assets '{too_much}'", timeout=MAX_WAIT)
+    wait_for("the problem", lambda: " ".join(status(alpha)["problems"]), lambda said: "are no longer saved" in said)
+
 with subtest("after that restart, the hosts release the runners of the guest's earlier boot"):
     for host in hosts:
         host.wait_until_fails(f"readlink /nix/var/nix/gcroots/blixard/guest_* | grep -x {booted}", timeout=MAX_WAIT)

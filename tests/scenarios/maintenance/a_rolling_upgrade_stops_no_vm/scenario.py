@@ -1,5 +1,7 @@
 """Hosts are upgraded one by one, and can all go back, until something needs the later feature level: no VM notices any of it."""
 
+from manifests import amend
+
 # The newest one of the agent; blixard-next has one more.
 LEVEL = 8
 
@@ -44,6 +46,7 @@ def with_motto(host):
 
 
 with subtest("three hosts with a VM each, at the level of this release"):
+    amend(hosts, "web", minHealthySeconds=0)
     start_all()
     founded = wait_for_cluster(hosts)
     where = {instance: wait_for_vm(hosts, instance) for instance in instances}

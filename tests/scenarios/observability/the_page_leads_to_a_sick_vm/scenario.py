@@ -4,6 +4,7 @@ import json
 import re
 
 from browser import Browser, expect, photograph
+from manifests import without_vms
 
 time_limit(400)
 hosts = [alpha, beta, gamma]
@@ -56,10 +57,11 @@ def act(path, action, to=None, plan=None):
 
 
 with subtest("the web UI accepts only a user's password"):
-    start_all()
-    network.attach_rig()
-    browser = Browser()
-    wait_for_cluster(hosts)
+    with without_vms(hosts):
+        start_all()
+        network.attach_rig()
+        browser = Browser()
+        wait_for_cluster(hosts)
     declare_anew(hosts)
     limited = manifest(alpha)
     limited["vms"]["db"]["diskLimits"] = {"bandwidthMiB": 20, "iops": 500}

@@ -4,7 +4,6 @@ cluster {
   hosts = {
     alpha = { };
     beta = { };
-    gamma = { };
   };
   vms.files = {
     host = "alpha";

@@ -1,6 +1,6 @@
 """A VM that is pinned to a host shares a host directory with its guest. Each side reads what the other writes."""
 
-hosts = [alpha, beta, gamma]
+hosts = [alpha, beta]
 page = "http://192.168.1.130"
 
 
@@ -10,7 +10,7 @@ def boots():
 
 with subtest("without the directory the VM does not start, and the reason names it"):
     start_all()
-    wait_for_cluster(hosts)
+    wait_for_cluster(hosts, servers=1)
     wait_for("the reason", lambda: beta.succeed("blixard logs files"), lambda said: "alpha has no /srv/files" in said)
 
 with subtest("guest and host see the same files, also those of other users"):

@@ -1,0 +1,29 @@
+"""Changes the manifest that hosts boot with. One that a scenario applies later is outdated by the next boot of a host."""
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from machine import BaseMachine
+
+MANIFEST = "etc/blixard/manifest.json"
+
+
+def amend(hosts: Sequence[BaseMachine], vm: str, **fields: object) -> None:
+    """Sets fields of a VM, before the hosts boot."""
+    for host in hosts:
+        manifest = json.loads((host.root / MANIFEST).read_text())
+        manifest["vms"][vm] |= fields
+        (host.root / MANIFEST).write_text(json.dumps(manifest))
+
+
+@contextmanager
+def without_vms(hosts: Sequence[BaseMachine]) -> Iterator[None]:
+    """Hosts that boot in this block declare no VMs, so that `declare_anew` starts each guest only once."""
+    texts = {host: (host.root / MANIFEST).read_text() for host in hosts}
+    for host, text in texts.items():
+        (host.root / MANIFEST).write_text(json.dumps(json.loads(text) | {"vms": {}}))
+    yield
+    for host, text in texts.items():
+        host.wait_for_file("/run/blixard/offered")
+        (host.root / MANIFEST).write_text(text)

@@ -1,9 +1,0 @@
-{ cluster }:
-cluster {
-  hosts = {
-    alpha = { };
-    beta = { };
-    gamma = { };
-  };
-  vms.web.replicas = 3;
-}

@@ -1,8 +1,0 @@
-{ cluster }:
-cluster {
-  hosts = {
-    alpha = { };
-    beta = { };
-  };
-  vms.db = { };
-}
