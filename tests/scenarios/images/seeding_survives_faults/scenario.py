@@ -12,7 +12,7 @@ hosts = [alpha, beta, gamma]
 power = Power(hosts)
 VM = "seeded-0"
 DIRECTORY = f"/var/lib/blixard/vms/{VM}"
-HELD_XZ = b'#!/bin/sh\n/usr/bin/xz "$@" || exit\ntail --follow=name /srv/hold > /dev/null 2>&1\nexit 0\n'
+HELD_XZ = b'#!/bin/sh\n/usr/bin/xz "$@" || exit\n/usr/bin/tail --follow=name /srv/hold > /dev/null 2>&1\nexit 0\n'
 IS_HELD = "pgrep -f '[/]srv/tools/xz'"
 FILLER = "/var/lib/blixard/filler"
 
