@@ -16,7 +16,8 @@ def keep_writing(host):
     """Lets the guest write new blocks until a write does not complete."""
     statement = shlex.quote("INSERT INTO filler VALUES (randomblob(100000))")
     request = f"curl --silent --fail --max-time 20 --data-binary {statement} http://{address('shop-0')}/cgi-bin/sql"
-    host.succeed(f"systemd-run --quiet sh -c {shlex.quote(f'for row in $(seq 60); do {request} || break; done')}")
+    loop = shlex.quote(f"for row in $(seq 60); do {request} || break; done")
+    host.succeed(f"systemd-run --quiet --unit writer sh -c {loop}")
 
 
 def assert_all_rows():
@@ -51,6 +52,7 @@ with subtest("an exceeded quota pauses the guest, which resumes once it is raise
     assert "disk is full" in wait_for_state(alpha, "shop-0", "paused")["reason"]
     wait_for("the problem", codes, lambda seen: "disk-full" in seen)
     assert "disk-failed" not in codes()
+    alpha.execute("systemctl stop writer")  # it may have ended
     primary.succeed(f"xfs_quota -x -c 'limit bhard=0 blixard-vm' {VMS}")
     wait_for_state(alpha, "shop-0", "running")
     assert wait_for_answer(alpha, "shop-0") == boot
