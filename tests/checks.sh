@@ -161,7 +161,7 @@ rust_tests() {
   shift 2
   # The machine's restic may be older than the tests require, so they get that of the rig's hosts.
   restic_tools=${CARGO_TARGET_DIR:-$PWD/target}/restic
-  run_rig "$here/rig/image.py" | { read -r image && as_root install -D "$image/root/usr/bin/restic" "$restic_tools/restic"; }
+  run_rig "$here/rig/image.py" | { read -r image && as_root install -CD "$image/root/usr/bin/restic" "$restic_tools/restic"; }
   PATH=$restic_tools:$PATH
   skip_root=
   # Under sudo, run_cargo runs as the calling user.
