@@ -5,6 +5,7 @@ import itertools
 from load import Load
 
 INTERVAL = 0.2  # seconds between two requests of one client
+FAST_PORT = 7081  # see microvm/guest/identity.c
 
 
 class Clients:
@@ -12,7 +13,7 @@ class Clients:
 
     def __init__(self, instances: list[str]) -> None:
         self._instances = instances
-        self._loads = [Load(list(pair), INTERVAL) for pair in itertools.combinations(instances, 2)]
+        self._loads = [Load(list(pair), INTERVAL, port=FAST_PORT) for pair in itertools.combinations(instances, 2)]
         for load in self._loads:
             load.start()
 

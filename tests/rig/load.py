@@ -34,9 +34,10 @@ DROP_RETRANSMITTED_SYNS = f"""
 class Load(threading.Thread):
     """Sends one request after another, to each replica in turn, until `end` is called. Requires `network.attach_rig()`."""
 
-    def __init__(self, instances: list[str], interval: float = 0, timeout: float = REQUEST_TIMEOUT) -> None:
+    def __init__(self, instances: list[str], interval: float = 0, timeout: float = REQUEST_TIMEOUT, port: int = 80) -> None:
         super().__init__(daemon=True)
         self.instances, self._interval, self._timeout = instances, interval, timeout
+        self._port = port
         self.answered = 0
         self.failed_over = Counter[str]()  # per replica: the requests that went to it first and that another served
         self.lost: list[float] = []  # when each lost request was sent, by time.monotonic()
@@ -81,7 +82,7 @@ class Load(threading.Thread):
             connection.setblocking(False)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, MARK)
             try:
-                await loop.sock_connect(connection, (address(instance), 80))
+                await loop.sock_connect(connection, (address(instance), self._port))
                 await loop.sock_sendall(connection, b"GET / HTTP/1.0\r\n\r\n")
                 while f"{instance} answers".encode() not in response:
                     if not (received := await loop.sock_recv(connection, 4096)):

@@ -1,4 +1,5 @@
-// Waits until this guest has an identity, and applies it: the host name, the key for logins, and the network.
+// Waits until this guest has an identity, and applies it: the host name, the key for logins, and the network. Then serves
+// the guest's page on a second port, for clients that ask too often for httpd, which forks for each request.
 //
 // The snapshot is taken during that wait. A guest that resumes from it has to translate all code that it executes anew, so
 // this runs no other program: a shell script would take twice the CPU time.
@@ -9,6 +10,7 @@
 #include <netinet/if_ether.h>
 #include <netpacket/packet.h>
 #include <resolv.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -18,6 +20,8 @@
 #include <unistd.h>
 
 #define FIRMWARE "/sys/firmware/qemu_fw_cfg/by_name/opt/"
+#define PAGE "%s answers, boot %s\n"
+#define FAST_PORT 7081 // as in ../../clients.py
 
 static char text[1 << 16];
 
@@ -90,7 +94,27 @@ static void start(const char *program) {
     }
 }
 
+static int listen_at(int port) {
+    struct sockaddr_in any = {AF_INET, htons(port)};
+    int listener = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    check(bind(listener, (struct sockaddr *)&any, sizeof any), "cannot bind the port");
+    check(listen(listener, SOMAXCONN), "cannot listen");
+    return listener;
+}
+
+static _Noreturn void serve(int listener, const char *name, const char *boot) {
+    signal(SIGPIPE, SIG_IGN);
+    for (;;) {
+        int client = accept(listener, NULL, NULL);
+        if (read(client, text, sizeof text) > 0) {
+            dprintf(client, PAGE, name, boot);
+        }
+        close(client);
+    }
+}
+
 int main(void) {
+    int listener = listen_at(FAST_PORT);
     dprintf(STDOUT_FILENO, "guest waits\n");
     while (*read_file(FIRMWARE "vm/raw") == '-') {
         usleep(50000);
@@ -103,7 +127,7 @@ int main(void) {
     check(fields - 9, "cannot read the identity");
     check(sethostname(name, strlen(name)), "cannot set the host name");
     dprintf(create("/root/.ssh/authorized_keys", 0), "%s", read_file(FIRMWARE "io.systemd.credentials/blixard-login/raw"));
-    dprintf(create("/www/index.html", 0), "%s answers, boot %s\n", name, boot);
+    dprintf(create("/www/index.html", 0), PAGE, name, boot);
 
     // A guest has only some of these devices. A mounted 9p share would have prevented the snapshot.
     int has_workload = access("/bin/workload", X_OK) == 0;
@@ -120,6 +144,6 @@ int main(void) {
     }
     read_assigned(address);
     connect_network(mac, address);
-    dprintf(STDOUT_FILENO, "guest ready: %s answers, boot %s\n", name, boot);
-    return 0;
+    dprintf(STDOUT_FILENO, "guest ready: " PAGE, name, boot);
+    serve(listener, name, boot);
 }
