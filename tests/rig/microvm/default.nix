@@ -89,6 +89,8 @@ let
   # the calibration would be wrong, and timers would fire far too late or never. The time-stamp counter then runs at
   # 1 GHz, which must be passed to a guest without a PIT. If the CPU reports an always-running timer (arat), an idle guest
   # stops its tick and uses a tenth of the CPU time.
+  #
+  # The rate is fixed. QEMU would lower it for a guest that was frozen or starved, until timer interrupts took all its time.
   machine =
     workload: memoryMiB: parameters:
     let
@@ -97,7 +99,7 @@ let
     in
     ''
       ${part (workload.qemu or "qemu")}/bin/qemu-system-x86_64 \
-        -M microvm,acpi=on,pcie=off,pit=off,pic=off,rtc=on -accel tcg,tb-size=32 -icount shift=auto \
+        -M microvm,acpi=on,pcie=off,pit=off,pic=off,rtc=on -accel tcg,tb-size=32 -icount shift=2 \
         -cpu qemu64,+arat -m ${toString memoryMiB}M -smp 1 -nodefaults -no-user-config -no-reboot -nographic \
         -kernel ${kernel}/vmlinux -initrd ${initrd workload}/initrd -append "console=ttyS0 reboot=t panic=-1 ${clock} ${fast}${parameters}" \
         ${workload.devices} \
