@@ -223,9 +223,9 @@ impl RunFiles {
     pub fn console(&self) -> PathBuf {
         self.0.with_extension("console")
     }
-    /// Holds a halt message that the console service has yet to confirm.
-    pub fn halt(&self) -> PathBuf {
-        self.0.with_extension("halt")
+    /// Holds a final kernel message that the console service has yet to confirm.
+    pub fn message(&self) -> PathBuf {
+        self.0.with_extension("message")
     }
     /// Holds the [`ExitCause`](blixard_core::types::ExitCause) of a stop that the host initiated.
     pub fn stop(&self) -> PathBuf {
@@ -237,7 +237,7 @@ impl RunFiles {
     /// # Errors
     /// [`FileError::Remove`].
     pub fn remove(&self) -> Result<(), FileError> {
-        [self.run(), self.console(), self.halt(), self.stop()].iter().try_for_each(|path| remove(path))
+        [self.run(), self.console(), self.message(), self.stop()].iter().try_for_each(|path| remove(path))
     }
 }
 

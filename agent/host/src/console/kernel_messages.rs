@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_core::types::ExitCause;
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of bytes that are examined per line.
 const MAX_LINE_BYTES: usize = 512;
@@ -54,11 +55,24 @@ struct Message {
     trailer_lines: u32,
 }
 
+/// What a new scanner must know of a message that no output has disproved. The guest does not repeat it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PendingMessage {
+    cause: ExitCause,
+    halts: bool,
+    is_stamped: bool,
+}
+
 impl KernelMessageScanner {
-    /// Returns a scanner for a console whose last output was a halt message.
-    pub fn after_halt_message(cause: ExitCause, now: Instant) -> Self {
-        let message = Message { cause, halts: true, until: now, is_stamped: true, trailer_lines: 0 };
+    /// Returns a scanner that continues as if the message had been printed at `now`.
+    pub fn after(PendingMessage { cause, halts, is_stamped }: PendingMessage, now: Instant) -> Self {
+        let message = Message { cause, halts, until: now, is_stamped, trailer_lines: 0 };
         Self { pending: Some(message), latest: Some(cause), ..Self::default() }
+    }
+
+    pub fn pending(&self) -> Option<PendingMessage> {
+        let Message { cause, is_stamped, .. } = *self.pending.as_ref()?;
+        Some(PendingMessage { cause, halts: self.halt().is_some(), is_stamped })
     }
 
     pub fn scan(&mut self, output: &[u8], now: Instant) {

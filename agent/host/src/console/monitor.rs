@@ -11,7 +11,7 @@ use blixard_core::types::ExitCause;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-use super::kernel_messages::KernelMessageScanner;
+use super::kernel_messages::{KernelMessageScanner, PendingMessage};
 use crate::run_dir::{self, RunFiles, RunRecord};
 use crate::runner::Runner;
 
@@ -28,12 +28,12 @@ pub struct ObservedExit {
     pub killed: bool,
 }
 
-/// A halt message that no output has followed yet. A halted guest does not repeat it for a restarted service.
+/// The scanner's state, saved for a restart of the service.
 #[derive(Serialize, Deserialize)]
-struct PendingHalt {
+struct SavedMessage {
     /// Identifies the run.
     pid: u32,
-    cause: ExitCause,
+    message: PendingMessage,
 }
 
 pub struct GuestMonitor {
@@ -57,18 +57,18 @@ impl GuestMonitor {
         let run = run_dir::read::<RunRecord>(&files.run()).ok()??;
         let resets = Runner::new(&run.runner).uses_hypervisor("cloud-hypervisor");
         let resets = resets.then_some(ResetDetector { vcpu: None, next_check: now });
-        let scanner = match run_dir::read::<PendingHalt>(&files.halt()) {
-            Ok(Some(halt)) if halt.pid == run.pid => KernelMessageScanner::after_halt_message(halt.cause, now),
+        let scanner = match run_dir::read::<SavedMessage>(&files.message()) {
+            Ok(Some(saved)) if saved.pid == run.pid => KernelMessageScanner::after(saved.message, now),
             _ => KernelMessageScanner::default(),
         };
         Some(Self { unit: unit.to_owned(), files, pid: run.pid, scanner, resets })
     }
 
     pub fn scan(&mut self, output: &[u8], now: Instant) {
-        let before = self.pending_halt();
+        let before = self.scanner.pending();
         self.scanner.scan(output, now);
-        if self.pending_halt() != before {
-            self.save_pending_halt();
+        if self.scanner.pending() != before {
+            self.save_pending_message();
         }
         let is_announced = self.scanner.cause_at_exit(now).is_some();
         if let Some(resets) = self.resets.as_mut().filter(|resets| is_announced || resets.vcpu.is_none()) {
@@ -76,17 +76,13 @@ impl GuestMonitor {
         }
     }
 
-    fn pending_halt(&self) -> Option<ExitCause> {
-        self.scanner.halt().map(|(_, cause)| cause)
-    }
-
-    fn save_pending_halt(&self) {
+    fn save_pending_message(&self) {
         if !self.is_current() {
             return;
         }
-        let saved = match self.pending_halt() {
-            Some(cause) => run_dir::write(&self.files.halt(), &PendingHalt { pid: self.pid, cause }),
-            None => run_dir::remove(&self.files.halt()),
+        let saved = match self.scanner.pending() {
+            Some(message) => run_dir::write(&self.files.message(), &SavedMessage { pid: self.pid, message }),
+            None => run_dir::remove(&self.files.message()),
         };
         if let Err(error) = saved {
             eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
@@ -224,10 +220,22 @@ mod tests {
         let mut monitor = watch(dir.path(), "firecracker", start);
         monitor.scan(b"[ 1.5] reboot: System halted\n", start);
         assert_eq!(after_restart(), Some(ExitCause::Shutdown));
+        let message = monitor.scanner.pending().unwrap();
         monitor.scan(b"login: ", start);
         assert_eq!(after_restart(), None);
-        run_dir::write(&monitor.files.halt(), &PendingHalt { pid: 1, cause: ExitCause::Shutdown }).unwrap();
+        run_dir::write(&monitor.files.message(), &SavedMessage { pid: 1, message }).unwrap();
         assert_eq!(after_restart(), None);
+    }
+
+    #[test]
+    fn a_panic_is_the_cause_of_an_exit_after_a_restart_of_the_service() {
+        let dir = tempfile::tempdir().unwrap();
+        let now = Instant::now();
+        let mut monitor = watch(dir.path(), "qemu", now);
+        monitor.scan(b"[ 9.1] Kernel panic - not syncing: x\n[ 9.2] Call Trace:\n", now);
+        watch(dir.path(), "qemu", now).finish(now);
+        let observed = run_dir::read(&monitor.files.console()).unwrap();
+        assert_eq!(observed, Some(ObservedExit { cause: ExitCause::KernelPanic, killed: false }));
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub fn begin(files: &RunFiles, generation: Generation, runner: &Runner, has_run:
     };
     run_dir::remove(&files.stop())?;
     run_dir::remove(&files.console())?;
-    run_dir::remove(&files.halt())?;
+    run_dir::remove(&files.message())?;
     run_dir::write(
         &files.run(),
         &RunRecord { generation, runner: runner.path().to_owned(), pid: std::process::id(), restarts },
