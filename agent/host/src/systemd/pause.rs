@@ -21,6 +21,8 @@ use crate::{disk_watch, fence, run_dir};
 const CLOCK_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a guest's clock is set while the duration of a login keeps changing.
 const MAX_CLOCK_STEPS: usize = 3;
+/// How often the host tries to reach a resumed guest over SSH. Each attempt waits up to 15 s for a connection.
+const MAX_CLOCK_LOGINS: usize = 8;
 /// How long a resume waits for the clock to be set. A slower guest gets it in the background.
 const CLOCK_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a resume waits for the disk watch service to see the guest running.
@@ -95,7 +97,7 @@ impl<N: NixStore> Systemd<N> {
         tokio::spawn(async move {
             let result = match &access.guest_agent {
                 Some(directory) => set_clock_by_agent(directory).await,
-                None if access.login.exists() => set_clock(&access).await,
+                None if access.login.exists() => until_answered(|| set_clock(&access)).await,
                 None => Ok(()),
             };
             if let Err(error) = result {
@@ -114,6 +116,20 @@ async fn set_clock_by_agent(directory: &Path) -> Result<(), ExecError> {
         }
     }
     Ok(())
+}
+
+/// Repeats an attempt that the guest did not answer in time. On a busy host, all guests resume at once after an outage.
+async fn until_answered<F>(attempt: impl Fn() -> F) -> Result<(), ExecError>
+where
+    F: Future<Output = Result<(), ExecError>>,
+{
+    for _ in 1..MAX_CLOCK_LOGINS {
+        match attempt().await {
+            Err(ExecError::Unreachable(_) | ExecError::TimedOut(_) | ExecError::Disconnected) => {}
+            result => return result,
+        }
+    }
+    attempt().await
 }
 
 /// Sets the guest's wall clock to the host's. A hypervisor's pause may stop it, and nothing in the guest notices.
@@ -143,7 +159,24 @@ fn step_command(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    /// Returns whether the clock of a guest that fails at first was set, and the number of attempts.
+    async fn outcome(failures: usize, error: fn() -> ExecError) -> (bool, usize) {
+        let attempts = Cell::new(0);
+        let attempt = || async { if attempts.replace(attempts.get() + 1) < failures { Err(error()) } else { Ok(()) } };
+        (until_answered(attempt).await.is_ok(), attempts.get())
+    }
+
+    #[tokio::test]
+    async fn the_clock_of_a_slow_guest_is_set_once_it_answers() {
+        let slow = || ExecError::TimedOut(CLOCK_COMMAND_TIMEOUT);
+        assert_eq!(outcome(2, slow).await, (true, 3));
+        assert_eq!(outcome(usize::MAX, slow).await, (false, MAX_CLOCK_LOGINS));
+        assert_eq!(outcome(1, || ExecError::NoKey).await, (false, 1));
+    }
 
     #[test]
     fn only_a_clock_that_is_wrong_is_stepped() {
