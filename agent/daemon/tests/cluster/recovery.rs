@@ -6,6 +6,7 @@ use blixard_daemon::agent::recovery::{self, RecoveryError};
 use blixard_testkit::agents::{Agent, Api, Host, manifest, wait_for};
 
 use super::removal::remove;
+use super::units::{run_task, wait_for_task};
 use super::{
     apply, assert_no_vm_runs_twice, cluster, instance, leader, node, start, wait_for_all_servers, wait_for_running,
     wait_for_servers,
@@ -60,6 +61,7 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     let held =
         |status: &_| reason(status).is_some_and(|reason| reason.contains("may still be running on alpha, gamma"));
     beta.wait_for_status("the pending reason", held).await;
+    let task = run_task(&beta, "true", 1).await;
 
     // A member of the old epoch is refused, and its VMs keep running.
     let old = units(&hosts[2]);
@@ -76,6 +78,7 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     hosts[0].units.change(|held| held.observed.vms.clear());
     wait_until_absent(&beta, &["gamma"]).await;
     assert_eq!(hosts[1].units.state().requests, Vec::<String>::new(), "the instance may still be running on gamma");
+    wait_for_task(&beta, &task, "pending").await;
 
     // gamma runs a VM that the survivor does not know. That VM is stopped, and the VMs placed on gamma keep running.
     let stray = || "stray-0".parse().unwrap();
@@ -88,6 +91,7 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     let gamma = hosts[2].start();
     wait_for_servers(&gamma, 1, 2).await;
     wait_for_running(&beta, 4).await;
+    wait_for_task(&beta, &task, "running").await;
     let actions = hosts[2].units.state().requests.clone();
     assert_eq!(actions[0], "stop stray-0", "{actions:?}");
     assert!(old.iter().all(|id| !actions.iter().any(|actions| actions.ends_with(id))), "{old:?} {actions:?}");

@@ -101,12 +101,12 @@ async fn a_crash_loop_is_a_problem_while_the_guest_is_up() {
     }
 }
 
-async fn run_task(api: &Api, command: &str, cpus: u32) -> String {
+pub(super) async fn run_task(api: &Api, command: &str, cpus: u32) -> String {
     let request = RunTaskRequest { command: vec![command.to_owned()], cpus, memory_mib: 100, ..Default::default() };
     api.client().await.run_task(request).await.unwrap().into_inner().task
 }
 
-async fn wait_for_task(api: &Api, name: &str, state: &str) -> Task {
+pub(super) async fn wait_for_task(api: &Api, name: &str, state: &str) -> Task {
     let mut client = api.client().await;
     wait_for(&format!("{name} to be {state}"), async || {
         let tasks =
