@@ -13,6 +13,7 @@ import ctypes
 import errno
 import json
 import os
+import resource
 import shutil
 import stat
 import subprocess
@@ -23,9 +24,12 @@ from pathlib import Path
 LIB = Path(__file__).resolve().parent
 ROOT = LIB.parent.parent
 AS_ROOT = "as_root_"
-# Several times what the slowest program takes on two busy cores. One with a low priority also waits for the scenarios.
-LIMIT = "60m" if os.nice(0) > 0 else "15m"
-TIMEOUT = [shutil.which("timeout") or "timeout", "--verbose", "--signal=KILL", "--foreground", LIMIT]
+# Several times what the slowest program takes on two busy cores.
+LIMIT_SECONDS = 15 * 60
+# A program with a low priority waits for the scenarios, so that limit applies to its CPU time.
+YIELDS = os.nice(0) > 0
+WALL_SECONDS = 4 * LIMIT_SECONDS if YIELDS else LIMIT_SECONDS
+TIMEOUT = [shutil.which("timeout") or "timeout", "--verbose", "--signal=KILL", "--foreground", str(WALL_SECONDS)]
 STDENV = """
     [ awk base64 basename bash bzip2 cat chmod chown cksum cmp comm cp cut date dd df diff dirname du echo env expr false
     find grep gzip head id install kill ln ls mkdir mkfifo mktemp mv nice nohup od printf readlink realpath rm rmdir sed seq
@@ -132,6 +136,8 @@ def root_tests(program: Path, arguments: list[str]) -> list[str]:
 
 
 def main(program: Path, arguments: list[str]) -> int:
+    if YIELDS:
+        resource.setrlimit(resource.RLIMIT_CPU, (LIMIT_SECONDS, LIMIT_SECONDS))
     names = [] if "--list" in arguments else root_tests(program, arguments)
     if not names:
         return run_restricted(program, arguments)
