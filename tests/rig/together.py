@@ -20,7 +20,7 @@ ALONE = {
 }
 CPUS = len(os.sched_getaffinity(0))
 # Scenarios mostly wait. Between these numbers, another starts only after an interval in which the CPUs had time to spare.
-MIN_RUNNING, MAX_RUNNING = CPUS, 5 * CPUS // 2
+MIN_RUNNING, MAX_RUNNING = CPUS, 2 * CPUS
 INTERVAL_SECONDS = 1.5
 IDLE_SHARE = 0.12
 LAST_RUN = CACHE / "last-run.json"  # scenario → whether it passed, and the seconds that it took
