@@ -7,7 +7,7 @@ use blixard_host::volumes::watch::{Damage, Event};
 
 use super::Primary;
 use super::guest::Tracking;
-use super::source::SourceError;
+use super::source::{Source, SourceError};
 use crate::qemu::Activity;
 
 impl Primary<'_> {
@@ -49,6 +49,7 @@ impl Primary<'_> {
 
     /// Makes sure that the note tells the standby to keep its version, if a resync would copy an unexplained change.
     pub(super) fn prepare_resync(&mut self, tracking: Tracking) -> Result<(), SourceError> {
+        self.source.iter_mut().try_for_each(Source::open_all)?;
         self.record_difference()?;
         match self.record_event(if tracking == Tracking::Stopped { Event::Resync } else { Event::LiveResync })? {
             // The image was opened after its replacement, so it is not the file that the guest writes.

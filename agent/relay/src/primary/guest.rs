@@ -269,12 +269,14 @@ impl Primary<'_> {
     }
 
     /// Opens the images of jobs that this role has not added.
+    ///
+    /// A mirrored image that is gone ends no claim: the copy is then the only place where the guest's writes last.
     pub(super) fn open_mirrored_images(&mut self) {
-        let Some(Mirrors { images, .. }) = &self.state.mirrors else { return };
-        let note = Note { images: images.iter().map(|image| image.name.clone()).collect(), ..Note::default() };
-        self.source = Source::open(&self.directory(), &note).ok().filter(|source| source.specs() == *images);
-        if self.source.is_none() {
-            // The files have changed under the hypervisor. Its writes must still be acknowledged.
+        let Some(Mirrors { images, active, stamp, .. }) = &self.state.mirrors else { return };
+        let source = Source::of_hypervisor(&self.directory(), images, stamp.as_ref());
+        let sees_all_changes = source.closed_images().all(|image| active.iter().flatten().any(|name| name == image));
+        self.source = sees_all_changes.then_some(source);
+        if !sees_all_changes {
             self.deactivate();
         }
     }

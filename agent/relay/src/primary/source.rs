@@ -55,8 +55,33 @@ pub struct Stamp(Vec<(String, u64, u64, [i64; 2])>);
 
 struct Image {
     spec: ImageSpec,
-    file: File,
+    /// Absent while only the hypervisor has the file, because it has left the directory.
+    file: Option<File>,
+    /// The inode of the hypervisor's file, if that is known.
+    inode: Option<u64>,
     first_chunk: u64,
+}
+
+impl Image {
+    /// Returns the file, after opening it if necessary. Another file of the same name is refused.
+    fn open(&mut self, directory: &Path) -> Result<&File, SourceError> {
+        if let Some(file) = self.file.take() {
+            return Ok(self.file.insert(file));
+        }
+        let path = directory.join(&self.spec.name);
+        match open_direct(&path).and_then(|file| Ok((file.metadata()?, file))) {
+            Ok((found, file)) if self.inode.map_or(found.len() == self.spec.bytes, |inode| found.ino() == inode) => {
+                Ok(self.file.insert(file))
+            }
+            Ok(_) => Err(SourceError::Replaced(self.spec.name.clone())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SourceError::Missing(path)),
+            Err(source) => Err(SourceError::Read { path, source }),
+        }
+    }
+
+    fn metadata(&self) -> Option<fs::Metadata> {
+        self.file.as_ref()?.metadata().ok()
+    }
 }
 
 pub struct Source {
@@ -107,6 +132,10 @@ impl Stamp {
         (layout(self) == layout(earlier)).then(|| changed.collect())
     }
 
+    fn inode_of(&self, image: &str) -> Option<u64> {
+        self.0.iter().find(|(name, ..)| name == image).map(|(_, inode, ..)| *inode)
+    }
+
     fn entry(name: &str, file: &fs::Metadata) -> (String, u64, u64, [i64; 2]) {
         (name.to_owned(), file.ino(), file.len(), [file.ctime(), file.ctime_nsec()])
     }
@@ -141,23 +170,45 @@ impl Source {
             }
             source.images.push(Image {
                 spec: ImageSpec { name: name.clone(), bytes },
-                file,
+                file: Some(file),
+                inode: None,
                 first_chunk: source.chunks(),
             });
         }
         Ok(source)
     }
 
+    /// Opens the images of a running hypervisor, whose files had `stamp`. Those that it alone still has stay closed.
+    pub fn of_hypervisor(directory: &Path, images: &[ImageSpec], stamp: Option<&Stamp>) -> Self {
+        let mut source = Self { directory: directory.to_owned(), images: Vec::new(), buffer: ChunkBuffer::new() };
+        for spec in images {
+            let inode = stamp.and_then(|stamp| stamp.inode_of(&spec.name));
+            let mut image = Image { spec: spec.clone(), file: None, inode, first_chunk: source.chunks() };
+            // Each read tries again, and fails with the error.
+            _ = image.open(directory);
+            source.images.push(image);
+        }
+        source
+    }
+
+    pub fn closed_images(&self) -> impl Iterator<Item = &String> {
+        self.images.iter().filter(|image| image.file.is_none()).map(|image| &image.spec.name)
+    }
+
+    /// Opens the images that are closed, which an operator may have put back.
+    pub fn open_all(&mut self) -> Result<(), SourceError> {
+        self.images.iter_mut().try_for_each(|image| image.open(&self.directory).map(|_| ()))
+    }
+
     /// Returns the stamp of the open files, which a restore may have replaced in the directory.
     pub fn stamp(&self) -> Option<Stamp> {
-        let entry = |image: &Image| Some(Stamp::entry(&image.spec.name, &image.file.metadata().ok()?));
-        self.images.iter().map(entry).collect::<Option<_>>().map(Stamp)
+        let entry = |image: &Image| Some(Stamp::entry(&image.spec.name, &image.metadata()?));
+        self.images.iter().filter(|image| image.file.is_some()).map(entry).collect::<Option<_>>().map(Stamp)
     }
 
     /// Returns whether the open image `name` is the file that has this name now.
     pub fn is_in_directory(&self, name: &str) -> bool {
-        let open =
-            self.images.iter().find(|image| image.spec.name == name).and_then(|image| image.file.metadata().ok());
+        let open = self.images.iter().find(|image| image.spec.name == name).and_then(Image::metadata);
         open.as_ref().map(FileIdentity::from) == FileIdentity::of(&self.directory.join(name))
     }
 
@@ -174,8 +225,7 @@ impl Source {
     }
 
     pub fn allocated_bytes(&self) -> u64 {
-        let allocated =
-            |image: &Image| image.file.metadata().map_or(0, |file| file.blocks() * 512).min(image.spec.bytes);
+        let allocated = |image: &Image| image.metadata().map_or(0, |file| file.blocks() * 512).min(image.spec.bytes);
         self.images.iter().map(allocated).sum()
     }
 
@@ -203,9 +253,9 @@ impl Source {
     /// Returns the first piece of a non-empty range.
     pub fn piece(&self, chunks: &Range<u64>) -> Piece {
         let image = self.image_of(chunks.start);
-        let Image { spec, file, first_chunk } = &self.images[image];
+        let Image { spec, file, first_chunk, .. } = &self.images[image];
         let offset = (chunks.start - first_chunk) * CHUNK_BYTES;
-        let data = next_data(file, offset);
+        let data = file.as_ref().map_or(offset, |file| next_data(file, offset));
         let holes = if data >= spec.bytes {
             (spec.bytes - offset).div_ceil(CHUNK_BYTES)
         } else {
@@ -218,7 +268,7 @@ impl Source {
 
     /// Returns whether an extent reads as zeros. Holes do not tell: a file system frees only its whole blocks.
     pub fn is_discarded(&mut self, Extent { image, mut offset, bytes }: Extent) -> bool {
-        let file = &self.images[image].file;
+        let Ok(file) = self.images[image].open(&self.directory) else { return false };
         let end = offset + bytes;
         loop {
             offset = next_data(file, offset);
@@ -236,8 +286,9 @@ impl Source {
 
     /// Reads a piece, which is empty for a hole.
     pub fn read(&mut self, piece: &Piece) -> Result<&[u8], SourceError> {
-        let Image { spec, file, .. } = &self.images[piece.extent.image];
+        let image = &mut self.images[piece.extent.image];
+        let file = image.open(&self.directory)?;
         let read = self.buffer.read(file, piece.extent.offset, if piece.is_hole { 0 } else { piece.extent.bytes });
-        read.map_err(|source| SourceError::Read { path: self.directory.join(&spec.name), source })
+        read.map_err(|source| SourceError::Read { path: self.directory.join(&image.spec.name), source })
     }
 }

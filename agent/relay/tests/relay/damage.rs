@@ -1,15 +1,16 @@
 //! Images that are deleted, shortened, replaced or edited on either host. No step destroys the other version.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
+use std::{fs, thread};
 
 use blixard_core::replication::{CopyMode, CopyState};
 use blixard_core::types::Generation;
+use blixard_host::relay::verify;
 use blixard_host::volumes::set_aside::Reason;
 
 use crate::cluster::Cluster;
-use crate::guest::Change;
+use crate::guest::{Change, SEED};
 use crate::host::{edit, resize};
 use crate::{DATA, MIB, instance, pattern};
 
@@ -56,6 +57,70 @@ fn a_damaged_primary_is_reported_and_its_copy_stays_in_sync_until_it_is_promoted
         cluster.promote();
         assert_eq!(cluster.volumes(), intact, "{text}");
     }
+}
+
+#[test]
+fn a_restarted_relay_passes_on_the_writes_to_a_damaged_image() {
+    for (damage, text) in DAMAGES {
+        let mut cluster = Cluster::replicated(2);
+        let mut expected = cluster.volumes();
+        let guest = cluster.primary().guest.clone();
+        let file = guest.open(DATA);
+        damage(&cluster.primary().volume(DATA));
+        wait_for_damage(&mut cluster, text);
+        cluster.hosts[0].stop_relay();
+        cluster.hosts[0].start_relay();
+        assert!(cluster.join(thread::spawn(move || guest.write_to(&file, DATA, 0, &Change::Data(pattern(1, 4096))))));
+        expected.0.get_mut(DATA).unwrap()[..4096].copy_from_slice(&pattern(1, 4096));
+        assert_eq!(cluster.copy(), expected, "{text}");
+        wait_for_damage(&mut cluster, text);
+        cluster.stop_guest();
+        assert_eq!(cluster.record.lapses, 0, "{text}");
+        cluster.promote();
+        assert_eq!(cluster.volumes(), expected, "{text}");
+    }
+}
+
+#[test]
+fn a_restarted_relay_does_not_compare_a_file_that_has_replaced_the_guests() {
+    let mut cluster = Cluster::replicated(2);
+    cluster.hosts[0].stop_relay();
+    replace(&cluster.primary().volume(DATA));
+    cluster.hosts[0].start_relay();
+    wait_for_damage(&mut cluster, "was replaced");
+    let run_dir = cluster.primary().run_dir.clone();
+    let refusal = cluster.join(thread::spawn(move || verify(&run_dir, &instance(), |_| true))).unwrap_err();
+    assert!(refusal.to_string().contains("was replaced"), "{refusal}");
+    assert_eq!(cluster.record.lapses, 0);
+}
+
+#[test]
+fn a_restarted_relay_resyncs_an_image_that_was_put_back() {
+    let mut cluster = Cluster::replicated(2);
+    let image = cluster.primary().volume(DATA);
+    let elsewhere = cluster.primary().directory.path().join(DATA);
+    cluster.hosts[0].stop_relay();
+    fs::rename(&image, &elsewhere).unwrap();
+    cluster.invalidate();
+    cluster.send_orders();
+    cluster.hosts[0].start_relay();
+    cluster.wait_for(|cluster| cluster.primary().has_error("is missing"));
+    fs::rename(&elsewhere, &image).unwrap();
+    cluster.write(0, Change::Data(pattern(1, 4096)));
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.assert_equal();
+}
+
+#[test]
+fn a_restarted_relay_ends_its_claim_if_an_image_without_a_mirror_is_gone() {
+    let mut cluster = Cluster::new(CopyMode::Replica, 2);
+    edit(&cluster.primary().volume(SEED), 0, &pattern(1, 4096));
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    cluster.hosts[0].stop_relay();
+    fs::remove_file(cluster.primary().volume(SEED)).unwrap();
+    cluster.hosts[0].start_relay();
+    cluster.wait_for_copy(CopyState::OutOfSync);
 }
 
 #[test]

@@ -136,9 +136,17 @@ impl Guest {
 
     /// Returns true once the guest is told that the write has completed, or false if it is killed before.
     pub fn write(&self, image: &str, offset: u64, change: &Change) -> bool {
+        self.write_to(&self.open(image), image, offset, change)
+    }
+
+    pub fn open(&self, image: &str) -> File {
+        File::options().write(true).open(self.directory.join(image)).unwrap()
+    }
+
+    /// Like [`Self::write`], with a file that may have left the directory.
+    pub fn write_to(&self, file: &File, image: &str, offset: u64, change: &Change) -> bool {
         let mut mirrors = self.mirrors.lock().unwrap();
-        let file = File::options().write(true).open(self.directory.join(image)).unwrap();
-        let punch = |bytes| fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes);
+        let punch = |bytes| fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes);
         let (command, bytes, data) = match change {
             Change::Data(data) => {
                 file.write_all_at(data, offset).map(|()| (WRITE, data.len() as u64, &data[..])).unwrap()
