@@ -62,6 +62,28 @@ impl VolumeDir {
         Some(note)
     }
 
+    /// Records all declared images of generation `since` as volumes. Call it only while their hypervisor runs: until
+    /// then, a blank image may be one that the runner has yet to format.
+    ///
+    /// # Errors
+    /// `Read`, `Note`.
+    pub fn record_blank_images(&self, instance: &InstanceId, since: Generation) -> Result<(), VolumesError> {
+        let name = instance.to_string();
+        let directory = self.path(&name);
+        let Some(mut images) = self.images(&name)? else { return Ok(()) };
+        let declared = self.note_since(instance, since).and_then(|note| note.declared).unwrap_or_default();
+        let mut has_blank = false;
+        for volume in declared.into_iter().filter(|volume| volume.auto_create && !volume.image.contains('/')) {
+            if fs::symlink_metadata(directory.join(&volume.image)).is_ok_and(|file| file.is_file() && file.len() > 0) {
+                has_blank |= images.insert(volume.image);
+            }
+        }
+        if has_blank {
+            self.update_note(&name, |note| note.observe(&directory, &images))?;
+        }
+        Ok(())
+    }
+
     /// Turns the directory `images` into an instance's volumes, and sets any earlier ones aside. The volumes keep the
     /// ids and the backup history in `note`, which is their previous host's. A second call completes an interrupted one.
     ///

@@ -409,7 +409,8 @@ impl Primary<'_> {
     /// Opens the volumes and the NBD server for new jobs, and returns the images.
     fn prepare_mirrors(&mut self, pid: i32) -> Option<Vec<(String, u64)>> {
         self.disconnect();
-        if let Err(error) = self.reopen(Tracking::Mirrored) {
+        let recorded = self.worker.settings().volumes.record_blank_images(&self.worker.instance, self.state.since);
+        if let Err(error) = recorded.map_err(SourceError::from).and_then(|()| self.reopen(Tracking::Mirrored)) {
             self.replicas.iter_mut().for_each(|replica| replica.fail(error_chain(&error)));
             self.guest.next_request = Some(Instant::now() + CHECK_INTERVAL);
             return None;

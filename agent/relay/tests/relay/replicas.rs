@@ -9,6 +9,7 @@ use std::time::Duration;
 use blixard_core::replication::{CopyMode, CopyReport, CopyState};
 use blixard_core::types::Hash;
 use blixard_host::relay::{Request, write_line};
+use blixard_host::runner::declared_volumes::DeclaredVolume;
 use blixard_relay::qemu::NBD_SOCKET;
 
 use crate::cluster::Cluster;
@@ -261,4 +262,23 @@ fn an_unreachable_standby_is_reported_as_faulty_until_it_is_back() {
     cluster.hosts[1].start_relay();
     cluster.wait_for_copy(CopyState::InSync);
     assert!(!cluster.record.is_faulty);
+}
+
+#[test]
+fn a_declared_volume_that_is_still_blank_is_mirrored() {
+    const BLANK: &str = "blank.img";
+    let mut cluster = Cluster::new(CopyMode::Replica, 2);
+    let declared =
+        [DATA, BLANK].map(|image| DeclaredVolume { image: image.to_owned(), auto_create: true, ..<_>::default() });
+    cluster.primary().volumes.update_note("db-0", |note| note.declared = Some(declared.into())).unwrap();
+    fs::File::create(cluster.primary().volume(BLANK)).unwrap().set_len(MIB).unwrap();
+    cluster.wait_for_copy(CopyState::Sealed);
+    assert!(!cluster.primary().volumes.read_note("db-0").unwrap().images.contains(BLANK), "a runner may format it");
+
+    cluster.start_guest();
+    cluster.wait_for_copy(CopyState::InSync);
+    let guest = cluster.primary().guest.clone();
+    assert!(cluster.join(std::thread::spawn(move || guest.write(BLANK, 0, &Change::Data(pattern(1, 4096))))));
+    cluster.assert_equal();
+    assert_eq!(cluster.standby().set_aside(), []);
 }
