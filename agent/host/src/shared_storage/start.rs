@@ -13,6 +13,8 @@ use crate::run_dir::RunDir;
 
 /// The variable in which the unit of a VM names the mount point that the host's configuration grants it.
 pub const GRANT_VARIABLE: &str = "BLIXARD_SHARED_STORAGE";
+/// The directory with an empty file for each instance that has had a directory, which outlasts the removal of that.
+const INSTANCES: &str = ".instances";
 
 impl SharedStorage {
     /// Checks that this host will sync the run's writes and, for an automatic VM, reset itself if it cannot.
@@ -44,7 +46,7 @@ impl SharedStorage {
     }
 
     /// Checks that the runner will not replace data with an empty image. Call it as the VM user, as the last step that
-    /// can fail: once the instance has a directory, missing images are an error on every host.
+    /// can fail: once the instance has had a directory, missing images are an error on every host.
     pub(crate) fn prepare(&self, id: &InstanceId, work_dir: &Path) -> Result<(), StorageError> {
         let failed = |path: &Path, cause| StorageError::Access { path: path.to_owned(), cause };
         let is_created = |path: &Path| self.images.iter().any(|image| image.auto_create && image.path == path);
@@ -57,12 +59,7 @@ impl SharedStorage {
         if !self.images.iter().any(|image| image.auto_create) {
             return Ok(());
         }
-        let directory = self.mount_point.join(ROOT).join(id.to_string());
-        let is_new = match fs::DirBuilder::new().mode(0o750).create(&directory) {
-            Ok(()) => true,
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
-            Err(cause) => return Err(failed(&directory, cause)),
-        };
+        let is_new = self.register(id)?;
         let mut confirmed = Vec::new();
         for path in self.paths().filter(|path| is_created(path)) {
             let local = work_dir.join(path.file_name().unwrap_or_default());
@@ -77,6 +74,26 @@ impl SharedStorage {
         }
         // The runner formats only images that do not exist.
         confirmed.into_iter().try_for_each(|path| fs::remove_file(path).map_err(|cause| failed(path, cause)))
+    }
+
+    /// Creates an instance's directory and its marker. Returns whether the storage had neither.
+    fn register(&self, id: &InstanceId) -> Result<bool, StorageError> {
+        let root = self.mount_point.join(ROOT);
+        let markers = root.join(INSTANCES);
+        let create_directory = |path: &Path| fs::DirBuilder::new().mode(0o750).create(path);
+        create_once(&markers, create_directory)?;
+        let is_new_directory = create_once(&root.join(id.to_string()), create_directory)?;
+        let is_new_marker = create_once(&markers.join(id.to_string()), |path| fs::File::create_new(path)?.sync_all())?;
+        Ok(is_new_directory && is_new_marker)
+    }
+}
+
+/// Creates `path`, and returns false if it already exists.
+fn create_once(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<bool, StorageError> {
+    match create(path) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        Err(cause) => Err(StorageError::Access { path: path.to_owned(), cause }),
     }
 }
 
@@ -126,6 +143,24 @@ mod tests {
         fs::write(host.image(1), "data").unwrap();
         host.prepare().unwrap();
         assert_eq!([0, 1].map(|index| host.image(index).exists()), [false, true]);
+    }
+
+    #[test]
+    fn a_removed_directory_starts_empty_only_after_touch() {
+        for predates_markers in [false, true] {
+            let host = Host::new();
+            let directory = host.image(0).parent().unwrap();
+            let write_images = |data| (0..2).for_each(|index| fs::write(host.image(index), data).unwrap());
+            if predates_markers {
+                fs::create_dir(directory).unwrap();
+                write_images("data");
+            }
+            host.prepare().unwrap();
+            fs::remove_dir_all(directory).unwrap();
+            assert!(matches!(host.prepare(), Err(StorageError::Missing(path)) if path == *host.image(0)));
+            write_images("");
+            host.prepare().unwrap();
+        }
     }
 
     #[test]
