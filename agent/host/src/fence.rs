@@ -130,11 +130,12 @@ fn prepare(settings: FenceSettings, mut systemd: Notifier) -> FenceProcess {
     }
     let slice = Slice::new(control_groups);
     let unable = slice.unusable().or_else(|| hypervisor.map(|hypervisor| Unable::Virtual { hypervisor }));
+    let run_dir = RunDir::new(socket.parent().unwrap_or(&socket));
     let watchdog: Box<dyn Watchdog> = match watchdog {
-        Some(path) => Box::new(Device::new(path)),
+        Some(path) => Box::new(Device::new(path, &run_dir)),
         None => Box::new(NoWatchdog),
     };
-    let unsynced = unsynced::directory(&RunDir::new(socket.parent().unwrap_or(&socket)), Failover::Automatic);
+    let unsynced = unsynced::directory(&run_dir, Failover::Automatic);
     FenceProcess::new(slice, unsynced, watchdog, systemd, unable)
 }
 

@@ -94,6 +94,10 @@ impl RunDir {
     pub fn fence(&self) -> PathBuf {
         self.0.join("fence.sock")
     }
+    /// The watchdog devices that a fence has opened since the host booted.
+    pub fn fence_watchdogs(&self) -> PathBuf {
+        self.0.join("fence-watchdogs.json")
+    }
     /// Exists once the agent has requested this host's power-off for a shutdown of the cluster.
     pub fn cluster_shutdown(&self) -> PathBuf {
         self.0.join("cluster-shutdown")

@@ -320,7 +320,7 @@ fn a_hung_pid_1_does_not_block_the_fence() {
 fn the_device_follows_the_kernel_watchdog_protocol() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("watchdog");
-    let mut device = Device::new(&path);
+    let mut device = Device::new(&path, &RunDir::new(dir.path()));
     let error = device.open().unwrap_err().to_string();
     assert!(error.contains("watchdog") && error.contains("fence.watchdog"), "{error}");
     device.pet().unwrap();

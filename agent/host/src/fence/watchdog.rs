@@ -4,6 +4,7 @@
 //! device. Each `unsafe` block is an ioctl from `linux/watchdog.h`, with an argument of the required type.
 #![allow(unsafe_code)]
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -13,6 +14,8 @@ use std::path::{Path, PathBuf};
 use blixard_core::fence::Unable;
 use rustix::fs::OFlags;
 use rustix::ioctl::{Getter, Opcode, Updater, ioctl, opcode};
+
+use crate::run_dir::{self, RunDir};
 
 /// `struct watchdog_info`: the options, the firmware version, and 32 bytes of identity.
 type WatchdogInfo = [u32; 10];
@@ -71,6 +74,10 @@ pub trait Watchdog {
 #[derive(Debug)]
 pub struct Device {
     path: PathBuf,
+    /// The directory in sysfs that lists the devices, unless only `path` may be used.
+    class: Option<PathBuf>,
+    /// See [`RunDir::fence_watchdogs`].
+    record: PathBuf,
     open: Vec<OpenDevice>,
     /// The devices that another program had open. They stay that program's, even while it restarts.
     busy: Vec<PathBuf>,
@@ -114,14 +121,22 @@ impl OpenDevice {
 }
 
 impl Device {
-    pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), open: Vec::new(), busy: Vec::new(), timeout_seconds: None }
+    pub fn new(path: impl Into<PathBuf>, run_dir: &RunDir) -> Self {
+        let path = path.into();
+        let class = (path == Path::new(DEFAULT_DEVICE)).then(|| CLASS.into());
+        Self {
+            path,
+            class,
+            record: run_dir.fence_watchdogs(),
+            open: Vec::new(),
+            busy: Vec::new(),
+            timeout_seconds: None,
+        }
     }
 
     /// Returns the devices that are neither open nor busy, in order of preference.
     fn untried(&self) -> Vec<Candidate> {
-        let mut candidates =
-            if self.path == Path::new(DEFAULT_DEVICE) { usable_devices(Path::new(CLASS)) } else { Vec::new() };
+        let mut candidates = self.class.as_ref().map(|class| usable_devices(class, &self.path)).unwrap_or_default();
         if candidates.is_empty() {
             candidates.push(Candidate {
                 path: self.path.clone(),
@@ -135,11 +150,32 @@ impl Device {
         candidates
     }
 
+    fn read_record(&self) -> Option<BTreeSet<PathBuf>> {
+        run_dir::read(&self.record).ok().flatten()
+    }
+
+    fn record_open_devices(&self) {
+        let mut own = self.read_record().unwrap_or_default();
+        own.extend(self.open.iter().map(|device| device.candidate.path.clone()));
+        if run_dir::write(&self.record, &own).is_err() {
+            // With an incomplete record, the next fence would let a device reset the host.
+            _ = run_dir::remove(&self.record);
+        }
+    }
+
+    /// Returns the running devices that no fence has opened. Without a record, an older fence may have opened any.
+    fn foreign(&self) -> Vec<PathBuf> {
+        let Some(own) = self.read_record() else { return Vec::new() };
+        let active = self.untried().into_iter().filter(|candidate| candidate.is_active);
+        active.map(|candidate| candidate.path).filter(|path| !own.contains(path)).collect()
+    }
+
     fn open_device(&mut self, candidate: Candidate) -> Result<&mut OpenDevice, Unable> {
         let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("the flag fits in an i32");
         match fs::OpenOptions::new().write(true).custom_flags(flags).open(&candidate.path) {
             Ok(file) => {
                 self.open.push(OpenDevice { candidate, file, has_timeout: false });
+                self.record_open_devices();
                 Ok(self.open.last_mut().expect("a device was just added"))
             }
             Err(error) => {
@@ -170,7 +206,9 @@ fn unable(device: &Path, reason: &dyn fmt::Display) -> Unable {
 
 /// Returns the devices that can reset the host, according to sysfs. The software watchdog comes last, because it does
 /// not help if the kernel hangs.
-fn usable_devices(class: &Path) -> Vec<Candidate> {
+///
+/// Their nodes are in the directory of the `default` device.
+fn usable_devices(class: &Path, default: &Path) -> Vec<Candidate> {
     let mut able = Vec::new();
     for entry in fs::read_dir(class).into_iter().flatten().flatten() {
         let value = |file| fs::read_to_string(entry.path().join(file)).unwrap_or_default().trim().to_owned();
@@ -178,7 +216,7 @@ fn usable_devices(class: &Path) -> Vec<Candidate> {
         let options = options.strip_prefix("0x").and_then(|digits| u32::from_str_radix(digits, 16).ok()).unwrap_or(0);
         if options & WDIOF_ALARMONLY == 0 {
             able.push(Candidate {
-                path: Path::new("/dev").join(entry.file_name()),
+                path: default.with_file_name(entry.file_name()),
                 is_software: value("identity") == SOFTDOG,
                 is_active: value("state") == "active",
                 can_stop: value("nowayout") == "0",
@@ -216,15 +254,22 @@ impl Watchdog for Device {
     }
 
     /// Opens the preferred device, and all others that an earlier fence has left running.
+    ///
+    /// One that another program has left running is the last resort, because opening it cancels that program's reset.
     fn open(&mut self) -> Result<(), Unable> {
         if !self.open.is_empty() {
             return Ok(());
         }
         // Without any device the host has no fence, so one that was busy is worth another attempt.
         self.busy.clear();
+        let foreign = self.foreign();
+        let mut candidates = self.untried();
+        candidates.sort_by_key(|candidate| foreign.contains(&candidate.path));
         let mut first_error = None;
-        for candidate in self.untried() {
-            if (self.open.is_empty() || candidate.is_active)
+        for candidate in candidates {
+            if !self.open.is_empty() && foreign.contains(&candidate.path) {
+                self.busy.push(candidate.path);
+            } else if (self.open.is_empty() || candidate.is_active)
                 && let Err(error) = self.open_device(candidate)
             {
                 first_error.get_or_insert(error);
@@ -314,24 +359,62 @@ mod tests {
             fs::write(class.path().join(name).join("options"), format!("{options}\n")).unwrap();
         }
         let named = ["watchdog2", "watchdog10", "watchdog0"].map(|name| Path::new("/dev").join(name));
-        let found: Vec<_> = usable_devices(class.path()).into_iter().map(|device| device.path).collect();
+        let found: Vec<_> =
+            usable_devices(class.path(), DEFAULT_DEVICE.as_ref()).into_iter().map(|device| device.path).collect();
         assert_eq!(found, named);
-        assert!(usable_devices(Path::new("/nowhere")).is_empty());
+        assert!(usable_devices(Path::new("/nowhere"), DEFAULT_DEVICE.as_ref()).is_empty());
     }
 
     #[test]
     fn a_device_that_does_not_report_magic_close_is_not_relied_on_for_a_reset() {
         assert_eq!(WDIOC_GETSUPPORT, 0x8028_5700);
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut device = Device::new(file.path());
+        let run = tempfile::tempdir().unwrap();
+        let mut device = Device::new(file.path(), &RunDir::new(run.path()));
         device.open().unwrap();
         device.open[0].has_timeout = true;
         assert!(!device.resets_host());
     }
 
+    /// Starts a fence on a fake host whose devices have these states, and returns the numbers of those that it pets.
+    fn petted_devices(root: &Path, states: &[&str]) -> Vec<usize> {
+        let node = |number| root.join(format!("watchdog{number}"));
+        for (number, state) in states.iter().enumerate() {
+            let entry = root.join(format!("class/watchdog{number}"));
+            fs::create_dir_all(&entry).unwrap();
+            fs::write(entry.join("state"), state).unwrap();
+            if *state == "unusable" {
+                _ = fs::remove_file(node(number));
+            } else {
+                fs::write(node(number), "").unwrap();
+            }
+        }
+        let mut device =
+            Device { class: Some(root.join("class")), ..Device::new(root.join("watchdog"), &RunDir::new(root)) };
+        device.open().unwrap();
+        // A file rejects the timeout, so the fence tries every device that it may use.
+        device.set_timeout(3).unwrap_err();
+        device.pet().unwrap();
+        (0..states.len()).filter(|number| fs::read(node(*number)).is_ok_and(|pets| !pets.is_empty())).collect()
+    }
+
+    #[test]
+    fn a_restarted_fence_takes_the_device_of_another_program_only_if_it_has_no_other() {
+        let root = tempfile::tempdir().unwrap();
+        assert_eq!(petted_devices(root.path(), &["unusable", "inactive", "inactive"]), [1, 2]);
+        assert_eq!(petted_devices(root.path(), &["active"; 4]), [1, 2]);
+        assert_eq!(petted_devices(root.path(), &["active", "unusable", "unusable", "active"]), [0]);
+    }
+
+    #[test]
+    fn all_running_devices_are_taken_over_from_a_fence_that_kept_no_record() {
+        let root = tempfile::tempdir().unwrap();
+        assert_eq!(petted_devices(root.path(), &["active"; 2]), [0, 1]);
+    }
+
     #[test]
     fn a_configured_device_is_the_only_one_tried() {
-        let mut device = Device::new("/nowhere/watchdog");
+        let mut device = Device::new("/nowhere/watchdog", &RunDir::new("/nowhere"));
         let error = device.open().unwrap_err().to_string();
         assert!(error.contains("/nowhere/watchdog") && error.contains("No such file"), "{error}");
         let error = device.set_timeout(2).unwrap_err().to_string();

@@ -44,7 +44,7 @@ fn the_device_of_a_dead_fence_is_stopped_only_after_its_vms() {
     let mut host = Host::new();
     let device = tempfile::NamedTempFile::new().unwrap();
     let root = host.groups.0.path();
-    let watchdog = Box::new(Device::new(device.path()));
+    let watchdog = Box::new(Device::new(device.path(), &RunDir::new(root)));
     let systemd = Notifier::new(None, Box::new(io::sink()));
     host.process = FenceProcess::new(Slice::new(root), root.join("unsynced"), watchdog, systemd, None);
     host.groups.run(&[getpid()]);
