@@ -10,7 +10,7 @@ use blixard_core::command::VolumeDirectory;
 use blixard_core::replication::{CopyReport, CopyState, Order};
 use blixard_core::types::{Level, Timestamp};
 use blixard_host::relay::{Comparison, Progress, Request, Response, Status};
-use blixard_testkit::agents::{Host, wait_for};
+use blixard_testkit::agents::{Host, manifest, wait_for};
 use cluster::{ALPHA, BETA, Cluster, GAMMA, assert_says, db, finish};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -330,4 +330,17 @@ async fn volumes_that_move_on_before_their_host_has_reported_them_are_removed_th
     cluster.report(ALPHA, attempt, CopyReport::Installed);
     cluster.until("vm ls", "db-0 running alpha").await;
     cluster.order(BETA, |order| (order? == Order::Remove { since }).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replicated_vm_whose_volumes_are_not_reported_is_unhealthy() {
+    let cluster = Cluster::start(1).await;
+    let fields = r#", "diskMiB": 8, "volumes": { "replicas": 2 }"#;
+    let declared = manifest(&[("db", r#", "diskMiB": 8"#), ("blank", fields), ("single", r#", "diskMiB": 8"#)]);
+    let file = crate::write(cluster.hosts[GAMMA].dir.path(), "blank.json", declared);
+    assert_says(&cluster.run(&format!("apply {file}")).await, 0, &[]);
+    cluster.until("vm ls", "blank-0 running").await;
+    let shown = cluster.until("status", "single-0 running").await;
+    assert_says(&shown, 1, &["error standby-missing: blank-0 has no standby yet"]);
+    assert!(!shown.text.contains("single-0 has no standby"), "{shown:?}");
 }

@@ -1,5 +1,6 @@
 //! The problems of standbys and of moves. Writes that wait are reported by their host, which needs no quorum for that.
 
+use blixard_core::command::InstancePhase;
 use blixard_core::replication::{CopyState, Handover, Standby};
 use blixard_core::schedule::UnfitReason;
 use blixard_core::types::{Failover, InstanceId, Timestamp};
@@ -77,8 +78,11 @@ impl Copies<'_> {
 
     fn missing(&self) -> Option<Problem> {
         let Self { state, capacity, id, primary, .. } = *self;
-        if !self.instance.volumes().exist || !self.is_replicated() {
+        if !self.is_replicated() {
             return None;
+        }
+        if !self.instance.volumes().exist {
+            return self.unreported();
         }
         if !state.is_alive(primary) {
             return Some(self.lost(None));
@@ -95,6 +99,22 @@ impl Copies<'_> {
             format!("{id} has no standby, so its volumes are only on {}: {why}", state.name_of(primary)),
             "add or free a second host that could run the VM, or set its volumes.replicas to 1".to_owned(),
         ))
+    }
+
+    /// Describes a running instance that gets no standby, because its host has not reported any volumes.
+    fn unreported(&self) -> Option<Problem> {
+        let Self { state, id, primary, .. } = *self;
+        let phase = self.instance.placement.as_ref()?.phase;
+        let has_started = matches!(phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused);
+        (has_started && state.is_alive(primary)).then(|| {
+            self.new_problem(
+                ProblemCode::StandbyMissing,
+                format!("{id} has no standby yet, because {} has found no data in its volumes", state.name_of(primary)),
+                "this takes a few seconds after a first start; if it persists, write to a volume from the guest and \
+                 wait up to 5 minutes, or set the VM's volumes.replicas to 1"
+                    .to_owned(),
+            )
+        })
     }
 
     /// Describes a primary that is unreachable while no copy is in sync.
