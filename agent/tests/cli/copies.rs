@@ -344,3 +344,29 @@ async fn a_replicated_vm_whose_volumes_are_not_reported_is_unhealthy() {
     assert_says(&shown, 1, &["error standby-missing: blank-0 has no standby yet"]);
     assert!(!shown.text.contains("single-0 has no standby"), "{shown:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_that_is_out_of_sync_is_named_if_the_target_is_lost_before_it_installs_its_copy() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.sync(ALPHA).await;
+    assert_says(&cluster.run("vm move db --to beta --no-wait --yes").await, 0, &[]);
+    cluster.seal(BETA).await;
+    cluster.stop(BETA).await;
+    let order = cluster.order(ALPHA, |order| if let Order::Standby(order) = order? { Some(order) } else { None }).await;
+    cluster.report(ALPHA, order.attempt, CopyReport::Invalidate);
+    let lost = cluster.until("status", "error primary-lost").await;
+    assert_says(&lost, 1, &["alpha has the volumes from before the VM left it", "`blixard volume restore-copy`"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_returns_to_its_source_once_a_target_that_has_not_installed_its_copy_is_confirmed_dead() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.sync(ALPHA).await;
+    assert_says(&cluster.run("vm move db --to beta --no-wait --yes").await, 0, &[]);
+    cluster.seal(BETA).await;
+    cluster.stop(BETA).await;
+    cluster.until("status", "run `blixard node confirm-dead beta` to start db-0 on alpha").await;
+    assert_says(&cluster.run("node confirm-dead beta").await, 0, &[]);
+    cluster.take_over(ALPHA).await;
+    cluster.until("vm ls", "db-0 running alpha").await;
+}

@@ -22,7 +22,8 @@ pub fn accept_command(id: &InstanceId, complete_at: Timestamp) -> String {
 impl Copies<'_> {
     /// Returns the most important problem of the copy.
     pub fn problem(&self) -> Option<Problem> {
-        if self.instance.incoming_copy().is_some() {
+        let is_lost_replica = self.instance.standby().is_some() && !self.state.is_alive(self.primary);
+        if self.instance.incoming_copy().is_some() && !is_lost_replica {
             return self.failed_installation();
         }
         let Some(standby) = self.instance.standby() else { return self.missing() };
@@ -123,6 +124,9 @@ impl Copies<'_> {
         let host = state.name_of(self.primary);
         let confirm = format!("make sure that it is powered off, run `blixard node confirm-dead {host}`, and then");
         let kind = if standby.is_some_and(|standby| self.is_unclean(standby)) { "an unclean" } else { "a complete" };
+        // No copy can be accepted before the promoted one is installed.
+        let former_primary = standby.filter(|_| self.instance.incoming_copy().is_some());
+        let standby = standby.filter(|_| former_primary.is_none());
         let (copy, step) = match standby.and_then(|standby| Some((state.name_of(standby.node), standby.complete_at?))) {
             Some((standby, at)) => (
                 format!("{standby} has {kind} copy of {}", copy_date(at.0)),
@@ -133,7 +137,10 @@ impl Copies<'_> {
                 ),
             ),
             None => (
-                "there is no complete copy".to_owned(),
+                former_primary.map_or_else(
+                    || "there is no complete copy".to_owned(),
+                    |former| format!("{} has the volumes from before the VM left it", state.name_of(former.node)),
+                ),
                 format!(
                     "{confirm} restore a backup with `blixard volume restore {id} --restart --on HOST`, or a copy that \
                      `blixard volume ls` lists as given-up with `blixard volume restore-copy`"
