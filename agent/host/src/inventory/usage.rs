@@ -1,7 +1,7 @@
 //! This machine's resource usage, from kernel counters.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use blixard_core::unit::{DiskIo, HostUsage, Pressure};
 
@@ -24,8 +24,8 @@ pub fn usage(data_dir: &Path) -> Result<HostUsage, InventoryError> {
     let (cpus, busy_ns) = busy(&read_text("/proc/stat")?);
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     let bytes = |name: &str| kib(&memory, name).unwrap_or_default() * 1024;
-    let traffic =
-        |counter: &str| links().iter().filter_map(|link| number(&format!("{LINKS}/{link}/statistics/{counter}"))).sum();
+    let links = external_links(Path::new(LINKS));
+    let traffic = |counter: &str| links.iter().filter_map(|link| number(&link.join("statistics").join(counter))).sum();
     Ok(HostUsage {
         at_ns: u64::try_from(now.tv_sec).unwrap_or_default() * 1_000_000_000
             + u64::try_from(now.tv_nsec).unwrap_or_default(),
@@ -70,19 +70,28 @@ fn disk_io(disks: &Path) -> Option<DiskIo> {
     Some(fs::read_dir(disks).ok()?.filter_map(|entry| of_disk(&entry.ok()?.path())).sum())
 }
 
-/// Returns the external links: those backed by a device or with a peer (veth).
-fn links() -> Vec<String> {
-    let names =
-        fs::read_dir(LINKS).into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let leads_out = |name: &String| {
-        let path = format!("{LINKS}/{name}");
-        Path::new(&path).join("device").exists()
-            || number(&format!("{path}/iflink")) != number(&format!("{path}/ifindex"))
-    };
-    names.filter(leads_out).collect()
+/// Returns the links that are backed by a device, or by a link of another network namespace.
+///
+/// The traffic of a VLAN, a macvlan or a tunnel also passes one of those. A tunnel has the `iflink` 0.
+fn external_links(links: &Path) -> Vec<PathBuf> {
+    let all = fs::read_dir(links).into_iter().flatten().flatten().map(|entry| entry.path());
+    all.filter(|link| {
+        let peer = number(&link.join("iflink"));
+        link.join("device").exists() || (peer != Some(0) && peer != number(&link.join("ifindex")) && !is_stacked(link))
+    })
+    .collect()
 }
 
-fn number(path: &str) -> Option<u64> {
+/// Returns whether a link is on top of another one in the same network namespace.
+fn is_stacked(link: &Path) -> bool {
+    fs::read_dir(link)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .any(|entry| entry.file_name().to_string_lossy().starts_with("lower_"))
+}
+
+fn number(path: &Path) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
@@ -125,5 +134,27 @@ mod tests {
         assert_eq!(busy(stat), (2, 250_000_000));
         let usage = usage(Path::new("/")).unwrap();
         assert!(usage.cpus > 0 && usage.busy_ns > 0 && usage.free_memory_bytes < usage.memory_bytes, "{usage:?}");
+    }
+
+    #[test]
+    fn a_link_whose_traffic_passes_another_is_not_counted() {
+        let links = tempfile::tempdir().unwrap();
+        for (name, index, peer, files) in [
+            ("eth0", "2", "2", "device upper_vlan7"),
+            ("vlan7", "3", "2", "lower_eth0 upper_macvtap0"),
+            ("macvtap0", "4", "3", "lower_vlan7"),
+            ("gre1", "5", "0", ""),
+            ("tap0", "6", "6", ""),
+            ("veth0", "7", "2", ""),
+        ] {
+            let link = links.path().join(name);
+            fs::create_dir(&link).unwrap();
+            fs::write(link.join("ifindex"), index).unwrap();
+            fs::write(link.join("iflink"), peer).unwrap();
+            files.split_whitespace().for_each(|file| fs::write(link.join(file), "").unwrap());
+        }
+        let mut counted = external_links(links.path());
+        counted.sort();
+        assert_eq!(counted, ["eth0", "veth0"].map(|name| links.path().join(name)));
     }
 }
