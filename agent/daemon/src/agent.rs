@@ -48,6 +48,7 @@ mod consensus_thread;
 mod data;
 mod degraded;
 mod file_access;
+mod huge_pages;
 mod inbound;
 mod local_instances;
 mod machine;

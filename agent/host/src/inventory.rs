@@ -137,6 +137,11 @@ pub fn machine(data_dir: &Path) -> Result<Machine, InventoryError> {
     })
 }
 
+/// Returns the size of the pools of huge pages, whether or not they are in use. It is part of [`Machine::resources`].
+pub fn huge_page_pool_mib() -> u64 {
+    kib(&read_text("/proc/meminfo").unwrap_or_default(), "Hugetlb:").unwrap_or(0) / 1024
+}
+
 /// Returns the free bytes on the file system that contains `dir`.
 ///
 /// # Errors

@@ -77,9 +77,17 @@ pub fn start_reconciler<U: Units, F>(
     let liveness = reconciler::liveness::LivenessRestarts::new(config.name().clone());
     let (runner_problems, missing_runners) = watch::channel(Vec::new());
     let (inventory, runners) = watch::channel(None);
-    let outputs = runner_inventory::Outputs { inventory, problems: runner_problems };
+    let (withheld_mib, huge_pages) = watch::channel(inventory::huge_page_pool_mib());
+    let detects_memory = config.resources.memory_mib.is_none();
+    let outputs = runner_inventory::Outputs { inventory, problems: runner_problems, withheld_mib };
     tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(&units), api.clone(), outputs));
-    let mut sources = Sources { held: held.clone(), ports, readable: readable.clone(), runners: runners.clone() };
+    let mut sources = Sources {
+        held: held.clone(),
+        ports,
+        readable: readable.clone(),
+        runners: runners.clone(),
+        huge_pages: huge_pages.clone(),
+    };
     tasks.spawn(volume_status::run(
         handle.clone(),
         Arc::clone(&units),
@@ -115,6 +123,9 @@ pub fn start_reconciler<U: Units, F>(
             runners: runners.borrow().clone().filter(|_| understands >= INVENTORY_SINCE).map(Box::new),
             ..offered.clone()
         };
+        if detects_memory {
+            info.resources.memory_mib = info.resources.memory_mib.saturating_sub(*huge_pages.borrow());
+        }
         let disk = FileSystems::read(&run_dir).root;
         if disk.is_failed() {
             info.resources.disk_mib = 0;
@@ -177,12 +188,13 @@ struct Sources {
     ports: watch::Receiver<PortStatus>,
     readable: watch::Receiver<Readable>,
     runners: watch::Receiver<Option<RunnerInventory>>,
+    huge_pages: watch::Receiver<u64>,
 }
 
 /// Waits until this host has changed and must register again. Returns false if the node has stopped.
 async fn next_registration(
     own: &Handle,
-    Sources { held, ports, readable, runners }: &mut Sources,
+    Sources { held, ports, readable, runners, huge_pages }: &mut Sources,
     run_dir: &RunDir,
     registration: impl Fn() -> Command,
     accepted: &Command,
@@ -216,6 +228,7 @@ async fn next_registration(
             changed = ports.changed() => changed,
             changed = readable.changed() => changed,
             changed = runners.changed() => changed,
+            changed = huge_pages.changed() => changed,
             changed = revisions.changed(), if may_rise => changed,
             () = other_needs => Ok(()),
             () = other_facts => Ok(()),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use blixard_cluster::server::Handle;
 use blixard_core::command::{RunnerInventory, RunnersDigest};
 use blixard_core::types::{NodeName, StorePath};
+use blixard_host::inventory::huge_page_pool_mib;
 use blixard_host::systemd::{AbsentRunners, ClusterRunners, GuestRunners, Units};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -17,6 +18,7 @@ use blixard_sys::error_chain;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::huge_pages::HugePages;
 use crate::api::Service;
 use crate::config::Config;
 
@@ -35,6 +37,8 @@ const MAX_PROBLEMS: usize = 5;
 pub struct Outputs {
     pub inventory: watch::Sender<Option<RunnerInventory>>,
     pub problems: watch::Sender<Vec<Problem>>,
+    /// See [`HugePages::withheld_mib`].
+    pub withheld_mib: watch::Sender<u64>,
 }
 
 /// Runs until the agent stops.
@@ -44,6 +48,7 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
     let request = proto::ListGuestRunnersRequest { host: host.to_string(), omits_runners };
     let mut api = api.client();
     let mut retries = Retries::default();
+    let mut huge_pages = HugePages::default();
     let mut fetching = JoinSet::new();
     loop {
         let Ok(digest) = handle.read(|state, _| state.runners_digest()) else { return };
@@ -53,6 +58,8 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
         if let Ok(listing) = reply
             && let Some(absent) = keep(units.as_ref(), &listing).await
         {
+            let listed = (listing.digest.is_some() || digest.is_none()).then_some(&listing.runners[..]);
+            publish(&outputs.withheld_mib, huge_pages.withheld_mib(huge_page_pool_mib(), listed));
             let missing = missing(&listing, &absent);
             let due = retries.due(&missing, Instant::now());
             if fetching.is_empty() && !due.is_empty() {

@@ -67,6 +67,13 @@ impl Script {
         address.split(',').next().filter(|socket| !socket.contains('/')).map(str::to_owned)
     }
 
+    /// Returns whether the guest's memory comes from the host's pool of huge pages. Transparent huge pages do not.
+    pub fn uses_huge_pages(&self) -> bool {
+        let options = ["hugepages=on", "hugetlb=on", "--hugetlbfs", "/dev/hugepages"];
+        options.iter().any(|option| self.contains(option))
+            || self.config_file().is_some_and(|config| config.contains("\"huge_pages\""))
+    }
+
     /// Returns whether the text occurs anywhere in the script.
     pub fn contains(&self, text: &str) -> bool {
         self.text.contains(text)

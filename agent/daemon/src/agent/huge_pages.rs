@@ -1,0 +1,65 @@
+//! Decides whether this host offers its pool of huge pages to VMs.
+//!
+//! The scheduler knows one kind of memory, and a VM's declaration does not say which kind it uses. So the pool is
+//! withheld only while the runners show that no VM could use it.
+
+use std::collections::BTreeMap;
+
+use blixard_host::runner::Runner;
+use blixard_proto::api as proto;
+
+/// Whether each listed runner that this host has uses huge pages.
+#[derive(Default)]
+pub struct HugePages(BTreeMap<String, bool>);
+
+impl HugePages {
+    /// Returns how much of the pool the host does not offer. `runners` is `None` if the servers do not list them.
+    pub fn withheld_mib(&mut self, pool_mib: u64, runners: Option<&[proto::InstanceRunner]>) -> u64 {
+        let Some(runners) = runners.filter(|_| pool_mib > 0) else { return 0 };
+        let known = runners.iter().filter_map(|one| Some((one.runner.clone(), self.examine(&one.runner)?)));
+        self.0 = known.collect();
+        // The host does not fetch the runner of a VM that it is too small for, which may be only for lack of the pool.
+        let has_unknown_vm = runners
+            .chunk_by(|one, next| one.instance == next.instance)
+            .any(|own| own.iter().all(|one| !one.is_wanted && !self.0.contains_key(&one.runner)));
+        if has_unknown_vm || self.0.values().any(|uses_pool| *uses_pool) { 0 } else { pool_mib }
+    }
+
+    fn examine(&self, path: &str) -> Option<bool> {
+        let runner = Runner::new(path);
+        self.0.get(path).copied().or_else(|| runner.is_runnable().then(|| runner.script().uses_huge_pages()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn the_pool_is_withheld_unless_a_vm_may_use_it() {
+        let store = tempfile::tempdir().unwrap();
+        for (name, memory) in [("plain", "size=512M"), ("huge", "hugepages=on,size=512M")] {
+            let program = Runner::new(store.path().join(name)).run_program();
+            fs::create_dir_all(program.parent().unwrap()).unwrap();
+            fs::write(program, format!("exec cloud-hypervisor --memory '{memory}'\n")).unwrap();
+        }
+        let listed = |instance: &str, name: &str| proto::InstanceRunner {
+            instance: instance.to_owned(),
+            runner: store.path().join(name).display().to_string(),
+            ..<_>::default()
+        };
+        let mut pages = HugePages::default();
+        for (second, withheld_mib, why) in [
+            (listed("db-0", "huge"), 0, "a VM uses the pool"),
+            (listed("db-0", "plain"), 4096, "it no longer does"),
+            (listed("db-0", "absent"), 0, "the host cannot know"),
+            (proto::InstanceRunner { is_wanted: true, ..listed("db-0", "absent") }, 4096, "it is about to know"),
+            (listed("app-0", "absent"), 4096, "only the runner of an update is missing"),
+        ] {
+            assert_eq!(pages.withheld_mib(4096, Some(&[listed("app-0", "plain"), second])), withheld_mib, "{why}");
+        }
+        assert_eq!(pages.withheld_mib(4096, None), 0);
+    }
+}
