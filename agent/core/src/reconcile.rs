@@ -73,14 +73,14 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
         let vm = observed.vms.get(id);
         let installed = vm.and_then(|vm| vm.installed.as_ref());
         let live = vm.is_some_and(|vm| vm.phase != UnitPhase::Inactive);
-        let wanted = &placement.unit;
+        let wanted = state.desired_unit(placement);
         let keeps_runner =
             installed.is_some_and(|unit| (&unit.runner, unit.failover) == (&wanted.runner, wanted.failover));
         let is_live_update =
             vm.is_some_and(|vm| may_start(placement) && updates_live(id, placement, vm, observed, attempts));
         if live && (keeps_runner || is_live_update) {
-            if installed != Some(wanted) {
-                let change = UnitChange::UpdateVm(placement.unit.clone(), placement.epoch);
+            if installed != Some(&wanted) {
+                let change = UnitChange::UpdateVm(wanted, placement.epoch);
                 let reason = if keeps_runner { Reason::LimitsChanged } else { Reason::RunnerChanged };
                 starts.push(UnitAction { change, reason });
             }
@@ -90,7 +90,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
             && final_exit(placement, vm).is_none()
             && health::crash_loop(id, placement, observed).is_none_or(|failing| failing.backoff_seconds == 0)
         {
-            let change = UnitChange::StartVm(placement.unit.clone(), placement.epoch, state.volumes_of(id));
+            let change = UnitChange::StartVm(wanted, placement.epoch, state.volumes_of(id));
             starts.push(UnitAction { change, reason: Reason::PlacedHere });
         }
     }
@@ -336,7 +336,7 @@ fn phase_of(placement: &Placement, vm: Option<&ObservedVm>, failed: bool) -> Ins
         // Report the stop only once the unit, its file and its GC root are all gone.
         return if vm.is_none() { InstancePhase::Stopped } else { placement.phase };
     }
-    let current = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| *unit == placement.unit);
+    let current = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| placement.has_unit(unit));
     match vm {
         Some(vm) if current && vm.phase == UnitPhase::Running => InstancePhase::Running,
         // This includes a unit that still runs with its previous definition.

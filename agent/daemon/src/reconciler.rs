@@ -360,7 +360,7 @@ impl<U: Units> Reconciler<U> {
             let known = self.handle.read(|state, _| {
                 let placement = state.instances().get(&unit.instance)?.placement.as_ref()?;
                 let is_incoming = state.migration(&unit.instance).is_some_and(|one| one.generation == unit.generation);
-                (placement.unit == *unit || is_incoming).then_some(placement.restarts)
+                (placement.has_unit(unit) || is_incoming).then_some(placement.restarts)
             });
             if let Err(error) = self.units.resume_restart_count(unit, known.ok().flatten().unwrap_or(0)) {
                 let error = blixard_sys::error_chain(&error);

@@ -1,15 +1,15 @@
 //! Disk IO in `top`, and the disk limits of `vm create` and `vm show`.
 
 use blixard_proto::api as proto;
-use blixard_testkit::agents::runner;
+use blixard_testkit::agents::{manifest, runner, wait_for};
 use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::agent_commands::{Fixture, row};
 use super::copies::cluster::{ALPHA, Cluster, assert_says};
-use super::decode_output;
 use super::follow::spawn;
 use super::plans::proxy::Proxy;
+use super::{decode_output, write};
 
 fn recorded_usage() -> Vec<u8> {
     let series = |instance: &str, read_bytes: f32| {
@@ -70,4 +70,22 @@ async fn an_in_sync_standby_is_shown_and_is_the_default_target_of_a_move() {
     let shown = cluster.until("vm show db", "standby replica on beta: in sync").await;
     assert_says(&shown, 0, &["volumes on alpha", "last backup never"]);
     assert_says(&cluster.run("vm move db --dry-run").await, 0, &["db-0 is beta, which has its in-sync standby"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_limit_reaches_a_vm_whose_update_waits() {
+    let fixture = Fixture::start().await;
+    fixture.ok(&["apply", &fixture.manifest(&[("db", "")])]);
+    fixture.ok(&["vm", "start", "db", "--wait"]);
+    let limited = manifest(&[("db", r#", "updatePolicy": "manual", "diskLimits": { "iops": 7 }"#)]);
+    let file = write(fixture.host.dir.path(), "new.json", String::from_utf8(limited).unwrap().replace("db-0", "new-0"));
+    let plan = fixture.ok(&["plan", &file]).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(plan.contains("only the disk limits apply now"), "{plan}");
+    fixture.ok(&["apply", &file]);
+    assert!(fixture.ok(&["vm", "show", "db"]).contains("disk limits 7 IOPS"));
+    let unit = wait_for("the limit", async || {
+        let unit = fixture.host.units.state().observed.vms.values().find_map(|vm| vm.installed.clone());
+        unit.filter(|unit| !unit.disk_limits.is_unlimited()).ok_or_else(String::new)
+    });
+    assert_eq!(unit.await.runner.as_str(), runner("db-0"));
 }

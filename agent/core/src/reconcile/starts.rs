@@ -49,7 +49,8 @@ fn boot_check(unit: &VmUnit) -> Option<&HealthCheck> {
 }
 
 fn is_booting(id: &InstanceId, placement: &Placement, observed: &Observed) -> bool {
-    let is_as_placed = observed.vms.get(id).is_some_and(|vm| vm.installed.as_ref() == Some(&placement.unit));
+    let is_as_placed =
+        observed.vms.get(id).and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| placement.has_unit(unit));
     is_as_placed && observed.booting.contains(id) && !observed.paused.contains(id)
 }
 

@@ -1,6 +1,6 @@
 use super::*;
 use crate::command::Command;
-use crate::manifest::{UpdatePolicy, VmSpec};
+use crate::manifest::{DiskLimits, UpdatePolicy, VmSpec};
 use crate::state::InitialNode;
 use crate::state::tests::{Fixture, id, vm};
 use crate::types::{Generation, NodeEpoch, RestartPolicy};
@@ -402,4 +402,25 @@ fn a_suspended_instance_is_left_alone_until_it_is_placed_elsewhere() {
     assert_eq!(changes(&fixture), [], "its guest can shut down once it has resumed");
     fixture.arm(node.0);
     assert_eq!(changes(&fixture), [UnitChange::StopVm(id("web-0"))]);
+}
+
+#[test]
+fn disk_limits_do_not_wait_for_a_manual_update() {
+    let mut fixture = fixture();
+    fixture.report("web-0", InstancePhase::Running);
+    let placed = fixture.placement("web-0").unwrap();
+    let mut observed = observed(&fixture, UnitPhase::Running);
+    for iops in [100, 0] {
+        let disk_limits = DiskLimits { iops: iops.try_into().ok(), bandwidth_mib: None };
+        fixture.declare(&[("web", VmSpec { disk_limits, update_policy: Some(UpdatePolicy::Manual), ..vm("new", 1) })]);
+        fixture.settle();
+        assert_eq!(fixture.placement("web-0").unwrap(), placed);
+        let unit = VmUnit { disk_limits, ..placed.unit.clone() };
+        assert_eq!(changes(&fixture, &observed), [UnitChange::UpdateVm(unit.clone(), placed.epoch)]);
+        let of_worker = fixture.state.assignment(HERE, 9).state().unwrap();
+        assert_eq!(of_worker.desired_unit(&placed), unit);
+        observed.vms.get_mut(&id("web-0")).unwrap().installed = Some(unit);
+        assert_eq!(changes(&fixture, &observed), []);
+        assert_eq!(phases(&fixture, &observed), [], "it is still reported as running");
+    }
 }

@@ -51,6 +51,7 @@ impl State {
         // A node starts its VMs in priority order. Every release can read VM rows, so this needs no feature level.
         let placed: BTreeSet<&VmName> = self.placed_on(node).map(|id| &id.vm).collect();
         let prioritised = placed.into_iter().filter(|name| self.priority_of(name) != Priority::default());
+        let limited = self.placed_on(node).filter(|id| self.has_newer_disk_limits(id)).map(|id| &id.vm);
         // A primary needs the address of its standby's relay, and a migration's source that of its target's.
         let copied = self.copies_on(node).filter_map(|id| self.instances.get(id));
         let standbys =
@@ -61,7 +62,7 @@ impl State {
         let primaries = self.copies_on(node).filter_map(|id| self.instances.get(id)?.volumes_on());
         let sources: BTreeSet<NodeId> = primaries.filter(|primary| *primary != node).collect();
         let rows = self.rows(Dirty {
-            vms: prioritised.cloned().collect(),
+            vms: prioritised.chain(limited).cloned().collect(),
             cluster: true,
             nodes: self.servers().map(|(id, _)| *id).chain([node]).chain(&peers | &sources).collect(),
             node_liveness: &peers | &sources,

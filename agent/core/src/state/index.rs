@@ -7,10 +7,11 @@ use super::packed::Packed;
 use super::rows::Dirty;
 use super::storage::disk_ledger::DiskLedger;
 use super::workload::runners::UndeclaredRunners;
-use super::{Instance, Rollout, State, Task, Vm};
-use crate::manifest::{Strategy, VmSpec};
+use super::{Instance, Placement, Rollout, State, Task, Vm};
+use crate::manifest::{DiskLimits, Strategy, VmSpec};
 use crate::replication::Fate;
-use crate::types::{InstanceId, NodeId, Priority, Resources, StorePath, TaskId, VmName};
+use crate::types::{Hypervisor, InstanceId, NodeId, Priority, Resources, StorePath, TaskId, VmName};
+use crate::unit::VmUnit;
 
 mod migrations;
 pub(super) mod queue;
@@ -52,6 +53,8 @@ pub(super) struct Indexes {
     held: BTreeSet<InstanceId>,
     /// The priorities of the placed instances, except for the default.
     priorities: BTreeMap<InstanceId, Priority>,
+    /// The declared disk limits of the instances that were placed with others.
+    disk_limits: BTreeMap<InstanceId, DiskLimits>,
     rules: Rules,
     runners: UndeclaredRunners,
     task_queues: TaskQueues,
@@ -264,6 +267,21 @@ impl State {
         self.index.unplaced.contains(id)
     }
 
+    /// Returns the disk limits in force. They protect other VMs, so they do not wait for the next placement.
+    pub fn disk_limits(&self, placement: &Placement) -> DiskLimits {
+        self.index.disk_limits.get(&placement.unit.instance).copied().unwrap_or(placement.unit.disk_limits)
+    }
+
+    /// Returns whether an instance's VM declares other disk limits than its placement has.
+    pub(super) fn has_newer_disk_limits(&self, id: &InstanceId) -> bool {
+        self.index.disk_limits.contains_key(id)
+    }
+
+    /// Returns the unit that a node installs for a placement.
+    pub fn desired_unit(&self, placement: &Placement) -> VmUnit {
+        VmUnit { disk_limits: self.disk_limits(placement), ..placement.unit.clone() }
+    }
+
     /// Returns whether a placed instance needs updating or moving.
     pub fn is_outdated(&self, id: &InstanceId) -> bool {
         self.index.outdated.contains(id)
@@ -315,7 +333,7 @@ impl State {
 
     /// Updates the indexes for an entry's changes and returns the affected nodes.
     pub(super) fn update_indexes(&mut self, dirty: &Dirty) -> BTreeSet<NodeId> {
-        let before = self.nodes_of(dirty);
+        let mut affected = self.nodes_of(dirty);
         let strategy = self.settings().scheduling.strategy;
         let is_reordered = std::mem::replace(&mut self.index.strategy, strategy) != strategy;
         let reordered = self.index.unplaced.after(None).take_while(|_| is_reordered).map(|(_, id)| id);
@@ -328,7 +346,11 @@ impl State {
             let instance = self.instances.get(&id);
             let must_evacuate = instance.is_some_and(|instance| self.must_evacuate(instance));
             let vm = decode_cached(&mut last, &self.vms, &id.vm).map(|vm| (vm, self.rollouts.get(&id.vm)));
+            let had_newer_limits = self.has_newer_disk_limits(&id);
             self.index.set_instance(&id, instance, vm, must_evacuate);
+            if had_newer_limits || self.has_newer_disk_limits(&id) {
+                affected.extend(self.index.instances.node_of(&id));
+            }
         }
         dirty.vms.iter().for_each(|name| self.index.rules.set(name, self.vms.get(name)));
         self.index_directories(&dirty.directories);
@@ -348,7 +370,7 @@ impl State {
         };
         let with_work = dirty.directories.iter().copied().filter(has_work);
         let others = peers.chain(with_work).chain(dirty.leases.iter().copied());
-        before.into_iter().chain(self.nodes_of(dirty)).chain(others).collect()
+        affected.into_iter().chain(self.nodes_of(dirty)).chain(others).collect()
     }
 
     fn index_directories(&mut self, nodes: &BTreeSet<NodeId>) {
@@ -433,6 +455,11 @@ impl Indexes {
         match placement.and(spec).map(|spec| spec.priority).filter(|priority| *priority != Priority::default()) {
             Some(priority) => self.priorities.insert(id.clone(), priority),
             None => self.priorities.remove(id),
+        };
+        let of_qemu = placement.filter(|placement| placement.constraints.hypervisor == Hypervisor::Qemu);
+        match of_qemu.zip(vm).filter(|(placement, (vm, _))| placement.unit.disk_limits != vm.spec.disk_limits) {
+            Some((_, (vm, _))) => self.disk_limits.insert(id.clone(), vm.spec.disk_limits),
+            None => self.disk_limits.remove(id),
         };
         self.standbys.set(id, instance, vm.map(|(vm, _)| &vm.spec), must_evacuate);
         self.migrations.set(id, instance);

@@ -70,6 +70,11 @@ impl Placement {
             && spec.volumes.is_replicated() == self.is_replicated
     }
 
+    /// Returns whether `unit` is that of this placement. Its disk limits may be newer.
+    pub fn has_unit(&self, unit: &VmUnit) -> bool {
+        VmUnit { disk_limits: self.unit.disk_limits, ..unit.clone() } == self.unit
+    }
+
     /// Returns all runners that the node may be running for this placement.
     pub fn runners(&self) -> impl Iterator<Item = &StorePath> {
         self.replaced_runners.iter().chain([&self.unit.runner])

@@ -142,7 +142,7 @@ fn instance(state: &CachedState<'_>, id: &InstanceId, inner: &Instance) -> proto
         Owner::Manifest => "manifest",
         Owner::Cli => "cli",
     });
-    let disk_limits = placement.map(|placement| placement.unit.disk_limits);
+    let disk_limits = placement.map(|placement| state.disk_limits(placement));
     let disk_limits = disk_limits.or(vm.map(|vm| vm.spec.disk_limits)).unwrap_or_default();
     proto::Instance {
         name: id.to_string(),

@@ -87,7 +87,11 @@ impl Outcomes<'_> {
             (Some(was), Some(is)) if was.node != is.node => {
                 (PlannedAction::Move, self.describe_move(id, was, is, spec))
             }
-            (Some(_), Some(is)) if !is.matches_spec(id, spec) => (PlannedAction::Hold, self.why_held(id, is, spec)),
+            (Some(was), Some(is)) if !is.matches_spec(id, spec) => {
+                let has_new_limits = self.before.disk_limits(was) != state.disk_limits(is);
+                let limits = if has_new_limits { "only the disk limits apply now; " } else { "" };
+                (PlannedAction::Hold, format!("{limits}{}", self.why_held(id, is, spec)))
+            }
             (Some(was), Some(is)) if was.unit.failover != is.unit.failover => {
                 (PlannedAction::Restart, format!("failover becomes {}", is.unit.failover))
             }
