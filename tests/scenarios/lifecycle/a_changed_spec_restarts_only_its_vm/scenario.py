@@ -24,8 +24,16 @@ with subtest("plan says what would change, and changes nothing"):
     assert "web" in plan, plan
     assert process(alpha, "web-0") == before
 
-with subtest("a changed runner restarts its VM"):
+with subtest("the old guest is shown as running while its host lacks the new runner"):
+    alpha.succeed(f"nix-store --export {runner} > /run/runner.nar", f"nix-store --delete --ignore-liveness {runner}")
     apply(alpha, wanted)
+    waiting = wait_for("the notice", lambda: row(status(alpha)["problemDetails"], "code", "update-waiting"), bool)
+    assert f"nix-copy-closure --to alpha {runner}" in waiting["hint"], waiting
+    assert row(status(alpha)["vms"], "instance", "web-0")["state"] == "running"
+    assert process(alpha, "web-0") == before
+
+with subtest("a changed runner restarts its VM"):
+    alpha.succeed("nix-store --import < /run/runner.nar")
     wait_for(
         "web-0 to run from the new runner",
         lambda: alpha.execute(f"readlink {gc_root('web-0')}")[1].strip(),

@@ -1,7 +1,7 @@
 //! Which runner a node must fetch before a decision may stop a running instance.
 
 use super::host_selection::Search;
-use crate::command::{Command, InstancePhase, RunnerPresence, SchedulingDecision};
+use crate::command::{Command, InstancePhase, RunnerPresence, RunnersDigest, SchedulingDecision};
 use crate::state::State;
 use crate::types::{InstanceId, NodeId, StorePath};
 
@@ -39,8 +39,15 @@ pub fn needed_for(state: &State, decision: &Command) -> Option<Prefetch> {
     };
     match decision {
         // The host would fetch the runner itself, but then stop the instance on a check of the budget that is stale.
-        Command::Place { .. } if state.replicas(&id.vm) > 1 => {
-            prefetch(id, placement.node, false).filter(|prefetch| prefetch.runner != placement.unit.runner)
+        // Meanwhile the old guest would count as starting, and have no health checks.
+        Command::Place { .. } => {
+            let needed = prefetch(id, placement.node, false).filter(|needed| needed.runner != placement.unit.runner)?;
+            // Without an inventory, only the host's own attempt shows an operator that the fetch fails.
+            let inventory = state.runner_inventory(placement.node);
+            Some(Prefetch {
+                is_required: inventory.is_some_and(|known| known.examined != RunnersDigest::default()),
+                ..needed
+            })
         }
         Command::Unplace { to, .. } => {
             let node = to.or_else(|| Search::new(state).for_leaving(id)).filter(|node| *node != placement.node)?;

@@ -426,3 +426,18 @@ fn a_primary_reboots_only_once_its_standby_has_sealed_the_copy() {
     fixture.report_copy(2, crate::replication::CopyReport::Sealed);
     assert!(reboots(&fixture), "even if the standby can no longer start the instance");
 }
+
+#[test]
+fn a_guest_keeps_its_placement_until_its_host_has_the_runner_of_its_update() {
+    let mut fixture = running(1, &[("web", vm("old", 1))]);
+    let new = vm("new", 1);
+    fixture.declare(&[("web", new.clone())]);
+    fixture.lack_runners(1, &new.runners);
+    let [select] = fixture.decisions().try_into().unwrap();
+    fixture.decide(select);
+    let [place] = fixture.decisions().try_into().unwrap();
+    let expected = Prefetch { node: NodeId(1), runner: new.runners[0].clone(), is_required: true };
+    assert_eq!(prefetch::needed_for(&fixture.state, &place), Some(expected));
+    fixture.lack_runners(1, &[]);
+    assert_eq!(prefetch::needed_for(&fixture.state, &place), None);
+}

@@ -1,6 +1,7 @@
 //! Views of rollouts, and the problems of those that need an operator.
 
-use blixard_core::schedule::{Capacity, Clock, RolloutWait, rollout_wait};
+use blixard_core::command::RunnerPresence;
+use blixard_core::schedule::{Capacity, Clock, RolloutWait, UnfitReason, rollout_wait};
 use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
 use blixard_core::types::{InstanceId, VmName};
 use blixard_proto::api::{self as proto, Problem};
@@ -56,7 +57,7 @@ fn shown_phase(phase: RolloutPhase) -> ShownPhase {
 fn describe(state: &State, vm: &VmName, wait: &RolloutWait) -> (String, Option<String>) {
     let explain = |id| Some(format!("see `blixard explain {id}`"));
     match wait {
-        RolloutWait::Ready(id) => (format!("{id} to become ready"), None),
+        RolloutWait::Ready(id) => describe_fetch(state, id).unwrap_or_else(|| (format!("{id} to become ready"), None)),
         RolloutWait::Slot(_, node) => (format!("other updates on {}", state.name_of(*node)), None),
         RolloutWait::Probation => ("the end of the probation".to_owned(), None),
         RolloutWait::Budget(_, shortfall) => {
@@ -79,6 +80,19 @@ fn describe(state: &State, vm: &VmName, wait: &RolloutWait) -> (String, Option<S
         ),
         RolloutWait::VmStopped => (format!("{vm} to be started"), Some(format!("run `blixard vm start {vm}`"))),
     }
+}
+
+/// Like [`describe`], for an instance whose host lacks the runner of its update.
+fn describe_fetch(state: &State, id: &InstanceId) -> Option<(String, Option<String>)> {
+    let node = state.running_placement(id)?.node;
+    let runner = state.desired_spec(id)?.runners.get(usize::from(id.replica))?.clone();
+    let host = state.name_of(node);
+    let hint = match state.runner_presence(node, &runner) {
+        RunnerPresence::Unavailable => Some(UnfitReason::NoRunner(runner).remedy(id, &host)),
+        RunnerPresence::Absent => None,
+        RunnerPresence::Present | RunnerPresence::Unexamined => return None,
+    };
+    Some((format!("{host} to fetch the runner of {id}"), hint))
 }
 
 /// Returns a problem if the VM's latest declaration failed to roll out.
