@@ -1,5 +1,6 @@
 //! `blixard rollout`: rolling reboots of hosts.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use blixard_proto::api as proto;
@@ -26,7 +27,7 @@ Examples:
   blixard rollout reboot beta gamma
   blixard rollout end")]
     Reboot {
-        /// Hosts to reboot [default: all]
+        /// Hosts to reboot [default: all, or the remaining hosts of an unfinished rolling reboot]
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
         /// Copy unreplicated volumes to other hosts, so that their VMs move too
@@ -74,8 +75,7 @@ pub async fn reboot(
     options: &WriteOptions,
 ) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let which = if hosts.is_empty() { "all hosts".to_owned() } else { hosts.join(", ") };
-    let what = if hosts.is_empty() { "reboot the hosts".to_owned() } else { format!("reboot {which}") };
+    let what = if hosts.is_empty() { "reboot the hosts".to_owned() } else { format!("reboot {}", hosts.join(", ")) };
     let mut request =
         proto::BeginRebootsRequest { nodes: hosts, accepted_downtime: None, with_volumes, live: live.mode() };
     let operation = Operation::BeginReboots(request.clone());
@@ -84,8 +84,19 @@ pub async fn reboot(
     };
     plan.check_support(with_volumes, live)?;
     request.accepted_downtime = plan.accepted_downtime();
+    let status = client.status(proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() }).await;
+    let outcome = outcome(&request.nodes, status.map_err(CliError::Rpc)?.into_inner().reboots);
     client.begin_reboots(request).await.map_err(CliError::Rpc)?;
-    options
-        .output
-        .print_message(&format!("rolling reboot of {which} started; run `blixard status` to see its progress"))
+    options.output.print_message(&format!("{outcome}; run `blixard status` to see its progress"))
+}
+
+/// Describes what a request for `hosts` does, given the rolling reboot that is unfinished.
+fn outcome(hosts: &[String], unfinished: Option<proto::Reboots>) -> String {
+    let Some(proto::Reboots { now, left, halted, .. }) = unfinished else {
+        let which = if hosts.is_empty() { "all hosts".to_owned() } else { hosts.join(", ") };
+        return format!("rolling reboot of {which} started");
+    };
+    let all = left.iter().chain(hosts).chain([&now]).map(String::as_str).filter(|host| !host.is_empty());
+    let which = Vec::from_iter(all.collect::<BTreeSet<_>>()).join(", ");
+    format!("rolling reboot of {which} {}", if halted { "resumed" } else { "continues" })
 }

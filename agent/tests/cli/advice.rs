@@ -11,7 +11,8 @@ const SKIPPED: [&str; 3] = ["legacy.rs", "tests.rs", "suggest.rs"];
 fn every_recommended_command_parses() {
     let agent = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
-    for folder in ["src", "core/src", "cluster/src", "daemon/src", "daemon/ui", "host/src", "../modules"] {
+    let sources = agent.read_dir().unwrap().map(|entry| entry.unwrap().path().join("src")).filter(|path| path.is_dir());
+    for folder in sources.chain(["src", "daemon/ui", "../modules", "../monitoring"].map(PathBuf::from)) {
         add_files(&agent.join(folder), &mut files);
     }
     let mut parsed = 0;

@@ -14,6 +14,7 @@ mod disk_io;
 mod events;
 mod examples;
 mod follow;
+mod hints;
 mod json;
 mod manual;
 mod notify;

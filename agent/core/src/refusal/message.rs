@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{InstanceList, NodeRef, Refusal};
-use crate::types::NodeName;
+use crate::types::{Availability, NodeName};
 
 /// The hint that follows [`vm_not_found`].
 pub const LIST_VMS_HINT: &str = "list the VMs with `blixard vm ls`";
@@ -298,6 +298,9 @@ impl Refusal {
             Self::NoRollbackTarget { .. } => "declare the VM with its previous configuration".to_owned(),
             Self::NodeAbsent { node } => {
                 format!("let the host rejoin, or run `blixard node remove {node} --dead` if it is permanently down")
+            }
+            Self::NodeUnschedulable { node, availability: Availability::Rebooting } => {
+                format!("wait until {node} has rebooted")
             }
             Self::NodeUnschedulable { node, .. } => format!("run `blixard node uncordon {node}`"),
             Self::NoFreeAddress { .. } => "extend the network's address range".to_owned(),

@@ -14,7 +14,7 @@ mod failover;
 pub mod forecast;
 mod health;
 mod instances;
-mod maintenance;
+pub mod maintenance;
 pub mod manifest_plan;
 pub mod manifests;
 pub mod migrations;

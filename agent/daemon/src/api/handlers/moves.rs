@@ -17,6 +17,7 @@ use tonic::Status;
 
 use super::drain::unknown;
 use super::{live_migration, volume_reports};
+use crate::api::view::maintenance::end_drain_command;
 use crate::api::view::standbys::target_obstacle;
 use crate::api::{Api, check_size, parse, refusal_status};
 
@@ -207,12 +208,9 @@ fn cancellation(state: &State, instance: InstanceId) -> Result<Command, Status> 
     let source = state.running_placement(&instance).map(|placement| placement.node);
     match (source, state.migration_request(&instance), state.migration(&instance)) {
         (Some(to), Some(_), _) => Ok(Command::Migrate { instance, to, bandwidth_mib: None }),
-        (Some(source), None, Some(migration)) if migration.phase.is_undecided() => {
-            let host = state.name_of(source);
-            Err(Status::failed_precondition(format!(
-                "cannot cancel the move of {instance}: it is part of the drain of {host}; hint: run `blixard node uncordon {host}`"
-            )))
-        }
+        (Some(source), None, Some(migration)) if migration.phase.is_undecided() => Err(Status::failed_precondition(
+            format!("cannot cancel the move of {instance}: {}", part_of_drain(state, source)),
+        )),
         _ => {
             let to = source_of_move(state, &instance)?;
             Ok(Command::MoveVolumes { instance, to, force: false, bandwidth_mib: None })
@@ -220,15 +218,21 @@ fn cancellation(state: &State, instance: InstanceId) -> Result<Command, Status> 
     }
 }
 
+/// Returns why a move that the drain of `node` has started cannot be cancelled.
+fn part_of_drain(state: &State, node: NodeId) -> String {
+    let host = state.name_of(node);
+    if state.nodes().get(&node).is_some_and(|member| member.leaving) {
+        return format!("{host} is being removed; hint: wait for the move, and then move the instance again");
+    }
+    format!("it is part of the drain of {host}; hint: run {}", end_drain_command(state, node))
+}
+
 /// Returns the primary of an instance whose move can be cancelled.
 fn source_of_move(state: &State, id: &InstanceId) -> Result<NodeId, Status> {
     let instance = state.instances().get(id).ok_or_else(|| unknown(id))?;
     let why = match (state.volumes_on(id), instance.standby().and_then(|standby| standby.handover)) {
         // The drain would start the move again.
-        (Some(primary), Some(Handover::Drain)) if instance.placement.is_some() => {
-            let host = state.name_of(primary);
-            format!("it is part of the drain of {host}; hint: run `blixard node uncordon {host}`")
-        }
+        (Some(primary), Some(Handover::Drain)) if instance.placement.is_some() => part_of_drain(state, primary),
         (Some(primary), Some(_)) => return Ok(primary),
         (Some(primary), None) if instance.incoming_copy().is_some() => {
             format!("it has already switched to {}; hint: move it back once it has arrived", state.name_of(primary))

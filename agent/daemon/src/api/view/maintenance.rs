@@ -1,5 +1,6 @@
 //! What drains and rolling reboots are waiting for, and the problems of those that need an operator.
 
+use blixard_core::command::Downtime;
 use blixard_core::schedule::maintenance::reboots::{self, RebootWait};
 use blixard_core::schedule::{Clock, DrainWait, Shortfall};
 use blixard_core::state::State;
@@ -7,6 +8,8 @@ use blixard_core::types::{Availability, InstanceId, NodeId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::ErrorText;
+
+const RESUME_HINT: &str = "resume it with `blixard rollout reboot`, or cancel it with `blixard rollout end`";
 
 /// Returns the object of "waiting for", for a stop that the disruption budget does not allow.
 pub fn shortfall_text(Shortfall { ready, min_available, awaited, is_temporary }: &Shortfall) -> String {
@@ -67,14 +70,50 @@ fn drain_command(state: &State, node: NodeId) -> String {
     let host = state.name_of(node);
     match state.nodes().get(&node) {
         Some(member) if member.leaving => format!("`blixard node remove {host}`"),
-        _ if state.rolling_reboot().is_some_and(|reboots| reboots.current == Some(node)) => {
-            "`blixard rollout reboot`".to_owned()
-        }
+        _ if is_selected(state, node) => "`blixard rollout reboot`".to_owned(),
         Some(member) if member.availability == Availability::Rebooting => {
             format!("`blixard node drain {host} --until-boot`")
         }
         _ => format!("`blixard node drain {host}`"),
     }
+}
+
+/// Returns the command that ends the drain of `node`. An uncordon would halt a rolling reboot instead.
+pub fn end_drain_command(state: &State, node: NodeId) -> String {
+    if is_selected(state, node) {
+        "`blixard rollout end`".to_owned()
+    } else {
+        format!("`blixard node uncordon {}`", state.name_of(node))
+    }
+}
+
+/// Returns whether it is the turn of `node` in a rolling reboot.
+fn is_selected(state: &State, node: NodeId) -> bool {
+    state.rolling_reboot().is_some_and(|reboots| reboots.current == Some(node))
+}
+
+/// Returns the problem of a host that is drained until its next boot. Only some of these need an operator.
+pub fn pending_reboot(state: &State, node: NodeId) -> Option<Problem> {
+    const DRAINED: &str = "was drained for a reboot and has not rebooted yet";
+    let member = state.nodes().get(&node).filter(|member| member.availability == Availability::Rebooting)?;
+    let name = member.name.as_str();
+    let reboots = state.rolling_reboot().filter(|all| all.current == Some(node) || all.pending.contains(&node));
+    let cancel = end_drain_command(state, node);
+    let (what, hint) = match reboots {
+        _ if !state.is_alive(node) => ("has not returned from its reboot yet", "wait for it to boot".to_owned()),
+        Some(reboots) if reboots.halted.is_some() => ("waits for the halted rolling reboot", RESUME_HINT.to_owned()),
+        Some(_) => {
+            ("is part of a rolling reboot", "wait: it reboots automatically, after its VMs have left".to_owned())
+        }
+        None if member.accepted_downtime == Downtime::All => {
+            (DRAINED, "wait for it to shut down and boot; if it stays up, reboot it".to_owned())
+        }
+        None if state.workload_count(node) > 0 => {
+            ("is being drained for a reboot", format!("reboot it once it is empty, or cancel the drain with {cancel}"))
+        }
+        None => (DRAINED, format!("reboot it, or run {cancel}")),
+    };
+    Some(Problem::new(ProblemCode::HostRebootPending, Subject::Host(name), format!("host {name} {what}"), hint))
 }
 
 /// Returns the progress of a rolling reboot.
@@ -108,6 +147,6 @@ pub fn halted_reboots(state: &State) -> Option<Problem> {
         ProblemCode::RollingRebootHalted,
         Subject::Cluster,
         format!("the rolling reboot has halted: {why}"),
-        "resume it with `blixard rollout reboot`, or cancel it with `blixard rollout end`",
+        RESUME_HINT,
     ))
 }

@@ -24,7 +24,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(redundancy::problem(servers(state, raft_status)));
     problems.extend(failover::frozen(state));
     problems.extend(super::shutdown::problem(state));
-    problems.extend(nodes.iter().flat_map(pending_transitions));
+    problems.extend(nodes.iter().flat_map(|node| pending_transitions(state, node)));
     problems.extend(failover::unfenced(state, nodes));
     problems.extend(port_faults(state, raft_status.node));
     problems.extend(diverged(state));
@@ -66,32 +66,32 @@ fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
     };
     let awaits_promotion = |id| state.volumes_on(id) == Some(NodeId(node.id)) && state.has_current_copy(id);
     let phase = state.nodes().get(&NodeId(node.id)).map(|member| member.lease.phase);
+    let is_rebooting =
+        node.availability() == Some(Availability::Rebooting) || state.is_reboot_requested(NodeId(node.id));
+    let start = if is_rebooting { "wait for its reboot; if it does not return, start it" } else { "start it" };
     let (code, what, hint) = if matches!(phase, Some(EpochPhase::ConfirmedDead)) {
         (ProblemCode::HostDead, "was confirmed dead", format!("remove it from the cluster with {remove}"))
     } else if state.copies_on(NodeId(node.id)).any(awaits_promotion) {
         let hint = format!(
-            "start it; if it is permanently lost, run `blixard node confirm-dead {name}`, and then {remove} once its VMs \
+            "{start}; if it is permanently lost, run `blixard node confirm-dead {name}`, and then {remove} once its VMs \
              have switched to their standbys"
         );
         (ProblemCode::HostUnreachable, "is unreachable", hint)
     } else {
-        (ProblemCode::HostUnreachable, "is unreachable", format!("start it, or run {remove} if it is permanently lost"))
+        (ProblemCode::HostUnreachable, "is unreachable", format!("{start}, or run {remove} if it is permanently lost"))
     };
     Problem::new(code, Subject::Host(name), format!("host {name} {what}"), hint)
 }
 
 /// Returns a problem for each of removal, reboot and registration that `node` has yet to complete.
-fn pending_transitions(node: &proto::Node) -> impl Iterator<Item = Problem> {
+fn pending_transitions(state: &State, node: &proto::Node) -> impl Iterator<Item = Problem> {
     let name = &node.name;
     let problem = |code, what, hint| Problem::new(code, Subject::Host(name), format!("host {name} {what}"), hint);
     let removal = node.leaving.then(|| {
         let hint = format!("wait for its VMs to move; `blixard node show {name}` lists them");
         problem(ProblemCode::HostRemovalPending, "is being removed", hint)
     });
-    let reboot = (node.availability() == Some(Availability::Rebooting)).then(|| {
-        let hint = format!("reboot it, or run `blixard node uncordon {name}`");
-        problem(ProblemCode::HostRebootPending, "was drained for a reboot and has not rebooted yet", hint)
-    });
+    let reboot = maintenance::pending_reboot(state, NodeId(node.id));
     let registration = node.worker.is_none().then(|| {
         let hint = format!("if this persists, see `journalctl -u blixard` on {name}");
         problem(ProblemCode::HostUnregistered, "has not registered yet", hint)
@@ -104,7 +104,7 @@ fn pending_manifests(state: &State) -> impl Iterator<Item = Problem> {
     let mut offers = BTreeMap::new();
     state.pending_manifests().iter().map(move |(node, pending)| {
         let name = state.name_of(*node);
-let hash = pending.manifest.hash();
+        let hash = pending.manifest.hash();
         let accept = format!("`blixard manifest accept {name}`");
         if state.was_applied(hash) {
             return Problem::new(
@@ -115,7 +115,7 @@ let hash = pending.manifest.hash();
             );
         }
         let declaring = *offers.entry(hash).or_insert_with(|| state.hosts_offering(hash).count());
-let all = state.nodes().len();
+        let all = state.nodes().len();
         Problem::new(
             ProblemCode::ManifestPending,
             Subject::Host(&name),

@@ -22,6 +22,13 @@ pub fn reason(state: &State) -> Option<&'static str> {
 }
 
 pub fn problem(state: &State) -> Option<Problem> {
-    let hint = "to start the VMs now, run `blixard cluster shutdown --cancel`";
+    let hint = match phase(state)? {
+        ShutdownPhase::Stopping | ShutdownPhase::Starting => {
+            "to start the VMs now, run `blixard cluster shutdown --cancel`"
+        }
+        ShutdownPhase::PoweringOff => {
+            "to start the VMs, power the hosts on again; if they stay on, run `blixard cluster shutdown --cancel`"
+        }
+    };
     Some(Problem::new(ProblemCode::ClusterShutdown, Subject::Cluster, reason(state)?, hint))
 }

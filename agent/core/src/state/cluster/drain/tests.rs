@@ -93,7 +93,7 @@ fn a_rebooting_node_is_drained_until_its_host_has_booted() {
     fixture.start_agent(1, BOOT);
     fixture.run();
     assert_eq!(fixture.node_of("web-0"), Some(2), "the agent restarted, but the host did not");
-    assert_refused(&move_to(&mut fixture, "web-0", 1, false), &["node1 is rebooting", "blixard node uncordon node1"]);
+    assert_refused(&move_to(&mut fixture, "web-0", 1, false), &["node1 is rebooting", "wait until node1 has rebooted"]);
     fixture.start_agent(1, NEXT_BOOT);
     assert_eq!(move_to(&mut fixture, "web-0", 1, false), Reply::Done);
     set(&mut fixture, 1, Availability::Rebooting);

@@ -9,7 +9,7 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::copy_date;
 use blixard_sys::ErrorText;
 
-use super::super::maintenance::shortfall_text;
+use super::super::maintenance::{end_drain_command, shortfall_text};
 use super::super::{failover, pending_reason};
 use super::{Copies, target_obstacle, targets};
 
@@ -191,7 +191,7 @@ impl Copies<'_> {
             (why, format!("see `blixard explain {}`, or repeat the move with --force", shortfall.awaited))
         };
         let cancel = if standby.handover == Some(Handover::Drain) && self.instance.placement.is_some() {
-            format!("`blixard node uncordon {}`", state.name_of(self.primary))
+            end_drain_command(state, self.primary)
         } else {
             format!("`blixard vm move {id} --cancel`")
         };
@@ -212,9 +212,9 @@ impl Copies<'_> {
             ProblemCode::MoveStuck,
             format!("{id} is down, and cannot start on {}: {message}", state.name_of(standby.node)),
             format!(
-                "{}; to start it where it was, run `blixard node uncordon {}`",
+                "{}; to start it where it was, run {}",
                 hint.unwrap_or_else(|| self.relay_hint()),
-                state.name_of(primary)
+                end_drain_command(state, primary)
             ),
         ))
     }

@@ -1,0 +1,100 @@
+//! Each test raises a problem, runs the command in its hint as printed, and sees the problem end.
+
+use blixard_core::types::Exit;
+use blixard_proto::api::{Problem, StatusReply};
+use blixard_testkit::agents::manifest;
+
+use super::agent_commands::Fixture;
+use super::write;
+
+fn find<'a>(status: &'a StatusReply, code: &str) -> Option<&'a Problem> {
+    status.problem_details.iter().find(|problem| problem.code == code)
+}
+
+impl Fixture {
+    /// Starts a host that runs the VM `web`, with these further fields.
+    pub async fn running_web(fields: &str) -> Self {
+        let fixture = Self::start().await;
+        fixture.ok(&["apply", &fixture.manifest(&[("web", fields)])]);
+        fixture.ok(&["vm", "start", "web", "--wait"]);
+        fixture
+    }
+
+    async fn hint(&self, code: &str) -> String {
+        let status = self.agent.wait_for_status(code, |status| find(status, code).is_some()).await;
+        find(&status, code).unwrap().hint.clone()
+    }
+
+    /// Runs the hinted command that starts with `choice`, waits for the end of the problem, and returns the output.
+    async fn follow_hint(&self, code: &str, choice: &str) -> String {
+        let hint = self.hint(code).await;
+        let mut commands = hint.split('`').filter_map(|part| part.strip_prefix("blixard "));
+        let command = commands.find(|command| command.starts_with(choice)).unwrap_or_else(|| panic!("{hint}"));
+        let (status, out, err) = self.run(&command.split(' ').collect::<Vec<_>>());
+        assert_eq!(status, 0, "{command}: {err}");
+        self.agent.wait_for_status("the end of the problem", |status| find(status, code).is_none()).await;
+        out
+    }
+
+    /// Gives `web` another runner, and waits until that runs.
+    async fn update_web(&self, fields: &str) {
+        let new = String::from_utf8(manifest(&[("web", fields)])).unwrap().replace("web-0", "new-0");
+        self.ok(&["apply", &write(self.host.dir.path(), "new.json", new)]);
+        self.wait_for_runner("new-0").await;
+    }
+
+    async fn wait_for_runner(&self, name: &str) {
+        let runs =
+            |status: &StatusReply| status.instances[0].runner.ends_with(name) && status.instances[0].state == "running";
+        self.agent.wait_for_status(name, runs).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_reboot_advises_a_command_only_once_it_has_halted() {
+    let fixture = Fixture::start().await;
+    fixture.ok(&["task", "run", "--memory", "1", "--", "/bin/endless"]);
+    fixture.agent.wait_for_status("a task, which delays the reboot", |status| status.nodes[0].held == 1).await;
+    assert_eq!(fixture.run(&["node", "reboot", "alpha", "--yes"]).0, 0);
+    let hint = fixture.hint("host-reboot-pending").await;
+    assert!(hint.starts_with("wait") && !hint.contains('`'), "{hint}");
+
+    fixture.ok(&["node", "uncordon", "alpha"]);
+    let said = fixture.follow_hint("rolling-reboot-halted", "rollout reboot").await;
+    assert!(said.contains("rolling reboot of alpha resumed"), "{said}");
+    fixture.ok(&["node", "uncordon", "alpha"]);
+    fixture.follow_hint("rolling-reboot-halted", "rollout end").await;
+    fixture.agent.wait_until_healthy().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_an_operator_has_drained_for_a_reboot_is_uncordoned() {
+    let fixture = Fixture::start().await;
+    fixture.ok(&["node", "drain", "alpha", "--until-boot"]);
+    fixture.follow_hint("host-reboot-pending", "node uncordon").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_update_is_retried_or_rolled_back() {
+    for (disk_mib, code, choice, runner) in
+        [(0, "update-rolled-back", "vm update", "new-0"), (8, "update-halted", "vm rollback", "web-0")]
+    {
+        let fields = format!(r#", "restart": "never", "diskMiB": {disk_mib}"#);
+        let fixture = Fixture::running_web(&fields).await;
+        fixture.update_web(&fields).await;
+        fixture.host.units.exit_vm("web-0", Exit::Exited(1));
+        if disk_mib == 0 {
+            fixture.wait_for_runner("web-0").await;
+        }
+        fixture.follow_hint(code, choice).await;
+        fixture.wait_for_runner(runner).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_update_of_a_stopped_vm_continues_with_its_start() {
+    let fixture = Fixture::running_web("").await;
+    fixture.update_web(r#", "minHealthySeconds": 600"#).await;
+    fixture.ok(&["vm", "stop", "web", "--wait"]);
+    fixture.follow_hint("update-waiting", "vm start").await;
+}
