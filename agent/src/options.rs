@@ -113,3 +113,42 @@ impl LiveOptions {
         }
     }
 }
+
+/// The flags of a command that waits for its operation by default. The last one applies.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct WaitByDefault {
+    /// Wait until the operation has finished (default)
+    #[arg(long, overrides_with = "no_wait")]
+    wait: bool,
+    /// Return once the operation has started; it continues in the background
+    #[arg(long)]
+    no_wait: bool,
+}
+
+impl WaitByDefault {
+    pub const fn waits(self) -> bool {
+        self.wait || !self.no_wait
+    }
+}
+
+/// The flags of a command that waits for its operation only on request. The last one applies.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct WaitOnRequest {
+    /// Wait until the operation has finished
+    #[arg(long)]
+    wait: bool,
+    /// Return once the operation has started; it continues in the background (default)
+    #[arg(long, overrides_with = "wait")]
+    no_wait: bool,
+}
+
+impl WaitOnRequest {
+    pub const fn waits(self) -> bool {
+        self.wait
+    }
+
+    /// Returns whether `--no-wait` was given, for a command with another flag that implies `--wait`.
+    pub const fn is_declined(self) -> bool {
+        self.no_wait
+    }
+}

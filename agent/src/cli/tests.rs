@@ -45,3 +45,13 @@ fn every_command_and_argument_has_help() {
     let all = |command: &clap::Command| command.get_subcommands().all(|subcommand| subcommand.get_about().is_some());
     assert!(all(&command) && command.get_subcommands().all(all));
 }
+
+#[test]
+fn a_command_has_both_wait_flags_or_neither() {
+    let command = Cli::command();
+    for leaf in leaf_commands(&command) {
+        let [wait, no_wait] =
+            ["wait", "no-wait"].map(|flag| leaf.get_arguments().any(|one| one.get_long() == Some(flag)));
+        assert_eq!(wait, no_wait, "{}", leaf.get_name());
+    }
+}

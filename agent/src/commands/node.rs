@@ -14,8 +14,7 @@ use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::LiveOptions;
-use crate::options::{OutputFormat, ReadOptions, WriteOptions};
+use crate::options::{LiveOptions, OutputFormat, ReadOptions, WaitByDefault, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::{json, text};
@@ -173,9 +172,8 @@ pub struct RemoveArgs {
     /// Abandon the volumes on the host: their VMs start on other hosts without their data
     #[arg(long)]
     abandon_volumes: bool,
-    /// Return immediately; the removal continues in the background
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     confirm: ConfirmOptions,
     #[command(flatten)]
@@ -189,6 +187,8 @@ pub struct ReplaceArgs {
     /// Abandon the volumes on the old host: their VMs start without their data
     #[arg(long)]
     abandon_volumes: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     confirm: ConfirmOptions,
     #[command(flatten)]
@@ -283,7 +283,7 @@ async fn begin_removal(
 }
 
 async fn remove(args: &RemoveArgs) -> CliResult {
-    let RemoveArgs { name, dead, abandon_volumes, no_wait, confirm, options } = args;
+    let RemoveArgs { name, dead, abandon_volumes, wait, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::RemoveNodeRequest {
         name: name.to_string(),
@@ -293,7 +293,7 @@ async fn remove(args: &RemoveArgs) -> CliResult {
     };
     let removal = begin_removal(&mut client, request, *confirm, options.output);
     let Some(node) = removal.await? else { return Ok(ExitCode::SUCCESS) };
-    if *no_wait {
+    if !wait.waits() {
         return options.output.print_message(&format!("{name} is being removed"));
     }
     let progress = |status: &proto::StatusReply| {
@@ -307,7 +307,7 @@ async fn remove(args: &RemoveArgs) -> CliResult {
 }
 
 async fn replace(args: &ReplaceArgs) -> CliResult {
-    let ReplaceArgs { name, abandon_volumes, confirm, options } = args;
+    let ReplaceArgs { name, abandon_volumes, wait, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::RemoveNodeRequest {
         name: name.to_string(),
@@ -317,6 +317,9 @@ async fn replace(args: &ReplaceArgs) -> CliResult {
     };
     let removal = begin_removal(&mut client, request, *confirm, options.output);
     let Some(old) = removal.await? else { return Ok(ExitCode::SUCCESS) };
+    if !wait.waits() {
+        return options.output.print_message(&format!("the old {name} is being removed; the new host can then join"));
+    }
     let progress = |status: &proto::StatusReply| {
         let new = status.nodes.iter().find(|member| member.name == name.as_str() && member.id != old);
         match new.map(|member| &member.worker) {

@@ -8,16 +8,17 @@ use blixard_proto::compat::is_outdated_agent;
 use clap::Args;
 
 use super::top;
-use super::vm::move_instance::{move_and_wait, prefetch_runner};
+use super::vm::move_instance::{begin_move, move_and_wait, prefetch_runner};
 use crate::client::connect;
 use crate::client::lookup::only_instance;
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 
 const WHAT: &str = "rebalance the cluster";
 
 #[derive(Args, Debug)]
+#[command(mut_arg("no_wait", |flag| flag.help("Return once the last move has started")))]
 pub struct RebalanceArgs {
     /// Maximum number of moves
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -26,13 +27,15 @@ pub struct RebalanceArgs {
     #[arg(long)]
     reserved_only: bool,
     #[command(flatten)]
+    wait: WaitByDefault,
+    #[command(flatten)]
     confirm: ConfirmOptions,
     #[command(flatten)]
     options: WriteOptions,
 }
 
 pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
-    let RebalanceArgs { max_moves, reserved_only, confirm, options } = args;
+    let RebalanceArgs { max_moves, reserved_only, wait, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let usage = if *reserved_only { Vec::new() } else { top::cpu_millis(&mut client).await? };
     let request = proto::PlanRebalanceRequest {
@@ -47,7 +50,8 @@ pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
         return Ok(ExitCode::SUCCESS);
     }
     let mut completed = 0;
-    for proto::ProposedMove { instance, from, to, live, .. } in moves {
+    let count = moves.len();
+    for (number, proto::ProposedMove { instance, from, to, live, .. }) in (1..).zip(moves) {
         let found = only_instance(&mut client, &instance).await?;
         let has_left = format!("{instance} has left {from} meanwhile, and stays where it is\n");
         if found.node != from {
@@ -58,6 +62,10 @@ pub async fn rebalance(args: &RebalanceArgs) -> CliResult {
         let live = if live { proto::Live::Always } else { proto::Live::Never }.into();
         let request = proto::MoveRequest { instance, to, live, is_rebalancing: true, ..<_>::default() };
         prefetch_runner(&mut client, &found, &request.to).await?;
+        // A move may need the room that the previous one frees.
+        if number == count && !wait.waits() {
+            return begin_move(client, &request, options).await;
+        }
         match move_and_wait(client.clone(), request, options).await {
             Ok(_) => completed += 1,
             // Another move was faster.

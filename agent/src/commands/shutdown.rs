@@ -13,7 +13,7 @@ use crate::client::connect;
 use crate::client::wait::{WaitState, watch};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 use crate::values::duration;
 
 const WHAT: &str = "shut down the cluster";
@@ -27,13 +27,15 @@ pub struct ShutdownArgs {
     #[arg(long, conflicts_with_all = ["timeout", "dry_run"])]
     cancel: bool,
     #[command(flatten)]
+    wait: WaitByDefault,
+    #[command(flatten)]
     confirm: ConfirmOptions,
     #[command(flatten)]
     options: WriteOptions,
 }
 
 pub async fn shutdown(args: &ShutdownArgs) -> CliResult {
-    let ShutdownArgs { timeout, cancel, confirm, options } = args;
+    let ShutdownArgs { timeout, cancel, wait, confirm, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let timeout_seconds = timeout.as_secs().try_into().unwrap_or(u32::MAX);
     let request = proto::ShutDownClusterRequest { timeout_seconds, cancel: *cancel };
@@ -53,6 +55,9 @@ pub async fn shutdown(args: &ShutdownArgs) -> CliResult {
         return Ok(ExitCode::SUCCESS);
     }
     client.shut_down_cluster(request).await.map_err(CliError::Rpc)?;
+    if !wait.waits() {
+        return options.output.print_message("the cluster is shutting down");
+    }
     let done = |_: &proto::StatusReply| "all guests have stopped, and the hosts are powering off".to_owned();
     watch(|now| progress(&status, now), client, options.path(), options.output, done).await
 }

@@ -15,7 +15,7 @@ use self::wait::{status_of, wait_for_exit, wait_with_output};
 use crate::client::follow::{BROKEN_PIPE, run_until_stdout_closed, until_stdout_closed};
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
-use crate::options::{OutputFormat, ReadOptions, WriteOptions};
+use crate::options::{OutputFormat, ReadOptions, WaitOnRequest, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::wrap::fold;
@@ -36,15 +36,15 @@ Examples:
   blixard task run --memory 64M -- df --human-readable
   blixard task run --memory 64M --wait -- df --human-readable
   blixard task run --memory 1G --name report --timeout 1h --retries 2 -- make-report")]
+    #[command(mut_arg("wait", |flag| flag.help("Wait for the task to finish, print its output and exit with its status")))]
     Run {
         /// Name that other task commands accept in place of the ID
         #[arg(long, value_name = "NAME")]
         name: Option<TaskName>,
         #[command(flatten)]
         task: TaskArgs,
-        /// Wait for the task to finish, print its output and exit with its status
-        #[arg(long)]
-        wait: bool,
+        #[command(flatten)]
+        wait: WaitOnRequest,
         #[command(flatten)]
         options: WriteOptions,
     },
@@ -161,7 +161,7 @@ pub async fn run(command: TaskCommand) -> CliResult {
         TaskCommand::Run { name, task, wait, options: WriteOptions { output, .. } } => {
             let request = task.request(name.map(String::from).unwrap_or_default(), None);
             let name = client.run_task(request).await.map_err(CliError::Rpc)?.into_inner().task;
-            if !wait {
+            if !wait.waits() {
                 return output.print_result(&name, || serde_json::json!({ "task": name }));
             }
             if output.json {

@@ -30,7 +30,7 @@ use crate::client::lookup::{find, get_status, named};
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::{ReadOptions, WriteOptions};
+use crate::options::{ReadOptions, WaitByDefault, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::usage::{InstanceDetails, InstanceUsage};
@@ -185,6 +185,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard vm rollback web")]
+    #[command(mut_arg("wait", |flag| flag.requires("volumes").help("Wait until the volumes are rolled back (default with --volumes)")))]
     Rollback {
         /// Name of the VM
         name: VmName,
@@ -198,6 +199,8 @@ Examples:
         /// Print the plan and change nothing
         #[arg(long, requires = "volumes")]
         dry_run: bool,
+        #[command(flatten)]
+        wait: WaitByDefault,
         #[command(flatten)]
         options: WriteOptions,
     },
@@ -254,8 +257,8 @@ pub async fn run(command: VmCommand) -> CliResult {
         VmCommand::Pause { names, options } => set_paused(&options, &names, Execution::Paused).await,
         VmCommand::Resume { names, options } => set_paused(&options, &names, Execution::Resumed).await,
         VmCommand::Update { name, options } => steer_rollout(&options, &name, Direction::Update).await,
-        VmCommand::Rollback { name, volumes: true, yes, dry_run, options } => {
-            volume::snapshot::undo_update(&name, ConfirmOptions { yes, dry_run }, &options).await
+        VmCommand::Rollback { name, volumes: true, yes, dry_run, wait, options } => {
+            volume::snapshot::undo_update(&name, wait, ConfirmOptions { yes, dry_run }, &options).await
         }
         VmCommand::Rollback { name, options, .. } => steer_rollout(&options, &name, Direction::RollBack).await,
         VmCommand::Move(args) => move_all(&args).await,

@@ -24,7 +24,7 @@ use clap::Subcommand;
 
 use crate::client::connect;
 use crate::error::{CliError, CliResult};
-use crate::options::{ReadOptions, WriteOptions};
+use crate::options::{ReadOptions, WaitOnRequest, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::{json, text};
@@ -184,13 +184,16 @@ Examples:
     },
     /// Cancel a backup, restore or other volume job
     ///
-    /// A job that has begun to restart its VM completes.
+    /// A job that has begun to restart its VM completes. With --wait, the command returns once the job has ended, so
+    /// that the next one can start, and fails if the job has ended in another way.
     #[command(after_long_help = "\
 Examples:
   blixard volume cancel 3f9a07c21e")]
     Cancel {
         /// Id of the job, as shown by `blixard volume jobs`
         id: JobId,
+        #[command(flatten)]
+        wait: WaitOnRequest,
         #[command(flatten)]
         options: WriteOptions,
     },
@@ -239,7 +242,7 @@ pub async fn run(command: VolumeCommand) -> CliResult {
         VolumeCommand::Rollback(args) => snapshot::roll_back(&args).await,
         VolumeCommand::DeleteSnapshot(args) => snapshot::delete(&args).await,
         VolumeCommand::Jobs { options } => jobs::list(&options).await,
-        VolumeCommand::Cancel { id, options } => jobs::cancel(&id, &options).await,
+        VolumeCommand::Cancel { id, wait, options } => jobs::cancel(&id, wait, &options).await,
     }
 }
 

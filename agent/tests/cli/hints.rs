@@ -98,3 +98,13 @@ async fn the_update_of_a_stopped_vm_continues_with_its_start() {
     fixture.ok(&["vm", "stop", "web", "--wait"]);
     fixture.follow_hint("update-waiting", "vm start").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shutdown_is_cancelled_while_guests_stop() {
+    let fixture = Fixture::running_web("").await;
+    fixture.host.units.state().ignores_shutdown = true;
+    assert_eq!(fixture.ok(&["cluster", "shutdown", "--yes", "--no-wait"]), "the cluster is shutting down\n");
+    fixture.follow_hint("cluster-shutdown", "cluster shutdown").await;
+    fixture.host.units.change(|state| state.ignores_shutdown = false);
+    fixture.agent.wait_until_healthy().await;
+}

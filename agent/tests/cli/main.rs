@@ -31,6 +31,7 @@ mod vm;
 mod vm_aliases;
 mod vm_batches;
 mod vm_start_stop;
+mod waiting;
 mod width;
 
 use std::path::Path;

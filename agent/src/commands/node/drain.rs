@@ -19,7 +19,7 @@ use crate::client::connect;
 use crate::client::wait::{WaitState, watch, watch_with_meter};
 use crate::confirm::{ConfirmOptions, Confirmed};
 use crate::error::{CliError, CliResult};
-use crate::options::{LiveOptions, OutputFormat, WriteOptions};
+use crate::options::{LiveOptions, OutputFormat, WaitByDefault, WriteOptions};
 use crate::output::migrations;
 use crate::output::volumes::copy_progress;
 use crate::values::duration;
@@ -30,7 +30,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 const NO_QUORUM: &str = "cannot move VMs: the cluster has no quorum";
 
 #[derive(Args, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
+#[command(mut_arg("no_wait", |flag| flag.conflicts_with("timeout")))]
 pub struct DrainArgs {
     /// Name of the host
     name: NodeName,
@@ -49,9 +49,8 @@ pub struct DrainArgs {
     /// Maximum time to wait, such as 90s or 10m, after the last progress of any copy; the drain continues after a timeout
     #[arg(long, value_name = "TIME", value_parser = duration, allow_hyphen_values = true)]
     timeout: Option<Duration>,
-    /// Return immediately; the drain continues in the background
-    #[arg(long, conflicts_with = "timeout")]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     confirm: ConfirmOptions,
     #[command(flatten)]
@@ -59,7 +58,7 @@ pub struct DrainArgs {
 }
 
 pub(super) async fn drain(args: &DrainArgs) -> CliResult {
-    let DrainArgs { name, abandon_volumes, with_volumes, live, until_boot, timeout, no_wait, confirm, options } = args;
+    let DrainArgs { name, abandon_volumes, with_volumes, live, until_boot, timeout, wait, confirm, options } = args;
     let wanted = if *until_boot { proto::Availability::Rebooting } else { proto::Availability::Draining };
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let mut request = proto::SetAvailabilityRequest {
@@ -78,7 +77,7 @@ pub(super) async fn drain(args: &DrainArgs) -> CliResult {
     plan.check_support(*with_volumes, *live)?;
     request.accepted_downtime = plan.accepted_downtime();
     client.set_availability(request).await.map_err(CliError::Rpc)?;
-    if *no_wait {
+    if !wait.waits() {
         return options.output.print_message(&format!("{name} is being drained"));
     }
     let copied = RefCell::new(BTreeMap::new());

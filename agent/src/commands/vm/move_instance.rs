@@ -20,15 +20,14 @@ use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::LiveOptions;
-use crate::options::WriteOptions;
+use crate::options::{LiveOptions, WaitByDefault, WriteOptions};
 
 /// Delay before telling the user that the runner is being fetched.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 #[command(mut_arg("live", |live| live.conflicts_with("abandon_volumes")))]
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
+#[command(mut_arg("no_wait", |flag| flag.help("Return once the target host has the runner, without waiting for the move")))]
 pub struct MoveArgs {
     /// Names of instances, such as web-0, or of VMs that have one instance
     #[arg(required = true, value_name = "INSTANCE")]
@@ -50,9 +49,8 @@ pub struct MoveArgs {
     /// Move the instance even if that leaves fewer than minAvailable replicas ready, or if its volumes are damaged
     #[arg(long)]
     force: bool,
-    /// Return once the target host has the runner, without waiting for the move
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     confirm: ConfirmOptions,
     #[command(flatten)]
@@ -148,13 +146,18 @@ async fn prepare(
     Ok(PreparedMove { request, needs_plan: *abandon_volumes || confirm.dry_run || !found.volumes_host.is_empty() })
 }
 
-async fn perform(mut client: Client, args: &MoveArgs, request: &proto::MoveRequest) -> CliResult {
-    let options = &args.options;
-    if args.no_wait {
-        within_budget(options.output, async || client.r#move(request.clone()).await).await?;
-        return options.output.print_message(&format!("{} is being moved to {}", request.instance, request.to));
+async fn perform(client: Client, args: &MoveArgs, request: &proto::MoveRequest) -> CliResult {
+    if args.wait.waits() {
+        move_and_wait(client, request.clone(), &args.options).await
+    } else {
+        begin_move(client, request, &args.options).await
     }
-    move_and_wait(client, request.clone(), options).await
+}
+
+/// Starts a move, which continues without this process.
+pub async fn begin_move(mut client: Client, request: &proto::MoveRequest, options: &WriteOptions) -> CliResult {
+    within_budget(options.output, async || client.r#move(request.clone()).await).await?;
+    options.output.print_message(&format!("{} is being moved to {}", request.instance, request.to))
 }
 
 /// Moves an instance, and waits until it runs on the target.

@@ -14,13 +14,14 @@ use crate::client::lookup::find;
 use crate::client::wait::watch;
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 
 /// How long an instance must run before the next is restarted, in a cluster that does not check the disruption budget.
 /// systemd considers a hypervisor started before the guest has booted.
 const RESTART_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Args, Debug)]
+#[command(mut_arg("no_wait", |flag| flag.help("Return once the restart of the last instance has begun")))]
 pub struct RestartArgs {
     /// Names of VMs or instances, such as web or web-0
     #[arg(required = true, value_name = "NAME")]
@@ -29,6 +30,8 @@ pub struct RestartArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
+    wait: WaitByDefault,
+    #[command(flatten)]
     options: WriteOptions,
 }
 
@@ -36,11 +39,12 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let names = checked_names(&mut client, &args.names).await?;
     let mut batch = Batch::new("restart", names.len(), args.options.output);
-    batch.each(&names, async |name| restart_named(client.clone(), args, name).await).await?;
+    batch.each(&names, async |name| restart_named(client.clone(), args, name, &names).await).await?;
     batch.finish()
 }
 
-async fn restart_named(mut client: Client, args: &RestartArgs, name: &str) -> CliResult {
+/// Restarts the instances of `name`, which is one of `all`.
+async fn restart_named(mut client: Client, args: &RestartArgs, name: &String, all: &[String]) -> CliResult {
     let mut named = find(&mut client, name, proto::Freshness::Linearizable).await?;
     if let Some(stopped) =
         named.iter().find(|instance| instance.state() == Some(InstanceState::Stopped) && instance.node.is_empty())
@@ -53,27 +57,30 @@ async fn restart_named(mut client: Client, args: &RestartArgs, name: &str) -> Cl
     // Instances that are down go first.
     named.sort_by_key(|instance| instance.state() == Some(InstanceState::Running));
     let mut is_paced = true;
-    for proto::Instance { name: instance, .. } in &named {
+    for (number, proto::Instance { name: instance, .. }) in (1..).zip(&named) {
         if !is_paced {
             args.options
                 .output
                 .print_progress(&format!("restarting {instance} in {} s\n", RESTART_INTERVAL.as_secs()))?;
             tokio::time::sleep(RESTART_INTERVAL).await;
         }
-        is_paced = restart_one(client.clone(), args, instance).await?;
+        let request = proto::RestartInstanceRequest { instance: instance.clone(), force: args.force };
+        let begun = within_budget(args.options.output, async || client.restart_instance(request.clone()).await).await?;
+        if !args.wait.waits() && number == named.len() && all.last() == Some(name) {
+            return args.options.output.print_message(&format!("{instance} is being restarted"));
+        }
+        wait_for_restart(client.clone(), args, instance, begun.generation).await?;
+        // The cluster itself then delays the next restart.
+        is_paced = begun.budgeted && !args.force;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Restarts one instance. Returns whether the cluster itself will delay the next restart.
-async fn restart_one(mut client: Client, args: &RestartArgs, instance: &str) -> Result<bool, CliError> {
-    let request = proto::RestartInstanceRequest { instance: instance.to_owned(), force: args.force };
-    let restart = async || client.restart_instance(request.clone()).await;
-    let proto::RestartInstanceReply { generation, budgeted, .. } = within_budget(args.options.output, restart).await?;
+/// Waits until an instance that had `generation` runs again.
+async fn wait_for_restart(client: Client, args: &RestartArgs, instance: &str, generation: u64) -> CliResult {
     let progress = |status: &proto::StatusReply| {
         let node = status.instances.iter().find(|shown| shown.name == instance).map(|shown| shown.node.clone());
         move_progress(instance, &node.unwrap_or_default(), generation, status)
     };
-    watch(progress, client, args.options.path(), args.options.output, |_| format!("{instance} was restarted")).await?;
-    Ok(budgeted && !args.force)
+    watch(progress, client, args.options.path(), args.options.output, |_| format!("{instance} was restarted")).await
 }

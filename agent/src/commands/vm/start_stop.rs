@@ -15,17 +15,18 @@ use super::power_off::power_off;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
-use crate::options::WriteOptions;
+use crate::options::{WaitOnRequest, WriteOptions};
 use crate::values::duration;
 
 #[derive(Args, Debug)]
+#[command(mut_arg("wait", |flag| flag.help("Wait until every instance is running; fail if an instance exits or cannot be placed")))]
+#[command(mut_arg("no_wait", |flag| flag.conflicts_with("timeout")))]
 pub struct StartArgs {
     /// Names of the VMs
     #[arg(required = true, value_name = "NAME")]
     names: Vec<VmName>,
-    /// Wait until every instance is running; fail if an instance exits or cannot be placed
-    #[arg(long)]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitOnRequest,
     /// Maximum time to wait, such as 90s or 10m; the start continues afterwards [default: unlimited]
     #[arg(long, value_name = "TIME", value_parser = duration, allow_hyphen_values = true, requires = "wait")]
     timeout: Option<Duration>,
@@ -35,13 +36,14 @@ pub struct StartArgs {
 
 #[derive(Args, Debug)]
 #[command(group = ArgGroup::new("waits").args(["wait", "force"]).multiple(true))]
+#[command(mut_arg("wait", |flag| flag.help("Wait until every instance has stopped")))]
+#[command(mut_arg("no_wait", |flag| flag.conflicts_with("timeout")))]
 pub struct StopArgs {
     /// Names of the VMs
     #[arg(required = true, value_name = "NAME")]
     names: Vec<VmName>,
-    /// Wait until every instance has stopped
-    #[arg(long)]
-    wait: bool,
+    #[command(flatten)]
+    wait: WaitOnRequest,
     /// Power off immediately, without a guest shutdown; unsaved data is lost. Implies --wait
     #[arg(long)]
     force: bool,
@@ -59,7 +61,7 @@ pub async fn start(args: &StartArgs) -> CliResult {
     let mut batch = Batch::new("start", names.len(), options.output);
     let requested = batch.each(&names, async |name| request(&mut client, name, InstanceState::Running).await).await?;
     let complete = async |name: &VmName| {
-        if !wait {
+        if !wait.waits() {
             return options.output.print_message(&format!("{name} is being started"));
         }
         let restarts = RefCell::new(InitialRestarts::new());
@@ -79,7 +81,9 @@ pub async fn stop(args: &StopArgs) -> CliResult {
     let complete = async |name: &VmName| {
         if *force {
             power_off(&client, name).await?;
-        } else if !wait {
+        }
+        let waits = wait.waits() || (*force && !wait.is_declined());
+        if !waits {
             return options.output.print_message(&format!("{name} is being stopped"));
         }
         let progress = |instances: &[&proto::Instance]| stop_progress(name, instances);

@@ -15,12 +15,13 @@ use serde_json::json;
 
 use super::request::{Access, Place, Request, TargetArgs, Wait, failure, print_outcome, stale_status};
 use crate::error::CliResult;
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 use crate::output::text::current_style;
 use crate::output::volumes::{self, backup_json, job_json};
 use crate::values::duration;
 
 #[derive(Args, Debug)]
+#[command(mut_arg("no_wait", |flag| flag.conflicts_with("directory")))]
 pub struct VolumeBackupArgs {
     /// VMs or instances to back up [default: all with volumes; with --to or --on, those on that host]
     names: Vec<String>,
@@ -36,9 +37,8 @@ pub struct VolumeBackupArgs {
     /// Use the target although the file system that held it is not mounted
     #[arg(long)]
     allow_unmounted: bool,
-    /// Return once the jobs are started
-    #[arg(long, conflicts_with = "directory")]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     target: TargetArgs,
     #[command(flatten)]
@@ -59,6 +59,7 @@ pub struct BackupsArgs {
 }
 
 #[derive(Args, Debug)]
+#[command(mut_arg("no_wait", |flag| flag.conflicts_with("directory")))]
 pub struct VerifyArgs {
     /// VMs or instances whose backups to verify [default: all with volumes; with --from or --on, those on that host]
     names: Vec<String>,
@@ -74,9 +75,8 @@ pub struct VerifyArgs {
     /// Compare the volumes with their standby's copy instead, while the VM keeps running
     #[arg(long, requires = "names", conflicts_with_all = ["directory", "at", "latest", "target", "on"])]
     standby: bool,
-    /// Return once the jobs are started
-    #[arg(long, conflicts_with = "directory")]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     target: TargetArgs,
     #[command(flatten)]
@@ -88,9 +88,8 @@ pub struct PruneArgs {
     /// Host whose repository to prune [default: the host that receives the command]
     #[arg(long, value_name = "HOST")]
     on: Option<NodeName>,
-    /// Return once the job is started
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     options: WriteOptions,
 }
@@ -101,7 +100,7 @@ pub async fn prune(args: &PruneArgs) -> CliResult {
         None => stale_status(&args.options).await?.cluster.unwrap_or_default().answered_by,
     };
     let request = Request { host, id: JobId::random(), spec: proto::VolumeJobSpec::new(VolumeOperation::Prune, &"") };
-    Place::Units(None, String::new()).run_all(vec![request], Wait::from_flag(args.no_wait), &args.options).await
+    Place::Units(None, String::new()).run_all(vec![request], args.wait.into(), &args.options).await
 }
 
 pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
@@ -113,9 +112,7 @@ pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
         spec.allow_unmounted = args.allow_unmounted;
     }
     let count = requests.len();
-    let jobs = place
-        .run(requests, Wait::from_flag(args.no_wait), &args.options, |job| print_outcome(job, output).map(drop))
-        .await?;
+    let jobs = place.run(requests, args.wait.into(), &args.options, |job| print_outcome(job, output).map(drop)).await?;
     let made: Vec<_> = jobs.iter().flat_map(|job| &job.backups).map(|backup| &backup.location).collect();
     let has_failed = |job: &&proto::VolumeJob| job.is_finished() && job.state() != Some(JobState::Succeeded);
     let failed = jobs
@@ -123,10 +120,10 @@ pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
         .filter(has_failed)
         .map(|job| (job.spec.clone().unwrap_or_default().instance, failure(job).to_string()));
     let failed: BTreeMap<_, _> = failed.collect();
-    let sentence = if args.no_wait {
-        "`blixard volume jobs` shows the progress".to_owned()
-    } else {
+    let sentence = if args.wait.waits() {
         format!("{} of {count} instances were backed up", made.len())
+    } else {
+        "`blixard volume jobs` shows the progress".to_owned()
     };
     output.print_result(
         &sentence,
@@ -163,7 +160,7 @@ pub async fn verify(args: &VerifyArgs) -> CliResult {
     let options = &args.options;
     if args.standby {
         let requests = place.requests(VolumeOperation::VerifyStandby, &args.names, options).await?;
-        return place.run_all(requests, Wait::from_flag(args.no_wait), options).await;
+        return place.run_all(requests, args.wait.into(), options).await;
     }
     let mut requests = Vec::new();
     if args.names.is_empty() {
@@ -176,5 +173,5 @@ pub async fn verify(args: &VerifyArgs) -> CliResult {
         spec.name = args.at.clone().unwrap_or_default();
         spec.latest_only = args.latest;
     }
-    place.run_all(requests, Wait::from_flag(args.no_wait), options).await
+    place.run_all(requests, args.wait.into(), options).await
 }

@@ -2,12 +2,14 @@
 
 use blixard_daemon::volume_jobs::JobId;
 use blixard_proto::api::{self as proto, Freshness};
+use blixard_proto::state::JobState;
 use futures_util::future::join_all;
 use serde_json::json;
 
+use super::request::{failure, follow};
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
-use crate::options::WriteOptions;
+use crate::options::{WaitOnRequest, WriteOptions};
 use crate::output::text::current_style;
 use crate::output::volumes::{self, job_json};
 
@@ -40,10 +42,21 @@ pub async fn list(options: &WriteOptions) -> CliResult {
     options.output.print_result(table.trim_end(), || json!({ "jobs": jobs.iter().map(job_json).collect::<Vec<_>>() }))
 }
 
-pub async fn cancel(id: &JobId, options: &WriteOptions) -> CliResult {
+pub async fn cancel(id: &JobId, wait: WaitOnRequest, options: &WriteOptions) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let found = all_jobs(&mut client).await?.into_iter().find(|job| job.id == id.as_str());
-    let proto::VolumeJob { host, id, .. } = found.ok_or_else(|| CliError::UnknownJob { id: id.as_str().to_owned() })?;
-    client.cancel_volume_job(proto::VolumeJobRef { host, id: id.clone() }).await.map_err(CliError::Rpc)?;
+    let mut job = found.ok_or_else(|| CliError::UnknownJob { id: id.as_str().to_owned() })?;
+    let id = id.as_str();
+    client
+        .cancel_volume_job(proto::VolumeJobRef { host: job.host.clone(), id: id.to_owned() })
+        .await
+        .map_err(CliError::Rpc)?;
+    if wait.waits() {
+        follow(&mut job, options).await;
+        if job.state() != Some(JobState::Cancelled) {
+            return Err(CliError::Aborted(format!("job {id} was not cancelled: {}", failure(&job))));
+        }
+        return options.output.print_message(&format!("job {id} is cancelled"));
+    }
     options.output.print_message(&format!("job {id} is being cancelled; `blixard volume jobs` shows its outcome"))
 }

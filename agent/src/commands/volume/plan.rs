@@ -19,7 +19,7 @@ pub struct Replacement<'a> {
     /// The operation in words, such as "restore db".
     pub what: String,
     pub confirm: ConfirmOptions,
-    pub no_wait: bool,
+    pub wait: Wait,
 }
 
 impl Replacement<'_> {
@@ -45,6 +45,6 @@ impl Replacement<'_> {
         if !self.confirm.confirm_plan(&self.what, &plan, options.output).await? {
             return Ok(ExitCode::SUCCESS);
         }
-        self.place.run_all(self.requests, Wait::from_flag(self.no_wait), options).await
+        self.place.run_all(self.requests, self.wait, options).await
     }
 }

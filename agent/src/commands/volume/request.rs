@@ -21,7 +21,7 @@ use super::meter::{Meter, REFRESH_INTERVAL, run_job};
 use crate::client::{Client, HEADERS, connect};
 use crate::error::code::ErrorCode;
 use crate::error::{CliError, CliResult, NotLocal};
-use crate::options::{OutputFormat, WriteOptions};
+use crate::options::{OutputFormat, WaitByDefault, WriteOptions};
 use crate::output::error::ErrorReport;
 use crate::output::plan::write_err;
 use crate::output::volumes::{active_job, job_json, plain};
@@ -75,9 +75,9 @@ pub enum Wait {
     UntilFinished,
 }
 
-impl Wait {
-    pub const fn from_flag(no_wait: bool) -> Self {
-        if no_wait { Self::UntilStarted } else { Self::UntilFinished }
+impl From<WaitByDefault> for Wait {
+    fn from(flags: WaitByDefault) -> Self {
+        if flags.waits() { Self::UntilFinished } else { Self::UntilStarted }
     }
 }
 
@@ -306,7 +306,7 @@ pub fn only(mut requests: Vec<Request>, name: &str) -> Result<Request, CliError>
 }
 
 /// Polls a job until it has finished, or its outcome cannot be learned.
-async fn follow(job: &mut proto::VolumeJob, options: &WriteOptions) {
+pub async fn follow(job: &mut proto::VolumeJob, options: &WriteOptions) {
     let mut meter = Meter::default();
     let mut last_seen = Instant::now();
     let request = proto::VolumeJobRef { host: job.host.clone(), id: job.id.clone() };

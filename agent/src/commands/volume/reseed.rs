@@ -8,7 +8,7 @@ use super::plan::Replacement;
 use super::request::{Place, only};
 use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 
 #[derive(Args, Debug)]
 pub struct ReseedArgs {
@@ -20,9 +20,8 @@ pub struct ReseedArgs {
     /// Restart the instance with the new disk, or start it if it is stopped
     #[arg(long)]
     restart: bool,
-    /// Return once the job is started
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     confirm: ConfirmOptions,
     #[command(flatten)]
@@ -30,14 +29,14 @@ pub struct ReseedArgs {
 }
 
 pub async fn reseed(args: &ReseedArgs) -> CliResult {
-    let ReseedArgs { name, image, restart, no_wait, confirm, options } = args;
+    let ReseedArgs { name, image, restart, wait, confirm, options } = args;
     let place = Place::Units(None, String::new());
     let requests = place.requests(VolumeOperation::Reseed, std::slice::from_ref(name), options).await?;
     let mut request = only(requests, name)?;
     request.spec.name.clone_from(image);
     request.spec.restart = *restart;
     let what = format!("reseed {image} of {name}");
-    Replacement { place: &place, requests: vec![request], what, confirm: *confirm, no_wait: *no_wait }
+    Replacement { place: &place, requests: vec![request], what, confirm: *confirm, wait: (*wait).into() }
         .run(options)
         .await
 }

@@ -10,9 +10,10 @@ use super::plan::Replacement;
 use super::request::{Access, TargetArgs, only};
 use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 
 #[derive(Args, Debug)]
+#[command(mut_arg("no_wait", |flag| flag.conflicts_with("directory")))]
 pub struct VolumeRestoreArgs {
     /// Name of a VM or an instance, such as db or db-0
     name: String,
@@ -28,9 +29,8 @@ pub struct VolumeRestoreArgs {
     /// Create the volumes for this new VM, and leave the original unchanged
     #[arg(long = "as", value_name = "VM", conflicts_with = "restart")]
     copy: Option<VmName>,
-    /// Return once the job is started
-    #[arg(long, conflicts_with = "directory")]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     target: TargetArgs,
     #[command(flatten)]
@@ -40,7 +40,7 @@ pub struct VolumeRestoreArgs {
 }
 
 pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
-    let VolumeRestoreArgs { name, directory, at, restart, copy, no_wait, target, confirm, options } = args;
+    let VolumeRestoreArgs { name, directory, at, restart, copy, wait, target, confirm, options } = args;
     let access = if copy.is_some() { Access::Copy } else { Access::Original };
     let place = target.place(directory.as_deref(), None)?;
     let mut request = only(place.requests_for_backups(VolumeOperation::Restore, name, access, options).await?, name)?;
@@ -48,7 +48,7 @@ pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
     request.spec.restart = *restart;
     request.spec.restore_as = copy.as_ref().map(ToString::to_string).unwrap_or_default();
     let what = format!("restore {name}");
-    Replacement { place: &place, requests: vec![request], what, confirm: *confirm, no_wait: *no_wait }
+    Replacement { place: &place, requests: vec![request], what, confirm: *confirm, wait: (*wait).into() }
         .run(options)
         .await
 }

@@ -7,9 +7,9 @@ use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
-use super::request::{Place, Request, Wait};
+use super::request::{Place, Request};
 use crate::error::{CliError, CliResult};
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 
 #[derive(Args, Debug)]
 pub struct CopyArgs {
@@ -18,6 +18,8 @@ pub struct CopyArgs {
     /// Host that has the directory
     #[arg(long, value_name = "HOST")]
     on: NodeName,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     options: WriteOptions,
 }
@@ -40,9 +42,7 @@ impl CopyArgs {
     }
 
     async fn run(&self, request: Request) -> CliResult {
-        Place::Units(Some(self.on.clone()), String::new())
-            .run_all(vec![request], Wait::UntilFinished, &self.options)
-            .await
+        Place::Units(Some(self.on.clone()), String::new()).run_all(vec![request], self.wait.into(), &self.options).await
     }
 }
 

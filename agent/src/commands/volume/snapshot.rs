@@ -7,10 +7,10 @@ use clap::Args;
 
 use super::backup::print_listing;
 use super::plan::Replacement;
-use super::request::{Access, Place, Request, Wait, only};
+use super::request::{Access, Place, Request, only};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 
 /// The instances whose snapshots a command means.
 #[derive(Args, Debug)]
@@ -30,9 +30,8 @@ pub struct SnapshotArgs {
     name: String,
     /// Name of the snapshot [default: the current time]
     snapshot: Option<String>,
-    /// Return once the jobs are started
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     options: WriteOptions,
 }
@@ -50,9 +49,8 @@ pub struct RollbackArgs {
     /// Restart the instance with the snapshot's volumes, or start it if it is stopped
     #[arg(long)]
     restart: bool,
-    /// Return once the job is started
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     confirm: ConfirmOptions,
     #[command(flatten)]
@@ -65,6 +63,8 @@ pub struct DeleteSnapshotArgs {
     instances: InstanceArgs,
     /// Name of the snapshot
     snapshot: String,
+    #[command(flatten)]
+    wait: WaitByDefault,
 }
 
 const OWN_HOSTS: Place = Place::Units(None, String::new());
@@ -91,7 +91,7 @@ fn named(mut requests: Vec<Request>, snapshot: Option<&String>) -> Vec<Request> 
 pub async fn take(args: &SnapshotArgs) -> CliResult {
     let requests =
         OWN_HOSTS.requests(VolumeOperation::Snapshot, std::slice::from_ref(&args.name), &args.options).await?;
-    OWN_HOSTS.run_all(named(requests, args.snapshot.as_ref()), Wait::from_flag(args.no_wait), &args.options).await
+    OWN_HOSTS.run_all(named(requests, args.snapshot.as_ref()), args.wait.into(), &args.options).await
 }
 
 pub async fn list(args: &InstanceArgs) -> CliResult {
@@ -100,7 +100,7 @@ pub async fn list(args: &InstanceArgs) -> CliResult {
 
 pub async fn delete(args: &DeleteSnapshotArgs) -> CliResult {
     let requests = args.instances.requests(VolumeOperation::DeleteSnapshot).await?;
-    OWN_HOSTS.run_all(named(requests, Some(&args.snapshot)), Wait::UntilFinished, &args.instances.options).await
+    OWN_HOSTS.run_all(named(requests, Some(&args.snapshot)), args.wait.into(), &args.instances.options).await
 }
 
 pub async fn roll_back(args: &RollbackArgs) -> CliResult {
@@ -110,13 +110,18 @@ pub async fn roll_back(args: &RollbackArgs) -> CliResult {
     request.spec.restart = args.restart;
     let what = format!("roll back the volumes of {}", args.name);
     let requests = vec![request];
-    Replacement { place: &OWN_HOSTS, requests, what, confirm: args.confirm, no_wait: args.no_wait }
+    Replacement { place: &OWN_HOSTS, requests, what, confirm: args.confirm, wait: args.wait.into() }
         .run(&args.options)
         .await
 }
 
 /// Rolls a VM back to its previous configuration, with each replica's snapshot from before the update.
-pub async fn undo_update(vm: &VmName, confirm: ConfirmOptions, options: &WriteOptions) -> CliResult {
+pub async fn undo_update(
+    vm: &VmName,
+    wait: WaitByDefault,
+    confirm: ConfirmOptions,
+    options: &WriteOptions,
+) -> CliResult {
     let mut requests = OWN_HOSTS.requests(VolumeOperation::UndoUpdate, &[vm.to_string()], options).await?;
     let reference =
         |request: &Request| proto::VolumeJobRef { host: request.host.clone(), id: request.id.as_str().to_owned() };
@@ -125,5 +130,5 @@ pub async fn undo_update(vm: &VmName, confirm: ConfirmOptions, options: &WriteOp
         request.spec.peers = all.iter().filter(|peer| peer.id != request.id.as_str()).cloned().collect();
     }
     let what = format!("roll back {vm} with its volumes");
-    Replacement { place: &OWN_HOSTS, requests, what, confirm, no_wait: false }.run(options).await
+    Replacement { place: &OWN_HOSTS, requests, what, confirm, wait: wait.into() }.run(options).await
 }

@@ -11,7 +11,7 @@ use crate::client::handover::Handover;
 use crate::client::lookup::only_instance;
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::WriteOptions;
+use crate::options::{WaitByDefault, WriteOptions};
 
 #[derive(Args, Debug)]
 pub struct AcceptCopyArgs {
@@ -20,16 +20,15 @@ pub struct AcceptCopyArgs {
     /// Date of the copy, exactly as `blixard status` prints it
     #[arg(long, value_name = "DATE")]
     date: String,
-    /// Return immediately; the standby restores the copy in the background
-    #[arg(long)]
-    no_wait: bool,
+    #[command(flatten)]
+    wait: WaitByDefault,
     #[command(flatten)]
     confirm: ConfirmOptions,
     #[command(flatten)]
     options: WriteOptions,
 }
 
-pub async fn accept_copy(AcceptCopyArgs { instance, date, no_wait, confirm, options }: &AcceptCopyArgs) -> CliResult {
+pub async fn accept_copy(AcceptCopyArgs { instance, date, wait, confirm, options }: &AcceptCopyArgs) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let proto::Instance { name, standby, .. } = only_instance(&mut client, instance).await?;
     let request = proto::AcceptCopyRequest { instance: name.clone(), date: date.clone() };
@@ -39,7 +38,7 @@ pub async fn accept_copy(AcceptCopyArgs { instance, date, no_wait, confirm, opti
         return Ok(ExitCode::SUCCESS);
     }
     let begun = client.accept_copy(request).await.map_err(CliError::Rpc)?.into_inner();
-    match standby.filter(|_| !no_wait) {
+    match standby.filter(|_| wait.waits()) {
         Some(standby) => Handover { name: &name, to: &standby.host, begun }.wait(options).await,
         None => options.output.print_message(&format!("{name} continues from the copy of {date}")),
     }

@@ -119,7 +119,8 @@ with subtest("a job shows in the status and the web UI, survives an agent restar
     assert viewer.get_by_role("button", name="Cancel job").count() == 0
     photograph(viewer, "jobs")
     viewer.close()
-    alpha.succeed(f"blixard volume cancel {second}")
+    alpha.succeed(f"blixard volume cancel {second} --wait", timeout=MAX_WAIT)
+    assert job(second)["state"] == "cancelled"
     # A crash of the host leaves such a directory, and no record of its job.
     beta.succeed(f"mkdir {VMS}/.gathered-lost-0", "systemctl restart blixard", "systemctl stop other")
     beta.wait_until_fails(f"test -e {VMS}/.gathered-lost-0")
