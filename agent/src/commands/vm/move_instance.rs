@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_core::types::NodeName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
-use blixard_proto::state::InstanceState;
+use blixard_proto::state::{InstanceState, MigrationPhase};
 use clap::Args;
 
 use super::batch::{Batch, checked_names};
@@ -24,6 +24,8 @@ use crate::options::{LiveOptions, WaitByDefault, WriteOptions};
 
 /// Delay before telling the user that the runner is being fetched.
 const NOTICE_DELAY: Duration = Duration::from_secs(2);
+/// Timeout for the source to end a cancelled migration. The status reports `migration-stuck` well before that.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
 #[command(mut_arg("live", |live| live.conflicts_with("abandon_volumes")))]
@@ -40,7 +42,7 @@ pub struct MoveArgs {
     /// Limit for copying the volumes and the memory, in MiB/s [default: the settings of their host]
     #[arg(long, value_name = "N", conflicts_with = "abandon_volumes")]
     bandwidth_mib: Option<NonZeroU32>,
-    /// Cancel a move whose volumes or memory are still being copied
+    /// Cancel a move whose volumes or memory are still being copied, and wait until the instance can move again
     #[arg(long, conflicts_with_all = ["to", "bandwidth_mib", "abandon_volumes", "force", "dry_run", "live", "no_live"])]
     cancel: bool,
     /// Leave the volumes behind, and start the instance with empty ones
@@ -79,7 +81,7 @@ pub(super) async fn move_all(args: &MoveArgs) -> CliResult {
     }
     if *cancel {
         let mut batch = Batch::new("cancel the moves of", names.len(), options.output);
-        batch.each(&names, async |name| cancel_move(&mut client, &found[name].name, options).await).await?;
+        batch.each(&names, async |name| cancel_move(&mut client, &found[name].name, args).await).await?;
         return batch.finish();
     }
     let mut batch = Batch::new("move", names.len(), options.output);
@@ -104,9 +106,33 @@ pub(super) async fn move_all(args: &MoveArgs) -> CliResult {
     batch.finish()
 }
 
-async fn cancel_move(client: &mut Client, name: &str, options: &WriteOptions) -> CliResult {
-    client.cancel_move(proto::CancelMoveRequest { instance: name.to_owned() }).await.map_err(CliError::Rpc)?;
-    options.output.print_message(&format!("the move of {name} is cancelled"))
+async fn cancel_move(client: &mut Client, name: &str, MoveArgs { wait, options, .. }: &MoveArgs) -> CliResult {
+    let request = proto::CancelMoveRequest { instance: name.to_owned() };
+    let index = client.cancel_move(request).await.map_err(CliError::Rpc)?.into_inner().index;
+    if !wait.waits() {
+        return options.output.print_message(&format!("the move of {name} is being cancelled"));
+    }
+    let progress = |status: &proto::StatusReply| cancel_progress(name, index, status);
+    let watched =
+        watch(progress, client.clone(), options.path(), options.output, |_| format!("the move of {name} is cancelled"));
+    tokio::time::timeout(CANCEL_TIMEOUT, watched).await.map_err(|_| {
+        CliError::Aborted(format!(
+            "the move of {name} is cancelled, but its host has not confirmed that within {} s\nhint: see `blixard status`",
+            CANCEL_TIMEOUT.as_secs()
+        ))
+    })?
+}
+
+/// Returns the progress of the cancellation in the log entry `index`. Another migration is refused until it is done.
+fn cancel_progress(name: &str, index: u64, status: &proto::StatusReply) -> WaitState {
+    if status.cluster.as_ref().is_none_or(|cluster| cluster.applied < index) {
+        return WaitState::Pending("waiting for a quorum".to_owned());
+    }
+    let Some(shown) = status.instances.iter().find(|shown| shown.name == name) else { return WaitState::Done };
+    if shown.migration.as_ref().and_then(proto::Migration::phase) != Some(MigrationPhase::Aborting) {
+        return WaitState::Done;
+    }
+    WaitState::Pending(format!("waiting for {} to end the migration of {name}", shown.node))
 }
 
 /// Determines the target of an instance, and prefetches the runner there.
@@ -253,5 +279,23 @@ mod tests {
         assert_eq!(progress(4, "gamma", "starting"), "never: web-0 was placed on gamma: beta can no longer run it");
         assert_eq!(progress(3, "", "stopped"), "never: web-0 was stopped or removed");
         assert_eq!(progress(4, "beta", "failed"), "never: web-0 is failed on beta");
+    }
+
+    #[test]
+    fn a_cancellation_is_awaited_until_the_source_has_ended_the_migration() {
+        for (applied, phase, is_done) in [
+            (6, Some(MigrationPhase::Copying), false),
+            (7, Some(MigrationPhase::Aborting), false),
+            (8, None, true),
+            (9, Some(MigrationPhase::Preparing), true),
+        ] {
+            let migration = phase.map(|phase| proto::Migration { phase: phase.to_string(), ..<_>::default() });
+            let status = proto::StatusReply {
+                cluster: Some(proto::Cluster { applied, ..<_>::default() }),
+                instances: vec![proto::Instance { name: "web-0".to_owned(), migration, ..<_>::default() }],
+                ..<_>::default()
+            };
+            assert_eq!(matches!(cancel_progress("web-0", 7, &status), WaitState::Done), is_done, "{applied}");
+        }
     }
 }

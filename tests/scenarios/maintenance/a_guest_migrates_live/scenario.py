@@ -83,6 +83,7 @@ with subtest("a move keeps the guest's memory, its login and its console, and re
 with subtest("a cancelled migration leaves the guest on its source"):
     begin_slow_migration(other_than(source))
     alpha.succeed("blixard vm move cache --cancel")
+    assert row(status(alpha)["vms"], "instance", "cache-0")["migration"] is None
     assert wait_for_no_migration(hosts, "cache-0") is source
     check_boots()
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use blixard_core::command::Command;
 use blixard_core::limits;
 use blixard_core::manifest::LiveMode;
+use blixard_core::migration::Phase;
 use blixard_core::refusal::{CopyRefusal, Refusal, RefusalReason};
 use blixard_core::replication::{self, Handover};
 use blixard_core::schedule::{Capacity, UnfitReason};
@@ -147,7 +148,12 @@ impl Api {
     pub(crate) async fn end_move(&self, request: proto::CancelMoveRequest) -> Result<proto::CancelMoveReply, Status> {
         let instance: InstanceId = parse(&request.instance)?;
         self.await_fresh(proto::Freshness::Linearizable).await?;
-        let index = self.change(self.read(|state, _| cancellation(state, instance))??).await?;
+        let (command, applied) =
+            self.read(|state, raft_status| (cancellation(state, instance), raft_status.applied))?;
+        let index = match command? {
+            Some(command) => self.change(command).await?,
+            None => applied,
+        };
         Ok(proto::CancelMoveReply { index })
     }
 
@@ -203,17 +209,25 @@ fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) ->
     }
 }
 
-/// Returns the command that cancels an instance's move.
-fn cancellation(state: &State, instance: InstanceId) -> Result<Command, Status> {
+/// Returns the command that cancels an instance's move, or `None` if the move is ending already.
+fn cancellation(state: &State, instance: InstanceId) -> Result<Option<Command>, Status> {
     let source = state.running_placement(&instance).map(|placement| placement.node);
+    let moves_volumes = state.standby(&instance).is_some_and(|standby| standby.handover.is_some());
     match (source, state.migration_request(&instance), state.migration(&instance)) {
-        (Some(to), Some(_), _) => Ok(Command::Migrate { instance, to, bandwidth_mib: None }),
+        (Some(to), Some(_), _) => Ok(Some(Command::Migrate { instance, to, bandwidth_mib: None })),
         (Some(source), None, Some(migration)) if migration.phase.is_undecided() => Err(Status::failed_precondition(
             format!("cannot cancel the move of {instance}: {}", part_of_drain(state, source)),
         )),
+        (_, None, Some(migration)) if migration.phase == Phase::Aborting && !moves_volumes => Ok(None),
+        (_, None, Some(migration)) if migration.phase == Phase::Activating => {
+            Err(Status::failed_precondition(format!(
+                "cannot cancel the move of {instance}: it has already switched to {}; hint: move it back once it has arrived",
+                state.name_of(migration.to)
+            )))
+        }
         _ => {
             let to = source_of_move(state, &instance)?;
-            Ok(Command::MoveVolumes { instance, to, force: false, bandwidth_mib: None })
+            Ok(Some(Command::MoveVolumes { instance, to, force: false, bandwidth_mib: None }))
         }
     }
 }
@@ -240,4 +254,25 @@ fn source_of_move(state: &State, id: &InstanceId) -> Result<NodeId, Status> {
         _ => format!("no move of its volumes is in progress; hint: run `blixard explain {id}` to see its state"),
     };
     Err(Status::failed_precondition(format!("cannot cancel the move of {id}: {why}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_testkit::samples::{TERM, migration_samples};
+
+    use super::*;
+
+    #[test]
+    fn a_migration_that_is_ending_can_be_cancelled_again_unless_it_has_switched() {
+        let mut state = State::default();
+        let mut results = Vec::new();
+        for (index, entry) in (1..).zip(migration_samples()) {
+            state.apply(index, TERM, &entry);
+            let ending =
+                state.instances().keys().filter(|id| state.migration(id).is_some_and(|one| !one.phase.is_undecided()));
+            results.extend(ending.map(|id| cancellation(&state, id.clone())));
+        }
+        let [Err(activating), Ok(None)] = &results[..] else { panic!("{results:?}") };
+        assert!(activating.message().contains("already switched to node2"), "{activating}");
+    }
 }
