@@ -163,7 +163,6 @@ fn accepted_names(path: &[&str], argument: &Arg) -> Option<Names> {
         || argument.get_value_names().is_some_and(|names| names.iter().any(|name| name == "HOST"));
     match (path, argument.get_id().as_str()) {
         _ if is_host => Some(Names::Hosts),
-        (["node", _], "name") => Some(Names::Hosts),
         // These commands name a VM that does not exist yet.
         (["vm", "create" | "adopt"] | ["volume", "import"], _) | (["volume", "restore"], "copy") => None,
         _ if value_type == TypeId::of::<VmName>() => Some(Names::Vms),

@@ -23,7 +23,7 @@ pub mod upgrade;
 /// Hint for a server whose data is unusable. Restoring an old copy is unsafe, because the copy lacks what this host has
 /// acknowledged to its peers since.
 pub const REPLACE_NODE_HINT: &str = "move raft/ out of the data directory, start the agent, and run \
-                                     `blixard node replace NAME` on another host, so that this host joins as a new \
+                                     `blixard node replace HOST` on another host, so that this host joins as a new \
                                      member";
 
 /// Hint for intact data that this agent cannot read because a newer agent wrote it.

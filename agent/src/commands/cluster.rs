@@ -23,13 +23,14 @@ use crate::options::{ReadOptions, WriteOptions};
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Transfer leadership to another server and wait for completion
+    /// Transfer leadership to another server
     #[command(after_long_help = "\
 Examples:
   blixard cluster transfer-leader
   blixard cluster transfer-leader beta")]
     TransferLeader {
         /// Server to transfer leadership to [default: the most up-to-date server]
+        #[arg(value_name = "HOST")]
         name: Option<NodeName>,
         #[command(flatten)]
         options: WriteOptions,

@@ -34,7 +34,7 @@ pub struct EventsArgs {
     #[arg(long, value_name = "NAME")]
     vm: Option<String>,
     /// Show only events of this host
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "HOST")]
     node: Option<NodeName>,
     /// Show only events newer than this duration, such as 10m or 2h
     #[arg(long, value_name = "TIME", value_parser = duration)]

@@ -43,6 +43,7 @@ Examples:
     #[command(visible_alias = "info")]
     Show {
         /// Name of the host
+        #[arg(value_name = "HOST")]
         name: String,
         #[command(flatten)]
         options: ReadOptions,
@@ -56,6 +57,7 @@ Examples:
   blixard node uncordon alpha")]
     Cordon {
         /// Name of the host
+        #[arg(value_name = "HOST")]
         name: NodeName,
         #[command(flatten)]
         options: WriteOptions,
@@ -69,6 +71,7 @@ Examples:
   blixard node uncordon alpha")]
     Uncordon {
         /// Name of the host
+        #[arg(value_name = "HOST")]
         name: NodeName,
         #[command(flatten)]
         options: WriteOptions,
@@ -149,6 +152,7 @@ Examples:
 #[derive(Args, Debug)]
 pub struct ConfirmDeadArgs {
     /// Name of the host
+    #[arg(value_name = "HOST")]
     name: NodeName,
     /// Abandon the host's volumes that have no in-sync copy: their VMs, including stopped ones, lose their data and
     /// next start with empty volumes
@@ -163,6 +167,7 @@ pub struct ConfirmDeadArgs {
 #[derive(Args, Debug)]
 pub struct RemoveArgs {
     /// Name of the host
+    #[arg(value_name = "HOST")]
     name: NodeName,
     /// Remove an unreachable host that is permanently down, and fail over its VMs immediately
     ///
@@ -183,6 +188,7 @@ pub struct RemoveArgs {
 #[derive(Args, Debug)]
 pub struct ReplaceArgs {
     /// Name of the host to replace
+    #[arg(value_name = "HOST")]
     name: NodeName,
     /// Abandon the volumes on the old host: their VMs start without their data
     #[arg(long)]

@@ -50,6 +50,7 @@ Examples:
   blixard what-if add delta --like alpha --memory 64G --label rack=b")]
     Add {
         /// Name of the new host
+        #[arg(value_name = "HOST")]
         name: NodeName,
         /// Host to copy [default: the one with the most memory]
         #[arg(long, value_name = "HOST")]

@@ -95,7 +95,7 @@ async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_th
         out.contains(&format!("cluster {cluster} with delta as its only server.\nThe backup was created by alpha ")),
         "{out}"
     );
-    assert!(out.contains("alpha at ") && out.contains("blixard node remove NAME --dead"), "{out}");
+    assert!(out.contains("alpha at ") && out.contains("blixard node remove HOST --dead"), "{out}");
     assert!(err.contains("nothing was changed"), "{err}");
     let (code, out, err) = restore(cluster);
     assert_eq!((code, &*err), (0, ""), "{out}");

@@ -33,6 +33,7 @@ const NO_QUORUM: &str = "cannot move VMs: the cluster has no quorum";
 #[command(mut_arg("no_wait", |flag| flag.conflicts_with("timeout")))]
 pub struct DrainArgs {
     /// Name of the host
+    #[arg(value_name = "HOST")]
     name: NodeName,
     /// Abandon the host's volumes that have no in-sync copy: their VMs, including stopped ones, lose their data and
     /// next start with empty volumes

@@ -133,7 +133,7 @@ fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>,
             format!("no failover, {}: if that host is lost, the instance does not start elsewhere", pinned(spec))
         }
         Some(Failover::Manual) if spec.is_some_and(|spec| spec.disk_mib > 0 && !spec.volumes.is_replicated()) => {
-            let name = state.volumes_on(id).map_or_else(|| "NODE".to_owned(), |node| state.name_of(node));
+            let name = state.volumes_on(id).map_or_else(|| "HOST".to_owned(), |node| state.name_of(node));
             let otherwise = match state.volumes_on(id).and_then(|node| safe_step_on(state, node)) {
                 Some(step) => format!(". {step}"),
                 None => format!(
@@ -185,7 +185,7 @@ fn explained_mode(state: &State, id: &InstanceId, placement: Option<&Placement>,
                 }
                 _ => "as set at placement".to_owned(),
             };
-            let name = node.map_or("NODE", |node| node.name.as_str());
+            let name = node.map_or("HOST", |node| node.name.as_str());
             format!(
                 "manual failover, {why}: if its host is unreachable, the instance keeps running and starts elsewhere \
                  only after an operator confirms that the host is dead (`blixard node confirm-dead {name}`)"
@@ -217,7 +217,7 @@ fn manual_reason(why: ManualFailoverReason) -> String {
                  every host"
             )
         }
-        ManualFailoverReason::NoFence => "because no host has a fence (`blixard node show NODE` shows why)".to_owned(),
+        ManualFailoverReason::NoFence => "because no host has a fence (`blixard node show HOST` shows why)".to_owned(),
     }
 }
 
@@ -356,7 +356,7 @@ mod tests {
         cluster.declare(manual());
         let told = cluster.explained();
         assert!(told.starts_with("manual failover, as declared: "), "{told}");
-        assert!(told.ends_with("(`blixard node confirm-dead NODE`)"), "{told}");
+        assert!(told.ends_with("(`blixard node confirm-dead HOST`)"), "{told}");
         cluster.declare(VmSpec { host: Some("node2".parse().unwrap()), ..spec() });
         assert!(cluster.explained().starts_with("no failover, because it is pinned to one host"));
         let uses = ["/persist/git", "the interface eth0"].map(str::to_owned).into();
@@ -377,7 +377,7 @@ mod tests {
                 Cluster::of(1, true),
                 "because there are fewer than 3 servers (1), so the loss of one server would stop it on every host",
             ),
-            (Cluster::of(3, false), "because no host has a fence (`blixard node show NODE` shows why)"),
+            (Cluster::of(3, false), "because no host has a fence (`blixard node show HOST` shows why)"),
         ] {
             cluster.running(spec(), 1);
             let told = cluster.explained();

@@ -209,7 +209,7 @@ fn absent(state: &State) -> Option<Problem> {
         Subject::Cluster,
         format!("no VM is started, because the cluster was {how} and VMs may still run on {names}{volumes}"),
         "on each of these hosts, stop the agent and run `blixard cluster rejoin`; remove a host that is lost with \
-         `blixard node remove NAME --dead`, or run `blixard node confirm-dead NAME` if its VMs have standbys",
+         `blixard node remove HOST --dead`, or run `blixard node confirm-dead HOST` if its VMs have standbys",
     ))
 }
 
