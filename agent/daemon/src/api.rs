@@ -303,7 +303,7 @@ impl Api {
                 "try again; if this persists, check the network and the disks of the servers",
             )]);
         }
-        Ok(VmScope::current().filter_status(reply))
+        VmScope::current().visible_status(&self.handle()?, reply)
     }
 
     async fn find_node(&self, name: &str) -> Result<NodeId, Status> {

@@ -5,5 +5,6 @@ pub(super) mod auth;
 pub(super) mod caller;
 pub(super) mod concurrency;
 pub mod permissions;
+pub(super) mod redaction;
 pub(super) mod routing;
 pub mod scope;

@@ -49,8 +49,9 @@ impl proto::api_server::Api for Api {
             let reports = reports.clone();
             let survival = survival.clone();
             let scope = scope.clone();
-            let replied = runtime
-                .spawn(async move { Ok(scope.filter_status(status(&handle, &ports, &reports, &survival).await?)) });
+            let replied = runtime.spawn(async move {
+                scope.visible_status(&handle, status(&handle, &ports, &reports, &survival).await?)
+            });
             async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent is stopping"))) }
         });
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(first)).chain(replies))))
@@ -68,6 +69,7 @@ impl proto::api_server::Api for Api {
         let scope = VmScope::current();
         plan.steps.retain(|step| scope.has_instance(&step.instance));
         plan.down_vms.retain(|vm| scope.has_vm(vm));
+        scope.redact(&self.handle()?, |redaction| redaction.plan(&mut plan))?;
         Ok(Response::new(plan))
     }
 
@@ -113,6 +115,7 @@ impl proto::api_server::Api for Api {
         if instances.is_empty() {
             return Err(Status::not_found(format!("{}; hint: {LIST_VMS_HINT}", vm_not_found(&name))));
         }
+        scope.redact(&self.handle()?, |redaction| redaction.explanations(&mut instances))?;
         Ok(Response::new(proto::ExplainReply { instances }))
     }
 

@@ -1,7 +1,7 @@
 //! Users who are limited to some VMs, and `blixard whoami`.
 
 use blixard_core::command::VolumeDirectory;
-use blixard_testkit::agents::manifest;
+use blixard_testkit::agents::{manifest, manifest_of};
 use http_body_util::BodyExt as _;
 use serde_json::json;
 
@@ -174,4 +174,34 @@ async fn neither_an_admin_nor_a_user_of_an_older_agent_is_added_with_a_limit() {
     request.limited_user.as_mut().unwrap().role = "admin".to_owned();
     let refusal = fixture.agent.client().await.add_user(request).await.unwrap_err();
     assert!(refusal.message().contains("an admin cannot be limited"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_reason_names_another_vm_to_a_limited_user() {
+    let ([alpha, beta], ann) = start_limited().await;
+    let apply = |vms: &[(&str, &str)]| {
+        let file =
+            write(alpha.host.dir.path(), "vms.json", manifest_of(r#""scheduling": { "preemption": true }"#, vms));
+        alpha.run_local(&format!("apply {file} --yes"));
+    };
+    let assert_hidden = |command: &str| {
+        let text = beta.run_as(&ann, command).1.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(text.contains("another VM") && !text.contains("secret"), "{command}: {text}");
+    };
+    let secret = ("secret", r#", "diskMiB": 8"#);
+    let app = ("app", r#", "minHealthySeconds": 0, "placement": { "antiAffinity": ["secret"] }"#);
+    alpha.run_local("vm stop app --wait");
+    apply(&[secret, app]);
+    alpha.run_local("vm start app --wait");
+    assert_hidden("vm move app --to alpha");
+
+    apply(&[secret, app, ("topsecret", r#", "host": "beta", "priority": 900, "memoryOverheadMiB": 3850"#)]);
+    alpha.agent.wait_for_status("the preemption", |status| status.instances[0].state == "pending").await;
+    assert!(alpha.run_local("explain app --json").contains("runs secret-0"));
+    for command in ["status --json", "vm ls --json", "explain app --json"] {
+        assert_hidden(command);
+    }
+    apply(&[secret, app]);
+    alpha.agent.wait_for_status("the removal", |status| status.instances.len() == 2).await;
+    assert_hidden("events");
 }

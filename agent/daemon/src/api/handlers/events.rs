@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio_stream::Stream;
 use tonic::Status;
 
+use crate::api::middleware::redaction::Redaction;
 use crate::api::middleware::scope::VmScope;
 use crate::api::{Api, check_size, to_status};
 
@@ -118,7 +119,7 @@ fn page(state: &State, after: u64, filter: &EventFilter) -> Result<proto::Events
                 kind: event.kind().to_owned(),
                 instance: event.instance().map(ToString::to_string).unwrap_or_default(),
                 node: event.node().map(ToString::to_string).unwrap_or_default(),
-                reason: event.reason(),
+                reason: Redaction { scope: &filter.scope, state }.reason_of(&event),
                 vm: event.vm().map(ToString::to_string).unwrap_or_default(),
                 person: event.user().unwrap_or_default().to_owned(),
             });

@@ -18,6 +18,8 @@ use tonic::Status;
 
 use super::drain::unknown;
 use super::{live_migration, volume_reports};
+use crate::api::middleware::redaction::Redaction;
+use crate::api::middleware::scope::VmScope;
 use crate::api::view::maintenance::end_drain_command;
 use crate::api::view::standbys::target_obstacle;
 use crate::api::{Api, check_size, parse, refusal_status};
@@ -205,7 +207,10 @@ fn check_move(state: &State, id: &InstanceId, to: NodeId, with_volumes: bool) ->
             "{target} cannot run {id}: {obstacle}; hint: {}",
             obstacle.remedy(id, &target)
         ))),
-        Some(obstacle) => Err(Status::failed_precondition(format!("{target} cannot run {id}: {obstacle}"))),
+        Some(obstacle) => {
+            let why = Redaction { scope: &VmScope::current(), state }.text(&obstacle.to_string());
+            Err(Status::failed_precondition(format!("{target} cannot run {id}: {why}")))
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use blixard_cluster::server::Handle;
 use blixard_core::types::{InstanceId, VmName};
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::api::{self as proto, Problem};
@@ -13,7 +14,8 @@ use prost::Message;
 use tonic::Status;
 
 use super::caller::Caller;
-use crate::api::parse;
+use super::redaction::Redaction;
+use crate::api::{parse, to_status};
 
 /// The problems of the cluster that say whether a status can be trusted. They name no VM.
 const SHARED_PROBLEMS: [ProblemCode; 3] =
@@ -115,8 +117,27 @@ impl VmScope {
         }
     }
 
+    /// Calls `redact` if the scope is limited.
+    pub(crate) fn redact(&self, handle: &Handle, redact: impl FnOnce(Redaction<'_>)) -> Result<(), Status> {
+        if !self.is_limited() {
+            return Ok(());
+        }
+        handle.read(|state, _| redact(Redaction { scope: self, state })).map_err(|error| to_status(&error))
+    }
+
+    /// Returns what this scope may see of a status.
+    pub(crate) fn visible_status(
+        &self,
+        handle: &Handle,
+        status: proto::StatusReply,
+    ) -> Result<proto::StatusReply, Status> {
+        let mut status = self.filter_status(status);
+        self.redact(handle, |redaction| redaction.status(&mut status))?;
+        Ok(status)
+    }
+
     /// Removes the other VMs from a status, and what could name them. Hosts remain, because a user's VMs run on them.
-    pub(crate) fn filter_status(&self, mut status: proto::StatusReply) -> proto::StatusReply {
+    fn filter_status(&self, mut status: proto::StatusReply) -> proto::StatusReply {
         if !self.is_limited() {
             return status;
         }
