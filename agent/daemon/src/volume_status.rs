@@ -31,6 +31,7 @@ use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob};
 
 mod backups;
 mod context;
+mod continued_runs;
 pub(crate) mod copies;
 mod declared;
 mod disks;
@@ -87,7 +88,9 @@ pub async fn run<U: Units>(
         // The read fails if the agent is shutting down.
         let Ok((context, disk_problems)) = gathered else { return };
         let booted_runners = booted_runners(&run_dir, &context.updated);
-        let guest_reports = guests.update(&context.running, &volumes);
+        let mut guest_reports = guests.update(&context.running, &volumes);
+        let candidates = handle.read(|state, _| continued_runs::candidates(state, handle.node()));
+        continued_runs::report(&run_dir, &candidates.unwrap_or_default(), &mut guest_reports);
         let all_jobs = jobs.clone();
         let targets = config.backups.clone();
         let inspect = move || Findings::of(&context, &all_jobs.all(), &targets);

@@ -1119,6 +1119,12 @@ pub struct GuestReport {
     pub has_display: bool,
     #[prost(string, repeated, tag = "3")]
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Set if the guest has kept running through a change of its settings: the generation with that change, and the
+    /// start of the run, as Unix time in milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub continued_in: u64,
+    #[prost(uint64, tag = "5")]
+    pub started_at: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Suspension {

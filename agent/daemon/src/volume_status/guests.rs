@@ -62,7 +62,7 @@ async fn observe(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let mut report =
-        proto::GuestReport { instance: id.to_string(), has_display: runner.has_display(), addresses: Vec::new() };
+        proto::GuestReport { instance: id.to_string(), has_display: runner.has_display(), ..<_>::default() };
     sender.send_replace(report.has_display.then(|| report.clone()));
     if !runner.has_guest_agent() {
         return;

@@ -44,6 +44,9 @@ with subtest("changing the options restarts no VM"):
     assert {name: pid(name) for name in PORTS} == before
 
 with subtest("a hung guest is restarted although the agent restarts, and a ready one stays ready"):
+    # After a change of its options, the age of a guest comes from its host, and would hide a short lapse.
+    alpha.succeed("blixard vm restart db-0", timeout=MAX_WAIT)
+    before["db"] = pid("db")
     ready = shown("db")
     hang("web")
     alpha.wait_until_succeeds("test -e /run/blixard/vms/web-0.failing", timeout=MAX_WAIT)

@@ -53,11 +53,14 @@ with subtest("the usage names the VM that writes"):
 
 with subtest("a limit applies without a restart, and can be lifted"):
     qemu = process(alpha, "busy-0")
+    since = row(status(beta)["vms"], "instance", "busy-0")["since"]
     declare(diskLimits={"iops": LIMIT_IOPS})
     wait_for("the limit", operations, lambda seen: 0 < seen <= 1.25 * LIMIT_IOPS, timeout=2 * MAX_WAIT)
     declare()
     wait_for("the full rate", operations, lambda seen: seen > 2 * LIMIT_IOPS, timeout=2 * MAX_WAIT)
     assert process(alpha, "busy-0") == qemu
+    wait_for("its age", lambda: row(status(beta)["vms"], "instance", "busy-0")["since"],
+             lambda seen: 0 <= since - seen < 1000 * MAX_WAIT)
 
 with subtest("the history outlives the agent, and follows the VM to another host"):
     before = history()

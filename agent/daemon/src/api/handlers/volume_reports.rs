@@ -55,6 +55,10 @@ pub(crate) fn show_guests(reports: &VolumeReports, reply: &mut proto::StatusRepl
     for shown in &mut reply.instances {
         let Some(guest) = guests.get(&(&*shown.node, &*shown.name)).copied() else { continue };
         shown.has_display = guest.has_display;
+        if guest.continued_in == shown.generation && shown.state() == Some(blixard_proto::state::InstanceState::Running)
+        {
+            shown.since = shown.since.min(guest.started_at);
+        }
         shown.guest_addresses =
             guest.addresses.iter().filter(|address| !shown.addresses.contains(address)).cloned().collect();
     }
