@@ -1,14 +1,34 @@
 //! Each test raises a problem, runs the command in its hint as printed, and sees the problem end.
 
+use blixard_core::replication::{CopyState, Order};
 use blixard_core::types::Exit;
+use blixard_host::relay::Status;
 use blixard_proto::api::{Problem, StatusReply};
-use blixard_testkit::agents::manifest;
+use blixard_testkit::agents::{Host, manifest};
 
 use super::agent_commands::Fixture;
-use super::write;
+use super::copies::cluster::{ALPHA, BETA, Cluster, GAMMA, assert_says};
+use super::{run, write};
 
 fn find<'a>(status: &'a StatusReply, code: &str) -> Option<&'a Problem> {
     status.problem_details.iter().find(|problem| problem.code == code)
+}
+
+async fn hint(host: &Host, code: &str) -> String {
+    let status = host.api().wait_for_status(code, |status| find(status, code).is_some()).await;
+    find(&status, code).unwrap().hint.clone()
+}
+
+/// Runs the hinted command that starts with `choice`, waits for the end of the problem, and returns the output.
+async fn follow_hint(host: &Host, code: &str, choice: &str) -> String {
+    let hint = hint(host, code).await;
+    let mut commands = hint.split('`').filter_map(|part| part.strip_prefix("blixard "));
+    let command = commands.find(|command| command.starts_with(choice)).unwrap_or_else(|| panic!("{hint}"));
+    let socket = host.dir.path().join("run/api.sock").display().to_string();
+    let (status, out, err) = run(&command.split(' ').chain(["--socket", &socket]).collect::<Vec<_>>());
+    assert_eq!(status, 0, "{command}: {err}");
+    host.api().wait_for_status("the end of the problem", |status| find(status, code).is_none()).await;
+    out
 }
 
 impl Fixture {
@@ -18,22 +38,6 @@ impl Fixture {
         fixture.ok(&["apply", &fixture.manifest(&[("web", fields)])]);
         fixture.ok(&["vm", "start", "web", "--wait"]);
         fixture
-    }
-
-    async fn hint(&self, code: &str) -> String {
-        let status = self.agent.wait_for_status(code, |status| find(status, code).is_some()).await;
-        find(&status, code).unwrap().hint.clone()
-    }
-
-    /// Runs the hinted command that starts with `choice`, waits for the end of the problem, and returns the output.
-    async fn follow_hint(&self, code: &str, choice: &str) -> String {
-        let hint = self.hint(code).await;
-        let mut commands = hint.split('`').filter_map(|part| part.strip_prefix("blixard "));
-        let command = commands.find(|command| command.starts_with(choice)).unwrap_or_else(|| panic!("{hint}"));
-        let (status, out, err) = self.run(&command.split(' ').collect::<Vec<_>>());
-        assert_eq!(status, 0, "{command}: {err}");
-        self.agent.wait_for_status("the end of the problem", |status| find(status, code).is_none()).await;
-        out
     }
 
     /// Gives `web` another runner, and waits until that runs.
@@ -56,14 +60,14 @@ async fn a_rolling_reboot_advises_a_command_only_once_it_has_halted() {
     fixture.ok(&["task", "run", "--memory", "1", "--", "/bin/endless"]);
     fixture.agent.wait_for_status("a task, which delays the reboot", |status| status.nodes[0].held == 1).await;
     assert_eq!(fixture.run(&["node", "reboot", "alpha", "--yes"]).0, 0);
-    let hint = fixture.hint("host-reboot-pending").await;
+    let hint = hint(&fixture.host, "host-reboot-pending").await;
     assert!(hint.starts_with("wait") && !hint.contains('`'), "{hint}");
 
     fixture.ok(&["node", "uncordon", "alpha"]);
-    let said = fixture.follow_hint("rolling-reboot-halted", "rollout reboot").await;
+    let said = follow_hint(&fixture.host, "rolling-reboot-halted", "rollout reboot").await;
     assert!(said.contains("rolling reboot of alpha resumed"), "{said}");
     fixture.ok(&["node", "uncordon", "alpha"]);
-    fixture.follow_hint("rolling-reboot-halted", "rollout end").await;
+    follow_hint(&fixture.host, "rolling-reboot-halted", "rollout end").await;
     fixture.agent.wait_until_healthy().await;
 }
 
@@ -71,7 +75,7 @@ async fn a_rolling_reboot_advises_a_command_only_once_it_has_halted() {
 async fn a_host_that_an_operator_has_drained_for_a_reboot_is_uncordoned() {
     let fixture = Fixture::start().await;
     fixture.ok(&["node", "drain", "alpha", "--until-boot"]);
-    fixture.follow_hint("host-reboot-pending", "node uncordon").await;
+    follow_hint(&fixture.host, "host-reboot-pending", "node uncordon").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,7 +90,7 @@ async fn a_failed_update_is_retried_or_rolled_back() {
         if disk_mib == 0 {
             fixture.wait_for_runner("web-0").await;
         }
-        fixture.follow_hint(code, choice).await;
+        follow_hint(&fixture.host, code, choice).await;
         fixture.wait_for_runner(runner).await;
     }
 }
@@ -96,7 +100,7 @@ async fn the_update_of_a_stopped_vm_continues_with_its_start() {
     let fixture = Fixture::running_web("").await;
     fixture.update_web(r#", "minHealthySeconds": 600"#).await;
     fixture.ok(&["vm", "stop", "web", "--wait"]);
-    fixture.follow_hint("update-waiting", "vm start").await;
+    follow_hint(&fixture.host, "update-waiting", "vm start").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +108,35 @@ async fn a_shutdown_is_cancelled_while_guests_stop() {
     let fixture = Fixture::running_web("").await;
     fixture.host.units.state().ignores_shutdown = true;
     assert_eq!(fixture.ok(&["cluster", "shutdown", "--yes", "--no-wait"]), "the cluster is shutting down\n");
-    fixture.follow_hint("cluster-shutdown", "cluster shutdown").await;
+    follow_hint(&fixture.host, "cluster-shutdown", "cluster shutdown").await;
     fixture.host.units.change(|state| state.ignores_shutdown = false);
     fixture.agent.wait_until_healthy().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cordoned_standby_is_uncordoned_and_a_lost_host_is_removed() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.sync(ALPHA).await;
+    cluster.until("vm show db", "in sync").await;
+    assert_says(&cluster.run("node cordon beta").await, 0, &[]);
+    follow_hint(&cluster.hosts[GAMMA], "standby-unavailable", "node uncordon").await;
+    cluster.stop(BETA).await;
+    follow_hint(&cluster.hosts[GAMMA], "host-unreachable", "node remove").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ending_the_stuck_move_of_a_drain_or_a_rolling_reboot_leaves_the_cluster_healthy() {
+    let cluster = Cluster::start(1).await;
+    let fields = r#", "diskMiB": 8, "requires": { "zone": "a" }, "minHealthySeconds": 0"#;
+    let file = write(cluster.hosts[GAMMA].dir.path(), "ready.json", manifest(&[("db", fields)]));
+    assert_says(&cluster.run(&format!("apply {file}")).await, 0, &[]);
+    for (operation, choice) in [("drain alpha --no-wait", "node uncordon"), ("reboot alpha", "rollout end")] {
+        assert_says(&cluster.run(&format!("node {operation} --with-volumes --yes")).await, 0, &[]);
+        cluster.primary_order(ALPHA, CopyState::OutOfSync).await;
+        cluster.set_status(ALPHA, &Status { error: Some("no route".to_owned()), ..<_>::default() });
+        assert_says(&cluster.run("vm move db --cancel").await, 1, &[choice]);
+        follow_hint(&cluster.hosts[GAMMA], "move-stuck", choice).await;
+        cluster.hosts[GAMMA].api().wait_until_healthy().await;
+        cluster.order(ALPHA, |order| (!matches!(order, Some(Order::Primary(_)))).then_some(())).await;
+    }
 }
