@@ -72,6 +72,9 @@ limits! {
 
     NOTIFICATION_TARGETS = 16, "targets", "`notifications.targets`";
     NOTIFICATION_SECRET = 4096, "bytes", "URL file or token file of a notification target";
+    NOTIFICATION_HEADERS = 4096, "bytes", "`headers` of a webhook";
+    NOTIFICATION_TEMPLATE = 4096, "bytes", "`body` of a webhook";
+    NOTIFICATION_WEB_URL = 200, "bytes", "`notifications.web_url`";
 
     SECRET_FILE = 64 << 10, "bytes", "cluster secret";
     KEY_FILE = 64 << 10, "bytes", "join token, host key, user identity, restic repository file";

@@ -10,7 +10,8 @@
 //!
 //! 1. A problem that outlasts its delay is named or counted in a message. None is suppressed beyond that.
 //! 2. A message is stored, and offered to every server, before its first delivery. A new leader therefore continues
-//!    with the same id. A message is delivered at least once to each target, in order, unless the queue overflows.
+//!    with the same id. A message is delivered at least once to each target, in order, unless the queue overflows
+//!    or a working target refuses it.
 //! 3. A problem is resolved only when a confirmed status lacks it, and its host can report it.
 //! 4. A target can neither delay another target nor stop the agent.
 
@@ -25,6 +26,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use crate::api::Service;
+use crate::api::middleware::audit;
 use crate::config::Config;
 use crate::config::notifications::{HEARTBEAT, Notifications};
 
@@ -94,7 +96,7 @@ impl Notifier {
 
     /// Tries each target and the heartbeat once.
     pub async fn test(&self, cluster: String) -> Vec<proto::NotificationResult> {
-        let message = Message::test(&self.origin(cluster));
+        let message = Message::test(&self.origin(cluster)).with_link(self.settings.web_url.as_deref());
         let try_one = async |listed: proto::NotificationResult| {
             let result = match self.settings.targets.get(&listed.target) {
                 Some(target) => delivery::send(target, &message).await,
@@ -102,7 +104,10 @@ impl Notifier {
                     delivery::ping(self.settings.heartbeat.as_ref().expect("only the heartbeat is no target")).await
                 }
             };
-            proto::NotificationResult { error: result.err().unwrap_or_default(), ..listed }
+            proto::NotificationResult {
+                error: result.err().map(|failure| failure.to_string()).unwrap_or_default(),
+                ..listed
+            }
         };
         join_all(self.list().into_iter().map(try_one)).await
     }
@@ -142,7 +147,9 @@ impl Notifier {
             let mut problems = dispatcher.problems(&self).await;
             problems.extend(local.problem());
             self.problems.send_if_modified(|known| std::mem::replace(known, problems.clone()) != problems);
-            dispatcher.wait(&self, CHECK_INTERVAL).await;
+            if let Some(refusal) = dispatcher.wait(&self, CHECK_INTERVAL).await {
+                tokio::spawn(audit::record(handle.clone(), refusal));
+            }
         }
     }
 }

@@ -140,7 +140,9 @@ impl Host {
         let units = self.units.clone();
         let connect = move |_| std::future::ready(Ok(units.clone()));
         let running =
-            tokio::spawn(async move { blixard_daemon::agent::serve(config, traits, connect, &mut told).await });
+            tokio::spawn(
+                async move { Box::pin(blixard_daemon::agent::serve(config, traits, connect, &mut told)).await },
+            );
         Agent { send: tell, running, api: self.api(), data: self.dir.path().join("data/raft") }
     }
 }

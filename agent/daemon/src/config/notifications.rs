@@ -4,15 +4,21 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
-use blixard_core::limits::NOTIFICATION_TARGETS;
+use blixard_core::limits::{NOTIFICATION_HEADERS, NOTIFICATION_TARGETS, NOTIFICATION_WEB_URL};
 use blixard_core::types::NodeName;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::absolute_if_any;
 
+pub mod template;
+
+use template::Template;
+
 /// The name under which the heartbeat is listed beside the targets.
 pub const HEARTBEAT: &str = "heartbeat";
+/// In a header's value, stands for the content of the token file.
+pub const TOKEN_PLACEHOLDER: &str = "{{token}}";
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -26,6 +32,9 @@ pub struct Notifications {
     pub delay_seconds: u32,
     /// Like `delay_seconds`, for a problem that a start, update or reboot also causes for a while.
     pub transition_seconds: u32,
+    /// The address of the web UI that messages link to, without a final slash.
+    #[serde(deserialize_with = "web_url")]
+    pub web_url: Option<String>,
 }
 
 impl Default for Notifications {
@@ -36,6 +45,7 @@ impl Default for Notifications {
             heartbeat_interval_seconds: const { NonZeroU32::new(60).unwrap() },
             delay_seconds: 30,
             transition_seconds: 600,
+            web_url: None,
         }
     }
 }
@@ -43,7 +53,7 @@ impl Default for Notifications {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Target {
-    Webhook(Endpoint),
+    Webhook(Webhook),
     Ntfy(Endpoint),
     /// A program and its arguments.
     Command(Vec<String>),
@@ -98,6 +108,90 @@ impl TryFrom<EndpointFields> for Endpoint {
     }
 }
 
+#[derive(Debug, Clone, Deserialize)]
+#[serde(try_from = "WebhookFields")]
+pub struct Webhook {
+    pub endpoint: Endpoint,
+    pub method: Method,
+    pub headers: BTreeMap<String, String>,
+    /// Replaces the default body.
+    pub body: Option<Template>,
+}
+
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Method {
+    #[default]
+    Post,
+    Put,
+    Patch,
+}
+
+impl Method {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Post => "POST",
+            Self::Put => "PUT",
+            Self::Patch => "PATCH",
+        }
+    }
+}
+
+/// Repeats [`EndpointFields`], because serde cannot reject unknown fields beside flattened ones.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct WebhookFields {
+    url: Option<String>,
+    #[serde(deserialize_with = "absolute_if_any")]
+    url_file: Option<PathBuf>,
+    #[serde(deserialize_with = "absolute_if_any")]
+    token_file: Option<PathBuf>,
+    method: Method,
+    headers: BTreeMap<String, String>,
+    body: Option<Template>,
+}
+
+impl TryFrom<WebhookFields> for Webhook {
+    type Error = String;
+
+    fn try_from(fields: WebhookFields) -> Result<Self, String> {
+        let WebhookFields { url, url_file, token_file, method, headers, body } = fields;
+        let endpoint = Endpoint::try_from(EndpointFields { url, url_file, token_file })?;
+        let bytes = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        NOTIFICATION_HEADERS.check("headers", bytes).map_err(|excess| excess.to_string())?;
+        for (name, value) in &headers {
+            check_header(name, value, &endpoint).map_err(|cause| format!("invalid header {name:?}: {cause}"))?;
+        }
+        Ok(Self { endpoint, method, headers, body })
+    }
+}
+
+fn check_header(name: &str, value: &str, endpoint: &Endpoint) -> Result<(), &'static str> {
+    let name: http::HeaderName = name.parse().map_err(|_| "HTTP does not allow this name")?;
+    if name == http::header::CONTENT_LENGTH || name == http::header::TRANSFER_ENCODING {
+        Err("it is set automatically")
+    } else if value.trim().is_empty() || value.contains(char::is_control) {
+        Err("its value must be one line of text")
+    } else if value.replace(TOKEN_PLACEHOLDER, "").contains("{{") {
+        Err("the only placeholder in a header is {{token}}")
+    } else if value.contains(TOKEN_PLACEHOLDER) && endpoint.token_file.is_none() {
+        Err("{{token}} requires token_file")
+    } else {
+        Ok(())
+    }
+}
+
+fn web_url<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    let url = String::deserialize(deserializer)?;
+    NOTIFICATION_WEB_URL.check("notifications.web_url", url.len()).map_err(D::Error::custom)?;
+    let url = url.trim_end_matches('/');
+    // A sign-in link has its key in the fragment, and must not reach a chat.
+    if !is_url(url) || url.contains(['#', '?', '@']) {
+        return Err(D::Error::custom("web_url must start with https:// or http://, and contain no space, #, ? or @"));
+    }
+    Ok(Some(url.to_owned()))
+}
+
 pub fn is_url(text: &str) -> bool {
     let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
     rest.is_some_and(|rest| {
@@ -119,4 +213,45 @@ fn targets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String
         }
     }
     Ok(targets)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn error_of(text: &str) -> String {
+        toml::from_str::<Notifications>(text).unwrap_err().message().to_owned()
+    }
+
+    #[test]
+    fn a_mistake_in_a_webhook_is_named() {
+        let long = "1".repeat(4097);
+        for (setting, cause) in [
+            ("method = 'GET'", "expected one of `POST`"),
+            ("headers.'@file' = 'a'", "does not allow this name"),
+            ("headers.Content-Length = '1'", "set automatically"),
+            (r#"headers.A = "a\r\nB: b""#, "one line"),
+            ("headers.A = '{{text}}'", "only placeholder"),
+            ("headers.A = '{{token}}'", "requires token_file"),
+            (&format!("headers.A = '{long}'"), "the limit is 4096"),
+            ("body = '[{{text}}]'", "not JSON"),
+            (r#"body = '{"a": ["{{txet}}"]}'"#, "unknown placeholder \"txet\""),
+            (r#"body = '"{{text"'"#, "closing"),
+            (r#"body = '"{{text:5}}"'"#, "expected 800 to 16000"),
+            (&format!("body = '{long}'"), "the limit is 4096"),
+        ] {
+            let error = error_of(&format!("[targets.chat.webhook]\nurl = 'http://example.org'\n{setting}"));
+            assert!(error.contains(cause), "{setting}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_address_of_the_web_ui_is_short_and_has_no_secret() {
+        for url in ["example.org", "https://", "https://example.org/#link=key", "https://a:b@example.org"] {
+            assert!(error_of(&format!("web_url = '{url}'")).contains("web_url must"), "{url}");
+        }
+        assert!(error_of(&format!("web_url = 'https://{}'", "a".repeat(200))).contains("the limit is 200"));
+        let settings: Notifications = toml::from_str("web_url = 'https://example.org/'").unwrap();
+        assert_eq!(settings.web_url.unwrap(), "https://example.org");
+    }
 }

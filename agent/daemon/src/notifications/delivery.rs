@@ -2,8 +2,9 @@
 //!
 //! URLs and tokens reach curl on its standard input, so they appear in neither a process list nor an error.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use blixard_core::limits::NOTIFICATION_SECRET;
@@ -13,22 +14,51 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
 use super::message::{Message, Status};
-use crate::config::notifications::{Endpoint, Target, UrlSource, is_url};
+use crate::config::notifications::template::Markup;
+use crate::config::notifications::{Endpoint, Method, TOKEN_PLACEHOLDER, Target, UrlSource, is_url};
+
+mod excerpt;
 
 /// Timeout for one attempt. It is below that of a request to another host, which `blixard notify test` makes.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// ntfy turns a longer body into an attachment.
 const MAX_NTFY_BYTES: usize = 4000;
-/// How much of a program's output is kept, and how much of that an error quotes.
-const MAX_OUTPUT_BYTES: u64 = 4096;
+/// How much of a program's output is kept, and how much of that an error quotes. A secret that starts in the quoted
+/// part must be kept whole, to be recognised.
+const MAX_OUTPUT_BYTES: u64 = 16 << 10;
 const MAX_ERROR_BYTES: usize = 300;
+/// The exit status with which a mail program refuses its input; see sysexits(3).
+const EX_DATAERR: i32 = 65;
 
-/// Delivers `message`, or returns why that has failed.
-pub async fn send(target: &Target, message: &Message) -> Result<(), String> {
+/// Why an attempt has failed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Failure {
+    /// The cause may be this message. Receivers also respond like this to a wrong token, URL or template.
+    #[error("{0}")]
+    Refused(String),
+    /// Any other message would have failed too.
+    #[error("{0}")]
+    Target(String),
+}
+
+impl From<String> for Failure {
+    fn from(cause: String) -> Self {
+        Self::Target(cause)
+    }
+}
+
+/// Delivers `message`.
+pub async fn send(target: &Target, message: &Message) -> Result<(), Failure> {
     match target {
-        Target::Webhook(endpoint) => {
-            let headers = ["Content-Type: application/json".to_owned(), format!("Idempotency-Key: {}", message.id)];
-            request(endpoint, &headers, Some(&message.json().to_string())).await
+        Target::Webhook(webhook) => {
+            let mut request = Request::to(&webhook.endpoint).await?;
+            request.url = request.url.replace("{{id}}", &message.id);
+            request.set_header("Content-Type", "application/json");
+            request.set_header("Idempotency-Key", &message.id);
+            request.set_declared_headers(&webhook.headers);
+            let body = webhook.body.as_ref().map_or_else(|| message.json(), |template| message.render(template));
+            request.upload = Some((webhook.method, body.to_string()));
+            request.perform().await
         }
         Target::Ntfy(endpoint) => {
             let (priority, tag) = match message.status {
@@ -36,19 +66,20 @@ pub async fn send(target: &Target, message: &Message) -> Result<(), String> {
                 Status::Firing | Status::Event => ("default", "warning"),
                 Status::Resolved | Status::Test => ("default", "white_check_mark"),
             };
-            let headers = [
-                "Content-Type: text/plain; charset=utf-8".to_owned(),
-                format!("Title: {}", message.title()),
-                format!("Priority: {priority}"),
-                format!("Tags: {tag}"),
-                format!("Idempotency-Key: {}", message.id),
-            ];
-            let text = message.text();
-            let end = (0..=text.len().min(MAX_NTFY_BYTES)).rfind(|end| text.is_char_boundary(*end)).unwrap_or_default();
-            request(endpoint, &headers, Some(&text[..end])).await
+            let mut request = Request::to(endpoint).await?;
+            request.set_header("Content-Type", "text/plain; charset=utf-8");
+            request.set_header("Title", &message.title());
+            request.set_header("Priority", priority);
+            request.set_header("Tags", tag);
+            request.set_header("Idempotency-Key", &message.id);
+            if let Some(link) = &message.link {
+                request.set_header("Click", link);
+            }
+            request.upload = Some((Method::Post, message.text_within(Markup::Plain, MAX_NTFY_BYTES)));
+            request.perform().await
         }
         Target::Command(words) => {
-            let (program, arguments) = words.split_first().ok_or("the command is empty")?;
+            let (program, arguments) = words.split_first().expect("the configuration has no empty command");
             let mut command = Command::new(program);
             command.args(arguments).envs([
                 ("BLIXARD_ID", message.id.as_str()),
@@ -57,34 +88,98 @@ pub async fn send(target: &Target, message: &Message) -> Result<(), String> {
                 ("BLIXARD_TITLE", &message.title()),
                 ("BLIXARD_JSON", &message.json().to_string()),
             ]);
-            run(command, "the command", &message.email()).await.map(drop)
+            let Output { status, errors, .. } = run(command, "the command", &message.email()).await?;
+            match status.code() {
+                Some(0) => Ok(()),
+                Some(EX_DATAERR) => Err(Failure::Refused(describe_exit("the command", status, &errors))),
+                _ => Err(Failure::Target(describe_exit("the command", status, &errors))),
+            }
         }
     }
 }
 
 /// Requests the heartbeat URL.
-pub async fn ping(endpoint: &Endpoint) -> Result<(), String> {
-    request(endpoint, &[], None).await
+pub async fn ping(endpoint: &Endpoint) -> Result<(), Failure> {
+    Request::to(endpoint).await?.perform().await
 }
 
 /// Returns why the files of an endpoint are unusable, if they are.
 pub async fn check_files(endpoint: &Endpoint) -> Result<(), String> {
-    options_of(endpoint).await.map(drop)
+    Request::to(endpoint).await.map(drop)
 }
 
-/// Returns curl's options for the URL and the token.
-async fn options_of(endpoint: &Endpoint) -> Result<Vec<(&'static str, String)>, String> {
-    let url = match &endpoint.url {
-        UrlSource::Given(url) => url.clone(),
-        UrlSource::File(path) => Some(read_secret(path).await?)
-            .filter(|url| is_url(url))
-            .ok_or_else(|| format!("{} must contain a URL that starts with https:// or http://", path.display()))?,
-    };
-    let mut options = vec![("url", url)];
-    if let Some(path) = &endpoint.token_file {
-        options.push(("header", format!("Authorization: Bearer {}", read_secret(path).await?)));
+#[derive(Default)]
+struct Request {
+    url: String,
+    token: String,
+    /// The lines of the headers, by their names in lower case.
+    headers: BTreeMap<String, String>,
+    /// The method and the body, unless the request is a GET.
+    upload: Option<(Method, String)>,
+    /// What an error must not quote from the response.
+    secrets: Vec<String>,
+}
+
+impl Request {
+    /// Returns a request with the URL and the token of an endpoint.
+    async fn to(endpoint: &Endpoint) -> Result<Self, String> {
+        let url = match &endpoint.url {
+            UrlSource::Given(url) => url.clone(),
+            UrlSource::File(path) => Some(read_secret(path).await?)
+                .filter(|url| is_url(url))
+                .ok_or_else(|| format!("{} must contain a URL that starts with https:// or http://", path.display()))?,
+        };
+        let mut request = Self { secrets: excerpt::secrets_of_url(&url), url, ..Self::default() };
+        if let Some(path) = &endpoint.token_file {
+            request.token = read_secret(path).await?;
+            request.secrets.push(request.token.clone());
+            request.set_header("Authorization", &format!("Bearer {}", request.token));
+        }
+        Ok(request)
     }
-    Ok(options)
+
+    fn set_header(&mut self, name: &str, value: &str) {
+        self.headers.insert(name.to_ascii_lowercase(), format!("{name}: {value}"));
+    }
+
+    /// Adds a webhook's own headers. If one of them has the token, that is not also sent as a bearer token.
+    fn set_declared_headers(&mut self, declared: &BTreeMap<String, String>) {
+        if declared.values().any(|value| value.contains(TOKEN_PLACEHOLDER)) {
+            self.headers.remove("authorization");
+        }
+        for (name, value) in declared {
+            let value = value.replace(TOKEN_PLACEHOLDER, &self.token);
+            self.set_header(name, &value);
+            self.secrets.push(value);
+        }
+    }
+
+    async fn perform(self) -> Result<(), Failure> {
+        let mut options = vec![("url", self.url)];
+        options.extend(self.headers.into_values().map(|line| ("header", line)));
+        if let Some((method, body)) = self.upload {
+            // Unlike the other options for data, this one does not take a leading @ for the name of a file.
+            options.extend([("data-raw", body), ("request", method.as_str().to_owned())]);
+        }
+        let lines: Vec<_> = options.iter().map(|(name, value)| format!("{name} = \"{}\"\n", quote(value))).collect();
+        let mut curl = Command::new("curl");
+        curl.args(["--disable", "--silent", "--show-error", "--globoff", "--proto", "=http,https"]);
+        // After a long response, the status would be in the discarded part of the standard output.
+        curl.args(["--user-agent", "blixard", "--write-out", "%{stderr}\n%{http_code}", "--config", "-"]);
+        let output = run(curl, "curl", &lines.concat()).await?;
+        let (errors, status) = output.errors.rsplit_once('\n').unwrap_or_default();
+        if !output.status.success() {
+            return Err(Failure::Target(describe_exit("curl", output.status, errors)));
+        }
+        let cause = with_detail(format!("HTTP status {status}"), &excerpt::excerpt(&output.text, &self.secrets));
+        match status.parse::<u16>() {
+            Ok(200..300) => Ok(()),
+            Ok(300..400) => Err(Failure::Target(format!("HTTP status {status}; redirects are not followed"))),
+            // A web application firewall responds with 403 to text that resembles an attack.
+            Ok(400 | 403 | 413 | 422) => Err(Failure::Refused(cause)),
+            _ => Err(Failure::Target(cause)),
+        }
+    }
 }
 
 /// Returns the only line of a file.
@@ -104,29 +199,20 @@ async fn read_secret(path: &Path) -> Result<String, String> {
     Ok(line.to_owned())
 }
 
-async fn request(endpoint: &Endpoint, headers: &[String], body: Option<&str>) -> Result<(), String> {
-    let mut options = options_of(endpoint).await?;
-    options.extend(headers.iter().map(|header| ("header", header.clone())));
-    // Unlike the other options for data, this one does not take a leading @ for the name of a file.
-    options.extend(body.map(|body| ("data-raw", body.to_owned())));
-    let lines: Vec<_> = options.iter().map(|(name, value)| format!("{name} = \"{}\"\n", quote(value))).collect();
-    let mut curl = Command::new("curl");
-    curl.args(["--disable", "--silent", "--show-error", "--globoff", "--proto", "=http,https"]);
-    curl.args(["--user-agent", "blixard", "--output", "/dev/null", "--write-out", "%{http_code}", "--config", "-"]);
-    match run(curl, "curl", &lines.concat()).await? {
-        status if status.starts_with('2') => Ok(()),
-        status if status.starts_with('3') => Err(format!("HTTP status {status}; redirects are not followed")),
-        status => Err(format!("HTTP status {status}")),
-    }
-}
-
 /// Escapes a value for a pair of double quotes in curl's configuration.
 fn quote(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n").replace('\r', "\\r")
 }
 
-/// Runs a program with `input`, and returns the start of its output. It is killed at the timeout.
-async fn run(mut command: Command, name: &str, input: &str) -> Result<String, String> {
+/// How a program has exited, and the start of what it has printed.
+struct Output {
+    status: ExitStatus,
+    text: String,
+    errors: String,
+}
+
+/// Runs a program with `input`. It is killed at the timeout.
+async fn run(mut command: Command, name: &str, input: &str) -> Result<Output, String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child =
         command.env_remove("NOTIFY_SOCKET").spawn().map_err(|error| format!("cannot start {name}: {error}"))?;
@@ -143,11 +229,16 @@ async fn run(mut command: Command, name: &str, input: &str) -> Result<String, St
     // A mail program may leave a child behind that keeps the pipes open. Its own exit status still counts.
     let status = child.try_wait().map_err(|error| format!("cannot wait for {name}: {error}"))?;
     let status = status.ok_or_else(|| format!("{name} timed out after {} s", TIMEOUT.as_secs()))?;
-    if status.success() {
-        return Ok(String::from_utf8_lossy(&output).into_owned());
-    }
-    let errors = abbreviate(String::from_utf8_lossy(&errors).trim(), MAX_ERROR_BYTES);
-    Err(format!("{name} failed with {status}{}{errors}", if errors.is_empty() { "" } else { ": " }))
+    let [text, errors] = [output, errors].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    Ok(Output { status, text, errors })
+}
+
+fn describe_exit(name: &str, status: ExitStatus, errors: &str) -> String {
+    with_detail(format!("{name} failed with {status}"), &abbreviate(errors.trim(), MAX_ERROR_BYTES))
+}
+
+fn with_detail(cause: String, detail: &str) -> String {
+    if detail.is_empty() { cause } else { format!("{cause}: {detail}") }
 }
 
 /// Keeps the start of a stream, and discards the rest.
@@ -158,4 +249,6 @@ async fn read_start(mut stream: impl AsyncRead + Unpin, start: &mut Vec<u8>) {
 }
 
 #[cfg(test)]
-mod tests;
+mod recipe_tests;
+#[cfg(test)]
+pub mod tests;

@@ -1,15 +1,22 @@
 //! Schedules the deliveries: one at a time for each target, with a growing delay after failures.
+//!
+//! A response does not show whether the message or the target is at fault: Telegram's status is 400 both for a long text
+//! and for a wrong chat. So a refusal is followed by a short notice of it. Only if the target accepts that notice, and
+//! then refuses the message again, is the message dropped from its queue and recorded in the cluster's events.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use blixard_core::command::AuditAction;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::task::JoinSet;
 
+use super::Notifier;
+use super::delivery::{self, Failure};
 use super::ledger::{Ledger, Store};
-use super::{Notifier, delivery};
-use crate::config::notifications::{HEARTBEAT, Target};
+use super::message::Message;
+use crate::config::notifications::{HEARTBEAT, Target, Webhook};
 
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(120);
@@ -22,14 +29,24 @@ struct Lane {
     retry_delay: Duration,
     /// Why the last attempt has failed, while there is something to try again.
     error: Option<String>,
+    /// The id of the message whose refusal notice the target has accepted in the last attempt.
+    announced: Option<String>,
 }
 
 /// A finished attempt.
 struct Attempt {
     target: String,
-    /// The id of the message. Empty for the heartbeat.
-    message: String,
-    result: Result<(), String>,
+    /// The heartbeat has none.
+    message: Option<Message>,
+    outcome: Outcome,
+}
+
+enum Outcome {
+    Delivered,
+    TargetFailed(String),
+    /// The target has refused the message, but has accepted the notice of that.
+    RefusedOnce(String),
+    RefusedAgain(String),
 }
 
 #[derive(Default)]
@@ -71,8 +88,13 @@ impl Dispatcher {
                 Some(message) if lane.begin(now) => {
                     let name = name.clone();
                     let target = target.clone();
+                    let web_url = notifier.settings.web_url.as_deref();
+                    let message = message.with_link(web_url);
+                    let is_announced = lane.announced.as_ref() == Some(&message.id);
+                    let notice = (!is_announced).then(|| message.refusal_notice().with_link(web_url));
                     self.attempts.spawn(async move {
-                        Attempt { result: delivery::send(&target, &message).await, target: name, message: message.id }
+                        let outcome = attempt(&target, &message, notice.as_ref()).await;
+                        Attempt { target: name, message: Some(message), outcome }
                     });
                 }
                 Some(_) => {}
@@ -85,43 +107,66 @@ impl Dispatcher {
             lane.clear();
         } else if lane.begin(now) {
             self.attempts.spawn(async move {
-                Attempt {
-                    target: HEARTBEAT.to_owned(),
-                    message: String::new(),
-                    result: delivery::ping(&endpoint).await,
-                }
+                let outcome = match delivery::ping(&endpoint).await {
+                    Ok(()) => Outcome::Delivered,
+                    Err(failure) => Outcome::TargetFailed(failure.to_string()),
+                };
+                Attempt { target: HEARTBEAT.to_owned(), message: None, outcome }
             });
         }
     }
 
-    /// Records the next attempt that finishes within `timeout`.
-    pub async fn wait(&mut self, notifier: &Notifier, timeout: Duration) {
-        let Attempt { target, message, result } = tokio::select! {
+    /// Records the next attempt that finishes within `timeout`. If that drops a message, returns the event to record.
+    pub async fn wait(&mut self, notifier: &Notifier, timeout: Duration) -> Option<AuditAction> {
+        let Attempt { target, message, outcome } = tokio::select! {
             Some(Ok(attempt)) = self.attempts.join_next() => attempt,
-            () = tokio::time::sleep(timeout) => return,
+            () = tokio::time::sleep(timeout) => return None,
         };
         let lane = self.lanes.entry(target.clone()).or_default();
+        let before = std::mem::take(lane);
         let interval = Duration::from_secs(notifier.settings.heartbeat_interval_seconds.get().into());
-        match result {
-            Ok(()) => {
-                *lane =
-                    Lane { not_before: (target == HEARTBEAT).then(|| Instant::now() + interval), ..Lane::default() };
-                let delivered = |ledger: &mut Ledger| {
-                    ledger.retain_deliveries(|queued, pending| queued.id != message || pending != target);
-                };
-                for store in self.stores(notifier) {
-                    store.update(delivered).await;
-                }
-            }
-            Err(error) => {
-                if lane.error.as_ref() != Some(&error) {
+        match outcome {
+            Outcome::Delivered => match message {
+                Some(message) => self.dequeue(notifier, &target, &message).await,
+                None => lane.not_before = Some(Instant::now() + interval),
+            },
+            Outcome::TargetFailed(error) => {
+                if before.error.as_ref() != Some(&error) {
                     tracing::warn!(target_name = target, error, "cannot deliver a notification; retrying");
                 }
-                let retry_delay = (lane.retry_delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-                let wait = if target == HEARTBEAT { retry_delay.min(interval) } else { retry_delay };
-                *lane =
-                    Lane { is_busy: false, not_before: Some(Instant::now() + wait), retry_delay, error: Some(error) };
+                lane.retry_delay = (before.retry_delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+                let wait = if target == HEARTBEAT { lane.retry_delay.min(interval) } else { lane.retry_delay };
+                lane.not_before = Some(Instant::now() + wait);
+                lane.error = Some(error);
             }
+            Outcome::RefusedOnce(error) => {
+                lane.retry_delay = before.retry_delay;
+                lane.not_before = Some(Instant::now() + MIN_RETRY_DELAY);
+                lane.error = Some(error);
+                lane.announced = message.map(|message| message.id);
+            }
+            Outcome::RefusedAgain(error) => {
+                let message = message?;
+                tracing::warn!(target_name = target, error, text = message.text(), "dropping a refused notification");
+                self.dequeue(notifier, &target, &message).await;
+                let title = message.title();
+                let text = message.main.message;
+                return Some(AuditAction {
+                    user: format!("blixard@{}", notifier.host),
+                    description: format!("drop the notification {title:?} ({text}), which {target} refused: {error}"),
+                    ..AuditAction::default()
+                });
+            }
+        }
+        None
+    }
+
+    async fn dequeue(&self, notifier: &Notifier, target: &str, message: &Message) {
+        let remove = |ledger: &mut Ledger| {
+            ledger.retain_deliveries(|queued, pending| queued.id != message.id || pending != target);
+        };
+        for store in self.stores(notifier) {
+            store.update(remove).await;
         }
     }
 
@@ -129,7 +174,7 @@ impl Dispatcher {
     pub async fn problems(&self, notifier: &Notifier) -> Vec<Problem> {
         let host = notifier.host.as_str();
         let targets = notifier.settings.targets.iter().map(|(name, target)| match target {
-            Target::Webhook(endpoint) | Target::Ntfy(endpoint) => (name.as_str(), Some(endpoint)),
+            Target::Webhook(Webhook { endpoint, .. }) | Target::Ntfy(endpoint) => (name.as_str(), Some(endpoint)),
             Target::Command(_) => (name.as_str(), None),
         });
         let heartbeat = notifier.settings.heartbeat.iter().map(|endpoint| (HEARTBEAT, Some(endpoint)));
@@ -159,3 +204,18 @@ impl Dispatcher {
         problems
     }
 }
+
+/// Sends `message`, and after a refusal the `notice` of that. There is no notice if the target has just accepted it.
+async fn attempt(target: &Target, message: &Message, notice: Option<&Message>) -> Outcome {
+    match (delivery::send(target, message).await, notice) {
+        (Ok(()), _) => Outcome::Delivered,
+        (Err(Failure::Refused(error)), None) => Outcome::RefusedAgain(error),
+        (Err(Failure::Refused(error)), Some(notice)) if delivery::send(target, notice).await.is_ok() => {
+            Outcome::RefusedOnce(error)
+        }
+        (Err(failure), _) => Outcome::TargetFailed(failure.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

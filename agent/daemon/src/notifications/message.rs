@@ -3,9 +3,7 @@
 //! Problems can quote a guest. Each of their texts is therefore made one short, printable line. A title, which goes
 //! into headers, consists only of codes and names.
 
-use std::fmt::Write as _;
-
-use blixard_core::types::Hash;
+use blixard_core::types::{Hash, TaskId};
 use blixard_core::untrusted::abbreviate;
 use blixard_proto::api::Problem;
 use serde::{Deserialize, Serialize};
@@ -13,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::alerts::Key;
 use super::failovers::Failover;
+use crate::config::notifications::template::{Markup, Placeholder, Template};
 
 /// Maximum number of problems, and of failovers, that a message lists. It counts the others.
 const MAX_PROBLEMS: usize = 10;
@@ -101,14 +100,16 @@ pub struct Message {
     pub related_count: usize,
     pub failovers: Vec<Failover>,
     pub failover_count: usize,
+    /// The subject's page in the web UI. The host that delivers the message sets it.
+    #[serde(skip)]
+    pub link: Option<String>,
 }
 
 impl Message {
     /// `sequence` tells apart the messages with the same origin.
     pub fn new(status: Status, origin: &Origin, sequence: u64, main: Item) -> Self {
         let Origin { cluster, host, time_ms } = origin;
-        let seed = format!("{cluster} {host} {time_ms} {sequence} {:?}", main.key);
-        let id = Hash::of(seed.as_bytes()).to_string()[..32].to_owned();
+        let id = id_of(&format!("{cluster} {host} {time_ms} {sequence} {:?}", main.key));
         Self {
             incident: id.clone(),
             id,
@@ -119,6 +120,7 @@ impl Message {
             related_count: 0,
             failovers: Vec::new(),
             failover_count: 0,
+            link: None,
         }
     }
 
@@ -144,6 +146,34 @@ impl Message {
         Self { failovers: listed, failover_count: failovers.len(), ..self }
     }
 
+    /// Returns the notice that a target has refused this message. It repeats no text or name, which may be the cause.
+    pub fn refusal_notice(&self) -> Self {
+        let text = format!("this target has refused a message ({}, {})", self.main.key.code, self.status.as_str());
+        let hint = "unless the message follows, `blixard events` shows it with the receiver's response";
+        let main =
+            Item { severity: self.main.severity.clone(), ..Item::about_cluster("notification-refused", text, hint) };
+        let id = id_of(&self.id);
+        Self { incident: id.clone(), id, ..Self::new(Status::Event, &self.origin, 0, main) }
+    }
+
+    /// Links to the subject's page in the web UI at `web_url`, or else to a list. The routes are those of `ui/main.js`.
+    pub fn with_link(self, web_url: Option<&str>) -> Self {
+        let Key { kind, name, .. } = &self.main.key;
+        let is_routable = (1..=MAX_TITLE_CHARS).contains(&name.len())
+            && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+        let page = match (kind.as_str(), self.status) {
+            ("host", _) if is_routable => format!("hosts/{name}"),
+            ("instance", _) if is_routable => format!("vms/{name}"),
+            // Only a run has a page, and the subject of a named task is its name.
+            ("task", _) if name.parse::<TaskId>().is_ok_and(|id| id.to_string() == *name) => format!("tasks/{name}"),
+            ("task", _) => "tasks".to_owned(),
+            (_, Status::Firing) => "problems".to_owned(),
+            (_, Status::Event) => "events".to_owned(),
+            (_, Status::Resolved | Status::Test) => String::new(),
+        };
+        Self { link: web_url.map(|url| format!("{url}/#/{page}")), ..self }
+    }
+
     /// Returns one line of printable ASCII.
     pub fn title(&self) -> String {
         let Key { code, name, .. } = &self.main.key;
@@ -154,8 +184,31 @@ impl Message {
         format!("[Blixard] {words}")
     }
 
-    /// Returns the body. Each line starts with our own words, so that none can be a command to a mail program.
+    /// Returns the whole body.
     pub fn text(&self) -> String {
+        self.text_within(Markup::Plain, usize::MAX)
+    }
+
+    /// Returns the body, cut to `max_bytes`. Its last lines, with the origin and the link, always remain.
+    pub fn text_within(&self, markup: Markup, max_bytes: usize) -> String {
+        let Origin { cluster, host, time_ms } = &self.origin;
+        let time = blixard_proto::state::copy_date(*time_ms);
+        let link = self.link.as_ref().map(|link| format!("{link}\n")).unwrap_or_default();
+        let footer = format!("\n\nSeen by {host} in cluster {cluster:.8} at {time}.\n{link}");
+        let details = match markup {
+            Markup::Plain => self.details(),
+            Markup::Markdown => escape_markdown(&self.details()),
+        };
+        if details.len() + footer.len() <= max_bytes {
+            return details + &footer;
+        }
+        let room = max_bytes.saturating_sub(footer.len() + '…'.len_utf8());
+        let end = (0..=room).rfind(|end| details.is_char_boundary(*end)).unwrap_or_default();
+        format!("{}…{footer}", &details[..end])
+    }
+
+    /// Lists the problems and failovers. Each line starts with our own words, so that none is a command to a mail program.
+    fn details(&self) -> String {
         let mut lines = Vec::new();
         for item in std::iter::once(&self.main).chain(&self.related) {
             let label = if self.status == Status::Resolved { "resolved" } else { &item.severity };
@@ -177,11 +230,7 @@ impl Message {
         if self.failover_count > self.failovers.len() {
             lines.push(format!("and {} more failovers", self.failover_count - self.failovers.len()));
         }
-        let Origin { cluster, host, time_ms } = &self.origin;
-        let mut text = lines.join("\n");
-        let time = blixard_proto::state::copy_date(*time_ms);
-        let _ = write!(text, "\n\nSeen by {host} in cluster {cluster:.8} at {time}.\n");
-        text
+        lines.join("\n")
     }
 
     /// Returns the body of a webhook; see docs/reference/notifications.md.
@@ -195,6 +244,7 @@ impl Message {
             "time": self.origin.time_ms,
             "title": self.title(),
             "text": self.text(),
+            "url": self.link,
             "related": self.related.iter().map(Item::json).collect::<Value>(),
             "relatedCount": self.related_count,
             "failovers": self.failovers,
@@ -204,6 +254,17 @@ impl Message {
             body[field] = value.clone();
         }
         body
+    }
+
+    /// Returns the body of a webhook that has a template.
+    pub fn render(&self, template: &Template) -> Value {
+        let fields = self.json();
+        template.render(|placeholder| match placeholder {
+            Placeholder::Field { pointer } => {
+                fields.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
+            }
+            Placeholder::Text { markup, max_bytes } => self.text_within(markup, max_bytes),
+        })
     }
 
     /// Returns the message in the form that sendmail reads. A resolution is a reply to its problem.
@@ -219,6 +280,15 @@ impl Message {
     }
 }
 
+fn id_of(seed: &str) -> String {
+    Hash::of(seed.as_bytes()).to_string()[..32].to_owned()
+}
+
+/// Puts a backslash before each punctuation mark, which Markdown then shows as it is.
+fn escape_markdown(text: &str) -> String {
+    text.chars().flat_map(|letter| letter.is_ascii_punctuation().then_some('\\').into_iter().chain([letter])).collect()
+}
+
 fn printable(text: &str) -> String {
     abbreviate(text, MAX_TEXT_BYTES)
 }
@@ -229,7 +299,7 @@ pub mod tests {
 
     use super::*;
 
-    pub const HOSTILE: &str = "\"\r\nBcc: x\n.\n~!id\nurl = \"http://[::1]\"\n\u{1b}[2J\u{202e} $(id) \\ \0 é";
+    pub const HOSTILE: &str = "\"\r\nBcc: x\n.\n~!id\nurl = \"http://[::1]\"\n\u{1b}[2J\u{202e} $(id) \\ \0 é {{id}} [a](b) <!here> @everyone";
 
     pub fn origin() -> Origin {
         Origin { cluster: "0123456789abcdef".to_owned(), host: "alpha".to_owned(), time_ms: 1_800_000_000_000 }
@@ -240,6 +310,35 @@ pub mod tests {
         let text = HOSTILE.repeat(100);
         let problem = Problem::new(ProblemCode::TaskStuck, Subject::Task(&text), &text, &text);
         Message::new(Status::Firing, &origin(), 1, Item::of(&problem)).with_related(&[&problem; 30])
+    }
+
+    #[test]
+    fn a_message_links_to_the_page_of_its_subject() {
+        for (status, subject, page) in [
+            (Status::Firing, Subject::Host("beta"), "hosts/beta"),
+            (Status::Resolved, Subject::Instance("web-0"), "vms/web-0"),
+            (Status::Event, Subject::Task("nightly"), "tasks"),
+            (Status::Event, Subject::Task("task-7"), "tasks/task-7"),
+            (Status::Firing, Subject::Instance("../x"), "problems"),
+            (Status::Firing, Subject::Vm("web"), "problems"),
+            (Status::Event, Subject::Cluster, "events"),
+        ] {
+            let item = Item::of(&Problem::new(ProblemCode::TaskStuck, subject, "", ""));
+            let message = Message::new(status, &origin(), 1, item).with_link(Some("https://example.org"));
+            let link = format!("https://example.org/#/{page}");
+            assert_eq!(message.json()["url"], link);
+            assert_eq!(message.email().lines().last().unwrap(), link);
+        }
+    }
+
+    #[test]
+    fn text_in_a_template_stays_text() {
+        let message = hostile();
+        let template = json!({ "a": ["<{{message}}|{{ subject }}>", 1, null], "b": "{{status}}{{url}}" });
+        let quoted = format!("<{}|{}>", message.main.message, message.main.key.name);
+        assert!(quoted.contains("{{id}}") && quoted.contains('"'));
+        let rendered = message.render(&template.to_string().try_into().unwrap());
+        assert_eq!(rendered, json!({ "a": [quoted, 1, null], "b": "firing" }));
     }
 
     #[test]

@@ -1,0 +1,83 @@
+//! Quotes the start of a receiver's response, which may repeat the secrets of the request.
+//!
+//! A receiver may escape a secret for JSON, HTML or a URL. Each of these leaves letters and digits unchanged, so every
+//! run of them is hidden by itself.
+
+use blixard_core::untrusted::escape;
+use data_encoding::BASE64;
+
+const MAX_BYTES: usize = 300;
+/// Shorter runs occur in any text.
+const MIN_RUN_BYTES: usize = 4;
+
+/// Returns the parts of a URL that may be secret, which are all but its scheme and its server.
+pub fn secrets_of_url(url: &str) -> Vec<String> {
+    let address = url.split_once("://").map_or(url, |(_, address)| address);
+    let (authority, path) = address.split_at(address.find(['/', '?']).unwrap_or(address.len()));
+    let login = authority.rsplit_once('@').map_or("", |(login, _)| login);
+    let path = path.trim_end_matches('/');
+    let basic_credentials = BASE64.encode(percent_decode(login).as_bytes());
+    vec![path.to_owned(), percent_decode(path), login.to_owned(), percent_decode(login), basic_credentials]
+}
+
+fn percent_decode(text: &str) -> String {
+    let mut parts = text.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let decoded = part.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
+        let (byte, rest) = decoded.unwrap_or((b'%', part));
+        bytes.push(byte);
+        bytes.extend(rest.bytes());
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Returns the start of `response` as one printable line, with `***` in place of any part of `secrets`.
+pub fn excerpt(response: &str, secrets: &[String]) -> String {
+    let runs = secrets.iter().flat_map(|secret| secret.split(|letter: char| !letter.is_ascii_alphanumeric()));
+    let parts = runs.filter(|run| run.len() >= MIN_RUN_BYTES).chain(secrets.iter().map(String::as_str));
+    // Search before cutting, because the cut may fall within a secret.
+    let mut is_secret = vec![false; response.len()];
+    for (at, found) in parts.flat_map(|part| response.match_indices(part)) {
+        is_secret[at..at + found.len()].fill(true);
+    }
+    let mut shown = String::new();
+    for (at, letter) in response.char_indices() {
+        if at >= MAX_BYTES {
+            shown.push('…');
+            break;
+        }
+        if !is_secret[at] {
+            shown.push(letter);
+        } else if !shown.ends_with("***") {
+            shown.push_str("***");
+        }
+    }
+    escape(&shown.split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_is_hidden_however_the_receiver_repeats_it() {
+        let secrets = secrets_of_url("https://user:pass%40word@example.org/bot1234:AAbb-CCdd/x?key=%73esame");
+        for (response, expected) in [
+            ("Cannot POST /bot1234:AAbb-CCdd/x?key=%73esame", "Cannot POST ***"),
+            (r"\/bot1234%3AAAbb&#45;CCdd", r"\/***%3A***&#45;***"),
+            ("example.org: wrong key sesame", "example.org: wrong key ***"),
+            ("Basic dXNlcjpwYXNzQHdvcmQ= is pass@word", "Basic *** is ***@***"),
+        ] {
+            assert_eq!(excerpt(response, &secrets), expected);
+        }
+        let padding = "é".repeat(MAX_BYTES / 2 - 2);
+        assert_eq!(excerpt(&format!("{padding}sesame"), &secrets), format!("{padding}***…"));
+    }
+
+    #[test]
+    fn a_response_becomes_one_printable_line() {
+        let secrets = secrets_of_url("http://example.org/");
+        assert_eq!(excerpt("a/b\r\n  \u{1b}[2J\u{202e}\n", &secrets), r"a/b \u001b[2J\u202e");
+    }
+}
