@@ -1,5 +1,10 @@
 # Notifications about problems, and the heartbeat.
-{ config, lib, ... }:
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
 let
   inherit (lib) mkIf mkOption types;
   cfg = config.services.blixard.notifications;
@@ -35,6 +40,39 @@ let
       description = ''
         How a message is delivered. "webhook" posts it as JSON, "ntfy" publishes it to the URL of a topic, and
         "command" passes it to a program.
+      '';
+    };
+    method = mkOption {
+      type = types.nullOr (
+        types.enum [
+          "POST"
+          "PUT"
+          "PATCH"
+        ]
+      );
+      default = null;
+      description = "HTTP method of a webhook. If null, it is POST.";
+    };
+    headers = mkOption {
+      type = types.attrsOf types.str;
+      default = { };
+      example = {
+        X-Gotify-Key = "{{token}}";
+      };
+      description = ''
+        Additional HTTP headers of a webhook. They are world-readable, so write `{{token}}` for a secret. It stands for
+        the content of `tokenFile`, which is then not sent as a bearer token.
+      '';
+    };
+    body = mkOption {
+      inherit (pkgs.formats.json { }) type;
+      default = null;
+      example = {
+        message = "{{title}}: {{text:1800}}";
+      };
+      description = ''
+        Template for the JSON body of a webhook, as an attribute set or a list. Placeholders in its strings, such as
+        `{{title}}`, `{{text}}` and `{{url}}`, are replaced. If null, the body has all fields of the message.
       '';
     };
     command = mkOption {
@@ -95,6 +133,14 @@ let
       token_file = lib.mapNullable toString options.tokenFile;
     };
 
+  request =
+    target:
+    lib.filterAttrs (_: value: value != null && value != { }) {
+      inherit (target) method headers;
+      # TOML cannot express every JSON value.
+      body = lib.mapNullable builtins.toJSON target.body;
+    };
+
   hasHeartbeat = endpoint cfg.heartbeat != { };
   isCommand = target: target.type == "command";
 
@@ -113,6 +159,13 @@ let
       urlFile or tokenFile is in the Nix store, or would be copied there. The store is world-readable.
       Use the path of a file outside the store, written as a string, for example "/run/secrets/notification-url".
     '')
+  ];
+
+  requestAssertions = name: target: [
+    (refuse name (
+      target.type != "webhook" && request target != { }
+    ) "only a webhook has a method, headers or a body.")
+    (refuse name (lib.isString target.body) "write body as an attribute set, not as a string of JSON.")
   ];
 
   targetAssertions =
@@ -154,6 +207,15 @@ in
         '';
       };
     };
+    webUrl = mkOption {
+      type = types.nullOr (types.strMatching "https?://[^[:space:]#?@]+");
+      default = null;
+      example = "https://blixard.example.org";
+      description = ''
+        Address at which recipients reach the web UI. Each message then links to the page of its subject. The host that
+        delivers a message uses its own value, so if each host names itself, links avoid a host that is down.
+      '';
+    };
     delaySeconds = mkOption {
       type = types.ints.between 0 86400;
       default = 30;
@@ -172,14 +234,16 @@ in
   config = mkIf (config.services.blixard.enable && (cfg.targets != { } || hasHeartbeat)) {
     assertions =
       lib.concatLists (lib.mapAttrsToList (name: targetAssertions "targets.${name}") cfg.targets)
+      ++ lib.concatLists (lib.mapAttrsToList (name: requestAssertions "targets.${name}") cfg.targets)
       ++ lib.optionals hasHeartbeat (endpointAssertions "heartbeat" cfg.heartbeat);
 
     services.blixard.settings.notifications = {
       targets = lib.mapAttrs (_: target: {
-        ${target.type} = if isCommand target then inOwnUnit target else endpoint target;
+        ${target.type} = if isCommand target then inOwnUnit target else endpoint target // request target;
       }) cfg.targets;
       heartbeat = mkIf hasHeartbeat (endpoint cfg.heartbeat);
       heartbeat_interval_seconds = cfg.heartbeat.intervalSeconds;
+      web_url = mkIf (cfg.webUrl != null) cfg.webUrl;
       delay_seconds = cfg.delaySeconds;
       transition_seconds = cfg.transitionSeconds;
     };

@@ -13,6 +13,7 @@ let
     ../../docs/how-to/back-up-volumes.md
     ../../docs/how-to/check-vm-health.md
     ../../docs/how-to/connect-vms.md
+    ../../docs/how-to/notify-a-chat.md
     ../../docs/how-to/provide-secrets-and-files.md
     ../../docs/how-to/run-vms.md
     ../../docs/how-to/share-host-resources.md

@@ -43,6 +43,20 @@ let
     "set exactly one of url and urlFile" = {
       notifications.targets.chat.type = "webhook";
     };
+    "only a webhook has a method, headers or a body" = {
+      notifications.targets.phone = {
+        type = "ntfy";
+        url = "https://example.org";
+        method = "PUT";
+      };
+    };
+    "write body as an attribute set" = {
+      notifications.targets.chat = {
+        type = "webhook";
+        url = "https://example.org";
+        body = "{}";
+      };
+    };
     "urlFile or tokenFile is in the Nix store" = {
       notifications.heartbeat.urlFile = ./refusals.nix;
     };

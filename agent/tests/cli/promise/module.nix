@@ -121,6 +121,7 @@ let
     config = throw "a declaration depends on the configuration: give the option a defaultText";
     options = { };
     pkgs.formats.toml = _: { type = types.attrs; };
+    pkgs.formats.json = _: { type = types.attrs; };
   };
 
   offer = name: facts: [ { inherit name facts; } ];

@@ -8,6 +8,18 @@ let
       url = "${receiver}/hook";
       tokenFile = "/var/lib/hook-token";
     };
+    webUrl = "https://blixard.example.org";
+    targets.hook-chat = {
+      type = "webhook";
+      url = "${receiver}/chat";
+      method = "PUT";
+      headers.X-Room = "operations";
+      body = {
+        content = "{{title}} {{url}}";
+        mentions = { };
+        thread = null;
+      };
+    };
     targets.phone = {
       type = "ntfy";
       url = "${receiver}/topic";

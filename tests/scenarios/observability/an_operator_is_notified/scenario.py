@@ -33,6 +33,10 @@ with subtest("a missing token appears in the status, and each target can be test
     assert receiver.to("/hook")[-1].headers["Authorization"] == "Bearer s3cret"
     assert "[Blixard] test" in [request.headers["Title"] for request in receiver.to("/topic")]
     assert alpha.succeed("cat /var/spool/mail-test-message").startswith("Subject: [Blixard] test\n")
+    [chat, *_] = [request for request in receiver.to("/chat") if "[Blixard] test" in request.body]
+    expected = {"content": "[Blixard] test https://blixard.example.org/#/", "mentions": {}, "thread": None}
+    assert json.loads(chat.body) == expected, chat
+    assert chat.headers["X-Room"] == "operations"
     wait_for("working targets", lambda: target_problems(beta), lambda seen: not seen)
 
 with subtest("a start, an update, a move and a reboot send nothing"):
@@ -81,10 +85,16 @@ with subtest("a lost host is one message with its failovers, which the next lead
     assert refused["text"] in [request.body for request in receiver.to("/topic")]
 
 with subtest("its return resolves the problem"):
+    receiver.refused["/chat"] = "resolved: host-unreachable"
     beta.start()
     wait_for("the resolution", titles, lambda seen: len(seen) > 1, timeout=2 * MAX_WAIT)
     assert titles() == ["host-unreachable beta", "resolved: host-unreachable beta"]
     assert messages()[1]["incident"] == refused["id"]
+
+with subtest("a message links to its subject, and one that a target refuses becomes an event"):
+    assert refused["url"] == "https://blixard.example.org/#/hosts/beta"
+    wait_for("the event", lambda: alpha.succeed("blixard events"),
+             lambda seen: "which hook-chat refused: HTTP status 400" in seen)
 
 with subtest("without a quorum each host says so itself, and the heartbeat stops"):
     network.partition(["alpha"], ["beta"], ["gamma"])
