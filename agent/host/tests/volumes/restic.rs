@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 use std::num::NonZeroUsize;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -246,6 +246,28 @@ fn a_lock_delays_only_retention_and_is_removed_once_its_process_has_died() {
     assert!(obstacle.starts_with(&format!("the restic lock of PID {} on ", holder.id())), "{obstacle}");
     holder.kill().and_then(|()| holder.wait()).unwrap();
     assert_eq!(retain_one(&host, &repository).unwrap(), 1);
+}
+
+#[test]
+fn as_root_a_process_with_the_pid_of_a_stale_lock_gets_no_signal() {
+    let (dir, host) = new_host();
+    let repository = TestRepository::new(dir.path());
+    let mut bystander = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+    // A PID namespace stands for the previous boot. Its end kills restic.
+    let script = r#"echo $(($0 - 1)) > /proc/sys/kernel/ns_last_pid || exit
+        restic "$@" <&0 &
+        until ls repository/locks | grep -Eqx '.{64}'; do kill -0 $! || exit; done"#;
+    let mut earlier_boot = Command::new("unshare");
+    earlier_boot.args(["--pid", "--fork", "--mount-proc", "bash", "-c", script, &bystander.id().to_string()]);
+    earlier_boot.args(repository.command(&["backup", "--stdin", "--quiet"]).get_args());
+    let (input, _open_end) = std::io::pipe().unwrap();
+    assert!(earlier_boot.current_dir(dir.path()).stdin(input).status().unwrap().success());
+
+    let obstacle = repository.client(&host).prune(&host.progress).unwrap_err().obstacle().unwrap();
+    assert!(obstacle.contains(&format!("PID {} ", bystander.id())), "{obstacle}");
+    let status = bystander.wait().unwrap();
+    assert!(status.success(), "{status}");
+    repository.client(&host).prune(&host.progress).unwrap();
 }
 
 #[test]

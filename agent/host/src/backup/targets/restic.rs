@@ -15,6 +15,7 @@ use serde::Deserialize;
 pub mod client;
 pub mod error;
 mod listing;
+mod lock;
 mod process;
 pub mod settings;
 

@@ -10,9 +10,11 @@ use std::sync::LazyLock;
 
 use blixard_core::types::{ClusterId, NodeName};
 use serde::de::DeserializeOwned;
+use time::OffsetDateTime;
 
 use super::error::ResticError;
 use super::listing::Snapshot;
+use super::lock::Lock;
 use super::process::{Process, Stream};
 use super::settings::ResticSettings;
 use crate::backup::error::OperationError;
@@ -103,7 +105,8 @@ impl Client<'_> {
     ) -> Result<T, OperationError> {
         match attempt() {
             Err(OperationError::Restic(ResticError::Locked { is_expired, ref holder }))
-                if !self.has_namesake(progress)? || is_expired && !self.has_other_local_lock(holder, progress)? =>
+                if (!self.has_namesake(progress)? || is_expired && !self.has_other_local_lock(holder, progress)?)
+                    && !self.has_lock_with_reused_pid(progress)? =>
             {
                 self.run("unlock", &[], progress)?;
                 attempt()
@@ -147,11 +150,21 @@ impl Client<'_> {
         let mut local = 0;
         for id in self.ids("locks", progress)? {
             // A lock that cannot be read may just have been replaced by a fresh one.
-            let Ok(lock) = self.run("cat", &["lock", &id, NO_LOCK], progress) else { return Ok(true) };
-            let lock = serde_json::from_slice::<serde_json::Value>(&lock).unwrap_or_default();
-            local += usize::from(lock["hostname"] == self.node.as_str());
+            let Some(lock) = self.read_lock(&id, progress) else { return Ok(true) };
+            local += usize::from(lock.hostname == self.node.as_str());
         }
         Ok(local > usize::from(holder.contains(&format!(" on {} ", self.node))))
+    }
+
+    /// Returns whether `restic unlock` must wait until a lock has expired. It skips the locks that cannot be read.
+    fn has_lock_with_reused_pid(&self, progress: &Progress) -> Result<bool, OperationError> {
+        let mut locks = self.ids("locks", progress)?.into_iter().filter_map(|id| self.read_lock(&id, progress));
+        Ok(locks.any(|lock| lock.endangers_process(OffsetDateTime::now_utc())))
+    }
+
+    fn read_lock(&self, id: &str, progress: &Progress) -> Option<Lock> {
+        let printed = self.run("cat", &["lock", id, NO_LOCK], progress).ok()?;
+        Some(serde_json::from_slice(&printed).unwrap_or_default())
     }
 
     /// Returns the option with which a backup waits for a lock that was taken after the repository was opened.

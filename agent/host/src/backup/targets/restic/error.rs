@@ -7,7 +7,7 @@ use std::io;
 use crate::backup::error::REPAIR_HINT;
 
 /// restic removes a lock that has not been refreshed for this long.
-const LOCK_EXPIRY_MINUTES: u32 = 30;
+pub(super) const LOCK_EXPIRY_MINUTES: u32 = 30;
 
 /// The ways in which restic and its backends say that a file is absent.
 const ABSENT: [&str; 3] = ["does not exist", "no such file", "not found"];
