@@ -32,7 +32,9 @@ pub fn problems(context: &Context, jobs: &[ObservedJob], targets: &Backups) -> V
             let jobs = jobs_of(&instance).iter().copied().filter(is_in_target).collect();
             let target = Target { host: &context.host, instance: &instance, kind: *kind, history: &history, jobs };
             problems.extend(target.failed_backup());
-            problems.extend(target.vanished().or_else(|| target.failed_verification()));
+            problems.extend(
+                target.vanished().or_else(|| target.vanished_latest()).or_else(|| target.failed_verification()),
+            );
             problems.extend(target.failed_retention());
         }
     }
@@ -144,6 +146,15 @@ impl Target<'_> {
             );
             self.problem(ProblemCode::BackupMissing, message, hint)
         })
+    }
+
+    fn vanished_latest(&self) -> Option<Problem> {
+        let Self { instance, kind, .. } = self;
+        let name = self.history.vanished_latest(*kind)?;
+        let message =
+            format!("the latest backup of {instance}, {name}, has vanished from its {} target", kind.as_str());
+        let hint = format!("check that storage, and run {}", self.backup_command());
+        Some(self.problem(ProblemCode::BackupMissing, message, hint))
     }
 
     /// Reports a verification that could not read the backups. One that has found damage lists them.

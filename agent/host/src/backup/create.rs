@@ -10,6 +10,7 @@ use super::catalog::{Backup, BackupMetadata, Catalog};
 use super::error::OperationError;
 use super::operation::{Made, Operation};
 use super::targets::Store;
+use crate::volumes::backup_history::LatestBackup;
 use crate::volumes::mounts::MountCheck;
 use crate::volumes::note::Note;
 
@@ -39,8 +40,9 @@ impl Operation<'_> {
             let check = if options.allow_unmounted { MountCheck::Configured } else { MountCheck::All };
             self.volumes.check_mounts(path, options.mount_point, check)?;
         }
+        let before = self.history();
         let catalog = store.open_for_writing(self.progress);
-        self.record_presence(store, &catalog)?;
+        self.record_presence(store, &before, &catalog)?;
         catalog
     }
 
@@ -66,6 +68,8 @@ impl Operation<'_> {
             note.backups.sequence = sequence;
             note.record_backup(self.target, self.now);
             note.backups.made_in.extend(self.target.map(|kind| (kind, self.scope_of(store))));
+            let latest = LatestBackup { name: name.clone(), sequence, has_vanished: false };
+            note.backups.latest.extend(self.target.map(|kind| (kind, latest)));
             note.backups.retain(&catalog.location, |known| *known == name || catalog.get(known).is_some());
             if store.deduplicates() {
                 note.backups.forget_other_repositories(&catalog.location);
@@ -81,6 +85,8 @@ impl Operation<'_> {
         }
         if self.target.is_some_and(|kind| note.backups.vanished.contains(&kind)) {
             made.warnings.push(format!("the earlier backups have vanished from {}", catalog.location));
+        } else if let Some(previous) = self.target.and_then(|kind| note.backups.vanished_latest(kind)) {
+            made.warnings.push(format!("the previous backup, {previous}, has vanished from {}", catalog.location));
         }
         if store.local_path().is_some_and(|path| self.volumes.shares_file_system(self.instance, path)) {
             made.warnings.push(

@@ -60,8 +60,9 @@ impl Operation<'_> {
     /// # Errors
     /// The store cannot be read, or has no such backup.
     pub fn verify(&self, store: &dyn Store, selection: Selection<'_>) -> Result<Vec<Verdict>, OperationError> {
+        let before = self.history();
         let catalog = store.catalog(self.progress);
-        self.record_presence(store, &catalog)?;
+        self.record_presence(store, &before, &catalog)?;
         if self.target.is_none() && catalog.as_ref().is_err_and(OperationError::is_missing_target) {
             // Nothing else would end the report of a disk that was thrown away.
             self.update_history(|history| history.retain(&store.location(), |_| false))?;
@@ -101,10 +102,12 @@ impl Operation<'_> {
         store.shared_name().unwrap_or_else(|| self.node.to_string())
     }
 
-    /// Remembers whether the backups that were made in the configured target have vanished.
+    /// Remembers whether the backups that were made in the configured target have vanished. `before` is the history
+    /// from before the listing, which may lack a backup that was made meanwhile.
     pub(super) fn record_presence(
         &self,
         store: &dyn Store,
+        before: &BackupHistory,
         listed: &Result<Catalog, OperationError>,
     ) -> Result<(), OperationError> {
         let Some(kind) = self.target else { return Ok(()) };
@@ -112,17 +115,27 @@ impl Operation<'_> {
         // A new cluster may have taken over the hosts with their volumes.
         let is_of_volumes =
             |entry: &Entry| entry.metadata.as_ref().is_ok_and(|made| !made.volume_ids().is_disjoint(&ids));
-        let has_any = match listed {
-            Ok(catalog) => catalog.entries().iter().any(|entry| !self.is_foreign(entry) || is_of_volumes(entry)),
-            Err(error) if error.is_missing_target() => false,
+        let own = match listed {
+            Ok(catalog) => {
+                catalog.entries().iter().filter(|entry| !self.is_foreign(entry) || is_of_volumes(entry)).collect()
+            }
+            Err(error) if error.is_missing_target() => Vec::new(),
             Err(_) => return Ok(()),
         };
         self.update_history(|history| {
-            if has_any {
+            // The volumes may have come from a host with another disk at the same path.
+            let is_same_target = history.made_in.get(&kind) == Some(&self.scope_of(store));
+            if !own.is_empty() {
                 history.vanished.remove(&kind);
-            } else if history.made_in.get(&kind) == Some(&self.scope_of(store)) {
-                // The volumes may have come from a host with another disk at the same path.
+            } else if is_same_target {
                 history.vanished.insert(kind);
+            }
+            if let Some(latest) = history.latest.get_mut(&kind)
+                && before.latest.get(&kind) == Some(latest)
+            {
+                // After a failover, the note may name a backup that retention has since replaced.
+                let is_present = own.iter().any(|entry| entry.name == latest.name || entry.sequence > latest.sequence);
+                latest.has_vanished = is_same_target && !is_present;
             }
         })
     }

@@ -73,7 +73,17 @@ pub struct BackupHistory {
     pub unfinished: BTreeSet<TargetKind>,
     /// The configured targets that had none of the earlier backups when they were last listed.
     pub vanished: BTreeSet<TargetKind>,
+    pub latest: BTreeMap<TargetKind, LatestBackup>,
     pub retention_failures: BTreeMap<TargetKind, Failure>,
+}
+
+/// The last backup that was made in a configured target.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LatestBackup {
+    pub name: String,
+    pub sequence: u64,
+    /// Whether the target had neither this backup nor a later one when it was last listed.
+    pub has_vanished: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -83,6 +93,11 @@ pub struct Failure {
 }
 
 impl BackupHistory {
+    /// Returns the name of the last backup to a target, if that backup has vanished.
+    pub fn vanished_latest(&self, kind: TargetKind) -> Option<&str> {
+        self.latest.get(&kind).filter(|latest| latest.has_vanished).map(|latest| latest.name.as_str())
+    }
+
     /// Forgets what does not apply to new volumes. Deadlines stay, so that replacing volumes cannot postpone them.
     pub(super) fn forget_volumes(&mut self) {
         self.replaced.clear();

@@ -144,6 +144,23 @@ fn backups_that_have_vanished_are_noted_until_the_target_has_one_again() {
 }
 
 #[test]
+fn the_loss_of_the_latest_backup_is_noted_until_the_next_one() {
+    let (_dir, host) = new_host();
+    host.configured.set(Some(TargetKind::Directory));
+    host.write("data.img", "monday");
+    let names = [(); 3].map(|()| host.back_up_to(&mut host.store(), 3).unwrap().entry.name);
+    let history = || host.volumes.read_note("db-0").unwrap().backups;
+    for (removed, noted) in [(&names[0], None), (&names[2], Some(names[2].as_str()))] {
+        fs::remove_dir_all(host.target().join("db-0").join(removed)).unwrap();
+        assert!(host.damage(&host.store()).is_empty());
+        assert_eq!(history().vanished_latest(TargetKind::Directory), noted);
+    }
+    let made = host.back_up_to(&mut host.store(), 3).unwrap();
+    assert!(made.warnings[0].contains(&format!("{}, has vanished", names[2])), "{made:?}");
+    assert_eq!(history().vanished_latest(TargetKind::Directory), None);
+}
+
+#[test]
 fn the_backups_of_volumes_that_a_new_cluster_has_taken_over_have_not_vanished() {
     let (_dir, mut host) = new_host();
     host.configured.set(Some(TargetKind::Directory));
