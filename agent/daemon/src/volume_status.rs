@@ -78,7 +78,7 @@ pub async fn run<U: Units>(
     let mut sent = proto::VolumeReport::default();
     let mut sent_at = Instant::now();
     let mut guests = Guests::default();
-    let mut recording = JoinSet::new();
+    let mut job_events = job_events::JobEvents::new(jobs.clone(), &config.node.data_dir);
     let mut suspension = api.suspension().subscribe();
     loop {
         let faults = DiskFaults::read(&run_dir);
@@ -104,12 +104,7 @@ pub async fn run<U: Units>(
         report.problems.extend(other_problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
         report.problems.truncate(MAX_ENTRIES);
         supervisor.step(&observed, &mut starting);
-        let due = observed.iter().filter(|job| job_events::is_due(&job.record));
-        let due: Vec<_> = due.map(|job| job.id.clone()).collect();
-        recording.try_join_next();
-        if recording.is_empty() && !due.is_empty() {
-            recording.spawn(job_events::record(handle.clone(), jobs.clone(), due));
-        }
+        job_events.step(&handle, &observed);
         let is_empty = volume_reports::is_empty(&report);
         let has_changed = report != sent && !(is_empty && volume_reports::is_empty(&sent));
         if has_changed || !is_empty && sent_at.elapsed() >= REFRESH_INTERVAL {

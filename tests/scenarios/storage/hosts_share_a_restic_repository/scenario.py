@@ -105,6 +105,8 @@ with subtest("a backup that a crash interrupts is reported, and an operator list
     beta.start()
     (problem,) = wait_for_problems("backup-failed")
     assert "mail-0 failed, or was interrupted" in problem["message"], problem
+    wait_for("the event", lambda: alpha.succeed("blixard events --vm mail"),
+             lambda seen: seen.count("crashed or rebooted") == 1)
 
 with subtest("damage that a host without the volumes finds is reported, and no host forgets it"):
     alpha.wait_until_succeeds("blixard volume backups mail --on beta")
