@@ -374,11 +374,11 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm, incoming: Option<Incomi
     storage
         .iter()
         .try_for_each(|storage| shared_storage::admit(run_dir, &installed.unit, storage, &ids, reception.is_some()))?;
+    socket_access::grant_root_access(run_dir, runner, &installed.work_dir, &ids);
     ids.drop_privileges().map_err(|source| LauncherError::Account { name: name(), source })?;
     fd_link::remove_all(&installed.work_dir)
         .map_err(|source| LauncherError::WorkDir { path: installed.work_dir.clone(), source })?;
     check_shares(installed, runner)?;
-    socket_access::grant_root_access(runner, &installed.work_dir);
     let credentials =
         credentials::read(runner, &installed.unit).and_then(|disk| credentials::install(&installed.work_dir, disk));
     credentials.map_err(|source| LauncherError::Credentials { name: name(), source })?;

@@ -2,44 +2,61 @@
 //!
 //! Only the VM user can open them, and the agent is root without capabilities, so an ACL grants it access. Cloud Hypervisor
 //! sets a umask that clears the ACL's mask, so a helper process restores the mask whenever a socket is created. Without an
-//! ACL, as on ZFS by default, the same helper opens the sockets to the VM's group, of which the agent is a member.
+//! ACL, as on ZFS by default, the same helper gives the sockets to the agent's group, whose members can already
+//! use them through the API.
 
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
 use rustix::fs::{Mode, XattrFlags, inotify, setxattr};
-use rustix::process::umask;
+use rustix::process::{getegid, umask};
 
 use super::vsock::{self, VsockEndpoint};
+use crate::account::AccountIds;
+use crate::files::pinned::Pinned;
+use crate::run_dir::RunDir;
 use crate::runner::{GUEST_AGENT_SOCKET, Runner, VNC_SOCKET};
 
 const SOCKETS: [&str; 3] = [vsock::SOCKET, VNC_SOCKET, GUEST_AGENT_SOCKET];
 /// The extended attribute for a directory's default ACL, which new files inherit.
 const DEFAULT_ACL_XATTR: &str = "system.posix_acl_default";
 
-/// Grants root access to the sockets that the runner will create. Runs as the VM user.
-pub fn grant_root_access(runner: &Runner, work_dir: &Path) {
-    let has_vsock_socket = matches!(vsock::endpoint(runner, work_dir), Some(VsockEndpoint::Socket(_)));
-    if !(has_vsock_socket || runner.has_display() || runner.has_guest_agent()) {
-        return;
-    }
+/// Grants root access to the sockets that the runner will create as `account`. Runs as root.
+pub fn grant_root_access(run_dir: &RunDir, runner: &Runner, work_dir: &Path, account: &AccountIds) {
     let attempt = || -> io::Result<()> {
-        let has_acl = setxattr(work_dir, DEFAULT_ACL_XATTR, &root_acl(), XattrFlags::empty()).is_ok();
+        if !account.run_as(|| has_sockets(runner, work_dir)).map_err(io::Error::other)? {
+            return Ok(());
+        }
+        let set = account.run_as(|| setxattr(work_dir, DEFAULT_ACL_XATTR, &root_acl(), XattrFlags::empty()));
+        let has_acl = set.map_err(io::Error::other)?.is_ok();
         if has_acl {
             // The kernel ignores the umask for files under a default ACL, but not for sockets, so keep the group bits.
             let _ = umask(Mode::RWXO);
         }
         if !has_acl || runner.uses_hypervisor("cloud-hypervisor") {
-            Command::new(std::env::current_exe()?).args(["gate", "vsock"]).arg(work_dir).spawn()?;
+            let mut ids = account.clone();
+            if !has_acl {
+                // It must be the primary group: a hypervisor may trace a process whose uid and gid equal its own.
+                ids.gid = fs::metadata(run_dir.path())?.gid();
+                ids.groups.push(account.gid);
+            }
+            let mut helper = Command::new(std::env::current_exe()?);
+            helper.args(["gate", "vsock"]).arg(work_dir);
+            ids.run_as(|| helper.spawn()).map_err(io::Error::other)??;
         }
         Ok(())
     };
     if let Err(error) = attempt() {
         eprintln!("blixard gate: cannot give the agent access to the hypervisor's sockets: {error}");
     }
+}
+
+fn has_sockets(runner: &Runner, work_dir: &Path) -> bool {
+    let has_vsock_socket = matches!(vsock::endpoint(runner, work_dir), Some(VsockEndpoint::Socket(_)));
+    has_vsock_socket || runner.has_display() || runner.has_guest_agent()
 }
 
 /// Keeps the sockets in `work_dir` accessible to the agent until the unit stops. Runs as the VM user.
@@ -50,16 +67,20 @@ pub fn maintain_acl(work_dir: &Path) -> io::Result<()> {
     let created = inotify::init(inotify::CreateFlags::CLOEXEC)?;
     inotify::add_watch(&created, work_dir, inotify::WatchFlags::CREATE | inotify::WatchFlags::MOVED_TO)?;
     loop {
-        SOCKETS.iter().try_for_each(|socket| restore_mask(&work_dir.join(socket)))?;
+        SOCKETS.iter().try_for_each(|socket| open_to_own_group(&work_dir.join(socket)))?;
         wait_for_event(&created)?;
     }
 }
 
-/// Restores the ACL's mask. On a file with an ACL, the mode's group bits are the mask, so the group gains nothing.
-fn restore_mask(socket: &Path) -> io::Result<()> {
-    match fs::set_permissions(socket, fs::Permissions::from_mode(0o770)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
+/// Opens a socket to this process's group. With an ACL, the mode's group bits are its mask, so only root gains access.
+fn open_to_own_group(path: &Path) -> io::Result<()> {
+    match Pinned::open(path) {
+        Ok(socket) if socket.metadata.file_type().is_socket() => {
+            chown(socket.path(), None, Some(getegid().as_raw()))?;
+            fs::set_permissions(socket.path(), fs::Permissions::from_mode(0o770))
+        }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
     }
 }
 
