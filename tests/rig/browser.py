@@ -91,5 +91,6 @@ def weigh(page: Page) -> Callable[[], int]:
     tools.on("Network.responseReceived", lambda news: add(news["requestId"], news["response"]["encodedDataLength"]))
     tools.on("Network.dataReceived", lambda news: add(news["requestId"], news["encodedDataLength"]))
     tools.on("Network.loadingFinished", lambda news: got.update({news["requestId"]: news["encodedDataLength"]}))
+    page.on("websocket", lambda socket: socket.on("framereceived", lambda data: add(socket.url, len(data))))
     tools.send("Network.enable")
     return lambda: sum(got.values())

@@ -86,7 +86,7 @@ pub async fn serve_connection(
         .max_header_list_size(MAX_HEAD_BYTES.into())
         .initial_connection_window_size(WINDOW_BYTES)
         .keep_alive_interval(PING_INTERVAL);
-    let mut served = std::pin::pin!(builder.serve_connection(TokioIo::new(connection), service));
+    let mut served = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), service));
     // Connection errors are ignored: they concern only the client.
     if timeout(UNAUTHENTICATED_LIFETIME, &mut served).await.is_ok() {
         return;

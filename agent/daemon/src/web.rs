@@ -17,6 +17,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use tonic::transport::server::UdsConnectInfo;
 use tonic::{Code, Status};
 
+use crate::api::middleware::concurrency::WebStreamLimiter;
 use crate::api::{AuthenticatedApi, Credential, Service};
 use crate::http_listener::Authenticated;
 
@@ -46,19 +47,22 @@ pub fn routes(api: Service, host: NodeName) -> Router {
         None => Err(WebError(Status::unavailable("this host is not a member of a cluster yet"))),
     };
     let admit = middleware::from_fn_with_state((api, host), authenticate);
-    let page = Router::new()
+    let streams = Router::new()
         .route("/page/live", get(status_stream::follow))
-        .route("/page/hosts/{name}", get(details::host))
-        .route("/page/instances/{name}", get(details::instance))
         .route("/page/instances/{name}/log", get(details::log))
         .route("/page/instances/{name}/console", get(console::open_serial))
         .route("/page/instances/{name}/display", get(console::open_graphical))
+        .route("/page/tasks/{name}/log", get(details::task_log))
+        .route_layer(middleware::from_fn_with_state(WebStreamLimiter::default(), limit_streams));
+    let page = Router::new()
+        .merge(streams)
+        .route("/page/hosts/{name}", get(details::host))
+        .route("/page/instances/{name}", get(details::instance))
         .route("/page/instances/{name}/usage", get(usage::of_instance))
         .route("/page/instances/{name}/restore-points", get(volumes::restore_points))
         .route("/page/hosts/{name}/usage", get(usage::of_host))
         .route("/page/usage", get(usage::current))
         .route("/page/tasks", get(details::tasks))
-        .route("/page/tasks/{name}/log", get(details::task_log))
         .route("/page/volume-jobs", get(volumes::jobs))
         .route("/page/consoles/{id}", post(console::send_input))
         .route("/page/actions", post(actions::act))
@@ -102,6 +106,17 @@ async fn authenticate(State((api, host)): State<(Service, NodeName)>, mut reques
     }
     request.extensions_mut().insert(caller_api);
     (Extension(Authenticated), next.run(request).await).into_response()
+}
+
+/// Refuses a stream that would leave the user no calls for other requests.
+async fn limit_streams(
+    State(limiter): State<WebStreamLimiter>,
+    Extension(api): Extension<AuthenticatedApi>,
+    request: Request,
+    next: Next,
+) -> Result<Response<tonic::body::Body>, WebError> {
+    let permit = limiter.acquire(&api.caller(Freshness::Stale).await?.person)?;
+    Ok(next.run(request).await.map(|body| permit.attach_to(tonic::body::Body::new(body))))
 }
 
 async fn add_security_headers(mut response: Response) -> Response {

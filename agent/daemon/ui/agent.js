@@ -41,11 +41,15 @@ export async function request(path, options = {}) {
   return successful(await fetch(`page/${path}`, { ...options, headers }));
 }
 
+/** Requests a response that stays open until `signal` aborts. @param {string} path @param {AbortSignal} signal */
+export const openStream = async (path, signal) =>
+  successful(await fetchStream(path, { authorization: `Bearer ${key()}` }, signal));
+
 /** Opens the status stream, or takes over the one that first-request.js has opened. @param {AbortSignal} signal */
 export async function openStatusStream(signal) {
   const first = firstRequest;
   firstRequest = null;
-  if (!first || first.end.signal.aborted) return request("live", { signal });
+  if (!first || first.end.signal.aborted) return openStream("live", signal);
   signal.addEventListener("abort", () => first.end.abort());
   return successful(await first.response);
 }
@@ -77,8 +81,8 @@ export async function* objects(response) {
 const sleep = (ms) => new Promise((resume) => setTimeout(resume, ms));
 
 /**
- * Restarts `work` whenever it finishes, until `signal` aborts. Pauses while the tab is hidden, because over HTTP/1.1 a
- * browser shares six connections among all its tabs.
+ * Restarts `work` whenever it finishes, until `signal` aborts. Pauses while the tab is hidden, because the agent
+ * limits the streams of a user.
  * @param {AbortSignal} signal @param {(signal: AbortSignal) => Promise<unknown>} work
  * @param {(error: unknown) => void} failed @param {number} delayMs the pause between two runs
  */

@@ -1,7 +1,7 @@
 // The serial console of an instance. It opens only on request, because opening it records an audit event.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { chunks, explain, request } from "./agent.js";
+import { chunks, explain, openStream, request } from "./agent.js";
 import { html, Panel } from "./components.js";
 
 /** Maximum number of characters per request. */
@@ -23,7 +23,7 @@ export function Console({ instance }) {
     /** @type {((keys: string) => void) | undefined} */
     let send;
     const attach = async () => {
-      const response = await request(`instances/${instance}/console`, { signal: end.signal });
+      const response = await openStream(`instances/${instance}/console`, end.signal);
       const path = `consoles/${response.headers.get("blixard-console")}`;
       send = inOrder(path, (error) => setRemark(`Cannot send input: ${explain(error)}`));
       setRemark("Keyboard input is sent to the guest. Press Shift-Tab to leave.");

@@ -1,7 +1,7 @@
 // The graphical console of an instance. It opens only on request, because opening it records an audit event.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { chunks, explain, request } from "./agent.js";
+import { chunks, explain, openStream, request } from "./agent.js";
 import { html, Panel } from "./components.js";
 
 /** Maximum number of bytes per request. */
@@ -20,7 +20,7 @@ export function Display({ instance }) {
     const end = new AbortController();
     const attach = async () => {
       const { default: RFB } = await import("@novnc/novnc");
-      const response = await request(`instances/${instance}/display`, { signal: end.signal });
+      const response = await openStream(`instances/${instance}/display`, end.signal);
       const channel = new Channel(`consoles/${response.headers.get("blixard-console")}`);
       const rfb = new RFB(target, channel);
       rfb.scaleViewport = true;

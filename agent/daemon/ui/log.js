@@ -1,7 +1,7 @@
 // The log of an instance or task: streamed from its current host, and fetched from its previous hosts.
 
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
-import { explain, objects, repeat, request } from "./agent.js";
+import { explain, objects, openStream, repeat } from "./agent.js";
 import { fault, html, moment, Panel } from "./components.js";
 
 const MAX_LINES = 1000;
@@ -33,7 +33,7 @@ class LogReader {
     let mayHaveGap = shownUntil > 0;
     const query = new URLSearchParams({ host, follow: String(follow), search: this.search });
     try {
-      for await (const batch of objects(await request(`${this.path}?${query}`, { signal }))) {
+      for await (const batch of objects(await openStream(`${this.path}?${query}`, signal))) {
         const added = /** @type {LogLine[]} */ (batch.lines).filter((line) => line.at > shownUntil);
         if (mayHaveGap && added.length && added.length === batch.lines.length) {
           added.unshift({ at: added[0].at, text: GAP, by_systemd: true });

@@ -26,6 +26,10 @@ use crate::client::{Connection, Route, connection};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 
+mod sockets;
+
+use sockets::Tickets;
+
 const DEFAULT_PORT: u16 = 7423;
 const LINK_TTL: Duration = Duration::from_secs(600);
 
@@ -49,6 +53,7 @@ enum Key {
 struct ProxyState {
     agent: Connection,
     key: Arc<Mutex<Key>>,
+    tickets: Tickets,
 }
 
 /// Serves the web UI until the process is terminated.
@@ -75,10 +80,12 @@ pub async fn web(WebArgs { port, options }: &WebArgs) -> CliResult {
     let key = Key::Link { hash: password_hash(&link_key), until: Instant::now() + LINK_TTL };
     // The HTML document is public. gRPC calls are not forwarded.
     let document = get(async |State(proxy): State<ProxyState>, request: Request| forward(proxy.agent, request).await);
+    let tickets = Tickets::default();
     let routes = Router::new()
         .route("/", document)
         .route("/page/{*rest}", any(authenticate))
-        .with_state(ProxyState { agent, key: Arc::new(Mutex::new(key)) });
+        .route("/sockets/{ticket}", get(sockets::redeem).with_state(tickets.clone()))
+        .with_state(ProxyState { agent, key: Arc::new(Mutex::new(key)), tickets });
     http_listener::accept(listener, |tcp| {
         http_listener::serve_connection(tcp, routes.clone(), http::Extensions::new())
     })
@@ -107,7 +114,12 @@ async fn authenticate(State(proxy): State<ProxyState>, request: Request) -> Resp
         return (StatusCode::UNAUTHORIZED, "this link was already used or has expired; run `blixard web` again")
             .into_response();
     }
-    (Extension(Authenticated), forward(proxy.agent, request).await).into_response()
+    let accepts_ticket = request.headers().contains_key(sockets::TICKET);
+    let mut response = forward(proxy.agent, request).await;
+    if accepts_ticket && response.status().is_success() {
+        response = proxy.tickets.issue(response);
+    }
+    (Extension(Authenticated), response).into_response()
 }
 
 async fn forward(agent: Connection, request: Request) -> Response {

@@ -3,7 +3,7 @@
 pub(crate) mod audit;
 pub(super) mod auth;
 pub(super) mod caller;
-pub(super) mod concurrency;
+pub(crate) mod concurrency;
 pub mod permissions;
 pub(super) mod redaction;
 pub(super) mod routing;

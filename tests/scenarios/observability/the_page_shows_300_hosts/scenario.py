@@ -9,14 +9,45 @@ from browser import Browser, expect, photograph, weigh
 from crowd import Crowd
 
 time_limit(400)
+# Opens status streams, as further windows would, until one fails. Returns their number and the error.
+OPEN_STREAMS = """async () => {
+  const { objects, openStatusStream } = await import("./agent.js");
+  window.streams = new AbortController();
+  setTimeout(() => streams.abort(), 60000);
+  for (let opened = 0; ; opened++) {
+    try {
+      await objects(await openStatusStream(streams.signal)).next();
+    } catch (error) {
+      return [opened, error.message];
+    }
+  }
+}"""
+
+with subtest("no request waits behind streams, and a stream beyond the limit is refused until another closes"):
+    crowd = Crowd(6)
+    browser, link = Browser(), crowd.link()
+    page = browser.page()
+    page.goto(link)
+    expect(page.get_by_role("heading", level=1)).to_have_text("Overview")
+    sockets = []
+    page.on("websocket", lambda socket: sockets.append(socket.url))
+    opened, refusal = page.evaluate(OPEN_STREAMS)
+    assert opened == 23 and "allows 24 per user" in refusal, (opened, refusal)
+    assert page.evaluate("async () => (await (await import('./agent.js')).request('tasks')).json()") == []
+    assert page.request.get(sockets[0].replace("ws:", "http:")).status == 404
+    window = page.context.new_page()
+    window.goto(link.split("#")[0] + "#/tasks")
+    expect(window.get_by_role("alert")).to_contain_text("too many open windows")
+    page.evaluate("streams.abort()")
+    expect(window.get_by_role("heading", level=1)).to_have_text("Tasks")
+    page.context.close()
 
 with subtest("300 hosts run 1,000 VMs"):
-    crowd = Crowd(6)
     crowd.simulate(300)
     crowd.declare(1000)
 
 with subtest("the overview loads them all in 100 kB, also on a worker"):
-    browser, link = Browser(), crowd.link(host=3)
+    link = crowd.link(host=3)
     page = browser.page()
     weight = weigh(page)
     page.goto(link)

@@ -10,6 +10,8 @@ use tonic::body::Body;
 
 /// Maximum open requests: in total, and per user. A connection between hosts has 64 streams, and root needs some.
 const MAX_CALLS: (usize, usize) = (56, 32);
+/// Maximum open streams of the web UI: in total, and per user. Each is also a call, so the rest remains for requests.
+const MAX_WEB_STREAMS: (usize, usize) = (MAX_CALLS.0 - 8, MAX_CALLS.1 - 8);
 /// Timeout for acquiring a permit. Requests queue because `blixard top` queries all hosts at once.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -27,7 +29,7 @@ impl RequestLimiter {
     pub async fn acquire(&self, user: &str) -> Result<Permit, Status> {
         let mut changes = self.0.subscribe();
         let taken = async {
-            while !self.0.send_if_modified(|open| try_acquire(open, user)) {
+            while !self.0.send_if_modified(|open| try_acquire(open, user, MAX_CALLS.0, MAX_CALLS.1)) {
                 changes.changed().await.expect("the limiter owns the sender");
             }
             Permit { limiter: self.clone(), user: user.to_owned() }
@@ -43,10 +45,28 @@ impl RequestLimiter {
     }
 }
 
+/// Counts the open streams of the web UI for each user.
+#[derive(Clone, Default)]
+pub(crate) struct WebStreamLimiter(RequestLimiter);
+
+impl WebStreamLimiter {
+    /// Never waits, because the other streams may stay open for hours.
+    pub fn acquire(&self, user: &str) -> Result<Permit, Status> {
+        let Self(limiter) = self;
+        let (all, own) = MAX_WEB_STREAMS;
+        if limiter.0.send_if_modified(|open| try_acquire(open, user, all, own)) {
+            return Ok(Permit { limiter: limiter.clone(), user: user.to_owned() });
+        }
+        Err(Status::resource_exhausted(format!(
+            "too many open windows, logs and consoles: this host allows {own} per user and {all} in total; hint: close \
+             some of them"
+        )))
+    }
+}
+
 /// Counts one more request for `user` if the limits allow it, and returns whether they did.
-fn try_acquire(open: &mut BTreeMap<String, usize>, user: &str) -> bool {
-    let has_capacity =
-        open.values().sum::<usize>() < MAX_CALLS.0 && open.get(user).is_none_or(|own| *own < MAX_CALLS.1);
+fn try_acquire(open: &mut BTreeMap<String, usize>, user: &str, max_total: usize, max_own: usize) -> bool {
+    let has_capacity = open.values().sum::<usize>() < max_total && open.get(user).is_none_or(|own| *own < max_own);
     if has_capacity {
         *open.entry(user.to_owned()).or_default() += 1;
     }
