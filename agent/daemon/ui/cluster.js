@@ -30,6 +30,8 @@ export const connection = {
   refusal: /** @type {string | null} */ (null),
   /** Whether the agent serves another version of the web UI than this tab has. */
   isOutdated: false,
+  /** How far the agent's clock is ahead of the browser's, less the delay of the latest status. */
+  clockOffsetMs: 0,
 };
 
 /** Dispatches `change` after each change of `cluster` or `connection`. */
@@ -82,6 +84,7 @@ async function follow(signal) {
       cluster.hosts = merged(isSnapshot ? new Map() : cluster.hosts, message.hosts);
       cluster.instances = merged(isSnapshot ? new Map() : cluster.instances, message.instances);
       connection.fault = "";
+      connection.clockOffsetMs = message.now - Date.now();
       isSnapshot = false;
       clearTimeout(timer);
       timer = setTimeout(() => late.abort(), message.next_ms + STATUS_TIMEOUT_MS);

@@ -1,11 +1,9 @@
 // The serial console of an instance. It opens only on request, because opening it records an audit event.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { chunks, explain, openStream, request } from "./agent.js";
+import { chunks, explain, openStream } from "./agent.js";
 import { html, Panel } from "./components.js";
-
-/** Maximum number of characters per request. */
-const MAX_INPUT_CHARS = 4096;
+import { consoleInput } from "./console-input.js";
 
 /** @param {{instance: string}} props */
 export function Console({ instance }) {
@@ -24,11 +22,10 @@ export function Console({ instance }) {
     let send;
     const attach = async () => {
       const response = await openStream(`instances/${instance}/console`, end.signal);
-      const path = `consoles/${response.headers.get("blixard-console")}`;
-      send = inOrder(path, (error) => setRemark(`Cannot send input: ${explain(error)}`));
+      const input = consoleInput(response);
+      send = (keys) => input.send(new TextEncoder().encode(keys));
       setRemark("Keyboard input is sent to the guest. Press Shift-Tab to leave.");
-      // A sandboxed frame has no origin that could be named.
-      for await (const output of chunks(response.body)) terminal.postMessage(output, "*");
+      await Promise.race([show(response, terminal), input.failure]);
       return "The console closed because the VM stopped.";
     };
     const run = async () => {
@@ -72,25 +69,8 @@ export function Console({ instance }) {
   <//>`;
 }
 
-/**
- * Returns a function that sends input, one request at a time.
- * @param {string} path @param {(error: unknown) => void} failed
- */
-function inOrder(path, failed) {
-  /** @type {string[]} */
-  let waiting = [];
-  let isSending = false;
-  return async (/** @type {string} */ keys) => {
-    waiting = waiting.concat([...keys]);
-    if (isSending) return;
-    isSending = true;
-    try {
-      while (waiting.length) await request(path, { method: "POST", body: waiting.splice(0, MAX_INPUT_CHARS).join("") });
-    } catch (error) {
-      // Drop the queued input: without its beginning, it could form a different command.
-      waiting = [];
-      failed(error);
-    }
-    isSending = false;
-  };
+/** Passes a console's output to the terminal until it ends. @param {Response} response @param {Window} terminal */
+async function show(response, terminal) {
+  // A sandboxed frame has no origin that could be named.
+  for await (const output of chunks(response.body)) terminal.postMessage(output, "*");
 }

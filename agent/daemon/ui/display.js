@@ -1,11 +1,9 @@
 // The graphical console of an instance. It opens only on request, because opening it records an audit event.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { chunks, explain, openStream, request } from "./agent.js";
+import { chunks, explain, openStream } from "./agent.js";
 import { html, Panel } from "./components.js";
-
-/** Maximum number of bytes per request. */
-const MAX_INPUT_BYTES = 16384;
+import { consoleInput } from "./console-input.js";
 
 /** @param {{instance: string}} props */
 export function Display({ instance }) {
@@ -21,7 +19,8 @@ export function Display({ instance }) {
     const attach = async () => {
       const { default: RFB } = await import("@novnc/novnc");
       const response = await openStream(`instances/${instance}/display`, end.signal);
-      const channel = new Channel(`consoles/${response.headers.get("blixard-console")}`);
+      const input = consoleInput(response);
+      const channel = new Channel(input.send);
       const rfb = new RFB(target, channel);
       rfb.scaleViewport = true;
       rfb.background = "#000";
@@ -29,7 +28,7 @@ export function Display({ instance }) {
       viewer.current = rfb;
       try {
         const closed = new Promise((resolve) => rfb.addEventListener("disconnect", resolve));
-        await Promise.race([channel.receive(response), closed]);
+        await Promise.race([channel.receive(response), closed, input.failure]);
       } finally {
         channel.close();
       }
@@ -75,35 +74,15 @@ class Channel {
   onclose = null;
   onopen = null;
   onerror = null;
-  /** @type {number[]} */
-  #waiting = [];
-  #isSending = false;
-  #path;
 
-  /** @param {string} path */
-  constructor(path) {
-    this.#path = path;
+  /** @param {(data: Uint8Array) => void} send */
+  constructor(send) {
+    this.send = send;
   }
 
   /** @param {Response} response */
   async receive(response) {
     for await (const chunk of chunks(response.body)) this.onmessage?.({ data: chunk.slice().buffer });
-  }
-
-  /** Sends data in order, one request at a time. @param {Uint8Array} data */
-  async send(data) {
-    this.#waiting.push(...data);
-    if (this.#isSending) return;
-    this.#isSending = true;
-    try {
-      while (this.#waiting.length && this.readyState === "open") {
-        await request(this.#path, { method: "POST", body: new Uint8Array(this.#waiting.splice(0, MAX_INPUT_BYTES)) });
-      }
-    } catch {
-      // The protocol cannot continue after a gap.
-      this.close();
-    }
-    this.#isSending = false;
   }
 
   close() {

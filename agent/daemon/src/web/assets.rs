@@ -46,13 +46,14 @@ pub(super) static PRELOADED: [Asset; 11] = [
     asset!("overview.js"),
 ];
 
-pub(super) static ON_DEMAND: [Asset; 23] = [
+pub(super) static ON_DEMAND: [Asset; 24] = [
     asset!("action-dialog.js"),
     asset!("actions.js"),
     asset!("busiest.js"),
     asset!("chart.js"),
     asset!("console.js"),
     asset!("console-frame.js"),
+    asset!("console-input.js"),
     asset!("display.js"),
     asset!("events.js"),
     asset!("graphs.js"),

@@ -3,14 +3,17 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use axum::Extension;
 use axum::body::{Body, Bytes};
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Response};
 use blixard_cluster::pki::random;
+use blixard_cluster::server::now;
 use blixard_core::types::Hash;
 use blixard_proto::api::AttachRequest;
+use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -74,12 +77,26 @@ async fn open(
     Ok((headers, Body::from_stream(output)).into_response())
 }
 
+#[derive(Deserialize)]
+pub(super) struct Delivery {
+    /// The Unix time in milliseconds, by this agent's clock, from which the input is dropped. A browser cannot recall a
+    /// request that is stuck in the network.
+    deadline: Option<u64>,
+}
+
 pub(super) async fn send_input(
     State(consoles): State<Consoles>,
     Path(id): Path<Hash>,
+    Query(Delivery { deadline }): Query<Delivery>,
     data: Bytes,
 ) -> Result<(), WebError> {
     let closed = || WebError(Status::not_found("the console is closed"));
     let keys = consoles.open().get(&id).and_then(mpsc::WeakSender::upgrade).ok_or_else(closed)?;
-    keys.send(AttachRequest { data: data.into(), ..AttachRequest::default() }).await.map_err(|_| closed())
+    let late = || WebError(Status::deadline_exceeded("input arrived too late and was dropped"));
+    let remaining = deadline.map_or(Duration::MAX, |at| Duration::from_millis(at.saturating_sub(now().0)));
+    if remaining.is_zero() {
+        return Err(late());
+    }
+    let sent = keys.send(AttachRequest { data: data.into(), ..AttachRequest::default() });
+    tokio::time::timeout(remaining, sent).await.map_err(|_| late())?.map_err(|_| closed())
 }

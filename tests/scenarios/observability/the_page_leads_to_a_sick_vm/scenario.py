@@ -242,7 +242,7 @@ with subtest("a user who is limited to one VM sees no other, no error and no hos
     assert failures == [], failures
     tenant.close()
 
-with subtest("an operator types into the console of a VM on another host, until the user is removed"):
+with subtest("an operator types into the console of a VM on another host"):
     wait_for_answer(alpha, "web-0")
     open_view(operator, "vms/web-0", "web-0")
     button(operator, "Open console").click()
@@ -262,8 +262,8 @@ with subtest("an operator types into the console of a VM on another host, until 
     # The next session replays that query, and must not answer it.
     button(operator, "Close console").click()
     typed = []
-    earlier_session = reply.value.url
-    operator.on("request", lambda sent: sent.post_data and sent.url != earlier_session and typed.append(sent.post_data))
+    earlier_session = reply.value.url.split("?")[0]
+    operator.on("request", lambda sent: sent.post_data and earlier_session not in sent.url and typed.append(sent.post_data))
     button(operator, "Open console").click()
     expect(screen).to_contain_text("reddish")
     operator.keyboard.type("\necho $((7 * 8))x\n")
@@ -272,6 +272,24 @@ with subtest("an operator types into the console of a VM on another host, until 
     photograph(operator, "console", "iframe")
     operator.keyboard.press("Shift+Tab")
     expect(button(operator, "Close console")).to_be_focused()
+
+with subtest("input that is stuck in the network closes the console, and the agent drops it when it arrives"):
+    held = []
+    operator.route("**/page/consoles/*", lambda route: held.append(route.request), times=1)
+    terminal.get_by_label("Terminal input").press_sequentially("#echo late\n")
+    expect(region(operator, "Console")).to_contain_text("closed: input that did not arrive within 10 s was dropped")
+    # A stalled network also hides from the agent that the console has closed, so the request goes to an open one.
+    with operator.expect_response("**/web-0/console") as opened:
+        button(operator, "Open console").click()
+    [stuck] = held
+    late = re.sub(r"consoles/\w+", f"consoles/{opened.value.headers['blixard-console']}", stuck.url)
+    assert "too late" in operator.request.post(late, headers=stuck.headers, data=stuck.post_data).text()
+    expect(screen).to_contain_text("56x")
+    operator.keyboard.type("echo $((8 * 9))x\n")
+    expect(screen).to_contain_text("72x")
+    expect(screen).not_to_contain_text("echo late")
+
+with subtest("a removed user is signed out"):
     alpha.succeed("blixard user rm oncall")
     expect(operator.get_by_label("Password")).to_be_visible()
     operator.close()
