@@ -14,7 +14,7 @@ for packages in TARGET.glob("python/lib/*/site-packages"):  # tests/all installs
 
 from playwright.sync_api import Locator, Page, ViewportSize, expect, sync_playwright  # noqa: E402
 
-__all__ = ["Browser", "expect", "open_display", "photograph", "weigh"]
+__all__ = ["PHONE", "Browser", "expect", "open_display", "photograph", "weigh"]
 
 DESK: ViewportSize = {"width": 1360, "height": 860}
 PHONE: ViewportSize = {"width": 390, "height": 844}

@@ -10,6 +10,7 @@ pub mod http_listener;
 mod manifest_upload;
 mod metrics;
 mod notifications;
+pub mod power_off;
 pub mod reconciler;
 pub mod telemetry;
 pub mod usage;

@@ -38,9 +38,12 @@ function ActionDialog({ name, action, subjects, onClose }) {
   const [to, setTo] = useState("");
   const hasTarget = name !== "move" || to !== "";
   const requests = subjects.map(({ fields }) => ({ action: name, to, ...fields }));
-  const plans = usePlans(action.plan && hasTarget ? requests : []);
+  const [attempt, setAttempt] = useState(0);
+  const plans = usePlans(action.plan && hasTarget ? requests : [], attempt);
   const isPlanning = Boolean(action.plan) && hasTarget && plans.length < subjects.length;
   const isRefused = action.plan === "required" && plans.some(({ error }) => error);
+  const [typed, setTyped] = useState("");
+  const lacksName = action.requiresName && typed.trim() !== subjects[0].label;
 
   // For each subject that was sent, its error, or an empty string if the cluster has accepted the action.
   const [results, setResults] = useState(/** @type {string[]} */ ([]));
@@ -70,21 +73,32 @@ function ActionDialog({ name, action, subjects, onClose }) {
     if (result === undefined) return [html`<b>${label}</b>`, plan && planLines(plan), problem(error)];
     return html`<b>${label}</b> ${result ? badge("bad", "failed") : badge("good", "accepted")} ${problem(result)}`;
   });
-  const heading = `${action.title} ${isSingle ? subjects[0].label : `${subjects.length} VMs`}`;
-  const isBlocked = !hasTarget || isPlanning || isRefused || isSending;
+  const target = isSingle ? subjects[0].label : `${subjects.length} VMs`;
+  const heading = action.heading?.(target) ?? `${action.title} ${target}`;
+  const isBlocked = !hasTarget || isPlanning || isRefused || lacksName || isSending;
   return html`<dialog ref=${dialog} aria-label=${heading} onClose=${onClose}>
     <form onSubmit=${submit}>
       <h2>${heading}?</h2>
       <p>${action.effect}</p>
+      ${action.risk && html`<p class="bad words">${action.risk}</p>`}
       ${name === "move" && html`<${TargetPicker} subjects=${subjects} value=${to} onChange=${setTo} disabled=${isSending || isFinished} />`}
       <div class="stack" role="status">${isSingle ? items : lines(items)}${isPlanning && "Computing the plan…"}</div>
+      ${action.requiresName && html`<${NameField} name=${subjects[0].label} onInput=${setTyped} />`}
       <div class="row">
-        <button type="button" class="last" onClick=${close}>${isFinished || isSending ? "Close" : "Cancel"}</button>
+        ${isRefused && html`<button type="button" onClick=${() => setAttempt(attempt + 1)}>Plan again</button>`}
+        <button type="button" class="last" autofocus=${action.requiresName} onClick=${close}>${isFinished || isSending ? "Close" : "Cancel"}</button>
         ${!isFinished && html`<button class="first" disabled=${isBlocked}>${action.title}</button>`}
       </div>
     </form>
   </dialog>`;
 }
+
+/** @param {{name: string, onInput: (typed: string) => void}} props */
+const NameField = ({ name, onInput }) => html`<label class="stack">
+  <span>Type <b>${name}</b> to confirm</span>
+  <input autocomplete="off" autocapitalize="off" spellcheck=${false} maxlength="100"
+    onInput=${(/** @type {{currentTarget: HTMLInputElement}} */ event) => onInput(event.currentTarget.value)} />
+</label>`;
 
 /** @param {string | undefined} text */
 const problem = (text) => text && html`<p class="bad words" role="alert">${linked(text)}</p>`;
@@ -100,9 +114,12 @@ async function send(body) {
   return error;
 }
 
-/** Returns the plans that have arrived for these requests, in their order. @param {object[]} requests */
-function usePlans(requests) {
-  const wanted = JSON.stringify(requests);
+/**
+ * Returns the plans that have arrived for these requests, in their order.
+ * @param {object[]} requests @param {number} attempt a change loads the plans again
+ */
+function usePlans(requests, attempt) {
+  const wanted = JSON.stringify([requests, attempt]);
   const [loaded, setLoaded] = useState({ wanted, plans: /** @type {Planned[]} */ ([]) });
   useEffect(() => {
     let isCurrent = true;

@@ -24,6 +24,23 @@ const ACTIONS = {
     call: "SetAvailability",
     effect: "VMs can be placed on this host again. Any drain is cancelled.",
   },
+  reboot: {
+    title: "Reboot",
+    call: "BeginReboots",
+    effect: "The host will be drained and then rebooted. VMs that cannot leave it are down until it is back.",
+    plan: "required",
+  },
+  "confirm-dead": {
+    title: "Confirm dead",
+    heading: (host) => `Confirm that ${host} is dead`,
+    call: "ConfirmDead",
+    effect: "The cluster will assume that this host is powered off, and will start its VMs elsewhere if it can.",
+    risk:
+      "If the host has only lost its network, its VMs will run twice. That can corrupt shared storage and lose " +
+      "writes, and cannot be undone. Check that the host is off, or cut its power first.",
+    requiresName: true,
+    plan: "required",
+  },
   restart: {
     title: "Restart",
     call: "RestartInstance",
@@ -38,6 +55,13 @@ const ACTIONS = {
   },
   start: { title: "Start", call: "SetVmRunning", effect: "All instances of each VM will start." },
   stop: { title: "Stop", call: "SetVmRunning", effect: "All instances of each VM will shut down.", plan: "optional" },
+  "force-off": {
+    title: "Force off",
+    call: "PowerOffInstance",
+    effect: "All instances of the VM will be killed without a shutdown.",
+    risk: "As in a power failure, the guests lose all data that they have not written to disk.",
+    plan: "optional",
+  },
   snapshot: {
     title: "Take snapshot",
     call: "StartVolumeJob",

@@ -7,6 +7,8 @@ import { physicalCpus } from "./health.js";
 import { labels } from "./hosts.js";
 import { InstanceTable } from "./instances.js";
 import { meters } from "./map.js";
+import { problemsOf } from "./overview.js";
+import { recovery } from "./recovery.js";
 import { useDetails } from "./resource.js";
 
 const loadGraphs = async () => (await import("./graphs.js")).Graphs;
@@ -24,6 +26,8 @@ export function HostView({ name }) {
   return html`
     <div class="row"><h1>${name}</h1>${hostBadge(host)}<div class="row last">${buttons}</div></div>
     ${fault(error)}
+    ${recovery(host)}
+    ${problemsOf("host", name)}
     <div class="columns">
       <div class="stack">
         <${InstanceTable} instances=${[...cluster.instances.values()].filter((instance) => instance.node === name)} />
@@ -35,11 +39,12 @@ export function HostView({ name }) {
 }
 
 /** @param {Host} host */
-function offeredActions({ availability, held }) {
-  if (availability === "active") return ["cordon", "drain"];
+function offeredActions({ alive, availability, held }) {
+  const reboot = alive ? ["reboot"] : [];
+  if (availability === "active") return ["cordon", "drain", ...reboot];
   // Draining again shows the current plan, and accepts its downtime.
   const mayDrain = availability === "cordoned" || (availability === "draining" && held > 0);
-  return mayDrain ? ["uncordon", "drain"] : ["uncordon"];
+  return mayDrain ? ["uncordon", "drain", ...reboot] : ["uncordon", ...reboot];
 }
 
 /** @param {Host} host @param {NonNullable<HostDetails["loss"]>} impact */

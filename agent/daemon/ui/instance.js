@@ -21,6 +21,8 @@ import { Console } from "./console.js";
 import { bytes, count, duration, MIB, size } from "./format.js";
 import { hasCrashed, instanceTone } from "./health.js";
 import { Log } from "./log.js";
+import { problemsOf } from "./overview.js";
+import { recovery } from "./recovery.js";
 import { useDetails } from "./resource.js";
 
 /** Maximum number of reasons listed, and of hosts named per reason. */
@@ -50,7 +52,8 @@ export function InstanceView({ name }) {
   const hasVolumes = shown && (shown.disk_mib > 0 || Boolean(shown.volumes_host));
   return html`
     <div class="row"><h1>${name}</h1>${shown && summary(shown)}</div>
-    ${shown ? reason(shown, details) : html`<p>Instance not found.</p>`}
+    ${shown ? (reason(shown, details) ?? problemsOf("instance", name)) : html`<p>Instance not found.</p>`}
+    ${shown && recovery(cluster.hosts.get(shown.node))}
     <div class="columns">
       <div class="stack">
         ${mayCall("Logs") && html`<${Log} path="instances/${name}/log" host=${shown?.node ?? ""} earlier=${hosts} />`}
@@ -82,6 +85,7 @@ function summary(shown) {
       ${node && actionButton("restart", [instanceSubject(name)])}
       ${(node || volumes_host) && actionButton("move", [instanceSubject(name)])}
       ${actionButton(!node && state === "stopped" ? "start" : "stop", [vmSubject(vm)])}
+      ${node && state !== "unknown" && actionButton("force-off", [vmSubject(vm)])}
     </div>`;
 }
 

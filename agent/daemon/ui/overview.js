@@ -87,6 +87,13 @@ export function Problems({ matches }) {
     ${work.length > 0 && html`<${Panel} title="In progress" tone="busy">${lines(work)}<//>`}`;
 }
 
+/** Renders the problems of one host or instance, if it has any. @param {string} kind @param {string} name */
+export function problemsOf(kind, name) {
+  const own = cluster.status?.problem_details.filter(({ subject }) => subject?.kind === kind && subject.name === name);
+  if (!own?.length) return null;
+  return html`<${Panel} title="Problems" tone=${own.some(isError) ? "bad" : ""}>${lines(own.map(problemRow))}<//>`;
+}
+
 /** Renders the first few problems and operations in progress. @param {Status} status */
 function highlights(status) {
   /** @param {string} title @param {string} tone @param {Children[]} items @param {number} total */

@@ -228,9 +228,15 @@ type Subject = { label: string; fields: Record<string, string> };
 
 interface Action {
   title: string;
+  /** The heading of the dialog, if it is not the title followed by the subject. */
+  heading?: (subject: string) => string;
   /** The RPC that the user must be allowed to call. */
   call: string;
   effect: string;
+  /** What the action can destroy. */
+  risk?: string;
+  /** Whether the user must type the name of the subject. */
+  requiresName?: boolean;
   /** An optional plan does not block the action, because servers of an earlier release have none. */
   plan?: "optional" | "required";
   changesVolumes?: boolean;

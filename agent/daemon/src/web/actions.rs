@@ -10,6 +10,7 @@ use tonic::Status;
 use super::volumes::{self, Point};
 use super::{WebError, details};
 use crate::api::AuthenticatedApi;
+use crate::power_off::power_off;
 
 /// A web UI action. None abandons volumes; that requires the CLI.
 #[derive(Deserialize)]
@@ -26,6 +27,13 @@ pub(super) enum Action {
     Uncordon {
         host: String,
     },
+    Reboot {
+        host: String,
+        down_vms: Option<Vec<String>>,
+    },
+    ConfirmDead {
+        host: String,
+    },
     Restart {
         instance: String,
     },
@@ -37,6 +45,9 @@ pub(super) enum Action {
         vm: String,
     },
     Stop {
+        vm: String,
+    },
+    ForceOff {
         vm: String,
     },
     Snapshot(Point),
@@ -62,12 +73,15 @@ pub(super) async fn act(
         Action::Cordon { host } => set(&api, host, Availability::Cordoned, None).await,
         Action::Drain { host, down_vms } => set(&api, host, Availability::Draining, down_vms).await,
         Action::Uncordon { host } => set(&api, host, Availability::Active, None).await,
+        Action::Reboot { host, down_vms } => api.client().begin_reboots(reboot(host, down_vms)).await.map(drop),
+        Action::ConfirmDead { host } => api.client().confirm_dead(confirm_dead(host)).await.map(drop),
         Action::Restart { instance } => {
             api.client().restart_instance(proto::RestartInstanceRequest { instance, force: false }).await.map(drop)
         }
         Action::Move { instance, to } => move_instance(&api, instance, to).await,
         Action::Start { vm } => api.client().set_vm_running(set_running(vm, true)).await.map(drop),
         Action::Stop { vm } => api.client().set_vm_running(set_running(vm, false)).await.map(drop),
+        Action::ForceOff { vm } => force_off(&api, vm).await,
         Action::Snapshot(point) => volumes::start(&api, point.job(VolumeOperation::Snapshot)).await.map(drop),
         Action::Backup(point) => volumes::start(&api, point.job(VolumeOperation::Backup)).await.map(drop),
         Action::Verify(point) => volumes::start(&api, point.job(VolumeOperation::Verify)).await.map(drop),
@@ -92,9 +106,11 @@ pub(super) async fn plan(
         Action::Move { instance, to } => {
             Operation::Move(proto::MoveRequest { instance, to, ..proto::MoveRequest::default() })
         }
-        Action::Stop { vm } => Operation::SetVmRunning(set_running(vm, false)),
+        Action::Reboot { host, .. } => Operation::BeginReboots(reboot(host, None)),
+        Action::ConfirmDead { host } => Operation::ConfirmDead(confirm_dead(host)),
+        Action::Stop { vm } | Action::ForceOff { vm } => Operation::SetVmRunning(set_running(vm, false)),
         Action::Restore(point) => return Ok(Json(volumes::plan(&api, &point.restore()).await?)),
-        _ => return Err(Status::invalid_argument("only drain, move, stop and restore have a plan").into()),
+        _ => return Err(Status::invalid_argument("this action has no plan").into()),
     };
     let request = proto::PlanOperationRequest { operation: Some(operation) };
     Ok(Json(api.client().plan_operation(request).await?.into_inner()))
@@ -102,6 +118,15 @@ pub(super) async fn plan(
 
 fn set_running(name: String, running: bool) -> proto::SetVmRunningRequest {
     proto::SetVmRunningRequest { name, running }
+}
+
+fn reboot(host: String, down_vms: Option<Vec<String>>) -> proto::BeginRebootsRequest {
+    let accepted_downtime = down_vms.map(|vms| proto::AcceptedDowntime { vms });
+    proto::BeginRebootsRequest { nodes: vec![host], accepted_downtime, ..proto::BeginRebootsRequest::default() }
+}
+
+fn confirm_dead(name: String) -> proto::ConfirmDeadRequest {
+    proto::ConfirmDeadRequest { name, abandon_volumes: false }
 }
 
 fn set_availability(name: String, availability: Availability) -> proto::SetAvailabilityRequest {
@@ -121,6 +146,14 @@ async fn set(
     let accepted_downtime = down_vms.map(|vms| proto::AcceptedDowntime { vms });
     let request = proto::SetAvailabilityRequest { accepted_downtime, ..set_availability(name, availability) };
     api.client().set_availability(request).await.map(drop)
+}
+
+/// Stops a VM without waiting for its guests, like `blixard vm stop --force`.
+async fn force_off(api: &AuthenticatedApi, vm: String) -> Result<(), Status> {
+    let mut client = api.client();
+    client.set_vm_running(set_running(vm.clone(), false)).await?;
+    let result = power_off(&client, &vm).await;
+    result.map_err(|error| Status::unavailable(format!("{error}\nhint: the ordinary stop is still in effect")))
 }
 
 /// Prefetches the runner on the target host before the instance is stopped, like `blixard vm move`.

@@ -46,7 +46,7 @@ pub(super) static PRELOADED: [Asset; 11] = [
     asset!("overview.js"),
 ];
 
-pub(super) static ON_DEMAND: [Asset; 24] = [
+pub(super) static ON_DEMAND: [Asset; 25] = [
     asset!("action-dialog.js"),
     asset!("actions.js"),
     asset!("busiest.js"),
@@ -63,6 +63,7 @@ pub(super) static ON_DEMAND: [Asset; 24] = [
     asset!("instances.js"),
     asset!("jobs.js"),
     asset!("log.js"),
+    asset!("recovery.js"),
     asset!("resource.js"),
     asset!("restore-points.js"),
     asset!("table.js"),

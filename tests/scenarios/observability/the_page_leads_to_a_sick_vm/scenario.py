@@ -3,7 +3,7 @@
 import json
 import re
 
-from browser import Browser, expect, photograph
+from browser import PHONE, Browser, expect, photograph
 from manifests import without_vms
 
 time_limit(400)
@@ -13,6 +13,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 # A runner whose VM exits immediately.
 ENDS = (f"printf '#!/bin/sh\\necho \"cannot parse {MARKUP} in aliases\"; exit 3\\n' > bin/microvm-run; "
         "rm -f share/microvm/tap-interfaces")
+FOREVER = "exec sleep infinity"
 # Counts the separate stretches of a chart's first series, which is its only saturated blue.
 STRETCHES = """canvas => {
   const { data, width } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
@@ -111,6 +112,9 @@ with subtest("a viewer has no buttons, and the agent refuses their requests"):
     assert viewer.request.post(f"{PAGE}/page/actions", headers=own, data={"action": "drain", "host": "beta"}).status == 403
     assert viewer.request.post(f"{PAGE}/page/actions", headers=own, data={"action": "stop", "vm": "db"}).status == 403
     assert viewer.request.post(f"{PAGE}/page/plans", headers=own, data={"action": "drain", "host": "beta"}).status == 403
+    for action in ["force-off", "reboot", "confirm-dead"]:
+        fields = {"action": action, "host": "beta", "vm": "db"}
+        assert viewer.request.post(f"{PAGE}/page/actions", headers=own, data=fields).status == 403, action
     assert viewer.request.get(f"{PAGE}/page/instances/web-0/console", headers=own).status == 403
     alpha.succeed("blixard vm rm mail")
 
@@ -300,6 +304,24 @@ with subtest("an admin logs in to a guest from another machine"):
     assert gamma.succeed(remote, timeout=MAX_WAIT) == "web-0\n"
     expect(region(viewer, "Events")).to_contain_text("boss: connect to port 22 of web-0")
 
+with subtest("an operator forces off a guest that ignores the shutdown"):
+    operator = visit("night", "operator")
+    [deaf, *_] = [add_stand_in_runner(host, "deaf", "qemu", f"trap '' TERM; {FOREVER}", FOREVER) for host in hosts]
+    options = {"runners": [deaf], "failover": "manual", "stopTimeoutSeconds": 600, "minHealthySeconds": 0}
+    limited["vms"]["legacy"] = manifest(alpha)["vms"]["db"] | options
+    # The VM must run on beta, which fails below.
+    alpha.succeed("blixard node cordon alpha", "blixard node cordon gamma")
+    apply(alpha, limited)
+    wait_for_state(alpha, "legacy-0", "running")
+    act("vms/legacy-0", "Stop")
+    wait_for_state(alpha, "legacy-0", "stopping")
+    act("vms/legacy-0", "Force off", plan="legacy-0 (stop)")
+    wait_for_state(alpha, "legacy-0", "stopped")
+    alpha.wait_until_succeeds("blixard events | grep 'by night: power off legacy-0'", timeout=MAX_WAIT)
+    act("vms/legacy-0", "Start")
+    wait_for_state(alpha, "legacy-0", "running")
+    alpha.succeed("blixard node uncordon alpha", "blixard node uncordon gamma")
+
 with subtest("the impact of losing a host is predicted, and the loss is shown live"):
     card("beta").get_by_role("link", name="beta").click()
     expect(region(viewer, "If this host is lost")).to_contain_text(re.compile("Start elsewhere.*web-0"))
@@ -309,22 +331,64 @@ with subtest("the impact of losing a host is predicted, and the loss is shown li
     beta.crash()
     expect(card("beta")).to_contain_text(re.compile("unreachable.*web-0 · unknown"))
     photograph(viewer, "lost-host")
-    expect(card("beta")).to_contain_text("No VMs")
-    expect(viewer.get_by_role("main")).to_contain_text("3 of 3 VMs running")
+    expect(viewer.get_by_role("main")).to_contain_text("3 of 4 VMs running")
     open_view(viewer, "vms/web-0", "web-0")
     expect(region(viewer, "Usage")).to_contain_text("A part of the history is missing. Unreachable: beta.")
     open_view(viewer, "hosts/gamma", "gamma")
     expect(region(viewer, "If this host is lost")).to_contain_text("The cluster loses quorum")
 
+with subtest("on a phone, an admin follows the link to the dead host and brings back its VM with manual failover"):
+    open_view(operator, "vms/legacy-0", "legacy-0")
+    expect(region(operator, "Recovery")).to_contain_text("an admin confirms")
+    assert button(operator, "Confirm dead").count() == 0
+    phone = browser.page()
+    phone.set_viewport_size(PHONE)
+    phone.goto(f"{PAGE}/#/hosts/beta")
+    phone.get_by_label("Password").fill(alpha.succeed("sed -n 's/.*Password://p' /run/chief.pem").strip())
+    button(phone, "Sign in").click()
+    expect(region(phone, "Problems")).to_contain_text("host beta is unreachable")
+    expect(button(phone, "Confirm dead")).to_be_in_viewport(ratio=1)
+    photograph(phone, "dead-host", "h1")
+    phone.set_viewport_size(PHONE)
+    phone.route("**/page/plans", lambda route: route.fulfill(status=409, body="beta may hold a lease"), times=1)
+    button(phone, "Confirm dead").click()
+    dialog = phone.get_by_role("dialog")
+    expect(dialog).to_contain_text(re.compile("will run twice.*may hold a lease"))
+    dialog.get_by_label("Type beta to confirm").fill("beta")
+    expect(button(dialog, "Confirm dead")).to_be_disabled()
+    button(dialog, "Plan again").click()
+    expect(dialog).to_contain_text(re.compile(r"legacy-0 \(\w+\): .* on (alpha|gamma)"))
+    dialog.get_by_label("Type beta to confirm").fill("alpha")
+    expect(button(dialog, "Confirm dead")).to_be_disabled()
+    dialog.get_by_label("Type beta to confirm").fill("beta")
+    photograph(phone, "confirm-dead", "dialog")
+    phone.set_viewport_size(PHONE)
+    assert row(status(alpha)["vms"], "instance", "legacy-0")["node"] == "beta"
+    button(dialog, "Confirm dead").click()
+    expect(region(phone, "History")).to_contain_text("chief: confirm the death of beta")
+    phone.get_by_role("link", name="Overview").click()
+    expect(phone.get_by_role("main")).to_contain_text("4 of 4 VMs running")
+    expect(phone.get_by_role("article", name="beta")).to_contain_text("No VMs")
+    assert [is_active(host, "legacy-0") for host in [alpha, gamma]].count(True) == 1
+    phone.close()
+
 with subtest("a drain that would leave a VM without capacity shows the plan of the CLI"):
-    operator = visit("night", "operator")
-    operator.get_by_role("article", name="gamma").get_by_role("link", name="gamma").click()
+    open_view(operator, "hosts/gamma", "gamma")
     operator.get_by_role("button", name="Drain").click()
     plan = json.loads(alpha.succeed("blixard node drain gamma --dry-run --json"))
     assert plan["down"], plan
     for text in plan["warnings"] + [f"{step['instance']} ({step['action']}): {step['why']}" for step in plan["steps"]]:
         expect(operator.get_by_role("dialog")).to_contain_text(text)
     photograph(operator, "drain-plan", "dialog")
+
+with subtest("an operator reboots a host"):
+    beta.start()
+    wait_for_cluster(hosts)
+    act("hosts/beta", "Reboot", plan="hosts reboot one at a time: beta")
+    beta.wait_for_shutdown(MAX_WAIT)
+    expect(operator.get_by_role("main")).to_contain_text("Unreachable for")
+    assert region(operator, "Recovery").count() == 0
+    assert "by night: reboot beta" in alpha.succeed("blixard events")
     operator.close()
 
 with subtest("the web UI reports an unreachable agent and reconnects, even without a quorum"):
