@@ -26,6 +26,7 @@ mod assets;
 mod console;
 mod details;
 mod document;
+mod events;
 mod hosts;
 mod json_lines;
 mod novnc;

@@ -123,21 +123,19 @@ export function jobProgress({ state, progress }) {
   return [details.filter(Boolean).join(", "), total_bytes > 0 && bar(done_bytes / total_bytes)];
 }
 
-/** @param {ClusterEvent} event */
-export function eventSubject({ instance, vm, node }) {
-  if (instance) return [instanceLink(instance), node && " on ", hostLink(node)];
-  return vm || hostLink(node) || "the cluster";
+/** Renders what has happened, with links to the event's instance and host. @param {ClusterEvent} event */
+export function eventSentence({ kind, sentence = kind, instance, node }) {
+  /** @param {string} word */
+  const link = (word) => (word === instance ? instanceLink(word) : word === node ? hostLink(word) : word);
+  return sentence.split(/( )/).filter(Boolean).map(link);
 }
 
 /** Renders events as a list, newest first. @param {ClusterEvent[]} events */
 export function eventList(events) {
   /** @param {ClusterEvent} event */
   const item = (event) => html`<li key=${event.number}>
-    <div>
-      ${moment(event.at)} <b class="words ${toneOf(event.kind)}">${event.kind}</b>
-      ${" "}${event.person ? `by ${event.reason}` : eventSubject(event)}
-    </div>
-    ${!event.person && html`<div class="faint">${event.reason}</div>`}
+    <div>${moment(event.at)} <b class="words ${toneOf(event.kind)}">${eventSentence(event)}</b></div>
+    ${event.details && html`<div class="faint">${event.details}</div>`}
   </li>`;
   if (!events.length) return html`<p class="faint">No events.</p>`;
   return html`<ul class="lines events">${events.toReversed().map(item)}</ul>`;

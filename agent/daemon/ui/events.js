@@ -1,23 +1,21 @@
 // The table of events.
 
 import { cluster } from "./cluster.js";
-import { badge, eventSubject, html, linked, moment } from "./components.js";
+import { badge, eventSentence, html, linked, moment } from "./components.js";
 import { toneOf } from "./health.js";
 import { Table } from "./table.js";
 
 /** @type {Column<ClusterEvent>[]} */
 const COLUMNS = [
   { title: "Time", value: (event) => event.number, cell: (event) => moment(event.at) },
-  { title: "Event", value: (event) => event.kind, cell: (event) => badge(toneOf(event.kind), event.kind) },
-  { title: "Subject", value: (event) => event.instance || event.vm || event.node, cell: eventSubject },
-  { title: "Details", wraps: true, value: (event) => event.reason },
+  { title: "Kind", value: (event) => event.kind, cell: (event) => badge(toneOf(event.kind), event.kind) },
+  { title: "Event", wraps: true, value: (event) => event.sentence, cell: eventSentence },
+  { title: "Details", wraps: true, value: (event) => event.details },
 ];
 
 /** @param {ViewProps} props */
 export function Events({ matches }) {
-  const rows = cluster.events.filter(({ kind, instance, vm, node, reason }) =>
-    matches(kind, instance, vm, node, reason),
-  );
+  const rows = cluster.events.filter(({ kind, sentence = "", details = "" }) => matches(kind, sentence, details));
   /** @param {ClusterEvent} event */
   const keyOf = (event) => String(event.number);
   return html`

@@ -54,7 +54,7 @@ export function Overview({ matches }) {
     `${hosts.filter((host) => host.alive).length} of ${count(hosts.length, "host")} reachable`,
     status.cluster.quorum ? `leader: ${status.cluster.leader}` : "no leader",
   ];
-  const events = cluster.events.filter((event) => matches(event.kind, event.instance, event.node, event.reason));
+  const events = cluster.events.filter(({ kind, sentence = "", details = "" }) => matches(kind, sentence, details));
   return html`
     <div class="row"><h1>Overview</h1><span class="faint">${summary.join(" · ")}</span></div>
     <div class="columns">

@@ -78,8 +78,9 @@ type ClusterEvent = {
   instance: string;
   vm: string;
   node: string;
-  reason: string;
-  person: string;
+  /** Both are absent if the agent is from an older release. */
+  sentence?: string;
+  details?: string;
 };
 type LogLine = { at: number; text: string; by_systemd: boolean };
 type Problem = {

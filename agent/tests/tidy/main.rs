@@ -3,6 +3,7 @@
 //! A rule that depends on a particular file reports a finding if the file is missing, so a move cannot disable it.
 
 mod addresses;
+mod events;
 mod habits;
 mod layers;
 mod pages;
@@ -18,6 +19,7 @@ type Rule = fn(&[Source]) -> Vec<String>;
 
 const RULES: &[Rule] = &[
     addresses::foreign_account,
+    events::without_sentence,
     habits::orphans,
     habits::sleeping_tests,
     habits::unexplained,

@@ -5,6 +5,7 @@ use axum::extract::{Path, Query};
 use axum::response::Response;
 use axum::{Extension, Json};
 use blixard_core::types::{InstanceId, NodeName};
+use blixard_core::untrusted::escape_except;
 use blixard_proto::api::{self as proto, EventsRequest, Freshness};
 use futures_util::StreamExt as _;
 use http::HeaderMap;
@@ -13,6 +14,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::WebError;
+use super::events::{DescribedEvent, describe};
 use super::json_lines::{self, line};
 use crate::api::AuthenticatedApi;
 use crate::api::middleware::permissions;
@@ -62,7 +64,7 @@ async fn history(
     api: &AuthenticatedApi,
     about: EventsRequest,
     is_wanted: impl Fn(&proto::Event) -> bool,
-) -> Result<Vec<proto::Event>, Status> {
+) -> Result<Vec<DescribedEvent>, Status> {
     let mut replies =
         api.client().events(EventsRequest { freshness: Freshness::Stale.into(), ..about }).await?.into_inner();
     let mut events = Vec::new();
@@ -70,7 +72,7 @@ async fn history(
         events.extend(reply.events.into_iter().filter(&is_wanted));
         events.drain(..events.len().saturating_sub(MAX_HISTORY_EVENTS));
     }
-    Ok(events)
+    Ok(describe(events))
 }
 
 pub(super) async fn tasks(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<Vec<proto::Task>>, WebError> {
@@ -106,7 +108,8 @@ pub(super) async fn task_log(
     lines(&api, proto::LogsRequest { tasks: vec![name], ..<_>::default() }, journal, &headers).await
 }
 
-/// Streams the log of the `sources` from one host's journal, with terminal escape sequences removed.
+/// Streams the log of the `sources` from one host's journal, with terminal escape sequences removed and
+/// direction controls escaped.
 async fn lines(
     api: &AuthenticatedApi,
     sources: proto::LogsRequest,
@@ -119,7 +122,7 @@ async fn lines(
     let replies = replies.map(move |reply| {
         let mut lines = reply?.lines;
         for line in &mut lines {
-            line.text = strip_str(&line.text).to_string();
+            line.text = escape_except(&strip_str(&line.text).to_string().replace('\r', ""), &['\t', '\n']);
         }
         lines.retain(|line| line.text.to_lowercase().contains(&search));
         Ok(line(&json!({ "lines": lines })))

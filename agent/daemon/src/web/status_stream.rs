@@ -18,6 +18,7 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tonic::Status;
 
+use super::events::describe;
 use super::json_lines::{self, line};
 use super::{WebError, assets};
 use crate::api::AuthenticatedApi;
@@ -85,7 +86,7 @@ pub(super) async fn follow(
     let wake = happened.clone();
     let events = api.client().events(request).await?.into_inner().map(move |reply| {
         wake.notify_one();
-        Ok(line(&json!({ "events": reply?.events })))
+        Ok(line(&json!({ "events": describe(reply?.events) })))
     });
     let events = events.chain(stream::iter([Err(Status::unavailable("the agent has stopped or changed its role"))]));
     let statuses = stream::try_unfold(None, move |before| next(api.clone(), happened.clone(), before));

@@ -11,7 +11,7 @@ hosts = [alpha, beta, gamma]
 PAGE = "https://192.168.1.1:7421"
 MARKUP = "<img src=x onerror=alert(1)>"
 # A runner whose VM exits immediately.
-ENDS = (f"printf '#!/bin/sh\\necho \"cannot parse {MARKUP} in aliases\"; exit 3\\n' > bin/microvm-run; "
+ENDS = (f"printf '#!/bin/sh\\necho \"cannot parse {MARKUP} in \u202ealiases\"; exit 3\\n' > bin/microvm-run; "
         "rm -f share/microvm/tap-interfaces")
 FOREVER = "exec sleep infinity"
 # Counts the separate stretches of a chart's first series, which is its only saturated blue.
@@ -89,8 +89,9 @@ with subtest("the overview shows an unhealthy VM, and one click leads to its rea
     photograph(viewer, "3-hosts")
     region(viewer, "Problems").get_by_role("link", name="mail-0").click()
     expect(region(viewer, "Reason")).to_contain_text("exit status 3")
-    expect(viewer.get_by_role("log")).to_contain_text(f"cannot parse {MARKUP} in aliases")
-    expect(region(viewer, "History")).to_contain_text("root@alpha: declare mail")
+    expect(viewer.get_by_role("log")).to_contain_text(f"cannot parse {MARKUP} in \\u202ealiases")
+    expect(region(viewer, "History")).to_contain_text("root@alpha asked to declare mail")
+    expect(region(viewer, "History")).to_contain_text("mail-0 was placed on ")
     assert viewer.locator("main img").count() == 0
     photograph(viewer, "unhealthy-vm")
 
@@ -148,7 +149,8 @@ with subtest("graphs show recorded usage and disk limits, and leave a gap where 
     viewer.get_by_label("day").check()
     wait_for("two lines", lambda: memory.locator("canvas").evaluate(STRETCHES), lambda seen: seen == 2)
     photograph(viewer, "graphs", "figure >> nth=3")
-    for path, heading, text in [("hosts", "Hosts", "gamma"), ("events", "Events", "declare mail"),
+    for path, heading, text in [("hosts", "Hosts", "gamma"),
+                                ("events", "Events", re.compile("declare mail.*A manifest was applied")),
                                 ("problems", "Problems and progress", "Problems")]:
         open_view(viewer, path, heading)
         expect(viewer.get_by_role("main")).to_contain_text(text)
@@ -259,7 +261,7 @@ with subtest("an operator types into the console of a VM on another host"):
     operator.keyboard.type('</b>"\n')
     expect(screen).to_contain_text("<b>42</b>")
     expect(operator.get_by_role("log")).to_contain_text("<b>42</b>")
-    expect(region(viewer, "Events")).to_contain_text("oncall: open the console of web-0")
+    expect(region(viewer, "Events")).to_contain_text("oncall asked to open the console of web-0")
     with operator.expect_request(lambda request: bool(re.search(r"\x1b\[\d+;\d+R", request.post_data or ""))) as reply:
         operator.keyboard.type("printf '\\033[31mred%s\\033[0m\\033[6n\\n' dish\n")
     expect(screen.get_by_text("reddish")).to_have_css("color", "rgb(204, 0, 0)")
@@ -302,7 +304,7 @@ with subtest("an admin logs in to a guest from another machine"):
     gamma.succeed("blixard user add boss --role admin --out /run/boss.pem")
     remote = "blixard --host 192.168.1.3 --identity /run/boss.pem ssh web-0 hostname"
     assert gamma.succeed(remote, timeout=MAX_WAIT) == "web-0\n"
-    expect(region(viewer, "Events")).to_contain_text("boss: connect to port 22 of web-0")
+    expect(region(viewer, "Events")).to_contain_text("boss asked to connect to port 22 of web-0")
 
 with subtest("an operator forces off a guest that ignores the shutdown"):
     operator = visit("night", "operator")
@@ -365,7 +367,7 @@ with subtest("on a phone, an admin follows the link to the dead host and brings 
     phone.set_viewport_size(PHONE)
     assert row(status(alpha)["vms"], "instance", "legacy-0")["node"] == "beta"
     button(dialog, "Confirm dead").click()
-    expect(region(phone, "History")).to_contain_text("chief: confirm the death of beta")
+    expect(region(phone, "History")).to_contain_text("chief asked to confirm the death of beta")
     phone.get_by_role("link", name="Overview").click()
     expect(phone.get_by_role("main")).to_contain_text("4 of 4 VMs running")
     expect(phone.get_by_role("article", name="beta")).to_contain_text("No VMs")
