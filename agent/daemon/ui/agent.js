@@ -26,6 +26,33 @@ export function storeKey(typed, outlivesTab) {
   (outlivesTab ? localStorage : sessionStorage).setItem(KEY, typed.replace(/[^a-z0-9]/gi, ""));
 }
 
+/** Connects the tabs of this browser, because a key that does not outlive its tab is not stored for the others. */
+const tabs = new BroadcastChannel(KEY);
+
+/** Exchanges the key with the other tabs. @param {() => void} received called if this tab had no key, and now has one */
+export function shareKey(received) {
+  tabs.onmessage = ({ data }) => {
+    if (data.wantsKey && key()) tabs.postMessage({ key: key() });
+    if (data.signsOut) leave();
+    if (data.key && !key()) {
+      storeKey(data.key, false);
+      received();
+    }
+  };
+  if (!key()) tabs.postMessage({ wantsKey: true });
+}
+
+/** Signs out all tabs, because any other would sign this one in again. */
+export function signOut() {
+  tabs.postMessage({ signsOut: true });
+  leave();
+}
+
+function leave() {
+  forgetKey();
+  location.reload();
+}
+
 /** @param {unknown} error */
 export const explain = (error) => (error instanceof AgentError ? error.message : "the agent is unreachable");
 

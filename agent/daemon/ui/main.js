@@ -2,7 +2,7 @@
 
 import { render } from "preact";
 import { useEffect, useLayoutEffect, useState } from "preact/hooks";
-import { forgetKey, storeKey } from "./agent.js";
+import { shareKey, signOut, storeKey } from "./agent.js";
 import { changes, cluster, connect, connection, followUsage, mayCall, usesPassword } from "./cluster.js";
 import { html, Lazy, linked, reloadButton } from "./components.js";
 import { count, localTime } from "./format.js";
@@ -32,7 +32,10 @@ const VIEWS = {
   events: async () => (await import("./events.js")).Events,
 };
 
-let filter = "";
+/** Each entry of the browser's history has its own filter. @returns {string} */
+const savedFilter = () => history.state?.filter ?? "";
+
+let filter = savedFilter();
 let frame = 0;
 
 /** @param {string} id */
@@ -95,6 +98,7 @@ function Header({ path, hasFilter }) {
   const setFilter = ({ currentTarget }) => {
     filter = currentTarget.value;
     draw();
+    history.replaceState({ filter }, "");
   };
   return html`<header>
     ${brand}
@@ -156,10 +160,6 @@ function Footer() {
     localStorage.setItem(THEME, theme);
   }, [theme]);
   const limit = visitor.vms.length ? `, limited to ${visitor.vms.join(", ")}` : "";
-  const signOut = () => {
-    forgetKey();
-    location.reload();
-  };
   return html`<footer>
     <span id="visitor">${status && `${visitor.name} (${visitor.role}${limit}), served by ${status.cluster.answered_by}`}</span>
     ${status && html`<span class="keys">Keys: <kbd>/</kbd> to filter, or the first letter of a view</span>`}
@@ -181,7 +181,7 @@ function draw() {
 
 function navigate() {
   if (location.hash.startsWith("#link=")) return location.reload();
-  filter = "";
+  filter = savedFilter();
   draw();
   if (cluster.status) element("main").focus({ preventScroll: true });
   scrollTo(0, 0);
@@ -206,6 +206,7 @@ changes.addEventListener("change", () => {
   cancelAnimationFrame(frame);
   frame = requestAnimationFrame(draw);
 });
+shareKey(connect);
 if (firstRequest) connect();
 else connection.refusal = usesPassword ? "" : "open the link that `blixard web` printed";
 draw();

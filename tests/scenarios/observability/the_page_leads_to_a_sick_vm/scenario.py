@@ -134,6 +134,15 @@ with subtest("a VM is reachable by keyboard alone, through a plain table"):
     viewer.keyboard.press("Enter")
     expect(viewer.get_by_role("heading", level=1)).to_have_text("web-1")
 
+with subtest("Back restores the filter, and a link opens in a new tab without the password"):
+    viewer.go_back()
+    expect(viewer.get_by_label("Filter")).to_have_value("web-1")
+    expect(viewer.get_by_role("rowheader")).to_have_text(["web-1"])
+    tab = viewer.context.new_page()
+    open_view(tab, "vms/web-1", "web-1")
+    assert tab.evaluate("localStorage['blixard-key']") is None
+    tab.close()
+
 with subtest("graphs show recorded usage and disk limits, and leave a gap where samples are missing"):
     open_view(viewer, "vms/db-0", "db-0")
     memory = viewer.get_by_role("figure", name="Memory")
@@ -246,7 +255,15 @@ with subtest("a user who is limited to one VM sees no other, no error and no hos
         assert not re.search("db-0|Cordon|Drain|Cannot", tenant.get_by_role("main").inner_text()), path
     expect(button(tenant, "Restart")).to_be_visible()
     assert failures == [], failures
-    tenant.close()
+
+with subtest("signing out applies to all tabs"):
+    tab = tenant.context.new_page()
+    open_view(tab, "", "Overview")
+    button(tab, "Sign out").click()
+    for page in [tenant, tab]:
+        expect(page.get_by_label("Password")).to_be_visible()
+        assert page.evaluate("sessionStorage['blixard-key']") is None
+    tenant.context.close()
 
 with subtest("an operator types into the console of a VM on another host"):
     wait_for_answer(alpha, "web-0")
