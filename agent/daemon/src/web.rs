@@ -63,6 +63,7 @@ pub fn routes(api: Service, host: NodeName) -> Router {
         .route("/page/instances/{name}/restore-points", get(volumes::restore_points))
         .route("/page/hosts/{name}/usage", get(usage::of_host))
         .route("/page/usage", get(usage::current))
+        .route("/page/disk-space", get(usage::disk_space))
         .route("/page/tasks", get(details::tasks))
         .route("/page/volume-jobs", get(volumes::jobs))
         .route("/page/consoles/{id}", post(console::send_input))

@@ -6,6 +6,8 @@ const MAX_EVENTS = 500;
 /** The connection is considered dead when a status is overdue by this much. */
 const STATUS_TIMEOUT_MS = 5000;
 const USAGE_INTERVAL_MS = 10_000;
+/** Disk space is not recorded, so each request makes all hosts measure. */
+const DISK_SPACE_INTERVAL_MS = 30_000;
 
 /** The user port serves TLS; `blixard web` does not. */
 export const usesPassword = location.protocol === "https:";
@@ -19,6 +21,8 @@ export const cluster = {
   /** Ordered from oldest to newest. */
   events: /** @type {ClusterEvent[]} */ ([]),
   usage: /** @type {CurrentUsage} */ ({ hosts: {}, instances: {} }),
+  /** In bytes, by host. */
+  diskSpace: /** @type {Record<string, Amount | undefined>} */ ({}),
   /** The number of actions that this tab has sent. Views reload their data when it changes. */
   actionCount: 0,
 };
@@ -112,14 +116,23 @@ export function connect() {
 
 /** Polls the current usage until `signal` aborts. After a failure, no usage is shown. @param {AbortSignal} signal */
 export function followUsage(signal) {
-  /** @param {CurrentUsage} usage */
-  const show = (usage) => {
-    cluster.usage = usage;
+  poll(signal, "usage", USAGE_INTERVAL_MS, (usage) => (cluster.usage = usage ?? { hosts: {}, instances: {} }));
+  poll(signal, "disk-space", DISK_SPACE_INTERVAL_MS, (spaces) => (cluster.diskSpace = spaces ?? {}));
+}
+
+/**
+ * @param {AbortSignal} signal @param {string} path @param {number} intervalMs
+ * @param {(data: any) => void} store receives each response, or null after a failure
+ */
+function poll(signal, path, intervalMs, store) {
+  /** @param {unknown} data */
+  const show = (data) => {
+    store(data);
     notify();
   };
   /** @param {AbortSignal} attempt */
-  const load = async (attempt) => show(await (await request("usage", { signal: attempt })).json());
-  repeat(signal, load, () => show({ hosts: {}, instances: {} }), USAGE_INTERVAL_MS);
+  const load = async (attempt) => show(await (await request(path, { signal: attempt })).json());
+  repeat(signal, load, () => show(null), intervalMs);
 }
 
 /** Returns the addresses that the cluster has assigned, and those that the guest reports. @param {Instance} instance */

@@ -2,7 +2,7 @@
 
 import { cluster } from "./cluster.js";
 import { badge, hostBadge, hostLink, html, share, since } from "./components.js";
-import { bytes, decimal, measured, MIB, rate, size } from "./format.js";
+import { bytes, decimal, measured, MIB, percent, rate, size } from "./format.js";
 import {
   allocatedPart,
   condition,
@@ -78,13 +78,18 @@ export function meters({ name, alive, worker }) {
     text: measured(sample?.memory_bytes, bytes),
     part: (sample?.memory_bytes ?? 0) / (worker.memory_mib.total * MIB || 1),
   };
+  // A percentage, because the size of the file system differs from what can be allocated.
+  const space = alive ? cluster.diskSpace[name] : undefined;
+  const usedPart = space?.total ? 1 - space.free / space.total : null;
+  const disk = { text: measured(usedPart, percent), part: usedPart ?? 0 };
   return html`
     <div class="meters">
       <span /><span class="numeric">used</span><span class="numeric">allocated</span>
       ${meter("CPUs", worker.cpus, String, cpus)}
       ${meter("Memory", worker.memory_mib, size, memory)}
-      ${meter("Disk", worker.disk_mib, size, { text: "", part: 0 })}
+      ${meter("Disk", worker.disk_mib, size, disk)}
     </div>
+    ${space?.total ? html`<p class="rates">Disk space <b>${bytes(space.free)}</b> free of ${bytes(space.total)}</p>` : null}
     <p class="rates">
       Disk IO <b>${measured(diskRate(sample), rate)}</b> · Network <b>${measured(networkRate(sample), rate)}</b>
     </p>`;

@@ -1,6 +1,7 @@
 //! The web UI's endpoints for current and recorded usage.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::extract::{Path, Query};
 use axum::response::Response;
@@ -16,6 +17,9 @@ use tonic::Status;
 use super::json_lines::{self, line};
 use super::{WebError, hosts};
 use crate::api::AuthenticatedApi;
+
+/// A host whose disk hangs must not hide the disk space of the others.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 pub(super) struct Period {
@@ -64,6 +68,20 @@ pub(super) async fn current(Extension(api): Extension<AuthenticatedApi>) -> Resu
         }
     }
     Ok(Json(json!({ "hosts": of_hosts, "instances": of_instances })))
+}
+
+/// Responds with the total and the free bytes of the file system that has each host's volumes, as in `blixard top`.
+pub(super) async fn disk_space(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<Value>, WebError> {
+    let replies = hosts::call_all(&api, |host| measure(api.clone(), host)).await?.replies.into_iter();
+    let spaces =
+        replies.map(|(host, reply)| (host, json!({ "total": reply.disk_bytes, "free": reply.free_disk_bytes })));
+    Ok(Json(spaces.collect()))
+}
+
+async fn measure(api: AuthenticatedApi, host: String) -> Result<tonic::Response<proto::MeasureHostReply>, Status> {
+    let reply =
+        tokio::time::timeout(MEASURE_TIMEOUT, api.client().measure_host(proto::MeasureHostRequest { host })).await;
+    reply.map_err(|_| Status::deadline_exceeded("timed out measuring the host"))?
 }
 
 pub(super) async fn of_host(

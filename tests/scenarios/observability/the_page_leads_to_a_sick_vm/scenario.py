@@ -63,6 +63,7 @@ with subtest("the web UI accepts only a user's password"):
         network.attach_rig()
         browser = Browser()
         wait_for_cluster(hosts)
+    alpha.succeed("fallocate -l 150M /var/filler")
     declare_anew(hosts)
     limited = manifest(alpha)
     limited["vms"]["db"]["diskLimits"] = {"bandwidthMiB": 20, "iops": 500}
@@ -86,6 +87,9 @@ with subtest("the overview shows an unhealthy VM, and one click leads to its rea
     expect(region(viewer, "Busiest VMs").get_by_role("list", name="CPUs")).to_contain_text(re.compile(r"(web|db)-\d"))
     for host in hosts:
         expect(card(host.name)).to_contain_text(re.compile(r"Memory[\d.]+ [MG]iB[\d.]+ \w+ of "))
+    size, free = map(int, alpha.succeed("df --output=size,avail /var/lib/blixard | tail -n 1").split())
+    wait_for("the used disk space", lambda: re.search(r"Disk([\d.]+) %", card("alpha").text_content()),
+             lambda seen: seen and abs(float(seen[1]) - 100 * (1 - free / size)) < 3)
     photograph(viewer, "3-hosts")
     region(viewer, "Problems").get_by_role("link", name="mail-0").click()
     expect(region(viewer, "Reason")).to_contain_text("exit status 3")
