@@ -381,6 +381,7 @@ with subtest("on a phone, an admin follows the link to the dead host and brings 
     expect(button(dialog, "Confirm dead")).to_be_disabled()
     button(dialog, "Plan again").click()
     expect(dialog).to_contain_text(re.compile(r"legacy-0 \(\w+\): .* on (alpha|gamma)"))
+    expect(dialog).not_to_contain_text("migrate live")
     dialog.get_by_label("Type beta to confirm").fill("alpha")
     expect(button(dialog, "Confirm dead")).to_be_disabled()
     dialog.get_by_label("Type beta to confirm").fill("beta")

@@ -33,7 +33,9 @@ impl Planner<'_> {
                 let (why, _) = maintenance::drain(self.state, id, departure.from, wait.clone());
                 self.plan.warnings.push(format!("the drain waits for {id}, which {why}"));
             }
-            (outcome, Some(reason)) if !outcome.is_down() => self.note_reason(id, reason),
+            (outcome, Some(reason)) if !outcome.is_down() && self.state.is_alive(departure.from) => {
+                self.note_reason(id, reason);
+            }
             _ => {}
         }
     }
