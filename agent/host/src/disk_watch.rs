@@ -39,6 +39,8 @@ use crate::runner::Runner;
 
 /// Interval between checks for finished threads.
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
+/// systemd restarts the service if it hangs for this long, because nothing else would limit or resume a guest.
+const WATCHDOG_TIMEOUT_US: u32 = 30_000_000;
 /// Maximum size of a request, which is the name of an instance or an absolute path.
 const MAX_REQUEST_BYTES: usize = 4096;
 
@@ -165,11 +167,12 @@ fn notify_agent() {
 pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
     let requests = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     requests.set_read_timeout(Some(REAP_INTERVAL))?;
-    sd_notify::notify(&[NotifyState::Ready])?;
+    sd_notify::notify(&[NotifyState::Ready, NotifyState::WatchdogUsec(WATCHDOG_TIMEOUT_US)])?;
     let mut pending: BTreeSet<InstanceId> = instances(run_dir, ".json").collect();
     let mut threads = BTreeMap::<InstanceId, JoinHandle<()>>::new();
     let mut prober = Prober::new(run_dir);
     loop {
+        let _ = sd_notify::notify(&[NotifyState::Watchdog]);
         threads.retain(|_, thread| !thread.is_finished());
         // The request for a new run stays pending until the thread of the previous run has finished.
         let (busy, due) = pending.into_iter().partition::<BTreeSet<_>, _>(|instance| threads.contains_key(instance));
