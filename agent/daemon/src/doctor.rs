@@ -44,9 +44,10 @@ struct Thresholds {
 
 const SKEW_MS: Thresholds = Thresholds { warns: 1000, fails: 60_000 };
 const FSYNC_US: Thresholds = Thresholds { warns: 20_000, fails: 200_000 };
-const DISK_PERCENT: Thresholds = Thresholds { warns: 90, fails: 98 };
+pub(crate) const DISK_WARNING_PERCENT: u64 = 90;
+const DISK_PERCENT: Thresholds = Thresholds { warns: DISK_WARNING_PERCENT, fails: 98 };
 /// Warning threshold for certificate expiry. An agent renews its own certificate 30 days before expiry.
-const CERTIFICATE_MS: u64 = 14 * 24 * 3_600_000;
+pub(crate) const CERTIFICATE_MS: u64 = 14 * 24 * 3_600_000;
 /// The identity string of the kernel's software watchdog.
 const SOFTDOG: &str = "Software Watchdog";
 
@@ -235,18 +236,28 @@ fn watchdog(host: &Host, _: &Cluster) -> Vec<Verdict> {
             "no watchdog is configured, so nothing resets the host if both its fence and systemd hang",
             "set services.blixard.settings.fence.watchdog to \"/dev/watchdog\", and reboot the host",
         ),
-        (_, []) => warning(
+        (_, active) => match watchdog_flaw(active) {
+            Some((flaw, fix)) => warning(flaw, fix),
+            None => ok(format!("the watchdog is {}", active.join(", "))),
+        },
+    }]
+}
+
+/// Returns what is wrong with a host whose active watchdogs have these identities, and the fix.
+pub(crate) fn watchdog_flaw(active: &[String]) -> Option<(&'static str, &'static str)> {
+    match active {
+        [] => Some((
             "the kernel reports no active watchdog",
             "see `journalctl -u blixard-fence` on the host; changing the setting requires a reboot",
-        ),
-        (_, [only]) if only == SOFTDOG => warning(
+        )),
+        [only] if only == SOFTDOG => Some((
             "the only watchdog that fires in time is the kernel's software watchdog, which fails if the kernel does",
             "enable the hardware watchdog in the firmware, and add its driver to boot.kernelModules: iTCO_wdt, \
              sp5100_tco or ipmi_watchdog; if `wdctl` shows one already, use a longer lease or stop the program that \
              has it open, and reboot the host",
-        ),
-        (_, all) => ok(format!("the watchdog is {}", all.join(", "))),
-    }]
+        )),
+        _ => None,
+    }
 }
 
 fn kvm(host: &Host, _: &Cluster) -> Vec<Verdict> {
@@ -322,9 +333,13 @@ fn fsync(host: &Host, _: &Cluster) -> Vec<Verdict> {
     graded(if host.node.role() == Some(MemberRole::Worker) { 0 } else { usual }, FSYNC_US, found, fix)
 }
 
+pub(crate) fn used_percent(total: u64, free: u64) -> u64 {
+    total.saturating_sub(free).saturating_mul(100) / total.max(1)
+}
+
 fn disk(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let proto::Examination { disk_bytes, free_disk_bytes, .. } = host.facts;
-    let percent = disk_bytes.saturating_sub(free_disk_bytes).saturating_mul(100) / disk_bytes.max(1);
+    let percent = used_percent(disk_bytes, free_disk_bytes);
     let found = format!("the disk of the data directory is {percent} % full, with {} MiB free", free_disk_bytes >> 20);
     graded(
         percent,

@@ -6,6 +6,7 @@ pub mod config;
 mod disk_task;
 pub mod doctor;
 pub mod enrollment;
+mod host_report;
 pub mod http_listener;
 mod manifest_upload;
 mod metrics;

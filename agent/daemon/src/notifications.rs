@@ -12,7 +12,8 @@
 //! 2. A message is stored, and offered to every server, before its first delivery. A new leader therefore continues
 //!    with the same id. A message is delivered at least once to each target, in order, unless the queue overflows
 //!    or a working target refuses it.
-//! 3. A problem is resolved only when a confirmed status lacks it, and its host can report it.
+//! 3. A problem is resolved only when a confirmed status lacks it, and includes a complete report of each host that has
+//!    reported it.
 //! 4. A target can neither delay another target nor stop the agent.
 
 use std::collections::BTreeSet;

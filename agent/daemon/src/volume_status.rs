@@ -1,12 +1,9 @@
-//! Supervises this host's volume jobs, and reports their progress and the problems of its volumes to all servers.
-//! The report also has the addresses and displays of its guests.
-//!
-//! The report is soft state. It needs neither a quorum nor a write to the log, so it also works while a disk is full.
-//! A host with nothing to report sends nothing.
+//! Supervises this host's volume jobs, and gathers the part of the [host report](crate::host_report) that is about
+//! volumes and guests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::types::{InstanceId, NodeName};
@@ -19,12 +16,11 @@ use blixard_host::volumes::progress::Cancelled;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::{ErrorText, boot_time, error_chain};
-use futures_util::future::select_all;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::Service;
-use crate::api::handlers::volume_reports::{self, MAX_ENTRIES, REFRESH_INTERVAL};
+use crate::api::handlers::volume_reports::MAX_ENTRIES;
 use crate::config::{Backups, Config};
 use crate::disk_task::DiskTask;
 use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob};
@@ -51,13 +47,13 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a job's unit is started, to run it or to clean up after it, before the job is given up.
 const MAX_STARTS: u32 = 4;
 
-/// Runs until the agent stops. The report also carries the host's `other_problems`, which are not about volumes.
+/// Runs until the agent stops.
 pub async fn run<U: Units>(
     handle: Handle,
     units: Arc<U>,
     config: Config,
     api: Service,
-    mut other_problems: [watch::Receiver<Vec<proto::Problem>>; 3],
+    output: watch::Sender<proto::VolumeReport>,
 ) {
     let run_dir = RunDir::new(&config.node.run_dir);
     let volumes = VolumeDir::new(&config.node.data_dir);
@@ -75,11 +71,8 @@ pub async fn run<U: Units>(
     }
     let mut supervisor = Supervisor { units, jobs: jobs.clone(), starting: BTreeSet::new(), starts: BTreeMap::new() };
     let mut starting = JoinSet::new();
-    let mut sent = proto::VolumeReport::default();
-    let mut sent_at = Instant::now();
     let mut guests = Guests::default();
     let mut job_events = job_events::JobEvents::new(jobs.clone(), &config.node.data_dir);
-    let mut suspension = api.suspension().subscribe();
     loop {
         let faults = DiskFaults::read(&run_dir);
         let gathered = handle.read(|state, _| {
@@ -88,37 +81,30 @@ pub async fn run<U: Units>(
         // The read fails if the agent is shutting down.
         let Ok((context, disk_problems)) = gathered else { return };
         let booted_runners = booted_runners(&run_dir, &context.updated);
-        let mut guest_reports = guests.update(&context.running, &volumes);
+        let mut guest_reports = guests.update(&context.running, &volumes, &run_dir);
         let candidates = handle.read(|state, _| continued_runs::candidates(state, handle.node()));
         continued_runs::report(&run_dir, &candidates.unwrap_or_default(), &mut guest_reports);
         let all_jobs = jobs.clone();
         let targets = config.backups.clone();
         let inspect = move || Findings::of(&context, &all_jobs.all(), &targets);
-        findings = disk.run(|| tokio::task::spawn_blocking(inspect)).await.unwrap_or(findings);
+        let latest = disk.run(|| tokio::task::spawn_blocking(inspect)).await;
+        let is_complete = latest.is_some() && faults.is_readable();
+        findings = latest.unwrap_or(findings);
         let observed = jobs.all();
         let mut report = report(config.name().as_str(), &run_dir, &observed, &findings);
         report.guests = guest_reports.into_iter().take(MAX_ENTRIES).collect();
         report.booted_runners = booted_runners;
-        report.suspension.clone_from(&suspension.borrow_and_update());
+        report.is_complete = Some(is_complete);
         report.problems.splice(..0, disk_problems);
-        report.problems.extend(other_problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
-        report.problems.truncate(MAX_ENTRIES);
+        report.problems.extend(guests.problems());
         supervisor.step(&observed, &mut starting);
         job_events.step(&handle, &observed);
-        let is_empty = volume_reports::is_empty(&report);
-        let has_changed = report != sent && !(is_empty && volume_reports::is_empty(&sent));
-        if has_changed || !is_empty && sent_at.elapsed() >= REFRESH_INTERVAL {
-            api.publish_volume_report(&handle, &report).await;
-            sent = report;
-            sent_at = Instant::now();
-        }
+        output.send_replace(report.clone());
         let is_busy = observed.iter().any(|job| !job.record.job.is_finished());
         tokio::select! {
             Some(Ok((id, started))) = starting.join_next() => supervisor.record_start(&id, started),
             () = api.volume_job_added() => {}
-            Ok(()) = suspension.changed() => {}
-            (Ok(()), ..) = select_all(other_problems.iter_mut().map(|problems| Box::pin(problems.changed()))) => {}
-            () = copies::changed(&run_dir, &sent.copies, if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL }) => {}
+            () = copies::changed(&run_dir, &report.copies, if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
     }
 }

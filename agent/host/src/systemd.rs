@@ -48,6 +48,7 @@ use tokio::sync::watch;
 
 use crate::console::service;
 use crate::fence;
+use crate::files::space::Space;
 use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
 use crate::nix::{Archives, NixError, NixStore, StorePeers};
@@ -514,6 +515,10 @@ impl<N: NixStore> Units for Systemd<N> {
     async fn power_off_host(&self) -> Result<(), UnitsError> {
         let result = self.services.bus.begin_job("StartUnit", &("poweroff.target", "replace-irreversibly")).await;
         result.map(drop).map_err(|source| UnitsError::PowerOffHost { source })
+    }
+
+    async fn space(&self, path: PathBuf) -> Option<Space> {
+        Space::in_background(path).await
     }
 
     fn changes(&self) -> watch::Receiver<u64> {

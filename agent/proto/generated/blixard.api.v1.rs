@@ -36,6 +36,9 @@ pub struct StatusReply {
     /// The phase of the cluster's shutdown: stopping, powering-off or starting. Empty if there is none.
     #[prost(string, tag = "11")]
     pub shutdown: ::prost::alloc::string::String,
+    /// The hosts of which this status includes a complete report. Any other host may have problems that are not listed.
+    #[prost(string, repeated, tag = "12")]
+    pub reporting_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -54,6 +57,12 @@ pub struct Problem {
     /// What to do. May be empty.
     #[prost(string, tag = "5")]
     pub hint: ::prost::alloc::string::String,
+    /// The host whose report has the problem. Empty if it follows from the cluster's state.
+    #[prost(string, tag = "6")]
+    pub reporter: ::prost::alloc::string::String,
+    /// Distinguishes problems with the same code and subject, such as those of two file systems. Usually empty.
+    #[prost(string, tag = "7")]
+    pub resource: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1089,7 +1098,7 @@ pub struct ListVolumeJobsReply {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelVolumeJobReply {}
-/// Replaces the previous report of the same host. It expires unless it is repeated.
+/// The host report: what only the host can observe. It replaces the previous one, and expires unless it is repeated.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeReport {
     #[prost(string, tag = "1")]
@@ -1109,6 +1118,13 @@ pub struct VolumeReport {
     pub suspension: ::core::option::Option<Suspension>,
     #[prost(message, repeated, tag = "8")]
     pub guests: ::prost::alloc::vec::Vec<GuestReport>,
+    /// Whether the absence of a problem means that the host has checked for it. Absent from version 0.2.0 and earlier,
+    /// which do not repeat an empty report.
+    #[prost(bool, optional, tag = "9")]
+    pub is_complete: ::core::option::Option<bool>,
+    /// The names in the host's `cluster.servers`.
+    #[prost(string, repeated, tag = "10")]
+    pub listed_servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// What a host observes of a guest that has a display or a guest agent.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1186,7 +1202,11 @@ pub struct RelayStatus {
     pub unclean: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReportVolumeStatusReply {}
+pub struct ReportVolumeStatusReply {
+    /// The server's clock, as Unix time in milliseconds. Absent from version 0.2.0 and earlier.
+    #[prost(uint64, optional, tag = "1")]
+    pub received_at: ::core::option::Option<u64>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTokensRequest {
     #[prost(enumeration = "Freshness", tag = "1")]
@@ -3873,7 +3893,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "CancelVolumeJob"));
             self.inner.unary(req, path, codec).await
         }
-        /// Tells a server about a host's running volume jobs and volume problems. Only hosts call this.
+        /// Sends a host's report to a server. Only hosts call this.
         pub async fn report_volume_status(
             &mut self,
             request: impl tonic::IntoRequest<super::VolumeReport>,
@@ -4571,7 +4591,7 @@ pub mod api_server {
             tonic::Response<super::CancelVolumeJobReply>,
             tonic::Status,
         >;
-        /// Tells a server about a host's running volume jobs and volume problems. Only hosts call this.
+        /// Sends a host's report to a server. Only hosts call this.
         async fn report_volume_status(
             &self,
             request: tonic::Request<super::VolumeReport>,

@@ -61,18 +61,22 @@ problem_codes! {
     RejoinPending = "rejoin-pending", Error;
     ServerLagging = "server-lagging", Error;
     ServerDiverged = "server-diverged", Error;
+    ServerNotJoined = "server-not-joined", Error;
     HostUnreachable = "host-unreachable", Error;
     HostDead = "host-dead", Error;
     HostRemovalPending = "host-removal-pending", Error;
     HostRebootPending = "host-reboot-pending", Error;
     HostUnregistered = "host-unregistered", Error;
     FenceUnavailable = "fence-unavailable", Error;
+    WatchdogMissing = "watchdog-missing", Notice;
+    ClockSkew = "clock-skew", Notice;
     PortFault = "port-fault", Error;
     RollingRebootHalted = "rolling-reboot-halted", Error;
     ManifestOutdated = "manifest-outdated", Error;
     ManifestPending = "manifest-pending", Error;
     UpgradeRequired = "upgrade-required", Error;
     CertificateRenewalFailed = "certificate-renewal-failed", Error;
+    CertificateExpiring = "certificate-expiring", Notice;
     CaRotationPending = "ca-rotation-pending", Error;
     SecretMismatch = "secret-mismatch", Error;
     SecretRotationBlocked = "secret-rotation-blocked", Error;
@@ -95,6 +99,8 @@ problem_codes! {
     PlacementRuleViolated = "placement-rule-violated", Error;
     LivenessSuppressed = "liveness-suppressed", Error;
     LivenessPaused = "liveness-paused", Notice;
+    ThawFailed = "thaw-failed", Error;
+    DiskSpaceLow = "disk-space-low", Notice;
     DiskFull = "disk-full", Error;
     DiskFailed = "disk-failed", Error;
     DiskHanging = "disk-hanging", Error;
@@ -124,6 +130,7 @@ problem_codes! {
     MoveStuck = "move-stuck", Error;
     MigrationStuck = "migration-stuck", Error;
     RunnerMissing = "runner-missing", Notice;
+    BridgeMissing = "bridge-missing", Notice;
     SavedFilesTooLarge = "saved-files-too-large", Error;
     TaskStuck = "task-stuck", Error;
     TaskClockSkew = "task-clock-skew", Notice;
@@ -165,6 +172,7 @@ impl Problem {
             subject: Some(subject.into()),
             message: message.into(),
             hint: hint.into(),
+            ..Self::default()
         }
     }
 

@@ -53,7 +53,7 @@ struct ProblemSubject {
 }
 
 impl From<proto::Problem> for Problem {
-    fn from(proto::Problem { code, severity, subject, message, hint }: proto::Problem) -> Self {
+    fn from(proto::Problem { code, severity, subject, message, hint, .. }: proto::Problem) -> Self {
         let proto::ProblemSubject { kind, name } = subject.unwrap_or_default();
         Self { code, severity, subject: ProblemSubject { kind, name: some(name) }, message, hint: some(hint) }
     }

@@ -1,12 +1,14 @@
 //! In-memory units that record the requested changes and simulate what runs on a host.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
 use blixard_core::command::VolumeDirectory;
 use blixard_core::reconcile::UnitChange;
-use blixard_core::types::{Exit, Generation};
+use blixard_core::types::{Exit, Generation, StorePath};
 use blixard_core::unit::{ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Usage, VmUnit};
+use blixard_host::files::space::Space;
 use blixard_host::nix::NixError;
 use blixard_host::systemd::{AbsentRunners, ClusterRunners, Units, UnitsError};
 use blixard_host::volumes::backup_history::TargetKind;
@@ -49,6 +51,8 @@ pub struct FakeUnitsState {
     pub runner_listings: u128,
     /// The ids of the volume jobs whose units were started. They stay queued until a test runs them.
     pub volume_jobs: Vec<String>,
+    /// The file system of every path.
+    pub space: Option<Space>,
 }
 
 impl FakeUnits {
@@ -75,6 +79,14 @@ impl FakeUnits {
 impl Units for FakeUnits {
     async fn observe(&self) -> Result<Observed, UnitsError> {
         Ok(self.state().observed.clone())
+    }
+
+    async fn space(&self, _: PathBuf) -> Option<Space> {
+        self.state().space
+    }
+
+    fn uses_default_bridge(&self, runner: &StorePath) -> bool {
+        runner.as_str().contains("bridged")
     }
 
     fn is_prepared(&self, _unit: &VmUnit) -> bool {

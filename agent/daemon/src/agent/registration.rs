@@ -31,7 +31,7 @@ use crate::api::PortStatus;
 use crate::reconciler::lease::HeldLease;
 use crate::reconciler::relay::RelayLink;
 use crate::reconciler::start_order::StartOrder;
-use crate::{reconciler, usage, volume_status};
+use crate::{host_report, reconciler, usage};
 
 /// Interval between checks of whether this host meets the needs of VMs.
 const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -88,13 +88,8 @@ pub fn start_reconciler<U: Units, F>(
         runners: runners.clone(),
         huge_pages: huge_pages.clone(),
     };
-    tasks.spawn(volume_status::run(
-        handle.clone(),
-        Arc::clone(&units),
-        config.clone(),
-        api.clone(),
-        [liveness.problems(), missing_runners, notifier.problems()],
-    ));
+    let problems = vec![liveness.problems(), missing_runners, notifier.problems()];
+    host_report::spawn(handle, &units, config, api, problems, tasks);
     tasks.spawn(usage::record(handle.clone(), config.clone()));
     tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
     let checked = readable.clone();

@@ -553,7 +553,7 @@ impl proto::api_server::Api for Api {
         request: Request<proto::VolumeReport>,
     ) -> Result<Response<proto::ReportVolumeStatusReply>, Status> {
         self.receive_volume_report(request.into_inner())?;
-        Ok(Response::new(proto::ReportVolumeStatusReply {}))
+        Ok(Response::new(proto::ReportVolumeStatusReply { received_at: Some(blixard_cluster::server::now().0) }))
     }
 
     async fn read_usage(

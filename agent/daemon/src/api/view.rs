@@ -32,6 +32,7 @@ pub mod survival;
 pub mod surviving_copies;
 pub mod suspension;
 mod tasks;
+pub mod unjoined;
 pub mod unknowns;
 pub mod upgrade;
 mod volumes;

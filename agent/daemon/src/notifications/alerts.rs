@@ -3,27 +3,31 @@
 //! A status calls every deviation an error, also that of a normal start or reboot, and scripts rely on that.
 //! Notifications therefore have their own notion of what is expected.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::types::Availability;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::ProblemCode;
-use blixard_proto::state::{InstanceState, RolloutPhase, StandbyPurpose};
+use blixard_proto::state::{RolloutPhase, StandbyPurpose};
 use serde::{Deserialize, Serialize};
 
+mod evidence;
+
 /// The identity of a problem, whose message may change.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct Key {
     pub code: String,
     /// The kind and the name of the subject.
     pub kind: String,
     pub name: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub resource: String,
 }
 
 impl Key {
     pub fn of(problem: &Problem) -> Self {
         let subject = problem.subject.clone().unwrap_or_default();
-        Self { code: problem.code.clone(), kind: subject.kind, name: subject.name }
+        Self { code: problem.code.clone(), kind: subject.kind, name: subject.name, resource: problem.resource.clone() }
     }
 
     pub fn is(&self, code: ProblemCode) -> bool {
@@ -57,6 +61,14 @@ pub enum Urgency {
 pub struct Alert {
     pub problem: Problem,
     pub urgency: Urgency,
+    /// The hosts whose reports have the problem.
+    pub reporters: BTreeSet<String>,
+}
+
+impl Alert {
+    pub fn new(problem: Problem, urgency: Urgency) -> Self {
+        Self { problem, urgency, reporters: BTreeSet::new() }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -117,6 +129,8 @@ fn class(code: ProblemCode) -> Class {
         | Code::SecretRotationIncomplete
         | Code::DrainBlocked
         | Code::InstanceDown
+        | Code::ServerNotJoined
+        | Code::BridgeMissing
         | Code::RunnerMissing => Class::Transient,
         Code::HostUnreachable
         | Code::ServerDiverged
@@ -132,6 +146,11 @@ fn class(code: ProblemCode) -> Class {
         | Code::InstanceCrashLoop
         | Code::InstanceFencedRepeatedly
         | Code::LivenessSuppressed
+        | Code::WatchdogMissing
+        | Code::ClockSkew
+        | Code::CertificateExpiring
+        | Code::ThawFailed
+        | Code::DiskSpaceLow
         | Code::DiskFull
         | Code::DiskFailed
         | Code::DiskHanging
@@ -165,6 +184,7 @@ pub struct Situation<'a> {
     status: &'a proto::StatusReply,
     hosts: BTreeMap<&'a str, &'a proto::Node>,
     instances: BTreeMap<&'a str, &'a proto::Instance>,
+    keys: BTreeSet<Key>,
     /// Whether an operation is under way that takes hosts or VMs away for a while.
     is_changing: bool,
 }
@@ -189,18 +209,22 @@ impl<'a> Situation<'a> {
             status,
             hosts: status.nodes.iter().map(|node| (node.name.as_str(), node)).collect(),
             instances: status.instances.iter().map(|instance| (instance.name.as_str(), instance)).collect(),
+            keys: status.problem_details.iter().map(Key::of).collect(),
             is_changing,
         }
     }
 
     pub fn alerts(&self) -> BTreeMap<Key, Alert> {
-        let alert = |problem: &Problem| {
-            let key = Key::of(problem);
-            let urgency = self.urgency(&key, problem);
-            (key, Alert { problem: problem.clone(), urgency })
-        };
-        // Of several problems with one key, the first is kept.
-        self.status.problem_details.iter().rev().map(alert).collect()
+        let mut alerts = BTreeMap::new();
+        for problem in &self.status.problem_details {
+            // Of several problems with one key, the first is kept.
+            let entry = alerts.entry(Key::of(problem));
+            let alert = entry.or_insert_with_key(|key| Alert::new(problem.clone(), self.urgency(key, problem)));
+            if !problem.reporter.is_empty() {
+                alert.reporters.insert(problem.reporter.clone());
+            }
+        }
+        alerts
     }
 
     fn host(&self, key: &Key) -> Option<&proto::Node> {
@@ -252,24 +276,6 @@ impl<'a> Situation<'a> {
             Urgency::AwaitsFailover
         } else {
             Urgency::Prompt
-        }
-    }
-
-    /// Returns whether the absence of a problem from the status proves nothing, because its host cannot report it, or
-    /// because the instance is only between two failed runs.
-    pub fn is_uncertain(&self, key: &Key) -> bool {
-        let is_away = |name: &str| self.hosts.get(name).is_some_and(|host| !host.alive);
-        // A host that is down has no loss to predict, and a VM that is down needs no spare capacity.
-        if key.is(ProblemCode::FailoverWithoutHost) {
-            let is_pending = |instance: &&proto::Instance| instance.state() == Some(InstanceState::Pending);
-            return self.hosts.values().any(|host| !host.alive) || self.instances.values().any(is_pending);
-        }
-        let is_about_state = key.code.starts_with("instance-");
-        match self.instance(key) {
-            Some(instance) => {
-                is_away(&instance.node) || is_away(&instance.volumes_host) || is_about_state && instance.is_down()
-            }
-            None => self.host(key).is_some_and(|host| !host.alive),
         }
     }
 }

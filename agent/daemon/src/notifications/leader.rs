@@ -9,7 +9,7 @@ use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
 use futures_util::future::join_all;
 
-use super::alerts::{Key, Situation};
+use super::alerts::Situation;
 use super::ledger::Ledger;
 use super::tracker::{Observation, Tracker};
 use super::{Notifier, failovers};
@@ -88,7 +88,7 @@ impl Leadership {
             now: Instant::now(),
             origin: notifier.origin(self.cluster.clone()),
             alerts: situation.alerts(),
-            is_uncertain: &|key: &Key| situation.is_uncertain(key),
+            is_uncertain: &|key, reporters| situation.is_uncertain(key, reporters),
         };
         let targets = notifier.target_names();
         let step = |ledger: &mut Ledger| {

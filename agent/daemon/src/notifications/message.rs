@@ -70,7 +70,7 @@ impl Item {
     }
 
     fn about_cluster(code: &str, message: String, hint: &str) -> Self {
-        let key = Key { code: code.to_owned(), kind: "cluster".to_owned(), name: String::new() };
+        let key = Key { code: code.to_owned(), kind: "cluster".to_owned(), ..Key::default() };
         Self { key, severity: "notice".to_owned(), message, hint: hint.to_owned() }
     }
 

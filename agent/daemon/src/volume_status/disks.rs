@@ -33,6 +33,12 @@ impl DiskFaults {
         }
     }
 
+    /// Returns whether the files of all volumes can be examined.
+    pub fn is_readable(&self) -> bool {
+        let mut conditions = self.file_systems.mounts.values().chain([&self.file_systems.root]);
+        conditions.all(|condition| matches!(condition, Condition::Working | Condition::Full))
+    }
+
     pub fn problems(&self, state: &State, node: NodeId, volumes: &VolumeDir) -> Vec<Problem> {
         let host = state.name_of(node);
         let mut problems = Vec::from_iter(of_file_system(&host, volumes.root(), &self.file_systems.root));

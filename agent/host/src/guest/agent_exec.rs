@@ -57,7 +57,9 @@ async fn run_once(directory: &Path, command: &str, timeout: Duration) -> Result<
                 return Err(ExecError::Failed { status, line: last_line(&stderr) });
             }
             // A backup may have the connection.
-            Ok(None) | Err(GuestAgentError::Unreachable(_)) => tokio::time::sleep(POLL_INTERVAL).await,
+            Ok(None) | Err(GuestAgentError::Unreachable(_) | GuestAgentError::Frozen(_)) => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
             Err(error) => return Err(to_exec_error(error)),
         }
     }
@@ -76,6 +78,7 @@ fn bounded(command: &str, timeout: Duration) -> String {
 fn to_exec_error(error: GuestAgentError) -> ExecError {
     match error {
         GuestAgentError::Unreachable(_) => ExecError::Unreachable(error.to_string()),
+        GuestAgentError::Frozen(cause) => to_exec_error(*cause),
         GuestAgentError::Invalid | GuestAgentError::Refused { .. } => ExecError::GuestAgent(error),
     }
 }

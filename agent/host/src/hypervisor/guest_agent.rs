@@ -42,6 +42,14 @@ pub fn is_freezing(directory: &Path) -> bool {
     modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < FREEZE_MARKER_TTL))
 }
 
+/// Returns when a job requested a freeze of the current run of the VM in `directory`, if it has not seen the thaw.
+pub fn unconfirmed_freeze(directory: &Path) -> Option<SystemTime> {
+    let modified = |name| directory.join(name).symlink_metadata().and_then(|file| file.modified()).ok();
+    // QEMU creates the socket when it starts.
+    let started_at = modified(GUEST_AGENT_SOCKET)?;
+    modified(FREEZE_MARKER).filter(|requested_at| *requested_at >= started_at)
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum GuestAgentError {
     #[error("qemu-guest-agent does not respond")]
@@ -50,6 +58,8 @@ pub enum GuestAgentError {
     Invalid,
     #[error("qemu-guest-agent rejected {command}: {reason}")]
     Refused { command: &'static str, reason: String },
+    #[error("cannot thaw the guest's file systems")]
+    Frozen(#[source] Box<Self>),
 }
 
 /// A connection to the guest agent of one VM.
@@ -96,7 +106,7 @@ impl GuestAgent {
         let mut agent = Self { stream: BufReader::new(socket.into()), timeout };
         agent.synchronise()?;
         match agent.execute::<String>("guest-fsfreeze-status", &json!({})) {
-            Ok(status) if status == "frozen" => agent.thaw()?,
+            Ok(status) if status == "frozen" => agent.thaw().map_err(|error| GuestAgentError::Frozen(error.into()))?,
             Ok(_) | Err(GuestAgentError::Refused { .. }) => {}
             Err(error) => return Err(error),
         }

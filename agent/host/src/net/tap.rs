@@ -123,6 +123,10 @@ impl Taps {
         configured.filter(|(name, bridge)| is_port(name, bridge))
     }
 
+    pub fn uses_default_bridge(&self) -> bool {
+        self.names.iter().any(|name| !self.bridges.contains_key(name))
+    }
+
     pub fn names(&self) -> &[String] {
         &self.names
     }

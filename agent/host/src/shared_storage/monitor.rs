@@ -17,6 +17,7 @@ use rustix::fs::{Mode, OFlags};
 use super::{SharedStorage, StorageError, check_mount, claims, identity};
 use crate::account::{AccountIds, KVM_GROUP};
 use crate::fence::{cgroup_root, is_empty, unit_groups, unsynced, vms_slice};
+use crate::files::space::Space;
 use crate::run_dir::{self, Account, RunDir};
 
 /// Interval between looks at the records. It is part of the time in which a fenced host must sync or be reset.
@@ -33,6 +34,16 @@ pub fn is_usable(run_dir: &RunDir, mount_point: &Path, now: BootTime) -> bool {
 /// Returns the [`identity`] of the storage that is mounted. A monitor of an older release reports none.
 pub fn mounted_id(run_dir: &RunDir, mount_point: &Path) -> Option<Hash> {
     run_dir::read::<Option<Hash>>(&heartbeat(run_dir, mount_point).with_extension("id")).ok()??
+}
+
+/// Returns the last measurement of the storage. A monitor of an older release reports none.
+pub fn space(run_dir: &RunDir, mount_point: &Path) -> Option<Space> {
+    run_dir::read(&heartbeat(run_dir, mount_point).with_extension("space")).ok()?
+}
+
+fn publish_space(run_dir: &RunDir, mount_point: &Path, measured: Option<Space>) -> Result<(), run_dir::FileError> {
+    let changed = measured.filter(|_| measured != space(run_dir, mount_point));
+    changed.map_or(Ok(()), |space| run_dir::write(&heartbeat(run_dir, mount_point).with_extension("space"), &space))
 }
 
 /// Publishes the storage's id and then the heartbeat, so that no host offers a mount whose id is not known yet.
@@ -82,7 +93,8 @@ pub(crate) fn run(run_dir: &RunDir, mount_point: &Path, account: &Account, once:
             let written = if probed.is_ok() {
                 // A full storage may have no id. The launcher then refuses it if the cluster expects one.
                 let id = ids.with_user(|| identity::read_or_create(mount_point)).map_err(io::Error::other)?;
-                publish(run_dir, mount_point, id.ok())
+                let space = ids.with_user(|| Space::of(&mount_point.join(super::ROOT))).map_err(io::Error::other)?;
+                publish(run_dir, mount_point, id.ok()).and(publish_space(run_dir, mount_point, space.ok()))
             } else {
                 run_dir::remove(&heartbeat(run_dir, mount_point))
             };

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -14,9 +15,12 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 use super::{AbsentRunners, ClusterRunners, UnitsError};
+use crate::files::space::Space;
 use crate::guest::exec::GuestStream;
 use crate::guest::network;
+use crate::net::tap::Taps;
 use crate::nix::{Archives, NixError, StorePeers};
+use crate::runner::Runner;
 use crate::volumes::backup_history::TargetKind;
 
 /// The units of one host.
@@ -185,6 +189,16 @@ pub trait Units: Send + Sync + 'static {
     /// Returns when a volume directory was last added or removed. This is a cheap approximation.
     fn directories_changed_at(&self) -> Option<SystemTime> {
         None
+    }
+
+    /// Measures the file system of a path, if it exists. Does not complete while the file system hangs.
+    fn space(&self, _: PathBuf) -> impl Future<Output = Option<Space>> + Send {
+        async { None }
+    }
+
+    /// Returns whether a runner has a tap that joins the host's default bridge.
+    fn uses_default_bridge(&self, runner: &StorePath) -> bool {
+        Taps::from_runner(&Runner::of(runner)).is_ok_and(|taps| taps.uses_default_bridge())
     }
 
     /// Starts the unit of a volume job that uses `target`, and waits until the job runs.

@@ -111,7 +111,7 @@ impl<N: NixStore> Systemd<N> {
 async fn set_clock_by_agent(directory: &Path) -> Result<(), ExecError> {
     for _ in 0..MAX_CLOCK_STEPS {
         match agent_exec::call(directory, GuestAgent::set_clock).await {
-            Err(GuestAgentError::Unreachable(_)) => {}
+            Err(GuestAgentError::Unreachable(_) | GuestAgentError::Frozen(_)) => {}
             result => return result.map_err(ExecError::GuestAgent),
         }
     }

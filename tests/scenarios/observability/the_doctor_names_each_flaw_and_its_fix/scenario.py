@@ -30,6 +30,12 @@ def wait_for_problems(words, of):
         )
 
 
+def wait_for_notice(code, host):
+    """Waits until the leader's status has this code for this host only."""
+    wait_for(code, lambda: [it["subject"]["name"] for it in status(leader)["problemDetails"] if it["code"] == code],
+             lambda seen: seen == [host.name])
+
+
 with subtest("a missing or expiring browser certificate is reported, and a new one requires no restart"):
     gamma.skewable("blixard.service")
     start_all()
@@ -41,6 +47,7 @@ with subtest("a missing or expiring browser certificate is reported, and a new o
     for host in hosts:
         host.succeed(f"{CERTIFY} {3 if host is one else 90}")
     assert "expires in 2d" in wait_for_findings((one, "certificates"))[0]["found"]
+    wait_for_notice("certificate-expiring", one)
     one.succeed(f"{CERTIFY} 90")
     wait_for_findings()
     assert one.succeed("curl --silent --cacert /etc/blixard/web.crt https://localhost:7421/health") == "ok\n"
@@ -61,6 +68,7 @@ with subtest("each check runs on each host"):
 with subtest("a wrong clock"):
     gamma.skew(-300)
     assert "s behind the other hosts" in wait_for_findings((gamma, "clock"))[0]["found"]
+    wait_for_notice("clock-skew", gamma)
     gamma.skew(0)
 
 with subtest("a mismatched MTU"):

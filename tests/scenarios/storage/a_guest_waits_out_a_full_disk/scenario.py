@@ -59,6 +59,14 @@ with subtest("a guest whose image is a link to a full file system is shown as pa
     (problem,) = wait_for("the problem", problems, bool)
     assert IMAGE in problem["message"] and "8 MiB" in problem["hint"], problem
 
+with subtest("that file system has a warning, and systemd would restart a service that hangs"):
+    wait_for("the warning", lambda: [problem["message"] for problem in status(alpha)["problemDetails"]],
+             lambda seen: any(f"{IMAGE} on alpha is 100 % full" in message for message in seen))
+    assert alpha.get_unit_property("blixard-disk-watch.service", "WatchdogUSec") == "30s"
+    keepalive = ["blixard-disk-watch.service", "WatchdogTimestampMonotonic"]
+    last = alpha.get_unit_property(*keepalive)
+    wait_for("a keepalive", lambda: alpha.get_unit_property(*keepalive), lambda seen: seen != last, timeout=20)
+
 with subtest("it resumes while the agent is down"):
     alpha.succeed("systemctl stop blixard", f"rm {DISK}/filler")
     wait_for_writes()

@@ -1,40 +1,14 @@
 //! Join tokens, CA rotation and secret rotation. The host that handles the request generates or seals all secrets.
 
 use blixard_cluster::pki::{self, Authority, ClusterSecret, JoinToken, Secrets, TokenSecret, anchor_of};
-use blixard_cluster::transport::CertificateStatus;
 use blixard_core::command::{Command, CommandResponse, Reply, ResealedKey};
 use blixard_core::limits;
 use blixard_core::state::State;
 use blixard_core::types::{Hash, NodeRole, TokenId};
-use blixard_proto::api::{self as proto, Problem};
-use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_proto::api as proto;
 use tonic::Status;
 
 use crate::api::{Api, check_size};
-
-/// Adds the responding node's certificate expiry to `status`, and a problem if renewal is failing.
-pub(crate) fn show_certificate(
-    status: &mut proto::StatusReply,
-    CertificateStatus { expires, left, fault }: CertificateStatus,
-) {
-    let Some(cluster) = &mut status.cluster else { return };
-    cluster.certificate_expires = expires.0;
-    let until = match left.as_secs() / 3600 {
-        _ if left.is_zero() => "has expired".to_owned(),
-        hours @ 0..72 => format!("expires in {hours} hours"),
-        hours => format!("expires in {} days", hours / 24),
-    };
-    let name = &cluster.answered_by;
-    let problem = fault.map(|fault| {
-        Problem::new(
-            ProblemCode::CertificateRenewalFailed,
-            Subject::Host(name),
-            format!("the certificate of {name} {until} and cannot be renewed: {fault}"),
-            "start a host that has the cluster secret, and check the clocks",
-        )
-    });
-    status.add_problems(problem);
-}
 
 impl Api {
     pub(crate) async fn generate_token(

@@ -11,7 +11,6 @@ use blixard_sys::ErrorText;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::credentials;
 use super::host_loss::{SurvivalCache, check_survival};
 use super::volume_reports::{self, VolumeReports};
 use crate::api::{PortStatus, to_status, view};
@@ -58,9 +57,12 @@ pub(crate) async fn status(
         let problems = handle.read(|state, _| view::lagging(state, &lagging));
         reply.add_problems(problems.map_err(|error| to_status(&error))?);
     }
-    if let Some(certificate) = handle.certificate() {
-        credentials::show_certificate(&mut reply, certificate);
+    if let Some((cluster, certificate)) = reply.cluster.as_mut().zip(handle.certificate()) {
+        cluster.certificate_expires = certificate.expires.0;
     }
+    let listed = volume_reports::listed_servers(&reports.borrow());
+    let unjoined = handle.read(|state, _| view::unjoined::problems(state, listed));
+    reply.add_problems(unjoined.map_err(|error| to_status(&error))?);
     let host = reply.cluster.as_ref().map(|cluster| cluster.answered_by.clone()).unwrap_or_default();
     reply.add_problems(ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
     volume_reports::show(&reports.borrow(), Instant::now(), &mut reply);

@@ -1,45 +1,75 @@
-//! The volume jobs and volume problems that hosts report. Each server keeps the latest reports in memory.
+//! The latest [report](crate::host_report) of each host, which every server keeps in memory.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use blixard_cluster::server::Handle;
 use blixard_core::limits;
 use blixard_core::types::{InstanceId, NodeName};
 use blixard_proto::api as proto;
 use blixard_proto::problem::{ProblemCode, Subject};
-use blixard_proto::rpc::Rpc;
-use futures_util::future::join_all;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::instance::call_server;
 use crate::api::view::standbys::Relays;
 use crate::api::view::suspension;
 use crate::api::{Api, Service, parse};
 
-/// The interval at which a host repeats an unchanged report.
-pub const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// A report that is not repeated for this long is dropped, because its host is down or its last report was lost.
+/// A report that is not repeated for this long is dropped, because its host is down or cannot reach this server.
 const EXPIRY: Duration = Duration::from_secs(30);
-const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of jobs, of problems and of copies in one report.
 pub const MAX_ENTRIES: usize = limits::VOLUME_JOBS.max;
 
-/// The latest report of each host that has something to report, and when it arrived.
-pub type VolumeReports = BTreeMap<NodeName, (Instant, proto::VolumeReport)>;
+pub type VolumeReports = BTreeMap<NodeName, Received>;
+
+#[derive(Clone)]
+pub struct Received {
+    at: Instant,
+    report: proto::VolumeReport,
+}
+
+impl Received {
+    fn is_current(&self, now: Instant) -> bool {
+        // A released agent sends an empty report only once.
+        let is_final = self.report.is_complete.is_none() && entry_counts(&self.report).iter().all(|count| *count == 0);
+        is_final || now.saturating_duration_since(self.at) < EXPIRY
+    }
+}
+
+/// Returns the reports that have not expired, with their hosts.
+fn current(reports: &VolumeReports) -> impl Iterator<Item = (&NodeName, &proto::VolumeReport)> {
+    let now = Instant::now();
+    reports
+        .iter()
+        .filter(move |(_, received)| received.is_current(now))
+        .map(|(host, received)| (host, &received.report))
+}
 
 /// Adds the reports that have not expired to a status.
 pub(crate) fn show(reports: &VolumeReports, now: Instant, reply: &mut proto::StatusReply) {
-    for (_, report) in reports.values().filter(|(received, _)| now.saturating_duration_since(*received) < EXPIRY) {
+    for Received { report, .. } in reports.values().filter(|received| received.is_current(now)) {
         reply.volume_jobs.extend(report.jobs.iter().cloned());
-        reply.add_problems(report.problems.iter().cloned());
+        let problems = report.problems.iter().cloned();
+        reply.add_problems(problems.map(|problem| proto::Problem { reporter: report.host.clone(), ..problem }));
+        if report.is_complete != Some(false) {
+            reply.reporting_hosts.push(report.host.clone());
+        }
     }
+}
+
+/// Returns the servers in the hosts' configurations, each with the first host that lists it.
+pub(crate) fn listed_servers(reports: &VolumeReports) -> BTreeMap<NodeName, NodeName> {
+    let mut listed = BTreeMap::new();
+    for (host, report) in current(reports) {
+        for server in report.listed_servers.iter().filter_map(|name| name.parse().ok()) {
+            listed.entry(server).or_insert_with(|| host.clone());
+        }
+    }
+    listed
 }
 
 /// Marks the instances of a complete status that their hosts report as suspended.
 pub(crate) fn show_suspensions(reports: &VolumeReports, reply: &mut proto::StatusReply) {
-    for (_, report) in reports.values().filter(|(received, _)| received.elapsed() < EXPIRY) {
+    for (_, report) in current(reports) {
         if let Some(suspended) = &report.suspension {
             suspension::show(&report.host, suspended, reply);
         }
@@ -48,8 +78,7 @@ pub(crate) fn show_suspensions(reports: &VolumeReports, reply: &mut proto::Statu
 
 /// Adds what their hosts have observed of the guests to the instances of a complete status.
 pub(crate) fn show_guests(reports: &VolumeReports, reply: &mut proto::StatusReply) {
-    let current = reports.values().filter(|(received, _)| received.elapsed() < EXPIRY);
-    let guests: BTreeMap<_, _> = current
+    let guests: BTreeMap<_, _> = current(reports)
         .flat_map(|(_, report)| report.guests.iter().map(|guest| ((&*report.host, &*guest.instance), guest)))
         .collect();
     for shown in &mut reply.instances {
@@ -66,45 +95,42 @@ pub(crate) fn show_guests(reports: &VolumeReports, reply: &mut proto::StatusRepl
 
 /// Returns what the hosts' relays are doing, according to the reports that have not expired.
 pub(crate) fn relays(reports: &VolumeReports) -> Relays {
-    let current = reports.iter().filter(|(_, (received, _))| received.elapsed() < EXPIRY);
     let by_instance = |report: &proto::VolumeReport| {
         report.copies.iter().filter_map(|copy| Some((copy.instance.parse().ok()?, copy.clone()))).collect()
     };
-    current.map(|(host, (_, report))| (host.clone(), by_instance(report))).collect()
+    current(reports).map(|(host, report)| (host.clone(), by_instance(report))).collect()
 }
 
 /// Returns the runner that the guest of `instance` on `host` has booted from, if the host reports it.
 pub(crate) fn booted_runner<'a>(reports: &'a VolumeReports, host: &NodeName, instance: &str) -> Option<&'a str> {
-    let (_, report) = reports.get(host).filter(|(received, _)| received.elapsed() < EXPIRY)?;
+    let report = &reports.get(host).filter(|received| received.is_current(Instant::now()))?.report;
     report.booted_runners.iter().find(|booted| booted.instance == instance).map(|booted| booted.runner.as_str())
 }
 
 /// Returns whether a host reports that the disk of an instance has failed.
 pub(crate) fn has_failed_disk(reports: &VolumeReports, instance: &InstanceId) -> bool {
     let subject = Some(Subject::Instance(&instance.to_string()).into());
-    let current = reports.values().filter(|(received, _)| received.elapsed() < EXPIRY);
-    let mut problems = current.flat_map(|(_, report)| &report.problems);
+    let mut problems = current(reports).flat_map(|(_, report)| &report.problems);
     problems.any(|problem| problem.code == ProblemCode::DiskFailed.as_str() && problem.subject == subject)
 }
 
 /// Returns what the primary of an instance reports as wrong with its images.
 pub(crate) fn damage_of(reports: &VolumeReports, instance: &InstanceId) -> Option<String> {
     let name = instance.to_string();
-    let current = reports.values().filter(|(received, _)| received.elapsed() < EXPIRY);
-    let mut relays = current.flat_map(|(_, report)| &report.copies);
+    let mut relays = current(reports).flat_map(|(_, report)| &report.copies);
     relays.find(|relay| relay.instance == name && !relay.damage.is_empty()).map(|relay| relay.damage.clone())
 }
 
 /// Returns the problems of full, failed and hanging disks that `host` reports.
 pub(crate) fn disk_problems(reports: &VolumeReports, host: &str) -> Vec<proto::Problem> {
     let codes = [ProblemCode::DiskFull, ProblemCode::DiskFailed, ProblemCode::DiskHanging].map(ProblemCode::as_str);
-    let own = reports.values().filter(|(_, report)| report.host == host).flat_map(|(_, report)| &report.problems);
+    let own = current(reports).filter(|(_, report)| report.host == host).flat_map(|(_, report)| &report.problems);
     own.filter(|problem| codes.contains(&problem.code.as_str())).cloned().collect()
 }
 
 /// Adds the date and the reason to each set-aside directory whose host has reported them.
 pub(crate) fn describe_set_aside(reports: &VolumeReports, volumes: &mut [proto::Volumes]) {
-    for (_, report) in reports.values().filter(|(received, _)| received.elapsed() < EXPIRY) {
+    for (_, report) in current(reports) {
         let by_name: BTreeMap<_, _> = report.set_aside.iter().map(|copy| (&copy.directory, copy)).collect();
         for shown in volumes.iter_mut().filter(|shown| shown.node == report.host) {
             shown.set_aside = by_name.get(&shown.directory).copied().cloned();
@@ -112,12 +138,7 @@ pub(crate) fn describe_set_aside(reports: &VolumeReports, volumes: &mut [proto::
     }
 }
 
-/// Returns whether a report has nothing to show.
-pub fn is_empty(report: &proto::VolumeReport) -> bool {
-    entry_counts(report).iter().all(|count| *count == 0)
-}
-
-fn entry_counts(report: &proto::VolumeReport) -> [usize; 7] {
+fn entry_counts(report: &proto::VolumeReport) -> [usize; 8] {
     let suspended = report.suspension.as_ref().map_or(0, |suspension| suspension.instances.len().max(1));
     [
         suspended,
@@ -127,19 +148,18 @@ fn entry_counts(report: &proto::VolumeReport) -> [usize; 7] {
         report.set_aside.len(),
         report.booted_runners.len(),
         report.guests.len(),
+        report.listed_servers.len(),
     ]
 }
 
 fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::VolumeReport) {
     reports.send_if_modified(|reports| {
         let count = reports.len();
-        reports.retain(|_, (received, _)| received.elapsed() < EXPIRY);
+        let now = Instant::now();
+        reports.retain(|_, received| received.is_current(now));
         let has_expired = reports.len() < count;
-        if is_empty(&report) {
-            return reports.remove(&host).is_some() || has_expired;
-        }
-        let is_new = reports.get(&host).is_none_or(|(_, known)| *known != report);
-        reports.insert(host, (Instant::now(), report));
+        let is_new = reports.get(&host).is_none_or(|known| known.report != report);
+        reports.insert(host, Received { at: now, report });
         is_new || has_expired
     });
 }
@@ -148,7 +168,7 @@ impl Api {
     pub(crate) fn receive_volume_report(&self, report: proto::VolumeReport) -> Result<(), Status> {
         let host: NodeName = parse(&report.host)?;
         if entry_counts(&report).iter().any(|count| *count > MAX_ENTRIES) {
-            return Err(Status::invalid_argument(format!("a volume report has at most {MAX_ENTRIES} entries")));
+            return Err(Status::invalid_argument(format!("a host report has at most {MAX_ENTRIES} entries")));
         }
         if self.read(|state, _| state.node_named(&host).is_none())? {
             return Err(Status::not_found(format!("host {host} is not in this cluster")));
@@ -161,14 +181,13 @@ impl Api {
 impl Service {
     /// Returns what the relay of `host` is doing. A host knows its own report even without a server.
     pub fn relay_statuses(&self, host: &NodeName) -> Vec<proto::RelayStatus> {
-        self.volume_reports.borrow().get(host).map(|(_, report)| report.copies.clone()).unwrap_or_default()
+        self.volume_reports.borrow().get(host).map(|received| received.report.copies.clone()).unwrap_or_default()
     }
 
     /// Adds what the outage means for this worker's guests to the error of a status request that no server has answered.
     pub(crate) fn with_stalled_guests(&self, error: Status) -> Status {
         let reports = self.volume_reports.borrow();
-        let own = reports.values().filter(|(received, _)| received.elapsed() < EXPIRY);
-        let mut problems = own.flat_map(|(_, report)| &report.problems);
+        let mut problems = current(&reports).flat_map(|(_, report)| &report.problems);
         let waiting = problems.find(|problem| problem.code == ProblemCode::WritesWaiting.as_str()).cloned();
         let suspended = self.suspension.borrow().as_ref().map(|suspended| suspension::problem("this host", suspended));
         let Some(problem) = suspended.or(waiting) else { return error };
@@ -179,30 +198,28 @@ impl Service {
         )
     }
 
-    /// Sends this host's report to every server. A server that misses it gets the next one.
-    pub async fn publish_volume_report(&self, handle: &Handle, report: &proto::VolumeReport) {
-        if let Ok(host) = report.host.parse() {
-            store(&self.volume_reports, host, report.clone());
-        }
-        let send = async |server| {
-            let sent = call_server::<proto::ReportVolumeStatusReply>(
-                handle,
-                server,
-                Rpc::ReportVolumeStatus,
-                report,
-                SEND_TIMEOUT,
-            );
-            if let Err(error) = sent.await {
-                tracing::debug!(%error, "cannot send this host's volume report to a server");
-            }
-        };
-        join_all(handle.servers().into_iter().map(send)).await;
+    pub(crate) fn store_own_report(&self, host: &NodeName, report: proto::VolumeReport) {
+        store(&self.volume_reports, host.clone(), report);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_complete_and_current_report_is_evidence() {
+        for (is_complete, expected) in [(Some(true), [1, 0]), (Some(false), [0, 0]), (None, [1, 1])] {
+            let reports = watch::Sender::default();
+            store(&reports, "beta".parse().unwrap(), proto::VolumeReport { is_complete, ..<_>::default() });
+            let reporting = [Duration::ZERO, EXPIRY].map(|age| {
+                let mut reply = proto::StatusReply::default();
+                show(&reports.borrow(), Instant::now() + age, &mut reply);
+                reply.reporting_hosts.len()
+            });
+            assert_eq!(reporting, expected, "{is_complete:?}");
+        }
+    }
 
     #[test]
     fn a_report_is_shown_until_it_is_withdrawn_or_expires() {

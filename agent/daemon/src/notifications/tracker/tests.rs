@@ -13,6 +13,8 @@ struct Leader {
     ledger: Ledger,
     now: Instant,
     status: proto::StatusReply,
+    /// The problems in the hosts' reports.
+    reported: Vec<Problem>,
     is_target_down: bool,
 }
 
@@ -39,17 +41,25 @@ impl Leader {
         };
         let nodes = vec![host("alpha"), host("beta")];
         let status = proto::StatusReply { nodes, instances: (0..50).map(instance).collect(), ..<_>::default() };
-        Self { tracker: tracker(), ledger: Ledger::default(), now: Instant::now(), status, is_target_down: false }
+        let ledger = Ledger::default();
+        Self { tracker: tracker(), ledger, now: Instant::now(), status, reported: Vec::new(), is_target_down: false }
+    }
+
+    /// Continues as a new leader, which has only the stored ledger.
+    fn hand_over(&mut self) {
+        self.tracker = tracker();
+        self.ledger = serde_json::from_slice(&self.ledger.encode()).unwrap();
     }
 
     /// Lets `seconds` pass with these problems, and returns the messages of that time.
     fn messages(&mut self, seconds: u64, problems: &[(Code, Subject<'_>)]) -> Vec<Message> {
         self.status.problem_details =
             problems.iter().map(|(code, subject)| Problem::new(*code, *subject, "text", "hint")).collect();
+        self.status.problem_details.extend(self.reported.clone());
         let situation = Situation::new(&self.status);
         for _ in 0..seconds / 2 {
             self.now += Duration::from_secs(2);
-            let is_uncertain = &|key: &Key| situation.is_uncertain(key);
+            let is_uncertain = &|key: &Key, reporters: &BTreeSet<String>| situation.is_uncertain(key, reporters);
             let seen = Observation { now: self.now, origin: origin(), alerts: situation.alerts(), is_uncertain };
             self.tracker.step(&mut self.ledger, &seen);
         }
@@ -90,8 +100,7 @@ fn a_lost_host_with_fifty_vms_is_one_message_and_its_return_another() {
     let [firing] = leader.messages(120, &with_all(Code::InstanceDown)).try_into().unwrap();
     assert_eq!((&*firing.main.key.code, firing.related_count, firing.failover_count), ("host-unreachable", 2, 50));
     assert!(firing.text().starts_with("error host-unreachable: text\n  hint: hint\n"), "{}", firing.text());
-    // A new leader has only the ledger.
-    leader.tracker = tracker();
+    leader.hand_over();
     assert_eq!(leader.titles(3600, &[LOST, NO_SPARE_SERVER, NO_SPARE_HOST]), "");
     leader.status.nodes[1].alive = true;
     let [resolved] = leader.messages(3600, &[]).try_into().unwrap();
@@ -210,4 +219,62 @@ fn the_loss_that_a_warning_has_predicted_does_not_resolve_it() {
     assert_eq!(leader.titles(40, &[NO_SPARE_HOST]), "failover-without-host");
     leader.status.nodes[1].alive = false;
     assert_eq!(leader.titles(3600, &[LOST]), "host-unreachable beta");
+}
+
+fn from_alpha(code: Code, subject: Subject<'_>) -> Problem {
+    Problem { reporter: "alpha".to_owned(), ..Problem::new(code, subject, "text", "hint") }
+}
+
+#[test]
+fn only_the_report_or_the_removal_of_its_reporter_resolves_a_problem() {
+    for is_removed in [false, true] {
+        let mut leader = Leader::new();
+        leader.reported = vec![from_alpha(Code::VolumeConflict, WEB)];
+        assert_eq!(leader.titles(40, &[]), "volume-conflict web-0");
+        leader.hand_over();
+        leader.reported.clear();
+        leader.status.reporting_hosts = vec!["beta".to_owned()];
+        assert_eq!(leader.titles(3600, &[]), "");
+        if is_removed {
+            leader.status.nodes.remove(0);
+        } else {
+            leader.status.reporting_hosts.push("alpha".to_owned());
+        }
+        assert_eq!(leader.titles(40, &[]), "resolved: volume-conflict web-0");
+    }
+}
+
+#[test]
+fn a_problem_that_continues_under_another_key_is_not_resolved() {
+    let alpha = Subject::Host("alpha");
+    for (first, second) in [
+        ((Code::DiskHanging, alpha), (Code::DiskFailed, alpha)),
+        ((Code::StandbyOutOfSync, WEB), (Code::StandbyMissing, WEB)),
+        ((Code::NotificationFailed, alpha), (Code::NotificationFailed, Subject::Host("beta"))),
+    ] {
+        let mut leader = Leader::new();
+        let mut statuses =
+            |problems: &[_]| leader.messages(700, problems).iter().map(|message| message.status).collect::<Vec<_>>();
+        assert_eq!(statuses(&[first]), [Status::Firing]);
+        assert_eq!(statuses(&[second]), [Status::Firing], "{first:?}");
+        assert_eq!(statuses(&[]), [Status::Resolved; 2]);
+    }
+}
+
+#[test]
+fn the_storage_of_a_vm_that_is_down_is_not_known_to_work() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.titles(40, &[(Code::SharedStorageUnavailable, WEB)]), "shared-storage-unavailable web-0");
+    leader.status.instances[0].state = "pending".to_owned();
+    assert_eq!(leader.titles(3600, &[]), "");
+}
+
+#[test]
+fn a_second_file_system_that_fills_gets_its_own_message() {
+    let mut leader = Leader::new();
+    for path in ["/backups", "/var/lib/blixard"] {
+        let problem = from_alpha(Code::DiskSpaceLow, Subject::Host("alpha"));
+        leader.reported.push(Problem { resource: path.to_owned(), ..problem });
+        assert_eq!(leader.titles(3600, &[]), "disk-space-low alpha");
+    }
 }

@@ -191,3 +191,20 @@ fn only_a_wrong_clock_is_stepped_and_a_missing_hwclock_is_no_error() {
     guest.respond("guest-get-time", json!({ "return": 0 }));
     assert!(guest.connect().set_clock().unwrap_err().to_string().contains("hwclock"));
 }
+
+#[test]
+fn a_guest_that_refuses_the_thaw_is_known_to_be_frozen() {
+    let guest = FakeGuest::start();
+    guest.connect().freeze().unwrap();
+    guest.respond("guest-fsfreeze-thaw", refusal("the command has been disabled"));
+    assert!(matches!(GuestAgent::connect(guest.directory(), TIMEOUT), Err(GuestAgentError::Frozen(_))));
+}
+
+#[test]
+fn the_freeze_of_an_earlier_run_needs_no_thaw() {
+    let guest = FakeGuest::start();
+    let marker = std::fs::File::create(guest.directory().join(FREEZE_MARKER)).unwrap();
+    assert!(unconfirmed_freeze(guest.directory()).is_some());
+    marker.set_modified(UNIX_EPOCH).unwrap();
+    assert_eq!(unconfirmed_freeze(guest.directory()), None);
+}

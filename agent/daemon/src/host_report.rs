@@ -1,0 +1,112 @@
+//! Sends the host report to all servers: everything that only this host can observe.
+//!
+//! The report is soft state. It needs neither a quorum nor a write to the log, so it also works while a disk is full.
+//! A report without problems is sent too, because it is the evidence that earlier ones are resolved.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blixard_cluster::server::{Handle, now};
+use blixard_host::systemd::Units;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::rpc::Rpc;
+use futures_util::future::{join_all, select_all};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::api::Service;
+use crate::api::handlers::instance::call_server;
+use crate::api::handlers::volume_reports::MAX_ENTRIES;
+use crate::config::Config;
+use crate::volume_status;
+
+mod certificates;
+mod clock;
+mod space;
+mod watchdog;
+
+use clock::{ClockCheck, Offset};
+
+/// The interval at which an unchanged report is repeated.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// A report is incomplete for this long after the agent's start, because probes, fetches and health checks take time to
+/// find a problem again.
+const WARM_UP: Duration = Duration::from_secs(60);
+
+/// The parts of a report that other tasks keep up to date.
+struct Sources {
+    volumes: watch::Receiver<proto::VolumeReport>,
+    problems: Vec<watch::Receiver<Vec<Problem>>>,
+}
+
+/// Starts the tasks that observe this host and send its report. The report includes the `problems` of other tasks.
+pub fn spawn<U: Units>(
+    handle: &Handle,
+    units: &Arc<U>,
+    config: &Config,
+    api: &Service,
+    mut problems: Vec<watch::Receiver<Vec<Problem>>>,
+    tasks: &mut JoinSet<()>,
+) {
+    let (of_volumes, volumes) = watch::channel(proto::VolumeReport::default());
+    let of_space = watch::Sender::default();
+    let of_watchdog = watch::Sender::default();
+    problems.extend([of_space.subscribe(), of_watchdog.subscribe()]);
+    tasks.spawn(volume_status::run(handle.clone(), Arc::clone(units), config.clone(), api.clone(), of_volumes));
+    tasks.spawn(space::monitor(handle.clone(), Arc::clone(units), config.clone(), volumes.clone(), of_space));
+    tasks.spawn(watchdog::monitor(handle.clone(), config.clone(), of_watchdog));
+    tasks.spawn(run(handle.clone(), config.clone(), api.clone(), Sources { volumes, problems }));
+}
+
+async fn run(handle: Handle, config: Config, api: Service, mut sources: Sources) {
+    let host = config.name();
+    let started = Instant::now();
+    let mut suspension = api.suspension().subscribe();
+    let mut clock = ClockCheck::default();
+    let mut sent = proto::VolumeReport::default();
+    let mut refresh_at = Instant::now();
+    let mut woken = sources.volumes.changed().await;
+    while woken.is_ok() {
+        let mut report = sources.volumes.borrow_and_update().clone();
+        report.suspension.clone_from(&suspension.borrow_and_update());
+        report.listed_servers = config.servers().iter().map(|server| server.name.to_string()).collect();
+        report.problems.extend(sources.problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
+        report.problems.extend(handle.certificate().and_then(|status| certificates::of_host(host, status)));
+        let web_expiry = api.ports().borrow().certificate_expires;
+        report.problems.extend(web_expiry.and_then(|expires| certificates::of_web_ui(host, expires, now())));
+        report.problems.extend(clock.problem(host));
+        if started.elapsed() < WARM_UP || report.problems.len() > MAX_ENTRIES {
+            report.is_complete = Some(false);
+        }
+        report.problems.truncate(MAX_ENTRIES);
+        if report != sent || Instant::now() >= refresh_at {
+            api.store_own_report(host, report.clone());
+            clock.update(&send(&handle, &report).await);
+            sent = report;
+            refresh_at = Instant::now() + REFRESH_INTERVAL;
+        }
+        let problems = select_all(sources.problems.iter_mut().map(|problems| Box::pin(problems.changed())));
+        tokio::select! {
+            changed = sources.volumes.changed() => woken = changed,
+            Ok(()) = suspension.changed() => {}
+            (Ok(()), ..) = problems => {}
+            () = tokio::time::sleep_until(refresh_at.into()) => {}
+        }
+    }
+}
+
+/// Sends a report to the other servers, and compares the clocks of those that respond. The others get the next report.
+async fn send(handle: &Handle, report: &proto::VolumeReport) -> Vec<Offset> {
+    let calls = handle.servers().into_iter().map(async |server| {
+        let sent_at = now().0;
+        match call_server(handle, server, Rpc::ReportVolumeStatus, report, SEND_TIMEOUT).await {
+            Ok(proto::ReportVolumeStatusReply { received_at }) => Some(Offset::new(sent_at, received_at?, now().0)),
+            Err(error) => {
+                tracing::debug!(%error, "cannot send this host's report to a server");
+                None
+            }
+        }
+    });
+    join_all(calls).await.into_iter().flatten().collect()
+}

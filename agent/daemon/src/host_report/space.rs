@@ -1,0 +1,207 @@
+//! Warns before a file system that Blixard writes to is full.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_cluster::server::Handle;
+use blixard_core::types::{Need, NodeName};
+use blixard_host::backup::targets::restic::settings::ResticSettings;
+use blixard_host::files::space::Space;
+use blixard_host::run_dir::RunDir;
+use blixard_host::shared_storage;
+use blixard_host::systemd::Units;
+use blixard_host::volumes::{VolumeDir, mounts};
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+use tokio::sync::watch;
+
+use crate::config::Config;
+use crate::disk_task::DiskTask;
+use crate::doctor::{DISK_WARNING_PERCENT, used_percent};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A warning lasts until the usage is below this.
+const CLEAR_PERCENT: u64 = 85;
+
+/// What Blixard keeps in a location.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Content {
+    Data,
+    Runners,
+    RuntimeFiles,
+    Backups,
+    SharedVolumes,
+    LinkedImage,
+}
+
+/// A file system is named after the first of its locations in this order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Location {
+    content: Content,
+    path: PathBuf,
+}
+
+/// Runs until the agent stops. `volumes` has the running volume jobs.
+pub async fn monitor<U: Units>(
+    handle: Handle,
+    units: Arc<U>,
+    config: Config,
+    mut volumes: watch::Receiver<proto::VolumeReport>,
+    output: watch::Sender<Vec<Problem>>,
+) {
+    let run_dir = RunDir::new(&config.node.run_dir);
+    let root = VolumeDir::new(&config.node.data_dir).root().to_owned();
+    let Ok(root) = tokio::task::spawn_blocking(move || mounts::resolve(&root)).await else { return };
+    let configured = configured_locations(&config);
+    let mut measuring = BTreeMap::new();
+    let mut low = LowSpace::default();
+    let mut may_have_backed_up = true;
+    let mut listing = DiskTask::new(MEASURE_TIMEOUT);
+    let mut links = Vec::new();
+    while let Ok(needs) = handle.read(|state, _| state.needs().clone()) {
+        let volume_dir = VolumeDir::new(&config.node.data_dir);
+        links = listing.run(|| tokio::task::spawn_blocking(move || linked_images(&volume_dir))).await.unwrap_or(links);
+        let known = configured.iter().chain(&links).cloned();
+        let locations: BTreeSet<_> = known.chain(mounted_locations(&root, needs)).collect();
+        measuring.retain(|location, _| locations.contains(location));
+        low.0.retain(|location, _| locations.contains(location));
+        for location in locations {
+            let space = match location.content {
+                Content::SharedVolumes => shared_storage::monitor::space(&run_dir, &location.path),
+                // Polling would keep an automounted or sleeping target busy.
+                Content::Backups if !may_have_backed_up && !low.0.contains_key(&location) => None,
+                _ => {
+                    let units = Arc::clone(&units);
+                    let path = location.path.clone();
+                    let task = measuring.entry(location.clone()).or_insert_with(|| DiskTask::new(MEASURE_TIMEOUT));
+                    task.run(|| tokio::spawn(async move { units.space(path).await })).await.flatten()
+                }
+            };
+            low.update(location, space);
+        }
+        output.send_replace(low.problems(config.name()));
+        let next_check = tokio::time::Instant::now() + CHECK_INTERVAL;
+        let job = volumes.wait_for(|report| !report.jobs.is_empty());
+        may_have_backed_up = tokio::time::timeout_at(next_check, job).await.is_ok();
+        tokio::time::sleep_until(next_check).await;
+    }
+}
+
+fn configured_locations(config: &Config) -> Vec<Location> {
+    let data_dir = &config.node.data_dir;
+    let restic = config.backups.restic.as_ref();
+    let all = [
+        (Content::Data, Some(data_dir.clone())),
+        (Content::Data, Some(config.raft_dir())),
+        (Content::Data, Some(VolumeDir::new(data_dir).root().to_owned())),
+        (Content::Data, Some(data_dir.join("tasks"))),
+        (Content::Runners, Some("/nix/store".into())),
+        (Content::RuntimeFiles, Some(config.node.run_dir.clone())),
+        (Content::RuntimeFiles, restic.and_then(|restic| restic.cache_dir.clone())),
+        (Content::Backups, config.backups.directory.clone()),
+        (Content::Backups, restic.and_then(ResticSettings::local_path)),
+    ];
+    all.into_iter().filter_map(|(content, path)| Some(Location { content, path: path? })).collect()
+}
+
+/// Returns the instances' directories in `root` that are mounts, and the shared storage among `needs`.
+fn mounted_locations(root: &Path, needs: BTreeSet<Need>) -> impl Iterator<Item = Location> {
+    let instances = mounts::mounted_instances(root).into_iter();
+    let local = instances.map(|id| Location { content: Content::Data, path: root.join(id.to_string()) });
+    local.chain(needs.into_iter().filter_map(|need| match need {
+        Need::Mount(path) => Some(Location { content: Content::SharedVolumes, path: path.into() }),
+        _ => None,
+    }))
+}
+
+/// Returns the targets of the images that are symbolic links.
+fn linked_images(volumes: &VolumeDir) -> Vec<Location> {
+    let mut targets = Vec::new();
+    for entry in std::fs::read_dir(volumes.root()).into_iter().flatten().flatten() {
+        let images = volumes.images(&entry.file_name().to_string_lossy()).ok().flatten().unwrap_or_default();
+        let links = images.iter().filter_map(|image| entry.path().join(image).read_link().ok());
+        targets.extend(links.map(|link| Location { content: Content::LinkedImage, path: entry.path().join(link) }));
+    }
+    targets
+}
+
+/// The last measurement of each location whose file system is nearly full.
+#[derive(Default)]
+struct LowSpace(BTreeMap<Location, Space>);
+
+impl LowSpace {
+    /// Records a measurement. Without one, the last result stays.
+    fn update(&mut self, location: Location, space: Option<Space>) {
+        let Some(space) = space else { return };
+        let threshold = if self.0.remove(&location).is_some() { CLEAR_PERCENT } else { DISK_WARNING_PERCENT };
+        if used_percent(space.bytes, space.free_bytes).max(used_percent(space.inodes, space.free_inodes)) >= threshold {
+            self.0.insert(location, space);
+        }
+    }
+
+    /// Returns one problem for each file system.
+    fn problems(&self, host: &NodeName) -> Vec<Problem> {
+        let mut devices = BTreeSet::new();
+        let distinct = self.0.iter().filter(|(_, space)| devices.insert(space.device));
+        distinct.map(|(location, space)| problem(host, location, space)).collect()
+    }
+}
+
+fn problem(host: &NodeName, location: &Location, space: &Space) -> Problem {
+    let path = location.path.display().to_string();
+    let bytes = used_percent(space.bytes, space.free_bytes);
+    let inodes = used_percent(space.inodes, space.free_inodes);
+    let usage = if inodes > bytes && bytes < CLEAR_PERCENT {
+        format!("has used {inodes} % of its inodes")
+    } else {
+        format!("is {bytes} % full, with {} MiB free", space.free_bytes >> 20)
+    };
+    let hint = match location.content {
+        Content::Data => "free some space, or extend it; `blixard volume ls` lists the copies that were set aside",
+        Content::Runners => "run `nix-collect-garbage` on the host",
+        Content::Backups => "free some space, or keep fewer backups",
+        Content::RuntimeFiles | Content::SharedVolumes | Content::LinkedImage => "free some space, or extend it",
+    };
+    let message = format!("the file system of {path} on {host} {usage}");
+    Problem { resource: path, ..Problem::new(ProblemCode::DiskSpaceLow, Subject::Host(host.as_str()), message, hint) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn filled(percent: u64) -> Space {
+        Space { bytes: 100 << 20, free_bytes: (100 - percent) << 20, ..Space::default() }
+    }
+
+    fn messages_after(low: &mut LowSpace, path: &str, space: Option<Space>) -> Vec<String> {
+        low.update(Location { content: Content::Data, path: path.into() }, space);
+        low.problems(&"alpha".parse().unwrap()).into_iter().map(|problem| problem.message).collect()
+    }
+
+    #[test]
+    fn a_warning_starts_at_90_percent_and_ends_with_a_measurement_below_85() {
+        let mut low = LowSpace::default();
+        let percents = [Some(89), Some(90), Some(85), None, Some(84), Some(89)];
+        let counts = percents.map(|percent| messages_after(&mut low, "/data", percent.map(filled)).len());
+        assert_eq!(counts, [0, 1, 1, 1, 0, 0]);
+    }
+
+    #[test]
+    fn each_file_system_is_named_once_with_what_it_lacks() {
+        let mut low = LowSpace::default();
+        messages_after(&mut low, "/data/vms", Some(filled(98)));
+        messages_after(&mut low, "/data", Some(filled(98)));
+        messages_after(&mut low, "/without-size", Some(Space { device: 1, ..Space::default() }));
+        assert_eq!(
+            messages_after(&mut low, "/nix", Some(Space { device: 2, inodes: 100, free_inodes: 5, ..filled(10) })),
+            [
+                "the file system of /data on alpha is 98 % full, with 2 MiB free",
+                "the file system of /nix on alpha has used 95 % of its inodes"
+            ]
+        );
+    }
+}

@@ -1,0 +1,84 @@
+//! Detects that this host's fence lacks the watchdog that its configuration asks for.
+
+use std::path::Path;
+use std::time::Duration;
+
+use blixard_cluster::server::Handle;
+use blixard_core::fence::{FenceReply, FenceRequest, Stage, Unable};
+use blixard_core::types::NodeName;
+use blixard_host::fence::send_request;
+use blixard_host::inventory::devices;
+use blixard_host::run_dir::RunDir;
+use blixard_proto::api::Problem;
+use blixard_proto::problem::{ProblemCode, Subject};
+use tokio::sync::watch;
+
+use crate::config::{Config, Fence};
+use crate::doctor::watchdog_flaw;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs until the agent stops.
+pub async fn monitor(handle: Handle, config: Config, output: watch::Sender<Vec<Problem>>) {
+    let host = config.name();
+    while let Ok(has_fence) = handle.read(|state, _| state.has_fence()) {
+        // Nothing fails over from the only server.
+        let problem = if config.fence.watchdog.is_none() || handle.servers().is_empty() {
+            None
+        } else {
+            match stage(&config).await {
+                Some(Stage::Armed { terms, .. }) => {
+                    let active = devices::watchdogs(Path::new(devices::CLASSES), terms.device_timeout_seconds());
+                    of_armed_fence(host, &config.fence, &active)
+                }
+                // Once another host has a fence, this is the error `fence-unavailable`.
+                Some(Stage::Unable(cause @ Unable::Watchdog { .. })) if !has_fence => Some(Problem::new(
+                    ProblemCode::WatchdogMissing,
+                    Subject::Host(host.as_str()),
+                    format!("{host} cannot run VMs with automatic failover: {cause}"),
+                    format!("see `journalctl -u blixard-fence` on {host}"),
+                )),
+                Some(Stage::Unable(_)) => None,
+                Some(Stage::Clearing | Stage::Idle { .. } | Stage::Suspended { .. }) | None => {
+                    output.borrow().first().cloned()
+                }
+            }
+        };
+        output.send_replace(Vec::from_iter(problem));
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn stage(config: &Config) -> Option<Stage> {
+    let socket = RunDir::new(&config.node.run_dir).fence();
+    match tokio::task::spawn_blocking(move || send_request(&socket, &FenceRequest::Status)).await {
+        Ok(Ok(FenceReply::Status(status))) => Some(status.stage),
+        _ => None,
+    }
+}
+
+/// Evaluates the identities of the active watchdogs. An operator who names a device accepts it, whatever its kind.
+fn of_armed_fence(host: &NodeName, settings: &Fence, active: &[String]) -> Option<Problem> {
+    let is_chosen = settings.watchdog != Fence::default().watchdog && !active.is_empty();
+    let (flaw, fix) = watchdog_flaw(active).filter(|_| !is_chosen)?;
+    Some(Problem::new(ProblemCode::WatchdogMissing, Subject::Host(host.as_str()), format!("on {host}, {flaw}"), fix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_software_watchdog_is_reported_unless_the_operator_has_chosen_it() {
+        for (device, active, is_reported) in [
+            ("/dev/watchdog", Some("iTCO_wdt"), false),
+            ("/dev/watchdog", Some("Software Watchdog"), true),
+            ("/dev/watchdog0", Some("Software Watchdog"), false),
+            ("/dev/watchdog0", None, true),
+        ] {
+            let settings = Fence { watchdog: Some(device.into()), ..Fence::default() };
+            let problem = of_armed_fence(&"alpha".parse().unwrap(), &settings, active.map(str::to_owned).as_slice());
+            assert_eq!(problem.is_some(), is_reported, "{device}: {active:?}");
+        }
+    }
+}

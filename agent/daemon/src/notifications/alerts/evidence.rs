@@ -1,0 +1,72 @@
+//! Decides whether the absence of a problem from a status shows that it is resolved.
+
+use std::collections::BTreeSet;
+
+use blixard_proto::problem::ProblemCode as Code;
+use blixard_proto::state::InstanceState;
+
+use super::{Key, Situation};
+
+/// The codes of which one can take the place of another, for the same subject and without any recovery.
+const FAMILIES: [&[Code]; 6] = [
+    &[Code::DiskFull, Code::DiskFailed, Code::DiskHanging],
+    &[Code::FenceUnavailable, Code::WatchdogMissing],
+    &[Code::InstanceDown, Code::InstanceFailed, Code::InstanceUnready, Code::InstanceCrashLoop],
+    &[Code::ManifestOutdated, Code::ManifestPending],
+    &[Code::UpdateWaiting, Code::UpdateHalted, Code::UpdateRolledBack],
+    &[
+        Code::StandbyMissing,
+        Code::StandbyOutOfSync,
+        Code::StandbyUnavailable,
+        Code::StandbyUnreserved,
+        Code::CopyUnclean,
+        Code::VolumeDamaged,
+        Code::PrimaryLost,
+        Code::FailoverUnconfirmed,
+    ],
+];
+
+/// The codes whose subject can change without any recovery. A failing target is a problem of the current leader, and a
+/// host names only some of its missing runners.
+const CHANGING_SUBJECTS: [Code; 2] = [Code::NotificationFailed, Code::RunnerMissing];
+
+impl Situation<'_> {
+    /// Returns whether a problem that the status lacks may still exist. `reporters` are the hosts that have reported it.
+    pub fn is_uncertain(&self, key: &Key, reporters: &BTreeSet<String>) -> bool {
+        reporters.iter().any(|host| self.lacks_report(host)) || self.is_unobservable(key) || self.has_changed(key)
+    }
+
+    fn is_unreachable(&self, host: &str) -> bool {
+        self.hosts.get(host).is_some_and(|host| !host.alive)
+    }
+
+    /// A host that was removed from the cluster has taken its problems along.
+    fn lacks_report(&self, host: &String) -> bool {
+        self.hosts.get(host.as_str()).is_some_and(|node| !node.alive || !self.status.reporting_hosts.contains(host))
+    }
+
+    /// Returns whether the subject is in a state in which the problem would not show.
+    fn is_unobservable(&self, key: &Key) -> bool {
+        // A host that is down has no loss to predict, and a VM that is down needs no spare capacity.
+        if key.is(Code::FailoverWithoutHost) {
+            return self.hosts.values().any(|host| !host.alive)
+                || self.instances.values().any(|instance| instance.state() == Some(InstanceState::Pending))
+                || self.status.survival.as_ref().is_some_and(|survival| !survival.unknown.is_empty());
+        }
+        match self.instance(key) {
+            Some(instance) => {
+                instance.is_down() || self.is_unreachable(&instance.node) || self.is_unreachable(&instance.volumes_host)
+            }
+            None => self.host(key).is_some_and(|host| !host.alive),
+        }
+    }
+
+    /// Returns whether the status has the problem under another key.
+    fn has_changed(&self, key: &Key) -> bool {
+        if CHANGING_SUBJECTS.iter().any(|code| key.is(*code)) {
+            return self.keys.iter().any(|other| other.code == key.code);
+        }
+        let mut related = FAMILIES.into_iter().filter(|family| family.iter().any(|code| key.is(*code))).flatten();
+        related.any(|code| self.keys.contains(&Key { code: code.as_str().to_owned(), ..key.clone() }))
+    }
+}
