@@ -26,6 +26,21 @@ pub struct RunnerInventory {
     pub unavailable_booted: BTreeSet<InstanceId>,
 }
 
+impl RunnerInventory {
+    /// Records that the host cannot start `runner`, because it lacks its default bridge.
+    ///
+    /// The released format has no field for that. Only such a runner is both absent and unavailable, so that a released
+    /// leader avoids the host too.
+    pub fn set_lacks_bridge(&mut self, runner: &StorePath) {
+        self.absent.insert(runner.clone());
+        self.unavailable.insert(runner.clone());
+    }
+
+    pub fn lacks_bridge(&self, runner: &StorePath) -> bool {
+        self.absent.contains(runner) && self.unavailable.contains(runner)
+    }
+}
+
 /// Whether a host has a runner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RunnerPresence {

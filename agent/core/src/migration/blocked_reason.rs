@@ -102,9 +102,10 @@ impl fmt::Display for BlockedReason {
                 )
             }
             Self::CpuVendor(host) => return write!(f, "the CPU of {host} is from another vendor"),
-            Self::RunnerMissing(host) => {
-                (format!("{host} cannot fetch its runner"), "`blixard status` shows how to copy it".to_owned())
-            }
+            Self::RunnerMissing(host) => (
+                format!("{host} cannot fetch its runner, or lacks its bridge"),
+                "`blixard status` shows the fix".to_owned(),
+            ),
             Self::Failed => ("its migration has failed".to_owned(), "`blixard events` shows why".to_owned()),
         };
         write!(f, "{cause}\nhint: {hint}")

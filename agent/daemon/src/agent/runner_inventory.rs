@@ -22,6 +22,10 @@ use super::huge_pages::HugePages;
 use crate::api::Service;
 use crate::config::Config;
 
+mod bridge;
+
+use bridge::MissingBridge;
+
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The same while a runner is unavailable, so that an operator's copy is noticed soon, or while no server responds.
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,9 +71,17 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
             }
             let is_current = listing.digest.is_none() || listing.digest.map(RunnersDigest) == digest;
             is_settled = is_current && (!fetching.is_empty() || missing.iter().all(|one| !one.is_unavailable));
-            let inventory = listing.digest.map(|digest| inventory(RunnersDigest(digest), &missing));
+            let mut inventory = listing.digest.map(|digest| inventory(RunnersDigest(digest), &missing));
+            let mut problems = problems(host, &missing);
+            if let Some(bridge) = MissingBridge::find(&config, &handle, units.as_ref(), &listing) {
+                is_settled = false;
+                problems.push(bridge.problem(host));
+                if let Some(inventory) = &mut inventory {
+                    bridge.exclude_from(inventory);
+                }
+            }
             publish(&outputs.inventory, Some(inventory.unwrap_or_default()));
-            publish(&outputs.problems, problems(host, &missing));
+            publish(&outputs.problems, problems);
         }
         let earliest = Instant::now() + MIN_INTERVAL;
         tokio::select! {
@@ -184,8 +196,8 @@ fn inventory(examined: RunnersDigest, missing: &[Missing<'_>]) -> RunnerInventor
 
 fn problems(host: &NodeName, missing: &[Missing<'_>]) -> Vec<Problem> {
     let problem = |one: &Missing<'_>| {
-        let Missing { instance, runner, purpose, error, .. } = *one;
-        let why = error?;
+        let Missing { instance, runner, purpose, error, is_unavailable } = *one;
+        let why = error.or(is_unavailable.then_some("an earlier fetch has failed"))?;
         let copy = format!("run `nix-copy-closure --to {host} {runner}` on a host that has it");
         let (message, hint) = if purpose == Purpose::Migration {
             (

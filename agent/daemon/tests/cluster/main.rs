@@ -10,6 +10,7 @@ mod dead;
 mod declared_keys;
 mod drain;
 mod events;
+mod host_reports;
 mod large_manifests;
 mod levels;
 mod limits;

@@ -52,6 +52,8 @@ pub enum UnfitReason {
     Lacks(Need),
     /// The node lacks the instance's runner, and has failed to fetch it.
     NoRunner(StorePath),
+    /// The runner has a tap on the node's default bridge, which does not exist.
+    NoDefaultBridge,
     /// The node could not close or install a copy of the instance's volumes.
     DiskFull,
     Cpus {
@@ -198,7 +200,8 @@ pub(crate) fn check_host(
     };
     check_constraints(node, constraints, report)?;
     if let Some(runner) = scarce_runner.as_ref().filter(|runner| state.hosts_without(runner).contains(&id)) {
-        report(UnfitReason::NoRunner(runner.clone()))?;
+        let lacks_bridge = info.runners.as_ref().is_some_and(|inventory| inventory.lacks_bridge(runner));
+        report(if lacks_bridge { UnfitReason::NoDefaultBridge } else { UnfitReason::NoRunner(runner.clone()) })?;
     }
     if *failover == Failover::Automatic && node.lease.arming().is_none() {
         report(info.no_fence.clone().map_or(UnfitReason::NotArmed, |why| UnfitReason::NoFence { why }))?;

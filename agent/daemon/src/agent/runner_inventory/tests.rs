@@ -24,7 +24,8 @@ fn only_a_runner_whose_fetch_has_failed_is_unavailable_also_after_a_restart_of_t
     let inventory = inventory(RunnersDigest(1), &missing);
     assert_eq!(inventory.unavailable, ["db", "mail"].map(runner).into());
     assert_eq!(inventory.absent, [runner("web")].into());
-    let [problem] = &problems(&"beta".parse().unwrap(), &missing)[..] else { panic!("one fetch has an error") };
+    let [problem, earlier] = problems(&"beta".parse().unwrap(), &missing).try_into().unwrap();
+    assert!(earlier.message.starts_with("mail-0 cannot start on beta"), "{}", earlier.message);
     assert_eq!(problem.message, "db-0 cannot start on beta, which lacks its runner: no substituter");
     assert!(problem.hint.contains(&format!("nix-copy-closure --to beta {}", runner("db"))), "{}", problem.hint);
 }

@@ -362,7 +362,9 @@ impl Planner<'_> {
     fn runner_hint(&self, id: &InstanceId) -> String {
         let state = self.state;
         let runner = state.desired_spec(id).and_then(|spec| spec.runners.get(usize::from(id.replica)).cloned());
-        let lacking: Vec<_> = runner.iter().flat_map(|runner| state.hosts_without(runner)).copied().collect();
+        let Some(runner) = runner else { return String::new() };
+        let mut lacking: Vec<_> = state.hosts_without(&runner).iter().copied().collect();
+        lacking.retain(|node| state.runner_inventory(*node).is_none_or(|inventory| !inventory.lacks_bridge(&runner)));
         if lacking.is_empty() {
             String::new()
         } else {

@@ -43,6 +43,7 @@ impl fmt::Display for UnfitReason {
                 )
             }
             Self::DiskFull => write!(f, "its disk is full"),
+            Self::NoDefaultBridge => write!(f, "lacks its default bridge"),
             Self::NoRunner(_) => write!(f, "cannot fetch the runner"),
             Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
             Self::OvercommittedCpus { needs, free, total, cpus } => {
@@ -84,6 +85,7 @@ impl UnfitReason {
             }
             Self::Lacks(Need::Directory(path)) => format!("provide {path} on {host}, readable by the VM user"),
             Self::DiskFull => format!("free some disk space on {host}"),
+            Self::NoDefaultBridge => format!("create the bridge that vms.bridge names on {host}"),
             Self::NoRunner(runner) => format!(
                 "switch {host} to the current configuration, or run `nix-copy-closure --to {host} {runner}` on a host that has it"
             ),
