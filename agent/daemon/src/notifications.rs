@@ -15,6 +15,7 @@
 //! 3. A problem is resolved only when a confirmed status lacks it, and includes a complete report of each host that has
 //!    reported it.
 //! 4. A target can neither delay another target nor stop the agent.
+//! 5. A crash is counted in one message, unless that about a crash loop or a failed VM covers it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use crate::config::Config;
 use crate::config::notifications::{HEARTBEAT, Notifications};
 
 mod alerts;
+mod crashes;
 mod delivery;
 mod dispatcher;
 mod failovers;

@@ -10,6 +10,7 @@ use blixard_proto::rpc::Rpc;
 use futures_util::future::join_all;
 
 use super::alerts::Situation;
+use super::crashes::Exits;
 use super::ledger::Ledger;
 use super::tracker::{Observation, Tracker};
 use super::{Notifier, failovers};
@@ -83,6 +84,7 @@ impl Leadership {
             tokio::task::yield_now().await;
         }
         self.scanned = Some(scanned);
+        let Ok(exits) = handle.read(|state, _| Exits::of(state)) else { return };
         let situation = Situation::new(status);
         let seen = Observation {
             now: Instant::now(),
@@ -93,6 +95,7 @@ impl Leadership {
         let targets = notifier.target_names();
         let step = |ledger: &mut Ledger| {
             let had_failovers = self.tracker.has_unreported_failovers();
+            ledger.crashes.record(&exits);
             self.tracker.step(ledger, &seen);
             // Other events leave the ledger unchanged. A new leader scans them again.
             let is_all_reported = had_failovers && !self.tracker.has_unreported_failovers();

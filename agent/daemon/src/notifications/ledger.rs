@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use super::alerts::Key;
+use super::crashes::Crashes;
 use super::message::{Item, Message};
 
 /// Maximum number of undelivered messages. A further one replaces the oldest.
@@ -24,6 +25,7 @@ pub struct Ledger {
     pub sequence: u64,
     /// The failovers up to this event have been reported.
     pub last_event: Option<u64>,
+    pub crashes: Crashes,
     pub incidents: Vec<Incident>,
     pub queue: VecDeque<Queued>,
     /// The number of messages that have been dropped since the queue was last empty.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use blixard_proto::problem::ProblemCode;
 
 use super::alerts::{Alert, Key, Urgency};
+use super::crashes::Throttle;
 use super::failovers::Failover;
 use super::ledger::{Incident, Ledger};
 use super::message::{Item, Message, Origin, Status};
@@ -42,6 +43,7 @@ pub struct Tracker {
     /// The failovers that have not been reported, and when the first was found.
     failovers: Vec<Failover>,
     failovers_since: Option<Instant>,
+    crashes: Throttle,
 }
 
 impl Tracker {
@@ -54,6 +56,7 @@ impl Tracker {
             absent: BTreeMap::new(),
             failovers: Vec::new(),
             failovers_since: None,
+            crashes: Throttle::default(),
         }
     }
 
@@ -77,10 +80,26 @@ impl Tracker {
             self.report(ledger, seen, &key);
         }
         ledger.incidents.iter_mut().for_each(|incident| add_reporters(incident, &seen.alerts));
+        self.report_crashes(ledger, seen);
         let is_due = self.failovers_since.is_some_and(|since| seen.now >= since + self.delay);
         if is_due && !self.awaits_lost_host(seen) {
             let message = Message::failover(&seen.origin, ledger.sequence, &self.take_failovers());
             ledger.enqueue(message, &self.targets);
+        }
+    }
+
+    /// Reports the crashes that are due, apart from those that the message about a crash loop or a failed VM covers.
+    fn report_crashes(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
+        let failing = seen
+            .alerts
+            .keys()
+            .filter(|key| key.is(ProblemCode::InstanceCrashLoop) || key.is(ProblemCode::InstanceFailed));
+        let (unreported, reported): (Vec<_>, Vec<_>) = failing.partition(|key| self.waiting.contains_key(key));
+        ledger.crashes.pending.retain(|crash| !crash.is_of_any(&reported));
+        let due = self.crashes.take_due(&mut ledger.crashes.pending, &unreported, self.delay, seen.now);
+        if let Some((main, related)) = due.split_first() {
+            let message = Message::new(Status::Event, &seen.origin, ledger.sequence, Item::of(main));
+            ledger.enqueue(message.with_related(&related.iter().collect::<Vec<_>>()), &self.targets);
         }
     }
 

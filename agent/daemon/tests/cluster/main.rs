@@ -17,6 +17,7 @@ mod limits;
 mod manifests;
 mod metrics_port;
 mod newer_data;
+mod notifications;
 mod quorum;
 mod recovery;
 mod refusals;

@@ -13,11 +13,12 @@ pub fn problem(shown: &proto::Instance, placement: Option<&Placement>, of_state:
     let Some(placement) = placement else { return of_state };
     let name = &shown.name;
     let exits = placement.consecutive_exits;
+    let cause = if shown.last_exit.is_empty() { String::new() } else { format!(" (last exit: {})", shown.last_exit) };
     let problem = |code, message, hint| Some(Problem::new(code, Subject::Instance(name), message, hint));
     match shown.state() {
         Some(InstanceState::Running) if exits >= CrashLoop::REPORTED_EXITS => problem(
             ProblemCode::InstanceCrashLoop,
-            format!("{name} is in a crash loop: it is running now, but has exited {exits} times in a row"),
+            format!("{name} is in a crash loop: it is running now, but has exited {exits} times in a row{cause}"),
             format!("see `blixard logs {name}`; the problem clears after ten minutes without an exit"),
         ),
         Some(InstanceState::Starting | InstanceState::Unready) if exits >= CrashLoop::REPORTED_EXITS => {

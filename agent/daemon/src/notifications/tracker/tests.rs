@@ -1,3 +1,4 @@
+use blixard_core::types::ExitCause;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::ProblemCode as Code;
 use blixard_proto::problem::Subject;
@@ -5,6 +6,8 @@ use blixard_proto::problem::Subject;
 use super::*;
 use crate::config::notifications::Target;
 use crate::notifications::alerts::Situation;
+use crate::notifications::crashes::Exits;
+use crate::notifications::crashes::tests::restarted;
 use crate::notifications::message::tests::origin;
 
 /// A leader with the default delays, whose cluster has the hosts alpha and beta, and 50 instances on beta.
@@ -41,7 +44,8 @@ impl Leader {
         };
         let nodes = vec![host("alpha"), host("beta")];
         let status = proto::StatusReply { nodes, instances: (0..50).map(instance).collect(), ..<_>::default() };
-        let ledger = Ledger::default();
+        let mut ledger = Ledger::default();
+        ledger.crashes.record(&Exits::default());
         Self { tracker: tracker(), ledger, now: Instant::now(), status, reported: Vec::new(), is_target_down: false }
     }
 
@@ -49,6 +53,10 @@ impl Leader {
     fn hand_over(&mut self) {
         self.tracker = tracker();
         self.ledger = serde_json::from_slice(&self.ledger.encode()).unwrap();
+    }
+
+    fn crash(&mut self, restarts: u32) {
+        self.ledger.crashes.record(&restarted("beta", restarts, ExitCause::KernelPanic));
     }
 
     /// Lets `seconds` pass with these problems, and returns the messages of that time.
@@ -277,4 +285,43 @@ fn a_second_file_system_that_fills_gets_its_own_message() {
         leader.reported.push(Problem { resource: path.to_owned(), ..problem });
         assert_eq!(leader.titles(3600, &[]), "disk-space-low alpha");
     }
+}
+
+#[test]
+fn a_crash_is_one_message_with_its_cause_whenever_the_leader_changes() {
+    let mut leader = Leader::new();
+    leader.crash(1);
+    assert_eq!(leader.titles(10, &[]), "");
+    leader.hand_over();
+    leader.crash(1);
+    let [message] = leader.messages(40, &[]).try_into().unwrap();
+    assert_eq!(message.main.message, "web-0 has crashed on beta, and was restarted: kernel panic");
+    leader.hand_over();
+    leader.crash(1);
+    assert_eq!(leader.titles(3600, &[]), "");
+}
+
+#[test]
+fn the_message_about_a_crash_loop_covers_its_crashes() {
+    let mut leader = Leader::new();
+    leader.crash(1);
+    let mut titles = leader.titles(10, &[]);
+    for restarts in 2..50 {
+        leader.crash(restarts);
+        titles += &leader.titles(20, &[(Code::InstanceCrashLoop, WEB)]);
+    }
+    assert_eq!(titles, "instance-crash-loop web-0");
+    assert_eq!(leader.titles(3600, &[]), "resolved: instance-crash-loop web-0");
+}
+
+#[test]
+fn a_day_of_crashes_every_quarter_of_an_hour_is_a_few_messages_that_count_them() {
+    let mut leader = Leader::new();
+    let mut messages = Vec::new();
+    for restarts in 1..=96 {
+        leader.crash(restarts);
+        messages.extend(leader.messages(900, &[]));
+    }
+    assert_eq!(messages.len(), 8);
+    assert!(messages[7].main.message.ends_with("(the last of 24)"), "{}", messages[7].main.message);
 }

@@ -1,0 +1,185 @@
+//! Finds the VMs that have crashed and restarted, and the tasks that have failed. A status shows neither as a problem.
+//!
+//! Events cannot serve here: tasks have none, and a restart has one only when the count doubles.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_core::command::TaskPhase;
+use blixard_core::state::{State, Task};
+use blixard_core::types::{Exit, ExitCause, TaskId};
+use blixard_proto::api::{Problem, ProblemSubject};
+use blixard_proto::problem::Severity;
+use serde::{Deserialize, Serialize};
+
+use super::alerts::Key;
+
+mod throttle;
+
+pub use throttle::Throttle;
+
+/// Maximum number of failed tasks that are examined and remembered, which bounds the size of the ledger.
+const MAX_TASKS: usize = 1000;
+
+/// The crashes of one instance, or the failures of the tasks with one name. The texts describe the latest.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Crash {
+    key: Key,
+    message: String,
+    hint: String,
+    count: u32,
+}
+
+impl Crash {
+    fn of_instance(name: &str, host: &str, exit: Exit, count: u32) -> Self {
+        Self {
+            key: Key { code: "instance-crashed".into(), kind: "instance".into(), name: name.into(), ..Key::default() },
+            message: format!("{name} has crashed on {host}, and was restarted: {exit}"),
+            hint: format!("see `blixard logs {name}`"),
+            count,
+        }
+    }
+
+    /// Returns the failure of a task, unless it is retried.
+    fn of_task(state: &State, id: TaskId, task: &Task) -> Option<Self> {
+        let Some(TaskPhase::Ended(exit)) = task.phase else { return None };
+        if !is_failure(exit) || task.ordering.retry.is_some() {
+            return None;
+        }
+        let host = state.name_of(task.node?);
+        let name = task.spec.terms.name.as_ref().map(ToString::to_string).unwrap_or_default();
+        let title = if name.is_empty() { id.to_string() } else { format!("task {name} ({id})") };
+        let cause = if task.aborted.is_some() { task.status_message() } else { exit.to_string() };
+        Some(Self {
+            key: Key { code: "task-failed".into(), kind: "task".into(), name, ..Key::default() },
+            message: format!("{title} has failed on {host}: {cause}"),
+            hint: format!("see `blixard task logs {id}`"),
+            count: 1,
+        })
+    }
+
+    /// Returns whether one of these problems has the same subject.
+    pub fn is_of_any(&self, problems: &[&Key]) -> bool {
+        problems.iter().any(|key| key.kind == self.key.kind && key.name == self.key.name)
+    }
+
+    fn into_problem(self) -> Problem {
+        let Self { key, message, hint, count } = self;
+        Problem {
+            code: key.code,
+            severity: Severity::Error.as_str().to_owned(),
+            subject: Some(ProblemSubject { kind: key.kind, name: key.name }),
+            message: if count > 1 { format!("{message} (the last of {count})") } else { message },
+            hint,
+            ..Problem::default()
+        }
+    }
+}
+
+/// Returns whether nobody has asked for this exit.
+fn is_failure(exit: Exit) -> bool {
+    let is_requested =
+        matches!(exit, Exit::Cancelled | Exit::Skipped) || exit.cause().is_some_and(ExitCause::is_forced_stop);
+    !exit.is_success() && !is_requested
+}
+
+struct Restarts {
+    /// A live migration keeps the count, and any other move resets it.
+    count: u32,
+    host: String,
+    last_exit: Option<Exit>,
+}
+
+/// What a state says about past runs.
+#[derive(Default)]
+pub struct Exits {
+    /// The instances that have restarted. `None` while one has no placement.
+    instances: BTreeMap<String, Option<Restarts>>,
+    /// The newest tasks that have failed, by id.
+    tasks: BTreeMap<u64, Crash>,
+}
+
+impl Exits {
+    pub fn of(state: &State) -> Self {
+        let restarted = state.instances().iter().filter(|(_, instance)| instance.restarts_on_host() > 0);
+        let instances = restarted.map(|(id, instance)| {
+            let host = instance.placement.as_ref().map(|placement| state.name_of(placement.node));
+            let count = instance.restarts_on_host();
+            (id.to_string(), host.map(|host| Restarts { count, host, last_exit: instance.last_exit() }))
+        });
+        let failed =
+            state.tasks().iter().rev().filter_map(|(id, task)| Some((id.0, Crash::of_task(state, *id, task)?)));
+        Self { instances: instances.collect(), tasks: failed.take(MAX_TASKS).collect() }
+    }
+}
+
+/// The part of the ledger that is about crashes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Crashes {
+    /// Whether any exits have been recorded. Those from before the first time are history, and are not reported.
+    is_tracking: bool,
+    restarts: BTreeMap<String, u32>,
+    failed_tasks: BTreeSet<u64>,
+    /// The crashes that no message has yet.
+    pub pending: Vec<Crash>,
+}
+
+impl Crashes {
+    /// Adds the crashes that are new since the last call.
+    pub fn record(&mut self, exits: &Exits) {
+        self.restarts.retain(|name, _| exits.instances.contains_key(name));
+        for (name, placed) in &exits.instances {
+            let Some(restarts) = placed else { continue };
+            let known = self.restarts.insert(name.clone(), restarts.count).unwrap_or_default();
+            let count = restarts.count.saturating_sub(known);
+            if let Some(exit) = restarts.last_exit.filter(|exit| count > 0 && is_failure(*exit)) {
+                self.add(Crash::of_instance(name, &restarts.host, exit, count));
+            }
+        }
+        let known = std::mem::replace(&mut self.failed_tasks, exits.tasks.keys().copied().collect());
+        // The removal of a task from a full list uncovers an older failure.
+        let oldest = known.first().copied().filter(|_| known.len() == MAX_TASKS).unwrap_or_default();
+        for (_, failure) in exits.tasks.range(oldest..).filter(|(id, _)| !known.contains(id)) {
+            self.add(failure.clone());
+        }
+        self.is_tracking = true;
+    }
+
+    fn add(&mut self, crash: Crash) {
+        match self.pending.iter_mut().find(|earlier| earlier.key == crash.key) {
+            Some(earlier) => *earlier = Crash { count: earlier.count.saturating_add(crash.count), ..crash },
+            None if self.is_tracking => self.pending.push(crash),
+            None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+
+    /// Returns the exits of a cluster in which only web-0 has restarted.
+    pub fn restarted(host: &str, count: u32, cause: ExitCause) -> Exits {
+        let placed = Restarts { count, host: host.to_owned(), last_exit: Some(Exit::Cause(cause)) };
+        Exits { instances: [("web-0".to_owned(), Some(placed))].into(), ..Exits::default() }
+    }
+
+    #[test]
+    fn only_a_new_restart_after_a_failure_is_a_crash() {
+        let mut crashes = Crashes::default();
+        for (case, exits, expected) in [
+            ("before the first look", restarted("alpha", 2, ExitCause::KernelPanic), None),
+            ("the third has no event", restarted("alpha", 3, ExitCause::KernelPanic), Some(1)),
+            ("stopped", Exits { instances: [("web-0".to_owned(), None)].into(), ..Exits::default() }, None),
+            ("started again", restarted("alpha", 3, ExitCause::KernelPanic), None),
+            ("a reboot", restarted("alpha", 4, ExitCause::Reboot), None),
+            ("a slow stop", restarted("alpha", 5, ExitCause::StopTimeout), None),
+            ("moved with a restart", Exits::default(), None),
+            ("on the new host", restarted("beta", 2, ExitCause::OutOfMemory), Some(2)),
+            ("migrated live", restarted("alpha", 2, ExitCause::OutOfMemory), None),
+        ] {
+            crashes.record(&exits);
+            assert_eq!(crashes.pending.pop().map(|crash| crash.count), expected, "{case}");
+        }
+    }
+}
