@@ -97,7 +97,7 @@ limits! {
     TASK_COMMAND = command::MAX_TASK_COMMAND_BYTES, "bytes", "command line of a task";
     LOG_SOURCES = 1000, "sources", "instances and tasks of a log request to one host";
     BACKUP_NAME = 64, "bytes", "backup or snapshot name";
-    VOLUME_JOBS = 1000, "entries", "peers of a volume job, jobs, problems or copies in a volume report";
+    VOLUME_JOBS = 1000, "entries", "peers of a volume job, jobs, problems or copies in a host report";
     REBALANCE_MOVES = 100, "moves", "`blixard rebalance --max-moves`";
     STORE_PATHS = 50_000, "paths", "store paths of one copy request";
 

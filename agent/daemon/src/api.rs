@@ -30,12 +30,12 @@ pub mod view;
 
 use blixard_proto::api as proto;
 use handlers::host_loss::SurvivalCache;
+use handlers::host_reports::HostReports;
 pub use handlers::instance::{GuestStream, HostFuture, Instances};
 use handlers::local_facts;
 pub use handlers::local_facts::{MemberStatus, PortStatus};
 use handlers::status::status;
 pub use handlers::task_output::TaskFiles;
-use handlers::volume_reports::VolumeReports;
 pub use middleware::auth::{AuthenticatedApi, Credential};
 pub use middleware::caller::Caller;
 pub use middleware::routing::ApiRouter;
@@ -102,7 +102,7 @@ pub struct Service {
     ports: watch::Sender<PortStatus>,
     suspension: watch::Sender<Option<proto::Suspension>>,
     forced_stops: ForcedStops,
-    volume_reports: watch::Sender<VolumeReports>,
+    host_reports: watch::Sender<HostReports>,
     volume_job_added: Arc<Notify>,
     limiter: concurrency::RequestLimiter,
     inner: proto::api_server::ApiServer<Api>,
@@ -117,7 +117,7 @@ impl Service {
         let examining = Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS));
         let ports = watch::Sender::default();
         let forced_stops = ForcedStops::default();
-        let volume_reports = watch::Sender::default();
+        let host_reports = watch::Sender::default();
         let volume_job_added = Arc::<Notify>::default();
         let api = Api {
             stage: stage.clone(),
@@ -126,7 +126,7 @@ impl Service {
             notifier: notifier.clone(),
             ports: ports.subscribe(),
             forced_stops: forced_stops.clone(),
-            volume_reports: volume_reports.clone(),
+            host_reports: host_reports.clone(),
             volume_job_added: volume_job_added.clone(),
             examining,
             survival: SurvivalCache::default(),
@@ -142,7 +142,7 @@ impl Service {
             ports,
             suspension,
             forced_stops,
-            volume_reports,
+            host_reports,
             volume_job_added,
             limiter,
             inner,
@@ -252,7 +252,7 @@ pub struct Api {
     notifier: Arc<OnceLock<Arc<Notifier>>>,
     ports: watch::Receiver<PortStatus>,
     forced_stops: ForcedStops,
-    volume_reports: watch::Sender<VolumeReports>,
+    host_reports: watch::Sender<HostReports>,
     volume_job_added: Arc<Notify>,
     examining: Arc<Semaphore>,
     survival: SurvivalCache,
@@ -289,7 +289,7 @@ impl Api {
             }
         };
         let expected = confirmed || freshness == proto::Freshness::Stale;
-        let mut reply = status(&self.handle()?, &self.ports, &self.volume_reports, &self.survival).await?;
+        let mut reply = status(&self.handle()?, &self.ports, &self.host_reports, &self.survival).await?;
         let mut has_quorum = false;
         if let Some(cluster) = &mut reply.cluster {
             cluster.confirmed = confirmed;

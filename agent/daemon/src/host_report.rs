@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::Service;
+use crate::api::handlers::host_reports::MAX_ENTRIES;
 use crate::api::handlers::instance::call_server;
-use crate::api::handlers::volume_reports::MAX_ENTRIES;
 use crate::config::Config;
 use crate::volume_status;
 

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::Service;
-use crate::api::handlers::volume_reports::MAX_ENTRIES;
+use crate::api::handlers::host_reports::MAX_ENTRIES;
 use crate::config::{Backups, Config};
 use crate::disk_task::DiskTask;
 use crate::volume_jobs::{JobDir, JobId, JobRecord, ObservedJob};

@@ -14,8 +14,8 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::handlers::host_reports;
 use super::handlers::status::status;
-use super::handlers::volume_reports;
 use super::middleware::scope::VmScope;
 use super::middleware::{audit, routing};
 use super::{Api, check_size, parse, to_status, view};
@@ -33,14 +33,14 @@ impl proto::api_server::Api for Api {
         request: Request<proto::StatusRequest>,
     ) -> Result<Response<Self::WatchStatusStream>, Status> {
         let handle = self.handle()?;
-        let reported = WatchStream::from_changes(self.volume_reports.subscribe()).map(|_| Some(()));
+        let reported = WatchStream::from_changes(self.host_reports.subscribe()).map(|_| Some(()));
         // The stream must end when the node stops, even if reports continue.
         let applied = WatchStream::from_changes(handle.changes()).map(|_| Some(())).chain(tokio_stream::once(None));
         let changes = applied.merge(reported).map_while(|change| change);
         let first = self.read_status(request.into_inner().freshness()).await?;
         let runtime = self.runtime.clone();
         let ports = self.ports.clone();
-        let reports = self.volume_reports.clone();
+        let reports = self.host_reports.clone();
         let survival = self.survival.clone();
         let scope = VmScope::current();
         let replies = changes.then(move |()| {
@@ -105,7 +105,7 @@ impl proto::api_server::Api for Api {
         let name = request.vm;
         check_size(limits::NAME, "vm", name.len())?;
         let mut instances = Vec::new();
-        let relays = volume_reports::relays(&self.volume_reports.borrow());
+        let relays = host_reports::relays(&self.host_reports.borrow());
         // Explaining an instance scans every node, so yield between batches to let entries be applied.
         while self.read(|state, _| view::explain(state, &relays, &name, &mut instances))? {
             tokio::task::yield_now().await;
@@ -303,7 +303,7 @@ impl proto::api_server::Api for Api {
         let mut volumes = self.read(|state, _| view::volumes(state))?;
         let scope = VmScope::current();
         volumes.retain(|directory| scope.has_instance(&directory.instance));
-        super::handlers::volume_reports::describe_set_aside(&self.volume_reports.borrow(), &mut volumes);
+        super::handlers::host_reports::describe_set_aside(&self.host_reports.borrow(), &mut volumes);
         Ok(Response::new(proto::ListVolumesReply { volumes }))
     }
 
@@ -552,7 +552,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::VolumeReport>,
     ) -> Result<Response<proto::ReportVolumeStatusReply>, Status> {
-        self.receive_volume_report(request.into_inner())?;
+        self.receive_host_report(request.into_inner())?;
         Ok(Response::new(proto::ReportVolumeStatusReply { received_at: Some(blixard_cluster::server::now().0) }))
     }
 

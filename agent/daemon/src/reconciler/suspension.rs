@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::lease::HeldLease;
 use crate::api::Service;
-use crate::api::handlers::volume_reports::MAX_ENTRIES;
+use crate::api::handlers::host_reports::MAX_ENTRIES;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

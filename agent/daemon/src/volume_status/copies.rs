@@ -8,7 +8,7 @@ use blixard_proto::api::{CopyProgress, MemoryProgress, Problem, RelayStatus};
 use blixard_proto::problem::{ProblemCode, Subject};
 
 use super::PROGRESS_INTERVAL;
-use crate::api::handlers::volume_reports::MAX_ENTRIES;
+use crate::api::handlers::host_reports::MAX_ENTRIES;
 
 /// What it means that a copy is unclean.
 pub const UNCLEAN_COPY: &str = "a power loss or a disk error may have cost it any of its last writes, even flushed ones, \

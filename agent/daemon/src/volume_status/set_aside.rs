@@ -7,7 +7,7 @@ use blixard_proto::api::{Problem, SetAsideCopy};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::copy_date;
 
-use crate::api::handlers::volume_reports::MAX_ENTRIES;
+use crate::api::handlers::host_reports::MAX_ENTRIES;
 
 pub fn copies(directories: &BTreeMap<String, SetAside>) -> Vec<SetAsideCopy> {
     let copies = directories.iter().map(|(directory, found)| SetAsideCopy {

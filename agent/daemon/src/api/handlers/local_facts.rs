@@ -17,8 +17,8 @@ use futures_util::{FutureExt as _, Stream};
 use tokio::sync::watch;
 use tonic::Status;
 
+use super::host_reports;
 use super::instance::forward_with_timeout;
-use super::volume_reports;
 use crate::api::{Api, Service, to_status};
 
 /// Timeout for a reachability probe of a server.
@@ -88,7 +88,7 @@ impl Api {
             Status::resource_exhausted("earlier checks of this host are still running; its disk may be unresponsive")
         })?;
         let host = self.read(|state, raft_status| state.name_of(raft_status.node))?;
-        let disk_problems = volume_reports::disk_problems(&self.volume_reports.borrow(), &host);
+        let disk_problems = host_reports::disk_problems(&self.host_reports.borrow(), &host);
         let examined = async move {
             let _turn = permit;
             let (machine, live, unreached) = tokio::join!(machine, live, unreachable_servers(&handle));

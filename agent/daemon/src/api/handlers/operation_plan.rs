@@ -96,7 +96,7 @@ impl Api {
     /// Only the standby knows whether its copy is unclean, so the state's plan lacks that warning.
     async fn plan_acceptance(&self, request: &proto::AcceptCopyRequest) -> Result<OperationPlan, Status> {
         let mut plan = self.plan_of(self.accept_command(request).await?).await?;
-        let relays = super::volume_reports::relays(&self.volume_reports.borrow());
+        let relays = super::host_reports::relays(&self.host_reports.borrow());
         let mut statuses = relays.values().flat_map(BTreeMap::values);
         if statuses.any(|status| status.instance == request.instance && status.unclean) {
             plan.warnings.push(format!("the copy of {} is unclean: {UNCLEAN_COPY}", request.instance));

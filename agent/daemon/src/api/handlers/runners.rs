@@ -13,7 +13,7 @@ use blixard_proto::api as proto;
 use tonic::Status;
 
 use super::host_loss::takeovers;
-use super::volume_reports::{VolumeReports, booted_runner};
+use super::host_reports::{HostReports, booted_runner};
 use crate::api::{Api, parse, unknown_host};
 
 /// An instance has up to four runners: the declared one, the one that it runs, the one before its update, and the booted one.
@@ -41,7 +41,7 @@ impl Api {
         } else {
             Kept::Eligible
         };
-        let reports = self.volume_reports.borrow().clone();
+        let reports = self.host_reports.borrow().clone();
         self.read(|state, _| {
             let guests = guest_runners(state, &reports, node);
             if state.instances().len() > MAX_TRACKED_INSTANCES {
@@ -83,7 +83,7 @@ fn instance_runners(state: &State, node: NodeId, kept: &Kept) -> Vec<proto::Inst
 }
 
 /// Returns the runners of the guests that can migrate.
-fn guest_runners(state: &State, reports: &VolumeReports, node: NodeId) -> Vec<proto::GuestRunners> {
+fn guest_runners(state: &State, reports: &HostReports, node: NodeId) -> Vec<proto::GuestRunners> {
     let describe = |(id, instance): (&InstanceId, &Instance)| {
         let placement = instance.placement.as_deref()?;
         let is_mobile = match placement.mobility {

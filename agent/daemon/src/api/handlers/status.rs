@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::host_loss::{SurvivalCache, check_survival};
-use super::volume_reports::{self, VolumeReports};
+use super::host_reports::{self, HostReports};
 use crate::api::{PortStatus, to_status, view};
 
 /// Maximum time for which one read may block state changes, once it has covered `MIN_PAGE_SIZE` instances.
@@ -24,10 +24,10 @@ const MIN_PAGE_SIZE: usize = 200;
 pub(crate) async fn status(
     handle: &Handle,
     ports: &watch::Receiver<PortStatus>,
-    reports: &watch::Sender<VolumeReports>,
+    reports: &watch::Sender<HostReports>,
     survival: &SurvivalCache,
 ) -> Result<proto::StatusReply, Status> {
-    let relays = volume_reports::relays(&reports.borrow());
+    let relays = host_reports::relays(&reports.borrow());
     let page_after = |state: &State, after: Option<&InstanceId>| {
         let until = Instant::now() + MAX_READ_TIME;
         view::page(state, &relays, after, |count| count < MIN_PAGE_SIZE || Instant::now() < until)
@@ -60,12 +60,12 @@ pub(crate) async fn status(
     if let Some((cluster, certificate)) = reply.cluster.as_mut().zip(handle.certificate()) {
         cluster.certificate_expires = certificate.expires.0;
     }
-    let listed = volume_reports::listed_servers(&reports.borrow());
+    let listed = host_reports::listed_servers(&reports.borrow());
     let unjoined = handle.read(|state, _| view::unjoined::problems(state, listed));
     reply.add_problems(unjoined.map_err(|error| to_status(&error))?);
     let host = reply.cluster.as_ref().map(|cluster| cluster.answered_by.clone()).unwrap_or_default();
     reply.add_problems(ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
-    volume_reports::show(&reports.borrow(), Instant::now(), &mut reply);
+    host_reports::show(&reports.borrow(), Instant::now(), &mut reply);
     loop {
         reply.instances.extend(page.instances);
         reply.add_problems(page.problems);
@@ -74,8 +74,8 @@ pub(crate) async fn status(
         let next = handle.read(|state, _| page_after(state, Some(&last)));
         page = next.map_err(|error| to_status(&error))?;
     }
-    volume_reports::show_suspensions(&reports.borrow(), &mut reply);
-    volume_reports::show_guests(&reports.borrow(), &mut reply);
+    host_reports::show_suspensions(&reports.borrow(), &mut reply);
+    host_reports::show_guests(&reports.borrow(), &mut reply);
     let mut survival = check_survival(handle, survival).await?;
     if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
         survival.unknown.insert(0, "this host has no quorum, and nothing fails over without one".to_owned());

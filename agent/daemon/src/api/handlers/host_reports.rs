@@ -19,7 +19,7 @@ const EXPIRY: Duration = Duration::from_secs(30);
 /// Maximum number of jobs, of problems and of copies in one report.
 pub const MAX_ENTRIES: usize = limits::VOLUME_JOBS.max;
 
-pub type VolumeReports = BTreeMap<NodeName, Received>;
+pub type HostReports = BTreeMap<NodeName, Received>;
 
 #[derive(Clone)]
 pub struct Received {
@@ -36,7 +36,7 @@ impl Received {
 }
 
 /// Returns the reports that have not expired, with their hosts.
-fn current(reports: &VolumeReports) -> impl Iterator<Item = (&NodeName, &proto::VolumeReport)> {
+fn current(reports: &HostReports) -> impl Iterator<Item = (&NodeName, &proto::VolumeReport)> {
     let now = Instant::now();
     reports
         .iter()
@@ -45,7 +45,7 @@ fn current(reports: &VolumeReports) -> impl Iterator<Item = (&NodeName, &proto::
 }
 
 /// Adds the reports that have not expired to a status.
-pub(crate) fn show(reports: &VolumeReports, now: Instant, reply: &mut proto::StatusReply) {
+pub(crate) fn show(reports: &HostReports, now: Instant, reply: &mut proto::StatusReply) {
     for Received { report, .. } in reports.values().filter(|received| received.is_current(now)) {
         reply.volume_jobs.extend(report.jobs.iter().cloned());
         let problems = report.problems.iter().cloned();
@@ -57,7 +57,7 @@ pub(crate) fn show(reports: &VolumeReports, now: Instant, reply: &mut proto::Sta
 }
 
 /// Returns the servers in the hosts' configurations, each with the first host that lists it.
-pub(crate) fn listed_servers(reports: &VolumeReports) -> BTreeMap<NodeName, NodeName> {
+pub(crate) fn listed_servers(reports: &HostReports) -> BTreeMap<NodeName, NodeName> {
     let mut listed = BTreeMap::new();
     for (host, report) in current(reports) {
         for server in report.listed_servers.iter().filter_map(|name| name.parse().ok()) {
@@ -68,7 +68,7 @@ pub(crate) fn listed_servers(reports: &VolumeReports) -> BTreeMap<NodeName, Node
 }
 
 /// Marks the instances of a complete status that their hosts report as suspended.
-pub(crate) fn show_suspensions(reports: &VolumeReports, reply: &mut proto::StatusReply) {
+pub(crate) fn show_suspensions(reports: &HostReports, reply: &mut proto::StatusReply) {
     for (_, report) in current(reports) {
         if let Some(suspended) = &report.suspension {
             suspension::show(&report.host, suspended, reply);
@@ -77,7 +77,7 @@ pub(crate) fn show_suspensions(reports: &VolumeReports, reply: &mut proto::Statu
 }
 
 /// Adds what their hosts have observed of the guests to the instances of a complete status.
-pub(crate) fn show_guests(reports: &VolumeReports, reply: &mut proto::StatusReply) {
+pub(crate) fn show_guests(reports: &HostReports, reply: &mut proto::StatusReply) {
     let guests: BTreeMap<_, _> = current(reports)
         .flat_map(|(_, report)| report.guests.iter().map(|guest| ((&*report.host, &*guest.instance), guest)))
         .collect();
@@ -94,7 +94,7 @@ pub(crate) fn show_guests(reports: &VolumeReports, reply: &mut proto::StatusRepl
 }
 
 /// Returns what the hosts' relays are doing, according to the reports that have not expired.
-pub(crate) fn relays(reports: &VolumeReports) -> Relays {
+pub(crate) fn relays(reports: &HostReports) -> Relays {
     let by_instance = |report: &proto::VolumeReport| {
         report.copies.iter().filter_map(|copy| Some((copy.instance.parse().ok()?, copy.clone()))).collect()
     };
@@ -102,34 +102,34 @@ pub(crate) fn relays(reports: &VolumeReports) -> Relays {
 }
 
 /// Returns the runner that the guest of `instance` on `host` has booted from, if the host reports it.
-pub(crate) fn booted_runner<'a>(reports: &'a VolumeReports, host: &NodeName, instance: &str) -> Option<&'a str> {
+pub(crate) fn booted_runner<'a>(reports: &'a HostReports, host: &NodeName, instance: &str) -> Option<&'a str> {
     let report = &reports.get(host).filter(|received| received.is_current(Instant::now()))?.report;
     report.booted_runners.iter().find(|booted| booted.instance == instance).map(|booted| booted.runner.as_str())
 }
 
 /// Returns whether a host reports that the disk of an instance has failed.
-pub(crate) fn has_failed_disk(reports: &VolumeReports, instance: &InstanceId) -> bool {
+pub(crate) fn has_failed_disk(reports: &HostReports, instance: &InstanceId) -> bool {
     let subject = Some(Subject::Instance(&instance.to_string()).into());
     let mut problems = current(reports).flat_map(|(_, report)| &report.problems);
     problems.any(|problem| problem.code == ProblemCode::DiskFailed.as_str() && problem.subject == subject)
 }
 
 /// Returns what the primary of an instance reports as wrong with its images.
-pub(crate) fn damage_of(reports: &VolumeReports, instance: &InstanceId) -> Option<String> {
+pub(crate) fn damage_of(reports: &HostReports, instance: &InstanceId) -> Option<String> {
     let name = instance.to_string();
     let mut relays = current(reports).flat_map(|(_, report)| &report.copies);
     relays.find(|relay| relay.instance == name && !relay.damage.is_empty()).map(|relay| relay.damage.clone())
 }
 
 /// Returns the problems of full, failed and hanging disks that `host` reports.
-pub(crate) fn disk_problems(reports: &VolumeReports, host: &str) -> Vec<proto::Problem> {
+pub(crate) fn disk_problems(reports: &HostReports, host: &str) -> Vec<proto::Problem> {
     let codes = [ProblemCode::DiskFull, ProblemCode::DiskFailed, ProblemCode::DiskHanging].map(ProblemCode::as_str);
     let own = current(reports).filter(|(_, report)| report.host == host).flat_map(|(_, report)| &report.problems);
     own.filter(|problem| codes.contains(&problem.code.as_str())).cloned().collect()
 }
 
 /// Adds the date and the reason to each set-aside directory whose host has reported them.
-pub(crate) fn describe_set_aside(reports: &VolumeReports, volumes: &mut [proto::Volumes]) {
+pub(crate) fn describe_set_aside(reports: &HostReports, volumes: &mut [proto::Volumes]) {
     for (_, report) in current(reports) {
         let by_name: BTreeMap<_, _> = report.set_aside.iter().map(|copy| (&copy.directory, copy)).collect();
         for shown in volumes.iter_mut().filter(|shown| shown.node == report.host) {
@@ -152,7 +152,7 @@ fn entry_counts(report: &proto::VolumeReport) -> [usize; 8] {
     ]
 }
 
-fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::VolumeReport) {
+fn store(reports: &watch::Sender<HostReports>, host: NodeName, report: proto::VolumeReport) {
     reports.send_if_modified(|reports| {
         let count = reports.len();
         let now = Instant::now();
@@ -165,7 +165,7 @@ fn store(reports: &watch::Sender<VolumeReports>, host: NodeName, report: proto::
 }
 
 impl Api {
-    pub(crate) fn receive_volume_report(&self, report: proto::VolumeReport) -> Result<(), Status> {
+    pub(crate) fn receive_host_report(&self, report: proto::VolumeReport) -> Result<(), Status> {
         let host: NodeName = parse(&report.host)?;
         if entry_counts(&report).iter().any(|count| *count > MAX_ENTRIES) {
             return Err(Status::invalid_argument(format!("a host report has at most {MAX_ENTRIES} entries")));
@@ -173,7 +173,7 @@ impl Api {
         if self.read(|state, _| state.node_named(&host).is_none())? {
             return Err(Status::not_found(format!("host {host} is not in this cluster")));
         }
-        store(&self.volume_reports, host, report);
+        store(&self.host_reports, host, report);
         Ok(())
     }
 }
@@ -181,12 +181,12 @@ impl Api {
 impl Service {
     /// Returns what the relay of `host` is doing. A host knows its own report even without a server.
     pub fn relay_statuses(&self, host: &NodeName) -> Vec<proto::RelayStatus> {
-        self.volume_reports.borrow().get(host).map(|received| received.report.copies.clone()).unwrap_or_default()
+        self.host_reports.borrow().get(host).map(|received| received.report.copies.clone()).unwrap_or_default()
     }
 
     /// Adds what the outage means for this worker's guests to the error of a status request that no server has answered.
     pub(crate) fn with_stalled_guests(&self, error: Status) -> Status {
-        let reports = self.volume_reports.borrow();
+        let reports = self.host_reports.borrow();
         let mut problems = current(&reports).flat_map(|(_, report)| &report.problems);
         let waiting = problems.find(|problem| problem.code == ProblemCode::WritesWaiting.as_str()).cloned();
         let suspended = self.suspension.borrow().as_ref().map(|suspended| suspension::problem("this host", suspended));
@@ -199,7 +199,7 @@ impl Service {
     }
 
     pub(crate) fn store_own_report(&self, host: &NodeName, report: proto::VolumeReport) {
-        store(&self.volume_reports, host.clone(), report);
+        store(&self.host_reports, host.clone(), report);
     }
 }
 
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_report_is_shown_until_it_is_withdrawn_or_expires() {
-        let reports = watch::Sender::<VolumeReports>::default();
+        let reports = watch::Sender::<HostReports>::default();
         let host = "beta".parse::<NodeName>().unwrap();
         let shown = |after: Duration| {
             let mut reply = proto::StatusReply::default();
