@@ -81,11 +81,35 @@ fn sentence(event: &proto::Event) -> String {
         "halted" => format!("The update of {vm} halted"),
         "returning" => format!("{vm} is being rolled back"),
         "returned" => format!("{vm} was rolled back"),
-        "asked" => format!("{person} asked to {}", reason.strip_prefix(&format!("{person}: ")).unwrap_or(reason)),
+        "asked" => {
+            let action = reason.strip_prefix(&format!("{person}: ")).unwrap_or(reason);
+            // An agent also records outcomes, such as the end of a volume job.
+            if person.starts_with("blixard@") {
+                format!("{person} recorded: {action}")
+            } else {
+                format!("{person} asked to {action}")
+            }
+        }
         // The server is of a later release.
         _ => {
             let subject = [instance, vm, node].into_iter().find(|name| !name.is_empty());
             format!("{} had an event of the kind {kind}", subject.map_or("The cluster", String::as_str))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_outcome_of_a_job_does_not_read_as_a_request() {
+        let event = proto::Event {
+            kind: "asked".to_owned(),
+            person: "blixard@alpha".to_owned(),
+            reason: "blixard@alpha: backup of db-0 failed".to_owned(),
+            ..proto::Event::default()
+        };
+        assert_eq!(sentence(&event), "blixard@alpha recorded: backup of db-0 failed");
     }
 }
