@@ -60,6 +60,16 @@ groups:
           summary: "Backups have a problem: {{ $labels.code }}"
           description: "Run `blixard status`."
 
+      - alert: BlixardHostWarning
+        expr: >-
+          max by (job, code) (last_over_time(
+          blixard_cluster_problems_by_code{code=~"disk-space-low|certificate-.*|clock-skew|watchdog-missing"}[150s])) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A host has a problem: {{ $labels.code }}"
+          description: "Run `blixard status`."
+
       - alert: BlixardWritesWaiting
         expr: max by (job, vm, replica, host) (blixard_vm_writes_waiting) == 1
         for: 1m

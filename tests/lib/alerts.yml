@@ -113,6 +113,7 @@ tests:
       - { series: 'blixard_vm_backup_due_timestamp_seconds{vm="db"}', values: 600x30 }
       - { series: 'blixard_cluster_problems_by_code{code="backup-damaged"}', values: 0x10 1x20 }
       - { series: 'blixard_cluster_problems_by_code{code="backup-failed"}', values: 0x30 }
+      - { series: 'blixard_cluster_problems_by_code{code="disk-space-low"}', values: 0x10 1x20 }
       - { series: 'blixard_machine_disk_bytes{host="a"}', values: 100x30 }
       - { series: 'blixard_machine_disk_free_bytes{host="a"}', values: 11x10 9x20 }
       - { series: 'blixard_agent_scrape_whole{host="a"}', values: 1x5 0x25 }
@@ -126,6 +127,7 @@ tests:
           - { labels: '{alertname="BlixardBackupProblem"}', value: 1 }
           - { labels: '{alertname="BlixardBackupTooOld", vm="db"}', value: 1 }
           - { labels: '{alertname="BlixardDiskNearlyFull", host="a"}', value: 1 }
+          - { labels: '{alertname="BlixardHostWarning"}', value: 1 }
           - { labels: '{alertname="BlixardMetricsMissing", host="a"}', value: 1 }
 
   - name: a standby stays out of sync, another resyncs, a move takes long, and a VM has no standby
