@@ -156,8 +156,12 @@ impl Units for FakeUnits {
         Ok(())
     }
 
-    async fn pause(&self, _: &VmUnit, _: bool) -> Result<(), UnitsError> {
+    async fn pause(&self, vm: &VmUnit, paused: bool) -> Result<(), UnitsError> {
         self.begin("pause").await;
+        self.change(|state| {
+            state.observed.paused.remove(&vm.instance);
+            state.observed.paused.extend(paused.then(|| vm.instance.clone()));
+        });
         Ok(())
     }
 

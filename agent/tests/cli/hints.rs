@@ -4,7 +4,7 @@ use blixard_core::replication::{CopyState, Order};
 use blixard_core::types::Exit;
 use blixard_host::relay::Status;
 use blixard_proto::api::{Problem, StatusReply};
-use blixard_testkit::agents::{Host, manifest};
+use blixard_testkit::agents::{Host, manifest, manifest_of};
 
 use super::agent_commands::Fixture;
 use super::copies::cluster::{ALPHA, BETA, Cluster, GAMMA, assert_says};
@@ -139,4 +139,33 @@ async fn ending_the_stuck_move_of_a_drain_or_a_rolling_reboot_leaves_the_cluster
         cluster.hosts[GAMMA].api().wait_until_healthy().await;
         cluster.order(ALPHA, |order| (!matches!(order, Some(Order::Primary(_)))).then_some(())).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_was_confirmed_dead_is_removed() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.stop(BETA).await;
+    cluster.wait_until_lost().await;
+    assert_says(&cluster.run("node confirm-dead beta --yes").await, 0, &[]);
+    follow_hint(&cluster.hosts[GAMMA], "host-dead", "node remove").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_guest_is_resumed() {
+    let fixture = Fixture::running_web(r#", "live": "exec:true""#).await;
+    fixture.ok(&["vm", "pause", "web"]);
+    follow_hint(&fixture.host, "liveness-paused", "vm resume").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manifest_that_only_one_host_declares_is_accepted() {
+    let mut cluster = Cluster::start(1).await;
+    let of_vms = |vms: &[_]| manifest_of(r#""adopt": "most-hosts""#, vms);
+    let file = write(cluster.hosts[GAMMA].dir.path(), "empty.json", of_vms(&[]));
+    assert_says(&cluster.run(&format!("apply {file} --yes")).await, 0, &[]);
+    cluster.stop(BETA).await;
+    std::fs::write(cluster.hosts[BETA].manifest(), of_vms(&[("web", "")])).unwrap();
+    let _beta = cluster.hosts[BETA].start();
+    follow_hint(&cluster.hosts[GAMMA], "manifest-pending", "manifest accept").await;
+    cluster.until("vm ls", "web-0 running").await;
 }
