@@ -9,12 +9,12 @@ use blixard_host::disk_watch::file_systems::PROBE_INTERVAL;
 use blixard_host::files::probe::{Condition, probe};
 use blixard_host::guest::saved_files;
 use blixard_host::hypervisor::drives;
-use blixard_host::run_dir;
 use blixard_host::runner::Runner;
 use blixard_host::runner::script::boot_files::BootFiles;
 use blixard_host::runner::script::qemu::MIN_QEMU_VERSION;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
+use blixard_host::{relay, run_dir};
 use serde_json::json;
 
 use super::qemu::{Info, cpu_features};
@@ -37,6 +37,11 @@ impl Migrator {
                 self.mailbox.wait([], RETRY_DELAY);
             }
             return unsupported(format!("the file system of its volumes has failed: {cause}"));
+        }
+        // QEMU opens its images again by name at the switch. A failure that late puts the intact copy out of sync.
+        let status = run_dir::read::<relay::Status>(&self.run_dir().relay_status(&self.instance)).map_err(failed)?;
+        if let Some(damage) = status.and_then(|status| status.damage) {
+            return unsupported(format!("its volumes are damaged: {damage}"));
         }
         let pid = self.qemu().ok_or_else(|| Failure::Error("the guest is not running".to_owned()))?;
         if self.run_dir().vm_awaits_mirror(&self.instance).exists() {

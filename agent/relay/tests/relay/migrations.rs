@@ -11,9 +11,9 @@ use blixard_core::types::{Attempt, NodeId, StorePath};
 use blixard_core::unit::Incoming;
 use blixard_host::guest::saved_files;
 use blixard_host::migration::{Hold, Status, held_for, statuses};
-use blixard_host::run_dir;
 use blixard_host::runner::Runner;
 use blixard_host::runner::script::boot_files::BootFiles;
+use blixard_host::{relay, run_dir};
 use serde_json::json;
 
 use crate::cluster::TIMEOUT;
@@ -295,6 +295,17 @@ fn a_disk_that_the_target_cannot_read_is_named() {
     fs::remove_file(pair.target.volume("store.erofs")).unwrap();
     pair.target.order_step(Step::Receive { from: SOURCE, is_ready: false });
     assert!(pair.target.wait_for_failure().contains("cannot read the disk store.erofs"));
+}
+
+#[test]
+fn a_guest_with_damaged_volumes_does_not_migrate() {
+    let source = &mut Pair::new().source;
+    source.order_step(Step::Check);
+    source.wait_for_report(|report| matches!(report, Report::Checked(_)));
+    let status = relay::Status { damage: Some("data.img is missing".to_owned()), ..<_>::default() };
+    run_dir::write(&source.run_dir.relay_status(&instance()), &status).unwrap();
+    source.write_orders(None, Some(Order { attempt: Attempt(8), copy: Some(ATTEMPT), step: Step::Check }));
+    assert_eq!(source.wait_for_failure(), "its volumes are damaged: data.img is missing");
 }
 
 #[test]

@@ -99,6 +99,10 @@ impl Api {
         let mode = match live_migration::mode(request.live()) {
             // QEMU cannot hand over a disk that it cannot flush.
             LiveMode::Auto if host_reports::has_failed_disk(&self.host_reports.borrow(), &instance) => LiveMode::Never,
+            // The source's relay would refuse.
+            LiveMode::Auto if host_reports::damage_of(&self.host_reports.borrow(), &instance).is_some() => {
+                LiveMode::Never
+            }
             mode => mode,
         };
         if abandon_volumes && mode == LiveMode::Always {
