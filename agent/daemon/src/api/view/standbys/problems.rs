@@ -124,11 +124,16 @@ impl Copies<'_> {
         let host = state.name_of(self.primary);
         let confirm = format!("make sure that it is powered off, run `blixard node confirm-dead {host}`, and then");
         let kind = if standby.is_some_and(|standby| self.is_unclean(standby)) { "an unclean" } else { "a complete" };
-        // No copy can be accepted before the promoted one is installed.
-        let former_primary = standby.filter(|_| self.instance.incoming_copy().is_some());
-        let standby = standby.filter(|_| former_primary.is_none());
-        let (copy, step) = match standby.and_then(|standby| Some((state.name_of(standby.node), standby.complete_at?))) {
-            Some((standby, at)) => (
+        let (copy, step) = match standby.map(|standby| (state.name_of(standby.node), standby.complete_at)) {
+            // No copy can be accepted before the promoted one is installed.
+            Some((former, _)) if self.instance.incoming_copy().is_some() => (
+                format!("{former} has the volumes from before the VM left it"),
+                format!(
+                    "{confirm} restore them with `blixard volume restore-copy` if `blixard volume ls` lists them as \
+                     given-up, or else a backup with `blixard volume restore {id} --restart --on {former}`"
+                ),
+            ),
+            Some((standby, Some(at))) => (
                 format!("{standby} has {kind} copy of {}", copy_date(at.0)),
                 format!(
                     "{} run {}, which loses all later writes",
@@ -136,11 +141,8 @@ impl Copies<'_> {
                     accept_command(id, at)
                 ),
             ),
-            None => (
-                former_primary.map_or_else(
-                    || "there is no complete copy".to_owned(),
-                    |former| format!("{} has the volumes from before the VM left it", state.name_of(former.node)),
-                ),
+            _ => (
+                "there is no complete copy".to_owned(),
                 format!(
                     "{confirm} restore a backup with `blixard volume restore {id} --restart --on HOST`, or a copy that \
                      `blixard volume ls` lists as given-up with `blixard volume restore-copy`"
