@@ -3,13 +3,15 @@
 pub mod cluster;
 
 use std::num::NonZeroU32;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use blixard_core::command::VolumeDirectory;
 use blixard_core::replication::{CopyReport, CopyState, Order};
 use blixard_core::types::{Level, Timestamp};
+use blixard_daemon::config::Config;
 use blixard_host::relay::{Comparison, Progress, Request, Response, Status};
+use blixard_host::volumes::VolumeDir;
 use blixard_testkit::agents::{Host, manifest, wait_for};
 use cluster::{ALPHA, BETA, Cluster, GAMMA, assert_says, db, finish};
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,6 +20,14 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
 const HALF_DONE: Option<Progress> = Some(Progress { remaining_bytes: 4 << 20, total_bytes: 8 << 20 });
+
+/// Starts the next volume job that a host's agent requests, as systemd would.
+async fn spawn_job(host: &Host) -> Child {
+    let id = wait_for("the job", async || host.units.state().volume_jobs.pop().ok_or_else(String::new)).await;
+    let mut job = crate::blixard();
+    job.args(["volume-job", "--config"]).arg(host.dir.path().join("config.toml")).args(["run", &id]);
+    job.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
 
 /// Accepts connections to a relay's control socket until one begins with `wanted`.
 async fn accept(listener: &UnixListener, wanted: &Request) -> BufReader<UnixStream> {
@@ -186,11 +196,7 @@ async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirme
     for (differing_bytes, code, outcome) in [(0, 0, "4096 bytes were not compared"), (1, 1, "data.img on beta differs")]
     {
         let verifying = cluster.spawn("volume verify db --standby");
-        let host = &cluster.hosts[ALPHA];
-        let id = wait_for("the job", async || host.units.state().volume_jobs.pop().ok_or_else(String::new)).await;
-        let mut job = crate::blixard();
-        job.args(["volume-job", "--config"]).arg(host.dir.path().join("config.toml")).args(["run", &id]);
-        let job = job.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let job = spawn_job(&cluster.hosts[ALPHA]).await;
         let differing_images = (differing_bytes > 0).then(|| "data.img".to_owned()).into_iter().collect();
         let result = Response::Verified(Comparison {
             total_bytes: 8 << 20,
@@ -356,6 +362,20 @@ async fn a_source_that_is_out_of_sync_is_named_if_the_target_is_lost_before_it_i
     cluster.report(ALPHA, order.attempt, CopyReport::Invalidate);
     let lost = cluster.until("status", "error primary-lost").await;
     assert_says(&lost, 1, &["alpha has the volumes from before the VM left it", "`blixard volume restore-copy`"]);
+
+    // Without --restart, a restore that is allowed ends by asking for that flag.
+    let host = &cluster.hosts[ALPHA];
+    let volumes = VolumeDir::new(&Config::load(&host.dir.path().join("config.toml")).unwrap().node.data_dir);
+    std::fs::create_dir_all(volumes.path("db-0.given-up-1")).unwrap();
+    std::fs::write(volumes.path("db-0.given-up-1").join("data.img"), "data").unwrap();
+    let restore = async || {
+        let restoring = cluster.spawn("volume restore-copy db-0.given-up-1 --on alpha");
+        finish(spawn_job(host).await).await;
+        finish(restoring).await
+    };
+    assert_says(&restore().await, 1, &["db-0 is moving to another host"]);
+    assert_says(&cluster.run("node confirm-dead beta").await, 0, &[]);
+    assert_says(&restore().await, 1, &["--restart"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

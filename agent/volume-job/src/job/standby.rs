@@ -3,7 +3,8 @@
 use blixard_host::backup::error::OperationError;
 use blixard_host::relay::{self, Comparison};
 use blixard_host::volumes::progress::{Cancelled, Step};
-use blixard_proto::state::{StandbyPurpose, SyncState};
+use blixard_proto::api as proto;
+use blixard_proto::state::{LeaseState, StandbyPurpose, SyncState};
 use blixard_sys::amounts::size;
 
 use super::{Job, JobError, Outcome};
@@ -42,9 +43,10 @@ impl Job {
     /// Fails if the instance is switching to a copy, which would replace any new volumes.
     pub(super) fn ensure_not_moving(&self) -> Result<(), JobError> {
         let Some(shown) = self.cluster.instance(&self.instance)? else { return Ok(()) };
-        let is_moving = shown.standby.is_some_and(|standby| standby.purpose() == Some(StandbyPurpose::Move));
+        let is_moving = shown.standby.as_ref().is_some_and(|standby| standby.purpose() == Some(StandbyPurpose::Move));
         let is_leaving = is_moving && shown.volumes_host == self.config.name().as_str();
-        if is_leaving || shown.installing_copy { Err(JobError::Moving(self.instance.clone())) } else { Ok(()) }
+        let is_arriving = shown.installing_copy && !is_stranded(&shown, &self.cluster.status()?.nodes);
+        if is_leaving || is_arriving { Err(JobError::Moving(self.instance.clone())) } else { Ok(()) }
     }
 
     /// Replaces the volumes of a stopped instance with the staged ones, and invalidates their copy. Returns `false` if
@@ -63,4 +65,10 @@ impl Job {
         let other = home.filter(|node| !node.is_empty() && node != self.config.name().as_str());
         other.map_or(Ok(()), |node| Err(JobError::Moved { instance: self.instance.clone(), node }))
     }
+}
+
+/// Returns whether the host of an instance's volumes is confirmed dead, and no copy can take over.
+fn is_stranded(shown: &proto::Instance, hosts: &[proto::Node]) -> bool {
+    hosts.iter().any(|host| host.name == shown.volumes_host && host.lease() == Some(LeaseState::Dead))
+        && shown.standby.as_ref().is_none_or(|standby| standby.state() != Some(SyncState::InSync))
 }
