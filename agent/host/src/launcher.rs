@@ -477,6 +477,10 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
     let unit = &installed.unit;
     let exit = exit_cause::take(run_dir, &unit_name(id, unit.failover), &run_dir.vm_run(id));
     if unit.failover == Failover::Automatic && exit::is_external_kill(exit) {
+        // The record names the cause of the restart. It must neither prevent nor delay that.
+        if unit.restart.restarts_after(&exit) {
+            record_exit(&run_dir.vm_exit(id), unit.generation, unit.restart, exit).map_err(file_error(&id))?;
+        }
         return taps;
     }
     let state = run_dir::read::<RestartBackoff>(&run_dir.vm_backoff(id)).map_err(file_error(&id))?;

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::command::TaskPhase;
-use blixard_core::state::{State, Task};
-use blixard_core::types::{Exit, ExitCause, TaskId};
+use blixard_core::state::{Instance, State, Task};
+use blixard_core::types::{Exit, ExitCause, Failover, RestartPolicy, TaskId};
 use blixard_proto::api::{Problem, ProblemSubject};
 use blixard_proto::problem::Severity;
 use serde::{Deserialize, Serialize};
@@ -82,11 +82,40 @@ fn is_failure(exit: Exit) -> bool {
     !exit.is_success() && !is_requested
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+struct Counts {
+    /// A live migration keeps this count, and any other move resets it.
+    restarts: u32,
+    /// Each of these adds a restart too, which is reported as a failover.
+    fence_kills: u32,
+}
+
+impl Counts {
+    fn of(instance: &Instance) -> Self {
+        Self { restarts: instance.restarts_on_host(), fence_kills: instance.fencing().kills }
+    }
+
+    fn exits_since(self, earlier: Self) -> u32 {
+        let fence_kills = self.fence_kills.saturating_sub(earlier.fence_kills);
+        self.restarts.saturating_sub(earlier.restarts).saturating_sub(fence_kills)
+    }
+}
+
 struct Restarts {
-    /// A live migration keeps the count, and any other move resets it.
-    count: u32,
+    counts: Counts,
     host: String,
     last_exit: Option<Exit>,
+}
+
+impl Restarts {
+    fn of(state: &State, instance: &Instance) -> Option<Self> {
+        let placement = instance.placement.as_ref()?;
+        // Only SIGKILL restarts such a VM. It leaves no record, because that would end the VM.
+        let is_unrecorded =
+            placement.unit.failover == Failover::Automatic && placement.unit.restart == RestartPolicy::Never;
+        let last_exit = if is_unrecorded { Some(Exit::Killed(9)) } else { instance.last_exit() };
+        Some(Self { counts: Counts::of(instance), host: state.name_of(placement.node), last_exit })
+    }
 }
 
 /// What a state says about past runs.
@@ -100,12 +129,8 @@ pub struct Exits {
 
 impl Exits {
     pub fn of(state: &State) -> Self {
-        let restarted = state.instances().iter().filter(|(_, instance)| instance.restarts_on_host() > 0);
-        let instances = restarted.map(|(id, instance)| {
-            let host = instance.placement.as_ref().map(|placement| state.name_of(placement.node));
-            let count = instance.restarts_on_host();
-            (id.to_string(), host.map(|host| Restarts { count, host, last_exit: instance.last_exit() }))
-        });
+        let restarted = state.instances().iter().filter(|(_, instance)| Counts::of(instance) != Counts::default());
+        let instances = restarted.map(|(id, instance)| (id.to_string(), Restarts::of(state, instance)));
         let failed =
             state.tasks().iter().rev().filter_map(|(id, task)| Some((id.0, Crash::of_task(state, *id, task)?)));
         Self { instances: instances.collect(), tasks: failed.take(MAX_TASKS).collect() }
@@ -118,7 +143,7 @@ impl Exits {
 pub struct Crashes {
     /// Whether any exits have been recorded. Those from before the first time are history, and are not reported.
     is_tracking: bool,
-    restarts: BTreeMap<String, u32>,
+    restarts: BTreeMap<String, Counts>,
     failed_tasks: BTreeSet<u64>,
     /// The crashes that no message has yet.
     pub pending: Vec<Crash>,
@@ -130,8 +155,8 @@ impl Crashes {
         self.restarts.retain(|name, _| exits.instances.contains_key(name));
         for (name, placed) in &exits.instances {
             let Some(restarts) = placed else { continue };
-            let known = self.restarts.insert(name.clone(), restarts.count).unwrap_or_default();
-            let count = restarts.count.saturating_sub(known);
+            let known = self.restarts.insert(name.clone(), restarts.counts).unwrap_or_default();
+            let count = restarts.counts.exits_since(known);
             if let Some(exit) = restarts.last_exit.filter(|exit| count > 0 && is_failure(*exit)) {
                 self.add(Crash::of_instance(name, &restarts.host, exit, count));
             }
@@ -160,7 +185,11 @@ pub mod tests {
 
     /// Returns the exits of a cluster in which only web-0 has restarted.
     pub fn restarted(host: &str, count: u32, cause: ExitCause) -> Exits {
-        let placed = Restarts { count, host: host.to_owned(), last_exit: Some(Exit::Cause(cause)) };
+        counted(host, Counts { restarts: count, fence_kills: 0 }, cause)
+    }
+
+    fn counted(host: &str, counts: Counts, cause: ExitCause) -> Exits {
+        let placed = Restarts { counts, host: host.to_owned(), last_exit: Some(Exit::Cause(cause)) };
         Exits { instances: [("web-0".to_owned(), Some(placed))].into(), ..Exits::default() }
     }
 
@@ -177,6 +206,8 @@ pub mod tests {
             ("moved with a restart", Exits::default(), None),
             ("on the new host", restarted("beta", 2, ExitCause::OutOfMemory), Some(2)),
             ("migrated live", restarted("alpha", 2, ExitCause::OutOfMemory), None),
+            ("fenced", counted("alpha", Counts { restarts: 3, fence_kills: 1 }, ExitCause::OutOfMemory), None),
+            ("afterwards", counted("alpha", Counts { restarts: 4, fence_kills: 1 }, ExitCause::Reset), Some(1)),
         ] {
             crashes.record(&exits);
             assert_eq!(crashes.pending.pop().map(|crash| crash.count), expected, "{case}");

@@ -96,6 +96,12 @@ with subtest("a message links to its subject, and one that a target refuses beco
     wait_for("the event", lambda: alpha.succeed("blixard events"),
              lambda seen: "which hook-chat refused: HTTP status 400" in seen)
 
+with subtest("a hypervisor that is killed and restarts at once is reported with the cause"):
+    owner = named(hosts, wait_for_state(alpha, "web-0", "running")["node"])
+    owner.succeed(f"systemctl kill --signal=KILL --kill-whom=main {unit(owner, 'web-0')}")
+    [crash] = wait_for("the message", lambda: [it for it in messages() if it["code"] == "instance-crashed"], bool)
+    assert crash["message"] == f"web-0 has crashed on {owner.name}, and was restarted: killed by signal 9", crash
+
 with subtest("without a quorum each host says so itself, and the heartbeat stops"):
     network.partition(["alpha"], ["beta"], ["gamma"])
     wait_for("three messages", titles, lambda seen: {f"no-leader {host.name}" for host in hosts} <= set(seen))
