@@ -12,7 +12,7 @@
 //! 2. A message is stored, and offered to every server, before its first delivery. A new leader therefore continues
 //!    with the same id. A message is delivered at least once to each target, in order, unless the queue overflows
 //!    or a working target refuses it.
-//! 3. A problem is resolved only when a confirmed status lacks it, and includes a complete report of each host that has
+//! 3. A problem is resolved only when a confirmed status lacks it, and includes a complete report of the host that has
 //!    reported it.
 //! 4. A target can neither delay another target nor stop the agent.
 //! 5. A crash is counted in one message, unless that about a crash loop or a failed VM covers it.

@@ -22,12 +22,21 @@ pub struct Key {
     pub name: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub resource: String,
+    /// The host whose report has the problem. Only that host can show that it is resolved.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reporter: String,
 }
 
 impl Key {
     pub fn of(problem: &Problem) -> Self {
         let subject = problem.subject.clone().unwrap_or_default();
-        Self { code: problem.code.clone(), kind: subject.kind, name: subject.name, resource: problem.resource.clone() }
+        Self {
+            code: problem.code.clone(),
+            kind: subject.kind,
+            name: subject.name,
+            resource: problem.resource.clone(),
+            reporter: problem.reporter.clone(),
+        }
     }
 
     pub fn is(&self, code: ProblemCode) -> bool {
@@ -61,14 +70,6 @@ pub enum Urgency {
 pub struct Alert {
     pub problem: Problem,
     pub urgency: Urgency,
-    /// The hosts whose reports have the problem.
-    pub reporters: BTreeSet<String>,
-}
-
-impl Alert {
-    pub fn new(problem: Problem, urgency: Urgency) -> Self {
-        Self { problem, urgency, reporters: BTreeSet::new() }
-    }
 }
 
 #[derive(Clone, Copy)]
@@ -215,16 +216,13 @@ impl<'a> Situation<'a> {
     }
 
     pub fn alerts(&self) -> BTreeMap<Key, Alert> {
-        let mut alerts = BTreeMap::new();
-        for problem in &self.status.problem_details {
-            // Of several problems with one key, the first is kept.
-            let entry = alerts.entry(Key::of(problem));
-            let alert = entry.or_insert_with_key(|key| Alert::new(problem.clone(), self.urgency(key, problem)));
-            if !problem.reporter.is_empty() {
-                alert.reporters.insert(problem.reporter.clone());
-            }
-        }
-        alerts
+        let alert = |problem: &Problem| {
+            let key = Key::of(problem);
+            let urgency = self.urgency(&key, problem);
+            (key, Alert { problem: problem.clone(), urgency })
+        };
+        // Of several problems with one key, the first is kept.
+        self.status.problem_details.iter().rev().map(alert).collect()
     }
 
     fn host(&self, key: &Key) -> Option<&proto::Node> {

@@ -90,7 +90,7 @@ impl Leadership {
             now: Instant::now(),
             origin: notifier.origin(self.cluster.clone()),
             alerts: situation.alerts(),
-            is_uncertain: &|key, reporters| situation.is_uncertain(key, reporters),
+            is_uncertain: &|key| situation.is_uncertain(key),
         };
         let targets = notifier.target_names();
         let step = |ledger: &mut Ledger| {

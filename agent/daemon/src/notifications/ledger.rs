@@ -40,9 +40,6 @@ pub struct Incident {
     pub main: Item,
     /// The problems that are left. The incident ends with the last that has the code of `main`.
     pub keys: BTreeSet<Key>,
-    /// The hosts that have reported a problem with the code of `main`. Only they can show that it is resolved.
-    #[serde(default)]
-    pub reporters: BTreeSet<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -63,17 +63,18 @@ impl LocalWatch {
             self.next_leader_check = Instant::now() + LEADER_CHECK_INTERVAL;
             self.check_leader(api, leader).await;
         }
-        let mut alerts = Vec::from_iter(self.problem().map(|problem| Alert::new(problem, Urgency::Transitional)));
+        let mut alerts =
+            Vec::from_iter(self.problem().map(|problem| Alert { problem, urgency: Urgency::Transitional }));
         if !has_quorum {
             let is_planned = is_shutting_down || !self.has_had_quorum;
             let urgency = if is_planned { Urgency::Transitional } else { Urgency::Prompt };
-            alerts.push(Alert::new(no_quorum(notifier.host.as_str(), api), urgency));
+            alerts.push(Alert { problem: no_quorum(notifier.host.as_str(), api), urgency });
         }
         let seen = Observation {
             now: Instant::now(),
             origin: notifier.origin(cluster.to_owned()),
             alerts: alerts.into_iter().map(|alert| (Key::of(&alert.problem), alert)).collect::<BTreeMap<_, _>>(),
-            is_uncertain: &|_, _| !has_quorum,
+            is_uncertain: &|_: &Key| !has_quorum,
         };
         let step = |ledger: &mut Ledger| {
             self.tracker.step(ledger, &seen);

@@ -20,8 +20,8 @@ pub struct Observation<'a> {
     pub now: Instant,
     pub origin: Origin,
     pub alerts: BTreeMap<Key, Alert>,
-    /// Returns whether a problem that these hosts have reported may still exist although it is not among the alerts.
-    pub is_uncertain: &'a (dyn Fn(&Key, &BTreeSet<String>) -> bool + Sync),
+    /// Returns whether a problem may still exist although it is not among the alerts.
+    pub is_uncertain: &'a (dyn Fn(&Key) -> bool + Sync),
 }
 
 /// An alert that has not been reported yet.
@@ -79,7 +79,6 @@ impl Tracker {
         while let Some(key) = self.next_due(seen) {
             self.report(ledger, seen, &key);
         }
-        ledger.incidents.iter_mut().for_each(|incident| add_reporters(incident, &seen.alerts));
         self.report_crashes(ledger, seen);
         let is_due = self.failovers_since.is_some_and(|since| seen.now >= since + self.delay);
         if is_due && !self.awaits_lost_host(seen) {
@@ -117,12 +116,11 @@ impl Tracker {
     }
 
     fn resolve(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
+        let reported = ledger.incidents.iter().flat_map(|incident| &incident.keys);
         // A new leader knows that a target still fails only after an attempt of its own.
         let is_untried = |key: &Key| key.is(ProblemCode::NotificationFailed) && !ledger.queue.is_empty();
-        let absent = ledger.incidents.iter().flat_map(|incident| {
-            let keys = incident.keys.iter().filter(|key| !seen.alerts.contains_key(*key) && !is_untried(key));
-            keys.filter(|key| !(seen.is_uncertain)(key, &incident.reporters))
-        });
+        let absent =
+            reported.filter(|key| !seen.alerts.contains_key(*key) && !(seen.is_uncertain)(key) && !is_untried(key));
         self.absent = absent.map(|key| (key.clone(), self.absent.get(key).copied().unwrap_or(seen.now))).collect();
         for mut incident in std::mem::take(&mut ledger.incidents) {
             incident.keys.retain(|key| self.absent.get(key).is_none_or(|since| seen.now < *since + self.delay));
@@ -188,19 +186,9 @@ impl Tracker {
         related.sort_by_key(|problem| (problem.code != due.code, !problem.is_error()));
         let failovers = if is_host_loss { self.take_failovers() } else { Vec::new() };
         let message = Message::new(Status::Firing, &seen.origin, ledger.sequence, Item::of(&main.problem));
-        ledger.incidents.push(Incident {
-            id: message.id.clone(),
-            main: message.main.clone(),
-            keys,
-            reporters: BTreeSet::new(),
-        });
+        ledger.incidents.push(Incident { id: message.id.clone(), main: message.main.clone(), keys });
         ledger.enqueue(message.with_related(&related).with_failovers(&failovers), &self.targets);
     }
-}
-
-fn add_reporters(incident: &mut Incident, alerts: &BTreeMap<Key, Alert>) {
-    let own = incident.keys.iter().filter(|key| key.code == incident.main.key.code);
-    incident.reporters.extend(own.filter_map(|key| alerts.get(key)).flat_map(|alert| alert.reporters.iter().cloned()));
 }
 
 #[cfg(test)]

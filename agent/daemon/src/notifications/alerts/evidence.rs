@@ -1,7 +1,5 @@
 //! Decides whether the absence of a problem from a status shows that it is resolved.
 
-use std::collections::BTreeSet;
-
 use blixard_proto::problem::ProblemCode as Code;
 use blixard_proto::state::InstanceState;
 
@@ -31,9 +29,9 @@ const FAMILIES: [&[Code]; 6] = [
 const CHANGING_SUBJECTS: [Code; 2] = [Code::NotificationFailed, Code::RunnerMissing];
 
 impl Situation<'_> {
-    /// Returns whether a problem that the status lacks may still exist. `reporters` are the hosts that have reported it.
-    pub fn is_uncertain(&self, key: &Key, reporters: &BTreeSet<String>) -> bool {
-        reporters.iter().any(|host| self.lacks_report(host)) || self.is_unobservable(key) || self.has_changed(key)
+    /// Returns whether a problem that the status lacks may still exist.
+    pub fn is_uncertain(&self, key: &Key) -> bool {
+        self.lacks_report(&key.reporter) || self.is_unobservable(key) || self.has_changed(key)
     }
 
     fn is_unreachable(&self, host: &str) -> bool {
@@ -66,7 +64,16 @@ impl Situation<'_> {
         if CHANGING_SUBJECTS.iter().any(|code| key.is(*code)) {
             return self.keys.iter().any(|other| other.code == key.code);
         }
-        let mut related = FAMILIES.into_iter().filter(|family| family.iter().any(|code| key.is(*code))).flatten();
-        related.any(|code| self.keys.contains(&Key { code: code.as_str().to_owned(), ..key.clone() }))
+        let related = FAMILIES.into_iter().filter(|family| family.iter().any(|code| key.is(*code))).flatten();
+        related.map(|code| code.as_str()).chain([key.code.as_str()]).any(|code| self.has_like(key, code))
+    }
+
+    /// Returns whether any host reports `code` for the subject of `key`. A released leader stores keys without a resource.
+    fn has_like(&self, key: &Key, code: &str) -> bool {
+        let first = Key { code: code.to_owned(), reporter: String::new(), ..key.clone() };
+        self.keys.range(&first..).next().is_some_and(|other| {
+            let is_same_resource = key.resource.is_empty() || other.resource == key.resource;
+            other.code == code && other.kind == key.kind && other.name == key.name && is_same_resource
+        })
     }
 }

@@ -67,7 +67,7 @@ impl Leader {
         let situation = Situation::new(&self.status);
         for _ in 0..seconds / 2 {
             self.now += Duration::from_secs(2);
-            let is_uncertain = &|key: &Key, reporters: &BTreeSet<String>| situation.is_uncertain(key, reporters);
+            let is_uncertain = &|key: &Key| situation.is_uncertain(key);
             let seen = Observation { now: self.now, origin: origin(), alerts: situation.alerts(), is_uncertain };
             self.tracker.step(&mut self.ledger, &seen);
         }
@@ -253,6 +253,16 @@ fn only_the_report_or_the_removal_of_its_reporter_resolves_a_problem() {
 }
 
 #[test]
+fn a_problem_that_moves_to_another_reporter_is_reported_and_not_resolved() {
+    let mut leader = Leader::new();
+    leader.status.reporting_hosts = vec!["alpha".to_owned(), "beta".to_owned()];
+    for reporter in ["alpha", "beta"] {
+        leader.reported = vec![Problem { reporter: reporter.to_owned(), ..from_alpha(Code::DiskFailed, WEB) }];
+        assert_eq!(leader.titles(3600, &[]), "disk-failed web-0", "{reporter}");
+    }
+}
+
+#[test]
 fn a_problem_that_continues_under_another_key_is_not_resolved() {
     let alpha = Subject::Host("alpha");
     for (first, second) in [
@@ -285,6 +295,9 @@ fn a_second_file_system_that_fills_gets_its_own_message() {
         leader.reported.push(Problem { resource: path.to_owned(), ..problem });
         assert_eq!(leader.titles(3600, &[]), "disk-space-low alpha");
     }
+    leader.status.reporting_hosts = vec!["alpha".to_owned()];
+    leader.reported.remove(0);
+    assert_eq!(leader.titles(3600, &[]), "resolved: disk-space-low alpha");
 }
 
 #[test]
