@@ -9,12 +9,13 @@ use blixard_cluster::server::Handle;
 use blixard_core::types::{Need, NodeName};
 use blixard_host::backup::targets::restic::settings::ResticSettings;
 use blixard_host::files::space::Space;
-use blixard_host::run_dir::RunDir;
+use blixard_host::run_dir::{self, RunDir};
 use blixard_host::shared_storage;
 use blixard_host::systemd::Units;
 use blixard_host::volumes::{VolumeDir, mounts};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::config::Config;
@@ -23,11 +24,13 @@ use crate::doctor::{DISK_WARNING_PERCENT, used_percent};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The file in the data directory with the warnings, for a file system that cannot be measured after a reboot.
+const WARNINGS_FILE: &str = "low-space.json";
 /// A warning lasts until the usage is below this.
 const CLEAR_PERCENT: u64 = 85;
 
 /// What Blixard keeps in a location.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Content {
     Data,
     Runners,
@@ -38,7 +41,7 @@ enum Content {
 }
 
 /// A file system is named after the first of its locations in this order.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Location {
     content: Content,
     path: PathBuf,
@@ -57,7 +60,9 @@ pub async fn monitor<U: Units>(
     let Ok(root) = tokio::task::spawn_blocking(move || mounts::resolve(&root)).await else { return };
     let configured = configured_locations(&config);
     let mut measuring = BTreeMap::new();
-    let mut low = LowSpace::default();
+    let file = config.node.data_dir.join(WARNINGS_FILE);
+    let mut low = LowSpace::load(&file);
+    let mut storing = DiskTask::new(MEASURE_TIMEOUT);
     let mut may_have_backed_up = true;
     let mut listing = DiskTask::new(MEASURE_TIMEOUT);
     let mut links = Vec::new();
@@ -67,6 +72,7 @@ pub async fn monitor<U: Units>(
         let known = configured.iter().chain(&links).cloned();
         let locations: BTreeSet<_> = known.chain(mounted_locations(&root, needs)).collect();
         measuring.retain(|location, _| locations.contains(location));
+        let before = low.clone();
         low.0.retain(|location, _| locations.contains(location));
         for location in locations {
             let space = match location.content {
@@ -83,6 +89,11 @@ pub async fn monitor<U: Units>(
             low.update(location, space);
         }
         output.send_replace(low.problems(config.name()));
+        if low.0.keys().ne(before.0.keys()) {
+            let warnings = low.clone();
+            let file = file.clone();
+            storing.run(|| tokio::task::spawn_blocking(move || warnings.store(&file))).await;
+        }
         let next_check = tokio::time::Instant::now() + CHECK_INTERVAL;
         let job = volumes.wait_for(|report| !report.jobs.is_empty());
         may_have_backed_up = tokio::time::timeout_at(next_check, job).await.is_ok();
@@ -129,10 +140,20 @@ fn linked_images(volumes: &VolumeDir) -> Vec<Location> {
 }
 
 /// The last measurement of each location whose file system is nearly full.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct LowSpace(BTreeMap<Location, Space>);
 
 impl LowSpace {
+    fn load(file: &Path) -> Self {
+        Self(run_dir::read::<Vec<_>>(file).ok().flatten().into_iter().flatten().collect())
+    }
+
+    fn store(&self, file: &Path) {
+        if let Err(error) = run_dir::write(file, &Vec::from_iter(&self.0)) {
+            tracing::warn!(error = blixard_sys::error_chain(&error), "cannot store the warnings about disk space");
+        }
+    }
+
     /// Records a measurement. Without one, the last result stays.
     fn update(&mut self, location: Location, space: Option<Space>) {
         let Some(space) = space else { return };

@@ -88,13 +88,15 @@ async fn observe(
     let script = runner.script();
     let mut failed_polls = 0_u32;
     let mut thaw = ThawCheck::default();
+    let mut problem = None;
     loop {
         let polled = agent_exec::call(&directory, GuestAgent::interfaces).await;
         let path = directory.clone();
         let freeze = tokio::task::spawn_blocking(move || unconfirmed_freeze(&path)).await.unwrap_or_default();
         // A paused guest cannot respond, and a backup keeps it frozen on purpose.
-        let freeze = freeze.filter(|_| !run_dir.vm_paused(&id).exists());
-        let problem = thaw.problem(&id, polled.as_ref().err(), freeze);
+        if !run_dir.vm_paused(&id).exists() {
+            problem = thaw.problem(&id, polled.as_ref().err(), freeze);
+        }
         if let Ok(interfaces) = polled {
             failed_polls = 0;
             report.addresses = shown_addresses(&interfaces, |mac| script.contains(mac));
@@ -104,7 +106,7 @@ async fn observe(
         if failed_polls >= MAX_FAILED_POLLS {
             report.addresses.clear();
         }
-        sender.send_replace(Observation { report: Some(report.clone()), problem });
+        sender.send_replace(Observation { report: Some(report.clone()), problem: problem.clone() });
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -12,13 +12,19 @@ async fn wait_for_problem(api: &Api, code: &str) -> Problem {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_nearly_full_disk_is_a_notice_with_its_reporter() {
+async fn a_nearly_full_disk_is_a_notice_even_if_it_cannot_be_measured_after_a_restart() {
     let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     hosts[1].units.state().space = Some(Space { bytes: 100 << 20, free_bytes: 2 << 20, ..Space::default() });
-    let [alpha, _beta, _gamma] = start(&hosts).await;
+    let [alpha, beta, _gamma] = start(&hosts).await;
     let problem = wait_for_problem(&alpha, "disk-space-low").await;
     assert!(problem.message.ends_with("/data on beta is 98 % full, with 2 MiB free"), "{}", problem.message);
     assert_eq!((problem.is_error(), &*problem.reporter), (false, "beta"));
+
+    let stored = hosts[1].dir.path().join("data/low-space.json");
+    wait_for("the stored warning", async || stored.metadata().map_err(|error| error.to_string())).await;
+    beta.stop().await;
+    hosts[1].units.state().space = None;
+    assert_eq!(wait_for_problem(&hosts[1].start(), "disk-space-low").await, problem);
 }
 
 #[tokio::test(flavor = "multi_thread")]
