@@ -3,31 +3,47 @@
 //! The scheduler knows one kind of memory, and a VM's declaration does not say which kind it uses. So the pool is
 //! withheld only while the runners show that no VM could use it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_cluster::server::Handle;
 use blixard_host::runner::Runner;
 use blixard_proto::api as proto;
 
-/// Whether each listed runner that this host has uses huge pages.
+/// Returns what a starting agent withholds until it has examined the runners, so that a restart changes no capacity.
+pub fn withheld_at_start_mib(handle: &Handle, total_mib: u64) -> u64 {
+    let pool_mib = blixard_host::inventory::huge_page_pool_mib();
+    let registered =
+        handle.read(|state, _| Some(state.nodes().get(&handle.node())?.info.as_ref()?.resources.memory_mib));
+    registered.ok().flatten().map_or(pool_mib, |offered_mib| total_mib.saturating_sub(offered_mib).min(pool_mib))
+}
+
 #[derive(Default)]
-pub struct HugePages(BTreeMap<String, bool>);
+pub struct HugePages {
+    /// Whether each listed runner that this host has uses huge pages.
+    examined: BTreeMap<String, bool>,
+    /// The instances for which the pool is offered until the host has one of their runners.
+    unknown: BTreeSet<String>,
+}
 
 impl HugePages {
     /// Returns how much of the pool the host does not offer. `runners` is `None` if the servers do not list them.
     pub fn withheld_mib(&mut self, pool_mib: u64, runners: Option<&[proto::InstanceRunner]>) -> u64 {
         let Some(runners) = runners.filter(|_| pool_mib > 0) else { return 0 };
         let known = runners.iter().filter_map(|one| Some((one.runner.clone(), self.examine(&one.runner)?)));
-        self.0 = known.collect();
+        self.examined = known.collect();
         // The host does not fetch the runner of a VM that it is too small for, which may be only for lack of the pool.
-        let has_unknown_vm = runners
-            .chunk_by(|one, next| one.instance == next.instance)
-            .any(|own| own.iter().all(|one| !one.is_wanted && !self.0.contains_key(&one.runner)));
-        if has_unknown_vm || self.0.values().any(|uses_pool| *uses_pool) { 0 } else { pool_mib }
+        // Offering the pool makes that runner wanted, which must not withdraw the offer.
+        let unknown = runners.chunk_by(|one, next| one.instance == next.instance).filter(|own| {
+            let is_about_to_know = own.iter().any(|one| one.is_wanted && !self.unknown.contains(&one.instance));
+            !is_about_to_know && own.iter().all(|one| !self.examined.contains_key(&one.runner))
+        });
+        self.unknown = unknown.map(|own| own[0].instance.clone()).collect();
+        if self.unknown.is_empty() && !self.examined.values().any(|uses_pool| *uses_pool) { pool_mib } else { 0 }
     }
 
     fn examine(&self, path: &str) -> Option<bool> {
         let runner = Runner::new(path);
-        self.0.get(path).copied().or_else(|| runner.is_runnable().then(|| runner.script().uses_huge_pages()))
+        self.examined.get(path).copied().or_else(|| runner.is_runnable().then(|| runner.script().uses_huge_pages()))
     }
 }
 
@@ -55,7 +71,8 @@ mod tests {
             (listed("db-0", "huge"), 0, "a VM uses the pool"),
             (listed("db-0", "plain"), 4096, "it no longer does"),
             (listed("db-0", "absent"), 0, "the host cannot know"),
-            (proto::InstanceRunner { is_wanted: true, ..listed("db-0", "absent") }, 4096, "it is about to know"),
+            (proto::InstanceRunner { is_wanted: true, ..listed("db-0", "absent") }, 0, "it still cannot"),
+            (proto::InstanceRunner { is_wanted: true, ..listed("new-0", "absent") }, 4096, "it is about to know"),
             (listed("app-0", "absent"), 4096, "only the runner of an update is missing"),
         ] {
             assert_eq!(pages.withheld_mib(4096, Some(&[listed("app-0", "plain"), second])), withheld_mib, "{why}");

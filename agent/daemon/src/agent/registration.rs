@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 
 use super::boot::boot;
 use super::file_access::{self, Readable};
+use super::huge_pages::withheld_at_start_mib;
 use super::peer_store::has_departed;
 use super::role::{HostContext, LeaseLink};
 use super::{AgentError, runner_inventory};
@@ -77,7 +78,7 @@ pub fn start_reconciler<U: Units, F>(
     let liveness = reconciler::liveness::LivenessRestarts::new(config.name().clone());
     let (runner_problems, missing_runners) = watch::channel(Vec::new());
     let (inventory, runners) = watch::channel(None);
-    let (withheld_mib, huge_pages) = watch::channel(inventory::huge_page_pool_mib());
+    let (withheld_mib, huge_pages) = watch::channel(withheld_at_start_mib(handle, offered.resources.memory_mib));
     let detects_memory = config.resources.memory_mib.is_none();
     let outputs = runner_inventory::Outputs { inventory, problems: runner_problems, withheld_mib };
     tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(&units), api.clone(), outputs));
