@@ -74,8 +74,8 @@ pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: S
             let mut inventory = listing.digest.map(|digest| inventory(RunnersDigest(digest), &missing));
             let mut problems = problems(host, &missing);
             if let Some(bridge) = MissingBridge::find(&config, &handle, units.as_ref(), &listing) {
-                is_settled = false;
-                problems.push(bridge.problem(host));
+                is_settled &= !bridge.is_needed;
+                problems.extend(bridge.is_needed.then(|| bridge.problem(host)));
                 if let Some(inventory) = &mut inventory {
                     bridge.exclude_from(inventory);
                 }

@@ -40,11 +40,10 @@ async fn a_listed_server_is_an_error_until_it_joins() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_without_its_default_bridge_gets_only_vms_that_do_not_need_it() {
     let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
-    hosts[1].zone = "b";
     hosts[1].tables = "[vms]\nbridge = \"br-none\"\n".to_owned();
     let [alpha, _beta, _gamma] = start(&hosts).await;
-    let in_zone = |zone| format!(r#", "requires": {{"zone": "{zone}"}}"#);
-    apply(&alpha, manifest(&[("bridged", &in_zone("a")), ("plain", &in_zone("b"))])).await.unwrap();
+    let vms = [("bridged", r#", "placement": {"preferredHosts": ["alpha"]}"#), ("plain", r#", "host": "beta""#)];
+    apply(&alpha, manifest(&vms)).await.unwrap();
     wait_for_running(&alpha, 2).await;
     assert_eq!(wait_for_problem(&alpha, "bridge-missing").await.reporter, "beta");
     let mut client = alpha.client().await;

@@ -2,7 +2,7 @@
 //!
 //! A manifest lists only the bridges that a VM names. Whether it has a tap on the default one is in its runner.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use blixard_cluster::server::Handle;
 use blixard_core::command::RunnerInventory;
@@ -20,10 +20,12 @@ pub struct MissingBridge<'a> {
     /// The runners that need the bridge, apart from those of the instances that are placed on this host. Those report the
     /// bridge themselves, and the scheduler would conclude that they cannot have created their volumes.
     runners: BTreeSet<StorePath>,
+    /// Whether this host could otherwise run one of the VMs that need the bridge.
+    pub is_needed: bool,
 }
 
 impl<'a> MissingBridge<'a> {
-    /// Returns the default bridge if it does not exist and a listed runner needs it.
+    /// Returns the default bridge if it does not exist.
     pub fn find(
         config: &'a Config,
         handle: &Handle,
@@ -31,15 +33,19 @@ impl<'a> MissingBridge<'a> {
         listing: &proto::ListGuestRunnersReply,
     ) -> Option<Self> {
         let name = config.vms.bridge.as_deref().filter(|name| !is_bridge(name))?;
-        let listed = listing.runners.iter().filter_map(|one| Some((one.runner.parse().ok()?, &one.instance)));
-        let mut runners: BTreeMap<_, _> = listed.filter(|(runner, _)| units.uses_default_bridge(runner)).collect();
-        if runners.is_empty() {
-            return None;
-        }
         let placed: BTreeSet<_> =
             handle.read(|state, _| state.placed_on(handle.node()).map(ToString::to_string).collect()).ok()?;
-        runners.retain(|_, instance| !placed.contains(*instance));
-        Some(Self { name, runners: runners.into_keys().collect() })
+        let mut missing = Self { name, runners: BTreeSet::new(), is_needed: false };
+        for listed in &listing.runners {
+            let Some(runner) = listed.runner.parse().ok().filter(|runner| units.uses_default_bridge(runner)) else {
+                continue;
+            };
+            missing.is_needed |= listed.is_wanted;
+            if !placed.contains(&listed.instance) {
+                missing.runners.insert(runner);
+            }
+        }
+        Some(missing)
     }
 
     /// Makes the scheduler and its predictions avoid this host.
