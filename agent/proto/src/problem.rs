@@ -62,6 +62,7 @@ problem_codes! {
     ServerLagging = "server-lagging", Error;
     ServerDiverged = "server-diverged", Error;
     ServerNotJoined = "server-not-joined", Error;
+    ServerNotMember = "server-not-member", Notice;
     HostUnreachable = "host-unreachable", Error;
     HostDead = "host-dead", Error;
     HostRemovalPending = "host-removal-pending", Error;

@@ -131,6 +131,7 @@ fn class(code: ProblemCode) -> Class {
         | Code::DrainBlocked
         | Code::InstanceDown
         | Code::ServerNotJoined
+        | Code::ServerNotMember
         | Code::BridgeMissing
         | Code::RunnerMissing => Class::Transient,
         Code::HostUnreachable

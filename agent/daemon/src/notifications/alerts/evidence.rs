@@ -6,7 +6,8 @@ use blixard_proto::state::InstanceState;
 use super::{Key, Situation};
 
 /// The codes of which one can take the place of another, for the same subject and without any recovery.
-const FAMILIES: [&[Code]; 6] = [
+const FAMILIES: [&[Code]; 7] = [
+    &[Code::ServerNotJoined, Code::ServerNotMember],
     &[Code::DiskFull, Code::DiskFailed, Code::DiskHanging],
     &[Code::FenceUnavailable, Code::WatchdogMissing],
     &[Code::InstanceDown, Code::InstanceFailed, Code::InstanceUnready, Code::InstanceCrashLoop],
