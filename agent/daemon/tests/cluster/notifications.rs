@@ -1,7 +1,7 @@
 //! The notifications about crashes and failed tasks, from a unit's exit to the target.
 
 use blixard_core::types::{Exit, ExitCause};
-use blixard_core::unit::ExitRecord;
+use blixard_core::unit::{CrashLoop, ExitRecord};
 use blixard_testkit::agents::{Host, manifest, wait_for};
 
 use super::units::{run_task, wait_for_task};
@@ -41,4 +41,8 @@ async fn a_crash_and_a_failed_task_are_each_sent_once_with_their_cause() {
     });
     let sent = wait_for_text(host, "sent", "web-0 has crashed on alpha, and was restarted: out of memory\n").await;
     assert_eq!(sent.matches("task-failed: ").count(), 1, "{sent}");
+
+    let crash_loop = CrashLoop { exits: 3, backoff_seconds: 0 };
+    host.units.change(|state| state.observed.crash_loops = [("web-0".parse().unwrap(), crash_loop)].into());
+    wait_for_text(host, "sent", "3 times in a row (last exit: out of memory)").await;
 }

@@ -1,6 +1,6 @@
 //! The problems that an instance's state alone does not show: a crash loop, and a liveness check that is paused.
 
-use blixard_core::state::Placement;
+use blixard_core::state::Instance;
 use blixard_core::unit::CrashLoop;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -9,11 +9,11 @@ use blixard_proto::state::InstanceState;
 /// Returns the problem of an instance. `of_state` is the problem that follows from its state.
 ///
 /// A crash loop has one code, whether the guest is up or down at the moment.
-pub fn problem(shown: &proto::Instance, placement: Option<&Placement>, of_state: Option<Problem>) -> Option<Problem> {
-    let Some(placement) = placement else { return of_state };
+pub fn problem(shown: &proto::Instance, instance: &Instance, of_state: Option<Problem>) -> Option<Problem> {
+    let Some(placement) = &instance.placement else { return of_state };
     let name = &shown.name;
     let exits = placement.consecutive_exits;
-    let cause = if shown.last_exit.is_empty() { String::new() } else { format!(" (last exit: {})", shown.last_exit) };
+    let cause = instance.last_exit().map(|exit| format!(" (last exit: {exit})")).unwrap_or_default();
     let problem = |code, message, hint| Some(Problem::new(code, Subject::Instance(name), message, hint));
     match shown.state() {
         Some(InstanceState::Running) if exits >= CrashLoop::REPORTED_EXITS => problem(

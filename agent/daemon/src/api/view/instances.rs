@@ -50,7 +50,7 @@ pub fn page(state: &State, relays: &Relays, after: Option<&InstanceId>, has_budg
         }
         migrations::show(state, relays, id, &mut shown);
         page.problems.extend(migrations::problem(state, id, server::now()));
-        page.problems.extend(health::problem(&shown, inner.placement.as_deref(), problem_of(&shown)));
+        page.problems.extend(health::problem(&shown, inner, problem_of(&shown)));
         page.problems.extend(explain_drain(state, &mut drains, id, &mut shown));
         page.problems.extend(outdated_problem(state, &capacity, id, inner));
         page.problems.extend(rules::problem(state, id));
