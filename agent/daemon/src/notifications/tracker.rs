@@ -74,6 +74,7 @@ impl Tracker {
     /// Queues the messages that are due.
     pub fn step(&mut self, ledger: &mut Ledger, seen: &Observation<'_>) {
         self.forget_restarts_on_reported_hosts(ledger);
+        complete_keys(ledger, &seen.alerts);
         self.resolve(ledger, seen);
         self.update_waiting(ledger, seen);
         while let Some(key) = self.next_due(seen) {
@@ -188,6 +189,19 @@ impl Tracker {
         let message = Message::new(Status::Firing, &seen.origin, ledger.sequence, Item::of(&main.problem));
         ledger.incidents.push(Incident { id: message.id.clone(), main: message.main.clone(), keys });
         ledger.enqueue(message.with_related(&related).with_failovers(&failovers), &self.targets);
+    }
+}
+
+/// Restores the reporters and resources of the open problems, which a released server drops from the ledger.
+fn complete_keys(ledger: &mut Ledger, alerts: &BTreeMap<Key, Alert>) {
+    for key in alerts.keys().filter(|key| !key.reporter.is_empty()) {
+        let released = Key { resource: String::new(), reporter: String::new(), ..key.clone() };
+        if let Some(incident) = ledger.incidents.iter_mut().find(|incident| incident.keys.contains(&released))
+            && !alerts.contains_key(&released)
+        {
+            incident.keys.remove(&released);
+            incident.keys.insert(key.clone());
+        }
     }
 }
 

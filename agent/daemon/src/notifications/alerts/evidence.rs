@@ -54,7 +54,11 @@ impl Situation<'_> {
         }
         match self.instance(key) {
             Some(instance) => {
-                instance.is_down() || self.is_unreachable(&instance.node) || self.is_unreachable(&instance.volumes_host)
+                let needs_guest = key.is(Code::ThawFailed) || key.is(Code::LivenessSuppressed);
+                (needs_guest && instance.state() == Some(InstanceState::Paused))
+                    || instance.is_down()
+                    || self.is_unreachable(&instance.node)
+                    || self.is_unreachable(&instance.volumes_host)
             }
             None => self.host(key).is_some_and(|host| !host.alive),
         }
@@ -69,12 +73,12 @@ impl Situation<'_> {
         related.map(|code| code.as_str()).chain([key.code.as_str()]).any(|code| self.has_like(key, code))
     }
 
-    /// Returns whether any host reports `code` for the subject of `key`. A released leader stores keys without a resource.
+    /// Returns whether any host reports `code` for the subject and the resource of `key`.
     fn has_like(&self, key: &Key, code: &str) -> bool {
-        let first = Key { code: code.to_owned(), reporter: String::new(), ..key.clone() };
-        self.keys.range(&first..).next().is_some_and(|other| {
-            let is_same_resource = key.resource.is_empty() || other.resource == key.resource;
-            other.code == code && other.kind == key.kind && other.name == key.name && is_same_resource
-        })
+        let wanted = Key { code: code.to_owned(), reporter: String::new(), ..key.clone() };
+        self.keys
+            .range(&wanted..)
+            .next()
+            .is_some_and(|other| Key { reporter: String::new(), ..other.clone() } == wanted)
     }
 }

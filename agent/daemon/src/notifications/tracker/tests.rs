@@ -263,6 +263,16 @@ fn a_problem_that_moves_to_another_reporter_is_reported_and_not_resolved() {
 }
 
 #[test]
+fn a_problem_that_a_released_leader_has_reported_is_not_repeated() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.titles(40, &[(Code::BackupFailed, WEB)]), "backup-failed web-0");
+    leader.reported = vec![from_alpha(Code::BackupFailed, WEB)];
+    assert_eq!(leader.titles(3600, &[]), "");
+    leader.reported.clear();
+    assert_eq!(leader.titles(3600, &[]), "", "alpha has sent no report");
+}
+
+#[test]
 fn a_problem_that_continues_under_another_key_is_not_resolved() {
     let alpha = Subject::Host("alpha");
     for (first, second) in [
@@ -280,11 +290,13 @@ fn a_problem_that_continues_under_another_key_is_not_resolved() {
 }
 
 #[test]
-fn the_storage_of_a_vm_that_is_down_is_not_known_to_work() {
-    let mut leader = Leader::new();
-    assert_eq!(leader.titles(40, &[(Code::SharedStorageUnavailable, WEB)]), "shared-storage-unavailable web-0");
-    leader.status.instances[0].state = "pending".to_owned();
-    assert_eq!(leader.titles(3600, &[]), "");
+fn a_problem_is_not_resolved_while_the_state_of_its_vm_hides_it() {
+    for (code, state) in [(Code::SharedStorageUnavailable, "pending"), (Code::ThawFailed, "paused")] {
+        let mut leader = Leader::new();
+        assert_eq!(leader.messages(40, &[(code, WEB)]).len(), 1);
+        leader.status.instances[0].state = state.to_owned();
+        assert_eq!(leader.titles(3600, &[]), "", "{state}");
+    }
 }
 
 #[test]
