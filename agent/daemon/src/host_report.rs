@@ -54,7 +54,7 @@ pub fn spawn<U: Units>(
     let of_watchdog = watch::Sender::default();
     problems.extend([of_space.subscribe(), of_watchdog.subscribe()]);
     tasks.spawn(volume_status::run(handle.clone(), Arc::clone(units), config.clone(), api.clone(), of_volumes));
-    tasks.spawn(space::monitor(handle.clone(), Arc::clone(units), config.clone(), volumes.clone(), of_space));
+    tasks.spawn(space::monitor(handle.clone(), Arc::clone(units), config.clone(), of_space));
     tasks.spawn(watchdog::monitor(handle.clone(), config.clone(), of_watchdog));
     tasks.spawn(run(handle.clone(), config.clone(), api.clone(), Sources { volumes, problems }));
 }

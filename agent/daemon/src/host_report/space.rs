@@ -12,8 +12,9 @@ use blixard_host::files::space::Space;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::shared_storage;
 use blixard_host::systemd::Units;
-use blixard_host::volumes::{VolumeDir, mounts};
-use blixard_proto::api::{self as proto, Problem};
+use blixard_host::volumes::VolumeDir;
+use blixard_host::volumes::mounts::{self, MountCheck};
+use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::disk_task::DiskTask;
 use crate::doctor::{DISK_WARNING_PERCENT, used_percent};
+use crate::volume_jobs::JobDir;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,14 +49,8 @@ struct Location {
     path: PathBuf,
 }
 
-/// Runs until the agent stops. `volumes` has the running volume jobs.
-pub async fn monitor<U: Units>(
-    handle: Handle,
-    units: Arc<U>,
-    config: Config,
-    mut volumes: watch::Receiver<proto::VolumeReport>,
-    output: watch::Sender<Vec<Problem>>,
-) {
+/// Runs until the agent stops.
+pub async fn monitor<U: Units>(handle: Handle, units: Arc<U>, config: Config, output: watch::Sender<Vec<Problem>>) {
     let run_dir = RunDir::new(&config.node.run_dir);
     let root = VolumeDir::new(&config.node.data_dir).root().to_owned();
     let Ok(root) = tokio::task::spawn_blocking(move || mounts::resolve(&root)).await else { return };
@@ -63,7 +59,7 @@ pub async fn monitor<U: Units>(
     let file = config.node.data_dir.join(WARNINGS_FILE);
     let mut low = LowSpace::load(&file);
     let mut storing = DiskTask::new(MEASURE_TIMEOUT);
-    let mut may_have_backed_up = true;
+    let mut known_jobs = None;
     let mut listing = DiskTask::new(MEASURE_TIMEOUT);
     let mut links = Vec::new();
     while let Ok(needs) = handle.read(|state, _| state.needs().clone()) {
@@ -74,16 +70,19 @@ pub async fn monitor<U: Units>(
         measuring.retain(|location, _| locations.contains(location));
         let before = low.clone();
         low.0.retain(|location, _| locations.contains(location));
+        let jobs: Vec<_> = JobDir::new(&run_dir).all().into_iter().map(|job| (job.id, job.record.job.state)).collect();
+        let may_have_backed_up = known_jobs.as_ref() != Some(&jobs);
+        known_jobs = Some(jobs);
         for location in locations {
             let space = match location.content {
                 Content::SharedVolumes => shared_storage::monitor::space(&run_dir, &location.path),
                 // Polling would keep an automounted or sleeping target busy.
                 Content::Backups if !may_have_backed_up && !low.0.contains_key(&location) => None,
                 _ => {
-                    let units = Arc::clone(&units);
-                    let path = location.path.clone();
                     let task = measuring.entry(location.clone()).or_insert_with(|| DiskTask::new(MEASURE_TIMEOUT));
-                    task.run(|| tokio::spawn(async move { units.space(path).await })).await.flatten()
+                    task.run(|| tokio::spawn(measure(Arc::clone(&units), config.clone(), location.clone())))
+                        .await
+                        .flatten()
                 }
             };
             low.update(location, space);
@@ -94,11 +93,19 @@ pub async fn monitor<U: Units>(
             let file = file.clone();
             storing.run(|| tokio::task::spawn_blocking(move || warnings.store(&file))).await;
         }
-        let next_check = tokio::time::Instant::now() + CHECK_INTERVAL;
-        let job = volumes.wait_for(|report| !report.jobs.is_empty());
-        may_have_backed_up = tokio::time::timeout_at(next_check, job).await.is_ok();
-        tokio::time::sleep_until(next_check).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Measures a location. The bare mount point of a backup target says nothing about the target.
+async fn measure<U: Units>(units: Arc<U>, config: Config, Location { content, path }: Location) -> Option<Space> {
+    let space = units.space(path.clone()).await?;
+    if content == Content::Backups {
+        let volumes = VolumeDir::new(&config.node.data_dir);
+        let check = move || volumes.check_mounts(&path, config.backups.mount_point.as_deref(), MountCheck::All);
+        tokio::task::spawn_blocking(check).await.ok()?.ok()?;
+    }
+    Some(space)
 }
 
 fn configured_locations(config: &Config) -> Vec<Location> {

@@ -88,3 +88,8 @@ with subtest("a restored VM continues from its backup"):
     assert f"the previous volumes are in {HOME}.given-up-1" in said, said
     began = wait_for("the guest to begin", lambda: asked("began"), lambda number: number >= 0)
     assert began == backed_up < numbers(f"{HOME}.given-up-1"), (began, backed_up)
+
+with subtest("a backup warns that its target is nearly full"):
+    alpha.succeed("mount -t tmpfs -o size=200m tmpfs /srv/backup", "fallocate -l 181M /srv/backup/filler")
+    alpha.succeed("systemctl start blixard-backup")
+    wait_for("the warning", said_by_status, lambda said: "disk-space-low: the file system of /srv/backup on alpha" in said)
