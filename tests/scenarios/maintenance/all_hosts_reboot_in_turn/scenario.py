@@ -39,7 +39,9 @@ with subtest("all hosts reboot one at a time, the leader last"):
     assert len(gone) == 3 and gone[-1] == leader, (gone, leader)
     wait_for_cluster(hosts)
     ended = wait_for("the end of it", lambda: status(alpha), lambda seen: seen["healthy"] and seen["reboots"] is None)
-    assert {node["lease"] for node in ended["nodes"]} == {"armed"}, ended["nodes"]
+    assert {node["lease"] for node in ended["nodes"] if node["name"] != gone[-1]} == {"armed"}, ended["nodes"]
+    # The last host's registration ends the rolling reboot. Its lease is a later log entry.
+    wait_for("the last lease", lambda: row(status(alpha)["nodes"], "name", gone[-1]), lambda seen: seen["lease"] == "armed")
     assert all(host.succeed("cat /proc/sys/kernel/random/boot_id") != boots[host.name] for host in hosts)
 
 with subtest("a host that an operator drains until its next boot is used again after it"):
