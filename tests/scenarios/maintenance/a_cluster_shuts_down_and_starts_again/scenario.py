@@ -38,10 +38,12 @@ with subtest("everything starts again with the hosts"):
     assert "shut down the cluster" in alpha.succeed("blixard events")
 
 with subtest("the hosts power off although a guest hangs and the quorum is lost"):
-    stuck = wait_for_vm(hosts, "db-0")
-    stuck.succeed("systemctl kill --signal=STOP blixard-vm@db-0.service")
+    [runner] = {add_stand_in_runner(host, "hung", "qemu", "exec sleep infinity", shutdown="true") for host in hosts}
+    options = "--vcpus 1 --memory 32M --memory-overhead 32M --no-kvm --failover manual --stop-timeout 1h"
+    alpha.succeed(f"blixard vm create hung --runner {runner} {options}")
+    stuck = named(hosts, wait_for_state(alpha, "hung-0", "running")["node"])
     alpha.succeed("blixard cluster shutdown --yes --timeout 15s > /dev/null 2>&1 &")
-    wait_for("the stop", lambda: row(status(stuck)["vms"], "instance", "db-0")["state"], lambda seen: seen == "stopping")
+    wait_for_state(stuck, "hung-0", "stopping")
     network.partition(*[[host.name] for host in hosts])
     for host in hosts:
         host.wait_for_shutdown()
