@@ -97,10 +97,13 @@ with subtest("a message links to its subject, and one that a target refuses beco
              lambda seen: "which hook-chat refused: HTTP status 400" in seen)
 
 with subtest("a hypervisor that is killed and restarts at once is reported with the cause"):
-    owner = named(hosts, wait_for_state(alpha, "web-0", "running")["node"])
-    owner.succeed(f"systemctl kill --signal=KILL --kill-whom=main {unit(owner, 'web-0')}")
+    # A crash of `web` would roll back its recent update.
+    [runner] = {add_stand_in_runner(host, "idle", "qemu", "exec sleep infinity") for host in hosts}
+    alpha.succeed(f"blixard vm create idle --runner {runner} --vcpus 1 --memory 32M --memory-overhead 32M --no-kvm")
+    owner = named(hosts, wait_for_state(alpha, "idle-0", "running")["node"])
+    owner.succeed(f"systemctl kill --signal=KILL --kill-whom=main {unit(owner, 'idle-0')}")
     [crash] = wait_for("the message", lambda: [it for it in messages() if it["code"] == "instance-crashed"], bool)
-    assert crash["message"] == f"web-0 has crashed on {owner.name}, and was restarted: killed by signal 9", crash
+    assert crash["message"] == f"idle-0 has crashed on {owner.name}, and was restarted: killed by signal 9", crash
 
 with subtest("without a quorum each host says so itself, and the heartbeat stops"):
     network.partition(["alpha"], ["beta"], ["gamma"])
