@@ -461,7 +461,11 @@ impl Transport {
     /// # Errors
     /// After `NotSent` and `Unimplemented` the request may be retried on another server.
     pub async fn proxy_request(&self, to: NodeId, request: ReplayRequest) -> Result<ApiResponse, ProxyError> {
-        proxy::proxy_request(self.shared.side_channels.channel(to, &self.shared), to, request).await
+        let response = proxy::proxy_request(self.shared.side_channels.channel(to, &self.shared), to, request);
+        // A channel never responds to a request that it accepts just as its task is cancelled.
+        self.shared.tasks.unless_closed(response).await.unwrap_or_else(|| {
+            Err(ProxyError::NoResponse { to, reason: "this agent is stopping or changing its role".to_owned() })
+        })
     }
 
     /// Fetches the rows of a snapshot that node `from` has announced, starting at the continuation token `after`.

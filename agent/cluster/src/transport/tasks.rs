@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use tokio::sync::watch;
 
 /// A group of tasks that are cancelled together.
@@ -10,14 +11,20 @@ pub struct Tasks(pub(super) Arc<watch::Sender<bool>>);
 
 impl Tasks {
     pub fn spawn(&self, task: impl Future + Send + 'static) {
+        tokio::spawn(self.unless_closed(task).map(drop));
+    }
+
+    /// Runs `work` as a part of this group. Returns `None` if the group is closed first.
+    pub fn unless_closed<F: Future>(&self, work: F) -> impl Future<Output = Option<F::Output>> + use<F> {
         let mut closing = self.0.subscribe();
-        tokio::spawn(async move {
+        async move {
             tokio::select! {
                 biased;
-                _ = closing.wait_for(|closing| *closing) => {}
-                _ = task => {}
+                // The result of the wait is a lock, which must not be held while `work` is dropped.
+                () = closing.wait_for(|closing| *closing).map(drop) => None,
+                output = work => Some(output),
             }
-        });
+        }
     }
 
     pub fn begin_close(&self) {

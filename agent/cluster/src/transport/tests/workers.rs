@@ -124,3 +124,18 @@ async fn a_follower_receives_its_assignments_and_the_server_list() {
     assert!(matches!(assignments.next().await, Err(FollowError::Unreachable { .. })));
     assert!(matches!(worker.beat(node(0), AgentInfo::default()).await, Err(FollowError::Unreachable { .. })));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_is_proxied_while_its_channel_is_cancelled_fails_instead_of_hanging() {
+    let cluster = Cluster::pair().await;
+    let transport = &cluster.nodes[1].transport;
+    transport.shutdown().await;
+    // Each request races with the cancellation of a new channel's task.
+    for round in 0..20_000 {
+        transport.shared.side_channels.retain(|_, _| false);
+        let request =
+            http::Request::post("/blixard.api.v1.Api/Echo").body(ReplayBody::complete(<_>::default())).unwrap();
+        let result = tokio::time::timeout(WAIT_TIMEOUT, transport.proxy_request(node(0), request)).await;
+        assert!(matches!(result, Ok(Err(_))), "round {round}: {result:?}");
+    }
+}
