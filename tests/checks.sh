@@ -18,6 +18,13 @@ check() {
   step "$@"
 }
 
+# failed_rust_tests LOG: prints the tests that have failed, or were still running when their program was killed.
+failed_rust_tests() {
+  awk '/^test .* (\.\.\. FAILED|has been running for over 60 seconds)$/ { failed[$2] }
+    /^test .* \.\.\. ok$/ { delete failed[$2] }
+    END { for (name in failed) print name }' "$1"
+}
+
 # step NAME COMMAND...: runs the command. If it fails, shows its output and how to repeat it, and fails too.
 step() {
   name=$1 log=$logs/$1
@@ -30,7 +37,7 @@ step() {
     report "FAILED  $name ($(($(date +%s) - began)) s)
 $(grep -n -A 8 -e ' \.\.\. FAILED$' -e ' panicked at ' -e '^[^ ]*timeout: sending signal' "$log" | head -n 100 | sed 's/^/        /')
 $(tail -n 150 "$log" | sed 's/^/        /')
-$(sed -n "s/^test \(.*\) \.\.\. FAILED\$/repeat  tests\/all --rust '\1'/p" "$log" | grep . || echo "repeat  tests/all --check '$name'")"
+$(failed_rust_tests "$log" | sed "s/.*/repeat  tests\/all --rust '&'/" | grep . || echo "repeat  tests/all --check '$name'")"
     return 1
   fi
 }

@@ -28,7 +28,8 @@ pub async fn wait_for<T>(what: &str, mut poll: impl AsyncFnMut() -> Result<T, St
     let mut polls = tokio::time::interval(POLL);
     loop {
         polls.tick().await;
-        match poll().await {
+        let polled = tokio::time::timeout(MAX_WAIT, poll()).await;
+        match polled.unwrap_or_else(|_| Err("no response".to_owned())) {
             Ok(found) => return found,
             Err(seen) => assert!(begin.elapsed() < MAX_WAIT, "waited {MAX_WAIT:?} for {what}; last seen: {seen}"),
         }

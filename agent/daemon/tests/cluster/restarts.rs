@@ -24,7 +24,8 @@ async fn a_restarted_agent_keeps_its_node_id_and_does_not_touch_its_vms() {
         assert_eq!(cluster(&after).id, cluster(&before).id);
         assert_eq!(node(&after, host.name).id, node(&before, host.name).id);
         assert_eq!(placed(&after), placed(&before));
-        assert_eq!(host.units.state().requests.len(), 1, "{:?}", host.units.state().requests);
+        let requests = host.units.state().requests.clone();
+        assert_eq!(requests.len(), 1, "{requests:?}");
     }
     assert_no_vm_runs_twice(&hosts);
 }
