@@ -32,9 +32,7 @@ pub fn problems(context: &Context, jobs: &[ObservedJob], targets: &Backups) -> V
             let jobs = jobs_of(&instance).iter().copied().filter(is_in_target).collect();
             let target = Target { host: &context.host, instance: &instance, kind: *kind, history: &history, jobs };
             problems.extend(target.failed_backup());
-            problems.extend(
-                target.vanished().or_else(|| target.vanished_latest()).or_else(|| target.failed_verification()),
-            );
+            problems.extend(target.vanished().or_else(|| target.failed_verification()));
             problems.extend(target.failed_retention());
         }
     }
@@ -136,24 +134,18 @@ impl Target<'_> {
     }
 
     fn vanished(&self) -> Option<Problem> {
-        self.history.vanished.contains(&self.kind).then(|| {
-            let message =
-                format!("the backups of {} have vanished from its {} target", self.instance, self.kind.as_str());
-            let hint = format!(
-                "check that storage and its mount; if they are lost, run {} and then {}",
-                self.backup_command(),
-                self.verify_command()
-            );
-            self.problem(ProblemCode::BackupMissing, message, hint)
-        })
-    }
-
-    fn vanished_latest(&self) -> Option<Problem> {
-        let Self { instance, kind, .. } = self;
-        let name = self.history.vanished_latest(*kind)?;
-        let message =
-            format!("the latest backup of {instance}, {name}, has vanished from its {} target", kind.as_str());
-        let hint = format!("check that storage, and run {}", self.backup_command());
+        let Self { instance, kind, history, .. } = self;
+        let lost = if history.vanished.contains(kind) {
+            format!("the backups of {instance} have")
+        } else {
+            format!("the backup {} of {instance} has", history.vanished_latest(*kind)?)
+        };
+        let message = format!("{lost} vanished from its {} target", kind.as_str());
+        let hint = format!(
+            "check that storage and its mount; if the data is lost, run {} and then {}",
+            self.backup_command(),
+            self.verify_command()
+        );
         Some(self.problem(ProblemCode::BackupMissing, message, hint))
     }
 

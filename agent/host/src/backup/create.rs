@@ -68,7 +68,9 @@ impl Operation<'_> {
             note.backups.sequence = sequence;
             note.record_backup(self.target, self.now);
             note.backups.made_in.extend(self.target.map(|kind| (kind, self.scope_of(store))));
-            let latest = LatestBackup { name: name.clone(), sequence, has_vanished: false };
+            // A target that loses every new backup must not look healthy after each.
+            let vanished = self.target.and_then(|kind| note.backups.latest.remove(&kind)?.vanished);
+            let latest = LatestBackup { name: name.clone(), sequence, vanished };
             note.backups.latest.extend(self.target.map(|kind| (kind, latest)));
             note.backups.retain(&catalog.location, |known| *known == name || catalog.get(known).is_some());
             if store.deduplicates() {

@@ -135,7 +135,7 @@ impl Operation<'_> {
             {
                 // After a failover, the note may name a backup that retention has since replaced.
                 let is_present = own.iter().any(|entry| entry.name == latest.name || entry.sequence > latest.sequence);
-                latest.has_vanished = is_same_target && !is_present;
+                latest.vanished = (is_same_target && !is_present).then(|| latest.name.clone());
             }
         })
     }

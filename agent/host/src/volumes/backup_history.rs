@@ -82,8 +82,8 @@ pub struct BackupHistory {
 pub struct LatestBackup {
     pub name: String,
     pub sequence: u64,
-    /// Whether the target had neither this backup nor a later one when it was last listed.
-    pub has_vanished: bool,
+    /// The backup that was the latest at the last listing, if the target had neither that backup nor a later one.
+    pub vanished: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -93,9 +93,9 @@ pub struct Failure {
 }
 
 impl BackupHistory {
-    /// Returns the name of the last backup to a target, if that backup has vanished.
+    /// Returns [`LatestBackup::vanished`] for a target.
     pub fn vanished_latest(&self, kind: TargetKind) -> Option<&str> {
-        self.latest.get(&kind).filter(|latest| latest.has_vanished).map(|latest| latest.name.as_str())
+        self.latest.get(&kind)?.vanished.as_deref()
     }
 
     /// Forgets what does not apply to new volumes. Deadlines stay, so that replacing volumes cannot postpone them.

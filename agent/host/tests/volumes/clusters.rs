@@ -144,7 +144,7 @@ fn backups_that_have_vanished_are_noted_until_the_target_has_one_again() {
 }
 
 #[test]
-fn the_loss_of_the_latest_backup_is_noted_until_the_next_one() {
+fn the_loss_of_the_latest_backup_is_noted_until_a_later_one_is_found() {
     let (_dir, host) = new_host();
     host.configured.set(Some(TargetKind::Directory));
     host.write("data.img", "monday");
@@ -157,6 +157,8 @@ fn the_loss_of_the_latest_backup_is_noted_until_the_next_one() {
     }
     let made = host.back_up_to(&mut host.store(), 3).unwrap();
     assert!(made.warnings[0].contains(&format!("{}, has vanished", names[2])), "{made:?}");
+    assert_eq!(history().vanished_latest(TargetKind::Directory), Some(names[2].as_str()));
+    assert!(host.damage(&host.store()).is_empty());
     assert_eq!(history().vanished_latest(TargetKind::Directory), None);
 }
 
