@@ -22,6 +22,11 @@ async fn a_vm_that_cannot_start_is_shown_as_failed_with_the_reason_and_retried()
     hosts[0].units.state().broken = None;
     let status = wait_for_running(&agent, 1).await;
     assert_eq!((&*instance(&status, "web-0").unwrap().reason, &*status.problems), ("", &[][..]));
+
+    hosts[0].units.state().broken = Some("failed".to_owned());
+    hosts[0].units.exit_vm("web-0", Exit::Exited(3));
+    let has_cause = |problem: &String| problem.contains(r#""failed" (last exit: exit status 3)"#);
+    agent.wait_for_status("the cause", |status| status.problems.iter().any(has_cause)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

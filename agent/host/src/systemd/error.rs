@@ -68,7 +68,7 @@ pub enum UnitsError {
     },
     #[error("cannot start {unit}")]
     Start { unit: String, source: BusError },
-    #[error("cannot start {unit}: the job result is {result:?}\nhint: see `journalctl -u {unit}`")]
+    #[error("cannot start {unit}: the job result is {result:?}\nhint: see `journalctl -u {unit}` on its host")]
     StartFailed { unit: String, result: String },
     #[error("cannot reboot this host through systemd")]
     Reboot { source: BusError },
@@ -100,7 +100,7 @@ pub enum UnitsError {
     #[error("cannot stop {unit}")]
     Stop { unit: String, source: BusError },
     #[error(
-        "cannot stop {unit}: the job result is {result:?} and the unit is {phase:?}\nhint: see `journalctl -u {unit}`"
+        "cannot stop {unit}: the job result is {result:?} and the unit is {phase:?}\nhint: see `journalctl -u {unit}` on its host"
     )]
     StopFailed { unit: String, result: String, phase: UnitPhase },
 }

@@ -1,6 +1,8 @@
 //! The problems that an instance's state alone does not show: a crash loop, and a liveness check that is paused.
 
+use blixard_core::command::InstancePhase;
 use blixard_core::state::Instance;
+use blixard_core::types::Exit;
 use blixard_core::unit::CrashLoop;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -23,6 +25,10 @@ pub fn problem(shown: &proto::Instance, instance: &Instance, of_state: Option<Pr
         ),
         Some(InstanceState::Starting | InstanceState::Unready) if exits >= CrashLoop::REPORTED_EXITS => {
             of_state.and_then(|known| problem(ProblemCode::InstanceCrashLoop, known.message, known.hint))
+        }
+        // systemd reports a runner that exits at once only as a failed start.
+        Some(InstanceState::Failed) if placement.phase == InstancePhase::Ended(Exit::NotStarted) => {
+            of_state.map(|known| Problem { message: known.message + &cause, ..known })
         }
         // A guest that is paused for lack of space has a message, and a problem of its own.
         Some(InstanceState::Paused) if placement.unit.live.is_some() && placement.message.is_empty() => problem(
