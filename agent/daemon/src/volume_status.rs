@@ -34,6 +34,7 @@ mod disks;
 mod guests;
 mod job_events;
 mod set_aside;
+mod thaw;
 
 use context::Context;
 use disks::DiskFaults;
@@ -82,8 +83,8 @@ pub async fn run<U: Units>(
         let Ok((context, disk_problems)) = gathered else { return };
         let booted_runners = booted_runners(&run_dir, &context.updated);
         let mut guest_reports = guests.update(&context.running, &volumes, &run_dir);
-        let candidates = handle.read(|state, _| continued_runs::candidates(state, handle.node()));
-        continued_runs::report(&run_dir, &candidates.unwrap_or_default(), &mut guest_reports);
+        let continued = continued_runs::find(&handle, &run_dir);
+        continued_runs::report(&continued, &mut guest_reports);
         let all_jobs = jobs.clone();
         let targets = config.backups.clone();
         let inspect = move || Findings::of(&context, &all_jobs.all(), &targets);
@@ -96,7 +97,7 @@ pub async fn run<U: Units>(
         report.booted_runners = booted_runners;
         report.is_complete = Some(is_complete);
         report.problems.splice(..0, disk_problems);
-        report.problems.extend(guests.problems());
+        report.problems.extend(guests.problems(&run_dir));
         supervisor.step(&observed, &mut starting);
         job_events.step(&handle, &observed);
         output.send_replace(report.clone());
@@ -104,6 +105,7 @@ pub async fn run<U: Units>(
         tokio::select! {
             Some(Ok((id, started))) = starting.join_next() => supervisor.record_start(&id, started),
             () = api.volume_job_added() => {}
+            () = continued_runs::changed(&handle, &run_dir, &continued) => {}
             () = copies::changed(&run_dir, &report.copies, if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
     }

@@ -265,6 +265,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
         RunDir::vm_disk_error,
         RunDir::vm_disk_io,
         RunDir::vm_clock_behind,
+        RunDir::vm_thaw,
     ] {
         run_dir::remove(&pause_file(run_dir, id)).map_err(file_error(&id))?;
     }

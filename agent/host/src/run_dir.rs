@@ -194,6 +194,10 @@ impl RunDir {
     pub fn vm_clock_behind(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.clock-behind"))
     }
+    /// Holds what the agent has last seen of a freeze of the guest's file systems.
+    pub fn vm_thaw(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.thaw"))
+    }
     pub fn vm_run(&self, instance: &InstanceId) -> RunFiles {
         RunFiles(self.vms().join(instance.to_string()))
     }

@@ -215,6 +215,7 @@ impl<N: NixStore> Systemd<N> {
             RunDir::vm_disk_error,
             RunDir::vm_disk_io,
             RunDir::vm_clock_behind,
+            RunDir::vm_thaw,
             RunDir::vm_login,
             RunDir::vm_booted,
             RunDir::vm_boot_files,

@@ -5,26 +5,24 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use blixard_core::limits;
 use blixard_core::types::{InstanceId, StorePath};
 use blixard_host::guest::agent_exec;
-use blixard_host::hypervisor::guest_agent::{GuestAgent, GuestAgentError, GuestInterface, unconfirmed_freeze};
+use blixard_host::hypervisor::guest_agent::{GuestAgent, GuestInterface, unconfirmed_freeze};
 use blixard_host::run_dir::RunDir;
 use blixard_host::runner::Runner;
 use blixard_host::volumes::VolumeDir;
 use blixard_proto::api::{self as proto, Problem};
-use blixard_proto::problem::{ProblemCode, Subject};
-use blixard_sys::error_chain;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+
+use super::thaw;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A guest's addresses are forgotten after this many polls in a row have failed.
 const MAX_FAILED_POLLS: u32 = 3;
-/// A job that freezes a running guest has thawed it, or has given up, after this long.
-const THAW_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The observers of the running instances.
 #[derive(Default)]
@@ -32,15 +30,9 @@ pub struct Guests(BTreeMap<InstanceId, Observer>);
 
 struct Observer {
     runner: StorePath,
-    latest: watch::Receiver<Observation>,
+    latest: watch::Receiver<Option<proto::GuestReport>>,
     /// Dropping it stops the task.
     _task: JoinSet<()>,
-}
-
-#[derive(Default)]
-struct Observation {
-    report: Option<proto::GuestReport>,
-    problem: Option<Problem>,
 }
 
 impl Guests {
@@ -54,18 +46,18 @@ impl Guests {
         self.0.retain(|id, observer| running.get(id) == Some(&observer.runner));
         for (id, runner) in running {
             self.0.entry(id.clone()).or_insert_with(|| {
-                let (sender, latest) = watch::channel(Observation::default());
+                let (sender, latest) = watch::channel(None);
                 let mut task = JoinSet::new();
                 let directory = volumes.path(&id.to_string());
                 task.spawn(observe(id.clone(), Runner::of(runner), directory, run_dir.clone(), sender));
                 Observer { runner: runner.clone(), latest, _task: task }
             });
         }
-        self.0.values().filter_map(|observer| observer.latest.borrow().report.clone()).collect()
+        self.0.values().filter_map(|observer| observer.latest.borrow().clone()).collect()
     }
 
-    pub fn problems(&self) -> impl Iterator<Item = Problem> {
-        self.0.values().filter_map(|observer| observer.latest.borrow().problem.clone())
+    pub fn problems(&self, run_dir: &RunDir) -> impl Iterator<Item = Problem> {
+        self.0.keys().filter_map(|id| thaw::problem(run_dir, id))
     }
 }
 
@@ -74,29 +66,24 @@ async fn observe(
     runner: Runner,
     directory: PathBuf,
     run_dir: RunDir,
-    sender: watch::Sender<Observation>,
+    sender: watch::Sender<Option<proto::GuestReport>>,
 ) {
     while !runner.is_runnable() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let mut report =
         proto::GuestReport { instance: id.to_string(), has_display: runner.has_display(), ..<_>::default() };
-    sender.send_replace(Observation { report: report.has_display.then(|| report.clone()), problem: None });
+    sender.send_replace(report.has_display.then(|| report.clone()));
     if !runner.has_guest_agent() {
         return;
     }
     let script = runner.script();
     let mut failed_polls = 0_u32;
-    let mut thaw = ThawCheck::default();
-    let mut problem = None;
     loop {
         let polled = agent_exec::call(&directory, GuestAgent::interfaces).await;
         let path = directory.clone();
         let freeze = tokio::task::spawn_blocking(move || unconfirmed_freeze(&path)).await.unwrap_or_default();
-        // A paused guest cannot respond, and a backup keeps it frozen on purpose.
-        if !run_dir.vm_paused(&id).exists() {
-            problem = thaw.problem(&id, polled.as_ref().err(), freeze);
-        }
+        thaw::record_poll(&run_dir, &id, polled.as_ref().err(), freeze);
         if let Ok(interfaces) = polled {
             failed_polls = 0;
             report.addresses = shown_addresses(&interfaces, |mac| script.contains(mac));
@@ -106,43 +93,8 @@ async fn observe(
         if failed_polls >= MAX_FAILED_POLLS {
             report.addresses.clear();
         }
-        sender.send_replace(Observation { report: Some(report.clone()), problem: problem.clone() });
+        sender.send_replace(Some(report.clone()));
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Detects a guest whose file systems stay frozen.
-#[derive(Default)]
-struct ThawCheck {
-    /// The last freeze that a poll has found thawed. Only a job can remove its marker.
-    thawed: Option<SystemTime>,
-}
-
-impl ThawCheck {
-    /// Evaluates a poll, given its error and the time of any freeze whose job has not seen the thaw.
-    fn problem(
-        &mut self,
-        id: &InstanceId,
-        error: Option<&GuestAgentError>,
-        freeze: Option<SystemTime>,
-    ) -> Option<Problem> {
-        let message = match error {
-            None | Some(GuestAgentError::Refused { .. }) => {
-                self.thawed = freeze;
-                return None;
-            }
-            Some(GuestAgentError::Frozen(cause)) => {
-                format!("the file systems of {id} are frozen, and the thaw has failed: {}", error_chain(cause))
-            }
-            Some(error @ (GuestAgentError::Unreachable(_) | GuestAgentError::Invalid)) => {
-                if freeze == self.thawed || freeze?.elapsed().ok()? < THAW_TIMEOUT {
-                    return None;
-                }
-                format!("the file systems of {id} may still be frozen after a backup or snapshot: {error}")
-            }
-        };
-        let hint = format!("the host keeps retrying the thaw; if this persists, run `blixard vm restart {id}`");
-        Some(Problem::new(ProblemCode::ThawFailed, Subject::Instance(&id.to_string()), message, hint))
     }
 }
 
@@ -162,24 +114,6 @@ fn shown_addresses(interfaces: &[GuestInterface], is_of_vm: impl Fn(&str) -> boo
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_freeze_is_a_problem_if_its_thaw_fails_or_stays_unconfirmed() {
-        let id = "db-0".parse().unwrap();
-        let timeout = || GuestAgentError::Unreachable(std::io::ErrorKind::TimedOut.into());
-        let overdue = Some(SystemTime::now() - THAW_TIMEOUT);
-        let mut check = ThawCheck::default();
-        for (case, error, freeze, is_problem) in [
-            ("no guest agent", Some(timeout()), None, false),
-            ("a job has the connection", Some(timeout()), Some(SystemTime::now()), false),
-            ("the thaw fails", Some(GuestAgentError::Frozen(timeout().into())), None, true),
-            ("the guest agent has died", Some(timeout()), overdue, true),
-            ("a poll has thawed the guest", None, overdue, false),
-            ("the marker is left over", Some(timeout()), overdue, false),
-        ] {
-            assert_eq!(check.problem(&id, error.as_ref(), freeze).is_some(), is_problem, "{case}");
-        }
-    }
 
     #[test]
     fn only_a_limited_number_of_reachable_addresses_of_the_vms_own_interfaces_is_shown() {

@@ -51,8 +51,8 @@ pub struct Capture<'a> {
     has_paused: bool,
     /// The freeze of a guest that is paused, and so cannot be thawed yet.
     freeze: Option<Freeze>,
-    /// Why a guest with an agent was not frozen.
-    pub freeze_warning: Option<String>,
+    /// Why a guest with an agent was not frozen, or not thawed.
+    pub warnings: Vec<String>,
 }
 
 /// Opens the images in an instance's directory. A symlink is opened as the VM user, because a hypervisor could otherwise
@@ -101,12 +101,12 @@ impl<'a> Capture<'a> {
             snapshot: None,
             has_paused: false,
             freeze: None,
-            freeze_warning: None,
+            warnings: Vec::new(),
         };
         let parent = directory.parent().unwrap_or(directory);
         if let RunState::Running { qmp_socket } = guest.state() {
             let mut freeze = qmp_socket.as_ref().and_then(|socket| Freeze::begin(directory, socket));
-            capture.freeze_warning = freeze.as_ref().and_then(Freeze::warning);
+            capture.warnings.extend(freeze.as_ref().and_then(Freeze::warning));
             let socket = qmp_socket.filter(|_| purpose == Purpose::Backup || !supports_reflinks(directory, parent));
             capture.snapshot = match socket.map(|socket| Snapshot::take(directory, &socket)) {
                 None | Some(Err(SnapshotError::NotRaw)) => None,
@@ -118,6 +118,8 @@ impl<'a> Capture<'a> {
                 guest.set_paused(true).map_err(|reason| OperationError::Guest { action: "pause", reason })?;
                 freeze.iter_mut().for_each(Freeze::release);
                 capture.freeze = freeze;
+            } else {
+                capture.warnings.extend(freeze.as_mut().and_then(Freeze::thaw));
             }
         }
         capture.state = Some(guest.state());
@@ -190,7 +192,7 @@ impl<'a> Capture<'a> {
         if std::mem::take(&mut self.has_paused) && self.guest.state() != RunState::Stopped {
             self.guest.set_paused(false).map_err(|reason| OperationError::Guest { action: "resume", reason })?;
         }
-        self.freeze = None;
+        self.warnings.extend(self.freeze.as_mut().and_then(Freeze::thaw));
         if is_same_state && is_unchanged { Ok(()) } else { Err(OperationError::Changed) }
     }
 }

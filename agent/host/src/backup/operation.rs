@@ -105,7 +105,6 @@ impl Operation<'_> {
         let allocated = files.values().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes())).sum();
         self.progress.check()?;
         let mut capture = Capture::take(&directory, files, self.guest, purpose, self.progress)?;
-        warnings.extend(capture.freeze_warning.take());
         if capture.has_paused() && purpose == Purpose::Backup {
             warnings.push(
                 "the VM was paused for the whole backup, because its host has no room for a local copy".to_owned(),
@@ -129,6 +128,7 @@ impl Operation<'_> {
         };
         describe(&mut metadata);
         let metadata = store.write(name, metadata, &mut capture, self.progress)?;
+        warnings.append(&mut capture.warnings);
         Ok(Made { entry: Entry::new(name.to_owned(), metadata), warnings })
     }
 }

@@ -56,18 +56,27 @@ impl Freeze {
     pub fn release(&mut self) {
         self.connection = None;
     }
+
+    /// Thaws the guest. Returns a warning if that fails; the agent's next connection then tries again.
+    pub fn thaw(&mut self) -> Option<String> {
+        if !std::mem::take(&mut self.is_requested) {
+            return None;
+        }
+        let is_thawed = self.connection.take().is_some_and(|mut agent| agent.thaw().is_ok());
+        if !is_thawed && let Err(error) = GuestAgent::connect(&self.directory, RESPONSE_TIMEOUT) {
+            return Some(format!(
+                "the guest may still be frozen, and its host keeps retrying: {}",
+                error_chain(&error)
+            ));
+        }
+        _ = fs::remove_file(self.directory.join(FREEZE_MARKER));
+        None
+    }
 }
 
 impl Drop for Freeze {
     fn drop(&mut self) {
-        if !self.is_requested {
-            return;
-        }
-        // If both fail, the agent's next connection thaws the guest.
-        let is_thawed = self.connection.take().is_some_and(|mut agent| agent.thaw().is_ok());
-        if is_thawed || GuestAgent::connect(&self.directory, RESPONSE_TIMEOUT).is_ok() {
-            _ = fs::remove_file(self.directory.join(FREEZE_MARKER));
-        }
+        self.thaw();
     }
 }
 
@@ -103,6 +112,16 @@ mod tests {
             drop(freeze);
             assert!(!guest.state().is_frozen && !is_freezing(guest.directory()));
         }
+    }
+
+    #[test]
+    fn a_refused_thaw_is_a_warning() {
+        let guest = FakeGuest::start();
+        assert_eq!(Freeze::request(guest.directory()).thaw(), None);
+        let mut freeze = Freeze::request(guest.directory());
+        guest.respond("guest-fsfreeze-status", json!({ "return": "frozen" }));
+        guest.respond("guest-fsfreeze-thaw", json!({ "error": { "desc": "the hook has failed" } }));
+        assert!(freeze.thaw().unwrap().ends_with("the hook has failed") && is_freezing(guest.directory()));
     }
 
     #[test]
