@@ -3,6 +3,7 @@
 //! The report is soft state. It needs neither a quorum nor a write to the log, so it also works while a disk is full.
 //! A report without problems is sent too, because it is the evidence that earlier ones are resolved.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -76,10 +77,10 @@ async fn run(handle: Handle, config: Config, api: Service, mut sources: Sources)
         let web_expiry = api.ports().borrow().certificate_expires;
         report.problems.extend(web_expiry.and_then(|expires| certificates::of_web_ui(host, expires, now())));
         report.problems.extend(clock.problem(host));
-        if started.elapsed() < WARM_UP || report.problems.len() > MAX_ENTRIES {
+        if started.elapsed() < WARM_UP {
             report.is_complete = Some(false);
         }
-        report.problems.truncate(MAX_ENTRIES);
+        limit_problems(&mut report);
         if report != sent || Instant::now() >= refresh_at {
             api.store_own_report(host, report.clone());
             clock.update(&send(&handle, &report).await);
@@ -96,6 +97,20 @@ async fn run(handle: Handle, config: Config, api: Service, mut sources: Sources)
     }
 }
 
+/// Drops the problems beyond the limit from the most frequent codes, so that one flood hides no other kind.
+fn limit_problems(report: &mut proto::VolumeReport) {
+    if report.problems.len() <= MAX_ENTRIES {
+        return;
+    }
+    let mut counts = BTreeMap::<String, usize>::new();
+    for problem in &report.problems {
+        *counts.entry(problem.code.clone()).or_default() += 1;
+    }
+    report.problems.sort_by_key(|problem| counts[&problem.code]);
+    report.problems.truncate(MAX_ENTRIES);
+    report.is_complete = Some(false);
+}
+
 /// Sends a report to the other servers, and compares the clocks of those that respond. The others get the next report.
 async fn send(handle: &Handle, report: &proto::VolumeReport) -> Vec<Offset> {
     let calls = handle.servers().into_iter().map(async |server| {
@@ -109,4 +124,22 @@ async fn send(handle: &Handle, report: &proto::VolumeReport) -> Vec<Offset> {
         }
     });
     join_all(calls).await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_proto::problem::{ProblemCode, Subject};
+
+    use super::*;
+
+    #[test]
+    fn a_flood_of_one_problem_hides_no_other_and_resolves_nothing() {
+        let [flood, other] = [ProblemCode::BackupFailed, ProblemCode::DiskSpaceLow]
+            .map(|code| Problem::new(code, Subject::Host("alpha"), "", ""));
+        let problems = [vec![flood; 10 * MAX_ENTRIES], vec![other.clone()]].concat();
+        let mut report = proto::VolumeReport { problems, is_complete: Some(true), ..<_>::default() };
+        limit_problems(&mut report);
+        assert_eq!((report.problems.len(), report.is_complete), (MAX_ENTRIES, Some(false)));
+        assert!(report.problems.contains(&other));
+    }
 }

@@ -148,7 +148,14 @@ fn linked_images(volumes: &VolumeDir) -> Vec<Location> {
 
 /// The last measurement of each location whose file system is nearly full.
 #[derive(Clone, Default)]
-struct LowSpace(BTreeMap<Location, Space>);
+struct LowSpace(BTreeMap<Location, Warning>);
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Warning {
+    space: Space,
+    /// The first location on the file system that was nearly full. It identifies the problem, even after its removal.
+    resource: PathBuf,
+}
 
 impl LowSpace {
     fn load(file: &Path) -> Self {
@@ -164,22 +171,25 @@ impl LowSpace {
     /// Records a measurement. Without one, the last result stays.
     fn update(&mut self, location: Location, space: Option<Space>) {
         let Some(space) = space else { return };
-        let threshold = if self.0.remove(&location).is_some() { CLEAR_PERCENT } else { DISK_WARNING_PERCENT };
+        let known = self.0.remove(&location);
+        let known = known.or_else(|| self.0.values().find(|other| other.space.device == space.device).cloned());
+        let threshold = if known.is_some() { CLEAR_PERCENT } else { DISK_WARNING_PERCENT };
         if used_percent(space.bytes, space.free_bytes).max(used_percent(space.inodes, space.free_inodes)) >= threshold {
-            self.0.insert(location, space);
+            let resource = known.map_or_else(|| location.path.clone(), |known| known.resource);
+            self.0.insert(location, Warning { space, resource });
         }
     }
 
     /// Returns one problem for each file system.
     fn problems(&self, host: &NodeName) -> Vec<Problem> {
         let mut devices = BTreeSet::new();
-        let distinct = self.0.iter().filter(|(_, space)| devices.insert(space.device));
-        distinct.map(|(location, space)| problem(host, location, space)).collect()
+        let distinct = self.0.iter().filter(|(_, warning)| devices.insert(warning.space.device));
+        distinct.map(|(location, warning)| problem(host, location, warning)).collect()
     }
 }
 
-fn problem(host: &NodeName, location: &Location, space: &Space) -> Problem {
-    let path = location.path.display().to_string();
+fn problem(host: &NodeName, location: &Location, Warning { space, resource }: &Warning) -> Problem {
+    let path = location.path.display();
     let bytes = used_percent(space.bytes, space.free_bytes);
     let inodes = used_percent(space.inodes, space.free_inodes);
     let usage = if inodes > bytes && bytes < CLEAR_PERCENT {
@@ -194,7 +204,10 @@ fn problem(host: &NodeName, location: &Location, space: &Space) -> Problem {
         Content::RuntimeFiles | Content::SharedVolumes | Content::LinkedImage => "free some space, or extend it",
     };
     let message = format!("the file system of {path} on {host} {usage}");
-    Problem { resource: path, ..Problem::new(ProblemCode::DiskSpaceLow, Subject::Host(host.as_str()), message, hint) }
+    Problem {
+        resource: resource.display().to_string(),
+        ..Problem::new(ProblemCode::DiskSpaceLow, Subject::Host(host.as_str()), message, hint)
+    }
 }
 
 #[cfg(test)]
@@ -216,6 +229,16 @@ mod tests {
         let percents = [Some(89), Some(90), Some(85), None, Some(84), Some(89)];
         let counts = percents.map(|percent| messages_after(&mut low, "/data", percent.map(filled)).len());
         assert_eq!(counts, [0, 1, 1, 1, 0, 0]);
+    }
+
+    #[test]
+    fn a_problem_keeps_its_identity_while_locations_come_and_go() {
+        let mut low = LowSpace::default();
+        messages_after(&mut low, "/big/web.img", Some(filled(95)));
+        messages_after(&mut low, "/big/db.img", Some(filled(87)));
+        low.0.pop_last();
+        let [problem] = low.problems(&"alpha".parse().unwrap()).try_into().unwrap();
+        assert!(problem.resource == "/big/web.img" && problem.message.contains("/big/db.img"), "{problem:?}");
     }
 
     #[test]
