@@ -291,8 +291,12 @@ impl Run<'_> {
     fn instances_on(&self, node: NodeId) -> Vec<(InstanceId, Before)> {
         let state = &self.future.state;
         let before = |id: &InstanceId| {
-            let placement =
-                state.running_placement(id).filter(|placed| state.is_desired(id) && !placed.is_finished())?;
+            // A dead host has carried out no stop, such as that for a restart.
+            let placement = match self.drain.kind {
+                DrainKind::ConfirmDead(_) => state.instances().get(id)?.placement.as_deref(),
+                _ => state.running_placement(id),
+            };
+            let placement = placement.filter(|placed| state.is_desired(id) && !placed.is_finished())?;
             let copy = state.failover_standby(id).filter(|_| state.has_current_copy(id)).map(|standby| standby.node);
             let has_volumes = state.volumes_on(id).is_some();
             Some((

@@ -184,3 +184,18 @@ fn a_need_that_no_host_has_checked_is_assumed_and_one_that_all_lack_is_not() {
         |forecast: &mut Forecast| assert_eq!(forecast.apply(next).unwrap(), ["file:/run/key".parse().unwrap()].into());
     assert_eq!(changes(&fixture, apply), [("web-0".to_owned(), 0, 1)]);
 }
+
+#[test]
+fn the_plan_for_a_dead_host_has_the_instance_that_was_to_restart_there() {
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.declare(&[("web", VmSpec { failover: Failover::Manual, ..vm("web", 1) })]);
+    fixture.converge();
+    let node = fixture.node_of("web-0").unwrap();
+    fixture.set_alive(node, false);
+    fixture.propose(Command::Restart { instance: id("web-0"), force: true });
+    assert!(fixture.placement("web-0").unwrap().stopping);
+    let drain =
+        Drain { kind: DrainKind::ConfirmDead(NodeId(node)), volumes: DrainedVolumes::Abandon, live: <_>::default() };
+    let departures = drain_plan(&fixture.forecast(), &drain).unwrap().departures;
+    assert!(matches!(departures[..], [Departure { outcome: DrainOutcome::Moves(_), .. }]));
+}
