@@ -52,7 +52,7 @@ async fn deliver(status_of: impl Fn(usize, &str) -> u16 + Copy + Send + Sync + '
 
 #[tokio::test]
 async fn a_refused_message_becomes_a_notice_and_an_event_and_blocks_nothing() {
-    for status in [400, 403, 413, 422] {
+    for status in [400, 403, 406, 413, 422] {
         let run = deliver(move |_, body| if body.contains("first-0") { status } else { 200 }).await;
         assert_eq!(run.accepted, ["notification-refused", "instance-down second-0"]);
         let expected = format!(
