@@ -1,12 +1,12 @@
 //! Finds the VMs that have crashed and restarted, and the tasks that have failed. A status shows neither as a problem.
 //!
-//! Events cannot serve here: tasks have none, and a restart has one only when the count doubles.
+//! Events are not enough: tasks have none, and a restart has one only when the count doubles.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::command::TaskPhase;
-use blixard_core::state::{Instance, State, Task};
-use blixard_core::types::{Exit, ExitCause, Failover, RestartPolicy, TaskId};
+use blixard_core::state::{EventKind, Instance, InstanceEvent, State, Task};
+use blixard_core::types::{Exit, ExitCause, Failover, InstanceId, NodeName, RestartPolicy, TaskId};
 use blixard_proto::api::{Problem, ProblemSubject};
 use blixard_proto::problem::Severity;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,8 @@ pub use throttle::Throttle;
 
 /// Maximum number of failed tasks that are examined and remembered, which bounds the size of the ledger.
 const MAX_TASKS: usize = 1000;
+/// The number of events that are searched for the cause of a crash just before a stop.
+const RECENT_EVENTS: u64 = 200;
 
 /// The crashes of one instance, or the failures of the tasks with one name. The texts describe the latest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -108,20 +110,43 @@ struct Restarts {
 }
 
 impl Restarts {
-    fn of(state: &State, instance: &Instance) -> Option<Self> {
+    /// Returns `None` if nothing is known about the last restart of an instance without a placement.
+    fn of(state: &State, id: &InstanceId, instance: &Instance, recent: &RecentRestarts) -> Option<Self> {
+        let counts = Counts::of(instance);
+        // A stop erases the last exit. A failed update has a message of its own.
+        if instance.placement.as_ref().is_none_or(|placement| placement.restarts == 0)
+            && state.rollout(&id.vm).is_none_or(|rollout| rollout.reason.is_empty())
+            && let Some((host, exit)) = recent.get(id)
+        {
+            return Some(Self { counts, host: host.to_string(), last_exit: Some(*exit) });
+        }
         let placement = instance.placement.as_ref()?;
         // Only SIGKILL restarts such a VM. It leaves no record, because that would end the VM.
         let is_unrecorded =
             placement.unit.failover == Failover::Automatic && placement.unit.restart == RestartPolicy::Never;
         let last_exit = if is_unrecorded { Some(Exit::Killed(9)) } else { instance.last_exit() };
-        Some(Self { counts: Counts::of(instance), host: state.name_of(placement.node), last_exit })
+        Some(Self { counts, host: state.name_of(placement.node), last_exit })
     }
+}
+
+/// The host and the cause of each instance's last restart among the newest events.
+type RecentRestarts = BTreeMap<InstanceId, (NodeName, Exit)>;
+
+fn recent_restarts(state: &State) -> RecentRestarts {
+    let events = state.events_after(state.newest_event().saturating_sub(RECENT_EVENTS));
+    let restarts = events.filter_map(|(_, event)| match event.what {
+        EventKind::Instance { instance, node, what: InstanceEvent::RestartedAfter { exit, .. } } => {
+            Some((instance, (node, exit)))
+        }
+        _ => None,
+    });
+    restarts.collect()
 }
 
 /// What a state says about past runs.
 #[derive(Default)]
 pub struct Exits {
-    /// The instances that have restarted. `None` while one has no placement.
+    /// The instances that have restarted.
     instances: BTreeMap<String, Option<Restarts>>,
     /// The newest tasks that have failed, by id.
     tasks: BTreeMap<u64, Crash>,
@@ -130,7 +155,8 @@ pub struct Exits {
 impl Exits {
     pub fn of(state: &State) -> Self {
         let restarted = state.instances().iter().filter(|(_, instance)| Counts::of(instance) != Counts::default());
-        let instances = restarted.map(|(id, instance)| (id.to_string(), Restarts::of(state, instance)));
+        let recent = recent_restarts(state);
+        let instances = restarted.map(|(id, instance)| (id.to_string(), Restarts::of(state, id, instance, &recent)));
         let failed =
             state.tasks().iter().rev().filter_map(|(id, task)| Some((id.0, Crash::of_task(state, *id, task)?)));
         Self { instances: instances.collect(), tasks: failed.take(MAX_TASKS).collect() }
@@ -208,6 +234,8 @@ pub mod tests {
             ("migrated live", restarted("alpha", 2, ExitCause::OutOfMemory), None),
             ("fenced", counted("alpha", Counts { restarts: 3, fence_kills: 1 }, ExitCause::OutOfMemory), None),
             ("afterwards", counted("alpha", Counts { restarts: 4, fence_kills: 1 }, ExitCause::Reset), Some(1)),
+            ("restored from an older backup", restarted("alpha", 1, ExitCause::KernelPanic), None),
+            ("after the restore", restarted("alpha", 2, ExitCause::KernelPanic), Some(1)),
         ] {
             crashes.record(&exits);
             assert_eq!(crashes.pending.pop().map(|crash| crash.count), expected, "{case}");

@@ -89,5 +89,6 @@ mod tests {
         let name = first().name.to_string();
         let expected = Failover { instance: "db-0".to_owned(), from: name.clone(), to: name };
         assert_eq!(page(&state, 0), (vec![expected], state.newest_event()));
+        assert_eq!(page(&state, 1000), (vec![], state.newest_event()), "after a restore from an older backup");
     }
 }

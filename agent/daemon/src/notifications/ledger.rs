@@ -38,6 +38,11 @@ pub struct Incident {
     /// The id of that message.
     pub id: String,
     pub main: Item,
+    /// The other problems with the code of `main` that the message has listed, and the number of all of them.
+    #[serde(default)]
+    pub alike: Vec<Item>,
+    #[serde(default)]
+    pub alike_count: usize,
     /// The problems that are left. The incident ends with the last that has the code of `main`.
     pub keys: BTreeSet<Key>,
 }

@@ -129,8 +129,13 @@ impl Tracker {
                 ledger.incidents.push(incident);
             } else {
                 // Any consequence that is left starts to wait again, and gets a message of its own.
-                let message = Message::new(Status::Resolved, &seen.origin, ledger.sequence, incident.main);
-                ledger.enqueue(Message { incident: incident.id, ..message }, &self.targets);
+                let message = Message {
+                    incident: incident.id,
+                    related: incident.alike,
+                    related_count: incident.alike_count,
+                    ..Message::new(Status::Resolved, &seen.origin, ledger.sequence, incident.main)
+                };
+                ledger.enqueue(message, &self.targets);
             }
         }
     }
@@ -186,9 +191,16 @@ impl Tracker {
         let mut related: Vec<_> = keys.iter().filter(|key| *key != due).map(|key| &seen.alerts[key].problem).collect();
         related.sort_by_key(|problem| (problem.code != due.code, !problem.is_error()));
         let failovers = if is_host_loss { self.take_failovers() } else { Vec::new() };
-        let message = Message::new(Status::Firing, &seen.origin, ledger.sequence, Item::of(&main.problem));
-        ledger.incidents.push(Incident { id: message.id.clone(), main: message.main.clone(), keys });
-        ledger.enqueue(message.with_related(&related).with_failovers(&failovers), &self.targets);
+        let message =
+            Message::new(Status::Firing, &seen.origin, ledger.sequence, Item::of(&main.problem)).with_related(&related);
+        ledger.incidents.push(Incident {
+            id: message.id.clone(),
+            main: message.main.clone(),
+            alike: message.related.iter().filter(|item| item.key.code == due.code).cloned().collect(),
+            alike_count: related.iter().filter(|problem| problem.code == due.code).count(),
+            keys,
+        });
+        ledger.enqueue(message.with_failovers(&failovers), &self.targets);
     }
 }
 

@@ -15,6 +15,8 @@ struct Leader {
     tracker: Tracker,
     ledger: Ledger,
     now: Instant,
+    /// Has the wall clock.
+    origin: Origin,
     status: proto::StatusReply,
     /// The problems in the hosts' reports.
     reported: Vec<Problem>,
@@ -46,7 +48,15 @@ impl Leader {
         let status = proto::StatusReply { nodes, instances: (0..50).map(instance).collect(), ..<_>::default() };
         let mut ledger = Ledger::default();
         ledger.crashes.record(&Exits::default());
-        Self { tracker: tracker(), ledger, now: Instant::now(), status, reported: Vec::new(), is_target_down: false }
+        Self {
+            tracker: tracker(),
+            ledger,
+            now: Instant::now(),
+            origin: origin(),
+            status,
+            reported: Vec::new(),
+            is_target_down: false,
+        }
     }
 
     /// Continues as a new leader, which has only the stored ledger.
@@ -68,7 +78,8 @@ impl Leader {
         for _ in 0..seconds / 2 {
             self.now += Duration::from_secs(2);
             let is_uncertain = &|key: &Key| situation.is_uncertain(key);
-            let seen = Observation { now: self.now, origin: origin(), alerts: situation.alerts(), is_uncertain };
+            let seen =
+                Observation { now: self.now, origin: self.origin.clone(), alerts: situation.alerts(), is_uncertain };
             self.tracker.step(&mut self.ledger, &seen);
         }
         let delivered = if self.is_target_down { 0 } else { self.ledger.queue.len() };
@@ -349,4 +360,27 @@ fn a_day_of_crashes_every_quarter_of_an_hour_is_a_few_messages_that_count_them()
     }
     assert_eq!(messages.len(), 8);
     assert!(messages[7].main.message.ends_with("(the last of 24)"), "{}", messages[7].main.message);
+}
+
+#[test]
+fn a_jump_of_the_clock_neither_floods_nor_delays_the_messages_about_crashes() {
+    let mut leader = Leader::new();
+    let counts = [(1, 0), (2, 4_000_000_000_000), (3, 0)].map(|(restarts, time_ms)| {
+        leader.origin.time_ms = time_ms;
+        leader.crash(restarts);
+        leader.messages(40, &[]).len()
+    });
+    assert_eq!(counts, [1, 0, 1]);
+}
+
+#[test]
+fn a_resolution_names_the_problems_that_shared_the_message_but_no_consequence() {
+    let mut leader = Leader::new();
+    leader.status.instances.clear();
+    let both = [LOST, (Code::HostUnreachable, Subject::Host("alpha")), NO_SPARE_HOST];
+    assert_eq!(leader.titles(200, &both), "host-unreachable alpha");
+    leader.hand_over();
+    let [resolved] = leader.messages(40, &[NO_SPARE_HOST]).try_into().unwrap();
+    let names: Vec<_> = resolved.related.iter().map(|item| item.key.name.as_str()).collect();
+    assert_eq!((names, resolved.related_count), (vec!["beta"], 1));
 }
