@@ -22,7 +22,7 @@ const ACTIONS = {
   uncordon: {
     title: "Uncordon",
     call: "SetAvailability",
-    effect: "VMs can be placed on this host again. Any drain is cancelled.",
+    effect: "VMs can be placed on this host again. Any drain is cancelled, and a reboot of this host halts.",
   },
   reboot: {
     title: "Reboot",

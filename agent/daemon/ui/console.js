@@ -29,7 +29,9 @@ export function Console({ instance }) {
       return "The console closed because the VM stopped.";
     };
     const run = async () => {
-      const outcome = await attach().catch((error) => `The console is closed: ${explain(error)}`);
+      const outcome = await attach().catch(
+        (error) => `The console is closed: ${explain(error)}. Input that has not reached the guest is dropped.`,
+      );
       if (end.signal.aborted) return;
       setRemark(outcome);
       setOpen(false);

@@ -39,7 +39,10 @@ export function HostView({ name }) {
 }
 
 /** @param {Host} host */
-function offeredActions({ alive, availability, held }) {
+function offeredActions({ name, alive, availability, held }) {
+  const reboots = cluster.status?.reboots;
+  // The host is rebooting, and is uncordoned when it returns.
+  if (!alive && reboots?.now === name && !reboots.halted) return [];
   const reboot = alive ? ["reboot"] : [];
   if (availability === "active") return ["cordon", "drain", ...reboot];
   // Draining again shows the current plan, and accepts its downtime.
