@@ -53,6 +53,9 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     hosts[1].units.state().requests.clear();
     let beta = hosts[1].start();
     wait_until_absent(&beta, &["alpha", "gamma"]).await;
+    let advises_rejoin =
+        |line: &String| line.starts_with("host gamma is unreachable") && line.contains("cluster rejoin");
+    beta.wait_for_status("the hint for gamma", |status| status.problems.iter().any(advises_rejoin)).await;
     let before = units(&hosts[1]);
     assert_eq!(before.len(), 1);
     let declared = manifest(&[("a", ""), ("b", ""), ("c", ""), ("d", "")]);

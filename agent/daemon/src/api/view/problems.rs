@@ -68,7 +68,13 @@ fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
     let phase = state.nodes().get(&NodeId(node.id)).map(|member| member.lease.phase);
     let is_rebooting =
         node.availability() == Some(Availability::Rebooting) || state.is_reboot_requested(NodeId(node.id));
-    let start = if is_rebooting { "wait for its reboot; if it does not return, start it" } else { "start it" };
+    let start = if state.absent().contains_key(&NodeId(node.id)) {
+        "stop its agent and run `blixard cluster rejoin` there"
+    } else if is_rebooting {
+        "wait for its reboot; if it does not return, start it"
+    } else {
+        "start it"
+    };
     let (code, what, hint) = if matches!(phase, Some(EpochPhase::ConfirmedDead)) {
         (ProblemCode::HostDead, "was confirmed dead", format!("remove it from the cluster with {remove}"))
     } else if state.copies_on(NodeId(node.id)).any(awaits_promotion) {
