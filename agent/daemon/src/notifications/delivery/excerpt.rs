@@ -9,6 +9,8 @@ use data_encoding::BASE64;
 const MAX_BYTES: usize = 300;
 /// Shorter runs occur in any text.
 const MIN_RUN_BYTES: usize = 4;
+/// A receiver may also shorten a secret, so any piece of this length is hidden. Shorter ones would hide ordinary words.
+const PIECE_BYTES: usize = 8;
 
 /// Returns the parts of a URL that may be secret, which are all but its scheme and its server.
 pub fn secrets_of_url(url: &str) -> Vec<String> {
@@ -36,10 +38,15 @@ fn percent_decode(text: &str) -> String {
 pub fn excerpt(response: &str, secrets: &[String]) -> String {
     let runs = secrets.iter().flat_map(|secret| secret.split(|letter: char| !letter.is_ascii_alphanumeric()));
     let parts = runs.filter(|run| run.len() >= MIN_RUN_BYTES).chain(secrets.iter().map(String::as_str));
+    let pieces =
+        parts.filter(|part| !part.is_empty()).flat_map(|part| part.as_bytes().windows(part.len().min(PIECE_BYTES)));
     // Search before cutting, because the cut may fall within a secret.
     let mut is_secret = vec![false; response.len()];
-    for (at, found) in parts.flat_map(|part| response.match_indices(part)) {
-        is_secret[at..at + found.len()].fill(true);
+    for piece in pieces {
+        let windows = response.as_bytes().windows(piece.len()).take(MAX_BYTES).enumerate();
+        for (at, _) in windows.filter(|(_, window)| window.eq_ignore_ascii_case(piece)) {
+            is_secret[at..at + piece.len()].fill(true);
+        }
     }
     let mut shown = String::new();
     for (at, letter) in response.char_indices() {
@@ -65,9 +72,10 @@ mod tests {
         let secrets = secrets_of_url("https://user:pass%40word@example.org/bot1234:AAbb-CCdd/x?key=%73esame");
         for (response, expected) in [
             ("Cannot POST /bot1234:AAbb-CCdd/x?key=%73esame", "Cannot POST ***"),
-            (r"\/bot1234%3AAAbb&#45;CCdd", r"\/***%3A***&#45;***"),
+            (r"\/bot1234%3AAAbb&#45;CCdd", r"\***%3A***&#45;***"),
             ("example.org: wrong key sesame", "example.org: wrong key ***"),
-            ("Basic dXNlcjpwYXNzQHdvcmQ= is pass@word", "Basic *** is ***@***"),
+            ("no such bot1234:aabb-cc...", "no such ***..."),
+            ("Basic dXNlcjpwYXNzQHdvcmQ= is pass@word", "Basic *** is ***"),
         ] {
             assert_eq!(excerpt(response, &secrets), expected);
         }
