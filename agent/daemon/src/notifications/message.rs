@@ -6,6 +6,7 @@
 use blixard_core::types::{Hash, TaskId};
 use blixard_core::untrusted::abbreviate;
 use blixard_proto::api::Problem;
+use blixard_proto::problem::ProblemCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -161,8 +162,10 @@ impl Message {
         let Key { kind, name, .. } = &self.main.key;
         let is_routable = (1..=MAX_TITLE_CHARS).contains(&name.len())
             && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+        let is_member =
+            ![ProblemCode::ServerNotJoined, ProblemCode::ServerNotMember].iter().any(|code| self.main.key.is(*code));
         let page = match (kind.as_str(), self.status) {
-            ("host", _) if is_routable => format!("hosts/{name}"),
+            ("host", _) if is_routable && is_member => format!("hosts/{name}"),
             ("instance", _) if is_routable => format!("vms/{name}"),
             // Only a run has a page, and the subject of a named task is its name.
             ("task", _) if name.parse::<TaskId>().is_ok_and(|id| id.to_string() == *name) => format!("tasks/{name}"),
@@ -295,7 +298,7 @@ fn printable(text: &str) -> String {
 
 #[cfg(test)]
 pub mod tests {
-    use blixard_proto::problem::{ProblemCode, Subject};
+    use blixard_proto::problem::Subject;
 
     use super::*;
 
@@ -329,6 +332,8 @@ pub mod tests {
             assert_eq!(message.json()["url"], link);
             assert_eq!(message.email().lines().last().unwrap(), link);
         }
+        let item = Item::of(&Problem::new(ProblemCode::ServerNotJoined, Subject::Host("gamma"), "", ""));
+        assert_eq!(Message::new(Status::Firing, &origin(), 1, item).with_link(Some("")).link.unwrap(), "/#/problems");
     }
 
     #[test]
