@@ -175,15 +175,12 @@ impl Request {
         match status.parse::<u16>() {
             Ok(200..300) => Ok(()),
             Ok(300..400) => Err(Failure::Target(format!("HTTP status {status}; redirects are not followed"))),
-            // A web application firewall may respond with any of these to text that resembles an attack.
-            Ok(status @ 400..500) if !TARGET_STATUSES.contains(&status) => Err(Failure::Refused(cause)),
+            // A web application firewall responds with 403 or 406 to text that resembles an attack.
+            Ok(400 | 403 | 406 | 413 | 422) => Err(Failure::Refused(cause)),
             _ => Err(Failure::Target(cause)),
         }
     }
 }
-
-/// The client errors that are about the login or the timing of a request, and so never about one message.
-const TARGET_STATUSES: [u16; 5] = [401, 407, 408, 425, 429];
 
 /// Returns the only line of a file.
 async fn read_secret(path: &Path) -> Result<String, String> {

@@ -92,8 +92,9 @@ impl Dispatcher {
                     let message = message.with_link(web_url);
                     let is_announced = lane.announced.as_ref() == Some(&message.id);
                     let notice = (!is_announced).then(|| message.refusal_notice().with_link(web_url));
+                    let retry_delay = lane.retry_delay;
                     self.attempts.spawn(async move {
-                        let outcome = attempt(&target, &message, notice.as_ref()).await;
+                        let outcome = attempt(&target, &message, notice.as_ref(), retry_delay).await;
                         Attempt { target: name, message: Some(message), outcome }
                     });
                 }
@@ -206,14 +207,17 @@ impl Dispatcher {
 }
 
 /// Sends `message`, and after a refusal the `notice` of that. There is no notice if the target has just accepted it.
-async fn attempt(target: &Target, message: &Message, notice: Option<&Message>) -> Outcome {
-    match (delivery::send(target, message).await, notice) {
-        (Ok(()), _) => Outcome::Delivered,
-        (Err(Failure::Refused(error)), None) => Outcome::RefusedAgain(error),
-        (Err(Failure::Refused(error)), Some(notice)) if delivery::send(target, notice).await.is_ok() => {
-            Outcome::RefusedOnce(error)
-        }
-        (Err(failure), _) => Outcome::TargetFailed(failure.to_string()),
+async fn attempt(target: &Target, message: &Message, notice: Option<&Message>, retry_delay: Duration) -> Outcome {
+    let error = match delivery::send(target, message).await {
+        Ok(()) => return Outcome::Delivered,
+        Err(Failure::Target(error)) if retry_delay < MAX_RETRY_DELAY => return Outcome::TargetFailed(error),
+        // A failure that lasts may be a refusal too, as that of a receiver which crashes on one message.
+        Err(failure) => failure.to_string(),
+    };
+    match notice {
+        None => Outcome::RefusedAgain(error),
+        Some(notice) if delivery::send(target, notice).await.is_ok() => Outcome::RefusedOnce(error),
+        Some(_) => Outcome::TargetFailed(error),
     }
 }
 

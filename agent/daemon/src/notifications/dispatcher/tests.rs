@@ -52,7 +52,7 @@ async fn deliver(status_of: impl Fn(usize, &str) -> u16 + Copy + Send + Sync + '
 
 #[tokio::test]
 async fn a_refused_message_becomes_a_notice_and_an_event_and_blocks_nothing() {
-    for status in [400, 403, 406, 413, 422] {
+    for status in [400, 403, 406, 413, 422, 500] {
         let run = deliver(move |_, body| if body.contains("first-0") { status } else { 200 }).await;
         assert_eq!(run.accepted, ["notification-refused", "instance-down second-0"]);
         let expected = format!(
@@ -78,4 +78,12 @@ async fn a_target_that_recovers_just_before_the_notice_loses_no_message() {
     let run = deliver(|number, _| if number == 0 { 400 } else { 200 }).await;
     assert_eq!(run.accepted, ["notification-refused", "instance-down first-0", "instance-down second-0"]);
     assert!(run.events.is_empty());
+}
+
+#[tokio::test]
+async fn a_long_outage_of_the_target_loses_no_message() {
+    for failures in [11, 12] {
+        let run = deliver(move |number, _| if number < failures { 503 } else { 200 }).await;
+        assert_eq!(run.accepted[run.accepted.len() - 2..], ["instance-down first-0", "instance-down second-0"]);
+    }
 }
