@@ -11,11 +11,11 @@ use blixard_proto::api as proto;
 use clap::{Args, Subcommand};
 
 use self::output::print_logs;
-use self::wait::{status_of, wait_for_exit, wait_with_output};
+use self::wait::{latest_attempt, status_of, wait_for_exit, wait_with_output};
 use crate::client::follow::{BROKEN_PIPE, run_until_stdout_closed, until_stdout_closed};
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
-use crate::options::{OutputFormat, ReadOptions, WaitOnRequest, WriteOptions};
+use crate::options::{OutputFormat, ReadOptions, WaitByDefault, WaitOnRequest, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::wrap::fold;
@@ -87,7 +87,13 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard task wait task-7")]
-    Wait(OneTask),
+    #[command(mut_arg("no_wait", |flag| flag.help("Return immediately; the exit status is 125 if the task has not finished")))]
+    Wait {
+        #[command(flatten)]
+        one: OneTask,
+        #[command(flatten)]
+        wait: WaitByDefault,
+    },
     /// Cancel a running or queued task
     #[command(after_long_help = "\
 Examples:
@@ -152,7 +158,7 @@ pub async fn run(command: TaskCommand) -> CliResult {
     let socket = match &command {
         TaskCommand::Run { options, .. } => options.path().to_owned(),
         TaskCommand::Ls { options, .. } | TaskCommand::Show { options, .. } => options.path().to_owned(),
-        TaskCommand::Logs(one) | TaskCommand::Wait(one) | TaskCommand::Cancel(one) | TaskCommand::Rm(one) => {
+        TaskCommand::Logs(one) | TaskCommand::Wait { one, .. } | TaskCommand::Cancel(one) | TaskCommand::Rm(one) => {
             one.options.path().to_owned()
         }
     };
@@ -184,9 +190,13 @@ pub async fn run(command: TaskCommand) -> CliResult {
             let known = find(&mut client, &task).await?;
             run_until_stdout_closed(print_logs(&mut client, &known, options.output)).await
         }
-        TaskCommand::Wait(OneTask { task, options }) => {
-            let name = find(&mut client, &task).await?.name;
-            wait_and_finish(&mut client, name, options.output).await
+        TaskCommand::Wait { one: OneTask { task, options }, wait } => {
+            let task = find(&mut client, &task).await?;
+            if wait.waits() {
+                wait_and_finish(&mut client, task.name, options.output).await
+            } else {
+                finish(latest_attempt(&mut client, task).await?, options.output)
+            }
         }
         TaskCommand::Cancel(OneTask { task, options }) => {
             let task = find(&mut client, &task).await?.name;
@@ -229,6 +239,10 @@ async fn wait_and_finish(client: &mut Client, name: String, output: OutputFormat
     let Some(task) = until_stdout_closed(wait_for_exit(client, name)).await.transpose()? else {
         return Ok(ExitCode::from(BROKEN_PIPE));
     };
+    finish(task, output)
+}
+
+fn finish(task: proto::Task, output: OutputFormat) -> CliResult {
     let status = status_of(&task);
     if output.json {
         print(&json::tasks(vec![task]))?;

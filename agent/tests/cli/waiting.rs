@@ -1,5 +1,8 @@
 //! `--wait` and `--no-wait`.
 
+use blixard_core::types::Exit;
+use blixard_testkit::agents::wait_for;
+
 use super::agent_commands::Fixture;
 use super::copies::cluster::{BETA, Cluster, assert_says};
 
@@ -27,4 +30,21 @@ async fn a_replacement_need_not_wait_for_the_new_host() {
     cluster.stop(BETA).await;
     cluster.wait_until_lost().await;
     assert_says(&cluster.run("node replace beta --yes --no-wait").await, 0, &["the new host can then join"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_of_a_task_and_its_retry_is_read_without_waiting() {
+    let fixture = Fixture::start().await;
+    fixture.ok(&["task", "run", "--memory", "1", "--retries", "1", "--", "/bin/report"]);
+    for (attempt, exit) in [("task-1", Exit::Exited(3)), ("task-2", Exit::Exited(4))] {
+        let unfinished = wait_for(attempt, async || {
+            let (code, _, err) = fixture.run(&["task", "wait", "task-1", "--no-wait"]);
+            err.contains(&format!("{attempt}: not finished")).then_some(code).ok_or(err)
+        });
+        assert_eq!(unfinished.await, 125);
+        fixture.host.units.exit_task(attempt, exit).await;
+    }
+    for flag in ["--wait", "--no-wait"] {
+        assert_eq!(fixture.run(&["task", "wait", "task-1", flag]).0, 4, "{flag}");
+    }
 }

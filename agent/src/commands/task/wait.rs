@@ -89,6 +89,14 @@ fn retry_of(task: &proto::Task) -> Option<String> {
     })
 }
 
+/// Returns the latest retry of a task, or the task itself.
+pub async fn latest_attempt(client: &mut Client, mut task: proto::Task) -> Result<proto::Task, CliError> {
+    while let Some(retry) = retry_of(&task) {
+        task = find(client, &retry).await?;
+    }
+    Ok(task)
+}
+
 /// Waits until the task with the ID `name` and all its retries have finished.
 pub async fn wait_for_exit(client: &mut Client, mut name: String) -> Result<proto::Task, CliError> {
     loop {
@@ -156,6 +164,6 @@ pub fn status_of(task: &proto::Task) -> ExitCode {
     if let Some(Ok(status)) = task.status.map(u8::try_from) {
         return ExitCode::from(status);
     }
-    eprintln!("{}: {}", task.name, task.exit);
+    eprintln!("{}: {}", task.name, if task.exit.is_empty() { "not finished" } else { &task.exit });
     ExitCode::from(NO_STATUS)
 }
