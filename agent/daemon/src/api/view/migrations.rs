@@ -5,11 +5,12 @@ use blixard_core::migration::{BlockedReason, Outcome, Phase};
 use blixard_core::replication::CopyState;
 use blixard_core::schedule::maintenance::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use blixard_core::state::State;
-use blixard_core::types::{InstanceId, NodeId, Timestamp};
+use blixard_core::types::{Availability, InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{InstanceState, MigrationPhase};
 
+use super::maintenance::end_drain_command;
 use super::standbys::Relays;
 
 const STUCK_AFTER_MS: u64 = 30_000;
@@ -56,13 +57,23 @@ pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut 
 /// Returns the problem of a migration whose last step is overdue. That step has no timeout, because nothing can replace it.
 pub(super) fn problem(state: &State, id: &InstanceId, now: Timestamp) -> Option<Problem> {
     let migration = state.migration(id).filter(|one| now.0.saturating_sub(one.phase_since.0) >= STUCK_AFTER_MS)?;
-    let host = state.name_of(match migration.phase {
+    let node = match migration.phase {
         Phase::Activating => migration.to,
         Phase::Aborting => migration.from,
         Phase::Checking | Phase::Preparing | Phase::Copying => return None,
-    });
+    };
+    let host = state.name_of(node);
     let message = format!("{id} may be paused: {host} has not confirmed that it has resumed it after a migration");
-    let hint = format!("see `journalctl -u blixard -u blixard-relay` on {host}, or run `blixard vm restart {id}`");
+    let member = state.nodes().get(&node)?;
+    // Only an active host accepts a restart, and most migrations are part of a drain.
+    let restart = if member.leaving || state.running_placement(id).is_none() {
+        String::new()
+    } else if member.availability == Availability::Active {
+        format!(", or run `blixard vm restart {id}`")
+    } else {
+        format!(", or run {} and then `blixard vm restart {id}`", end_drain_command(state, node))
+    };
+    let hint = format!("see `journalctl -u blixard -u blixard-relay` on {host}{restart}");
     Some(Problem::new(ProblemCode::MigrationStuck, Subject::Instance(&id.to_string()), message, hint))
 }
 
@@ -89,6 +100,7 @@ pub(super) fn explained(state: &State, id: &InstanceId) -> String {
 
 #[cfg(test)]
 mod tests {
+    use blixard_core::command::{Command, Entry, InstancePhase, VmReport};
     use blixard_testkit::samples::{TERM, migration_samples};
 
     use super::*;
@@ -108,5 +120,52 @@ mod tests {
         let [activating, aborting] = &stuck[..] else { panic!("{stuck:?}") };
         assert!(activating.starts_with("web-0 may be paused: node2 has not"), "{activating}");
         assert!(aborting.starts_with("web-1 may be paused: node1 has not"), "{aborting}");
+    }
+
+    #[test]
+    fn the_hinted_commands_end_a_stuck_migration_also_during_a_drain() {
+        let later = Timestamp(u64::MAX);
+        for (name, availability) in
+            [("web-0", Availability::Active), ("web-1", Availability::Active), ("web-1", Availability::Draining)]
+        {
+            let id: InstanceId = name.parse().unwrap();
+            let mut state = State::default();
+            let stuck = (1..).zip(migration_samples()).find(|(index, entry)| {
+                state.apply(*index, TERM, entry);
+                problem(&state, &id, later).is_some()
+            });
+            let (mut index, Entry { at, .. }) = stuck.unwrap();
+            let mut apply = |state: &mut State, command| {
+                index += 1;
+                state.apply(index, TERM, &Entry { at, decided_in: None, request: None, command });
+            };
+            let placement = state.running_placement(&id).unwrap().clone();
+            let node = placement.node;
+            let set = |availability| Command::SetAvailability { node, availability, abandon_volumes: false };
+            apply(&mut state, set(availability));
+
+            let hint = problem(&state, &id, later).unwrap().hint;
+            for line in hint.split('`').filter_map(|part| part.strip_prefix("blixard ")) {
+                let command = match line.rsplit_once(' ').unwrap() {
+                    ("node uncordon", host) if host == state.name_of(node) => set(Availability::Active),
+                    ("vm restart", instance) => Command::Restart { instance: instance.parse().unwrap(), force: false },
+                    _ => panic!("{hint}"),
+                };
+                apply(&mut state, command);
+            }
+            assert!(state.running_placement(&id).is_none(), "the restart was refused: {hint}");
+            let stopped = VmReport {
+                instance: id.clone(),
+                generation: placement.unit.generation,
+                phase: InstancePhase::Stopped,
+                restarts: 0,
+                message: String::new(),
+                ends: 0,
+                last_exit: None,
+                mobility: None,
+            };
+            apply(&mut state, Command::Report { node, vms: vec![stopped], tasks: vec![] });
+            assert_eq!(problem(&state, &id, later), None);
+        }
     }
 }
