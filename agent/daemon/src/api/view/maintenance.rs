@@ -1,6 +1,7 @@
 //! What drains and rolling reboots are waiting for, and the problems of those that need an operator.
 
 use blixard_core::command::Downtime;
+use blixard_core::manifest::LiveMode;
 use blixard_core::schedule::maintenance::reboots::{self, RebootWait};
 use blixard_core::schedule::{Clock, DrainWait, Shortfall};
 use blixard_core::state::State;
@@ -22,6 +23,7 @@ pub fn shortfall_text(Shortfall { ready, min_available, awaited, is_temporary }:
 /// Returns why an instance is still on the draining `node`, and a problem if the drain cannot continue.
 pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (String, Option<Problem>) {
     let host = state.name_of(node);
+    let repeat = drain_command(state, node, state.drain_live_mode(node));
     let (what, hint) = match wait {
         DrainWait::Budget(shortfall) => {
             let awaited = &shortfall.awaited;
@@ -36,7 +38,7 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
         DrainWait::Anchor(vm) => (format!("{vm} to get another host (affinity)"), None),
         DrainWait::StartOrder(vm) => {
             let is_coming = state.instances_of(&vm).any(|(other, _)| state.running_placement(other).is_some());
-            let hint = format!("see `blixard explain {vm}`, or run the command again to accept the downtime");
+            let hint = format!("see `blixard explain {vm}`, or run {repeat} again to accept the downtime");
             (format!("{vm} to become ready (after)"), (!is_coming).then_some(hint))
         }
         DrainWait::Others => ("the other VMs to leave".to_owned(), None),
@@ -45,16 +47,13 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
             let restart = if state.nodes().get(&node).is_some_and(|member| member.leaving) {
                 format!("run `blixard vm move {id} --to HOST --no-live` to restart it")
             } else {
-                format!("run {} again with --no-live to restart it", drain_command(state, node))
+                format!("run {} to restart it", drain_command(state, node, LiveMode::Never))
             };
             let hint = hint.map_or_else(|| restart.clone(), |hint| format!("{hint}, or {restart}"));
             (format!("a live migration, which is impossible: {message}"), Some(hint))
         }
         DrainWait::NoHost => {
-            let hint = format!(
-                "see `blixard explain {id}`, or run {} again to accept that the VM will be down",
-                drain_command(state, node)
-            );
+            let hint = format!("see `blixard explain {id}`, or run {repeat} again to accept that the VM will be down");
             ("another host that can run it".to_owned(), Some(hint))
         }
     };
@@ -65,16 +64,23 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
     (format!("will leave {host}; waiting for {what}"), problem)
 }
 
-/// Returns the command that started the drain of `node`.
-fn drain_command(state: &State, node: NodeId) -> String {
+/// Returns the command that repeats the drain of `node`. Without its options, it would change how the other VMs leave.
+fn drain_command(state: &State, node: NodeId, mode: LiveMode) -> String {
+    let volumes = if state.drain_moves_volumes(node) { " --with-volumes" } else { "" };
+    let live = match mode {
+        LiveMode::Auto => "",
+        LiveMode::Always => " --live",
+        LiveMode::Never => " --no-live",
+    };
+    let flags = format!("{volumes}{live}");
     let host = state.name_of(node);
     match state.nodes().get(&node) {
         Some(member) if member.leaving => format!("`blixard node remove {host}`"),
-        _ if is_selected(state, node) => "`blixard rollout reboot`".to_owned(),
+        _ if is_selected(state, node) => format!("`blixard rollout reboot{flags}`"),
         Some(member) if member.availability == Availability::Rebooting => {
-            format!("`blixard node drain {host} --until-boot`")
+            format!("`blixard node drain {host} --until-boot{flags}`")
         }
-        _ => format!("`blixard node drain {host}`"),
+        _ => format!("`blixard node drain {host}{flags}`"),
     }
 }
 
