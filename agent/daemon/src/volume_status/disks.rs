@@ -71,7 +71,10 @@ impl DiskFaults {
                 ProblemCode::DiskLimitFailed,
                 Subject::Instance(&id.to_string()),
                 format!("cannot apply the disk limits of {id} on {host}: {error}"),
-                format!("the host keeps retrying; if this persists, run `blixard vm restart {id}`"),
+                format!(
+                    "the host keeps retrying; if this persists, correct the disks of {}, or remove its diskLimits",
+                    id.vm
+                ),
             )
         }));
         problems

@@ -387,7 +387,10 @@ fn share_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<Pro
         ProblemCode::ShareUnavailable,
         Subject::Instance(&id.to_string()),
         format!("the shared directory {directory} of {id} is missing, unreadable or does not respond on {host}"),
-        format!("make it readable for the VM user on {host}, and run `blixard vm restart {id}` if it was replaced"),
+        format!(
+            "make it readable for the VM user on {host}; if it was replaced, run `blixard vm restart {id}` once \
+             this problem has cleared"
+        ),
     ))
 }
 

@@ -84,7 +84,10 @@ pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = Probl
             ProblemCode::BackupOverdue,
             Subject::Instance(name),
             format!("{name} {last}"),
-            format!("see `journalctl -u 'blixard-backup*'` on {node}, or run `blixard volume backup {name}`"),
+            format!(
+                "see `journalctl -u 'blixard-backup*'` on {node}, or run `blixard volume backup {name}`, and also \
+                 `blixard volume backup {name} --target restic` if {node} has both targets"
+            ),
         )
     })
 }
