@@ -22,7 +22,7 @@ use tokio::net::{UnixListener, UnixStream};
 const HALF_DONE: Option<Progress> = Some(Progress { remaining_bytes: 4 << 20, total_bytes: 8 << 20 });
 
 /// Starts the next volume job that a host's agent requests, as systemd would.
-async fn spawn_job(host: &Host) -> Child {
+pub async fn spawn_job(host: &Host) -> Child {
     let id = wait_for("the job", async || host.units.state().volume_jobs.pop().ok_or_else(String::new)).await;
     let mut job = crate::blixard();
     job.args(["volume-job", "--config"]).arg(host.dir.path().join("config.toml")).args(["run", &id]);

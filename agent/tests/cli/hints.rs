@@ -1,14 +1,19 @@
 //! Each test raises a problem, runs the command in its hint as printed, and sees the problem end.
 
+mod storage;
+mod tasks;
+
+use std::process::Stdio;
+
 use blixard_core::replication::{CopyState, Order};
 use blixard_core::types::Exit;
 use blixard_host::relay::Status;
-use blixard_proto::api::{Problem, StatusReply};
+use blixard_proto::api::{self as proto, Problem, StatusReply};
 use blixard_testkit::agents::{Host, manifest, manifest_of};
 
 use super::agent_commands::Fixture;
-use super::copies::cluster::{ALPHA, BETA, Cluster, GAMMA, assert_says};
-use super::{run, write};
+use super::copies::cluster::{ALPHA, BETA, Cluster, GAMMA, Output, assert_says, finish};
+use super::{blixard, write};
 
 fn find<'a>(status: &'a StatusReply, code: &str) -> Option<&'a Problem> {
     status.problem_details.iter().find(|problem| problem.code == code)
@@ -19,16 +24,26 @@ async fn hint(host: &Host, code: &str) -> String {
     find(&status, code).unwrap().hint.clone()
 }
 
+/// Runs the command in `hint` that starts with `choice`, and returns its output.
+async fn run_hinted(host: &Host, hint: &str, choice: &str) -> String {
+    let mut lines = hint.split('`').filter_map(|part| part.strip_prefix("blixard "));
+    let line = lines.find(|line| line.starts_with(choice)).unwrap_or_else(|| panic!("no {choice} in: {hint}"));
+    let mut command = blixard();
+    command.args(line.split(' ')).arg("--socket").arg(host.dir.path().join("run/api.sock"));
+    let Output { code, text } = finish(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()).await;
+    assert_eq!(code, 0, "{line}: {text}");
+    text
+}
+
+async fn wait_for_end(host: &Host, code: &str) {
+    host.api().wait_for_status("the end of the problem", |status| find(status, code).is_none()).await;
+}
+
 /// Runs the hinted command that starts with `choice`, waits for the end of the problem, and returns the output.
 async fn follow_hint(host: &Host, code: &str, choice: &str) -> String {
-    let hint = hint(host, code).await;
-    let mut commands = hint.split('`').filter_map(|part| part.strip_prefix("blixard "));
-    let command = commands.find(|command| command.starts_with(choice)).unwrap_or_else(|| panic!("{hint}"));
-    let socket = host.dir.path().join("run/api.sock").display().to_string();
-    let (status, out, err) = run(&command.split(' ').chain(["--socket", &socket]).collect::<Vec<_>>());
-    assert_eq!(status, 0, "{command}: {err}");
-    host.api().wait_for_status("the end of the problem", |status| find(status, code).is_none()).await;
-    out
+    let said = run_hinted(host, &hint(host, code).await, choice).await;
+    wait_for_end(host, code).await;
+    said
 }
 
 impl Fixture {
@@ -168,4 +183,49 @@ async fn a_manifest_that_only_one_host_declares_is_accepted() {
     let _beta = cluster.hosts[BETA].start();
     follow_hint(&cluster.hosts[GAMMA], "manifest-pending", "manifest accept").await;
     cluster.until("vm ls", "web-0 running").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_drain_is_repeated_with_its_options() {
+    use proto::Availability::{Draining, Rebooting};
+    for (availability, live, choice) in [
+        (Draining, proto::Live::Never, "node drain alpha --with-volumes"),
+        (Rebooting, proto::Live::Auto, "node drain alpha --until-boot --with-volumes"),
+    ] {
+        let fixture = Fixture::running_web(r#", "migration": { "live": "always" }"#).await;
+        // The plan had no downtime, as if another host had been lost since.
+        let drain = proto::SetAvailabilityRequest {
+            name: "alpha".to_owned(),
+            availability: availability.into(),
+            accepted_downtime: Some(proto::AcceptedDowntime::default()),
+            abandon_volumes: false,
+            with_volumes: true,
+            live: live.into(),
+        };
+        fixture.agent.client().await.set_availability(drain).await.unwrap();
+        let said = follow_hint(&fixture.host, "drain-blocked", choice).await;
+        assert!(said.contains("alpha is empty"), "{said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_replaces_an_address_that_has_become_reserved() {
+    let fixture = Fixture::start().await;
+    let mut declared: serde_json::Value =
+        serde_json::from_slice(&manifest(&[("web", r#", "addresses": ["default"]"#)])).unwrap();
+    for prefix in [24, 30] {
+        declared["networks"] = serde_json::json!({ "default": [format!("192.0.2.4-192.0.2.6/{prefix}")] });
+        fixture.ok(&["apply", &write(fixture.host.dir.path(), "range.json", declared.to_string())]);
+        fixture.wait_for_runner("web-0").await;
+    }
+    follow_hint(&fixture.host, "address-conflict", "vm restart").await;
+    assert!(fixture.ok(&["vm", "show", "web"]).contains("192.0.2.5"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prepared_secret_is_rotated() {
+    let [mut host] = Host::uninitialised(["alpha"]);
+    host.next_secret = Some("a new secret of thirty-two bytes, at least");
+    let _agent = host.start();
+    follow_hint(&host, "secret-rotation-ready", "cluster rotate-secret").await;
 }
