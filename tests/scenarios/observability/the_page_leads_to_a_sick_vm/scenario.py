@@ -5,10 +5,17 @@ import re
 
 from browser import PHONE, Browser, expect, photograph
 from manifests import without_vms
+from receiver import Receiver
 
 time_limit(400)
 hosts = [alpha, beta, gamma]
 PAGE = "https://192.168.1.1:7421"
+NOTIFICATIONS = f"""
+[notifications]
+web_url = "{PAGE}"
+delay_seconds = 1
+targets.phone.webhook.url = "http://192.168.1.254:8080/phone"
+"""
 MARKUP = "<img src=x onerror=alert(1)>"
 # A runner whose VM exits immediately.
 ENDS = (f"printf '#!/bin/sh\\necho \"cannot parse {MARKUP} in \u202ealiases\"; exit 3\\n' > bin/microvm-run; "
@@ -27,6 +34,13 @@ STRETCHES = """canvas => {
 def visit(name, role, options=""):
     identity = alpha.succeed(f"cd /run; blixard user add {name} --role {role} {options} > /dev/null; cat {name}.pem")
     return browser.sign_in(PAGE, identity)
+
+
+def notification(text):
+    """Waits for a notification with this message, and returns it."""
+    seen = wait_for(text, lambda: [json.loads(request.body) for request in receiver.to("/phone")],
+                    lambda seen: row(seen, "message", text))
+    return row(seen, "message", text)
 
 
 def region(page, name):
@@ -58,9 +72,13 @@ def act(path, action, to=None, plan=None):
 
 
 with subtest("the web UI accepts only a user's password"):
+    for host in hosts:
+        config = host.root / "etc/blixard/config.toml"
+        config.write_text(config.read_text() + NOTIFICATIONS)
     with without_vms(hosts):
         start_all()
         network.attach_rig()
+        receiver = Receiver()
         browser = Browser()
         wait_for_cluster(hosts)
     alpha.succeed("fallocate -l 150M /var/filler")
@@ -360,13 +378,13 @@ with subtest("the impact of losing a host is predicted, and the loss is shown li
     open_view(viewer, "hosts/gamma", "gamma")
     expect(region(viewer, "If this host is lost")).to_contain_text("The cluster loses quorum")
 
-with subtest("on a phone, an admin follows the link to the dead host and brings back its VM with manual failover"):
+with subtest("on a phone, an admin follows a notification to the dead host and brings back its VM with manual failover"):
     open_view(operator, "vms/legacy-0", "legacy-0")
     expect(region(operator, "Recovery")).to_contain_text("an admin confirms")
     assert button(operator, "Confirm dead").count() == 0
     phone = browser.page()
     phone.set_viewport_size(PHONE)
-    phone.goto(f"{PAGE}/#/hosts/beta")
+    phone.goto(notification("host beta is unreachable")["url"])
     phone.get_by_label("Password").fill(alpha.succeed("sed -n 's/.*Password://p' /run/chief.pem").strip())
     button(phone, "Sign in").click()
     expect(region(phone, "Problems")).to_contain_text("host beta is unreachable")
