@@ -1,5 +1,5 @@
 {
-  description = "Declare microVMs in your flake; a cluster of NixOS hosts runs each exactly once";
+  description = "Declare microVMs in your flake; a cluster of NixOS hosts runs them, with failover";
 
   inputs = {
     nixpkgs.url = "github:NixOS/nixpkgs/nixos-unstable";

@@ -27,7 +27,7 @@ rustPlatform.buildRustPackage {
   '';
 
   meta = {
-    description = "Runs the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once";
+    description = "Runs the microVMs that a Nix flake declares on a cluster of NixOS hosts, with failover";
     license = with lib.licenses; [
       mit
       asl20

@@ -23,7 +23,7 @@ use crate::output::width;
 use crate::services::{activation, fence, relay, scheduled_task, shutdown_drain, volume_job};
 use crate::{completion, error, help, suggest, trace};
 
-/// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
+/// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, with failover
 ///
 /// Most commands connect to the agent on the local host, which requires root or membership in the group `blixard`. On
 /// another machine, they connect as a cluster user to a host that the identity file lists, or to the one in --host.
